@@ -103,12 +103,16 @@ class Copy:
         failed = re.findall(r"^FAILED [\w/.]+::(\w+)", said, re.MULTILINE)
         return Run(process.returncode, frozenset(failed), said)
 
-    def judge(self, mutant: Mutant, limit_s: float) -> Outcome:
-        """Take a rule out, run its tests, and put it back."""
+    def mutated(self, mutant: Mutant) -> str:
+        """The module of a rule, without it."""
+        return mutant.applied_to((self.root / mutant.file).read_text("utf-8"))
+
+    def judge(self, mutant: Mutant, mutated: str, limit_s: float) -> Outcome:
+        """Run the tests of a rule with `mutated` as its module, and put the real one back."""
         path = self.root / mutant.file
         source = path.read_text("utf-8")
         began = time.monotonic()
-        self._write(path, mutant.applied_to(source))
+        self._write(path, mutated)
         try:
             run = self.test(mutant.node_ids(ROOT), limit_s)
         finally:
@@ -145,10 +149,10 @@ def judge_all(
     for copy in copies:
         idle.put(copy)
 
-    def judge(mutant: Mutant) -> Outcome:
+    def judge(mutant: Mutant, mutated: str) -> Outcome:
         copy = idle.get()
         try:
-            return copy.judge(mutant, limit_s)
+            return copy.judge(mutant, mutated, limit_s)
         finally:
             idle.put(copy)
 
@@ -156,9 +160,12 @@ def judge_all(
     run = copies[0].test(node_ids, limit_s * 10)
     if run.code != 0:
         raise RuntimeError(f"the tests must pass before a rule is removed:\n{run.said}")
+    # Here and not in the pool: `ast.parse` of Python 3.11 counts its depth in one place for all
+    # threads, and raises SystemError when two of them meet in it.
+    modules = [copies[0].mutated(mutant) for mutant in mutants]
     pool = ThreadPoolExecutor(len(copies))
     try:
-        yield from pool.map(judge, mutants)
+        yield from pool.map(judge, mutants, modules)
     finally:
         pool.shutdown(cancel_futures=True)  # who interrupts waits for the runs under way only
 

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import ast
+import threading
 from pathlib import Path
 
 import pytest
@@ -45,13 +46,26 @@ def test_the_runner_tells_caught_from_survived_broken_and_hung(tmp_path: Path):
     hangs = survives._replace(name="hangs", old="return", new="while True: pass\n    return")
     copies = [Copy(tmp_path / "0"), Copy(tmp_path / "1")]
     outcomes = list(judge_all([caught, survives, breaks], copies, limit_s=60.0))
-    outcomes.append(copies[0].judge(hangs, limit_s=4.0))
+    outcomes.append(copies[0].judge(hangs, copies[0].mutated(hangs), limit_s=4.0))
     assert [outcome.caught for outcome in outcomes] == [True, False, False, False]
     assert outcomes[1].why == f"passed without the rule: {test}"
     assert "broke with code" in outcomes[2].why
     assert outcomes[3].why == "did not end in time"
     source = (ROOT / caught.file).read_text("utf-8")
     assert [(copy.root / caught.file).read_text("utf-8") for copy in copies] == [source] * 2
+
+
+def test_sources_are_parsed_by_one_thread(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    threads, parse = set(), ast.parse
+
+    def watched(*arguments, **options):
+        threads.add(threading.current_thread())
+        return parse(*arguments, **options)
+
+    monkeypatch.setattr(ast, "parse", watched)
+    (outcome,) = judge_all([BY_NAME["half-is-a-majority"]], [Copy(tmp_path)], limit_s=60.0)
+    assert outcome.caught
+    assert threads == {threading.current_thread()}
 
 
 def test_a_run_that_does_not_end_counts_only_where_the_table_says_so():
@@ -65,7 +79,6 @@ def test_a_run_that_does_not_end_counts_only_where_the_table_says_so():
 def test_tests_that_fail_as_things_are_prove_nothing(tmp_path: Path):
     mutant = BY_NAME["half-is-a-majority"]
     copy = Copy(tmp_path)
-    path = copy.root / mutant.file
-    path.write_text(mutant.applied_to(path.read_text("utf-8")), "utf-8")
+    (copy.root / mutant.file).write_text(copy.mutated(mutant), "utf-8")
     with pytest.raises(RuntimeError, match="must pass before"):
         next(iter(judge_all([mutant], [copy], limit_s=30.0)))
