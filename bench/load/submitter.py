@@ -11,6 +11,7 @@ import time
 from array import array
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import Literal
 
@@ -81,21 +82,22 @@ class Jobs:
                 else None,
             )
         )
-        parts = sample.replace(b"%", b"%%").replace(digits.encode(), b"%(number)010d")
-        self._template = parts.replace(DUE_SAMPLE_MS.to_bytes(8, "big"), b"%(due)b")
+        parts = sample.replace(b"%", b"%%").replace(digits.encode(), b"%010d")
+        self._template = parts.replace(DUE_SAMPLE_MS.to_bytes(8, "big"), b"%b")
+        """With places for the number, the due time and, in a key, the number again."""
+        self._keyed = plan.keyed
 
     def one(self, number: int, due_ms: int) -> bytes:
         """One job."""
-        return self._template % {b"number": number, b"due": due_ms.to_bytes(8, "big")}
+        due = due_ms.to_bytes(8, "big")
+        return self._template % ((number, due, number) if self._keyed else (number, due))
 
     def several(self, numbers: range, dues_ms: Sequence[int]) -> bytes:
         """An array of jobs."""
-        template = self._template
-        jobs = [
-            template % {b"number": number, b"due": due_ms.to_bytes(8, "big")}
-            for number, due_ms in zip(numbers, dues_ms, strict=True)
-        ]
-        return b"\xdc" + len(jobs).to_bytes(2, "big") + b"".join(jobs)
+        dues = [due_ms.to_bytes(8, "big") for due_ms in dues_ms]
+        columns = (numbers, dues, numbers) if self._keyed else (numbers, dues)
+        values = tuple(chain.from_iterable(zip(*columns, strict=True)))
+        return b"\xdc" + len(dues).to_bytes(2, "big") + self._template * len(dues) % values
 
 
 class Submitter:
@@ -152,16 +154,6 @@ class Submitter:
         if planned_ns:
             self._lateness_us.append(_us(sent_ns - planned_ns))
         self._sent_after_due += bisect_left(dues_ms, -(-sent_ns // 1_000_000))
-
-        def answered(status: int, answer: bytes) -> None:
-            if status == UNAVAILABLE and not self._steady:
-                self._call_later(BUSY_PAUSE_S, send)  # nothing hurries, and all must exist
-                return
-            self._latency_us.append(_us(time.time_ns() - sent_ns))
-            self._account(numbers, status, answer)
-            self._free.append(line)
-            self._freed.set()
-
         request_id = f"{self._name}-{batch}"
         if plan.jobs_per_post == 1:
             path, body = b"/v1/jobs", self._jobs.one(batch, dues_ms[0])
@@ -169,11 +161,22 @@ class Submitter:
         else:
             jobs = msgspec.Raw(self._jobs.several(numbers, dues_ms))
             path, body, extra = b"/v1/jobs/batch", _encoder.encode(_Jobs(jobs, request_id)), MINIMAL
+        self._send(line, numbers, (path, body, extra), sent_ns)
 
-        def send() -> None:
-            line.post(path, body, answered, extra)
+    def _send(
+        self, line: Line, numbers: range, request: tuple[bytes, bytes, bytes], sent_ns: int
+    ) -> None:
+        def answered(status: int, answer: bytes) -> None:
+            if status == UNAVAILABLE and not self._steady:  # nothing hurries, and all must exist
+                self._call_later(BUSY_PAUSE_S, lambda: self._send(line, numbers, request, sent_ns))
+                return
+            self._latency_us.append(_us(time.time_ns() - sent_ns))
+            self._account(numbers, status, answer)
+            self._free.append(line)
+            self._freed.set()
 
-        send()
+        path, body, extra = request
+        line.post(path, body, answered, extra)
 
     def _account(self, numbers: range, status: int, answer: bytes) -> None:
         """Note what became of a batch. In an open loop, what is refused is not sent again."""

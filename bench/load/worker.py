@@ -151,14 +151,10 @@ class LoadWorker:
         self._gathering = bool(self._successes)
 
     def _complete(self, line: Line, numbers: list[int], body: bytes) -> None:
-        def complete() -> None:
-            self.reports += 1
-            line.post(b"/v1/executions/complete", body, answered, MINIMAL)
-
         def answered(status: int, answer: bytes) -> None:
             if status != OK:
                 assert status in BUSY, f"complete: {status} {answer[:500]!r}"
-                self._call_later(BUSY_PAUSE_S, complete)
+                self._call_later(BUSY_PAUSE_S, lambda: self._complete(line, numbers, body))
                 return
             others = {each.place: each.verdict for each in _reports.decode(answer).results}
             self.log.reported(numbers, others)
@@ -167,7 +163,8 @@ class LoadWorker:
                 self._report()
             self._look_whether_finished()
 
-        complete()
+        self.reports += 1
+        line.post(b"/v1/executions/complete", body, answered, MINIMAL)
 
     def _look_whether_finished(self) -> None:
         if self._stopping and not self._successes and len(self._free) == self._reporters:
