@@ -26,6 +26,7 @@ from timeball.cluster.raft.messages import (
 )
 from timeball.cluster.raft.progress import INSTALLING, REPLICATING, Progress
 from timeball.cluster.raft.rounds import Rounds
+from timeball.cluster.raft.syncing import Syncing
 
 if TYPE_CHECKING:
     from timeball.cluster.raft.engine import Engine
@@ -45,6 +46,7 @@ class Leadership:
         self.announced = False
         """Whether the barrier is applied and observers were told."""
         self.rounds = Rounds(engine, self, engine.others)
+        self._syncing = Syncing(engine)
         self._place: tuple[int, int, int, int] | None = None
         self._message: tuple[Append, int]
         self._notice: asyncio.TimerHandle | None = None
@@ -58,6 +60,7 @@ class Leadership:
             progress.close()
         if self._notice is not None:
             self._notice.cancel()
+        self._syncing.catch_up()
 
     def append(self, data: bytes) -> int:
         return self._write(data)
@@ -65,9 +68,18 @@ class Leadership:
     def _write(self, data: bytes) -> int:
         engine = self._engine
         index = engine.last_index + 1
-        engine.write(Entry(data, index, engine.term))
+        engine.storage.append(Entry(data, index, engine.term))
+        self._syncing.written(len(data), followers_suffice=self._followers_suffice())
         self.broadcast()
         return index
+
+    def _followers_suffice(self) -> bool:
+        """Whether voters who hold all that is committed make a majority without this node."""
+        engine, abreast = self._engine, 0
+        for peer, progress in self._progress.items():
+            answers = progress.state is REPLICATING and engine.connected(peer)
+            abreast += answers and progress.votes and progress.match >= engine.commit_index
+        return abreast >= self._quorum
 
     def progress(self, peer: str) -> Progress:
         return self._progress[peer]
@@ -189,6 +201,7 @@ class Leadership:
             self._call_successor()
             engine.step_down(engine.term)
             return
+        self._syncing.tick(now)
         for peer, progress in self._progress.items():
             if now - progress.sent_at >= settings.heartbeat_s:
                 self._beat(peer, progress, now)
@@ -305,9 +318,9 @@ class Leadership:
         """Commit what a majority of voters holds durably, if the last of it is of this term."""
         engine = self._engine
         held = [progress.match if progress.votes else 0 for progress in self._progress.values()]
-        held.append(engine.storage.durable_index)
-        held.sort()
-        index = held[-self._quorum]
+        index = sorted([*held, engine.storage.durable_index])[-self._quorum]
+        once_synced = sorted([*held, engine.last_index])[-self._quorum]
+        self._syncing.counted(decisive=once_synced > index)
         if index > engine.commit_index and engine.log.term_at(index) == engine.term:
             self._expect_notice(index)
             engine.commit(index)

@@ -54,6 +54,14 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     how far a follower's reads lag behind when no further entry comes.
     """
 
+    sync_every_s: float = 0.1
+    sync_every_bytes: int = 512 * 1024
+    """A busy leader whose followers make the majority syncs its own copy after either."""
+
+    sync_patience_s: float = 0.004
+    """How long a busy leader lets a commit wait for the last follower that it needs, before it
+    syncs its own copy in that one's place (see `syncing`)."""
+
     read_deadline_s: float = 2.0
     """How long a read waits for what it needs to be applied here, or to be known."""
 

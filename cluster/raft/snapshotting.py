@@ -15,7 +15,7 @@ import logging
 from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any
 
-from timeball.cluster.raft.errors import Damaged, SnapshotUnderWay
+from timeball.cluster.raft.errors import Damaged, DiskFull, SnapshotUnderWay
 from timeball.cluster.raft.interface import Dump
 from timeball.cluster.raft.snapshots import Position, Writing
 
@@ -142,7 +142,7 @@ class Snapshotting:
             await engine.storage.aside(lambda: engine.storage.remove_old(segments))
             while engine.storage.forget_some():
                 await self._pause()
-        except OSError as error:
+        except (OSError, DiskFull) as error:
             self._failed = True
             stats.snapshot_failures += 1
             wait = max(1, engine.settings.snapshot_entries // 10)
@@ -159,8 +159,7 @@ class Snapshotting:
         writing = snapshots.begin(position)
         try:
             await self._fill(writing, dump)
-            # So the journal can stand in for the snapshot, should that get damaged.
-            assert engine.storage.journal.durable_index >= position.index
+            self._sync_journal_to(position.index)
             self.publishing = True
             await engine.storage.aside(lambda: snapshots.publish(writing))
             self._must_live()
@@ -171,6 +170,17 @@ class Snapshotting:
             raise
         finally:
             writing.close()
+
+    def _sync_journal_to(self, index: int) -> None:
+        """So the journal can stand in for the snapshot, should that get damaged: a leader may have
+        applied what its followers alone hold durably. Raises DiskFull."""
+        engine = self._engine
+        if engine.storage.journal.durable_index < index:
+            with engine.turn():
+                engine.flush()
+            self._must_live()
+        if engine.storage.journal.durable_index < index:
+            raise DiskFull("the journal has no room for what the snapshot covers")
 
     async def _fill(self, writing: Writing, dump: Dump) -> None:
         """Write the chunks of the dump, and pause after each slice of them."""

@@ -69,8 +69,8 @@ LOG = (
         "one-member-commits",
         "An entry is committed when a majority holds it.",
         f"{LEADING}::Leadership.count",
-        "index = held[-self._quorum]",
-        "index = held[-1]",
+        "durable_index])[-self._quorum]",
+        "durable_index])[-1]",
         ["test_c1_what_nobody_else_holds_is_not_committed_after_a_restart"],
     ),
     Mutant(

@@ -229,7 +229,7 @@ async def test_raft07_a_leader_that_finds_no_room_does_not_count_itself():
     term = await puppet.lead()
     for peer in "bc":
         puppet.say(peer, AppendReply(term, True, 1))
-    await puppet.settle()
+    await asyncio.sleep(2 * puppet.cluster.settings.tick_s)  # a busy one would write it later
     puppet.node.disk.capacity = puppet.node.disk.used
     index = puppet.consensus.append(b"x" * 5000)
     await puppet.settle()
