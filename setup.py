@@ -40,7 +40,10 @@ INTERPRETED = frozenset(
 )
 # … for each entry or request, by whoever writes or answers it, and by the leader.
 RAFT = ("commit", "observer")
-DISPATCH = ("ahead", "claims", "duty", "lags", "leases", "ready", "timers", "waiting")
+DISPATCH = (
+    *("admission", "ahead", "claims", "duty", "expiries", "lags", "leases", "punctual", "ready"),
+    *("timers", "waiting"),
+)
 HTTP = (
     *("application", "claims", "clock", "codec", "connection", "deadline", "definitions", "eager"),
     *("exchange", "executions", "heads", "identity", "instants", "jobs", "options", "proposals"),

@@ -19,6 +19,10 @@ from pathlib import Path
 import click
 import uvloop
 
+from timeball.cluster import alarm
+from timeball.cluster.dispatch.punctual import PunctualTimers
+from timeball.cluster.dispatch.seams import Timers
+from timeball.cluster.dispatch.timers import LoopTimers
 from timeball.cluster.http.clock import wall_clock_ms
 from timeball.cluster.localcluster import LocalCluster, NodeFailed, write_config
 from timeball.cluster.node import EXIT_CONFIG, EXIT_DAMAGED, EXIT_HALTED, Node
@@ -86,12 +90,22 @@ def server(config: Path, name: str) -> None:
 
 
 async def _serve(settings: Settings, name: str) -> int:
+    if not alarm.AVAILABLE:
+        return await _run_node(settings, name, LoopTimers())
+    call_soon = asyncio.get_running_loop().call_soon
+    timers = PunctualTimers(alarm.KernelAlarm, call_soon, time.monotonic_ns, time.time_ns)
+    with contextlib.closing(timers):
+        return await _run_node(settings, name, timers)
+
+
+async def _run_node(settings: Settings, name: str, timers: Timers) -> int:
     node = Node(
         settings,
         name,
         wall_clock_ms=wall_clock_ms,
         clock=time.monotonic,
         rng=random.SystemRandom(),
+        timers=timers,
     )
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):

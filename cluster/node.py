@@ -20,7 +20,7 @@ from collections.abc import Callable, Mapping
 
 from timeball.cluster.clocks import ClockWatch
 from timeball.cluster.dispatch.dispatcher import Dispatcher
-from timeball.cluster.dispatch.seams import DispatchSettings
+from timeball.cluster.dispatch.seams import DispatchSettings, Timers
 from timeball.cluster.history import History
 from timeball.cluster.http.application import Application
 from timeball.cluster.http.forward import Forwarder
@@ -79,11 +79,13 @@ class Node(Observer):
         raft: RaftSettings | None = None,
         member: Callable[[StateMachine], Member] | None = None,
         dispatch: DispatchSettings = DISPATCH,
+        timers: Timers | None = None,
     ) -> None:
         """Build every part; nothing is opened before `start`. Raises ConfigError.
 
         Without `network` and `disk` the members speak TCP and write to the real disk; without
-        `raft` consensus has its defaults. `member` makes another consensus than ours.
+        `raft` consensus has its defaults. `member` makes another consensus than ours. Without
+        `timers` dispatch has those of the loop.
         """
         self.settings = settings
         self.me = settings.node(name)
@@ -143,6 +145,7 @@ class Node(Observer):
             self.state,
             self.commit,
             wall_clock_ms,
+            timers=timers,
             settings=dispatch,
             instruments=self.metrics.dispatch,
         )

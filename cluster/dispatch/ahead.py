@@ -6,7 +6,7 @@ take, who goes first is decided when it is ready.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from heapq import heappop, heappush
 from typing import Final, TypeAlias
 
@@ -20,7 +20,7 @@ _PATIENCE_MS: Final = 100
 set back by less is waited for."""
 
 
-def by_queue(coming: Iterable[Sequence[Execution]], most: int) -> dict[str, list[Execution]]:
+def by_queue(coming: Iterable[list[Execution]], most: int) -> dict[str, list[Execution]]:
     """What comes due, given by instant in that order, for each queue; whole instants, with no
     more than `most` executions together.
 
@@ -38,7 +38,9 @@ def by_queue(coming: Iterable[Sequence[Execution]], most: int) -> dict[str, list
             queue, options = execution.job.queue, execution.job.options
             if options is not NO_OPTIONS and options.requires:
                 decided_ms.setdefault(queue, execution.due_ms)
-            queues.setdefault(queue, []).append(execution)
+            if queue not in queues:
+                queues[queue] = []
+            queues[queue].append(execution)
     for queue, due_ms in decided_ms.items():
         queues[queue] = [one for one in queues[queue] if one.due_ms < due_ms]
     return queues
@@ -46,7 +48,7 @@ def by_queue(coming: Iterable[Sequence[Execution]], most: int) -> dict[str, list
 
 def shares(
     waiters: Iterable[Waiter],
-    executions: Sequence[Execution],
+    executions: list[Execution],
     until_ms: int,
     span_ms: int,
     most_per_claim: int,

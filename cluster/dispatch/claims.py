@@ -22,10 +22,9 @@ from timeball.cluster.dispatch.ahead import EarlyAnswers, by_queue, shares
 from timeball.cluster.dispatch.errors import NotServing, TooManyClaims
 from timeball.cluster.dispatch.lags import runs
 from timeball.cluster.dispatch.leases import HELD, Lease, Leases
-from timeball.cluster.dispatch.messages import ClaimRequest
 from timeball.cluster.dispatch.ready import ReadyWork
 from timeball.cluster.dispatch.seams import Commit, DispatchSettings, Instruments, Timers
-from timeball.cluster.dispatch.waiting import Listener, Waiter, WaitingLine
+from timeball.cluster.dispatch.waiting import ClaimRequest, Listener, Waiter, WaitingLine
 from timeball.cluster.raft.errors import Expired, NotLeader, OutcomeUnknown, Overloaded
 from timeball.cluster.raft.interface import Proposer
 from timeball.cluster.state.machine import StateMachine
@@ -112,6 +111,7 @@ class WaitingClaims:
         """Claims that are not answered yet, in line or not, which repeats join."""
         self._matched: OrderedDict[str, None] = OrderedDict()
         """Queues with work that a claim in line may take, the one whose turn it is first."""
+        self._create_future = asyncio.get_running_loop().create_future
         self._early = EarlyAnswers()
         self._closed = False
 
@@ -150,7 +150,7 @@ class WaitingClaims:
                     f"claims wait in this queue with {len(offers)} different sets of tags already"
                 )
         deadline_ms = self._timers.monotonic_ms() + (request.wait_ms or self._settings.at_once_ms)
-        listener = Listener(asyncio.get_running_loop().create_future(), deadline_ms)
+        listener = Listener(self._create_future(), deadline_ms)
         if waiter is not None:
             self._line.listen(waiter, listener)
         else:
@@ -226,7 +226,7 @@ class WaitingClaims:
 
     def bind_ahead(
         self,
-        coming: Iterable[Sequence[Execution]],
+        coming: Iterable[list[Execution]],
         now_ms: int,
         until_ms: int,
         span_ms: int,
@@ -259,7 +259,7 @@ class WaitingClaims:
             request.request_id,
             request.lease_ms,
             [(execution.job.id, execution.nominal_ms) for execution in taken],
-            tuple(sorted(request.offered)),
+            tuple(sorted(request.offered)) if request.offered else (),
         )
         return operation, len(taken), _Bound(self, waiter, taken, gate)
 
@@ -275,7 +275,9 @@ class WaitingClaims:
         log_time_ms = self._state.log_time_ms
         leases: list[Lease] = []
         refused: list[Execution] = []
-        for execution, token in zip(taken, tokens, strict=True):
+        assert len(tokens) == len(taken), "one for each"
+        for place, execution in enumerate(taken):
+            token = tokens[place]
             if token and execution.token == token and execution.state in HELD:
                 leases.append(held.hold(execution, monotonic_ms, log_time_ms))
             else:
@@ -318,7 +320,10 @@ class WaitingClaims:
     def _hand_over(self, waiter: Waiter, leases: list[Lease]) -> None:
         """Answer a claim with its leases, as soon as all of their executions are due."""
         # What an answer has carried was due by then, wherever the clock stands now.
-        due_ms = max((one.execution.due_ms for one in leases if one.answers <= 0), default=0)
+        due_ms = 0
+        for one in leases:
+            if one.answers <= 0:
+                due_ms = max(due_ms, one.execution.due_ms)
         now_ms = self._now_ms()
         if due_ms <= now_ms:
             for lag_ms, count in runs([now_ms - one.execution.due_ms for one in leases]):

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
 
-def runs(lags_ms: Sequence[int]) -> Iterator[tuple[int, int]]:
+def runs(lags_ms: list[int]) -> Iterator[tuple[int, int]]:
     """Neighbours of one lag as (lag, how many): what goes together is due at nearly one time."""
     lag_ms = count = 0
     for each_ms in lags_ms:

@@ -47,6 +47,7 @@ class Lease:
         "lease_ms",
         "limit_ms",
         "look_ms",
+        "place",
         "start_proposed",
         "token",
     )
@@ -68,8 +69,10 @@ class Lease:
         self.limit_ms = limit_ms
         """Where the attempt's timeout ends it, whatever heartbeats say."""
         self.deadline_ms = deadline_ms
-        self.look_ms = deadline_ms
-        """When it is looked at next: its deadline, as it was when that was decided."""
+        self.look_ms: int | None = None
+        """When it is looked at next, if at all: its deadline, as it was when that was decided."""
+        self.place = 0
+        """Where it stands among those that are looked at then."""
         self.answers = 0
         """Claim answers that carry it and may still arrive."""
         self.ending = False
@@ -83,6 +86,17 @@ class Lease:
     def name(self) -> tuple[int, int, int]:
         """What operations call it."""
         return (self.execution.job.id, self.execution.nominal_ms, self.token)
+
+
+class _Look:
+    """The leases to look at at one instant, in order of coming; None where one has gone."""
+
+    __slots__ = ("held", "leases", "timer")
+
+    def __init__(self, timer: Timer) -> None:
+        self.timer: Final = timer
+        self.leases: list[Lease | None] = []
+        self.held = 0
 
 
 class Leases:
@@ -100,11 +114,10 @@ class Leases:
         self._timers = timers
         self._instruments = instruments
         self._live: dict[Execution, Lease] = {}
-        self._looks: dict[int, dict[Lease, None]] = {}
-        """Leases by the instant at which to look at them, in order of coming."""
+        self._looks: dict[int, _Look] = {}
+        """Leases by the instant at which to look at them."""
         self._wheel: TimingWheel[int] = TimingWheel(timers.monotonic_ms())
         """These instants."""
-        self._look_timers: dict[int, Timer] = {}
         self._expiries: Outbox[Lease] = Outbox(
             "expire", commit, timers, settings, instruments,
             build=self._expire, wanted=self._is_live,
@@ -163,10 +176,7 @@ class Leases:
         lease = self._live[execution] = Lease(
             execution, token, execution.attempts_used, lease_ms, limit_ms, deadline_ms
         )
-        together = self._looks.get(deadline_ms)
-        if together is None:
-            together = self._look_at(deadline_ms)
-        together[lease] = None
+        self._look_at_end(lease)
         return lease
 
     def drop(self, execution: Execution) -> bool:
@@ -176,13 +186,13 @@ class Leases:
         if lease is None:
             return False
         del live[execution]  # for each execution, so not by `pop`: compiled, that is a slow call
-        look_ms = lease.look_ms
-        together = self._looks.get(look_ms)
-        if together is not None and lease in together:
-            del together[lease]
-            if not together:
+        if (look_ms := lease.look_ms) is not None:
+            look = self._looks[look_ms]
+            look.leases[lease.place] = None
+            look.held -= 1
+            if not look.held:
                 del self._looks[look_ms]
-                self._wheel.cancel(self._look_timers.pop(look_ms))
+                self._wheel.cancel(look.timer)
         return True
 
     def heartbeat(
@@ -239,12 +249,12 @@ class Leases:
             if not fired:
                 break
             (look_ms,) = fired
-            del self._look_timers[look_ms]
-            together = self._looks.pop(look_ms)
+            together = [one for one in self._looks.pop(look_ms).leases if one is not None]
             looked += len(together)
             for lease in together:
+                lease.look_ms = None
                 if lease.deadline_ms > now_ms:
-                    self._look_again(lease)
+                    self._look_at_end(lease)
                 elif not lease.ending:
                     lease.ending = True
                     expired += 1
@@ -265,19 +275,15 @@ class Leases:
         self._live.clear()
         self._looks.clear()
 
-    def _look_at(self, at_ms: int) -> dict[Lease, None]:
-        """See that leases will be looked at at an instant at which none were to be."""
-        self._look_timers[at_ms] = self._wheel.insert(at_ms, at_ms)
-        together = self._looks[at_ms] = {}
-        return together
-
-    def _look_again(self, lease: Lease) -> None:
-        """It was extended: look at it when it ends by what is known now."""
-        at_ms = lease.look_ms = lease.deadline_ms
-        together = self._looks.get(at_ms)
-        if together is None:
-            together = self._look_at(at_ms)
-        together[lease] = None
+    def _look_at_end(self, lease: Lease) -> None:
+        """Look at a lease when it ends by what is known now."""
+        at_ms = lease.deadline_ms
+        look = self._looks.get(at_ms)
+        if look is None:
+            look = self._looks[at_ms] = _Look(self._wheel.insert(at_ms, at_ms))
+        lease.look_ms, lease.place = at_ms, len(look.leases)
+        look.leases.append(lease)
+        look.held += 1
 
     def _holder(self, name: Name) -> Execution | None:
         """The execution that a lease of this name holds."""

@@ -15,8 +15,31 @@ from operator import attrgetter
 from typing import Final, TypeAlias
 
 from timeball.cluster.dispatch.leases import Lease
-from timeball.cluster.dispatch.messages import ClaimRequest
-from timeball.wheel import Timer, TimingWheel
+from timeball.wheel import NOTHING, Timer, TimingWheel
+
+
+class ClaimRequest:
+    """What a worker asks for; lengths in milliseconds."""
+
+    def __init__(
+        self,
+        *,
+        queue: str,
+        worker: str,
+        request_id: str,
+        max_executions: int,
+        wait_ms: int,
+        lease_ms: int,
+        offered: frozenset[str] = NOTHING,
+    ) -> None:
+        self.queue: Final = queue
+        self.worker: Final = worker
+        self.request_id: Final = request_id
+        self.max_executions: Final = max_executions
+        self.wait_ms: Final = wait_ms
+        self.lease_ms: Final = lease_ms
+        self.offered: Final = offered
+        """The tags that it offers: it gets what requires nothing else."""
 
 
 class Listener:
@@ -112,7 +135,9 @@ class WaitingLine:
         """A claim begins to wait, behind all others of its queue or before them."""
         request = waiter.request
         groups = self._queues.setdefault(request.queue, {})
-        waiters = groups.setdefault(request.offered, OrderedDict())
+        waiters = groups.get(request.offered)
+        if waiters is None:
+            waiters = groups[request.offered] = OrderedDict()
         waiters[waiter] = None
         if first:
             waiters.move_to_end(waiter, last=False)

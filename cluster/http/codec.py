@@ -10,7 +10,7 @@ import functools
 import hashlib
 import re
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 from mypy_extensions import mypyc_attr
@@ -27,7 +27,10 @@ from timeball.cluster.http.values import MAX_DEPTH
 
 Message = TypeVar("Message")
 
-CONTENT_TYPES: dict[Form, str] = {"json": "application/json", "msgpack": "application/msgpack"}
+CONTENT_TYPES: Final[dict[Form, str]] = {
+    "json": "application/json",
+    "msgpack": "application/msgpack",
+}
 PROBLEM_TYPES: dict[Form, str] = {
     "json": "application/problem+json",
     "msgpack": "application/problem+msgpack",
@@ -42,9 +45,9 @@ _FORMS: dict[str, Form] = {
 }
 _ANY = ("*/*", "application/*")
 
-_msgpack = msgspec.msgpack.Encoder()
+_msgpack: Final = msgspec.msgpack.Encoder()
 _canonical = msgspec.msgpack.Encoder(order="deterministic")
-_json = msgspec.json.Encoder()
+_json: Final = msgspec.json.Encoder()
 
 
 # --- negotiation -----------------------------------------------------------------------------

@@ -12,7 +12,7 @@ import logging
 import socket
 from collections.abc import Callable
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Literal, cast
+from typing import TYPE_CHECKING, Final, Literal, cast
 
 from timeball.client.errors import InvalidRequest, Overloaded
 from timeball.cluster.http.deadline import Deadline
@@ -43,9 +43,9 @@ RESET_WINDOW_S = 1.0
 """A connection reset this soon after an answer takes the answer with it."""
 CROSSING_S = 0.1
 """How long a reset may be behind the client's FIN that crossed an answer: a round trip."""
-SLICE_BYTES = 16_384
+SLICE_BYTES: Final = 16_384
 """Parsed in one go: bounds how many requests that were sent ahead are answered in one turn."""
-JOINED_BYTES = 65_536
+JOINED_BYTES: Final = 65_536
 """Up to this size a body is copied behind its head, into one packet if it fits."""
 
 Stage = Literal["idle", "head", "body", "answer"]

@@ -62,14 +62,16 @@ class Built:
     made its job in time.
     """
 
-    __slots__ = ("job", "over", "recurs", "slow")
+    __slots__ = ("job", "over", "recurs", "slow", "weight")
 
     def __init__(
-        self, job: operations.NewJob, recurs: bool, slow: bool, over: InvalidRequest | None
+        self, job: operations.NewJob, weight: int, recurs: bool, over: InvalidRequest | None
     ) -> None:
         self.job: Final = job
         self.recurs: Final = recurs
-        self.slow: Final = slow
+        self.weight: Final = weight
+        """See `weight_of`."""
+        self.slow: Final = recurs or weight > _OVERHEAD_BYTES + _SMALL_BYTES
         """Whether to build another like it may take long."""
         self.over: Final = over
 
@@ -155,7 +157,9 @@ class Builder:
             rule,
         )
         recurs = plan.timetable is not None
-        return Built(job, recurs, recurs or len(payload) > _SMALL_BYTES, plan.over)
+        plain = policy is None and options is None and not recurs
+        weight = len(payload) + _OVERHEAD_BYTES if plain else weight_of(job)
+        return Built(job, weight, recurs, plan.over)
 
 
 def _read_key_rule(

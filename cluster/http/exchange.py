@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Any, Final, Literal
 
 from timeball.client.errors import InvalidRequest
 
 Form = Literal["json", "msgpack"]
 """The two representations that every message has."""
-NO_HEADERS: Final[Mapping[str, str]] = {}
+NO_HEADERS: Final[dict[str, str]] = {}
 
 
 class Request:
@@ -32,7 +32,7 @@ class Request:
         method: str,
         path: str,
         query: str = "",
-        headers: Mapping[str, str] = NO_HEADERS,
+        headers: dict[str, str] = NO_HEADERS,
         body: bytes = b"",
         body_form: Form | None = None,
         answer_form: Form = "json",
@@ -54,7 +54,7 @@ class Request:
         self.takes_chunks = takes_chunks
         """Whether the client reads a body in chunks; one that speaks HTTP/1.0 does not."""
 
-    def with_headers(self, headers: Mapping[str, str]) -> Request:
+    def with_headers(self, headers: dict[str, str]) -> Request:
         """The same with other headers, to be sent on."""
         return Request(
             self.method,
@@ -131,17 +131,19 @@ class Answered:
 
 Handler = Callable[[Request], Awaitable["Answered | Response"]]
 
-IDEMPOTENCY_KEY = "idempotency-key"
-REQUEST_ID = "timeball-request-id"
-MAX_REQUEST_ID = 64
-APPLIED_INDEX = "Timeball-Applied-Index"
+IDEMPOTENCY_KEY: Final = "idempotency-key"
+REQUEST_ID: Final = "timeball-request-id"
+MAX_REQUEST_ID: Final = 64
+APPLIED_INDEX: Final = "Timeball-Applied-Index"
 HOPS = "Timeball-Hops"
 
 
 def read_header(request: Request, name: str, longest: int) -> str:
     """The value of a header, empty when it was not sent; raises InvalidRequest by its name."""
-    value = request.headers.get(name, "")
-    if name in request.headers and not 1 <= len(value) <= longest:
+    value = request.headers.get(name)
+    if value is None:
+        return ""
+    if not 1 <= len(value) <= longest:
         raise InvalidRequest.at(name, f"expected 1 to {longest} characters")
     if not value.isprintable():  # what is not UTF-8 arrives as lone surrogates, not printable
         raise InvalidRequest.at(name, "expected printable characters, in UTF-8")

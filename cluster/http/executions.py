@@ -61,8 +61,8 @@ _VERDICTS: Final[dict[Verdict, tuple[messages.ReportVerdict, int]]] = {
 }
 
 
-Ids = Sequence[str]
-Items = Sequence[Any]
+Ids = list[str]
+Items = list[Any]
 Reporting = Awaitable[Sequence[Verdict]]
 Kind = Callable[[list[Any]], operations.AnyOperation]
 """An operation that is a batch of reports."""
@@ -220,29 +220,25 @@ class Executions:
     def _fail(self, ids: Ids, items: Items, _prefix: str) -> Reporting:
         return self._report(ids, items, _failure, operations.Fail)
 
-    async def _report(
+    def _report(
         self,
         ids: Ids,
         items: Items,
         build: Callable[[int, int, Any, int], Any],
         kind: Kind,
-    ) -> Sequence[Verdict]:
+    ) -> Reporting:
         """Propose one report for each id that can name an execution; the verdicts on all."""
         built: list[Any] = []
-        nothing: set[int] = set()
-        for place, (text, item) in enumerate(zip(ids, items, strict=True)):
+        nothing: list[int] = []
+        for place, text in enumerate(ids):
             try:
                 job, nominal_ms = decode_execution_id(text)
             except ValueError:
-                nothing.add(place)  # it names nothing that ever existed: unknown
+                nothing.append(place)  # it names nothing that ever existed: unknown
             else:
-                built.append(build(job, nominal_ms, item, place))
-        verdicts = await report_all(self._services.propose, kind, built)
-        if nothing:
-            named = [place for place in range(len(ids)) if place not in nothing]
-            told = dict(zip(named, verdicts, strict=True))
-            verdicts = [told.get(place, _UNKNOWN) for place in range(len(ids))]
-        return verdicts
+                built.append(build(job, nominal_ms, items[place], place))
+        reporting = report_all(self._services.propose, kind, built)
+        return _with_unknown(reporting, nothing) if nothing else reporting
 
     async def heartbeat_batch(self, request: Request) -> Answered:
         """Extend leases."""
@@ -274,6 +270,14 @@ class Executions:
                 messages.Heartbeat(text, beat.verdict, beat.lease_remaining_ms, instruction)
             )
         return answers
+
+
+async def _with_unknown(reporting: Reporting, places: list[int]) -> Sequence[Verdict]:
+    """The verdicts, with those on what names nothing in their places (rising)."""
+    verdicts = list(await reporting)
+    for place in places:
+        verdicts.insert(place, _UNKNOWN)
+    return verdicts
 
 
 def _hold(job: int, nominal_ms: int, item: Any, _place: int) -> tuple[int, int, int]:
@@ -308,7 +312,9 @@ def _batch_handler(report: Report, batch: type[Any]) -> Handler:
         read_query(request.query, ())
         items = decoder.decode(request.body, request.body_form).items
         ids = [item.execution_id for item in items]
-        verdicts = await report(ids, items, _IN_BATCH)
+        reporting = report(ids, items, _IN_BATCH)
+        items.clear()  # while caches still hold them
+        verdicts = await reporting
         if prefers_minimal(request):
             others = [
                 answer_report(ids[place], verdict, place)

@@ -8,6 +8,7 @@ a head is kept: nothing is ever read here that it has not read before.
 from __future__ import annotations
 
 import re
+from typing import Final
 
 from timeball.cluster.http.exchange import IDEMPOTENCY_KEY, REQUEST_ID, Request
 
@@ -16,14 +17,14 @@ MAX_KNOWN = 512
 MAX_KNOWN_BYTES = 2_048
 """Of one of them."""
 
-_HEAD_END = b"\r\n\r\n"
+_HEAD_END: Final = b"\r\n\r\n"
 _OTHERWISE = frozenset({"transfer-encoding", "expect", "upgrade"})
 """Headers by which a request is more than its head and as many bytes as that announces."""
-_OWN = tuple(
+_OWN: Final = tuple(
     (name, b"\r\n" + name.title().encode() + b": ") for name in (REQUEST_ID, IDEMPOTENCY_KEY)
 )
 """Headers whose value is another in each request, written as they usually are."""
-_is_sound = re.compile(rb"[!-~]+").fullmatch
+_is_sound: Final = re.compile(rb"[!-~]+").fullmatch
 """Whether a value is one that no parser can see anything else in."""
 
 

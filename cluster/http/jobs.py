@@ -20,7 +20,6 @@ from timeball.cluster.http.definitions import (
     Builder,
     Built,
     read_job_id,
-    weight_of,
 )
 from timeball.cluster.http.exchange import (
     IDEMPOTENCY_KEY,
@@ -142,12 +141,10 @@ class Jobs:
         self._services.require_room()
         await self._turns.begin()
         read_query(request.query, ())
-        body: messages.NewJobs = _many_jobs.decode(request.body, request.body_form)
-        request_id = read_request_id(request, body.request_id)
-        built = await self._build_all(body.jobs, request_id)
+        request_id, built = await self._read_batch(request)
         parts = [
             operations.CreateJobs(_part_id(request_id, number), part)
-            for number, part in enumerate(_split([one.job for one in built]))
+            for number, part in enumerate(_split(built))
         ]
         verdicts: list[JobsCreated] = await propose_all(self._services.propose, parts)
         created: list[Created] = []
@@ -158,28 +155,31 @@ class Jobs:
         answer = messages.JobsCreated(results, self._services.applied_index)
         return Answered(answer, headers={APPLIED: MINIMAL} if minimal else {})
 
-    async def _build_all(self, asked: Sequence[messages.NewJob], request_id: str) -> list[Built]:
+    async def _read_batch(self, request: Request) -> tuple[str, list[Built]]:
+        """Its request id and its jobs. What was decoded ends here, while caches still hold it."""
+        body: messages.NewJobs = _many_jobs.decode(request.body, request.body_form)
+        request_id = read_request_id(request, body.request_id)
         builder = Builder(self._services, request_id)
         turns = self._turns
         jobs: list[Built] = []
-        for job, prefix in zip(asked, _PREFIXES, strict=False):
+        for job, prefix in zip(body.jobs, _PREFIXES, strict=False):
             built = builder.build(job, prefix)
             jobs.append(built)
             if (built.slow or len(jobs) % _QUICK == 0) and turns.clock() >= turns.ends_s:
                 await turns.share()
-        return jobs
+        return request_id, jobs
 
     async def _answer_all(
-        self, jobs: Sequence[Built], created: Sequence[Created], minimal: bool
+        self, jobs: list[Built], created: list[Created], minimal: bool
     ) -> list[messages.JobCreated]:
         """What became of each job; if `minimal`, of those that were not created, by their place."""
         turns = self._turns
         await turns.begin()
         results: list[messages.JobCreated] = []
-        for number, (built, verdict) in enumerate(zip(jobs, created, strict=True)):
+        for number, verdict in enumerate(created):
             if minimal and verdict.status is _CREATED:
                 continue
-            place = number if minimal else None
+            built, place = jobs[number], number if minimal else None
             fields: tuple[CreateStatus, int, int] = astuple(verdict)  # read more than once
             status, job_id, nominal_ms = fields
             if status in _EXISTING:
@@ -342,15 +342,14 @@ def _duplicate(field: str, job_id: str) -> DuplicateJob:
     return DuplicateJob(f"{field}: {detail}", errors=errors, job_id=job_id)
 
 
-def _split(jobs: Sequence[operations.NewJob]) -> Iterator[list[operations.NewJob]]:
+def _split(jobs: list[Built]) -> Iterator[list[operations.NewJob]]:
     """Runs of jobs that each fit one operation. The same batch always splits the same way."""
     part: list[operations.NewJob] = []
     size = 0
-    for job in jobs:
-        weight = weight_of(job)
-        if part and size + weight > MAX_OPERATION_BYTES:
+    for built in jobs:
+        if part and size + built.weight > MAX_OPERATION_BYTES:
             yield part
             part, size = [], 0
-        part.append(job)
-        size += weight
+        part.append(built.job)
+        size += built.weight
     yield part

@@ -51,11 +51,15 @@ class Proposals:
         self._commit: Final = commit
         self._clock: Final = clock
         self._observe_ms: Final = observe_ms
+        self._loop: asyncio.AbstractEventLoop | None = None
+        """To ask which loop runs is a system call each time."""
 
     async def propose(self, operation: AnyOperation) -> Any:
         """Put one operation into the log; its verdict, or one of the errors of consensus."""
         began = self._clock()
-        verdict = _Verdict(asyncio.get_running_loop().create_future())
+        if self._loop is None:
+            self._loop = asyncio.get_running_loop()
+        verdict = _Verdict(self._loop.create_future())
         self._commit.submit(
             operation,
             verdict,

@@ -11,7 +11,7 @@ import logging
 from collections import deque
 from http import HTTPStatus
 from types import SimpleNamespace
-from typing import NoReturn
+from typing import Final, NoReturn
 
 from httptools import (
     HttpParserCallbackError,
@@ -42,7 +42,7 @@ CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 _STATUS_LINES = {
     status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n" for status in HTTPStatus
 }
-_WITHOUT_LENGTH = (HTTPStatus.NO_CONTENT, HTTPStatus.NOT_MODIFIED)
+_WITHOUT_LENGTH: Final = frozenset({HTTPStatus.NO_CONTENT, HTTPStatus.NOT_MODIFIED})
 
 
 class Arrival:

@@ -21,11 +21,12 @@ _BLOCK: Final = 64
 class Fifo(Generic[T]):
     """Items in the order in which they were appended, taken from the left."""
 
-    __slots__ = ("_blocks", "_last", "_taken")
+    __slots__ = ("_blocks", "_first", "_last", "_taken")
 
     def __init__(self) -> None:
         self._last: list[T] = []
         self._blocks: deque[list[T]] = deque([self._last])
+        self._first = self._last
         self._taken = 0
         """How many items of the first block are gone."""
 
@@ -47,7 +48,7 @@ class Fifo(Generic[T]):
     @property
     def oldest(self) -> T:
         """The leftmost item; there must be one."""
-        return self._blocks[0][self._taken]
+        return self._first[self._taken]
 
     @property
     def newest(self) -> T:
@@ -57,7 +58,7 @@ class Fifo(Generic[T]):
     def take(self) -> T:
         """Remove the leftmost item; there must be one."""
         taken = self._taken
-        item = self._blocks[0][taken]
+        item = self._first[taken]
         self._taken = taken + 1
         if taken + 1 == _BLOCK:
             self._taken = 0
@@ -65,6 +66,7 @@ class Fifo(Generic[T]):
             if not self._blocks:
                 self._last = []
                 self._blocks.append(self._last)
+            self._first = self._blocks[0]
         return item
 
 

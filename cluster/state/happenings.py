@@ -78,7 +78,16 @@ class Happenings:
     them for each execution, on every node. A text is held once and goes by its place.
     """
 
-    __slots__ = ("_places", "_queue", "_queue_place", "_read", "_texts", "_written")
+    __slots__ = (
+        "_places",
+        "_queue",
+        "_queue_place",
+        "_read",
+        "_texts",
+        "_who",
+        "_who_place",
+        "_written",
+    )
 
     def __init__(self) -> None:
         """Nothing yet."""
@@ -89,6 +98,8 @@ class Happenings:
         self._places = {"": 0}
         self._queue = ""
         self._queue_place: i64 = 0
+        self._who = ""
+        self._who_place: i64 = 0
 
     @classmethod
     def unpack(cls, packed: bytes) -> Happenings:
@@ -127,7 +138,9 @@ class Happenings:
         if queue is not self._queue:
             self._queue, self._queue_place = queue, self._place_of(queue)
         write_i32_le(written, i32(self._queue_place))
-        write_i32_le(written, i32(self._place_of(who)) if who else 0)
+        if who is not self._who:
+            self._who, self._who_place = who, self._place_of(who) if who else 0
+        write_i32_le(written, i32(self._who_place))
         write_i32_le(written, i32(self._place_of(why)) if why else 0)
 
     def _place_of(self, text: str) -> i64:

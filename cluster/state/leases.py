@@ -79,15 +79,16 @@ def claim(store: Store, operation: Claim) -> list[int]:
             return [tokens_by_hold.get(hold, 0) for hold in wanted]
     worker, lease_ms = operation.worker[: limits.MAX_WORKER_CHARS], operation.lease_ms
     offered = operation.offered
-    tokens = [
-        token if _lease(store, job, nominal_ms, token, worker, lease_ms, offered) else 0
-        for (job, nominal_ms), token in zip(wanted, store.number_tokens(len(wanted)), strict=True)
-    ]
-    store.counters.claimed += len(tokens) - tokens.count(0)
-    if request_id:
-        granted = [token for token in tokens if token]
-        if granted:
-            store.claims.add(Granted(request_id, store.log_time_ms, granted))
+    token = store.number_tokens(len(wanted))
+    tokens: list[int] = []
+    for job, nominal_ms in wanted:
+        leased = _lease(store, job, nominal_ms, token, worker, lease_ms, offered)
+        tokens.append(token if leased else 0)
+        token += 1
+    granted = tokens if all(tokens) else [one for one in tokens if one]
+    store.counters.claimed += len(granted)
+    if request_id and granted:
+        store.claims.add(Granted(request_id, store.log_time_ms, granted))
     return tokens
 
 

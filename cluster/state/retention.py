@@ -37,10 +37,10 @@ def trim(store: Store) -> None:
 def _trim_finished(store: Store, steps: int) -> None:
     finished, settings = store.finished, store.settings
     newest_gone_ms = store.log_time_ms - settings.keep_finished_ms
-    count = len(finished)
+    most, count = settings.keep_finished, len(finished)
     for kept in range(count, max(count - steps, 0), -1):
         if (
-            kept <= settings.keep_finished
+            kept <= most
             and store.finished_bytes <= settings.keep_finished_bytes
             and finished.oldest.finished_ms > newest_gone_ms
         ):

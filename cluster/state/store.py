@@ -147,11 +147,11 @@ class Store:
         self._next_occurrence = min(self._next_occurrence + 1, highest)
         return self._next_occurrence
 
-    def number_tokens(self, count: int) -> range:
-        """That many new fencing tokens (rising)."""
+    def number_tokens(self, count: int) -> int:
+        """The first of that many new fencing tokens, which follow each other."""
         first = self._next_token
         self._next_token += count
-        return range(first, first + count)
+        return first
 
     def share_policy(self, policy: RetryPolicy) -> RetryPolicy:
         """Let jobs to come share this policy; returns it."""

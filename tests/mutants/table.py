@@ -14,6 +14,7 @@ import membership_rules
 import nominal_rules
 import operation_rules
 import option_rules
+import pace_rules
 import peer_rules
 import queue_rules
 import read_rules
@@ -31,6 +32,7 @@ MUTANTS = (
     *election_rules.RULES,
     *consensus_rules.RULES,
     *membership_rules.RULES,
+    *pace_rules.RULES,
     *peer_rules.RULES,
     *read_rules.RULES,
     *state_rules.RULES,

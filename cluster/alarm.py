@@ -1,0 +1,48 @@
+"""An alarm that rings within microseconds of its time: a timerfd of Linux, watched by the loop.
+
+Python has `os.timerfd_create` from 3.13 on; until that is the oldest, the C library is asked.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import os
+import struct
+import time
+from collections.abc import Callable
+
+_libc = ctypes.CDLL(None, use_errno=True)
+AVAILABLE = hasattr(_libc, "timerfd_create")
+"""Whether this system has such alarms."""
+
+_ABSOLUTE = 1
+"""TFD_TIMER_ABSTIME of timerfd_settime(2)."""
+_itimerspec = struct.Struct("4l").pack
+"""Seconds and nanoseconds of the interval, then of the first ring."""
+
+
+class KernelAlarm:
+    """Rings in the running loop, from its time on, until it is set anew. Raises OSError."""
+
+    def __init__(self, ring: Callable[[], None]) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._fd = _checked(_libc.timerfd_create(time.CLOCK_MONOTONIC, os.O_CLOEXEC))
+        self._loop.add_reader(self._fd, ring)
+
+    def set(self, at_ns: int) -> None:
+        """Ring at an instant of `time.monotonic_ns`, in place of any other; 0: never."""
+        when = _itimerspec(0, 0, *divmod(at_ns, 1_000_000_000))
+        _checked(_libc.timerfd_settime(self._fd, _ABSOLUTE, when, None))
+
+    def close(self) -> None:
+        """Give it back to the system."""
+        self._loop.remove_reader(self._fd)
+        os.close(self._fd)
+
+
+def _checked(result: int) -> int:
+    if result < 0:
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))
+    return result

@@ -1,0 +1,97 @@
+"""Timers ring as the wall clock's millisecond begins, whatever lies between the two clocks."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from timeball.cluster.dispatch.punctual import PunctualTimers
+
+MS = 1_000_000
+CLOSE_NS = 20_000
+offsets = st.integers(0, 2 * 10**18)
+
+
+class Clocks:
+    """Both clocks and an alarm, in virtual time."""
+
+    def __init__(self, offset_ns: int = 0) -> None:
+        self.now_ns, self.offset_ns = 1_000 * MS, offset_ns
+        self.at_ns = self.rings = self.held_up_ns = 0
+        self.timers = PunctualTimers(self._alarm, pytest.fail, lambda: self.now_ns, self.wall_ns)
+
+    def _alarm(self, ring):
+        self._ring = ring
+        return self
+
+    def wall_ns(self) -> int:
+        read_ns = self.now_ns + self.offset_ns
+        self.now_ns += self.held_up_ns
+        return read_ns
+
+    def set(self, at_ns: int) -> None:
+        self.at_ns = at_ns
+
+    def run(self) -> None:
+        while self.at_ns:
+            self.now_ns = max(self.now_ns, self.at_ns)
+            self.rings += 1
+            self._ring()
+
+    def wall_ns_after(self, delay_ms: int) -> int:
+        rung = []
+        self.timers.call_later(delay_ms, lambda: rung.append(self.wall_ns()))
+        self.run()
+        (wall_ns,) = rung
+        return wall_ns
+
+
+@given(offsets, st.integers(0, MS), st.integers(1, 5_000))
+def test_a_call_comes_as_a_millisecond_of_the_wall_clock_begins(offset_ns, later_ns, delay_ms):
+    clocks = Clocks(offset_ns)
+    clocks.now_ns += later_ns
+    began_ms = clocks.timers.monotonic_ms()
+    assert clocks.wall_ns_after(delay_ms) % MS <= CLOSE_NS
+    assert clocks.timers.monotonic_ms() == began_ms + delay_ms
+
+
+@given(offsets, offsets)
+def test_a_step_of_the_wall_clock_is_followed_and_sets_nothing_back(before_ns, after_ns):
+    clocks = Clocks(before_ns)
+    began_ms = clocks.timers.monotonic_ms()
+    clocks.offset_ns = after_ns
+    clocks.wall_ns_after(1_000)
+    assert clocks.timers.monotonic_ms() == began_ms + 1_000
+    assert clocks.wall_ns_after(1) % MS <= CLOSE_NS
+
+
+def test_to_be_held_up_between_two_clocks_is_not_taken_for_a_step():
+    clocks = Clocks()
+    clocks.held_up_ns = 300_000
+    clocks.wall_ns_after(1_000)
+    assert clocks.wall_ns_after(1) % MS <= CLOSE_NS
+
+
+@given(st.lists(st.tuples(st.integers(0, 9), st.booleans())))
+def test_calls_come_in_order_and_cancelled_ones_wake_once_at_most(calls):
+    clocks, rung = Clocks(), []
+    for number, (delay_ms, cancelled) in enumerate(calls):
+        call = clocks.timers.call_later(delay_ms, partial(rung.append, (delay_ms, number)))
+        if cancelled:
+            call.cancel()
+    clocks.run()
+    assert rung == sorted((ms, number) for number, (ms, gone) in enumerate(calls) if not gone)
+    assert clocks.rings <= len({ms for ms, _ in rung}) + 1
+
+
+def test_a_call_may_ask_for_another_and_one_that_raises_loses_none():
+    clocks, rung = Clocks(), []
+    clocks.timers.call_later(1, lambda: 1 // 0)
+    clocks.timers.call_later(1, lambda: clocks.timers.call_later(1, lambda: rung.append("last")))
+    with pytest.raises(ZeroDivisionError):
+        clocks.run()
+    clocks.run()
+    assert rung == ["last"]

@@ -1,0 +1,30 @@
+"""The kernel's alarm, for real."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import closing
+
+import pytest
+
+from timeball.cluster.alarm import KernelAlarm
+
+
+async def test_it_rings_not_before_its_time_and_until_it_is_set_anew():
+    rung: asyncio.Queue[int] = asyncio.Queue()
+    with closing(KernelAlarm(lambda: rung.put_nowait(time.monotonic_ns()))) as alarm:
+        at_ns = time.monotonic_ns() + 2_000_000
+        alarm.set(at_ns)
+        assert at_ns <= await rung.get() <= await rung.get()
+        alarm.set(0)
+        await asyncio.sleep(0)  # the loop may have seen it ring once more
+        before = rung.qsize()
+        for _ in range(5):
+            await asyncio.sleep(0)
+        assert rung.qsize() == before
+
+
+async def test_what_the_kernel_refuses_is_raised():
+    with closing(KernelAlarm(pytest.fail)) as alarm, pytest.raises(OSError, match="Invalid"):
+        alarm.set(-1)
