@@ -29,16 +29,20 @@ class KernelAlarm:
         self._loop = asyncio.get_running_loop()
         self._fd = _checked(_libc.timerfd_create(time.CLOCK_MONOTONIC, os.O_CLOEXEC))
         self._loop.add_reader(self._fd, ring)
+        self._closed = False
 
     def set(self, at_ns: int) -> None:
         """Ring at an instant of `time.monotonic_ns`, in place of any other; 0: never."""
         when = _itimerspec(0, 0, *divmod(at_ns, 1_000_000_000))
-        _checked(_libc.timerfd_settime(self._fd, _ABSOLUTE, when, None))
+        if not self._closed:  # else the number may be another file's by now
+            _checked(_libc.timerfd_settime(self._fd, _ABSOLUTE, when, None))
 
     def close(self) -> None:
-        """Give it back to the system."""
-        self._loop.remove_reader(self._fd)
-        os.close(self._fd)
+        """Give it back to the system; it never rings again."""
+        if not self._closed:
+            self._closed = True
+            self._loop.remove_reader(self._fd)
+            os.close(self._fd)
 
 
 def _checked(result: int) -> int:

@@ -53,7 +53,7 @@ READY_LAG = 100
 """A node is ready while at most so many entries that it knows to be committed are not applied."""
 OFFICE_RETRY_S = 0.05
 """The pause before a new leader whose first operation failed proposes it again."""
-EXECUTIONS_BOUND = 375
+EXECUTIONS_BOUND = 500
 """Of one claim, and of all that one entry binds: half of a full one. A third would do if nothing
 had piled up; what has must be taken up faster than new jobs come in."""
 DISPATCH = DispatchSettings(

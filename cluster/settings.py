@@ -97,9 +97,9 @@ class Process(_Table, frozen=True):
     commit_spacing_ms: Annotated[int, Meta(ge=0, le=1_000)] = 5
     """The least time between two entries of the log; two fifths of it after one that held next to
     nothing, or was full. An idle cluster writes at once."""
-    commit_entry_items: Annotated[int, Meta(ge=250, le=4_096)] = 750
+    commit_entry_items: Annotated[int, Meta(ge=250, le=4_096)] = 1_000
     """The most jobs, leases and ends of executions in one entry; down to 250 of them where it takes
-    more than 3 ms to apply these."""
+    more than 4 ms to apply these."""
     min_free_mib: Annotated[int, Meta(ge=1, le=1_000_000)] = 256
     """With less room on the disk of `data_dir`, in MiB, the node neither leads nor takes writes."""
     connections_per_peer: Annotated[int, Meta(ge=1, le=10_000)] = 4_000

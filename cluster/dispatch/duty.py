@@ -27,6 +27,7 @@ from timeball.cluster.dispatch.seams import (
     Instruments,
     Timers,
 )
+from timeball.cluster.state.limits import MAX_LEAD_MS
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.overlap import waits
 from timeball.cluster.state.records import Execution, ExecutionState, Job
@@ -175,19 +176,28 @@ class Duty:
                 yield bound
             # While log-time is ahead of the clock, nobody can say when the next is due.
             if wall_ms >= log_time_ms and self.claims.to_spare:
-                until_ms = now_ms + self._settings.lead_ms
+                until_ms = now_ms + self._lead_ms()
                 span_ms = self._span_ms()
                 self._led_to_ms = until_ms - span_ms
                 coming = self._coming(now_ms, until_ms)
                 yield from self.claims.bind_ahead(coming, now_ms, until_ms, span_ms, room)
 
+    def _busy(self) -> float:
+        """0 while entries are up to a quarter full, 1 from three quarters on."""
+        return min(max(2 * self._commit.load - 0.5, 0.0), 1.0)
+
+    def _lead_ms(self) -> int:
+        """How long before its due time an execution may be leased."""
+        growth = self._settings.lead_growth * self._busy()
+        return min(round(self._settings.lead_ms * (1 + growth)), MAX_LEAD_MS)
+
     def _span_ms(self) -> int:
         """How far apart the due times of what is leased to one claim ahead of time may lie.
 
-        The first waits for the last, so it is no further than need be before entries are half full.
+        The first waits for the last, so it is no further than need be unless the node is busy.
         """
         least, most = self._settings.lead_span_ms, self._settings.lead_span_most_ms
-        return least + round((most - least) * max(0.0, 2 * self._commit.load - 1))
+        return least + round((most - least) * self._busy())
 
     def _coming(self, now_ms: int, until_ms: int) -> Iterator[list[Execution]]:
         """What comes due by then, instant by instant; nothing while more is due now."""
@@ -416,7 +426,7 @@ class Duty:
         if due_ms is None or due_ms <= self._led_to_ms:
             return due_ms
         # What the span lets wait is leased together with what comes next.
-        look_ms = due_ms - max(self._settings.lead_ms - self._span_ms(), 0)
+        look_ms = due_ms - max(self._lead_ms() - self._span_ms(), 0)
         if look_ms > now_ms:
             return look_ms
         if self.claims.to_spare:

@@ -79,11 +79,14 @@ class DispatchSettings(msgspec.Struct, frozen=True, kw_only=True):
     lead_ms: int = 20
     """How long before its due time an execution may be leased to a claim that waits, so that
     the lease is committed by then; 0: not before. It should cover a commit."""
+    lead_growth: int = 2
+    """A busy node adds up to so many times that, as far as the state grants it. Its commits take
+    longer, and what misses its lead takes the dearer way through the ready queue."""
     lead_span_ms: int = 1
     """Executions leased ahead go to one claim if their due times lie no further apart: it is
-    answered at the last of them. So far while entries are up to half full …"""
+    answered at the last of them. So far on a node with little to do …"""
     lead_span_most_ms: int = 5
-    """… and so far when they are full: a claim costs the more, the busier the node is."""
+    """… and so far on a busy one, where a claim is dear."""
     at_once_ms: int = 100
     """How long a claim that does not want to wait has for its entry, when there is work."""
     catch_up_grace_ms: int = 10_000

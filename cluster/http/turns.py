@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-LONGEST_TURN_S = 0.005
+LONGEST_TURN_S = 0.002
 """A heartbeat is late by at most this, and what is done between two looks at the clock."""
 
 

@@ -11,6 +11,7 @@ The engine is driven from one event loop: a message, a proposal or a coarse tick
 writes in one turn of the loop is made durable together at the start of the next: the leader's
 messages have left by then, and a follower has gathered all that lay in its sockets. A follower
 applies in the turn after that: the leader waits for its acknowledgement, nobody for its state.
+A busy leader syncs less often (see `syncing`).
 """
 
 from __future__ import annotations

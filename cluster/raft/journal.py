@@ -11,7 +11,7 @@ A record's CRC covers everything behind it. `sync` writes what was appended sinc
 one write and makes it durable by one fdatasync: a batch. The flag BATCH_START marks its first
 record.
 
-Damage. Nothing that a batch holds is vouched for (acknowledged, counted, answered) before its
+Damage. Nothing that a batch holds is vouched for (acknowledged, counted as a copy) before its
 sync has returned, and the next batch is written only after that. So a bad record with no later
 batch behind it is a torn tail: nobody relies on it, it is cut with a warning, and the leader sends
 it again. The node refuses to start and names the file when the bad record was vouched for: a later
@@ -220,6 +220,8 @@ class Journal:
         self._directory = directory
         self._segment_bytes = segment_bytes
         self._step_bytes = step_bytes
+        self._ahead_bytes = step_bytes // 2
+        """Zeros to have ready: for a batch like the last, of two steps at most, and some more."""
         self._segments: list[_Segment] = []
         self._unwritten: list[Entry] = []
         self._last_index = 0
@@ -377,6 +379,7 @@ class Journal:
         self._unwritten.clear()
         self._durable_index = self._last_index
         self._durable_term = self._last_term
+        self._ahead_bytes = min(len(batch), 2 * self._step_bytes) + self._step_bytes // 2
         return len(batch)
 
     @property
@@ -416,12 +419,12 @@ class Journal:
         if not self._segments:
             return False  # the journal is closed
         file = self._segments[-1].file
-        return file.end < self._segment_bytes and file.lacks(self._step_bytes // 2)
+        return file.end < self._segment_bytes and file.lacks(self._ahead_bytes)
 
     def prepare(self) -> None:
         """Add the zeros that the next batches will need, before they come."""
         if self.wants_zeros:
-            self._segments[-1].file.reserve(self._step_bytes // 2)
+            self._segments[-1].file.reserve(self._ahead_bytes)
 
     def reserve(self) -> None:
         """Try whether there is room for more; DiskFull when there is none."""

@@ -80,7 +80,7 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     """Entries on their way to one follower."""
 
     max_apply_per_turn: int = 256
-    max_apply_s: float = 0.005
+    max_apply_s: float = 0.002
     """Entries applied before the event loop gets its turn: so many, and no more after this."""
 
     segment_bytes: int = 64 * 1024 * 1024
@@ -196,7 +196,7 @@ class CommitSettings(msgspec.Struct, frozen=True, kw_only=True):
     """Items of one entry, at most. An operation that weighs more has an entry of its own."""
     entry_weight_least: int = 250
     """What an entry may always hold, where that is less."""
-    entry_apply_s: float = 0.003
+    entry_apply_s: float = 0.004
     """Between the two, an entry holds what can be applied in this time, by what the latest ones
     took: it holds up the loop of each node for so long."""
 

@@ -175,9 +175,9 @@ async def test_a_cluster_goes_on_from_the_one_disk_that_is_left(cluster: LocalCl
     await load.end()
     survivor, *lost = cluster.names
     await cluster.caught_up([survivor])  # what it has not received would be lost
-    for name in cluster.names:
-        await cluster.kill(name)
+    assert await cluster.stop_node(survivor) == 0  # so would what it has not synced, if it leads
     for name in lost:
+        await cluster.kill(name)
         empty(cluster, name)
     asked = ("recover", "--config", str(cluster.config), "--survivor", survivor)
     refused = CliRunner().invoke(main, asked)

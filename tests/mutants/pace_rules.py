@@ -1,4 +1,4 @@
-"""Rules of when things are done: a leader's own syncs, and its timers."""
+"""Rules of when things are done: a leader's lead, its own syncs, and its timers."""
 
 from mutant import Mutant
 
@@ -10,6 +10,14 @@ KEEP_UP = "test_followers_that_keep_up_commit_without_a_sync_of_their_leader"
 STANDS_IN = "test_a_leader_stands_in_for_a_follower_until_that_has_caught_up"
 
 RULES = (
+    Mutant(
+        "lead-never-grows",
+        "A busy leader leases further ahead.",
+        "cluster/dispatch/duty.py::Duty._lead_ms",
+        "(1 + growth)",
+        "1",
+        ["test_the_busier_the_log_the_longer_the_lead"],
+    ),
     Mutant(
         "leader-never-syncs",
         "A busy leader syncs now and then.",

@@ -262,6 +262,21 @@ def test_raft07_zeros_are_added_before_they_are_needed():
     assert not journal.wants_zeros
 
 
+def test_batches_beyond_a_step_find_their_zeros_too():
+    disk = SimDisk()
+    journal = Journal(disk, DIR, 10**6, 4096)
+    journal.open(MemoryLog())
+    journal.reset(0, 0)
+    syncs = []
+    for index in range(1, 10):
+        before = disk.syncs
+        journal.append(Entry(b"x" * 9_000, index, 1))
+        journal.sync()
+        syncs.append(disk.syncs - before)
+        journal.prepare()
+    assert syncs[1:] == [1] * 8
+
+
 def test_raft07_a_segment_that_is_over_gets_no_more_zeros():
     disk = SimDisk()
     journal = Journal(disk, DIR, 1000, 4096)

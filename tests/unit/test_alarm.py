@@ -28,3 +28,14 @@ async def test_it_rings_not_before_its_time_and_until_it_is_set_anew():
 async def test_what_the_kernel_refuses_is_raised():
     with closing(KernelAlarm(pytest.fail)) as alarm, pytest.raises(OSError, match="Invalid"):
         alarm.set(-1)
+
+
+async def test_one_that_is_closed_leaves_the_next_alone():
+    rung = asyncio.Event()
+    former = KernelAlarm(pytest.fail)
+    former.close()
+    with closing(KernelAlarm(rung.set)) as alarm:
+        alarm.set(1)
+        former.set(0)
+        former.close()
+        assert await rung.wait()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 from collections.abc import Callable
 from typing import Any
 
@@ -269,6 +270,22 @@ def test_claims_wait_on_every_line_each_under_its_own_request_id() -> None:
         *("run-w0-0000000001", "run-w0-0000000003", "run-w0-0000000002"),
     ]
     assert {(claim.queue, claim.max_executions) for claim in claims} == {("bench", 10)}
+
+
+async def test_requests_leave_nothing_to_the_collector_which_generators_have_off() -> None:
+    bench, line = Bench(reporters=1), FakeLine(lambda *_: (200, created([])))
+    submitter = Submitter(make_plan(), 0, START_MS, [line], Later())
+    while gc.collect():  # what other tests have left may take more than one
+        pass
+    gc.disable()
+    try:
+        await submitter.submit_all()
+        bench.deliver(0)
+        bench.later.ring()
+        bench.accept(bench.reporters[0])
+        assert gc.collect() == 0
+    finally:
+        gc.enable()
 
 
 def test_a_claim_that_finds_no_room_is_repeated_later() -> None:

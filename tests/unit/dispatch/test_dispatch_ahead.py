@@ -130,7 +130,7 @@ async def test_what_is_due_within_the_span_goes_to_one_claim_at_the_last_of_it(w
 
 
 @pytest.mark.parametrize(
-    ("load", "spans"), [(0.0, [1, 1, 1]), (0.5, [1, 1, 1]), (0.75, [2, 1]), (0.999, [3])]
+    ("load", "spans"), [(0.0, [1, 1, 1]), (0.25, [1, 1, 1]), (0.5, [2, 1]), (0.75, [3])]
 )
 async def test_the_busier_the_log_the_longer_the_span_that_goes_to_one_claim(world, load, spans):
     await world.lead(2, lead_span_ms=1, lead_span_most_ms=5)
@@ -142,6 +142,23 @@ async def test_the_busier_the_log_the_longer_the_span_that_goes_to_one_claim(wor
     granted = [names(task.result()) for task in tasks if task.done()]
     assert [len(each) for each in granted] == spans
     assert [hold for each in granted for hold in each] == holds
+
+
+@pytest.mark.parametrize(
+    ("lead_ms", "load", "leased"), [(20, 0.25, 1), (20, 0.5, 2), (20, 1.0, 3), (90, 1.0, 4)]
+)
+async def test_the_busier_the_log_the_longer_the_lead(world, lead_ms, load, leased):
+    await world.lead(2, lead_ms=lead_ms)
+    world.commit.load = load
+    holds = await jobs_in(world, 15, 35, 55, 65, MAX_LEAD_MS + 10)
+    first, *_ = await asking(world, 6, n=10)
+    await world.job(queue="other")
+    assert states(world, holds) == [LEASED] * leased + [SCHEDULED] * (5 - leased)
+    assert sum(len(claims_of(entry)) for entry in world.commit.entries) == leased, "none refused"
+    await world.pass_ms(14)
+    assert not first.done()
+    await world.pass_ms(1)
+    assert names(first.result()) == holds[:1]
 
 
 async def test_of_more_than_the_claims_can_take_nothing_is_leased_before_its_order_is_known(world):
