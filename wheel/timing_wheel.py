@@ -110,6 +110,8 @@ class TimingWheel(Generic[T]):
         "_count",
         "_instants",
         "_late",
+        "_latest",
+        "_latest_ms",
         "_moves_limit",
         "_occupied",
         "_run",
@@ -129,6 +131,9 @@ class TimingWheel(Generic[T]):
         self._moves_limit = moves_limit
         self._count = 0
         self._instants: dict[int, dict[Timer, T]] = {}  # none of them empty
+        # The instant that was used last, unless it is gone (then this one is empty).
+        self._latest: dict[Timer, T] = {}
+        self._latest_ms = 0
         # Instants before _time are in the late heap, those in slots and blocks at or after it.
         self._time = now_ms
         self._occupied = 0
@@ -161,7 +166,7 @@ class TimingWheel(Generic[T]):
         Any integer is a valid due time: past, negative, or far beyond the levels.
         """
         timer: Timer = Timer(due_ms)
-        instant = self._instants.get(due_ms)
+        instant = self._instant(due_ms)
         if instant is None:
             instant = self._instants[due_ms] = {}
             self._enter(due_ms)
@@ -172,7 +177,7 @@ class TimingWheel(Generic[T]):
     def cancel(self, timer: Timer) -> bool:
         """Take the timer's item out; False if it has fired or was cancelled before."""
         due_ms = timer.due_ms
-        instant = self._instants.get(due_ms)
+        instant = self._instant(due_ms)
         if instant is None or timer not in instant:
             return False
         del instant[timer]
@@ -227,6 +232,15 @@ class TimingWheel(Generic[T]):
                 return late[0]
             heappop(late)
         return self._time if self._cascading else self._earliest()[1]
+
+    def _instant(self, due_ms: int) -> dict[Timer, T] | None:
+        """The items due then; those that come and go together are mostly due together."""
+        if due_ms == self._latest_ms and self._latest:
+            return self._latest
+        instant = self._instants.get(due_ms)
+        if instant is not None:
+            self._latest, self._latest_ms = instant, due_ms
+        return instant
 
     def _enter(self, due_ms: int) -> None:
         """Find an instant its place."""
@@ -314,6 +328,7 @@ class TimingWheel(Generic[T]):
             fired += self._first_of(due_ms, instant, room)
             return False
         fired += instant.values()
+        instant.clear()
         del self._instants[due_ms]
         if due_ms == self._run_due_ms:
             self._run, self._run_due_ms = iter(()), None

@@ -18,7 +18,7 @@ from timeball.cluster.http.paging import read_query
 from timeball.cluster.http.problems import cluster_full
 from timeball.cluster.http.routes import Route
 from timeball.cluster.http.services import Services
-from timeball.cluster.http.views import delivery
+from timeball.cluster.http.views import deliveries
 from timeball.cluster.http.workers import instruction_of
 from timeball.cluster.state import operations
 
@@ -69,16 +69,12 @@ class Claims:
             )
         except TooManyClaims as error:
             raise cluster_full(str(error)) from error
-        form = request.answer_form
-        deliveries = [
-            delivery(grant.execution, grant.token, grant.attempt, grant.lease_ms, form)
-            for grant in grants
-        ]
+        told = deliveries(grants, request.answer_form)
         instruction = None
         if instructions := self._services.state.instructions:
             instruction = instruction_of(instructions, body.worker)
         return Answered(
-            message=messages.Claimed(request_id, deliveries, instruction),
+            message=messages.Claimed(request_id, told, instruction),
             undelivered=(lambda: dispatcher.release_unused(grants)) if grants else None,
         )
 

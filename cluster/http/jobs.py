@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
-from msgspec.structs import astuple
-
 from timeball.client import messages
 from timeball.client.errors import (
     DuplicateJob,
@@ -58,8 +56,9 @@ from timeball.cluster.http.services import Services, propose_all
 from timeball.cluster.http.turns import Turns
 from timeball.cluster.http.views import JOB_STATES, job_view
 from timeball.cluster.state import operations
+from timeball.cluster.state.created import Created, CreateStatus
 from timeball.cluster.state.records import Job
-from timeball.cluster.state.verdicts import CancelStatus, Created, CreateStatus, JobsCreated
+from timeball.cluster.state.verdicts import CancelStatus, JobsCreated
 
 MAX_OPERATION_BYTES: Final = 256 * 1024
 """A batch beyond this travels as several operations: an entry of the log is bounded."""
@@ -132,7 +131,7 @@ class Jobs:
         created = _matched(verdict, 1)[0]
         if created.status not in _EXISTING:
             raise _refusal(created, "", built.over)
-        answer = self._created(built, created.status, created.job, created.nominal_ms)
+        answer = self._created(built, created)
         is_new = created.status is _CREATED and not verdict.repeated
         return Answered(answer, 201 if is_new else 200, {"Location": f"/v1/jobs/{answer.job_id}"})
 
@@ -180,10 +179,8 @@ class Jobs:
             if minimal and verdict.status is _CREATED:
                 continue
             built, place = jobs[number], number if minimal else None
-            fields: tuple[CreateStatus, int, int] = astuple(verdict)  # read more than once
-            status, job_id, nominal_ms = fields
-            if status in _EXISTING:
-                results.append(self._created(built, status, job_id, nominal_ms, place))
+            if verdict.status in _EXISTING:
+                results.append(self._created(built, verdict, place))
             else:
                 problem = _refusal(verdict, _PREFIXES[number], built.over).problem()
                 results.append(_JobCreated(status="refused", problem=problem, place=place))
@@ -277,13 +274,9 @@ class Jobs:
         )
 
     def _created(
-        self,
-        built: Built,
-        status: CreateStatus,
-        job: int,
-        nominal_ms: int,
-        place: int | None = None,
+        self, built: Built, verdict: Created, place: int | None = None
     ) -> messages.JobCreated:
+        job, nominal_ms = verdict.job, verdict.nominal_ms
         # A repeat may tell of an earlier job, whose timetable has another anchor.
         kept = self._services.state.job(job) if built.recurs else None
         if kept is not None and kept.timetable is not None:
@@ -292,7 +285,7 @@ class Jobs:
             fires = [render_instant(nominal_ms)]
         job_id = str(job)
         return _JobCreated(
-            "created" if status is _CREATED else "duplicate",
+            "created" if verdict.status is _CREATED else "duplicate",
             job_id,
             encode_execution_id(job_id, nominal_ms),
             fires,

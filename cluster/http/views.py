@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final, Literal, cast
 
 from timeball.client import messages
+from timeball.cluster.dispatch.leases import Lease
 from timeball.cluster.http.exchange import Form
 from timeball.cluster.http.identity import encode_execution_id
 from timeball.cluster.http.instants import render_instant, render_optional
@@ -29,6 +30,7 @@ from timeball.cluster.state.records import (
     retry_of,
     timeout_of,
 )
+from timeball.cluster.state.usual import DEFAULT_POLICY
 from timeball.cluster.state.values import AttemptError
 
 JOB_STATES: Final[dict[str, JobState]] = {state.name.lower(): state for state in JobState}
@@ -231,24 +233,34 @@ def execution_view(execution: Execution, form: Form, now_ms: int) -> messages.Ex
     )
 
 
-def delivery(
-    execution: Execution, token: int, attempt: int, lease_ms: int, form: Form
-) -> messages.Delivery:
-    """A granted lease, as its worker receives it."""
-    job = execution.job
-    job_id = str(job.id)
-    identity = encode_execution_id(job_id, execution.nominal_ms)
-    return _Delivery(
-        identity,
-        job_id,
-        job.queue,
-        token,
-        attempt,
-        retry_of(execution).max_attempts,
-        execution.nominal_ms,
-        execution.due_ms,
-        lease_ms,
-        timeout_of(execution),
-        identity,
-        show_value(payload_of(execution), form),
-    )
+def deliveries(leases: list[Lease], form: Form) -> list[messages.Delivery]:
+    """Granted leases, as their worker receives them; neighbours mostly share time and policy."""
+    told: list[messages.Delivery] = []
+    nominal_ms, id_ending = -1, ""
+    policy, max_attempts = DEFAULT_POLICY, DEFAULT_POLICY.max_attempts
+    for lease in leases:
+        execution = lease.execution
+        if execution.nominal_ms != nominal_ms:
+            nominal_ms = execution.nominal_ms
+            id_ending = encode_execution_id("", nominal_ms)
+        if retry_of(execution) is not policy:
+            policy = retry_of(execution)
+            max_attempts = policy.max_attempts
+        job_id = str(execution.job.id)
+        identity = job_id + id_ending
+        delivery = _Delivery(
+            identity,
+            job_id,
+            execution.job.queue,
+            lease.token,
+            lease.attempt,
+            max_attempts,
+            nominal_ms,
+            execution.due_ms,
+            lease.lease_ms,
+            timeout_of(execution),
+            identity,
+            show_value(payload_of(execution), form),
+        )
+        told.append(delivery)
+    return told

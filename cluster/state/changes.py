@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from timeball.cluster.state import limits
+from timeball.cluster.state.created import CreateStatus
 from timeball.cluster.state.expiry import expires_by
 from timeball.cluster.state.happenings import Happened
 from timeball.cluster.state.jitter import jitter_offset
@@ -27,7 +28,7 @@ from timeball.cluster.state.timetables import find_timetable, skip_expired_of, s
 from timeball.cluster.state.transitions import TERMINAL, Event
 from timeball.cluster.state.usual import DEFAULT_POLICY, NO_OPTIONS
 from timeball.cluster.state.values import Definition
-from timeball.cluster.state.verdicts import Changed, ChangeStatus, CreateStatus
+from timeball.cluster.state.verdicts import Changed, ChangeStatus
 from timeball.wheel import PRIORITIES
 
 _SCHEDULED: Final = ExecutionState.SCHEDULED

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
+from timeball.cluster.state.created import CreateStatus
 from timeball.cluster.state.levels import FIRST_LEVEL
 from timeball.cluster.state.operations import (
     ClusterSettings,
@@ -20,7 +21,6 @@ from timeball.cluster.state.operations import (
 from timeball.cluster.state.queue_settings import QueueSettings
 from timeball.cluster.state.records import ExecutionState, JobState, Origin, Outcome
 from timeball.cluster.state.values import AttemptError, Definition
-from timeball.cluster.state.verdicts import Created
 
 MAGIC = "timeball-state"
 VERSION = 7
@@ -162,12 +162,20 @@ class KeyRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     window_ms: int
 
 
+class CreatedRecord(msgspec.Struct, frozen=True, gc=False):
+    """One job's answer as dumped: the fields of `Created`."""
+
+    status: CreateStatus
+    job: int
+    nominal_ms: int
+
+
 class RequestRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A remembered request as dumped: the fields of `Request`."""
 
     key: str
     since_ms: int
-    answer: list[Created]
+    answer: list[CreatedRecord]
     of_trigger: bool = False
 
 

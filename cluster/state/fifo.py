@@ -69,6 +69,19 @@ class Fifo(Generic[T]):
             self._first = self._blocks[0]
         return item
 
+    def take_many(self, count: int) -> list[T]:
+        """Remove the leftmost items; there must be so many.
+
+        By slices: what no cache holds is fetched side by side then, not one after the other.
+        """
+        items: list[T] = []
+        while len(items) < count:
+            last = min(self._taken + count - len(items), _BLOCK) - 1
+            items += self._first[self._taken : last]
+            self._taken = last
+            items.append(self.take())
+        return items
+
 
 def _read(blocks: list[list[T]], start: int, end: int) -> Iterator[T]:
     blocks.reverse()

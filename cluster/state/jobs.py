@@ -7,6 +7,7 @@ from typing import Final, TypeAlias
 from msgspec.structs import astuple
 
 from timeball.cluster.state import limits
+from timeball.cluster.state.created import Created, CreateStatus
 from timeball.cluster.state.happenings import Happened
 from timeball.cluster.state.jitter import jitter_offset
 from timeball.cluster.state.keys import UNTIL_ENDED, Key, key_name, short_fingerprint
@@ -31,7 +32,7 @@ from timeball.cluster.state.soundness import (
 from timeball.cluster.state.store import NO_EXECUTIONS, Store
 from timeball.cluster.state.transitions import Event
 from timeball.cluster.state.usual import DEFAULT_POLICY, NO_OPTIONS, PLAIN_KEY
-from timeball.cluster.state.verdicts import CancelStatus, Created, CreateStatus, JobsCreated
+from timeball.cluster.state.verdicts import CancelStatus, JobsCreated
 from timeball.wheel import PRIORITIES
 
 _CREATED: Final = CreateStatus.CREATED

@@ -13,11 +13,10 @@ from collections.abc import Iterator
 from typing import Final, Generic, TypeVar
 
 from librt.strings import BytesWriter, read_i64_le, write_i64_le
-from msgspec.structs import astuple
 from mypy_extensions import mypyc_attr
 
+from timeball.cluster.state.created import Created, CreateStatus
 from timeball.cluster.state.fifo import Fifo
-from timeball.cluster.state.verdicts import Created, CreateStatus
 
 _SHARDS: Final = 64
 _STATUSES: Final = {int(status): status for status in CreateStatus}
@@ -60,11 +59,10 @@ class Request(Remembered):
     ) -> None:
         numbers = BytesWriter()
         for created in answer:
-            fields: tuple[int, int, int] = astuple(created)
-            status, job, nominal_ms = fields
+            status: int = created.status
             write_i64_le(numbers, status)
-            write_i64_le(numbers, job)
-            write_i64_le(numbers, nominal_ms)
+            write_i64_le(numbers, created.job)
+            write_i64_le(numbers, created.nominal_ms)
         super().__init__(key, since_ms, numbers.getvalue())
         self.of_trigger = of_trigger
 

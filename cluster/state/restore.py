@@ -10,6 +10,7 @@ import msgspec
 from mypy_extensions import mypyc_attr
 
 from timeball.cluster.state import limits
+from timeball.cluster.state.created import Created
 from timeball.cluster.state.dumped import (
     CONFIGURED,
     DEAD,
@@ -485,8 +486,9 @@ class Loader:
 
 
 def _request(record: RequestRecord) -> Request:
+    answer = [Created(one.status, one.job, one.nominal_ms) for one in record.answer]
     try:
-        return Request(record.key, record.since_ms, record.answer, record.of_trigger)
+        return Request(record.key, record.since_ms, answer, record.of_trigger)
     except ValueError:
         _refuse(f"the answer to request {record.key!r} is none")
 

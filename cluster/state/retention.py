@@ -37,25 +37,25 @@ def trim(store: Store) -> None:
 def _trim_finished(store: Store, steps: int) -> None:
     finished, settings = store.finished, store.settings
     newest_gone_ms = store.log_time_ms - settings.keep_finished_ms
-    most, count = settings.keep_finished, len(finished)
-    for kept in range(count, max(count - steps, 0), -1):
+    too_many = min(max(len(finished) - settings.keep_finished, 0), steps)
+    _drop(store, finished.take_many(too_many))
+    for _ in range(min(steps - too_many, len(finished))):
         if (
-            kept <= most
-            and store.finished_bytes <= settings.keep_finished_bytes
+            store.finished_bytes <= settings.keep_finished_bytes
             and finished.oldest.finished_ms > newest_gone_ms
         ):
             return
-        _drop(store, finished.take())
+        _drop(store, [finished.take()])
 
 
-def _drop(store: Store, ended: Execution | EndedJob) -> None:
-    if type(ended) is Execution:
-        store.finished_bytes -= kept_bytes(ended)
-        store.drop_execution(ended)
-    else:
-        assert isinstance(ended, EndedJob)
-        store.finished_bytes -= kept_bytes(ended.job)
-        store.drop_job(ended.job)
+def _drop(store: Store, records: list[Execution | EndedJob]) -> None:
+    for ended in records:
+        store.finished_bytes -= kept_bytes(ended if isinstance(ended, Execution) else ended.job)
+    for ended in records:
+        if isinstance(ended, Execution):
+            store.drop_execution(ended)
+        else:
+            store.drop_job(ended.job)
 
 
 def _trim_instructions(store: Store, steps: int) -> None:

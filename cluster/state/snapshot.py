@@ -40,6 +40,7 @@ from timeball.cluster.state.dumped import (
     QUEUES,
     REQUESTS,
     VERSION,
+    CreatedRecord,
     Header,
     RecurrenceRecord,
 )
@@ -268,7 +269,10 @@ class Dump:
         for key in self._keys:
             yield KEYS, _encode(_key_fields(key))
         for request in self._requests:
-            told = (request.key, request.since_ms, request.answer(), request.of_trigger)
+            answer = [
+                CreatedRecord(one.status, one.job, one.nominal_ms) for one in request.answer()
+            ]
+            told = (request.key, request.since_ms, answer, request.of_trigger)
             yield REQUESTS, _encode(told)
         for claim in self._claims:
             yield CLAIMS, _encode((claim.key, claim.since_ms, claim.numbers()))

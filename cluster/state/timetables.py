@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from timeball.cluster.state import budget, limits
+from timeball.cluster.state.created import Created, CreateStatus
 from timeball.cluster.state.expiry import expires_by
 from timeball.cluster.state.happenings import Happened
 from timeball.cluster.state.jitter import jitter_offset
@@ -40,8 +41,6 @@ from timeball.cluster.state.verdicts import (
     Backfilled,
     Changed,
     ChangeStatus,
-    Created,
-    CreateStatus,
     Moved,
     Triggered,
     TriggerStatus,

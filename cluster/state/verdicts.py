@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 import msgspec
 
+from timeball.cluster.state.created import Created
 from timeball.cluster.state.queue_settings import (
     QueueSettings,
 )
@@ -35,36 +36,6 @@ class Verdict(enum.IntEnum):
     """A replay of an execution of a job that had ended, and whose key another job has by now."""
     EXPIRED = 9
     """A replay of an execution that has expired: no attempt of it may begin any more."""
-
-
-class CreateStatus(enum.IntEnum):
-    """What became of one job of a `CreateJobs`."""
-
-    CREATED = 0
-    DUPLICATE = 1
-    """The idempotency key is known with the same fingerprint: the first job again."""
-    KEY_REUSED = 2
-    """The idempotency key is known with another fingerprint; nothing was created."""
-    FULL = 3
-    """The cluster holds as many pending executions, or queues, as it may."""
-    INVALID = 4
-    """The definition is beyond the limits of the state (see `limits`); nothing was created."""
-    REJECTED = 5
-    """As `DUPLICATE`, but the request wants none: the job that has the key."""
-    KEYS_FULL = 6
-    """As many keys are held until their jobs end as may be; nothing was created."""
-    TOO_MANY_REQUIREMENTS = 7
-    """The jobs of the queue require as many different sets of tags as they may."""
-    DRAINING = 8
-    """The queue is draining; nothing was created."""
-
-
-class Created(msgspec.Struct, frozen=True, gc=False):
-    """One job's answer: its status, job id and first nominal time (0 when none)."""
-
-    status: CreateStatus
-    job: int
-    nominal_ms: int
 
 
 class CancelStatus(enum.IntEnum):

@@ -84,8 +84,8 @@ RULES = (
         "finished-bytes-without-bound",
         "What is finished is bounded in bytes, not only in number and age.",
         f"{RETENTION}::_trim_finished",
-        "and store.finished_bytes <= settings.keep_finished_bytes",
-        "",
+        "store.finished_bytes <= settings.keep_finished_bytes",
+        "True",
         ["test_finished_executions_are_kept_up_to_their_bytes_oldest_out"],
     ),
     Mutant(

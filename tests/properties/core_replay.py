@@ -109,7 +109,7 @@ def tell(applied: Applied) -> str:
     ]
     # The numbers of what happened are numbers in one build, and members of enums in the other.
     happened = [[str(part) for part in map(_plain, one)] for one in applied.happened]
-    encoded = [msgspec.msgpack.encode(verdict) for verdict in applied.verdicts]
+    encoded = [msgspec.msgpack.encode(verdict, enc_hook=repr) for verdict in applied.verdicts]
     return repr(
         (
             *(applied.halt, applied.previous, applied.verdicts, encoded, touched),

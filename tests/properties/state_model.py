@@ -6,6 +6,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from fractions import Fraction
 
+from timeball.cluster.state.created import CreateStatus
 from timeball.cluster.state.jitter import jitter_offset
 from timeball.cluster.state.limits import ATTEMPTS_KEPT, MAX_LEAD_MS
 from timeball.cluster.state.operations import (
@@ -33,7 +34,6 @@ from timeball.cluster.state.verdicts import (
     CancelStatus,
     Changed,
     ChangeStatus,
-    CreateStatus,
     Moved,
     QueueConfigured,
     Triggered,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from timeball.cluster.state.created import CreateStatus
 from timeball.cluster.state.jitter import jitter_offset
 from timeball.cluster.state.limits import MAX_PAYLOAD_BYTES, MAX_TIME_MS
 from timeball.cluster.state.operations import (
@@ -22,7 +23,7 @@ from timeball.cluster.state.operations import (
 )
 from timeball.cluster.state.records import ExecutionState, JobState, definition_of
 from timeball.cluster.state.sizes import kept_bytes
-from timeball.cluster.state.verdicts import Changed, ChangeStatus, CreateStatus, Moved, Verdict
+from timeball.cluster.state.verdicts import Changed, ChangeStatus, Moved, Verdict
 
 EVERY_MINUTE = Timetable((Every(60_000, 0),))
 EVERY_SECOND = Timetable((Every(1_000, 0),))

@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from timeball.cluster.state import limits
+from timeball.cluster.state.created import CreateStatus
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.operations import (
     Advance,
@@ -22,7 +23,7 @@ from timeball.cluster.state.operations import (
 )
 from timeball.cluster.state.records import ExecutionState, JobState, Outcome
 from timeball.cluster.state.usual import DEFAULT_POLICY
-from timeball.cluster.state.verdicts import CancelStatus, CreateStatus, Moved, Verdict
+from timeball.cluster.state.verdicts import CancelStatus, Moved, Verdict
 
 MINUTELY = Timetable((Cron("* * * * *"),))
 

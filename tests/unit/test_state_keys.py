@@ -8,6 +8,7 @@ import sys
 import pytest
 
 from timeball.cluster.state import limits
+from timeball.cluster.state.created import CreateStatus
 from timeball.cluster.state.keys import Key, Keys
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.operations import (
@@ -22,7 +23,7 @@ from timeball.cluster.state.operations import (
     Timetable,
 )
 from timeball.cluster.state.records import JobState
-from timeball.cluster.state.verdicts import CancelStatus, ChangeStatus, CreateStatus, Moved, Verdict
+from timeball.cluster.state.verdicts import CancelStatus, ChangeStatus, Moved, Verdict
 
 CREATED, DUPLICATE = CreateStatus.CREATED, CreateStatus.DUPLICATE
 UNTIL_ENDED = KeyRule(until_ended=True)

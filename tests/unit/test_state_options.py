@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from timeball.cluster.state.created import CreateStatus
 from timeball.cluster.state.expiry import expires_ms
 from timeball.cluster.state.ledger import fate_of
 from timeball.cluster.state.limits import MAX_REQUIREMENTS
@@ -28,7 +29,7 @@ from timeball.cluster.state.operations import (
     UpdateJob,
 )
 from timeball.cluster.state.records import ExecutionState, FateKind, JobState
-from timeball.cluster.state.verdicts import ChangeStatus, CreateStatus, Moved, Verdict
+from timeball.cluster.state.verdicts import ChangeStatus, Moved, Verdict
 
 MINUTE_MS = 60_000
 SKIPPED = ExecutionState.SKIPPED

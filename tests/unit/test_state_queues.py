@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from timeball.cluster.state import limits
+from timeball.cluster.state.created import CreateStatus
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.operations import (
     CancelJobs,
@@ -24,7 +25,7 @@ from timeball.cluster.state.queue_settings import (
     QueueSettings,
     RateLimit,
 )
-from timeball.cluster.state.verdicts import ChangeStatus, CreateStatus, TriggerStatus, Verdict
+from timeball.cluster.state.verdicts import ChangeStatus, TriggerStatus, Verdict
 
 ONCE = RetryPolicy(1)
 AGAIN = RetryPolicy(9, 0, 100, 0, 0)

@@ -1,0 +1,26 @@
+"""The queue in blocks against a list."""
+
+from __future__ import annotations
+
+from itertools import count, islice
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from timeball.cluster.state.fifo import Fifo
+
+counts = st.sampled_from([0, 1, 63, 64, 65, 128]) | st.integers(0, 200)
+
+
+@given(st.lists(st.tuples(counts, counts)))
+def test_many_are_taken_in_order_and_a_reader_keeps_its_moment(steps):
+    fifo, model, numbers = Fifo(), [], count()
+    for added, taken in steps:
+        for number in islice(numbers, added):
+            fifo.append(number)
+            model.append(number)
+        reader = iter(fifo)
+        assert fifo.take_many(min(taken, len(model))) == model[:taken]
+        assert list(reader) == model
+        del model[:taken]
+        assert (len(fifo), list(fifo)) == (len(model), model)

@@ -1,0 +1,21 @@
+"""Deliveries of one answer share what is alike, and nothing else."""
+
+from __future__ import annotations
+
+from timeball.cluster.dispatch.leases import Lease
+from timeball.cluster.http.views import deliveries
+from timeball.cluster.state.operations import RetryPolicy
+from timeball.cluster.state.records import Execution, Job
+from timeball.cluster.state.usual import DEFAULT_POLICY
+
+
+def test_each_delivery_has_its_own_time_and_policy() -> None:
+    rows = [(7, 100, DEFAULT_POLICY), (8, 100, RetryPolicy(2)), (9, 101, DEFAULT_POLICY)]
+    leases = []
+    for job_id, at_ms, policy in rows:
+        job = Job(job_id, "q", b"", 1, policy, 5, "", 0, "", {})
+        leases.append(Lease(Execution(job, at_ms, at_ms, job_id), job_id, 1, 1_000, None, 0))
+    told = [
+        (one.execution_id, one.nominal_ms, one.max_attempts) for one in deliveries(leases, "json")
+    ]
+    assert told == [("7-100", 100, 5), ("8-100", 100, 2), ("9-101", 101, 5)]
