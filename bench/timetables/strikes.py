@@ -39,7 +39,9 @@ def strikes(
         kind = turns[place % len(turns)]
         if kind == "cut":
             kind = CUTS[place // len(turns) % len(CUTS)]
-        minute, into_ms = divmod(mark_ms, 60_000)
+        # Each minute swaps the sides, so one may come twice in a row. Minutes count from the first
+        # mark: however short a run is, and whenever it begins, it meets both.
+        minute, into_ms = divmod(mark_ms - first_ms, 60_000)
         before = (minute + into_ms // spacing_ms) % 2 == 0
         yield (
             mark_ms - BEFORE_MS if before else mark_ms,

@@ -15,7 +15,7 @@ LIMIT_S = 100
 
 @pytest.mark.timeout(LIMIT_S + 30)
 def test_recu03_each_nominal_time_fires_once_whatever_strikes_the_leader(tmp_path: Path) -> None:
-    short = ["--minutes", "0.5", "--spacing", "10", "--pause", "6"]
+    short = ["--minutes", "0.55", "--spacing", "10", "--pause", "6"]  # three marks at least
     few = ["--each-second", "4", "--each-minute", "3"]
     done = subprocess.run(
         [*COMMAND, *short, *few, "--seed", "1", "--json", "--keep", str(tmp_path / "kept")],

@@ -48,6 +48,15 @@ def test_one_strikes_at_every_mark_by_turns_before_it_and_upon_it() -> None:
     assert numbers == list(range(1, len(numbers) + 1))
 
 
+@pytest.mark.parametrize("spacing_s", [5, 10, 15, 20, 30, 60])
+def test_a_run_of_two_marks_meets_both_sides_whenever_it_begins(spacing_s: int) -> None:
+    for from_ms in range(T0, T0 + 2 * MINUTE, 500):
+        first, second, *_ = strikes(
+            1, from_ms, from_ms + 3 * MINUTE, spacing_s=spacing_s, pause_s=6.0
+        )
+        assert (-first[0] % 1000, -second[0] % 1000) == (BEFORE_MS, 0)
+
+
 @pytest.mark.parametrize("seed", range(4))
 def test_recu03_each_kind_meets_the_full_minute_from_both_sides(seed: int) -> None:
     met = {
