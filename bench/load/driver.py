@@ -285,7 +285,7 @@ class _Run:
         asking = asyncio.create_task(self._ask())
         beside = [asyncio.create_task(self._kill_leaders(kill_leader_every_s, first, last))]
         if snapshots:
-            beside.append(asyncio.create_task(self._take_snapshots(first, last)))
+            beside.append(asyncio.create_task(self._take_snapshots(asking, first, last)))
         try:
             await self._until(first, start_ms, last)
             began = self._moment()
@@ -393,8 +393,11 @@ class _Run:
             self._kills.append(Kill(leader, at_us, round(time.monotonic() - began, 3)))
             following_ms += every_s * 1000
 
-    async def _take_snapshots(self, begin_ms: int, end_ms: int) -> None:
+    async def _take_snapshots(
+        self, reading: asyncio.Task[object], begin_ms: int, end_ms: int
+    ) -> None:
         """Have each node take a snapshot, one after another, in a part of the window of its own."""
+        await reading  # of the nodes' counts, or the first might count as one from before
         urls = self._driver.urls
         for place, url in enumerate(urls):
             await _sleep_until(begin_ms + (end_ms - begin_ms) * place / len(urls))

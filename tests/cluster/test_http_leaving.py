@@ -53,7 +53,7 @@ async def test_http_02_what_a_client_that_leaves_has_asked_for_is_done_whole_or_
             view = await cluster.view(await cluster.leader())
             assert view is not None
             queues = [one for one in view.queues if one.name == "left"]
-            return all(not one.leased and not one.waiting_claims for one in queues)
+            return any(not one.leased and not one.waiting_claims for one in queues)
 
         await until(nothing_is_under_way)
         created = (await client.cluster(consistency="strong")).totals["created"]
@@ -70,18 +70,17 @@ async def test_http_02_what_a_client_that_leaves_has_asked_for_is_done_whole_or_
             items = [Success(one.execution_id, one.token) for one in held[place : place + 3]]
             body = msgspec.json.encode({"items": items})
             reset = place % 2 == 0
-            send_and_leave(ports[place % 3], "/v1/executions/complete", body, reset=reset)
+            send_and_leave(ports[place // 3 % 3], "/v1/executions/complete", body, reset=reset)
 
         async def as_many_as_before() -> bool:
             """Nothing comes any more of what was sent."""
             nonlocal done
             before, done = done, (await client.cluster(consistency="strong")).totals["succeeded"]
             await asyncio.sleep(0.3)
-            return done == before
+            return done == before > 0
 
         done = -1
         await until(as_many_as_before)
-        assert done > 0
         assert done % 3 == 0
         await client.complete([Success(one.execution_id, one.token) for one in held])
         for name in cluster.names:

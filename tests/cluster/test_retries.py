@@ -84,7 +84,9 @@ async def test_retr_03_a_job_that_kills_its_workers_is_dead_after_its_attempts(
     async with cluster, Client(cluster.urls, read_your_writes=True) as client:
         retry = Retry(max_attempts=5, initial_ms=50, backoff="fixed")
         killer = await client.create(queue="fatal", payload="kill", retry=retry)
-        others = [await client.create(queue="fatal", retry=retry) for _ in range(20)]
+        # Each of the five deaths takes an attempt of whatever that worker holds beside.
+        patient = Retry(max_attempts=20, initial_ms=50, backoff="fixed")
+        others = [await client.create(queue="fatal", retry=patient) for _ in range(20)]
 
         async def all_have_ended() -> bool:
             views = [await client.execution(job.execution_id) for job in (killer, *others)]

@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 COMMAND = [str(Path(sys.executable).parent / "timeball"), "bench", "timetables"]
-LIMIT_S = 100
+LIMIT_S = 130
 
 
 @pytest.mark.timeout(LIMIT_S + 30)
 def test_recu03_each_nominal_time_fires_once_whatever_strikes_the_leader(tmp_path: Path) -> None:
-    short = ["--minutes", "0.55", "--spacing", "10", "--pause", "6"]  # three marks at least
+    short = ["--minutes", "0.88", "--spacing", "10", "--pause", "6"]  # five marks at least
     few = ["--each-second", "4", "--each-minute", "3"]
     done = subprocess.run(
         [*COMMAND, *short, *few, "--seed", "1", "--json", "--keep", str(tmp_path / "kept")],
@@ -28,7 +28,7 @@ def test_recu03_each_nominal_time_fires_once_whatever_strikes_the_leader(tmp_pat
     assert report["seed"] == 1
     assert report["violations"] == 0
     assert report["timetables"] in (4, 7)  # whether a full minute falls into the run, or not
-    assert report["nominal_times"] > 4 * 25
+    assert report["nominal_times"] > 4 * 48
     assert report["fired"] + report["coalesced"] == report["nominal_times"]
     assert report["strikes"] >= 2
     assert report["strikes_before"] >= 1

@@ -79,6 +79,10 @@ def test_a_cluster_lives_and_comes_back(tmp_path: Path):
         leader = await until(lambda: leader_of(nodes))
         for number in range(60):
             await leader.commit.propose([number, "y" * 50])
+        stats = leader.consensus.stats  # one snapshot is to cover all, however slow the disk is
+        await until(lambda: not stats.snapshot_under_way)
+        leader.consensus.take_snapshot()
+        await until(lambda: not stats.snapshot_under_way)
         nodes[gone] = Node(gone, members, tmp_path)
         await nodes[gone].consensus.start()
         await until(lambda: len({n.machine.digest() for n in nodes.values()}) == 1)

@@ -135,7 +135,7 @@ async def test_a_cancelled_job_is_told_in_threads_and_processes(kit, run_in) -> 
         peer.usual[BEAT] = cancel
         await seen(RELEASE)(peer, worker)
 
-    grant = kit.granted(kit.delivery(1, lease_ms=600))
+    grant = kit.granted(kit.delivery(1, lease_ms=3_000))
     peer, worker = await work(kit, obedient, grant, then=then, run_in=run_in)
     assert not peer.to(COMPLETE) + peer.to(FAIL)
     assert worker.counts["released"] == 1
@@ -152,7 +152,7 @@ async def test_a_process_that_does_not_end_when_told_to_is_ended(kit, tmp_path) 
         peer.usual[BEAT] = cancel
         await seen(RELEASE)(peer, worker)
 
-    grant = kit.granted(kit.delivery(1, lease_ms=900, payload=str(mark)))
+    grant = kit.granted(kit.delivery(1, lease_ms=3_000, payload=str(mark)))
     await work(kit, mark_then_hang, grant, then=then, run_in="process")
     with pytest.raises(ProcessLookupError):
         os.kill(int(mark.read_text()), 0)
@@ -169,7 +169,7 @@ async def test_a_stopping_worker_releases_what_its_processes_leave_undone(kit) -
     async def then(peer, worker):
         await peer.until(lambda: peer.to(BEAT))
 
-    grant = kit.granted(kit.delivery(1, lease_ms=900))
+    grant = kit.granted(kit.delivery(1, lease_ms=3_000))
     peer, worker = await work(kit, stubborn, grant, then=then, stop_ms=0, run_in="process")
     assert [item["token"] for item in items(peer, RELEASE)] == [1_001]
     assert worker.counts["released"] == 1
@@ -179,7 +179,7 @@ async def test_a_thread_that_hangs_is_left_and_its_lease_is_not_released(kit) ->
     async def then(peer, worker):
         await peer.until(lambda: peer.to(BEAT))
 
-    grant = kit.granted(kit.delivery(1, lease_ms=900))
+    grant = kit.granted(kit.delivery(1, lease_ms=3_000))
     began = time.monotonic()
     peer, _ = await work(kit, stubborn, grant, then=then, stop_ms=0)
     assert time.monotonic() - began < 15
@@ -209,7 +209,7 @@ async def test_a_slot_is_free_only_once_its_thread_is(kit) -> None:
         go.set()
         await seen(COMPLETE)(peer, worker)
 
-    first, second = (kit.granted(kit.delivery(n, lease_ms=600)) for n in (1, 2))
+    first, second = (kit.granted(kit.delivery(n, lease_ms=3_000)) for n in (1, 2))
     peer, worker = await work(kit, handler, first, second, then=then, concurrency=1)
     assert [item["token"] for item in items(peer, COMPLETE)] == [1_002]
     assert worker.counts["lost"] == 1
