@@ -47,7 +47,7 @@ DISPATCH = (
 HTTP = (
     *("application", "claims", "clock", "codec", "connection", "deadline", "definitions", "eager"),
     *("exchange", "executions", "heads", "identity", "instants", "jobs", "options", "proposals"),
-    *("routes", "schedules", "server", "values", "views", "wire"),
+    *("paging", "preferences", "routes", "schedules", "server", "turns", "values", "views", "wire"),
 )
 
 
@@ -84,12 +84,15 @@ def extensions() -> list[Extension]:
     os.environ["MYPYPATH"] = str(TYPES.parent)
     lenient = ("--config-file=", "--follow-imports=silent", "--ignore-missing-imports")
     packages = ("--namespace-packages", "--explicit-package-bases")
-    return mypycify(
+    compiled = mypycify(
         [*lenient, *packages, *sources],
         opt_level="3",
         debug_level="0",
         group_name="timeball.wheel.compiled",
     )
+    for extension in compiled:  # `partition_of_numbers` has its products wrap around
+        extension.extra_compile_args = [*extension.extra_compile_args, "-fwrapv"]
+    return compiled
 
 
 def _compiler() -> str | None:

@@ -25,6 +25,7 @@ from timeball.bench.planned import Planned, judge
 from timeball.bench.recording import RecordingClient
 from timeball.bench.scenario import Scenario
 from timeball.bench.watching import asking, final_answers
+from timeball.cluster import allocator
 from timeball.cluster.localcluster import LocalCluster
 
 LEAST_EXECUTIONS = 500
@@ -123,6 +124,7 @@ def versions() -> dict[str, str]:
     return {
         "python": platform.python_version(),
         "core": _core(),
+        "allocator": "jemalloc" if allocator.additions_to(os.environ) else allocator.in_use(),
         **{name: version(name) for name in packages},
     }
 

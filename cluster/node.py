@@ -18,6 +18,7 @@ import random
 import socket
 from collections.abc import Callable, Mapping
 
+from timeball.cluster import allocator
 from timeball.cluster.clocks import ClockWatch
 from timeball.cluster.dispatch.dispatcher import Dispatcher
 from timeball.cluster.dispatch.seams import DispatchSettings, Timers
@@ -127,7 +128,7 @@ class Node(Observer):
         self.consensus.add_observer(self.ends)
         self.commit = GroupCommit(
             self.consensus,
-            self.state.encode,
+            operations.encode_entry,
             wall_clock_ms,
             CommitSettings(
                 spacing_s=settings.process.commit_spacing_ms / 1000,
@@ -194,6 +195,7 @@ class Node(Observer):
         self.clocks.start(asyncio.get_running_loop())
         core = "interpreted" if store.__file__.endswith(".py") else "compiled"
         _log.info("%s serves at %s (core: %s)", self.me.name, self.me.http_url, core)
+        _log.info("%s takes its memory from %s", self.me.name, allocator.in_use())
 
     async def run(self) -> int:
         """Serve until asked to stop or halted; the exit code."""

@@ -8,7 +8,7 @@ from heapq import heapify, heappop, heappush
 from typing import Any, Final, Generic, TypeAlias, TypeVar
 from zlib import crc32
 
-from mypy_extensions import mypyc_attr
+from mypy_extensions import i64, mypyc_attr
 
 T = TypeVar("T", bound=Hashable)
 
@@ -16,10 +16,11 @@ PRIORITIES: Final = 10
 """Priorities are the integers from 0 to 9; 9 goes first."""
 
 _STALE_ENTRIES_ALLOWED: Final = 64
-# 2**64 divided by the golden ratio and by 1 + sqrt(2), made odd.
-_GOLDEN_RATIO: Final = 0x9E3779B97F4A7C15
-_SILVER_RATIO: Final = 0x6A09E667F3BCC909
-_64_BITS: Final = (1 << 64) - 1
+# 2**64 divided by the golden ratio and by 1 + sqrt(2), made odd; as words with a sign.
+_GOLDEN_RATIO: Final[i64] = 0x9E3779B97F4A7C15 - (1 << 64)
+_SILVER_RATIO: Final[i64] = 0x6A09E667F3BCC909
+_32_BITS: Final = (1 << 32) - 1
+_62_BITS: Final = (1 << 62) - 1
 
 
 @mypyc_attr(acyclic=True)
@@ -61,8 +62,9 @@ def partition_of_numbers(first: int, second: int, partitions: int) -> int:
     its own. Takes a fraction of the time that a text and its CRC would take.
     """
     assert partitions >= 1
-    spread = first * _GOLDEN_RATIO + second * _SILVER_RATIO
-    return (spread & _64_BITS) * partitions >> 64
+    # Compiled, the products wrap around; the bits that are looked at are the same either way.
+    spread = i64(first & _62_BITS) * _GOLDEN_RATIO + i64(second & _62_BITS) * _SILVER_RATIO
+    return int(spread >> 32 & _32_BITS) * partitions >> 32
 
 
 class _Lane(Generic[T]):

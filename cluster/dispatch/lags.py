@@ -6,9 +6,9 @@ from collections.abc import Iterator
 
 
 def runs(lags_ms: list[int]) -> Iterator[tuple[int, int]]:
-    """Neighbours of one lag as (lag, how many): what goes together is due at nearly one time."""
+    """Each lag once, as (lag, how many): what goes together is due at nearly one time."""
     lag_ms = count = 0
-    for each_ms in lags_ms:
+    for each_ms in sorted(lags_ms):  # partitions take turns, so equal ones need not be neighbours
         if each_ms != lag_ms:
             if count:
                 yield lag_ms, count

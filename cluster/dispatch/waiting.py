@@ -127,8 +127,8 @@ class WaitingLine:
 
     def all_but_last(self, queue: str) -> Iterator[Waiter]:
         """The claims of a queue in the order of their turns, without the one that came last."""
-        groups = self._queues.get(queue, _NOBODY)
-        in_line = merge(*groups.values(), key=attrgetter("place"))
+        groups = list(self._queues.get(queue, _NOBODY).values())
+        in_line = groups[0] if len(groups) == 1 else merge(*groups, key=attrgetter("place"))
         return islice(in_line, max(self.depth(queue) - 1, 0))
 
     def join(self, waiter: Waiter, *, first: bool = False) -> None:

@@ -31,7 +31,7 @@ from timeball.cluster.http.preferences import (
     prefers_minimal,
 )
 from timeball.cluster.http.routes import Route
-from timeball.cluster.http.services import Propose, Services, propose_all
+from timeball.cluster.http.services import Propose, Services, all_verdicts
 from timeball.cluster.http.values import EMPTY, pack_value
 from timeball.cluster.http.views import EXECUTION_STATES, execution_state, execution_view
 from timeball.cluster.state import operations
@@ -341,12 +341,14 @@ def _single_handler(report: Report, single: type[Any]) -> Handler:
     return handle
 
 
-async def report_all(propose: Propose, kind: Kind, items: list[Any]) -> Sequence[Verdict]:
+def report_all(propose: Propose, kind: Kind, items: list[Any]) -> Reporting:
     """Propose reports in as few operations as hold them; their verdicts, in order."""
-    if not items:
-        return ()
-    answers = await propose_all(propose, [kind(part) for part in _split(items)])
-    return answers[0] if len(answers) == 1 else [*chain.from_iterable(answers)]
+    proposed = [propose(kind(part)) for part in _split(items)]
+    return proposed[0] if len(proposed) == 1 else _joined(proposed)
+
+
+async def _joined(proposed: list[Reporting]) -> Sequence[Verdict]:
+    return [*chain.from_iterable(await all_verdicts(proposed))]
 
 
 def answer_report(execution_id: str, verdict: Verdict, place: int | None = None) -> messages.Report:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Iterator, Sequence
 from typing import Any, Final
 
 from timeball.client import messages
@@ -52,7 +52,7 @@ from timeball.cluster.http.refusals import (
 )
 from timeball.cluster.http.routes import Route
 from timeball.cluster.http.schedule_views import show_first_fires
-from timeball.cluster.http.services import Services, propose_all
+from timeball.cluster.http.services import Services, all_verdicts
 from timeball.cluster.http.turns import Turns
 from timeball.cluster.http.views import JOB_STATES, job_view
 from timeball.cluster.state import operations
@@ -76,6 +76,17 @@ _CANCELLED: Final[dict[CancelStatus, Any]] = {
 }
 _one_job: Final = BodyDecoder(messages.NewJob)
 _many_jobs: Final = BodyDecoder(messages.NewJobs)
+
+
+class _Batch:
+    """What is kept of a batch while it is on its way through the log."""
+
+    def __init__(self) -> None:
+        self.proposed: list[Awaitable[JobsCreated]] = []
+        self.sizes: list[int] = []
+        """Of each operation, in jobs."""
+        self.timetables: dict[int, InvalidRequest | None] = {}
+        """The places of recurring jobs, each with its `Built.over`."""
 
 
 class Jobs:
@@ -131,7 +142,7 @@ class Jobs:
         created = _matched(verdict, 1)[0]
         if created.status not in _EXISTING:
             raise _refusal(created, "", built.over)
-        answer = self._created(built, created)
+        answer = self._created(created, built.recurs)
         is_new = created.status is _CREATED and not verdict.repeated
         return Answered(answer, 201 if is_new else 200, {"Location": f"/v1/jobs/{answer.job_id}"})
 
@@ -140,36 +151,40 @@ class Jobs:
         self._services.require_room()
         await self._turns.begin()
         read_query(request.query, ())
-        request_id, built = await self._read_batch(request)
-        parts = [
-            operations.CreateJobs(_part_id(request_id, number), part)
-            for number, part in enumerate(_split(built))
-        ]
-        verdicts: list[JobsCreated] = await propose_all(self._services.propose, parts)
+        batch = await self._propose_batch(request)
         created: list[Created] = []
-        for part, verdict in zip(parts, verdicts, strict=True):
-            created += _matched(verdict, len(part.jobs))
+        for verdict, size in zip(await all_verdicts(batch.proposed), batch.sizes, strict=True):
+            created += _matched(verdict, size)
         minimal = prefers_minimal(request)
-        results = await self._answer_all(built, created, minimal)
+        results = await self._answer_all(batch, created, minimal)
         answer = messages.JobsCreated(results, self._services.applied_index)
         return Answered(answer, headers={APPLIED: MINIMAL} if minimal else {})
 
-    async def _read_batch(self, request: Request) -> tuple[str, list[Built]]:
-        """Its request id and its jobs. What was decoded ends here, while caches still hold it."""
+    async def _propose_batch(self, request: Request) -> _Batch:
+        """Read and propose its jobs. What was decoded ends here, while caches still hold it."""
         body: messages.NewJobs = _many_jobs.decode(request.body, request.body_form)
         request_id = read_request_id(request, body.request_id)
         builder = Builder(self._services, request_id)
         turns = self._turns
+        batch = _Batch()
         jobs: list[Built] = []
-        for job, prefix in zip(body.jobs, _PREFIXES, strict=False):
-            built = builder.build(job, prefix)
+        asked = body.jobs
+        asked.reverse()  # each is let go as it is read, and its memory serves the next
+        while asked:
+            built = builder.build(asked.pop(), _PREFIXES[len(jobs)])
+            if built.recurs:
+                batch.timetables[len(jobs)] = built.over
             jobs.append(built)
             if (built.slow or len(jobs) % _QUICK == 0) and turns.clock() >= turns.ends_s:
                 await turns.share()
-        return request_id, jobs
+        for number, part in enumerate(_split(jobs)):
+            operation = operations.CreateJobs(_part_id(request_id, number), part)
+            batch.proposed.append(self._services.propose(operation))
+            batch.sizes.append(len(part))
+        return batch
 
     async def _answer_all(
-        self, jobs: list[Built], created: list[Created], minimal: bool
+        self, batch: _Batch, created: list[Created], minimal: bool
     ) -> list[messages.JobCreated]:
         """What became of each job; if `minimal`, of those that were not created, by their place."""
         turns = self._turns
@@ -178,13 +193,14 @@ class Jobs:
         for number, verdict in enumerate(created):
             if minimal and verdict.status is _CREATED:
                 continue
-            built, place = jobs[number], number if minimal else None
+            recurs, place = number in batch.timetables, number if minimal else None
             if verdict.status in _EXISTING:
-                results.append(self._created(built, verdict, place))
+                results.append(self._created(verdict, recurs, place))
             else:
-                problem = _refusal(verdict, _PREFIXES[number], built.over).problem()
+                over = batch.timetables.get(number)
+                problem = _refusal(verdict, _PREFIXES[number], over).problem()
                 results.append(_JobCreated(status="refused", problem=problem, place=place))
-            if (built.recurs or len(results) % _QUICK == 0) and turns.clock() >= turns.ends_s:
+            if (recurs or len(results) % _QUICK == 0) and turns.clock() >= turns.ends_s:
                 await turns.share()
         return results
 
@@ -274,11 +290,11 @@ class Jobs:
         )
 
     def _created(
-        self, built: Built, verdict: Created, place: int | None = None
+        self, verdict: Created, recurs: bool, place: int | None = None
     ) -> messages.JobCreated:
         job, nominal_ms = verdict.job, verdict.nominal_ms
         # A repeat may tell of an earlier job, whose timetable has another anchor.
-        kept = self._services.state.job(job) if built.recurs else None
+        kept = self._services.state.job(job) if recurs else None
         if kept is not None and kept.timetable is not None:
             fires = show_first_fires(kept.timetable, nominal_ms)
         else:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import binascii
 from collections.abc import Collection, Iterable
+from typing import Final
 from urllib.parse import parse_qsl
 
 import msgspec
@@ -16,10 +17,10 @@ from timeball.cluster.http.identity import decode_job_id
 from timeball.cluster.http.instants import parse_instant
 from timeball.cluster.state.listing import ALWAYS, Span
 
-DEFAULT_LIMIT = 100
-MAX_PARAMETERS = 20
-MAX_CURSOR = 100
-MAX_PAGE_BYTES = 2 * 1024 * 1024
+DEFAULT_LIMIT: Final = 100
+MAX_PARAMETERS: Final = 20
+MAX_CURSOR: Final = 100
+MAX_PAGE_BYTES: Final = 2 * 1024 * 1024
 """A page ends before its payloads, or results and errors, exceed this, whatever its limit."""
 
 Position = tuple[int, ...]

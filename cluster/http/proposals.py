@@ -7,8 +7,11 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from timeball.cluster.raft.commit import GroupCommit
-from timeball.cluster.state.operations import BEGINNING, AnyOperation
-from timeball.cluster.state.sizes import count_items, guess_bytes
+from timeball.cluster.state.operations import BEGINNING, AnyOperation, encode_operation
+from timeball.cluster.state.sizes import count_items
+
+_HELD_BYTES: Final = 256
+"""What an operation counts for beside its own bytes: the head of its entry, and who waits."""
 
 
 class _Verdict:
@@ -18,10 +21,12 @@ class _Verdict:
     does not count as told.
     """
 
-    __slots__ = ("_told", "awaited")
+    __slots__ = ("_began", "_proposals", "_told", "awaited")
 
-    def __init__(self, awaited: asyncio.Future[Any]) -> None:
+    def __init__(self, proposals: Proposals, awaited: asyncio.Future[Any], began: float) -> None:
+        self._proposals: Final = proposals
         self.awaited: Final = awaited
+        self._began: Final = began
         self._told = False
 
     def done(self) -> bool:
@@ -29,6 +34,7 @@ class _Verdict:
 
     def set_result(self, result: object) -> None:
         self._told = True
+        self._proposals.measure(self._began)
         if not self.awaited.done():
             self.awaited.set_result(result)
 
@@ -54,19 +60,23 @@ class Proposals:
         self._loop: asyncio.AbstractEventLoop | None = None
         """To ask which loop runs is a system call each time."""
 
-    async def propose(self, operation: AnyOperation) -> Any:
+    def propose(self, operation: AnyOperation) -> asyncio.Future[Any]:
         """Put one operation into the log; its verdict, or one of the errors of consensus."""
-        began = self._clock()
         if self._loop is None:
             self._loop = asyncio.get_running_loop()
-        verdict = _Verdict(self._loop.create_future())
+        verdict = _Verdict(self, self._loop.create_future(), self._clock())
+        # Now, while caches hold it; and what waits is one object instead of some for each item.
+        encoded = encode_operation(operation)
         self._commit.submit(
             operation,
             verdict,
             weight=count_items(operation),
-            size=guess_bytes(operation),
+            size=len(encoded) + _HELD_BYTES,
             begins=isinstance(operation, BEGINNING),
+            encoded=encoded,
         )
-        told = await verdict.awaited
+        return verdict.awaited
+
+    def measure(self, began: float) -> None:
+        """What was proposed then has its verdict now."""
         self._observe_ms((self._clock() - began) * 1000)
-        return told

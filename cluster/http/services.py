@@ -37,7 +37,7 @@ class Services(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     """Who waits for an execution to end."""
     dispatcher: Dispatcher
     propose: Propose
-    """Puts one operation into the log; answers with its verdict, or raises what it means."""
+    """Puts one operation into the log at once; awaited, it gives the verdict or raises."""
     congested: Callable[[], bool]
     """Whether operations wait so long that new jobs should come later."""
     serving: Callable[[], bool]
@@ -88,17 +88,15 @@ class Services(msgspec.Struct, frozen=True, kw_only=True, eq=False):
         raise NotFound.at("queue", f"no queue {queue!r}")
 
 
-async def propose_all(propose: Propose, operations: Sequence[AnyOperation]) -> list[Any]:
-    """Propose the operations that one request was split into; verdicts in order.
+async def all_verdicts(proposed: Sequence[Awaitable[Any]]) -> list[Any]:
+    """The verdicts on the operations that one request was split into, in order.
 
     When some failed and others may have been applied, the outcome of the whole is unknown,
     whatever each error says of its own part.
     """
-    if len(operations) == 1:  # nearly always
-        return [await propose(operations[0])]
-    outcomes = await asyncio.gather(
-        *(propose(operation) for operation in operations), return_exceptions=True
-    )
+    if len(proposed) == 1:  # nearly always
+        return [await proposed[0]]
+    outcomes = await asyncio.gather(*proposed, return_exceptions=True)
     failures = [outcome for outcome in outcomes if isinstance(outcome, BaseException)]
     for failure in failures:
         if not isinstance(failure, Exception):

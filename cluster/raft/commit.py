@@ -289,13 +289,15 @@ class GroupCommit(Observer):
         size: int = 256,
         as_of_ms: int = 0,
         begins: bool = False,
+        encoded: object = None,
     ) -> None:
         """Propose an operation for somebody who is told its verdict, or a ConsensusError.
 
         `weight` is the number of numbered items in it; `size` a guess at its bytes, for the limit
         on what waits. `as_of_ms` is the present that the operation was decided by: its entry has no
         earlier log-time, though the clock be set back meanwhile. If it `begins` new work, what
-        brings work to its end goes first. Raises ValueError when no entry could hold the weight.
+        brings work to its end goes first. `encoded`, if given, is kept instead of the operation
+        and handed to `encode`. Raises ValueError when no entry could hold the weight.
         """
         room = _room(weight)
         settings = self._settings
@@ -311,7 +313,8 @@ class GroupCommit(Observer):
         else:
             deadline = self._clock() + settings.deadline_s
             self._log_time_ms = max(self._log_time_ms, as_of_ms)
-            self._queue_of(begins).join(_Proposal(op, room, size, verdict, deadline, begins))
+            kept = op if encoded is None else encoded
+            self._queue_of(begins).join(_Proposal(kept, room, size, verdict, deadline, begins))
             self._watch_deadlines()
             self._schedule()
 

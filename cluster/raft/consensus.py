@@ -139,8 +139,8 @@ class Consensus:
             self._ticker.cancel()
         if engine.halted is None:
             with engine.turn():
-                engine.flush()
-            with engine.turn():  # also when the flush found no room
+                engine.flushing.sync_now()
+            with engine.turn():  # also when the sync found no room
                 engine.step_down(engine.term)
                 self._storage.mark()
         engine.reading.end()

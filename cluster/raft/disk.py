@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Protocol
 
 from timeball.cluster.raft.errors import DiskFull, Misconfigured
+from timeball.cluster.raft.writer import ThreadWriter, Writer
 
 _NO_ROOM = (errno.ENOSPC, errno.EDQUOT)
 SPARE_FILES = 16
@@ -36,15 +37,18 @@ def finding_room() -> Iterator[None]:
         raise
 
 
-@contextmanager
-def _naming(path: Path) -> Iterator[None]:
-    """Calls on open files tell no name in their errors: add it."""
-    try:
-        yield
-    except OSError as error:
-        if error.filename is None:
-            error.filename = str(path)
-        raise
+class _Naming:
+    """Calls on open files tell no name in their errors: within this, it is added."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+
+    def __enter__(self) -> None:
+        return
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if isinstance(error, OSError) and error.filename is None:
+            error.filename = str(self._path)
 
 
 class DiskFile(Protocol):
@@ -100,6 +104,9 @@ class Disk(Protocol):
     def free_bytes(self, directory: Path) -> int:
         """What may still be written there; 0 when no more files can be made."""
 
+    def writer(self) -> Writer:
+        """A new one, for the journal."""
+
     async def aside(self, work: Callable[[], None]) -> None:
         """Let bulky `work` on this disk be done without holding up the event loop.
 
@@ -112,7 +119,7 @@ class RealFile:
     """A `DiskFile` on the operating system's disk."""
 
     def __init__(self, path: Path, flags: int) -> None:
-        self._path = path
+        self._naming = _Naming(path)
         self._fd = os.open(path, flags | os.O_RDWR | os.O_CLOEXEC, 0o640)
         self._size = os.fstat(self._fd).st_size
 
@@ -121,7 +128,7 @@ class RealFile:
 
     def write(self, offset: int, data: bytes) -> None:
         view = memoryview(data)
-        with _naming(self._path):
+        with self._naming:
             while view:  # a write may be short, on a full disk for one
                 written = os.pwrite(self._fd, view, offset)
                 offset += written
@@ -130,7 +137,7 @@ class RealFile:
 
     def read(self, offset: int, length: int) -> bytes:
         parts = []
-        with _naming(self._path):
+        with self._naming:
             while length > 0:
                 part = os.pread(self._fd, length, offset)
                 if not part:
@@ -144,12 +151,12 @@ class RealFile:
         return self._size
 
     def truncate(self, size: int) -> None:
-        with _naming(self._path):
+        with self._naming:
             os.ftruncate(self._fd, size)
         self._size = size
 
     def sync(self) -> None:
-        with _naming(self._path):
+        with self._naming:
             os.fdatasync(self._fd)
 
     def close(self) -> None:
@@ -196,7 +203,7 @@ class RealDisk:
     def sync_directory(self, directory: Path) -> None:
         fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            with _naming(directory):
+            with _Naming(directory):
                 os.fsync(fd)
         finally:
             os.close(fd)
@@ -206,6 +213,9 @@ class RealDisk:
         if found.f_files and found.f_favail < SPARE_FILES:
             return 0
         return found.f_bavail * found.f_frsize
+
+    def writer(self) -> Writer:
+        return ThreadWriter()
 
     async def aside(self, work: Callable[[], None]) -> None:
         done = asyncio.get_running_loop().run_in_executor(None, work)

@@ -51,7 +51,7 @@ class DiskWatch:
         settings = self._engine.settings
         rests = now - self._written_at >= settings.mark_after_s
         if rests or now - self._marked_at >= settings.mark_every_s:
-            self._engine.storage.mark()
+            self._engine.flushing.mark_soon()
             self._marked_at = now
 
     def found_no_room(self, error: DiskFull) -> None:
@@ -82,7 +82,7 @@ class DiskWatch:
             space.free_bytes,
         )
         if before == "full":
-            engine.schedule_flush()  # what waits for its place
+            engine.flushing.sync_soon()  # what waits for its place
         if space.room == "plenty":
             engine.snapshotting.try_again()
 

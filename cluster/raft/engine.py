@@ -7,11 +7,9 @@ what strangers send), elections, replication, commit, application and snapshots;
 faults is restated in the tests of this package, by fault id. A test pins the version, the hash of
 the file, and each private name used below.
 
-The engine is driven from one event loop: a message, a proposal or a coarse tick. What the node
-writes in one turn of the loop is made durable together at the start of the next: the leader's
-messages have left by then, and a follower has gathered all that lay in its sockets. A follower
-applies in the turn after that: the leader waits for its acknowledgement, nobody for its state.
-A busy leader syncs less often (see `syncing`).
+The engine is driven from one event loop: a message, a proposal or a coarse tick. It leaves the
+waiting for its disk to a writer (see `flushing`). A follower applies after its sync: the leader
+waits for its acknowledgement, nobody for its state. A busy leader syncs less often (see `syncing`).
 """
 
 from __future__ import annotations
@@ -33,6 +31,7 @@ from timeball.cluster.raft.diskwatch import DiskWatch
 from timeball.cluster.raft.elections import ElectionTimer
 from timeball.cluster.raft.entry import Entry, MemoryLog
 from timeball.cluster.raft.errors import DiskFull, Halted, NotLeader, OutcomeUnknown
+from timeball.cluster.raft.flushing import Flushing
 from timeball.cluster.raft.following import Following
 from timeball.cluster.raft.interface import Role, StateMachine
 from timeball.cluster.raft.leading import Leadership
@@ -54,8 +53,6 @@ else:
 
 _logger = logging.getLogger(__name__)
 _ROLES: tuple[Role, Role, Role] = ("follower", "candidate", "leader")
-_ZEROS_DELAY_S = 0.001
-"""After a sync: by then what it made true has been told, and the next entry is not there yet."""
 _FOLLOWER, _CANDIDATE, _LEADER = range(3)
 
 
@@ -171,8 +168,8 @@ class Engine(LibraryObject):  # type: ignore[misc]
         self.known_commit_index = 0
         """The highest position that a leader has told to be committed, here or not yet here."""
         self.handing_over = False
-        self._disk = DiskWatch(self)
-        self.space = self._disk.space
+        self.disk_watch = DiskWatch(self)
+        self.space = self.disk_watch.space
         self.fsync_observers: list[Callable[[float], None]] = []
         self._loop = loop
         self._observers = observers
@@ -183,8 +180,7 @@ class Engine(LibraryObject):  # type: ignore[misc]
         self._apply_scheduled = False
         self._apply_ends: float | None = None
         self.apply_s = 0.0
-        self._flush_scheduled = False
-        self._zeros_scheduled = False
+        self.flushing = Flushing(self)
         self.timer = ElectionTimer(settings, rng)
         self._candidacy = Candidacy(self)
         self._following = Following(self)
@@ -296,7 +292,7 @@ class Engine(LibraryObject):  # type: ignore[misc]
         self._SyncObj__setState(_FOLLOWER)
         self._SyncObj__raftLeader = None
         self.timer.reset(self.clock())
-        self._disk.lost_leadership()
+        self.disk_watch.lost_leadership()
         leadership, self.leadership = self.leadership, None
         if leadership is not None:
             _logger.info("%s leads no more, term %d", self.name, self.term)
@@ -340,12 +336,13 @@ class Engine(LibraryObject):  # type: ignore[misc]
         with self.turn():
             now = self.clock()
             self.membership.tick(now)
-            self._disk.tick(now)
+            self.disk_watch.tick(now)
             if self.leadership is not None:
                 self.leadership.tick(now)
             else:
                 self._candidacy.tick(now)
             self.reading.tick(now)
+            self.flushing.tick(now)
 
     def _SyncObj__onMessageReceived(self, node: Node, message: Message) -> None:  # noqa: N802
         if self.halted is not None:
@@ -399,54 +396,26 @@ class Engine(LibraryObject):  # type: ignore[misc]
     def write(self, entry: Entry) -> None:
         """Take an entry into log and journal, and see that it becomes durable."""
         self.storage.append(entry)
-        self.schedule_flush()
+        self.flushing.sync_soon()
 
-    def schedule_flush(self) -> None:
-        if not self._flush_scheduled:
-            self._flush_scheduled = True
-            self._loop.call_soon(self._flush_turn)
-
-    def _flush_turn(self) -> None:
-        self._flush_scheduled = False
-        if self.halted is None:
-            with self.turn():
-                self.flush()
-                self._apply_soon()
-                if self.storage.journal.wants_zeros and not self._zeros_scheduled:
-                    self._zeros_scheduled = True
-                    self._loop.call_later(_ZEROS_DELAY_S, self._zeros_turn)
-
-    def _zeros_turn(self) -> None:
-        """Prepare the journal for what comes, while nobody waits for it."""
-        self._zeros_scheduled = False
-        if self.halted is None and not self.space.full:
-            with self.turn():
-                self.storage.journal.prepare()
-
-    def flush(self) -> None:
-        """Make durable what was written, then vouch for it."""
-        if self.storage.unsynced:
-            started = self.clock()
-            self.stats.journal_bytes += self.storage.sync()
-            ended = self.clock()
-            self._disk.wrote(ended)
-            for observe in self.fsync_observers:
-                observe(ended - started)
+    def vouch(self) -> None:
+        """Acknowledge, or count, what is durable by now."""
         self._following.durable()
         if self.leadership is not None:
             self.leadership.count()
+        self._apply_soon()
 
     # Commit, application, snapshots.
 
     def commit(self, index: int) -> None:
         """All up to `index` is committed; apply it, as a follower after what is to be vouched for.
 
-        The flush that is scheduled goes on with it, once its acknowledgement has left.
+        `vouch` goes on with it then, once the acknowledgement has left.
         """
         if index > self.commit_index:
             assert index <= self.last_index
             self._SyncObj__raftCommitIndex = index
-            if self.leadership is not None or not self._flush_scheduled:
+            if self.leadership is not None or not self.flushing.busy:
                 self._SyncObj__applyLogEntries()
 
     def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802
@@ -542,10 +511,10 @@ class Engine(LibraryObject):  # type: ignore[misc]
 
     def found_no_room(self, error: DiskFull) -> None:
         """What was to be written found no room, and nothing has changed."""
-        self._disk.found_no_room(error)
+        self.disk_watch.found_no_room(error)
 
     def halt(self, reason: str) -> None:
-        """Stop for good: nothing is sent, written, applied or accepted any more."""
+        """Stop for good: nothing is sent, applied, accepted or given to the disk any more."""
         if self.halted is not None:
             return
         self.halted = reason

@@ -32,9 +32,11 @@ _logger = logging.getLogger(__name__)
 class _Acknowledgement:
     """What will be true for one leader once the journal is synced."""
 
-    def __init__(self, leader: str, term: int) -> None:
+    def __init__(self, leader: str, term: int, durable: int) -> None:
         self.leader = leader
         self.term = term
+        self.durable = durable
+        """A part that goes no further than this is no news."""
         self.index = 0
         self.round = 0
 
@@ -109,21 +111,28 @@ class Following:
         """Say that the log agrees up to `index`, as soon as that is durable."""
         pending, term = self._pending, self._engine.term
         if pending is None or (pending.leader, pending.term) != (leader, term):
-            pending = self._pending = _Acknowledgement(leader, term)
+            durable = self._engine.storage.durable_index
+            pending = self._pending = _Acknowledgement(leader, term, durable)
         pending.index = max(pending.index, index)
         pending.round = max(pending.round, round_number)
         if self._engine.storage.unsynced:
-            self._engine.schedule_flush()
+            self._engine.flushing.sync_soon()
         else:
             self.durable()
 
     def durable(self) -> None:
-        """All that was written is durable: send what waited for it."""
+        """Acknowledge as much as is durable; what came during the sync waits for the next."""
         pending, self._pending = self._pending, None
         engine = self._engine
         if pending is None or pending.term != engine.term:
             return
-        reply = engine.membership.append_reply(True, pending.index, 0, 0, pending.round)
+        index = min(pending.index, engine.storage.durable_index)
+        if index < pending.index:
+            self._pending = pending
+            if index <= pending.durable:
+                return
+            pending.durable = index
+        reply = engine.membership.append_reply(True, index, 0, 0, pending.round)
         engine.send(pending.leader, reply)
 
     def _on_chunk(self, peer: str, message: SnapshotChunk) -> None:
@@ -135,7 +144,7 @@ class Following:
         if self._holds(message):
             self._drop_incoming()
             engine.commit(message.index)
-            engine.flush()
+            engine.flushing.sync_now()
             self._answer(peer, message, message.size, installed=True)
             return
         try:

@@ -7,8 +7,8 @@ A segment, `journal-<first index>`, all numbers big-endian:
     record: ...
     zeros (see `padded`)
 
-A record's CRC covers everything behind it. `sync` writes what was appended since the last one in
-one write and makes it durable by one fdatasync: a batch. The flag BATCH_START marks its first
+A record's CRC covers everything behind it. What was appended since the last sync goes out in
+one write and is made durable by one fdatasync: a batch. The flag BATCH_START marks its first
 record.
 
 Damage. Nothing that a batch holds is vouched for (acknowledged, counted as a copy) before its
@@ -36,6 +36,7 @@ from array import array
 from bisect import bisect_right
 from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
 from zlib import crc32
 
 from timeball.cluster.raft.disk import Disk, finding_room
@@ -68,6 +69,13 @@ def encode_segment_header(first_index: int, previous_term: int) -> bytes:
 def segment_name(first_index: int) -> str:
     """Names sort like the indexes they hold."""
     return f"{_PREFIX}{first_index:020d}"
+
+
+class Batch(NamedTuple):
+    """Entries that become durable together, and their records."""
+
+    entries: list[Entry]
+    data: bytes
 
 
 class _Segment:
@@ -343,7 +351,7 @@ class Journal:
         self._remove_segment(segment)
 
     def append(self, entry: Entry) -> None:
-        """Take an entry into the next batch; not durable, nor even written, before `sync`."""
+        """Take an entry into the next batch; the disk knows nothing of it before `write`."""
         assert self._segments, "reset comes before the first append"
         assert entry.index == self._last_index + 1
         assert entry.term >= self._last_term
@@ -351,36 +359,35 @@ class Journal:
         self._last_index = entry.index
         self._last_term = entry.term
 
-    @property
-    def unwritten(self) -> int:
-        """Entries that wait for `sync`."""
-        return len(self._unwritten)
+    def batch(self) -> Batch:
+        """What was appended and is not durable yet."""
+        entries = self._unwritten.copy()
+        records = [encode_record(entry, BATCH_START) for entry in entries[:1]]
+        records += [encode_record(entry, 0) for entry in entries[1:]]
+        return Batch(entries, b"".join(records))
 
-    def sync(self) -> int:
-        """Write and make durable what was appended; the bytes written.
+    def write(self, batch: Batch) -> None:
+        """Make the latest batch durable; another thread may `append` meanwhile.
 
-        OSError stops the node. On DiskFull nothing has changed, and it may be called again.
+        OSError stops the node. On DiskFull nothing has changed: the next batch holds it again.
         """
-        if not self._unwritten:
-            return 0
+        entries, data = batch
+        if not entries:
+            return
+        assert entries[0].index == self._durable_index + 1, "the latest batch, and once"
         segment = self._segments[-1]
         if segment.offsets and (segment.damaged or segment.end >= self._segment_bytes):
-            first = self._unwritten[0]
-            segment = self._start_segment(first.index, self._durable_term)
-        records = [encode_record(self._unwritten[0], BATCH_START)]
-        records += [encode_record(entry, 0) for entry in self._unwritten[1:]]
-        batch = b"".join(records)
+            segment = self._start_segment(entries[0].index, self._durable_term)
         offset = segment.end
-        segment.file.append(batch)
+        segment.file.append(data)
         segment.file.sync()
-        for record in records:
+        for entry in entries:
             segment.offsets.append(offset)
-            offset += len(record)
-        self._unwritten.clear()
-        self._durable_index = self._last_index
-        self._durable_term = self._last_term
-        self._ahead_bytes = min(len(batch), 2 * self._step_bytes) + self._step_bytes // 2
-        return len(batch)
+            offset += _RECORD.size + len(entry.data)
+        del self._unwritten[: len(entries)]
+        self._durable_index = entries[-1].index
+        self._durable_term = entries[-1].term
+        self._ahead_bytes = min(len(data), 2 * self._step_bytes) + self._step_bytes // 2
 
     @property
     def damaged(self) -> bool:

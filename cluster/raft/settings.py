@@ -184,12 +184,12 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
 class CommitSettings(msgspec.Struct, frozen=True, kw_only=True):
     """How operations are gathered into entries."""
 
-    spacing_s: float = 0.005
+    spacing_s: float = 0.007
     """The least time between two entries; two fifths of it after one that held next to nothing, or
     was full. An idle cluster writes at once."""
 
-    max_in_flight: int = 2
-    """Entries written but not yet applied."""
+    max_in_flight: int = 3
+    """Entries written but not yet applied: one on its way, one on the disks, one to be applied."""
 
     max_entry_bytes: int = 1024 * 1024
     entry_weight: int = MAX_ENTRY_WEIGHT

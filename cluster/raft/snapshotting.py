@@ -177,7 +177,7 @@ class Snapshotting:
         engine = self._engine
         if engine.storage.journal.durable_index < index:
             with engine.turn():
-                engine.flush()
+                engine.flushing.sync_now()
             self._must_live()
         if engine.storage.journal.durable_index < index:
             raise DiskFull("the journal has no room for what the snapshot covers")

@@ -2,6 +2,10 @@
 
 The parts have to agree when a node starts. Whatever a crash can leave behind is put right here;
 what no crash can leave is damage, and the node does not start.
+
+Journal and metadata have one user at a time. `write`, `write_mark` and the journal's `prepare` may
+be given to the writer; whatever else touches these files in a running node begins with `wait`.
+Meanwhile the loop may append, and read indexes: each is raised after the sync that makes it true.
 """
 
 from __future__ import annotations
@@ -14,9 +18,9 @@ import msgspec
 
 from timeball.cluster.raft.disk import Disk, Lock
 from timeball.cluster.raft.entry import Entry, MemoryLog
-from timeball.cluster.raft.errors import Damaged, Halted
+from timeball.cluster.raft.errors import Damaged, DiskFull, Halted
 from timeball.cluster.raft.interface import StateMachine
-from timeball.cluster.raft.journal import Journal, segment_name
+from timeball.cluster.raft.journal import Batch, Journal, segment_name
 from timeball.cluster.raft.metadata import (
     BLANK,
     JOINING,
@@ -43,6 +47,7 @@ class Storage:
     def __init__(self, disk: Disk, directory: Path, settings: RaftSettings) -> None:
         self._disk = disk
         self.aside = disk.aside
+        self.writer = disk.writer()
         self._directory = directory
         self._settings = settings
         self._lock: Lock | None = None
@@ -137,10 +142,20 @@ class Storage:
         """What may still be written to the disk of this directory."""
         return self._disk.free_bytes(self._directory)
 
+    def wait(self) -> None:
+        """Hold up the loop until the writer is idle.
+
+        Raises what its work raised, unless that changed nothing: a failed sync is never repeated.
+        """
+        error = self.writer.wait()
+        if error is not None and not isinstance(error, DiskFull):
+            raise error
+
     def save_vote(self, term: int, vote: str | None) -> None:
         """Make term and vote durable; only then may either be spoken of."""
         assert term >= self.metadata.term, "terms never fall"
         if (term, vote) != (self.metadata.term, self.metadata.vote):
+            self.wait()
             self._save(msgspec.structs.replace(self.metadata, term=term, vote=vote))
 
     def identify(self, incarnation: int) -> None:
@@ -153,6 +168,7 @@ class Storage:
 
         Nobody becomes blank again, and a vote is given up by `disown` alone.
         """
+        self.wait()
         before = self.metadata
         assert standing != BLANK
         assert before.standing != VOTER or standing == VOTER, "a vote is given up by `disown`"
@@ -171,18 +187,30 @@ class Storage:
         )
         self._save(fresh)
 
+    @property
+    def unmarked(self) -> bool:
+        """Whether `mark` has something to do."""
+        return self.metadata.vouched < self.journal.durable_index
+
     def mark(self) -> None:
         """Remember how far the log goes: should its end get lost, the next start will tell."""
-        if self.metadata.vouched < self.journal.durable_index:
+        self.wait()
+        self.write_mark()
+
+    def write_mark(self) -> None:
+        """The disk's part of `mark`."""
+        if self.unmarked:
             self._save(self.metadata)
 
     def lower_mark(self, index: int) -> None:
         """What is behind `index` may go: a snapshot takes its place. DiskFull changes nothing."""
+        self.wait()
         if self.metadata.vouched > index:
             self._replace(msgspec.structs.replace(self.metadata, vouched=index))
 
     def probe(self) -> None:
         """Try whether there is room again, by writing; DiskFull when there is none."""
+        self.wait()
         self._save(self.metadata)
         self.journal.reserve()
 
@@ -201,7 +229,7 @@ class Storage:
     @property
     def unsynced(self) -> bool:
         """Whether `sync` has something to do before all of the log may be vouched for."""
-        return self.journal.unwritten > 0 or self.durable_index < self.journal.durable_index
+        return self.durable_index < self.log.last_index
 
     def sync(self) -> int:
         """Make durable what was appended, and keep the newest of it in memory; the bytes written.
@@ -209,7 +237,15 @@ class Storage:
         OSError stops the node. On DiskFull nothing more may be vouched for than before, and it
         may be called again.
         """
-        written = self.journal.sync()
+        self.wait()
+        batch = self.journal.batch()
+        self.write(batch)
+        self.log.shed(self.durable_index)
+        return len(batch.data)
+
+    def write(self, batch: Batch) -> None:
+        """The disk's part of `sync`."""
+        self.journal.write(batch)
         durable, metadata = self.journal.durable_index, self.metadata
         cut_is_over = 0 < metadata.cutting <= durable
         if cut_is_over or metadata.vouched < self.journal.newest_segment <= durable:
@@ -217,8 +253,6 @@ class Storage:
             cutting = 0 if cut_is_over else metadata.cutting
             self._save(msgspec.structs.replace(metadata, cutting=cutting))
         self.durable_index = durable
-        self.log.shed(durable)
-        return written
 
     def entries_from(self, start: int, max_entries: int, max_bytes: int) -> list[Entry]:
         """Entries from `start` on, up to both limits, but at least one if there is any.
@@ -227,6 +261,7 @@ class Storage:
         """
         if start > self.log.held_index:
             return self.log.slice(start, max_entries, max_bytes)
+        self.wait()
         return self.journal.read(start, max_entries, min(max_bytes, _READ_BYTES))
 
     def entry(self, index: int) -> Entry:
@@ -238,6 +273,7 @@ class Storage:
         if index > log.held_index:
             return log.get(index)
         if not self._ahead or self._ahead[-1].index != index:
+            self.wait()
             try:
                 self._ahead = self.journal.read(index, log.held_index - index + 1, _READ_BYTES)
             except Damaged as damage:
@@ -247,6 +283,7 @@ class Storage:
 
     def truncate_from(self, index: int) -> None:
         """Remove the entries from `index` on; DiskFull changes nothing."""
+        self.wait()
         if index <= self.journal.durable_index:
             mark = min(self.metadata.vouched, index - 1)
             cutting = min(index, self.metadata.cutting or index)
@@ -267,6 +304,7 @@ class Storage:
         Memory lets go of the entries behind it in steps (see `forget_some`).
         """
         assert position.index >= self.position.index
+        self.wait()
         self.position = position
         # Damage makes the snapshot before worthless: it was to be used with all of the journal.
         kept = position.index if self.journal.damaged else self.snapshots.previous_index()
@@ -296,6 +334,7 @@ class Storage:
         self._restart_log_after(position)
 
     def close(self) -> None:
+        self.writer.close()
         self.snapshots.close()
         self.journal.close()
         if self._lock is not None:

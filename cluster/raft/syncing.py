@@ -1,7 +1,7 @@
 """When a leader makes its own copy of the log durable.
 
 A majority must hold an entry durably, but the leader need not be a part of it (Ongaro, Consensus:
-Bridging Theory and Practice, §10.2.1). A sync holds up the one loop that also fires and answers, so
+Bridging Theory and Practice, §10.2.1). A sync takes processor time from the busiest node, so
 a busy leader leaves the majority to its followers while they keep up, and syncs now and then.
 As soon as a commit waits for one of them, it steps in. No rule of safety is here: whenever it
 syncs, a leader counts itself only up to what is durable.
@@ -50,11 +50,11 @@ class Syncing:
             self._patience = engine.call_later(engine.settings.sync_patience_s, self.catch_up)
 
     def catch_up(self) -> None:
-        """Have all that is written durable in the next turn."""
+        """Have all that is written durable soon."""
         self._stop_waiting()
         self._synced_at, self._unsynced_bytes = self._engine.clock(), 0
         if self._engine.storage.unsynced:
-            self._engine.schedule_flush()
+            self._engine.flushing.sync_soon()
 
     def _stop_waiting(self) -> None:
         if self._patience is not None:

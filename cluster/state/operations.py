@@ -534,7 +534,12 @@ _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Entry)
 
 
-def encode_entry(log_time_ms: int, operations: Sequence[AnyOperation]) -> bytes:
+def encode_operation(operation: AnyOperation) -> msgspec.Raw:
+    """Encode an operation ahead of its entry, in which this can stand for it."""
+    return msgspec.Raw(_encoder.encode(operation))
+
+
+def encode_entry(log_time_ms: int, operations: Sequence[AnyOperation | msgspec.Raw]) -> bytes:
     """Encode one entry. The result is what the journal holds and every node applies."""
     return _encoder.encode((log_time_ms, operations))
 

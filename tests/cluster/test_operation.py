@@ -240,13 +240,15 @@ async def test_oper_04_all_nodes_end_at_once_in_the_middle_of_commits_and_snapsh
         body = {"jobs": [{"queue": "kept", "payload": "x" * 1_000}] * 1_000}
         for _ in range(5):  # so that a snapshot takes its time
             await Asking(cluster.urls, session).until_answered("/v1/jobs/batch", body)
-        for url in cluster.urls:
-            async with session.post(f"{url}/v1/cluster/snapshot") as answer:
-                assert answer.status in (202, 409)
-        under_way = await asyncio.gather(
-            *(metric(session, url, "timeball_raft_snapshot_under_way") for url in cluster.urls)
-        )
-        assert any(under_way), "SIGTERM comes in the middle of a snapshot"
+
+        async def amid_a_snapshot() -> bool:
+            for url in cluster.urls:
+                async with session.post(f"{url}/v1/cluster/snapshot") as answer:
+                    assert answer.status in (202, 409)
+            gauge = "timeball_raft_snapshot_under_way"
+            return any(await asyncio.gather(*(metric(session, url, gauge) for url in cluster.urls)))
+
+        await eventually(amid_a_snapshot)
         codes = await asyncio.gather(*(cluster.stop_node(name) for name in cluster.names))
         assert codes == [0, 0, 0]
         await asyncio.gather(*(cluster.start_node(name) for name in cluster.names))
@@ -261,6 +263,8 @@ SPACING_MS, ENTRY_ITEMS = 250, 250
 RATE = 2_500
 """Jobs a second that a node commits whose full entries are 100 ms apart and hold 250, whatever
 the machine: fewer they never hold."""
+BATCH = 124
+"""A batch is not divided: two of them and a report fill an entry."""
 
 
 async def test_oper_07_overload_is_refused_early_and_what_ends_work_goes_on(
@@ -288,16 +292,16 @@ async def test_oper_07_overload_is_refused_early_and_what_ends_work_goes_on(
             await asyncio.sleep(number * 0.02)
             asked = Asking(one.urls, session)
             while not stop.is_set():
-                batch = {"jobs": [{"queue": "flood", "schedule": LATER}] * 100}
+                batch = {"jobs": [{"queue": "flood", "schedule": LATER}] * BATCH}
                 status, answer = await asked.post("/v1/jobs/batch", batch)
                 if status == 200:
-                    committed += 100
+                    committed += BATCH
                 elif status == 503:
-                    refused += 100
+                    refused += BATCH
                     assert answer["retry_after_ms"] > 0
                     await asyncio.sleep(0.2)
                 else:
-                    lost += 100
+                    lost += BATCH
 
         async def watch() -> None:
             while not stop.is_set():
@@ -396,7 +400,7 @@ def raise_level_on(one: LocalCluster) -> None:
     log = storage.log
     entry = encode_entry(0, [RaiseLevel(1, 2)])
     storage.append(Entry(entry, log.last_index + 1, log.last_term))
-    storage.journal.sync()
+    storage.journal.write(storage.journal.batch())
     storage.close()
 
 

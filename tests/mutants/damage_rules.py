@@ -54,7 +54,7 @@ RULES = (
     Mutant(
         "cut-is-repeated",
         "A cut that is over is not repeated at the next start: others have taken that place (F7).",
-        f"{STORAGE}::Storage.sync",
+        f"{STORAGE}::Storage.write",
         "cut_is_over = 0 < metadata.cutting <= durable",
         "cut_is_over = False",
         ["test_f7_no_crash_while_a_conflict_is_cut_looks_like_damage"],
@@ -110,7 +110,7 @@ RULES = (
     Mutant(
         "new-segment-is-not-marked",
         "A new segment is marked before what it holds is vouched for (RAFT-03).",
-        f"{STORAGE}::Storage.sync",
+        f"{STORAGE}::Storage.write",
         "if cut_is_over or metadata.vouched < self.journal.newest_segment <= durable:",
         "if cut_is_over:",
         ["test_raft03_a_last_segment_that_goes_missing_is_missed_under_load_too"],

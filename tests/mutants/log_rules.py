@@ -20,7 +20,7 @@ RULES = (
         "memory-is-unbounded",
         "Memory keeps the newest entries only, up to its bound.",
         f"{STORAGE}::Storage.sync",
-        "self.log.shed(durable)",
+        "self.log.shed(self.durable_index)",
         "pass",
         ["test_memory_holds_the_newest_entries_up_to_its_bound"],
     ),
@@ -94,7 +94,7 @@ RULES = (
     Mutant(
         "damaged-segment-is-appended-to",
         "A segment that has shown damage gets no further record: it must be able to go as a whole.",
-        f"{JOURNAL}::Journal.sync",
+        f"{JOURNAL}::Journal.write",
         "segment.damaged or segment.end",
         "segment.end",
         ["test_a_damaged_segment_gets_no_further_entry_and_goes_with_the_next_snapshot"],
@@ -102,7 +102,7 @@ RULES = (
     Mutant(
         "segment-without-records-is-followed",
         "A segment without records is filled before another begins: two would have one name.",
-        f"{JOURNAL}::Journal.sync",
+        f"{JOURNAL}::Journal.write",
         "if segment.offsets and (",
         "if (",
         ["test_a_segment_that_was_cut_to_nothing_is_filled_before_another_begins"],

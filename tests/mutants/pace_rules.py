@@ -78,7 +78,7 @@ RULES = (
         "snapshot-without-a-sync",
         "The journal is synced up to a snapshot.",
         SNAPSHOT,
-        "engine.flush()",
+        "engine.flushing.sync_now()",
         "pass",
         ["test_a_snapshot_is_not_ahead_of_its_journal"],
     ),

@@ -119,8 +119,8 @@ ERRORS = (
     Mutant(
         "backtraces-do-not-count-in-the-queue",
         "Operations that wait are counted with their backtraces.",
-        f"{SIZES}::guess_bytes",
-        " + len(item.backtrace)",
+        "cluster/http/proposals.py::Proposals.propose",
+        "len(encoded) + ",
         "",
         ["test_texts_of_failures_count"],
     ),

@@ -11,10 +11,10 @@ RULES = (
     Mutant(
         "follower-acks-before-fsync",
         "A follower acknowledges only what its journal has synced (F1).",
-        "cluster/raft/following.py::Following._acknowledge",
-        "if self._engine.storage.unsynced:",
-        "if False:",
-        ["test_f1_an_acknowledgement_waits_for_the_sync_of_the_journal"],
+        "cluster/raft/following.py::Following.durable",
+        "min(pending.index, engine.storage.durable_index)",
+        "pending.index",
+        ["test_what_comes_during_a_sync_is_acknowledged_after_the_next"],
     ),
     Mutant(
         "leader-counts-itself-before-fsync",
@@ -27,7 +27,7 @@ RULES = (
     Mutant(
         "journal-is-not-synced",
         "A batch of the journal is synced before it counts as durable (F1).",
-        f"{JOURNAL}::Journal.sync",
+        f"{JOURNAL}::Journal.write",
         "segment.file.sync()",
         "pass",
         ["test_f1_an_acknowledgement_waits_for_the_sync_of_the_journal"],

@@ -23,6 +23,7 @@ import space_rules
 import state_rules
 import storage_rules
 import timetable_rules
+import writer_rules
 
 MUTANTS = (
     *storage_rules.RULES,
@@ -33,6 +34,7 @@ MUTANTS = (
     *consensus_rules.RULES,
     *membership_rules.RULES,
     *pace_rules.RULES,
+    *writer_rules.RULES,
     *peer_rules.RULES,
     *read_rules.RULES,
     *state_rules.RULES,

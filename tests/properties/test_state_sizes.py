@@ -1,4 +1,4 @@
-"""The guess at an operation's bytes is never below what the log takes for it."""
+"""Operations count by their items, and are the same bytes whenever they are encoded."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from timeball.cluster.state import operations as ops
 from timeball.cluster.state.queue_settings import QUEUE_STATES, QueueChange, RateLimit
-from timeball.cluster.state.sizes import count_items, guess_bytes
+from timeball.cluster.state.sizes import count_items
 
 NUMBERS = st.integers(0, 2**53)
 IDENTITY = st.tuples(NUMBERS, NUMBERS)
@@ -135,8 +135,9 @@ SINGLE = st.one_of(
 
 
 @given(OPERATIONS | SINGLE)
-def test_the_guess_is_an_upper_bound(operation: ops.AnyOperation) -> None:
-    assert len(ops.encode_entry(2**53, [operation])) <= guess_bytes(operation)
+def test_an_operation_encoded_ahead_makes_the_same_entry(operation: ops.AnyOperation) -> None:
+    mixed = [operation, ops.encode_operation(operation)]
+    assert ops.encode_entry(7, mixed) == ops.encode_entry(7, [operation, operation])
 
 
 @given(OPERATIONS)
@@ -149,9 +150,3 @@ def test_each_item_counts(operation: ops.AnyOperation) -> None:
 @given(SINGLE)
 def test_an_operation_on_one_thing_counts_as_one(operation: ops.AnyOperation) -> None:
     assert count_items(operation) == 1
-
-
-def test_texts_of_failures_count() -> None:
-    """What is proposed in a burst must meet the limit on bytes that wait."""
-    failure = ops.Failure(1, 1, 1, "", "x" * 2_000, backtrace="y" * 8_000)
-    assert guess_bytes(ops.Fail([failure] * 100)) > 100 * 10_000

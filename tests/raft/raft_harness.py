@@ -255,6 +255,43 @@ class SimLock:
         self._disk.locked = False
 
 
+class SimWriter:
+    """Does its work at once; a `slow` one only when it is waited for."""
+
+    def __init__(self) -> None:
+        self.slow = False
+        self.under_way: Callable[[], None] | None = None
+        self._ended: Callable[[Exception | None], None] | None = None
+        self._error: Exception | None = None
+        self._closed = False
+
+    def begin(self, work: Callable[[], None], ended: Callable[[Exception | None], None]) -> None:
+        if not self._closed:
+            assert self._ended is None, "one piece at a time"
+            self.under_way, self._ended, self._error = work, ended, None
+            if not self.slow:
+                self.wait()
+
+    def wait(self) -> Exception | None:
+        work, self.under_way = self.under_way, None
+        if work is not None:
+            try:
+                work()
+            except Exception as error:  # noqa: BLE001 — it is told
+                self._error = error
+            asyncio.get_running_loop().call_soon(self._tell)
+        return self._error
+
+    def close(self) -> None:
+        self.wait()
+        self._closed = True
+
+    def _tell(self) -> None:
+        ended, self._ended = self._ended, None
+        if not self._closed:
+            ended(self._error)
+
+
 class SimDisk:
     """One node's disk. `crash` keeps what was synced, and of the rest what chance leaves."""
 
@@ -318,6 +355,9 @@ class SimDisk:
     def sync_directory(self, directory: Path) -> None:
         self.may_fail("sync", directory)
         self.durable = dict(self.files)
+
+    def writer(self) -> SimWriter:
+        return SimWriter()
 
     async def aside(self, work: Callable[[], None]) -> None:
         work()
@@ -684,7 +724,7 @@ class Puppet:
 
     async def settle(self) -> None:
         """Let the node's next turns pass, but no time."""
-        for _ in range(3):
+        for _ in range(6):
             await asyncio.sleep(0)
 
     async def lead(self) -> int:

@@ -156,15 +156,15 @@ async def test_what_an_entry_had_no_room_for_follows_soon():
 
 
 @virtual
-async def test_at_most_two_entries_are_in_flight_and_the_rest_gathers():
+async def test_at_most_three_entries_are_in_flight_and_the_rest_gathers():
     bench = Bench()
     for number in range(10):
         bench.commit.propose(number)
         await asyncio.sleep(0.01)
-    assert bench.entries() == [[0], [1]]
+    assert bench.entries() == [[0], [1], [2]]
     bench.replica.commit()
     await turn()
-    assert bench.entries() == [[0], [1], [2, 3, 4, 5, 6, 7, 8, 9]]
+    assert bench.entries() == [[0], [1], [2], [3, 4, 5, 6, 7, 8, 9]]
 
 
 @virtual

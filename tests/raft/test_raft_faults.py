@@ -523,6 +523,7 @@ async def test_a_follower_acknowledges_before_it_applies():
     await puppet.settle()
     puppet.heard()
     puppet.follow((1, b"y"), prev=(1, 1), commit=1)
+    await asyncio.sleep(0)  # the sync begins
     await asyncio.sleep(0)
     assert puppet.heard(AppendReply) == [AppendReply(1, True, 2)]
     assert puppet.consensus.applied_index == 0, "sockets are written at the end of the turn"

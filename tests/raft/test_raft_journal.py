@@ -49,7 +49,7 @@ def written(batches: list[list[bytes]], segment_bytes: int = 10**6) -> tuple[Sim
         for data in batch:
             entries.append(Entry(data, len(entries) + 1, term))
             journal.append(entries[-1])
-        journal.sync()
+        journal.write(journal.batch())
     return disk, entries
 
 
@@ -78,7 +78,7 @@ def test_a_loss_of_power_takes_only_what_was_not_synced(
         journal.append(entry)
     disk.fail["sync"] = OSError("no power")
     with pytest.raises(OSError, match="no power"):
-        journal.sync()
+        journal.write(journal.batch())
     disk.fail.clear()
     disk.crash(random.Random(seed))
     _, read = opened(disk, segment_bytes)
@@ -97,7 +97,7 @@ def test_what_a_start_has_read_does_not_go_with_the_power(
     journal.append(Entry(b"written, not synced", len(entries) + 1, 99))
     disk.fail["sync"] = OSError("killed in mid-sync")
     with pytest.raises(OSError, match="killed"):
-        journal.sync()
+        journal.write(journal.batch())
     disk.fail.clear()
     _, read = opened(disk, segment_bytes)
     disk.crash(random.Random(seed))
@@ -172,7 +172,7 @@ def test_raft03_a_bad_record_of_the_last_batch_is_cut_and_the_journal_goes_on(
     assert read == entries[:-1]
     assert journal.cut_bytes > 0
     journal.append(Entry(b"again", len(entries), 99))
-    journal.sync()
+    journal.write(journal.batch())
     assert opened(disk)[1] == [*entries[:-1], Entry(b"again", len(entries), 99)]
 
 
@@ -210,7 +210,7 @@ def test_raft03_zeros_that_were_cut_from_the_end_are_no_loss():
     journal, read = opened(disk)
     assert read == entries
     journal.append(Entry(b"y" * 300, 4, 9))
-    journal.sync()
+    journal.write(journal.batch())
     assert len(opened(disk)[1]) == 4
 
 
@@ -252,7 +252,7 @@ def test_raft07_zeros_are_added_before_they_are_needed():
     for index in range(1, 200):
         syncs = disk.syncs
         journal.append(Entry(b"x" * 300, index, 1))
-        journal.sync()
+        journal.write(journal.batch())
         assert disk.syncs == syncs + 1, "one sync for a batch"
         prepared += journal.wants_zeros
         journal.prepare()
@@ -271,7 +271,7 @@ def test_batches_beyond_a_step_find_their_zeros_too():
     for index in range(1, 10):
         before = disk.syncs
         journal.append(Entry(b"x" * 9_000, index, 1))
-        journal.sync()
+        journal.write(journal.batch())
         syncs.append(disk.syncs - before)
         journal.prepare()
     assert syncs[1:] == [1] * 8
@@ -283,7 +283,7 @@ def test_raft07_a_segment_that_is_over_gets_no_more_zeros():
     journal.open(MemoryLog())
     journal.reset(0, 0)
     journal.append(Entry(b"x" * 3900, 1, 1))
-    journal.sync()
+    journal.write(journal.batch())
     assert not journal.wants_zeros
 
 
@@ -296,12 +296,12 @@ def test_raft03_a_batch_torn_in_any_order_of_its_sectors_is_cut():
         journal.open(MemoryLog())
         journal.reset(0, 0)
         journal.append(Entry(b"x" * 700, 1, 1))
-        journal.sync()
+        journal.write(journal.batch())
         for index in (2, 3, 4):
             journal.append(Entry(b"y" * 900, index, 9))
         disk.fail["sync journal-"] = OSError("no power")
         with pytest.raises(OSError, match="no power"):
-            journal.sync()
+            journal.write(journal.batch())
         disk.fail.clear()
         disk.crash(random.Random(seed))
         again, read = opened(disk)
@@ -356,11 +356,11 @@ def test_a_truncation_is_durable(
         journal.append(entries[-1])
     index = min(cut, len(entries))
     journal.truncate_from(index, entries[index - 2].term if index > 1 else 0)
-    journal.sync()
+    journal.write(journal.batch())
     del entries[index - 1 :]
     entries.append(Entry(b"new", index, 100))
     journal.append(entries[-1])
-    journal.sync()
+    journal.write(journal.batch())
     disk.crash(random.Random(1))
     assert opened(disk, segment_bytes)[1] == entries
 
@@ -385,7 +385,7 @@ def test_f4_records_are_small_and_numbers_are_not_those_of_32_bits():
     entries = [Entry(b"x" * n, 2**40 + 1 + n, 2**33 + n) for n in range(30)]
     for entry in entries:
         journal.append(entry)
-        journal.sync()
+        journal.write(journal.batch())
     assert len(disk.names(DIR)) > 3, "offsets are those of one segment"
     assert opened(disk, 100)[1] == entries
 
@@ -411,7 +411,7 @@ def test_the_real_disk_does_what_the_simulated_one_does(tmp_path: Path):
     entries = [Entry(b"x" * n, n, 1) for n in range(1, 30)]
     for entry in entries:
         journal.append(entry)
-        journal.sync()
+        journal.write(journal.batch())
     journal.truncate_from(20, 1)
     for path in journal.forget_to(5):
         disk.remove(path)

@@ -365,8 +365,6 @@ async def test_raft07_a_full_disk_is_met_while_zeros_are_added_before_any_batch_
     puppet.follow((1, b"x" * 4000), prev=(1, 1))
     await puppet.settle()
     assert answers(puppet) == [(1, True, 2)], "it had its place"
-    assert puppet.consensus.room == "plenty"
-    await asyncio.sleep(0.002)
     assert puppet.consensus.room == "full"
     puppet.node.disk.capacity = None
     await seen(puppet.cluster)

@@ -137,7 +137,7 @@ def test_f11d_no_crash_during_an_install_leaves_half_a_state():
         storage.save_vote(1, None)
         for index in range(1, 41):
             storage.append(Entry(b"divergent", index, 0))
-        storage.journal.sync()
+        storage.journal.write(storage.journal.batch())
 
         def install() -> None:
             storage.snapshots.incoming_start()
@@ -155,7 +155,7 @@ def test_f11d_no_crash_during_an_install_leaves_half_a_state():
             assert not done
             assert machine.applied == []
         storage.append(Entry(b"next", storage.log.last_index + 1, 1))
-        storage.journal.sync()
+        storage.journal.write(storage.journal.batch())
 
     crash_at_every_change(prepare, check)
 
@@ -167,7 +167,7 @@ def test_no_crash_while_a_new_directory_is_made_prevents_the_next_start():
     def check(disk: SimDisk, done: bool) -> None:
         storage, _ = opened(disk)
         storage.append(Entry(b"1", 1, 0))
-        storage.journal.sync()
+        storage.journal.write(storage.journal.batch())
 
     crash_at_every_change(prepare, check)
 
@@ -309,7 +309,7 @@ def test_metadata_older_than_the_journal_are_refused():
     old = disk.files[DIR / "metadata"]
     storage.save_vote(7, None)
     storage.append(Entry(b"1", 1, 7))
-    storage.journal.sync()
+    storage.journal.write(storage.journal.batch())
     disk.files[DIR / "metadata"] = old
     with pytest.raises(Damaged, match="older than the journal"):
         opened(disk)

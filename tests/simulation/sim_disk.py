@@ -11,7 +11,7 @@ import random
 from collections.abc import Callable
 from pathlib import Path
 
-from raft_harness import SimDisk, SimFile
+from raft_harness import SimDisk, SimFile, SimWriter
 from sim_loop import SimLoop
 
 TYPICAL_SYNC_S = 0.0004
@@ -54,6 +54,20 @@ class AgeingFile(SimFile):
         disk.once_done(durable)
 
 
+class LateWriter(SimWriter):
+    """Leaves the node to its other work for a while before it turns to the disk."""
+
+    def __init__(self, loop: SimLoop, delay_s: Callable[[], float]) -> None:
+        super().__init__()
+        self.slow = True
+        self._loop = loop
+        self._delay_s = delay_s
+
+    def begin(self, work: Callable[[], None], ended: Callable[[Exception | None], None]) -> None:
+        super().begin(work, ended)
+        self._loop.call_later(self._delay_s(), self.wait)
+
+
 class FaultyDisk(SimDisk):
     """One node's disk over all its lives.
 
@@ -73,6 +87,9 @@ class FaultyDisk(SimDisk):
         if action == "sync":
             self._loop.consume(self.sync_s * self._rng.uniform(0.5, 1.5))
         super().may_fail(action, path)
+
+    def writer(self) -> LateWriter:
+        return LateWriter(self._loop, lambda: self._rng.expovariate(1 / self.sync_s))
 
     def once_done(self, effect: Callable[[], None]) -> None:
         """Have an effect when the sync that is under way ends."""

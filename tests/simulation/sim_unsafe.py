@@ -24,7 +24,7 @@ from timeball.cluster.dispatch.claims import WaitingClaims
 from timeball.cluster.node import Node
 from timeball.cluster.raft import candidacy, following, leading, progress, storage
 from timeball.cluster.raft.entry import Entry
-from timeball.cluster.raft.journal import Journal
+from timeball.cluster.raft.journal import Batch, Journal
 from timeball.cluster.raft.messages import AppendReply
 from timeball.cluster.state import leases, overlap
 from timeball.cluster.state.transitions import TERMINAL
@@ -40,13 +40,13 @@ def _nothing(*_: object) -> None:
 def _acks_before_sync() -> list[Patch]:
     """F1: what is written counts as durable, and is never synced."""
 
-    honest = Journal.sync
+    honest = Journal.write
 
-    def sync(self: Journal) -> int:
+    def write(self: Journal, batch: Batch) -> None:
         with mock.patch.object(AgeingFile, "sync", _nothing):
-            return honest(self)
+            honest(self, batch)
 
-    return [(Journal, "sync", sync)]
+    return [(Journal, "write", write)]
 
 
 def _start_without_sync() -> list[Patch]:

@@ -29,7 +29,7 @@ FIRST_SEED = {
     "backfill-gives-way": 5,
     "backfill-makes-doubles": 3,
     "running-gets-the-new-definition": 14,
-    "times-before-the-creation": 49,
+    "times-before-the-creation": 108,
     "due-alone-makes-the-line": 54,
 }
 """Where to begin, for what one seed in twenty brings out: there is no need to try the others."""

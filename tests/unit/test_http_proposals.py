@@ -9,10 +9,10 @@ import pytest
 from timeball.client.testing.instant import InstantConsensus
 from timeball.cluster.http.proposals import Proposals
 from timeball.cluster.raft.commit import GroupCommit
-from timeball.cluster.raft.errors import NotLeader
+from timeball.cluster.raft.errors import NotLeader, Overloaded
 from timeball.cluster.raft.settings import CommitSettings
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.operations import CreateJobs, NewJob
+from timeball.cluster.state.operations import CreateJobs, Fail, Failure, NewJob, encode_entry
 
 CREATE = CreateJobs("", [NewJob("mail", b"\xc0")])
 
@@ -27,9 +27,9 @@ class Log:
         clock = asyncio.get_running_loop().time
         commit = GroupCommit(
             self.consensus,
-            self.state.encode,
+            encode_entry,
             lambda: 1_000,
-            CommitSettings(),
+            CommitSettings(max_pending_bytes=1024 * 1024),
             last_log_time=lambda: self.state.log_time_ms,
             clock=clock,
         )
@@ -47,13 +47,23 @@ async def test_a_request_is_told_the_verdict_and_how_long_it_took_is_measured() 
 async def test_what_has_come_whole_is_written_though_its_client_leaves() -> None:
     log = Log()
     await log.consensus.start()
-    asking = asyncio.create_task(log.proposals.propose(CREATE))
-    await asyncio.sleep(0)
+    asking = log.proposals.propose(CREATE)
     asking.cancel()
     with pytest.raises(asyncio.CancelledError):
         await asking
     await log.proposals.propose(CreateJobs("", []))  # a later one: the first is applied by then
     assert "mail" in log.state.queues
+
+
+async def test_texts_of_failures_count() -> None:
+    """What is proposed in a burst must meet the limit on bytes that wait."""
+    log = Log()
+    await log.consensus.start()
+    failures = Fail([Failure(1, 1, 1, "", "x" * 2_000, backtrace="y" * 8_000)] * 60)
+    first = log.proposals.propose(failures)
+    with pytest.raises(Overloaded):
+        await log.proposals.propose(failures)
+    assert len(await first) == 60
 
 
 async def test_a_request_hears_why_nothing_was_written() -> None:

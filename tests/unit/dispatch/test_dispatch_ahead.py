@@ -97,7 +97,7 @@ async def test_how_late_the_claims_are_that_are_answered_together_is_told_at_onc
     world.timers.now_ms += 17  # as if the loop stood still
     await world.job(queue="other")
     assert [claim.done() for claim in claims] == [True, True, False]
-    assert world.seen.lags == world.seen.claim_lags == [(12, 1), (2, 1)]
+    assert world.seen.lags == world.seen.claim_lags == [(2, 1), (12, 1)]
 
 
 async def test_the_last_claim_of_a_queue_is_kept_for_what_comes_at_once(world):
