@@ -46,7 +46,7 @@ RULES = (
         f"{PADDED}::PaddedFile.cut",
         "self._file.sync()",
         "pass",
-        ["test_a_truncation_is_durable"],
+        ["test_what_was_cut_stays_away_though_no_batch_follows"],
     ),
     Mutant(
         "failed-disk-goes-on",

@@ -365,6 +365,16 @@ def test_a_truncation_is_durable(
     assert opened(disk, segment_bytes)[1] == entries
 
 
+def test_what_was_cut_stays_away_though_no_batch_follows():
+    for seed in range(20):
+        disk, _ = written([[b"kept"], [b"cut"]])
+        opened(disk)[0].truncate_from(2, 1)
+        disk.crash(random.Random(seed))
+        log = MemoryLog()
+        Journal(disk, DIR, 10**6, STEP).open(log, cutting=2)
+        assert log.last_index == 1
+
+
 @given(batches=batches, index=st.integers(0, 30))
 def test_only_whole_segments_below_the_index_are_removed(batches: list[list[bytes]], index: int):
     disk, entries = written(batches, segment_bytes=100)
