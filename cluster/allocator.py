@@ -15,9 +15,12 @@ LIBRARY = "libjemalloc.so.2"
 JEMALLOC = {
     "LD_PRELOAD": LIBRARY,
     "PYTHONMALLOC": "malloc",
-    "MALLOC_CONF": "thp:always,metadata_thp:always,tcache_nslots_small_max:64,slab_sizes:1-256:16",
+    "MALLOC_CONF": "tcache_nslots_small_max:64,slab_sizes:1-256:16",
 }
-"""Small objects in long slabs on huge pages, and few of them kept out of the order of addresses."""
+"""Small objects in long slabs, and few of them kept out of the order of addresses.
+
+No huge pages: memory that is given back splits them, and a kernel that watches what memory is in
+use then takes a processor for many milliseconds at a time."""
 
 
 def additions_to(environment: Mapping[str, str]) -> Mapping[str, str]:
