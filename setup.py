@@ -34,20 +34,19 @@ INTERPRETED = frozenset(
         "verdicts.py",
         # Run as a program, which nothing compiled can be.
         "diagram.py",
-        # What the rest of a node holds of the state, and its tests replace parts of.
-        "machine.py",
     }
 )
 # … for each entry or request, by whoever writes or answers it, and by the leader.
 RAFT = ("commit", "observer")
 DISPATCH = (
     *("admission", "ahead", "claims", "duty", "expiries", "lags", "leases", "punctual", "ready"),
-    *("timers", "waiting"),
+    *("dispatcher", "timers", "waiting"),
 )
 HTTP = (
     *("application", "claims", "clock", "codec", "connection", "deadline", "definitions", "eager"),
     *("exchange", "executions", "heads", "identity", "instants", "jobs", "options", "proposals"),
-    *("paging", "preferences", "routes", "schedules", "server", "turns", "values", "views", "wire"),
+    *("paging", "preferences", "routes", "schedules", "server", "services", "turns", "values"),
+    *("views", "wire"),
 )
 
 

@@ -113,6 +113,8 @@ class WaitingClaims:
         """Queues with work that a claim in line may take, the one whose turn it is first."""
         self._create_future = asyncio.get_running_loop().create_future
         self._early = EarlyAnswers()
+        self._lags_ms: list[int] = []
+        """Of executions that were answered with since the last `hand_over`, which tells of all."""
         self._closed = False
 
     @property
@@ -311,7 +313,11 @@ class WaitingClaims:
         if lags_ms:
             for lag_ms, count in runs(lags_ms):
                 self._instruments.observe_wheel(lag_ms, count)
+            self._lags_ms += lags_ms
+        if self._lags_ms:
+            for lag_ms, count in runs(self._lags_ms):
                 self._instruments.observe_claim(lag_ms, count)
+            self._lags_ms.clear()
 
     def next_due_ms(self) -> int | None:
         """When to call `hand_over` next."""
@@ -326,8 +332,7 @@ class WaitingClaims:
                 due_ms = max(due_ms, one.execution.due_ms)
         now_ms = self._now_ms()
         if due_ms <= now_ms:
-            for lag_ms, count in runs([now_ms - one.execution.due_ms for one in leases]):
-                self._instruments.observe_claim(lag_ms, count)
+            self._lags_ms += [now_ms - one.execution.due_ms for one in leases]
             self._answer(waiter, leases)
         elif self._closed:
             self._fail(waiter, _led_no_more())

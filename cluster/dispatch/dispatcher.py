@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any
 
+from mypy_extensions import mypyc_attr
+
 from timeball.cluster.dispatch.duty import Duty
 from timeball.cluster.dispatch.errors import NotServing
 from timeball.cluster.dispatch.leases import Lease
@@ -22,6 +24,7 @@ from timeball.cluster.state.machine import Applied, StateMachine
 __all__ = ["ClaimRequest", "Dispatcher", "Heartbeat", "Lease"]
 
 
+@mypyc_attr(allow_interpreted_subclasses=True)
 class Dispatcher:
     """Dispatch of one node: idle on a follower, at work from `start` to `stop` on a leader.
 

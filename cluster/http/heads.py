@@ -7,14 +7,13 @@ a head is kept: nothing is ever read here that it has not read before.
 
 from __future__ import annotations
 
-import re
 from typing import Final
 
 from timeball.cluster.http.exchange import IDEMPOTENCY_KEY, REQUEST_ID, Request
 
 MAX_KNOWN = 512
 """Heads kept; clients that never send one twice push the others out, which costs no more."""
-MAX_KNOWN_BYTES = 2_048
+MAX_KNOWN_BYTES: Final = 2_048
 """Of one of them."""
 
 _HEAD_END: Final = b"\r\n\r\n"
@@ -24,21 +23,43 @@ _OWN: Final = tuple(
     (name, b"\r\n" + name.title().encode() + b": ") for name in (REQUEST_ID, IDEMPOTENCY_KEY)
 )
 """Headers whose value is another in each request, written as they usually are."""
-_is_sound: Final = re.compile(rb"[!-~]+").fullmatch
-"""Whether a value is one that no parser can see anything else in."""
+_FIRST_VISIBLE: Final = 0x21
+_LAST_VISIBLE: Final = 0x7E
 
 
-class _Head:
+class Head:
     """What one means."""
 
-    __slots__ = ("headers", "length", "method", "path", "query")
+    __slots__ = ("_after", "_before", "_headers", "_length", "_method", "_own", "_path", "_query")
 
-    def __init__(self, request: Request, headers: dict[str, str]) -> None:
-        self.method = request.method
-        self.path = request.path
-        self.query = request.query
-        self.headers = headers
-        self.length = len(request.body)
+    def __init__(self, request: Request, before: bytes, own: str, after: bytes) -> None:
+        """`before` and `after` stand around the value of the header `own`; without one, `before`
+        is all."""
+        self._before = before
+        self._own = own
+        self._after = after
+        self._method = request.method
+        self._path = request.path
+        self._query = request.query
+        self._headers = dict(request.headers)
+        self._length = len(request.body)
+
+    def read(self, data: bytes) -> Request | None:
+        """The request that `data` is from its first byte to its last, if it has this head."""
+        body_at = len(data) - self._length
+        value_at, after_at = len(self._before), body_at - len(self._after)
+        if after_at < value_at or not data.startswith(self._before):
+            return None
+        headers = self._headers
+        if self._own:
+            value = data[value_at:after_at]
+            if data[after_at:body_at] != self._after or not _is_sound(value):
+                return None
+            headers = headers.copy()
+            headers[self._own] = value.decode()
+        elif after_at != value_at:
+            return None
+        return Request(self._method, self._path, self._query, headers, data[body_at:])
 
 
 class KnownHeads:
@@ -47,23 +68,11 @@ class KnownHeads:
     __slots__ = ("_heads",)
 
     def __init__(self) -> None:
-        self._heads: dict[bytes | tuple[bytes, bytes], _Head] = {}
-        """By their bytes; with a value of its own, by those before and after it."""
+        self._heads: dict[tuple[bytes, str, bytes], Head] = {}
 
-    def read(self, data: bytes) -> Request | None:
-        """The request that `data` is from its first byte to its last; None where that takes a
-        parser to tell."""
-        body_at = data.find(_HEAD_END) + len(_HEAD_END)
-        raw = data[:body_at]
-        own: tuple[tuple[bytes, bytes], str, str] | None = None
-        head = self._heads.get(raw)
-        if head is None:
-            own = _own_value(raw)
-            head = None if own is None else self._heads.get(own[0])
-        if head is None or len(data) - body_at != head.length:
-            return None
-        headers = head.headers if own is None else head.headers | {own[1]: own[2]}
-        return Request(head.method, head.path, head.query, headers, data[body_at:])
+    def find(self, data: bytes) -> Head | None:
+        """The one that `data` may begin with; None where that takes a parser to tell."""
+        return self._heads.get(_around_own(data[: data.find(_HEAD_END) + len(_HEAD_END)]))
 
     def learn(self, data: bytes, request: Request) -> None:
         """Keep what the head of `data` means, which was parsed as this request, if that is all."""
@@ -78,26 +87,27 @@ class KnownHeads:
             return  # such a head never comes again
         if not request.takes_chunks:
             return
-        key: bytes | tuple[bytes, bytes] = raw
-        own = _own_value(raw)
-        if own is not None:
-            key, name, _ = own
-            headers = {other: value for other, value in headers.items() if other != name}
         if len(self._heads) >= MAX_KNOWN:
             self._heads.clear()
-        self._heads[key] = _Head(request, dict(headers))
+        before, own, after = _around_own(raw)
+        self._heads[before, own, after] = Head(request, before, own, after)
 
 
-def _own_value(raw: bytes) -> tuple[tuple[bytes, bytes], str, str] | None:
-    """What stands around the value that this head has for itself, and the header's name and value;
-    None for a head that has no such value, or one that has to be looked at more closely."""
+def _around_own(raw: bytes) -> tuple[bytes, str, bytes]:
+    """What stands before the value that this head has for itself, the header's name, and what
+    stands after it; all stands before, if it has no such value, or one that takes a parser."""
     for name, line in _OWN:
         at = raw.find(line)
         if at >= 0:
             at += len(line)
             end = raw.find(b"\r\n", at)
-            value = raw[at:end]
-            if not _is_sound(value):
-                return None
-            return (raw[:at], raw[end:]), name, value.decode()
-    return None
+            if _is_sound(raw[at:end]):
+                return raw[:at], name, raw[end:]
+    return raw, "", b""
+
+
+def _is_sound(value: bytes) -> bool:
+    """Whether a value is one that no parser can see anything else in."""
+    return 0 < len(value) <= MAX_KNOWN_BYTES and all(
+        _FIRST_VISIBLE <= value[at] <= _LAST_VISIBLE for at in range(len(value))
+    )

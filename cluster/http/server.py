@@ -57,7 +57,8 @@ class HttpServer:
         """In the order in which they came: what is done to all is done alike each time."""
         self._most_per_peer = connections_per_peer
         self._by_peer: Counter[str] = Counter()
-        self._settled = asyncio.Event()
+        self._settled: asyncio.Event | None = None
+        """While somebody waits for connections to be done."""
         self._date = ""
         self._date_s = -1
 
@@ -126,7 +127,9 @@ class HttpServer:
 
     def settle(self) -> None:
         """A connection has answered what it was asked."""
-        self._settled.set()
+        if self._settled is not None:
+            self._settled.set()
+            self._settled = None
 
     def forget(self, connection: Connection) -> None:
         """A connection is lost and its last handler has ended."""
@@ -135,7 +138,7 @@ class HttpServer:
             self._by_peer[connection.peer] -= 1
             if not self._by_peer[connection.peer]:
                 del self._by_peer[connection.peer]
-        self._settled.set()
+        self.settle()
 
     def http_date(self) -> str:
         """The Date of an answer given now, empty without a clock."""
@@ -151,7 +154,7 @@ class HttpServer:
         try:
             async with asyncio.timeout(timeout_s):
                 while not reached():
-                    self._settled.clear()
+                    self._settled = self._settled or asyncio.Event()
                     await self._settled.wait()
         except TimeoutError:
             return False

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
 from typing import Any
-
-import msgspec
 
 from timeball.client.errors import NotFound, OutcomeUnknown
 from timeball.cluster.dispatch.dispatcher import Dispatcher
@@ -24,7 +23,8 @@ from timeball.cluster.state.operations import AnyOperation
 Propose = Callable[[AnyOperation], Awaitable[Any]]
 
 
-class Services(msgspec.Struct, frozen=True, kw_only=True, eq=False):
+@dataclass(frozen=True, kw_only=True, eq=False)
+class Services:
     """The parts of one node, as far as requests touch them."""
 
     settings: Settings

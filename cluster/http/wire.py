@@ -19,6 +19,7 @@ from httptools import (
     HttpParserUpgrade,
     HttpRequestParser,
 )
+from librt.strings import StringWriter
 
 from timeball.client.errors import (
     InvalidRequest,
@@ -28,7 +29,7 @@ from timeball.client.errors import (
 )
 from timeball.client.messages import MAX_BODY_BYTES, FieldError
 from timeball.cluster.http.exchange import Request, Response
-from timeball.cluster.http.heads import KnownHeads
+from timeball.cluster.http.heads import Head, KnownHeads
 
 _log = logging.getLogger(__name__)
 
@@ -39,7 +40,7 @@ MAX_HEAD_BYTES = 65_536
 """Of a whole head, and of what follows the last byte of a body, give or take one slice."""
 
 CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
-_STATUS_LINES = {
+_STATUS_LINES: Final = {
     status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n" for status in HTTPStatus
 }
 _WITHOUT_LENGTH: Final = frozenset({HTTPStatus.NO_CONTENT, HTTPStatus.NOT_MODIFIED})
@@ -74,6 +75,7 @@ class RequestParser:
         "_heads",
         "_http",
         "_keep_alive",
+        "_latest",
         "_request",
         "_target",
         "arrivals",
@@ -86,6 +88,7 @@ class RequestParser:
     def __init__(self, heads: KnownHeads) -> None:
         """`heads` are those that any connection has read before."""
         self._heads = heads
+        self._latest: Head | None = None
         self.arrivals: deque[Arrival] = deque()
         self.closed = False
         self.in_head = False
@@ -105,7 +108,7 @@ class RequestParser:
         """Take the next bytes; raises nothing, what is no HTTP becomes a refused arrival."""
         if self.in_head or self.in_body or self.closed:
             self._parse(data)
-        elif (request := self._heads.read(data)) is not None:
+        elif (request := self._read_known(data)) is not None:
             self._barren = 0
             self.arrivals.append(Arrival(request, None, True))
         else:
@@ -114,6 +117,13 @@ class RequestParser:
             whole = not (self.in_head or self.in_body or self.closed)
             if whole and len(self.arrivals) == before + 1:
                 self._heads.learn(data, self.arrivals[-1].request)
+
+    def _read_known(self, data: bytes) -> Request | None:
+        """A whole request with a known head; most have that of the one before."""
+        request = None if self._latest is None else self._latest.read(data)
+        if request is None and (head := self._heads.find(data)) is not None:
+            self._latest, request = head, head.read(data)
+        return request
 
     def _parse(self, data: bytes) -> None:
         size = len(data)
@@ -262,30 +272,31 @@ def render_head(response: Response, *, date: str, connection: str, chunked: bool
 
     A stream that is not `chunked` ends with the connection.
     """
-    lines = [_opening(response.status, date, response.content_type, connection)]
+    head = StringWriter()
+    head.write(_STATUS_LINES.get(response.status) or f"HTTP/1.1 {response.status} \r\n")
+    if date:
+        _write_header(head, "Date", date)
+    if response.content_type:
+        _write_header(head, "Content-Type", response.content_type)
+    if connection:
+        _write_header(head, "Connection", connection)
     if response.stream is not None:
         if chunked:
-            lines.append("Transfer-Encoding: chunked\r\n")
+            _write_header(head, "Transfer-Encoding", "chunked")
     elif response.status not in _WITHOUT_LENGTH:
-        lines.append(f"Content-Length: {len(response.body)}\r\n")
+        _write_header(head, "Content-Length", str(len(response.body)))
     for name, value in response.headers.items():
         assert value.isprintable(), "no header may smuggle in another one"
-        lines.append(f"{name}: {value}\r\n")
-    lines.append("\r\n")
-    return "".join(lines).encode()
+        _write_header(head, name, value)
+    head.write("\r\n")
+    return head.getvalue().encode()
 
 
-@functools.lru_cache(maxsize=64)
-def _opening(status: int, date: str, content_type: str, connection: str) -> str:
-    """What most heads of a second have in common."""
-    opening = _STATUS_LINES.get(status) or f"HTTP/1.1 {status} \r\n"
-    if date:
-        opening += f"Date: {date}\r\n"
-    if content_type:
-        opening += f"Content-Type: {content_type}\r\n"
-    if connection:
-        opening += f"Connection: {connection}\r\n"
-    return opening
+def _write_header(head: StringWriter, name: str, value: str) -> None:
+    head.write(name)
+    head.write(": ")
+    head.write(value)
+    head.write("\r\n")
 
 
 @functools.lru_cache(maxsize=256)

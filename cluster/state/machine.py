@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final
+
+from mypy_extensions import mypyc_attr
 
 from timeball.cluster.state import (
     budget,
@@ -111,7 +113,7 @@ def _raise_level(store: Store, operation: RaiseLevel) -> bool:
     return True
 
 
-_RULES: dict[type, Callable[[Store, Any], object]] = {
+_RULES: Final[dict[type, Callable[[Store, Any], object]]] = {
     CreateJobs: jobs.create_jobs,
     CancelJobs: jobs.cancel_jobs,
     Claim: leases.claim,
@@ -139,6 +141,7 @@ _RULES: dict[type, Callable[[Store, Any], object]] = {
 }
 
 
+@mypyc_attr(allow_interpreted_subclasses=True)
 class StateMachine:
     """The state of the cluster, changed by `apply` and `load` alone.
 

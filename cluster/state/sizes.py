@@ -47,7 +47,7 @@ _CHARACTER: Final = 4
 def count_items(operation: AnyOperation) -> int:
     """How many jobs or executions the operation is about."""
     match operation:
-        case CreateJobs(_, named) | Claim(_, _, _, named, _):
+        case CreateJobs(jobs=named) | Claim(executions=named):
             return len(named)
         case Succeed(named) | Fail(named) | AdvanceTimetables(named) | CancelJobs(named):
             return len(named)

@@ -5,8 +5,49 @@ from mutant import Mutant
 FORWARD = "cluster/http/forward.py"
 WITHDRAWALS = "cluster/http/withdrawals.py"
 FRESHNESS = "cluster/http/freshness.py"
+HEADS = "cluster/http/heads.py"
 
 RULES = (
+    Mutant(
+        "head-that-begins-otherwise",
+        "A known head is the same before its own value.",
+        f"{HEADS}::Head.read",
+        " or not data.startswith(self._before)",
+        "",
+        ["test_each_sort_of_request_behind_each_other_on_one_connection"],
+    ),
+    Mutant(
+        "head-that-ends-otherwise",
+        "A known head is the same behind its own value.",
+        f"{HEADS}::Head.read",
+        "data[after_at:body_at] != self._after or ",
+        "",
+        ["test_each_sort_of_request_behind_each_other_on_one_connection"],
+    ),
+    Mutant(
+        "headers-within-a-value",
+        "The own value of a known head hides no other header.",
+        f"{HEADS}::Head.read",
+        " or not _is_sound(value)",
+        "",
+        ["test_each_sort_of_request_behind_each_other_on_one_connection"],
+    ),
+    Mutant(
+        "more-behind-a-known-head",
+        "A known head is followed by its body, and by nothing else.",
+        f"{HEADS}::Head.read",
+        "elif after_at != value_at:",
+        "elif False:",
+        ["test_each_sort_of_request_behind_each_other_on_one_connection"],
+    ),
+    Mutant(
+        "endless-value-in-a-known-head",
+        "The limit on a header holds in a known head, too.",
+        f"{HEADS}::_is_sound",
+        " <= MAX_KNOWN_BYTES",
+        "",
+        ["test_each_sort_of_request_behind_each_other_on_one_connection"],
+    ),
     Mutant(
         "untold-refusals",
         "A minimal answer leaves out what was created, and nothing else.",

@@ -6,6 +6,7 @@ import asyncio
 import random
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 from raft_harness import Cluster, Endpoint, Recorder, virtual
 
@@ -30,13 +31,13 @@ class Witness(Recorder):
         self.told_at: list[tuple[int, int]] = []
         """Applied index, and index of the own barrier."""
         self.leases_at_start: list[int] = []
-        start = node.dispatcher.start
+        dispatcher = node.dispatcher
 
         def started(term: int) -> None:
             self.leases_at_start.append(len(node.state.leased))
-            start(term)
+            dispatcher.start(term)
 
-        node.dispatcher.start = started  # type: ignore[method-assign]
+        node.dispatcher = Mock(wraps=dispatcher, start=started)
 
     def on_leadership(self, term: int | None) -> None:
         super().on_leadership(term)

@@ -1,11 +1,14 @@
-"""What unit tests share: a log that is written and applied at once, and a measure of memory."""
+"""What unit tests share: a log that is applied at once, parts of a node, a measure of memory."""
 
 from __future__ import annotations
 
+import dataclasses
 import tracemalloc
 
 import pytest
 
+from timeball.cluster.dispatch.dispatcher import Dispatcher
+from timeball.cluster.http.services import Services
 from timeball.cluster.state.machine import Applied, StateMachine
 from timeball.cluster.state.operations import (
     CancelJobs,
@@ -32,11 +35,15 @@ EPOCH_MS = 1_764_480_000_000
 PLAIN = RetryPolicy(max_attempts=3, initial_ms=1_000, multiplier_pct=200, jitter_pct=0)
 
 
+class OpenMachine(StateMachine):
+    """Not compiled, so that a test can replace a method."""
+
+
 class Log:
     """One state machine and the virtual time of its log. Holds are (job, nominal_ms)."""
 
     def __init__(self) -> None:
-        self.machine = StateMachine()
+        self.machine = OpenMachine()
         self.index = 0
         self.now_ms = EPOCH_MS
         self.applied = Applied(None, [], [])
@@ -133,3 +140,24 @@ def bytes_grown_by():
             tracemalloc.stop()
 
     return measure
+
+
+def absent(kind):
+    """Of the type that compiled code asks for; to use it fails."""
+
+    class Absent(kind):
+        def __init__(self):
+            pass
+
+        def __getattribute__(self, name):
+            raise AssertionError(f"this test has no {kind.__name__} to ask for {name}")
+
+    return Absent()
+
+
+@pytest.fixture
+def services_with():
+    """Makes the services of a node that has the given parts, and no others."""
+    nothing = dict.fromkeys(field.name for field in dataclasses.fields(Services))
+    nothing |= {"state": absent(StateMachine), "dispatcher": absent(Dispatcher)}
+    return lambda **parts: Services(**nothing | parts)

@@ -17,8 +17,8 @@ NOTHING = cast("Any", None)
 """Routes are a table: they need nothing of a node until they are asked."""
 
 
-def test_the_protocol_names_every_route_and_no_other() -> None:
-    served = {f"{route.method} {route.pattern}" for route in all_routes(NOTHING, NOTHING)}
+def test_the_protocol_names_every_route_and_no_other(services_with: Any) -> None:
+    served = {f"{route.method} {route.pattern}" for route in all_routes(services_with(), NOTHING)}
     assert set(re.findall(r"`((?:GET|POST|PUT|PATCH|DELETE) /[^`?]*)`", PROTOCOL)) == served
 
 

@@ -16,7 +16,6 @@ from timeball.cluster.http.executions import Executions
 from timeball.cluster.http.freshness import wait_until_fresh
 from timeball.cluster.http.jobs import Jobs
 from timeball.cluster.http.problems import as_timeball_error, problem_response
-from timeball.cluster.http.services import Services
 from timeball.cluster.raft import errors as consensus
 
 
@@ -88,13 +87,11 @@ async def test_what_is_no_freshness_is_refused_by_name_without_waiting(
     ],
 )
 async def test_every_read_looks_at_the_state_only_once_it_is_fresh(
-    noun: Any, handler: str, parameters: dict[str, str]
+    noun: Any, handler: str, parameters: dict[str, str], services_with: Any
 ) -> None:
     node = Node()
-    parts: Any = dict.fromkeys(Services.__struct_fields__)
-    parts["replica"] = node
-    parts["settings"] = SimpleNamespace(queues=None)
-    read = getattr(noun(Services(**parts)), handler)
+    services = services_with(replica=node, settings=SimpleNamespace(queues=None))
+    read = getattr(noun(services), handler)
     query = "consistency=strong&min_index=9"
     request = Request(method="GET", path="/", query=query, parameters=parameters)
     reading = asyncio.ensure_future(read(request))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import product
 from unittest.mock import patch
 
 import pytest
@@ -10,6 +11,7 @@ from hypothesis import strategies as st
 
 from timeball.cluster.http import heads as heads_module
 from timeball.cluster.http import wire
+from timeball.cluster.http.exchange import Request
 from timeball.cluster.http.heads import MAX_KNOWN, MAX_KNOWN_BYTES, KnownHeads
 from timeball.cluster.http.wire import RequestParser
 
@@ -21,6 +23,11 @@ HEADERS = [
     b"Timeball-Request-Id: a b \r\n",
     b"Timeball-Request-Id: \xc3\xa9\r\n",
     b"Timeball-Request-Id: one\n\r\n",
+    b"Timeball-Request-Id: one\nX: 1\r\n",
+    b"Timeball-Request-Id: one\r\nX: 1\r\n",
+    b"Timeball-Request-Id: one\r\nX: 2\r\n",
+    b"Timeball-Request-Id: \x7f\r\n",
+    b"Timeball-Request-Id: %b\r\n" % (b"x" * wire.MAX_HEADER_BYTES),
     b"timeball-request-id: two\r\n",
     b"Idempotency-Key: three\r\n",
     b"Idempotency-Key: 4\r\nTimeball-Request-Id: 5\r\n",
@@ -52,9 +59,11 @@ REQUESTS += [
 ]  # fmt: skip
 
 
-def told(heads: KnownHeads, data: bytes) -> list[tuple[object, ...]]:
-    """All that a new connection makes of these bytes."""
+def told(heads: KnownHeads, data: bytes, before: bytes = b"") -> list[tuple[object, ...]]:
+    """All that a connection makes of these bytes, which has had the request `before`, if any."""
     parser = RequestParser(heads)
+    parser.feed(before)
+    parser.arrivals.clear()
     parser.feed(data)
     found: list[tuple[object, ...]] = [
         (
@@ -84,6 +93,18 @@ def test_each_sort_of_request_after_each_other() -> None:
         assert told(heads, data) == told(KnownHeads(), data)
 
 
+def test_each_sort_of_request_behind_each_other_on_one_connection() -> None:
+    known = [data for data in REQUESTS if read(learned(data), data) is not None]
+    assert len(known) > 10
+    for before, data in product(known, REQUESTS):
+        assert told(learned(before), data, before) == told(KnownHeads(), data)
+
+
+def read(heads: KnownHeads, data: bytes) -> Request | None:
+    head = heads.find(data)
+    return None if head is None else head.read(data)
+
+
 def learned(*sent: bytes) -> KnownHeads:
     heads = KnownHeads()
     for data in sent:
@@ -93,7 +114,7 @@ def learned(*sent: bytes) -> KnownHeads:
 
 def test_the_same_head_with_another_body_and_id_is_known() -> None:
     heads = learned(CREATE % (b"Timeball-Request-Id: one\r\n", b"abc"))
-    request = heads.read(CREATE % (b"Timeball-Request-Id: two\r\n", b"xyz"))
+    request = read(heads, CREATE % (b"Timeball-Request-Id: two\r\n", b"xyz"))
     assert request is not None
     assert (request.method, request.path, request.query) == ("POST", "/v1/jobs", "a=1")
     assert request.body == b"xyz"
@@ -113,7 +134,7 @@ def test_the_same_head_with_another_body_and_id_is_known() -> None:
     ],
 )
 def test_nothing_else_is(other: bytes) -> None:
-    assert learned(CREATE % (b"Timeball-Request-Id: one\r\n", b"abc")).read(other) is None
+    assert read(learned(CREATE % (b"Timeball-Request-Id: one\r\n", b"abc")), other) is None
 
 
 @pytest.mark.parametrize(
@@ -128,7 +149,7 @@ def test_nothing_else_is(other: bytes) -> None:
     ],
 )
 def test_what_is_more_than_a_plain_request_is_never_known(data: bytes) -> None:
-    assert learned(data, data).read(data) is None
+    assert read(learned(data, data), data) is None
 
 
 def test_a_known_head_is_not_parsed() -> None:
@@ -143,9 +164,9 @@ def test_a_known_head_is_not_parsed() -> None:
 def test_so_many_heads_are_kept_and_no_more() -> None:
     heads = learned(*(CREATE % (b"X: %d\r\n" % number, b"abc") for number in range(MAX_KNOWN)))
     first = CREATE % (b"X: 0\r\n", b"abc")
-    assert heads.read(first) is not None
+    assert read(heads, first) is not None
     RequestParser(heads).feed(CREATE % (b"Y: 1\r\n", b"abc"))
-    assert heads.read(first) is None
+    assert read(heads, first) is None
     assert len(heads._heads) == 1
     assert heads_module.MAX_KNOWN * MAX_KNOWN_BYTES <= 2**20
 
@@ -155,7 +176,7 @@ def test_an_empty_line_is_no_request_that_came_before_it() -> None:
     parser = RequestParser(heads)
     parser.feed(b"GET / HTTP/1.1\r\n\r\n")
     parser.feed(b"\r\n\r\n")
-    assert heads.read(b"\r\n\r\n") is None
+    assert read(heads, b"\r\n\r\n") is None
     assert len(parser.arrivals) == 1
 
 

@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from timeball.client.messages import Problem
+from timeball.cluster.dispatch.dispatcher import Dispatcher
 from timeball.cluster.dispatch.errors import TooManyClaims
 from timeball.cluster.http.application import Application
 from timeball.cluster.http.claims import Claims
@@ -30,7 +31,10 @@ http = "127.0.0.1:7001"
 HOLD = {"execution_id": "4096-1", "token": 1}
 
 
-class FullDispatcher:
+class FullDispatcher(Dispatcher):
+    def __init__(self) -> None:
+        pass
+
     async def claim(self, _request: object) -> None:
         raise TooManyClaims("too many")
 
@@ -40,7 +44,7 @@ class Desk:
 
     def __init__(self, tmp_path: Any) -> None:
         self.errors: list[Exception] = []
-        parts: Any = dict.fromkeys(Services.__struct_fields__, lambda: False)
+        parts: Any = dict.fromkeys(Services.__dataclass_fields__, lambda: False)
         parts |= {
             "settings": parse_settings(CONFIG, tmp_path / "timeball.toml"),
             "state": StateMachine(),

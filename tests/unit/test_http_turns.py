@@ -27,29 +27,29 @@ http = "127.0.0.1:7001"
 NOW_MS = 1_780_000_000_000
 
 
-def services(tmp_path: Any) -> Services:
+@pytest.fixture
+def services(tmp_path: Any, services_with: Any) -> Services:
     state = StateMachine()
 
     async def propose(operation: operations.AnyOperation) -> Any:
         entry = operations.encode_entry(NOW_MS, [operation])
         return state.apply(state.applied_index + 1, entry).verdicts[0]
 
-    settings = parse_settings(CONFIG, tmp_path / "timeball.toml")
-    parts: Any = {
-        "settings": settings, "me": settings.node("a"), "state": state,
-        "replica": SimpleNamespace(applied_index=1), "dispatcher": None, "propose": propose,
-        "congested": lambda: False, "serving": lambda: True, "ready": lambda: True,
-        "take_snapshot": None, "history": None, "ends": None,
-        "wall_clock_ms": lambda: NOW_MS,
-    }  # fmt: skip
-    return Services(**parts)
+    return services_with(
+        settings=parse_settings(CONFIG, tmp_path / "timeball.toml"),
+        state=state,
+        replica=SimpleNamespace(applied_index=1),
+        propose=propose,
+        congested=lambda: False,
+        wall_clock_ms=lambda: NOW_MS,
+    )
 
 
-async def turns_of_others(tmp_path: Any, jobs: list[dict[str, Any]]) -> int:
+async def turns_of_others(services: Services, jobs: list[dict[str, Any]]) -> int:
     """How often others run while these are created."""
     body = msgspec.json.encode({"jobs": jobs})
     request = Request(method="POST", path="/v1/jobs/batch", body=body, body_form="json")
-    creating = asyncio.ensure_future(Jobs(services(tmp_path)).create_batch(request))
+    creating = asyncio.ensure_future(Jobs(services).create_batch(request))
     others = 0
     while not creating.done():
         await asyncio.sleep(0)
@@ -60,24 +60,26 @@ async def turns_of_others(tmp_path: Any, jobs: list[dict[str, Any]]) -> int:
 
 
 async def test_others_run_between_jobs_that_may_take_long_and_after_a_few_that_do_not(
-    tmp_path: Any, monkeypatch: pytest.MonkeyPatch
+    services: Services, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(turns, "LONGEST_TURN_S", 0.0)
     schedule = {"type": "cron", "expression": "0 0 29 2 *", "time_zone": "Europe/Berlin"}
-    timetables = await turns_of_others(tmp_path, [{"schedule": schedule}] * 50)
+    timetables = await turns_of_others(services, [{"schedule": schedule}] * 50)
     assert timetables >= 2 * 50, "once after each job is read, once after each is answered"
-    assert await turns_of_others(tmp_path, [{"payload": "x" * 2_000}] * 15) >= 15
-    quick = await turns_of_others(tmp_path, [{}] * 160)
+    assert await turns_of_others(services, [{"payload": "x" * 2_000}] * 15) >= 15
+    quick = await turns_of_others(services, [{}] * 160)
     assert 2 * 10 <= quick <= 2 * 10 + 5, "after each 16 jobs read, and after each 16 answered"
 
 
-async def test_a_short_turn_is_not_shared(tmp_path: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_short_turn_is_not_shared(
+    services: Services, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(turns, "LONGEST_TURN_S", 3600.0)
     body = msgspec.json.encode({"jobs": [{}] * 50})
     request = Request(method="POST", path="/v1/jobs/batch", body=body, body_form="json")
     ran: list[int] = []
     asyncio.get_running_loop().call_soon(ran.append, 1)
-    await Jobs(services(tmp_path)).create_batch(request)
+    await Jobs(services).create_batch(request)
     assert not ran
 
 

@@ -204,13 +204,17 @@ class Recorder(Instruments):
         self.failed.append(kind)
 
 
+class OpenMachine(StateMachine):
+    """Not compiled, so that a test can replace a method."""
+
+
 class World:
     """One leader, its clocks and its log."""
 
     def __init__(self) -> None:
         self.timers = VirtualTimers()
         self.wall_offset_ms = EPOCH_MS - self.timers.now_ms
-        self.state = StateMachine()
+        self.state = OpenMachine()
         self.commit = InstantCommit(self)
         self.seen = Recorder()
         self.dispatcher = self._new_dispatcher()

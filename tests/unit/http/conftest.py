@@ -10,6 +10,7 @@ import msgspec
 import pytest
 
 from timeball.cluster.dispatch.catchup import plan
+from timeball.cluster.dispatch.dispatcher import Dispatcher
 from timeball.cluster.http.application import Application
 from timeball.cluster.http.changes import Changes
 from timeball.cluster.http.claims import Claims
@@ -51,8 +52,11 @@ class Replica:
         self.strong_reads += strong
 
 
-class Dispatch:
+class Dispatch(Dispatcher):
     """What a leader knows besides."""
+
+    def __init__(self) -> None:
+        pass
 
     def ready_depth(self, queue: str) -> int:
         return 3
@@ -84,7 +88,7 @@ class Desk:
             replica=self.replica,  # type: ignore[arg-type]
             history=None,  # type: ignore[arg-type]
             ends=self.ends,
-            dispatcher=Dispatch(),  # type: ignore[arg-type]
+            dispatcher=Dispatch(),
             propose=self._propose,
             congested=lambda: False,
             serving=lambda: self.leads,

@@ -141,7 +141,7 @@ async def test_a_name_that_no_queue_can_have_is_refused(desk) -> None:
 
 
 async def test_a_queue_outside_of_a_closed_list_is_not_found(desk) -> None:
-    desk.services.settings.queues = ["sms"]
+    desk.services.settings.queues = frozenset({"sms"})
     assert (await desk.ask("GET", QUEUE)).status == 404
     assert (await patch(desk, {"state": "paused"})).status == 404
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -21,6 +20,7 @@ from timeball.cluster.http.openapi import build, document
 from timeball.cluster.http.operations import FRESHNESS, OPERATIONS, PATHS
 from timeball.cluster.http.paging import read_query
 from timeball.cluster.http.routes import Route
+from timeball.cluster.state.machine import StateMachine
 
 PROTOCOL = (Path(__file__).resolve().parents[3] / "docs" / "protocol.md").read_text("utf-8")
 DESCRIBED: dict[str, Operation] = {
@@ -38,11 +38,15 @@ def raise_done(*_: object, **__: object) -> Any:
     raise Done
 
 
-def served() -> dict[str, Route]:
+class Unasked(StateMachine):
+    remembered_claim = raise_done
+
+
+@pytest.fixture
+def served(services_with: Any) -> dict[str, Route]:
     """Every route, its handlers on a node that lets them read and no more."""
-    state = SimpleNamespace(remembered_claim=raise_done)
-    services: Any = SimpleNamespace(
-        require_room=lambda: None, propose=raise_done, take_snapshot=raise_done, state=state
+    services = services_with(
+        congested=lambda: False, propose=raise_done, take_snapshot=raise_done, state=Unasked()
     )
     routes = all_routes(services, cast("Any", None))
     return {f"{route.method} {route.pattern}": route for route in routes}
@@ -53,27 +57,31 @@ def asked(route: Route, **given: Any) -> Request:
     return Request(route.method, route.pattern, parameters=parameters, **given)
 
 
-def test_every_route_is_described_and_every_described_route_is_served() -> None:
-    undescribed = served().keys() - DESCRIBED.keys()
+def test_every_route_is_described_and_every_described_route_is_served(
+    served: dict[str, Route],
+) -> None:
+    undescribed = served.keys() - DESCRIBED.keys()
     assert not undescribed, "each needs an entry in cluster/http/operations"
-    assert not DESCRIBED.keys() - served().keys(), "nobody serves these"
+    assert not DESCRIBED.keys() - served.keys(), "nobody serves these"
 
 
 @pytest.mark.parametrize("name", DESCRIBED)
-def test_the_kind_of_a_request_is_that_of_its_route(name: str) -> None:
-    route, kind = served()[name], DESCRIBED[name].kind
+def test_the_kind_of_a_request_is_that_of_its_route(served: dict[str, Route], name: str) -> None:
+    route, kind = served[name], DESCRIBED[name].kind
     assert kind in OF_A_KIND
     assert (route.leader, route.write) == (kind in ("write", "leader"), kind == "write")
     assert route.plain == (kind == "plain")
 
 
 @pytest.mark.parametrize("name", DESCRIBED.keys() - NEVER_QUERIED)
-async def test_the_described_query_is_the_one_that_is_read(name: str) -> None:
+async def test_the_described_query_is_the_one_that_is_read(
+    served: dict[str, Route], name: str
+) -> None:
     operation = DESCRIBED[name]
     described = {each.name for each in operation.parameters if each.place == "query"}
     if operation.kind == "read":
         described |= {parameter.name for parameter in FRESHNESS}
-    route = served()[name]
+    route = served[name]
     with pytest.raises(InvalidRequest) as caught:
         await route.handler(asked(route, query="surprise=1"))
     known = caught.value.errors[0].detail.partition("known are: ")[2]
@@ -88,7 +96,7 @@ def test_all_parameters_of_a_read_may_be_given_at_once(name: str) -> None:
 
 @pytest.mark.parametrize("name", [name for name in DESCRIBED if not name.startswith("GET")])
 async def test_the_described_body_is_the_one_that_is_decoded(
-    name: str, monkeypatch: pytest.MonkeyPatch
+    served: dict[str, Route], name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     decoded: list[tuple[type, bool]] = []
 
@@ -97,7 +105,7 @@ async def test_the_described_body_is_the_one_that_is_decoded(
         raise Done
 
     monkeypatch.setattr(BodyDecoder, "decode", record)
-    operation, route = DESCRIBED[name], served()[name]
+    operation, route = DESCRIBED[name], served[name]
     with pytest.raises(Done):
         await route.handler(asked(route))
     expected = [(operation.body, not operation.body_required)] if operation.body else []
