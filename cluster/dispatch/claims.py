@@ -114,7 +114,7 @@ class WaitingClaims:
         self._create_future = asyncio.get_running_loop().create_future
         self._early = EarlyAnswers()
         self._lags_ms: list[int] = []
-        """Of executions that were answered with since the last `hand_over`, which tells of all."""
+        """Of what was due when it was granted in this turn; told together in the next."""
         self._closed = False
 
     @property
@@ -313,11 +313,7 @@ class WaitingClaims:
         if lags_ms:
             for lag_ms, count in runs(lags_ms):
                 self._instruments.observe_wheel(lag_ms, count)
-            self._lags_ms += lags_ms
-        if self._lags_ms:
-            for lag_ms, count in runs(self._lags_ms):
                 self._instruments.observe_claim(lag_ms, count)
-            self._lags_ms.clear()
 
     def next_due_ms(self) -> int | None:
         """When to call `hand_over` next."""
@@ -332,6 +328,8 @@ class WaitingClaims:
                 due_ms = max(due_ms, one.execution.due_ms)
         now_ms = self._now_ms()
         if due_ms <= now_ms:
+            if not self._lags_ms:
+                self._timers.call_soon(self._tell_lags)
             self._lags_ms += [now_ms - one.execution.due_ms for one in leases]
             self._answer(waiter, leases)
         elif self._closed:
@@ -340,6 +338,11 @@ class WaitingClaims:
             by_ms = self._timers.monotonic_ms() + due_ms - now_ms
             self._early.put(due_ms, by_ms, waiter, leases)
             self._earlier(by_ms)
+
+    def _tell_lags(self) -> None:
+        for lag_ms, count in runs(self._lags_ms):
+            self._instruments.observe_claim(lag_ms, count)
+        self._lags_ms.clear()
 
     def _still_wanted(self, leases: list[Lease]) -> list[Lease]:
         """Those that still hold; what was cancelled before it was due goes to nobody."""

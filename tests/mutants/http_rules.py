@@ -9,6 +9,14 @@ HEADS = "cluster/http/heads.py"
 
 RULES = (
     Mutant(
+        "half-a-body-behind-a-known-head",
+        "A request with a known head is taken when all of its body is there.",
+        f"{HEADS}::Head.read",
+        "after_at < value_at or ",
+        "",
+        ["test_no_part_of_a_request_is_taken_for_the_whole"],
+    ),
+    Mutant(
         "head-that-begins-otherwise",
         "A known head is the same before its own value.",
         f"{HEADS}::Head.read",

@@ -186,3 +186,11 @@ def test_within_a_body_there_are_no_heads() -> None:
     parser.feed(b"POST / HTTP/1.1\r\nContent-Length: %d\r\n\r\n" % len(data))
     parser.feed(data)
     assert [arrival.request.body for arrival in parser.arrivals] == [data]
+
+
+@pytest.mark.parametrize("length", [200, 201])
+def test_no_part_of_a_request_is_taken_for_the_whole(length: int) -> None:
+    head = b"POST / HTTP/1.1\r\nContent-Length: %d\r\nTimeball-Request-Id: one\r\n\r\n" % length
+    data = head + b"x" * length
+    heads = learned(data)
+    assert [end for end in range(len(data) + 1) if read(heads, data[:end])] == [len(data)]

@@ -513,3 +513,20 @@ async def test_a_bound_claim_learns_that_its_outcome_is_unknown(world):
     (grant,) = await world.claim(request_id="r")
     assert (grant.execution.job.id, grant.execution.nominal_ms) == hold
     assert world.execution(hold).attempts_used == 1
+
+
+@pytest.mark.parametrize("leads_on", [True, False])
+async def test_the_lags_of_claims_that_one_entry_grants_are_told_together_and_once(world, leads_on):
+    for _ in range(3):
+        await world.job()
+    await world.pass_ms(4)
+    await world.claim()
+    world.commit.stalled = True
+    tasks = [world.asking(), world.asking()]
+    await world.pass_ms(3)
+    if not leads_on:
+        world.dispatcher.stop()
+    world.commit.commit()
+    await world.settle()
+    assert [len(task.result()) for task in tasks] == [1, 1]
+    assert world.seen.claim_lags == [(4, 1), (7, 2)]
