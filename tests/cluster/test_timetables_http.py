@@ -51,8 +51,9 @@ async def settled(
             found = []
             for url in cluster.urls:
                 fresh = "consistency=strong"
-                _, view, _ = await ask(session, "GET", f"{url}/v1/jobs/{job}?{fresh}")
                 _, page, _ = await ask(session, "GET", f"{url}/v1/executions?job={job}&{fresh}")
+                # Read second: an earlier view may be from before the planning.
+                _, view, _ = await ask(session, "GET", f"{url}/v1/jobs/{job}?{fresh}")
                 found.append((view, page["executions"]))
             if all(executions for _, executions in found):
                 return found
