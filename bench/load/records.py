@@ -127,12 +127,13 @@ class Log:
         """Completions accepted."""
         return len(self._accepted)
 
-    def delivered(
-        self, now_ns: int, numbers: Sequence[int], deliveries: Sequence[Delivered]
-    ) -> None:
-        """Executions came into this worker's hands at `now_ns`, in one answer."""
+    def arrived(self, now_ns: int, executions: int) -> None:
+        """So many came into this worker's hands at `now_ns`, in one answer."""
         self._arrived_ns.append(now_ns)
-        self._sizes.append(len(numbers))
+        self._sizes.append(executions)
+
+    def delivered(self, numbers: Sequence[int], deliveries: Sequence[Delivered]) -> None:
+        """Which ones have arrived since this was told last, in order."""
         self._numbers.extend(numbers)
         self._jobs.extend([int(delivery.job_id) for delivery in deliveries])
         self._tokens.extend([delivery.token for delivery in deliveries])

@@ -62,6 +62,7 @@ class _Answer(msgspec.Struct, frozen=True, gc=False):
     results: list[_NotCreated]
 
 
+_ACKNOWLEDGED, _REFUSED = bytearray([ACKNOWLEDGED]), bytearray([REFUSED])
 _encoder = msgspec.msgpack.Encoder()
 _answer = msgspec.msgpack.Decoder(_Answer)
 
@@ -117,15 +118,18 @@ class Submitter:
         self._freed = asyncio.Event()
         self._jobs = Jobs(plan)
         self._outcomes = bytearray(plan.total)
-        self._lateness_us: array[int] = array("I")
-        self._latency_us: array[int] = array("I")
+        self._lateness_ns: array[int] = array("q")
+        self._latency_ns: array[int] = array("q")
         self._sent_after_due = 0
         self.acknowledged = 0
 
     async def submit_all(self) -> None:
         """Send everything and wait for every answer."""
+        plan = self._plan
         for batch in self._batches:
-            planned_ns = await self._instant(batch) if self._steady else 0
+            planned_ns = plan.sent_ns(self._start_ms, batch) if self._steady else 0
+            while (wait_ns := planned_ns - time.time_ns()) > 0:  # noqa: ASYNC110 - wall clock
+                await asyncio.sleep(max(wait_ns / 1e9, LEAST_SLEEP_S))
             while not self._free:
                 await self._one_freed()
             self._submit(self._free.pop(), batch, planned_ns)
@@ -136,31 +140,22 @@ class Submitter:
         self._freed.clear()
         await self._freed.wait()
 
-    async def _instant(self, batch: int) -> int:
-        """Wait for the batch's instant, epoch nanoseconds; there is no wait if it has come."""
-        plan = self._plan
-        first = batch * plan.jobs_per_post
-        offset_ms = first * 1000 / plan.rate - plan.ahead_ms
-        planned_ns = self._start_ms * 1_000_000 + int(offset_ms * 1_000_000)
-        while (wait_ns := planned_ns - time.time_ns()) > 0:  # noqa: ASYNC110 - wall clock
-            await asyncio.sleep(max(wait_ns / 1e9, LEAST_SLEEP_S))
-        return planned_ns
-
     def _submit(self, line: Line, batch: int, planned_ns: int) -> None:
         plan = self._plan
-        numbers = plan.numbers(batch)
-        dues_ms = plan.dues_ms(self._start_ms, numbers)
         sent_ns = time.time_ns()
         if planned_ns:
-            self._lateness_us.append(_us(sent_ns - planned_ns))
-        self._sent_after_due += bisect_left(dues_ms, -(-sent_ns // 1_000_000))
+            self._lateness_ns.append(sent_ns - planned_ns)
         request_id = f"{self._name}-{batch}"
         if plan.jobs_per_post == 1:
+            numbers, dues_ms = range(batch, batch + 1), [plan.due_ms(self._start_ms, batch)]
             path, body = b"/v1/jobs", self._jobs.one(batch, dues_ms[0])
             extra = b"Timeball-Request-Id: %b\r\n" % request_id.encode()
         else:
+            numbers = plan.numbers(batch)
+            dues_ms = plan.dues_ms(self._start_ms, numbers)
             jobs = msgspec.Raw(self._jobs.several(numbers, dues_ms))
             path, body, extra = b"/v1/jobs/batch", _encoder.encode(_Jobs(jobs, request_id)), MINIMAL
+        self._sent_after_due += bisect_left(dues_ms, -(-sent_ns // 1_000_000))
         self._send(line, numbers, (path, body, extra), sent_ns)
 
     def _send(
@@ -170,7 +165,7 @@ class Submitter:
             if status == UNAVAILABLE and not self._steady:  # nothing hurries, and all must exist
                 self._call_later(BUSY_PAUSE_S, lambda: self._send(line, numbers, request, sent_ns))
                 return
-            self._latency_us.append(_us(time.time_ns() - sent_ns))
+            self._latency_ns.append(time.time_ns() - sent_ns)
             self._account(numbers, status, answer)
             self._free.append(line)
             self._freed.set()
@@ -182,22 +177,22 @@ class Submitter:
         """Note what became of a batch. In an open loop, what is refused is not sent again."""
         if status not in OK:
             assert status in BUSY, f"create: {status} {answer[:500]!r}"
-            outcomes = bytearray([REFUSED]) * len(numbers)
-        else:
-            outcomes = bytearray([ACKNOWLEDGED]) * len(numbers)
-            if self._plan.jobs_per_post > 1:
-                for result in _answer.decode(answer).results:
-                    if result.status == "refused":
-                        outcomes[result.place] = REFUSED
-        self._outcomes[numbers.start : numbers.stop] = outcomes
-        self.acknowledged += outcomes.count(ACKNOWLEDGED)
+            self._outcomes[numbers.start : numbers.stop] = _REFUSED * len(numbers)
+            return
+        self._outcomes[numbers.start : numbers.stop] = _ACKNOWLEDGED * len(numbers)
+        self.acknowledged += len(numbers)
+        if self._plan.jobs_per_post > 1:
+            for result in _answer.decode(answer).results:
+                if result.status == "refused":
+                    self._outcomes[numbers[result.place]] = REFUSED
+                    self.acknowledged -= 1
 
     def record(self, began_ns: int, ended_ns: int) -> SubmitterRecord:
         """All of it, to be written down; `ended_ns` is 0 when it was stopped before its end."""
         return SubmitterRecord(
             outcomes=bytes(self._outcomes),
-            lateness_us=self._lateness_us.tobytes(),
-            latency_us=self._latency_us.tobytes(),
+            lateness_us=_in_us(self._lateness_ns),
+            latency_us=_in_us(self._latency_ns),
             sent_after_due=self._sent_after_due,
             began_ns=began_ns,
             ended_ns=ended_ns,
@@ -206,8 +201,8 @@ class Submitter:
         )
 
 
-def _us(span_ns: int) -> int:
-    return min(max(0, span_ns // 1000), MOST_US)
+def _in_us(spans_ns: Sequence[int]) -> bytes:
+    return array("I", [min(max(0, span_ns // 1000), MOST_US) for span_ns in spans_ns]).tobytes()
 
 
 async def submit(plan: Plan, number: int, control: Control) -> None:

@@ -94,6 +94,8 @@ class LoadWorker:
         self.log = Log()
         self.claims = 0
         self.reports = 0
+        self._arrived: list[_Delivery] = []
+        """What is stamped and not written down yet: that is cheaper by the batch."""
         self._numbers: list[int] = []
         self._successes: list[_Success] = []
         """What was delivered and is not reported yet, with its numbers beside."""
@@ -128,20 +130,28 @@ class LoadWorker:
         """Claim no more, and wait until everything that was delivered is completed."""
         self._stopping = True
         self._look_whether_finished()
-        await self._finished.wait()
+        try:
+            await self._finished.wait()
+        finally:
+            self._write_down()
 
     def _deliver(self, executions: list[_Delivery]) -> None:
-        now_ns = time.time_ns()
-        numbers = [int(execution.payload[:NUMBER_DIGITS]) for execution in executions]
-        self.log.delivered(now_ns, numbers, executions)
-        self._numbers += numbers
-        self._successes += [_Success(e.execution_id, e.token) for e in executions]
+        self.log.arrived(time.time_ns(), len(executions))
+        self._arrived += executions
         if not self._gathering:
             self._gathering = True
             self._call_later(self._plan.gather_ms / 1000, self._report)
 
+    def _write_down(self) -> None:
+        executions, self._arrived = self._arrived, []
+        numbers = [int(execution.payload[:NUMBER_DIGITS]) for execution in executions]
+        self.log.delivered(numbers, executions)
+        self._numbers += numbers
+        self._successes += [_Success(e.execution_id, e.token) for e in executions]
+
     def _report(self) -> None:
         """Complete what was gathered, as far as reporters are free; others go on when they are."""
+        self._write_down()
         most = self._plan.completions_per_post
         self._gathering = False
         while self._successes and self._free:
@@ -167,7 +177,8 @@ class LoadWorker:
         line.post(b"/v1/executions/complete", body, answered, MINIMAL)
 
     def _look_whether_finished(self) -> None:
-        if self._stopping and not self._successes and len(self._free) == self._reporters:
+        unreported = self._arrived or self._successes
+        if self._stopping and not unreported and len(self._free) == self._reporters:
             self._finished.set()
 
 

@@ -76,7 +76,8 @@ class Worker:
         planned_ms = self.plan.due_ms(START_MS, number)
         now_ns = (planned_ms * 1000 + lag_us) * 1000
         delivery = Delivery(str(job or 100 + number), token, attempt, told_due_ms or planned_ms)
-        self.log.delivered(now_ns, [number], [delivery])
+        self.log.arrived(now_ns, 1)
+        self.log.delivered([number], [delivery])
 
     def complete(self, number: int, verdict: str = "accepted") -> None:
         self.log.reported([number], {} if verdict == "accepted" else {0: verdict})
@@ -192,9 +193,8 @@ def test_what_was_not_delivered_has_no_lag_and_no_arrival() -> None:
 def test_arrivals_are_counted_once_in_order_of_time_whoever_got_them() -> None:
     first, second = perfect_run()
     first.take(2, token=9_000, lag_us=5_000, attempt=2)
-    second.log.delivered(
-        (START_MS + 9) * 1_000_000, [0, 1], [Delivery(str(100 + n), 1, 2, 0) for n in (0, 1)]
-    )
+    second.log.arrived((START_MS + 9) * 1_000_000, 2)
+    second.log.delivered([0, 1], [Delivery(str(100 + n), 1, 2, 0) for n in (0, 1)])
     records = [first.record(), second.record()]
     merged = merge(first.plan, START_MS, records, [submitted([1] * TOTAL)])
     at_us = [(START_MS + n) * 1000 + 500 for n in range(TOTAL)]
@@ -211,11 +211,13 @@ def test_answers_in_batches_are_written_down_like_single_ones() -> None:
     single, batched = Worker(plan), Worker(plan)
     now_ns = (START_MS + 9) * 1_000_000
     deliveries = [Delivery(str(100 + n), 50 + n, 1, START_MS + n) for n in range(TOTAL)]
-    batched.log.delivered(now_ns, range(TOTAL), deliveries)
+    batched.log.arrived(now_ns, TOTAL)
+    batched.log.delivered(range(TOTAL), deliveries)
     batched.log.reported([0, 1], {})
     batched.log.reported([2, 3, 4, 5], {1: "stale", 2: "duplicate", 3: "unknown"})
     for n, delivery in enumerate(deliveries):
-        single.log.delivered(now_ns, [n], [delivery])
+        single.log.arrived(now_ns, 1)
+        single.log.delivered([n], [delivery])
     for n, verdict in enumerate(
         ["accepted", "accepted", "accepted", "stale", "duplicate", "unknown"]
     ):
