@@ -40,7 +40,7 @@ INTERPRETED = frozenset(
 RAFT = ("commit", "observer")
 DISPATCH = (
     *("admission", "ahead", "claims", "duty", "expiries", "lags", "leases", "punctual", "ready"),
-    *("dispatcher", "timers", "waiting"),
+    *("dispatcher", "promise", "timers", "waiting"),
 )
 HTTP = (
     *("application", "claims", "clock", "codec", "connection", "deadline", "definitions", "eager"),

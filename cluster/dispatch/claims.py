@@ -13,7 +13,6 @@ last of its executions is due. The last claim of a queue is kept for what comes 
 
 from __future__ import annotations
 
-import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
@@ -22,6 +21,7 @@ from timeball.cluster.dispatch.ahead import EarlyAnswers, by_queue, shares
 from timeball.cluster.dispatch.errors import NotServing, TooManyClaims
 from timeball.cluster.dispatch.lags import runs
 from timeball.cluster.dispatch.leases import HELD, Lease, Leases
+from timeball.cluster.dispatch.promise import Promise
 from timeball.cluster.dispatch.ready import ReadyWork
 from timeball.cluster.dispatch.seams import Commit, DispatchSettings, Instruments, Timers
 from timeball.cluster.dispatch.waiting import ClaimRequest, Listener, Waiter, WaitingLine
@@ -69,6 +69,24 @@ class _Bound:
         self._settled = True
 
 
+class _Caller(Listener):
+    """A listener that leaves nothing behind when it goes away."""
+
+    __slots__ = ("_claims", "_waiter")
+
+    def __init__(self, claims: WaitingClaims, waiter: Waiter, deadline_ms: int) -> None:
+        super().__init__(deadline_ms)
+        self._claims = claims
+        self._waiter = waiter
+
+    def abandon(self) -> None:
+        super().abandon()
+        if not self._done:
+            self._claims.leave(self._waiter, self)
+        elif self._error is None:
+            self._claims.give_back(self.result())
+
+
 class WaitingClaims:
     """The claims that wait on this leader, first come first served in each queue."""
 
@@ -111,7 +129,6 @@ class WaitingClaims:
         """Claims that are not answered yet, in line or not, which repeats join."""
         self._matched: OrderedDict[str, None] = OrderedDict()
         """Queues with work that a claim in line may take, the one whose turn it is first."""
-        self._create_future = asyncio.get_running_loop().create_future
         self._early = EarlyAnswers()
         self._lags_ms: list[int] = []
         """Of what was due when it was granted in this turn; told together in the next."""
@@ -131,19 +148,15 @@ class WaitingClaims:
         """Claims that wait for work of a queue."""
         return self._line.depth(queue)
 
-    async def claim(self, request: ClaimRequest) -> list[Lease]:
-        """Wait for executions; empty when none came in time.
-
-        Raises TooManyClaims, NotServing, or OutcomeUnknown: then repeat with the same
-        request id. Cancelling leaves no lease behind.
-        """
+    def claim(self, request: ClaimRequest) -> Promise[list[Lease]]:
+        """Wait for executions; see `Dispatcher.claim`."""
         waiter = self._by_request.get(request.request_id)
         recalled = self._recall(request.request_id) if waiter is None else None
         if recalled is None and (waiter is None or waiter.in_line):
             if self._is_instructed(request):
-                return []
+                return _nothing()
             if not request.wait_ms and not self._has_work(request):
-                return []
+                return _nothing()
             if (listening := self._line.listening) >= self._settings.max_waiting_claims:
                 raise TooManyClaims(f"{listening} claims wait already; try again later")
             offers = self._line.offers(request.queue)
@@ -152,21 +165,31 @@ class WaitingClaims:
                     f"claims wait in this queue with {len(offers)} different sets of tags already"
                 )
         deadline_ms = self._timers.monotonic_ms() + (request.wait_ms or self._settings.at_once_ms)
-        listener = Listener(self._create_future(), deadline_ms)
         if waiter is not None:
-            self._line.listen(waiter, listener)
+            return self._listen(waiter, deadline_ms)
+        waiter = self._remember(request)
+        listener = self._listen(waiter, deadline_ms)
+        if recalled is None:
+            self._wait(waiter)
         else:
-            waiter = self._remember(request)
-            self._line.listen(waiter, listener)
-            if recalled is None:
-                self._wait(waiter)
-            else:
-                self._hand_over(waiter, recalled)
-        try:
-            return await listener.answer
-        except asyncio.CancelledError:
-            self._leave(waiter, listener)
-            raise
+            self._hand_over(waiter, recalled)
+        return listener
+
+    def _listen(self, waiter: Waiter, deadline_ms: int) -> Listener:
+        listener = _Caller(self, waiter, deadline_ms)
+        self._line.listen(waiter, listener)
+        return listener
+
+    def leave(self, waiter: Waiter, listener: Listener) -> None:
+        """One listens no more; the claim goes on for the others."""
+        if self._line.unlisten(waiter, listener):
+            self._finish(waiter)
+
+    def give_back(self, leases: Sequence[Lease]) -> None:
+        """An answer with these leases has reached nobody."""
+        if not self._closed:
+            for lease in leases:
+                self._leases.give_back(lease.execution, lease.token)
 
     def work_came(self, queue: str) -> None:
         """There is more ready work in a queue: wake the log if a claim waits that may take it."""
@@ -361,8 +384,7 @@ class WaitingClaims:
         """Answer those whose time is over by the monotonic clock, with nothing; True when more
         may be over. To be called after `hand_over`."""
         for waiter, leases in self._early.overdue(now_ms):
-            for lease in leases:
-                self._leases.give_back(lease.execution, lease.token)
+            self.give_back(leases)
             self._answer(waiter, [])
         over = self._line.over(now_ms, limit)
         for waiter, listener in over:
@@ -439,44 +461,36 @@ class WaitingClaims:
             self._finish(waiter)
 
     def _dismiss(self, waiter: Waiter, listener: Listener) -> None:
-        """The time of one listener is over; the claim goes on for the others."""
-        if not listener.answer.done():  # else it is leaving by itself
-            if self._line.unlisten(waiter, listener):
-                self._finish(waiter)
-            listener.answer.set_result([])
+        """The time of one listener is over."""
+        self.leave(waiter, listener)
+        listener.set_result([])
 
     def _answer(self, waiter: Waiter, leases: list[Lease]) -> None:
-        self._finish(waiter)
-        listeners = [one.answer for one in waiter.listeners if not one.answer.done()]
-        answers = len(listeners)
+        answers = len(waiter.listeners)
         for lease in leases:
             lease.answers += answers
-        if not listeners and not self._closed:
-            for lease in leases:
-                self._leases.give_back(lease.execution, lease.token)
-        for listener in listeners:
+        if not answers:
+            self.give_back(leases)
+        for listener in waiter.listeners:
             listener.set_result(leases)
+        self._finish(waiter)
 
     def _fail(self, waiter: Waiter, error: BaseException) -> None:
-        self._finish(waiter)
         for listener in waiter.listeners:
-            if not listener.answer.done():
-                listener.answer.set_exception(error)
+            listener.set_exception(error)
+        self._finish(waiter)
 
     def _finish(self, waiter: Waiter) -> None:
+        waiter.listeners.clear()  # they name it in turn: a ring
         request_id = waiter.request.request_id
         if self._by_request.get(request_id) is waiter:
             del self._by_request[request_id]
 
-    def _leave(self, waiter: Waiter, listener: Listener) -> None:
-        """A caller has gone away, at whatever moment."""
-        answer = listener.answer
-        if answer.done() and not answer.cancelled():
-            if answer.exception() is None and not self._closed:
-                for lease in answer.result():
-                    self._leases.give_back(lease.execution, lease.token)
-        elif self._line.unlisten(waiter, listener):
-            self._finish(waiter)
+
+def _nothing() -> Promise[list[Lease]]:
+    nothing: Promise[list[Lease]] = Promise()
+    nothing.set_result([])
+    return nothing
 
 
 def _led_no_more() -> OutcomeUnknown:

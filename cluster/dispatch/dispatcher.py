@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from mypy_extensions import mypyc_attr
@@ -11,6 +11,7 @@ from timeball.cluster.dispatch.duty import Duty
 from timeball.cluster.dispatch.errors import NotServing
 from timeball.cluster.dispatch.leases import Lease
 from timeball.cluster.dispatch.messages import Heartbeat
+from timeball.cluster.dispatch.promise import Promise
 from timeball.cluster.dispatch.seams import (
     Commit,
     DispatchSettings,
@@ -82,19 +83,18 @@ class Dispatcher:
             if applied.workers:
                 self._duty.claims.dismiss(applied.workers)
 
-    def claim(self, request: ClaimRequest) -> Awaitable[list[Lease]]:
+    def claim(self, request: ClaimRequest) -> Promise[list[Lease]]:
         """Lease due executions, waiting up to `wait_ms` for the first; empty when none came.
 
-        Raises NotServing, TooManyClaims, or OutcomeUnknown (repeat with the same request
-        id). Cancelling the call leaves no lease behind, at whatever moment.
+        Raises NotServing or TooManyClaims; the promise may fail with NotServing or OutcomeUnknown
+        (repeat with the same request id). Abandoning it leaves no lease behind, at whatever moment.
         """
         return self._serving().claims.claim(request)
 
     def release_unused(self, leases: Sequence[Lease]) -> None:
         """The answer that carried these leases could not be delivered: give them back."""
         if self._duty is not None:
-            for lease in leases:
-                self._duty.leases.give_back(lease.execution, lease.token)
+            self._duty.claims.give_back(leases)
 
     def heartbeat(
         self, job: int, nominal_ms: int, token: int, progress: bytes | None = None

@@ -6,7 +6,6 @@ which it is answered with nothing; a claim stands in line for as long as anybody
 
 from __future__ import annotations
 
-import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from heapq import merge
@@ -15,6 +14,7 @@ from operator import attrgetter
 from typing import Final, TypeAlias
 
 from timeball.cluster.dispatch.leases import Lease
+from timeball.cluster.dispatch.promise import Promise
 from timeball.wheel import NOTHING, Timer, TimingWheel
 
 
@@ -42,13 +42,13 @@ class ClaimRequest:
         """The tags that it offers: it gets what requires nothing else."""
 
 
-class Listener:
-    """One caller that awaits the answer of a claim."""
+class Listener(Promise[list[Lease]]):
+    """The answer of a claim, as one caller waits for it."""
 
-    __slots__ = ("answer", "deadline_ms", "timer")
+    __slots__ = ("deadline_ms", "timer")
 
-    def __init__(self, answer: asyncio.Future[list[Lease]], deadline_ms: int) -> None:
-        self.answer = answer
+    def __init__(self, deadline_ms: int) -> None:
+        super().__init__()
         self.deadline_ms = deadline_ms
         """When it has waited long enough, by the monotonic clock. A claim that is bound to work by
         then tells it the verdict."""

@@ -9,9 +9,10 @@ from typing import Final
 from timeball.client import messages
 from timeball.client.errors import OutcomeUnknown
 from timeball.cluster.dispatch.errors import TooManyClaims
+from timeball.cluster.dispatch.leases import Lease
 from timeball.cluster.dispatch.waiting import ClaimRequest
 from timeball.cluster.http.codec import BodyDecoder
-from timeball.cluster.http.exchange import Answered, Request, read_request_id
+from timeball.cluster.http.exchange import Answered, Deferred, Form, Request, read_request_id
 from timeball.cluster.http.executions import answer_report, report_all
 from timeball.cluster.http.identity import encode_execution_id
 from timeball.cluster.http.paging import read_query
@@ -21,12 +22,37 @@ from timeball.cluster.http.services import Services
 from timeball.cluster.http.views import deliveries
 from timeball.cluster.http.workers import instruction_of
 from timeball.cluster.state import operations
+from timeball.wheel import NOTHING
 
+_Claimed: Final = messages.Claimed
 _claim: Final = BodyDecoder(messages.Claim)
 _withdrawals: Final = BodyDecoder(messages.Withdrawals)
 
 Hold = tuple[int, int, int]
 """Job, nominal time and token of what is leased."""
+
+
+class _Claiming(Deferred):
+    """A claim that waits for its leases."""
+
+    __slots__ = ("_asked", "_form", "_services")
+
+    def __init__(self, services: Services, asked: ClaimRequest, form: Form) -> None:
+        super().__init__(services.dispatcher.claim(asked))
+        self._services = services
+        self._asked = asked
+        self._form: Form = form
+
+    def answer(self) -> Answered:
+        leases: list[Lease] = self.promise.result()
+        instruction = None
+        if instructions := self._services.state.instructions:
+            instruction = instruction_of(instructions, self._asked.worker)
+        dispatcher = self._services.dispatcher
+        return Answered(
+            message=_Claimed(self._asked.request_id, deliveries(leases, self._form), instruction),
+            undelivered=(lambda: dispatcher.release_unused(leases)) if leases else None,
+        )
 
 
 class Claims:
@@ -48,35 +74,24 @@ class Claims:
             ],
         ]
 
-    async def claim(self, request: Request) -> Answered:
+    def claim(self, request: Request) -> Deferred:
         """Lease up to `max_executions`; what cannot be delivered is given back at once."""
         read_query(request.query, ())
         body: messages.Claim = _claim.decode(request.body, request.body_form)
         self._services.require_queue(body.queue)
-        request_id = read_request_id(request, body.request_id) or uuid.uuid4().hex
-        dispatcher = self._services.dispatcher
+        asked = ClaimRequest(
+            queue=body.queue,
+            worker=body.worker,
+            request_id=read_request_id(request, body.request_id) or uuid.uuid4().hex,
+            max_executions=body.max_executions,
+            wait_ms=body.wait_ms,
+            lease_ms=body.lease_ms,
+            offered=frozenset(body.tags) if body.tags else NOTHING,
+        )
         try:
-            grants = await dispatcher.claim(
-                ClaimRequest(
-                    queue=body.queue,
-                    worker=body.worker,
-                    request_id=request_id,
-                    max_executions=body.max_executions,
-                    wait_ms=body.wait_ms,
-                    lease_ms=body.lease_ms,
-                    offered=frozenset(body.tags),
-                )
-            )
+            return _Claiming(self._services, asked, request.answer_form)
         except TooManyClaims as error:
             raise cluster_full(str(error)) from error
-        told = deliveries(grants, request.answer_form)
-        instruction = None
-        if instructions := self._services.state.instructions:
-            instruction = instruction_of(instructions, body.worker)
-        return Answered(
-            message=messages.Claimed(request_id, told, instruction),
-            undelivered=(lambda: dispatcher.release_unused(grants)) if grants else None,
-        )
 
     async def withdraw(self, request: Request) -> Answered:
         """Release what is held under a claim's request id: nobody is left to take it."""

@@ -15,6 +15,8 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING, Final, Literal, cast
 
 from timeball.client.errors import InvalidRequest, Overloaded
+from timeball.cluster.dispatch.promise import Watcher
+from timeball.cluster.http.application import Exchange
 from timeball.cluster.http.deadline import Deadline
 from timeball.cluster.http.eager import Eager
 from timeball.cluster.http.exchange import Request, Response, Stream, StreamBroken
@@ -23,6 +25,7 @@ from timeball.cluster.http.problems import RETRY_MS
 from timeball.cluster.http.wire import (
     CONTINUE,
     LAST_CHUNK,
+    Arrival,
     RequestParser,
     render_chunk,
     render_head,
@@ -51,7 +54,7 @@ JOINED_BYTES: Final = 65_536
 Stage = Literal["idle", "head", "body", "answer"]
 
 
-class Connection:
+class Connection(Watcher):
     """Serves one client; belongs to an HttpServer. An `asyncio.Protocol` by its methods."""
 
     __slots__ = (
@@ -61,11 +64,13 @@ class Connection:
         "_drained",
         "_ending",
         "_held_back",
+        "_keep_alive",
         "_loop",
         "_lost",
         "_parser",
         "_server",
         "_stage",
+        "_taking_up",
         "_transport",
         "_undelivered",
         "_unread",
@@ -79,7 +84,10 @@ class Connection:
         self._transport: asyncio.Transport
         self.peer = ""
         """Whom it counts for; see `peer_of`."""
-        self._answering: Eager | None = None
+        self._answering: Exchange | Eager | None = None
+        """What makes the answer under way, or writes it if that takes time."""
+        self._keep_alive = False
+        self._taking_up = False
         self._unread = b""
         self._drained: asyncio.Future[None] | None = None
         self._undelivered: Callable[[], None] | None = None
@@ -149,7 +157,7 @@ class Connection:
         self._unread = b""
         self._parser = RequestParser(self._server.heads)
         if self._answering is not None:
-            self._answering.cancel()
+            self._cancel()
         else:
             self._server.forget(self)
 
@@ -162,9 +170,8 @@ class Connection:
 
     def close_now(self) -> None:
         """Close, whatever is under way."""
-        if self._answering is not None:
-            self._answering.cancel()
         self._close()
+        self._cancel()
 
     def abort(self) -> None:
         """Close without writing what the client has not taken, which it will never see."""
@@ -225,42 +232,92 @@ class Connection:
     def _begin_answers(self) -> None:
         self._stage = "answer"
         self._deadline.lift()
-        self._answering = Eager(self._loop, self._answer_all(), self._end_answers)
-        self._answering.start()
+        self._answer_next()
 
-    async def _answer_all(self) -> None:
-        """Answer what has arrived, one after the other."""
-        application = self._server.application
+    def _answer_next(self) -> None:
+        """No answer is under way any more: go on with what has arrived."""
+        self._answering = None
+        if not self._taking_up:  # else it was given at once, and that loop goes on
+            self._take_up_arrivals()
+
+    def _take_up_arrivals(self) -> None:
+        self._taking_up = True
         arrivals = self._parser.arrivals
+        while self._answering is None and arrivals and not self._ending:
+            self._take_up(arrivals.popleft())
+        self._taking_up = False
+        if self._answering is None:
+            self._end_answers()
+
+    def _take_up(self, arrival: Arrival) -> None:
+        application = self._server.application
+        self._undelivered = None  # that the client asks again proves that it has that
+        self._keep_alive = arrival.keep_alive
+        exchange = Exchange(application, arrival.request)
+        self._answering = exchange
+        exchange.watch(self)
+        if arrival.refusal is None:
+            exchange.begin()
+        else:
+            exchange.set_result(application.refuse(arrival.request, arrival.refusal))
+
+    def settled(self) -> None:
+        """The exchange under way has ended: send its response."""
+        exchange = self._answering
+        assert isinstance(exchange, Exchange), "nothing else is watched"
         try:
-            while arrivals and not self._ending:
-                arrival = arrivals.popleft()
-                self._undelivered = None  # that the client asks again proves that it has that
-                if arrival.refusal is None:
-                    response = await application.handle(arrival.request)
-                else:
-                    response = application.refuse(arrival.request, arrival.refusal)
-                keep_alive = arrival.keep_alive and not self._server.draining
-                if response.stream is not None:
-                    keep_alive &= arrival.request.takes_chunks
-                    await self._stream(arrival.request, response, response.stream, keep_alive)
-                else:
-                    self._write(arrival.request, response, keep_alive=keep_alive)
-                if self._drained is not None:
-                    self._deadline.set(WRITE_DEADLINE_S, self.abort)
-                    await self._drained
-                    self._deadline.lift()
-                    self._answered_at = self._loop.time()
-                if not keep_alive:
-                    self._finish()
-        except StreamBroken:
+            rest = self._send(exchange.request, exchange.result())
+        except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 — told apart there
+            self._break_off(error)
+            rest = None
+        if rest is None:
+            self._answer_next()
+        else:
+            self._answering = rest
+            rest.start()
+
+    def _send(self, request: Request, response: Response) -> Eager | None:
+        """Write a response; what is left to do if that takes time."""
+        keep_alive = self._keep_alive and not self._server.draining
+        if response.stream is None:
+            self._write(request, response, keep_alive=keep_alive)
+        if response.stream is not None or self._drained is not None:
+            return Eager(self._send_rest(request, response, keep_alive), self._answer_next)
+        if not keep_alive:
+            self._finish()
+        return None
+
+    async def _send_rest(self, request: Request, response: Response, keep_alive: bool) -> None:
+        try:
+            if response.stream is not None:
+                keep_alive &= request.takes_chunks
+                await self._stream(request, response, response.stream, keep_alive)
+            if self._drained is not None:
+                self._deadline.set(WRITE_DEADLINE_S, self.abort)
+                await self._drained
+                self._deadline.lift()
+                self._answered_at = self._loop.time()
+            if not keep_alive:
+                self._finish()
+        except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 — told apart there
+            self._break_off(error)
+
+    def _cancel(self) -> None:
+        if isinstance(self._answering, Exchange):
+            self._answering.abandon()
+        elif self._answering is not None:
+            self._answering.cancel()
+
+    def _break_off(self, error: BaseException) -> None:
+        """An answer will never be whole, and nobody should wait for it."""
+        self._ending = True
+        if isinstance(error, StreamBroken):
             self._close()
-        except Exception as error:  # noqa: BLE001 — the application raises none: a defect here
+        elif isinstance(error, Exception):  # the application raises none: a defect here
             _log.error("a connection failed inside the node", exc_info=error)
             self.abort()
-        except asyncio.CancelledError:
-            if not self._transport.is_closing():  # not by us: nobody should wait for an answer
-                self.abort()
+        elif not self._transport.is_closing():  # cancelled, and not by us
+            self.abort()
 
     def _write(self, request: Request, response: Response, *, keep_alive: bool) -> None:
         if self._transport.is_closing():
@@ -314,7 +371,6 @@ class Connection:
 
     def _end_answers(self) -> None:
         """What had arrived is answered, or nobody is left to take it: see what is next."""
-        self._answering = None
         self._server.settle()
         if self._lost:
             self._server.forget(self)

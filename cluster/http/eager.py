@@ -21,16 +21,14 @@ class Eager:
     no current task, so `asyncio.timeout` and what uses it want a Task of their own around them.
     """
 
-    __slots__ = ("_awaited", "_cancelling", "_coroutine", "_ended", "_loop", "_steps")
+    __slots__ = ("_awaited", "_cancelling", "_coroutine", "_ended", "_steps")
 
     def __init__(
         self,
-        loop: asyncio.AbstractEventLoop,
         coroutine: Coroutine[asyncio.Future[Any] | None, None, None],
         ended: Callable[[], None],
     ) -> None:
         """`ended` is called once, when the coroutine has ended, however that came."""
-        self._loop = loop
         self._coroutine = coroutine
         self._steps = coroutine.__await__()
         self._ended = ended
@@ -55,19 +53,18 @@ class Eager:
             else:
                 awaited = next(self._steps, _ENDED)  # a StopIteration takes much longer
         except (StopIteration, asyncio.CancelledError):
-            self._ended()
+            awaited = _ENDED
         except BaseException:
             self._ended()
             raise
+        if awaited is _ENDED:
+            self._ended()
         else:
-            if awaited is _ENDED:
-                self._ended()
-            else:
-                self._wait(awaited)
+            self._wait(awaited)
 
     def _wait(self, awaited: asyncio.Future[Any] | None) -> None:
         if awaited is None:  # asyncio.sleep(0): nothing but the next turn
-            self._loop.call_soon(self._step)
+            asyncio.get_running_loop().call_soon(self._step)
             return
         # `await` has set it; whoever waits takes it back (the protocol of futures and Tasks).
         awaited._asyncio_future_blocking = False

@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Any, Final, Literal
 
+from mypy_extensions import mypyc_attr
+
 from timeball.client.errors import InvalidRequest
+from timeball.cluster.dispatch.promise import Promise
 
 Form = Literal["json", "msgpack"]
 """The two representations that every message has."""
@@ -129,7 +132,21 @@ class Answered:
         self.undelivered = undelivered
 
 
-Handler = Callable[[Request], Awaitable["Answered | Response"]]
+@mypyc_attr(allow_interpreted_subclasses=True)
+class Deferred:
+    """What a handler returns that waits for one promise and no more: it needs no coroutine."""
+
+    __slots__ = ("promise",)
+
+    def __init__(self, promise: Promise[Any]) -> None:
+        self.promise = promise
+
+    def answer(self) -> Answered:
+        """The rest of the handler, once the promise is settled; raises as a handler does."""
+        raise NotImplementedError
+
+
+Handler = Callable[[Request], Deferred | Awaitable[Answered | Response]]
 
 IDEMPOTENCY_KEY: Final = "idempotency-key"
 REQUEST_ID: Final = "timeball-request-id"

@@ -8,6 +8,7 @@ from typing import Any, Final, cast
 
 from timeball.client import messages
 from timeball.client.errors import Conflict, LeaseLost, NotFound, TimeballError
+from timeball.cluster.dispatch.promise import Promise
 from timeball.cluster.http.codec import BodyDecoder
 from timeball.cluster.http.exchange import Answered, Handler, Request
 from timeball.cluster.http.freshness import FRESHNESS
@@ -347,7 +348,7 @@ def report_all(propose: Propose, kind: Kind, items: list[Any]) -> Reporting:
     return proposed[0] if len(proposed) == 1 else _joined(proposed)
 
 
-async def _joined(proposed: list[Reporting]) -> Sequence[Verdict]:
+async def _joined(proposed: list[Promise[Any]]) -> Sequence[Verdict]:
     return [*chain.from_iterable(await all_verdicts(proposed))]
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 from timeball.client import messages
@@ -13,6 +13,7 @@ from timeball.client.errors import (
     QueueDraining,
     TimeballError,
 )
+from timeball.cluster.dispatch.promise import Promise
 from timeball.cluster.http.codec import BodyDecoder
 from timeball.cluster.http.definitions import (
     Builder,
@@ -22,6 +23,7 @@ from timeball.cluster.http.definitions import (
 from timeball.cluster.http.exchange import (
     IDEMPOTENCY_KEY,
     Answered,
+    Deferred,
     Request,
     read_header,
     read_request_id,
@@ -82,11 +84,32 @@ class _Batch:
     """What is kept of a batch while it is on its way through the log."""
 
     def __init__(self) -> None:
-        self.proposed: list[Awaitable[JobsCreated]] = []
+        self.proposed: list[Promise[JobsCreated]] = []
         self.sizes: list[int] = []
         """Of each operation, in jobs."""
         self.timetables: dict[int, InvalidRequest | None] = {}
         """The places of recurring jobs, each with its `Built.over`."""
+
+
+class _Creating(Deferred):
+    """What is kept of a single job while it is on its way through the log."""
+
+    __slots__ = ("_over", "_recurs", "_services")
+
+    def __init__(self, services: Services, request_id: str, built: Built) -> None:
+        super().__init__(services.propose(operations.CreateJobs(request_id, [built.job])))
+        self._services = services
+        self._recurs = built.recurs
+        self._over = built.over
+
+    def answer(self) -> Answered:
+        verdict: JobsCreated = self.promise.result()
+        created = _matched(verdict, 1)[0]
+        if created.status not in _EXISTING:
+            raise _refusal(created, "", self._over)
+        answer = _created(self._services, created, self._recurs)
+        is_new = created.status is _CREATED and not verdict.repeated
+        return Answered(answer, 201 if is_new else 200, {"Location": f"/v1/jobs/{answer.job_id}"})
 
 
 class Jobs:
@@ -126,7 +149,7 @@ class Jobs:
             ),
         ]
 
-    async def create(self, request: Request) -> Answered:
+    def create(self, request: Request) -> Deferred:
         """Create one job."""
         self._services.require_room()
         read_query(request.query, ())
@@ -138,13 +161,7 @@ class Jobs:
                 "idempotency_key", "the header Idempotency-Key names another key than the body"
             )
         built = Builder(self._services, request_id, key).build(body, "")
-        verdict = await self._services.propose(operations.CreateJobs(request_id, [built.job]))
-        created = _matched(verdict, 1)[0]
-        if created.status not in _EXISTING:
-            raise _refusal(created, "", built.over)
-        answer = self._created(created, built.recurs)
-        is_new = created.status is _CREATED and not verdict.repeated
-        return Answered(answer, 201 if is_new else 200, {"Location": f"/v1/jobs/{answer.job_id}"})
+        return _Creating(self._services, request_id, built)
 
     async def create_batch(self, request: Request) -> Answered:
         """Create up to a thousand jobs."""
@@ -195,7 +212,7 @@ class Jobs:
                 continue
             recurs, place = number in batch.timetables, number if minimal else None
             if verdict.status in _EXISTING:
-                results.append(self._created(verdict, recurs, place))
+                results.append(_created(self._services, verdict, recurs, place))
             else:
                 over = batch.timetables.get(number)
                 problem = _refusal(verdict, _PREFIXES[number], over).problem()
@@ -289,25 +306,26 @@ class Jobs:
             message=messages.JobCancelled(job_id=str(job_id), status=_CANCELLED[status])
         )
 
-    def _created(
-        self, verdict: Created, recurs: bool, place: int | None = None
-    ) -> messages.JobCreated:
-        job, nominal_ms = verdict.job, verdict.nominal_ms
-        # A repeat may tell of an earlier job, whose timetable has another anchor.
-        kept = self._services.state.job(job) if recurs else None
-        if kept is not None and kept.timetable is not None:
-            fires = show_first_fires(kept.timetable, nominal_ms)
-        else:
-            fires = [render_instant(nominal_ms)]
-        job_id = str(job)
-        return _JobCreated(
-            "created" if verdict.status is _CREATED else "duplicate",
-            job_id,
-            encode_execution_id(job_id, nominal_ms),
-            fires,
-            None,
-            place,
-        )
+
+def _created(
+    services: Services, verdict: Created, recurs: bool, place: int | None = None
+) -> messages.JobCreated:
+    job, nominal_ms = verdict.job, verdict.nominal_ms
+    # A repeat may tell of an earlier job, whose timetable has another anchor.
+    kept = services.state.job(job) if recurs else None
+    if kept is not None and kept.timetable is not None:
+        fires = show_first_fires(kept.timetable, nominal_ms)
+    else:
+        fires = [render_instant(nominal_ms)]
+    job_id = str(job)
+    return _JobCreated(
+        "created" if verdict.status is _CREATED else "duplicate",
+        job_id,
+        encode_execution_id(job_id, nominal_ms),
+        fires,
+        None,
+        place,
+    )
 
 
 def _matched(verdict: JobsCreated, expected: int) -> Sequence[Created]:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from typing import Any, Final
 
+from timeball.cluster.dispatch.promise import Promise
 from timeball.cluster.raft.commit import GroupCommit
 from timeball.cluster.state.operations import BEGINNING, AnyOperation, encode_operation
 from timeball.cluster.state.sizes import count_items
@@ -14,34 +14,19 @@ _HELD_BYTES: Final = 256
 """What an operation counts for beside its own bytes: the head of its entry, and who waits."""
 
 
-class _Verdict:
-    """The verdict on one operation, and the future that its request awaits.
+class _Verdict(Promise[Any]):
+    """The verdict on one operation. Who waits may go: what has come whole is still written."""
 
-    Who waits may go: what has come whole is written all the same. So a future that was cancelled
-    does not count as told.
-    """
+    __slots__ = ("_began", "_proposals")
 
-    __slots__ = ("_began", "_proposals", "_told", "awaited")
-
-    def __init__(self, proposals: Proposals, awaited: asyncio.Future[Any], began: float) -> None:
+    def __init__(self, proposals: Proposals, began: float) -> None:
+        super().__init__()
         self._proposals: Final = proposals
-        self.awaited: Final = awaited
         self._began: Final = began
-        self._told = False
 
-    def done(self) -> bool:
-        return self._told
-
-    def set_result(self, result: object) -> None:
-        self._told = True
+    def set_result(self, result: Any) -> None:
         self._proposals.measure(self._began)
-        if not self.awaited.done():
-            self.awaited.set_result(result)
-
-    def set_exception(self, exception: BaseException) -> None:
-        self._told = True
-        if not self.awaited.done():
-            self.awaited.set_exception(exception)
+        super().set_result(result)
 
 
 class Proposals:
@@ -57,14 +42,10 @@ class Proposals:
         self._commit: Final = commit
         self._clock: Final = clock
         self._observe_ms: Final = observe_ms
-        self._loop: asyncio.AbstractEventLoop | None = None
-        """To ask which loop runs is a system call each time."""
 
-    def propose(self, operation: AnyOperation) -> asyncio.Future[Any]:
+    def propose(self, operation: AnyOperation) -> Promise[Any]:
         """Put one operation into the log; its verdict, or one of the errors of consensus."""
-        if self._loop is None:
-            self._loop = asyncio.get_running_loop()
-        verdict = _Verdict(self, self._loop.create_future(), self._clock())
+        verdict = _Verdict(self, self._clock())
         # Now, while caches hold it; and what waits is one object instead of some for each item.
         encoded = encode_operation(operation)
         self._commit.submit(
@@ -75,7 +56,7 @@ class Proposals:
             begins=isinstance(operation, BEGINNING),
             encoded=encoded,
         )
-        return verdict.awaited
+        return verdict
 
     def measure(self, began: float) -> None:
         """What was proposed then has its verdict now."""

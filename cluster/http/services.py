@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from timeball.client.errors import NotFound, OutcomeUnknown
 from timeball.cluster.dispatch.dispatcher import Dispatcher
+from timeball.cluster.dispatch.promise import Promise
 from timeball.cluster.history import History
 from timeball.cluster.http.codec import check_queue_name
 from timeball.cluster.http.freshness import wait_until_fresh
@@ -20,7 +20,7 @@ from timeball.cluster.settings import NodeSettings, Settings
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.operations import AnyOperation
 
-Propose = Callable[[AnyOperation], Awaitable[Any]]
+Propose = Callable[[AnyOperation], Promise[Any]]
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -88,24 +88,24 @@ class Services:
         raise NotFound.at("queue", f"no queue {queue!r}")
 
 
-async def all_verdicts(proposed: Sequence[Awaitable[Any]]) -> list[Any]:
+async def all_verdicts(proposed: Sequence[Promise[Any]]) -> list[Any]:
     """The verdicts on the operations that one request was split into, in order.
 
     When some failed and others may have been applied, the outcome of the whole is unknown,
     whatever each error says of its own part.
     """
-    if len(proposed) == 1:  # nearly always
-        return [await proposed[0]]
-    outcomes = await asyncio.gather(*proposed, return_exceptions=True)
-    failures = [outcome for outcome in outcomes if isinstance(outcome, BaseException)]
-    for failure in failures:
-        if not isinstance(failure, Exception):
-            raise failure
+    verdicts: list[Any] = []
+    failures: list[Exception] = []
+    for verdict in proposed:
+        try:
+            verdicts.append(await verdict.wait())
+        except Exception as error:  # noqa: BLE001 — raised below, when all parts have ended
+            failures.append(error)
     if not failures:
-        return outcomes
-    unknown = len(failures) < len(outcomes) or any(
+        return verdicts
+    unknown = bool(verdicts) or any(
         isinstance(failure, ConsensusOutcomeUnknown | OutcomeUnknown) for failure in failures
     )
-    if unknown:
+    if unknown and len(proposed) > 1:
         raise OutcomeUnknown("only a part of the batch is known to be applied") from failures[0]
     raise failures[0]

@@ -10,7 +10,7 @@ depends on the process's string hashing; nothing that can be seen does.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from librt.strings import BytesWriter, read_i64_le, write_i64_le
 from mypy_extensions import mypyc_attr
@@ -99,6 +99,14 @@ class Granted(Remembered):
 R = TypeVar("R", bound=Remembered)
 
 
+def _keeping_hashes() -> dict[str, Any]:
+    """An empty dict that has the hashes of its keys at hand. One that has only ever held strings
+    fetches them from the strings, which no cache holds here, and most lookups find nothing."""
+    shard: dict[Any, Any] = {0: None}
+    del shard[0]
+    return shard
+
+
 class Memory(Generic[R]):
     """Records by key, forgotten oldest first."""
 
@@ -106,7 +114,7 @@ class Memory(Generic[R]):
 
     def __init__(self) -> None:
         self._order: Fifo[R] = Fifo()
-        self._shards: list[dict[str, R]] = [{} for _ in range(_SHARDS)]
+        self._shards: list[dict[str, R]] = [_keeping_hashes() for _ in range(_SHARDS)]
         self.total = 0
         """The sum of the weights held."""
 

@@ -100,10 +100,7 @@ async def test_raft13_a_leader_killed_after_500_claims_is_followed_by_one_that_k
     await cluster.start_nodes()
     old = await cluster.serving()
     await old.commit.propose(CreateJobs("", [NewJob("q", b"\xc0")] * 600), weight=600)
-    asked = [
-        asyncio.create_task(old.dispatcher.claim(_claim(number, f"claim {number}", 1000)))
-        for number in range(500)
-    ]
+    asked = [old.dispatcher.claim(_claim(number, f"claim {number}", 1000)) for number in range(500)]
     granted = await asyncio.gather(*asked)  # this very turn is the last of the leader
     cluster.kill(old.me.name, power_lost=True)
     tokens = [lease.token for (lease,) in granted]

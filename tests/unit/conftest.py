@@ -8,7 +8,9 @@ import tracemalloc
 import pytest
 
 from timeball.cluster.dispatch.dispatcher import Dispatcher
+from timeball.cluster.dispatch.promise import Promise
 from timeball.cluster.http.services import Services
+from timeball.cluster.raft.errors import ConsensusError
 from timeball.cluster.state.machine import Applied, StateMachine
 from timeball.cluster.state.operations import (
     CancelJobs,
@@ -157,7 +159,20 @@ def absent(kind):
 
 @pytest.fixture
 def services_with():
-    """Makes the services of a node that has the given parts, and no others."""
+    """Makes the services of a node that has the given parts, and no others; `decide` stands for
+    its log: what it returns or raises is the verdict on an operation."""
     nothing = dict.fromkeys(field.name for field in dataclasses.fields(Services))
     nothing |= {"state": absent(StateMachine), "dispatcher": absent(Dispatcher)}
-    return lambda **parts: Services(**nothing | parts)
+
+    def make(decide=None, **parts):
+        def propose(operation):
+            verdict = Promise()
+            try:
+                verdict.set_result(decide(operation))
+            except ConsensusError as error:
+                verdict.set_exception(error)
+            return verdict
+
+        return Services(**nothing | {"propose": propose} | parts)
+
+    return make

@@ -16,7 +16,7 @@ class Run:
 
     def __init__(self, coroutine: Coroutine[Any, None, None]) -> None:
         self.ended = 0
-        self.eager = Eager(asyncio.get_running_loop(), coroutine, self._end)
+        self.eager = Eager(coroutine, self._end)
         self.eager.start()
 
     def _end(self) -> None:
@@ -133,7 +133,7 @@ async def test_an_error_ends_it_and_is_not_swallowed() -> None:
         raise OSError("a defect")
 
     ended: list[int] = []
-    eager = Eager(asyncio.get_running_loop(), work(), lambda: ended.append(1))
+    eager = Eager(work(), lambda: ended.append(1))
     with pytest.raises(OSError, match="a defect"):
         eager.start()
     assert ended == [1]

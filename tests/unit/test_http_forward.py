@@ -138,7 +138,7 @@ async def test_it_needs_no_task_around_it(leader: Leader, forwarder: Forwarder, 
     statuses: list[int] = []
     ended = asyncio.Event()
     leader.answer = answered("200 OK", b"{}")
-    Eager(asyncio.get_running_loop(), handle(), ended.set).start()
+    Eager(handle(), ended.set).start()
     await asyncio.wait_for(ended.wait(), LIMIT_S)
     assert statuses == [200]
 
@@ -185,7 +185,7 @@ async def test_leas_03_what_has_come_whole_is_passed_on_though_its_client_leaves
 
     leader.answer = answered("200 OK", b"{}")
     ended = asyncio.Event()
-    handling = Eager(asyncio.get_running_loop(), handle(), ended.set)
+    handling = Eager(handle(), ended.set)
     handling.start()
     handling.cancel()
     await asyncio.wait_for(ended.wait(), LIMIT_S)

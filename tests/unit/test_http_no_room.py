@@ -16,7 +16,6 @@ from timeball.cluster.http.exchange import Request, Response
 from timeball.cluster.http.executions import Executions
 from timeball.cluster.http.forward import Forwarder
 from timeball.cluster.http.jobs import Jobs
-from timeball.cluster.http.services import Services
 from timeball.cluster.raft.errors import Expired, Overloaded
 from timeball.cluster.settings import parse_settings
 from timeball.cluster.state.machine import StateMachine
@@ -35,24 +34,23 @@ class FullDispatcher(Dispatcher):
     def __init__(self) -> None:
         pass
 
-    async def claim(self, _request: object) -> None:
+    def claim(self, _request: object) -> None:
         raise TooManyClaims("too many")
 
 
 class Desk:
     """An application whose log fails every proposal as it is told to."""
 
-    def __init__(self, tmp_path: Any) -> None:
+    def __init__(self, tmp_path: Any, services_with: Any) -> None:
         self.errors: list[Exception] = []
-        parts: Any = dict.fromkeys(Services.__dataclass_fields__, lambda: False)
-        parts |= {
-            "settings": parse_settings(CONFIG, tmp_path / "timeball.toml"),
-            "state": StateMachine(),
-            "dispatcher": FullDispatcher(),
-            "propose": self.propose,
-            "wall_clock_ms": lambda: 1,
-        }
-        services = Services(**parts)
+        services = services_with(
+            settings=parse_settings(CONFIG, tmp_path / "timeball.toml"),
+            state=StateMachine(),
+            dispatcher=FullDispatcher(),
+            decide=self.decide,
+            congested=lambda: False,
+            wall_clock_ms=lambda: 1,
+        )
         nouns = (Jobs(services), Executions(services), Claims(services))
         self.application = Application(
             [route for noun in nouns for route in noun.routes()],
@@ -62,7 +60,7 @@ class Desk:
             forwarder=Forwarder(lambda: None, "http://here"),
         )
 
-    async def propose(self, _operation: object) -> Any:
+    def decide(self, _operation: object) -> Any:
         raise self.errors.pop(0)
 
     async def post(self, path: str, body: object) -> Response:
@@ -70,6 +68,11 @@ class Desk:
         return await self.application.handle(
             Request("POST", path, headers=headers, body=msgspec.json.encode(body))
         )
+
+
+@pytest.fixture
+def desk(tmp_path: Any, services_with: Any) -> Desk:
+    return Desk(tmp_path, services_with)
 
 
 def problem(response: Response) -> Problem:
@@ -89,8 +92,7 @@ def problem(response: Response) -> Problem:
         ("/v1/executions/release", {"items": [HOLD] * 3}),
     ],
 )
-async def test_a_full_log_refuses(tmp_path: Any, path: str, body: object, error: Exception) -> None:
-    desk = Desk(tmp_path)
+async def test_a_full_log_refuses(desk: Desk, path: str, body: object, error: Exception) -> None:
     desk.errors = [error]
     response = await desk.post(path, body)
     assert (response.status, response.headers["Retry-After"]) == (503, "1")
@@ -99,14 +101,13 @@ async def test_a_full_log_refuses(tmp_path: Any, path: str, body: object, error:
     assert problem(response).retry_after_ms > 0
 
 
-async def test_one_claim_too_many_is_refused(tmp_path: Any) -> None:
-    response = await Desk(tmp_path).post("/v1/claims", {"worker": "w"})
+async def test_one_claim_too_many_is_refused(desk: Desk) -> None:
+    response = await desk.post("/v1/claims", {"worker": "w"})
     assert (response.status, response.headers["Retry-After"]) == (429, "1")
     assert problem(response).outcome == "not_applied"
 
 
-async def test_a_large_batch_that_has_no_room_at_all_is_not_applied(tmp_path: Any) -> None:
-    desk = Desk(tmp_path)
+async def test_a_large_batch_that_has_no_room_at_all_is_not_applied(desk: Desk) -> None:
     jobs = {"jobs": [{"payload": "x" * 60_000}] * 8}
     desk.errors = [Overloaded(), Overloaded()]
     response = await desk.post("/v1/jobs/batch", jobs)

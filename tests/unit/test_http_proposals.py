@@ -47,10 +47,7 @@ async def test_a_request_is_told_the_verdict_and_how_long_it_took_is_measured() 
 async def test_what_has_come_whole_is_written_though_its_client_leaves() -> None:
     log = Log()
     await log.consensus.start()
-    asking = log.proposals.propose(CREATE)
-    asking.cancel()
-    with pytest.raises(asyncio.CancelledError):
-        await asking
+    log.proposals.propose(CREATE).abandon()
     await log.proposals.propose(CreateJobs("", []))  # a later one: the first is applied by then
     assert "mail" in log.state.queues
 

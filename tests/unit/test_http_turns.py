@@ -31,7 +31,7 @@ NOW_MS = 1_780_000_000_000
 def services(tmp_path: Any, services_with: Any) -> Services:
     state = StateMachine()
 
-    async def propose(operation: operations.AnyOperation) -> Any:
+    def decide(operation: operations.AnyOperation) -> Any:
         entry = operations.encode_entry(NOW_MS, [operation])
         return state.apply(state.applied_index + 1, entry).verdicts[0]
 
@@ -39,7 +39,7 @@ def services(tmp_path: Any, services_with: Any) -> Services:
         settings=parse_settings(CONFIG, tmp_path / "timeball.toml"),
         state=state,
         replica=SimpleNamespace(applied_index=1),
-        propose=propose,
+        decide=decide,
         congested=lambda: False,
         wall_clock_ms=lambda: NOW_MS,
     )

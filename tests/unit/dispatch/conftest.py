@@ -307,10 +307,13 @@ class World:
             lease_ms=lease_ms,
             offered=frozenset(offered),
         )
-        task = asyncio.get_running_loop().create_task(self.dispatcher.claim(request))
+        task = asyncio.get_running_loop().create_task(self._claimed(request))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
+
+    async def _claimed(self, request):
+        return await self.dispatcher.claim(request)
 
     async def claim(self, queue="q", **rest):
         """A claim that takes what is there and does not wait."""

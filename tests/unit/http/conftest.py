@@ -11,6 +11,7 @@ import pytest
 
 from timeball.cluster.dispatch.catchup import plan
 from timeball.cluster.dispatch.dispatcher import Dispatcher
+from timeball.cluster.dispatch.promise import Promise
 from timeball.cluster.http.application import Application
 from timeball.cluster.http.changes import Changes
 from timeball.cluster.http.claims import Claims
@@ -109,10 +110,15 @@ class Desk:
             forwarder=Forwarder(lambda: None, "http://here"),
         )
 
-    async def _propose(self, operation: Any) -> Any:
-        self.before(operation)
+    def _propose(self, operation: Any) -> Promise[Any]:
+        verdict: Promise[Any] = Promise()
+        try:
+            self.before(operation)
+        except Exception as error:  # noqa: BLE001 — the log's, as the test has it
+            verdict.set_exception(error)
+            return verdict
         self.proposed.append(operation)
-        verdict = self.log.apply(operation)[0]
+        verdict.set_result(self.log.apply(operation)[0])
         self.ends.on_applied(self.log.index, 1, b"", self.log.applied)
         return verdict
 

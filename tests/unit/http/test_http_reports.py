@@ -33,11 +33,7 @@ async def test_answers_stand_in_the_order_of_the_items(desk, log) -> None:
 @pytest.mark.parametrize("others", [(), (NAMES_NOTHING,)])
 async def test_a_report_without_a_verdict_is_an_error(others, services_with) -> None:
     """A defect, to be told: a `next` that finds nothing would end what is compiled in silence."""
-
-    async def propose(_operation):
-        return []
-
-    services = services_with(propose=propose)
+    services = services_with(decide=lambda _operation: [])
     routes = {route.pattern: route.handler for route in Executions(services).routes()}
     target, body = "/v1/executions/start", msgspec.json.encode(items("1-1", *others))
     request = Request("POST", target, "", {}, body, body_form="json")
