@@ -46,7 +46,7 @@ HTTP = (
     *("application", "claims", "clock", "codec", "connection", "deadline", "definitions", "eager"),
     *("exchange", "executions", "heads", "identity", "instants", "jobs", "options", "proposals"),
     *("paging", "preferences", "routes", "schedules", "server", "services", "turns", "values"),
-    *("views", "wire"),
+    *("handling", "views", "wire"),
 )
 
 

@@ -29,8 +29,12 @@ LATER_QUEUE = "later"
 LATER_MS = 86_400_000
 """Other pending jobs are due from this long ahead, over as long a time."""
 CLAIM = 500
-POLLERS_UNBATCHED = 64
 POLLERS = 32
+POLLERS_UNBATCHED = 128
+CREATES = 64
+CREATES_UNBATCHED = 96
+"""Requests of a generator that are under way at most. By Little's law they bound the rate: 64
+single creates that take 13 ms each are 4,900 a second, however idle the cluster."""
 PRELOAD_JOBS_PER_POST = 500
 PRELOAD_MIN_MS = 1_500
 PRELOAD_JOBS_PER_S = 5_000
@@ -101,6 +105,7 @@ def make_plan(driver: Driver, options: Options, **other: object) -> Plan:
         "jobs_per_post": options.jobs_per_post,
         "executions_per_claim": claim,
         "pollers": POLLERS_UNBATCHED if claim == 1 else POLLERS,
+        "submitter_connections": CREATES_UNBATCHED if options.batch == 1 else CREATES,
         **other,
     }
     plan = msgspec.convert(fields, Plan)

@@ -72,7 +72,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
             return [start_ms for _ in numbers]
         return [start_ms + int(number * 1000 / rate) for number in numbers]
 
-    def sent_ns(self, start_ms: int, batch: int) -> int:
+    def planned_ns(self, start_ms: int, batch: int) -> int:
         """When a POST is to be sent in steady mode, in epoch nanoseconds."""
         offset_ms = batch * self.jobs_per_post * 1000 / self.rate - self.ahead_ms
         return start_ms * 1_000_000 + int(offset_ms * 1_000_000)

@@ -127,7 +127,7 @@ class Submitter:
         """Send everything and wait for every answer."""
         plan = self._plan
         for batch in self._batches:
-            planned_ns = plan.sent_ns(self._start_ms, batch) if self._steady else 0
+            planned_ns = plan.planned_ns(self._start_ms, batch) if self._steady else 0
             while (wait_ns := planned_ns - time.time_ns()) > 0:  # noqa: ASYNC110 - wall clock
                 await asyncio.sleep(max(wait_ns / 1e9, LEAST_SLEEP_S))
             while not self._free:

@@ -6,9 +6,9 @@ take, who goes first is decided when it is ready.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from heapq import heappop, heappush
-from typing import Final, TypeAlias
+from typing import Final
 
 from timeball.cluster.dispatch.leases import Lease
 from timeball.cluster.dispatch.waiting import Waiter
@@ -78,46 +78,56 @@ def shares(
     return given
 
 
-_Early: TypeAlias = tuple[int, int, int, Waiter, list[Lease]]
-"""A claim with leases granted ahead of time, in the order of answering: when the last of its
-executions is due; a number, which no two share, so that nothing further is compared; when that
-should be by the monotonic clock; and the two."""
+class _Instant:
+    """The claims whose last execution comes due at one instant, in the order of answering."""
+
+    __slots__ = ("answers", "by_ms")
+
+    def __init__(self, by_ms: int) -> None:
+        self.by_ms = by_ms
+        """When that should be by the monotonic clock."""
+        self.answers: list[tuple[Waiter, list[Lease]]] = []
 
 
 class EarlyAnswers:
     """Claims with their leases, until the executions of each are due."""
 
     def __init__(self) -> None:
-        self._heap: list[_Early] = []
-        self._number = 0
+        self._instants: dict[int, _Instant] = {}
+        self._dues_ms: list[int] = []
+        """Of these, as a heap."""
 
     def __len__(self) -> int:
-        return len(self._heap)
+        return sum(len(instant.answers) for instant in self._instants.values())
 
     def put(self, due_ms: int, by_ms: int, waiter: Waiter, leases: list[Lease]) -> None:
         """To be answered at `due_ms` of the wall clock, which should be at `by_ms` of the
         monotonic one."""
-        self._number += 1
-        heappush(self._heap, (due_ms, self._number, by_ms, waiter, leases))
+        instant = self._instants.get(due_ms)
+        if instant is None:
+            instant = self._instants[due_ms] = _Instant(by_ms)
+            heappush(self._dues_ms, due_ms)
+        instant.answers.append((waiter, leases))
 
     def next_due_ms(self) -> int | None:
         """When to take `due` next, by the wall clock."""
-        return self._heap[0][0] if self._heap else None
+        return self._dues_ms[0] if self._dues_ms else None
 
-    def due(self, now_ms: int) -> Iterator[tuple[Waiter, list[Lease]]]:
+    def due(self, now_ms: int) -> list[tuple[Waiter, list[Lease]]]:
         """Take out what is due by now, in order."""
-        while self._heap and self._heap[0][0] <= now_ms:
-            _, _, _, waiter, leases = heappop(self._heap)
-            yield waiter, leases
+        answers: list[tuple[Waiter, list[Lease]]] = []
+        while self._dues_ms and self._dues_ms[0] <= now_ms:
+            answers += self._instants.pop(heappop(self._dues_ms)).answers
+        return answers
 
-    def overdue(self, monotonic_ms: int) -> Iterator[tuple[Waiter, list[Lease]]]:
+    def overdue(self, monotonic_ms: int) -> list[tuple[Waiter, list[Lease]]]:
         """Take out what the wall clock, set back who knows how far, keeps from being due."""
-        while self._heap and self._heap[0][2] + _PATIENCE_MS < monotonic_ms:
-            _, _, _, waiter, leases = heappop(self._heap)
-            yield waiter, leases
+        answers: list[tuple[Waiter, list[Lease]]] = []
+        dues_ms = self._dues_ms
+        while dues_ms and self._instants[dues_ms[0]].by_ms + _PATIENCE_MS < monotonic_ms:
+            answers += self.due(dues_ms[0])
+        return answers
 
     def take_all(self) -> list[Waiter]:
         """Take out every claim, whenever it would have been due."""
-        waiters = [waiter for _, _, _, waiter, _ in self._heap]
-        self._heap.clear()
-        return waiters
+        return [waiter for waiter, _ in self.due(max(self._dues_ms, default=0))]

@@ -83,8 +83,8 @@ class _Caller(Listener):
         super().abandon()
         if not self._done:
             self._claims.leave(self._waiter, self)
-        elif self._error is None:
-            self._claims.give_back(self.result())
+        elif self._result is not None:
+            self._claims.give_back(self._result)
 
 
 class WaitingClaims:
@@ -466,25 +466,25 @@ class WaitingClaims:
         listener.set_result([])
 
     def _answer(self, waiter: Waiter, leases: list[Lease]) -> None:
-        answers = len(waiter.listeners)
+        listeners = self._finish(waiter)
         for lease in leases:
-            lease.answers += answers
-        if not answers:
+            lease.answers += len(listeners)
+        if not listeners:
             self.give_back(leases)
-        for listener in waiter.listeners:
+        for listener in listeners:
             listener.set_result(leases)
-        self._finish(waiter)
 
     def _fail(self, waiter: Waiter, error: BaseException) -> None:
-        for listener in waiter.listeners:
+        for listener in self._finish(waiter):
             listener.set_exception(error)
-        self._finish(waiter)
 
-    def _finish(self, waiter: Waiter) -> None:
-        waiter.listeners.clear()  # they name it in turn: a ring
+    def _finish(self, waiter: Waiter) -> list[Listener]:
+        """Forget a claim; those who are still to be told."""
+        listeners, waiter.listeners = waiter.listeners, []  # they name it in turn: a ring
         request_id = waiter.request.request_id
         if self._by_request.get(request_id) is waiter:
             del self._by_request[request_id]
+        return listeners
 
 
 def _nothing() -> Promise[list[Lease]]:

@@ -1,7 +1,7 @@
-"""A result that comes later, for one who waits: a future without the loop (decision 0027).
+"""A result that comes later, for one who waits: a future without the loop (decision 0011).
 
-Whoever watches is told in the very call that settles it, and whoever settles it in the very call
-in which the other goes away. So nothing lies between the two that either has to reckon with.
+Whoever watches is told in the very call that settles it, and whoever is to settle it in the very
+call in which it is abandoned.
 """
 
 from __future__ import annotations
@@ -52,10 +52,10 @@ class Promise(Generic[T]):
         self._settle()
 
     def result(self) -> T:
-        """What it was settled with, returned or raised."""
+        """What it was settled with, returned or raised; to be taken once."""
         assert self._done, "it is not settled yet"
         if self._error is not None:
-            raise self._error
+            raise self._take_error()
         return cast(T, self._result)
 
     def watch(self, watcher: Watcher) -> None:
@@ -84,6 +84,13 @@ class Promise(Generic[T]):
 
     def __await__(self) -> Generator[Any, None, T]:
         return self.wait().__await__()
+
+    def _take_error(self) -> BaseException:
+        """Kept, it would be in a ring with its traceback; and that would grow with each of the
+        promises that share it."""
+        error, self._error = self._error, None
+        assert error is not None
+        return error.with_traceback(None)
 
     def _settle(self) -> None:
         assert not self._done, "it is settled once"

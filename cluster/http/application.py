@@ -1,33 +1,28 @@
-"""From a request to its response: route, negotiate, forward or handle, and render.
+"""What all requests of a node share: routes, the way to the leader, and the turn of their answers.
 
-Handlers raise; this is the one place where an exception becomes a problem document. Deferred
-answers whose promises were settled in one turn of the loop are given together in the next.
+Deferred answers whose promises were settled in one turn of the loop are given together in the next.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from timeball.client.errors import NotAcceptable, TimeballError, Unavailable
-from timeball.cluster.dispatch.errors import NotServing
-from timeball.cluster.dispatch.promise import Promise, Watcher
-from timeball.cluster.http.codec import CONTENT_TYPES, answer_form, body_form, encode, negotiate
-from timeball.cluster.http.eager import Eager
+from timeball.cluster.http.codec import answer_form, body_form
 from timeball.cluster.http.exchange import (
     APPLIED_INDEX,
     HOPS,
-    Answered,
-    Deferred,
     Form,
     Request,
     Response,
 )
 from timeball.cluster.http.forward import Forwarder
+from timeball.cluster.http.handling import Handling
 from timeball.cluster.http.problems import ELECTION_MS, as_timeball_error, problem_response
 from timeball.cluster.http.routes import Route, Router
-from timeball.cluster.raft.errors import DiskFull, NotLeader
+from timeball.cluster.raft.errors import DiskFull
 
 GATHERED_BYTES: Final = 16_384
 """Of answers, so much is rendered before any is given: to render and to write push each other out
@@ -53,15 +48,18 @@ class Application:
         self._has_room = has_room
         self._applied_index = applied_index
         self._forwarder = forwarder
-        self._settled: list[Exchange] = []
+        self._settled: list[Handling] = []
         self.answers: dict[tuple[str, str, int], int] = {}
         """How many answers were given, by method, route pattern and status."""
 
     async def handle(self, request: Request) -> Response:
-        """Answer one request; raises nothing but cancellation."""
-        exchange = Exchange(self, request)
-        exchange.begin()
-        return await exchange.wait()
+        """Answer one request from within this process; raises nothing but cancellation."""
+        handling = Handling(self, request)
+        handling.begin()
+        response = await handling.wait()
+        if response is None:
+            raise asyncio.CancelledError
+        return response
 
     def refuse(self, request: Request, error: Exception) -> Response:
         """The problem document for `error`, in the form that the client seems to accept."""
@@ -70,7 +68,7 @@ class Application:
         response.headers[APPLIED_INDEX] = self.position()
         return response
 
-    # --- what exchanges call -----------------------------------------------------------------
+    # --- what handlings call -----------------------------------------------------------------
 
     def route(self, request: Request) -> Route:
         """Its route; raises NotFound, MethodNotAllowed or InvalidRequest."""
@@ -91,22 +89,26 @@ class Application:
         counted = ("", "", status) if route is None else (route.method, route.pattern, status)
         self.answers[counted] = self.answers.get(counted, 0) + 1
 
-    def answer_soon(self, exchange: Exchange) -> None:
+    def answer_soon(self, handling: Handling) -> None:
         """Not now: promises are settled in the midst of the work on an entry."""
         if not self._settled:
             asyncio.get_running_loop().call_soon(self._answer_settled)
-        self._settled.append(exchange)
+        self._settled.append(handling)
 
     def _answer_settled(self) -> None:
         settled, self._settled = self._settled, []
         position = self.position()
         given = size = 0
-        for rendered, exchange in enumerate(settled):
-            size += exchange.render(position)
-            if size >= GATHERED_BYTES or rendered + 1 == len(settled):
-                for each in settled[given : rendered + 1]:
-                    each.give()
-                given, size = rendered + 1, 0
+        try:
+            for place, handling in enumerate(settled):
+                size += handling.resume(position)
+                if size >= GATHERED_BYTES or place + 1 == len(settled):
+                    for each in settled[given : place + 1]:
+                        each.give()
+                    given, size = place + 1, 0
+        finally:  # a defect, which the loop logs, must leave nobody waiting for ever
+            for handling in settled[given:]:
+                handling.cancel()
 
     async def forward(self, route: Route, request: Request) -> Response:
         """The leader's answer; raises what is to be answered instead."""
@@ -119,126 +121,6 @@ class Application:
         if route.write and self._forwarder.leader_url() is None and not self._has_room():
             raise DiskFull("the disk has too little room, and no other node leads")
         return await self._forwarder.forward(request, write=route.write)
-
-
-class Exchange(Promise[Response], Watcher):
-    """One request on its way to its response; fails with nothing but cancellation."""
-
-    __slots__ = ("_application", "_deferred", "_rendered", "_route", "_running", "request")
-
-    def __init__(self, application: Application, request: Request) -> None:
-        super().__init__()
-        self._application = application
-        self.request = request
-        self._route: Route | None = None
-        # Where it stands; one of these at most.
-        self._running: Eager | None = None
-        self._deferred: Deferred | None = None
-        self._rendered: Response | None = None
-
-    def begin(self) -> None:
-        """Handle it as far as can be done without waiting, which may be to its end."""
-        application, request = self._application, self.request
-        begun: Deferred | Awaitable[Answered | Response]
-        try:
-            route = self._route = application.route(request)
-            if not route.plain:
-                _negotiate(request)
-            if application.serves(route):
-                begun = route.handler(request)
-            else:
-                begun = application.forward(route, request)
-        except Exception as error:  # noqa: BLE001 — to be rendered
-            begun = _raising(error)
-        if isinstance(begun, Deferred):
-            self._deferred = begun
-            begun.promise.watch(self)
-        else:
-            self._run(begun)
-
-    def abandon(self) -> None:
-        """Cancel the handler; who watches is still told when it has ended."""
-        deferred, self._deferred = self._deferred, None
-        if deferred is not None:
-            deferred.promise.abandon()
-            self.set_exception(asyncio.CancelledError())
-        elif self._running is not None:
-            self._running.cancel()
-        elif self._result is not None and self._result.undelivered is not None:
-            self._result.undelivered()
-
-    # --- a deferred answer -------------------------------------------------------------------
-
-    def settled(self) -> None:
-        """What it waited for is there."""
-        self._application.answer_soon(self)
-
-    def render(self, position: str) -> int:
-        """Make the response that `give` gives, unless nobody waits any more; its bytes."""
-        deferred, self._deferred = self._deferred, None
-        if deferred is None:
-            return 0
-        try:
-            self._rendered = _render(deferred.answer(), self.request.answer_form, position)
-            return len(self._rendered.body)
-        except Exception as error:  # noqa: BLE001 — to be rendered
-            failing = _raising(error)
-        self._run(failing)
-        return 0
-
-    def give(self) -> None:
-        """Settle it with what was rendered, if something was."""
-        response, self._rendered = self._rendered, None
-        if response is not None:
-            self._application.count(self._route, response.status)
-            self.set_result(response)
-
-    # --- any other, and every error ----------------------------------------------------------
-
-    def _run(self, begun: Awaitable[Answered | Response]) -> None:
-        self._running = Eager(self._respond(begun), self._ran)
-        self._running.start()
-
-    async def _respond(self, begun: Awaitable[Answered | Response]) -> None:
-        application, request = self._application, self.request
-        answer: Answered | Response | None
-        try:
-            try:
-                answer = await begun
-            except (NotLeader, NotServing):
-                answer = None  # nothing was done here: the new leader may be known already
-            if answer is None:
-                assert self._route is not None, "its handler has raised"
-                answer = await application.forward(self._route, request)
-            if isinstance(answer, Answered):
-                answer = _render(answer, request.answer_form, application.position())
-            self._rendered = answer
-        except Exception as error:  # noqa: BLE001 — the one place that renders them all
-            self._rendered = application.refuse(request, error)
-
-    def _ran(self) -> None:
-        self._running = None
-        if self._rendered is None:
-            self.set_exception(asyncio.CancelledError())
-        else:
-            self.give()
-
-
-async def _raising(error: Exception) -> Response:
-    raise error
-
-
-def _render(answer: Answered, form: Form, position: str) -> Response:
-    answer.headers[APPLIED_INDEX] = position
-    body = encode(answer.message, form)
-    return Response(answer.status, body, CONTENT_TYPES[form], answer.headers, answer.undelivered)
-
-
-def _negotiate(request: Request) -> None:
-    headers = request.headers
-    request.body_form, request.answer_form = negotiate(
-        headers.get("accept", ""), headers.get("content-type", "") if request.body else None
-    )
 
 
 def _accepted_form(request: Request) -> Form:

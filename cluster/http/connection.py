@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Final, Literal, cast
 
 from timeball.client.errors import InvalidRequest, Overloaded
 from timeball.cluster.dispatch.promise import Watcher
-from timeball.cluster.http.application import Exchange
 from timeball.cluster.http.deadline import Deadline
 from timeball.cluster.http.eager import Eager
 from timeball.cluster.http.exchange import Request, Response, Stream, StreamBroken
+from timeball.cluster.http.handling import Handling
 from timeball.cluster.http.peers import peer_of
 from timeball.cluster.http.problems import RETRY_MS
 from timeball.cluster.http.wire import (
@@ -84,7 +84,7 @@ class Connection(Watcher):
         self._transport: asyncio.Transport
         self.peer = ""
         """Whom it counts for; see `peer_of`."""
-        self._answering: Exchange | Eager | None = None
+        self._answering: Handling | Eager | None = None
         """What makes the answer under way, or writes it if that takes time."""
         self._keep_alive = False
         self._taking_up = False
@@ -157,7 +157,7 @@ class Connection(Watcher):
         self._unread = b""
         self._parser = RequestParser(self._server.heads)
         if self._answering is not None:
-            self._cancel()
+            self._answering.cancel()
         else:
             self._server.forget(self)
 
@@ -171,7 +171,8 @@ class Connection(Watcher):
     def close_now(self) -> None:
         """Close, whatever is under way."""
         self._close()
-        self._cancel()
+        if self._answering is not None:
+            self._answering.cancel()
 
     def abort(self) -> None:
         """Close without writing what the client has not taken, which it will never see."""
@@ -243,9 +244,11 @@ class Connection(Watcher):
     def _take_up_arrivals(self) -> None:
         self._taking_up = True
         arrivals = self._parser.arrivals
-        while self._answering is None and arrivals and not self._ending:
-            self._take_up(arrivals.popleft())
-        self._taking_up = False
+        try:
+            while self._answering is None and arrivals and not self._ending:
+                self._take_up(arrivals.popleft())
+        finally:
+            self._taking_up = False
         if self._answering is None:
             self._end_answers()
 
@@ -253,23 +256,27 @@ class Connection(Watcher):
         application = self._server.application
         self._undelivered = None  # that the client asks again proves that it has that
         self._keep_alive = arrival.keep_alive
-        exchange = Exchange(application, arrival.request)
-        self._answering = exchange
-        exchange.watch(self)
+        handling = Handling(application, arrival.request)
+        self._answering = handling
+        handling.watch(self)
         if arrival.refusal is None:
-            exchange.begin()
+            handling.begin()
         else:
-            exchange.set_result(application.refuse(arrival.request, arrival.refusal))
+            handling.set_result(application.refuse(arrival.request, arrival.refusal))
 
     def settled(self) -> None:
-        """The exchange under way has ended: send its response."""
-        exchange = self._answering
-        assert isinstance(exchange, Exchange), "nothing else is watched"
-        try:
-            rest = self._send(exchange.request, exchange.result())
-        except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 — told apart there
-            self._break_off(error)
-            rest = None
+        """The handling under way has ended: send its response."""
+        handling = self._answering
+        assert isinstance(handling, Handling), "nothing else is watched"
+        response = handling.result()
+        rest: Eager | None = None
+        if response is None:
+            self._break_off(asyncio.CancelledError())
+        else:
+            try:
+                rest = self._send(handling.request, response)
+            except Exception as error:  # noqa: BLE001 — logged there
+                self._break_off(error)
         if rest is None:
             self._answer_next()
         else:
@@ -301,12 +308,6 @@ class Connection(Watcher):
                 self._finish()
         except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 — told apart there
             self._break_off(error)
-
-    def _cancel(self) -> None:
-        if isinstance(self._answering, Exchange):
-            self._answering.abandon()
-        elif self._answering is not None:
-            self._answering.cancel()
 
     def _break_off(self, error: BaseException) -> None:
         """An answer will never be whole, and nobody should wait for it."""

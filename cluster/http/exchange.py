@@ -13,6 +13,7 @@ from timeball.cluster.dispatch.promise import Promise
 Form = Literal["json", "msgpack"]
 """The two representations that every message has."""
 NO_HEADERS: Final[dict[str, str]] = {}
+NO_PARAMETERS: Final[dict[str, str]] = {}
 
 
 class Request:
@@ -39,7 +40,7 @@ class Request:
         body: bytes = b"",
         body_form: Form | None = None,
         answer_form: Form = "json",
-        parameters: dict[str, str] | None = None,
+        parameters: dict[str, str] = NO_PARAMETERS,
         takes_chunks: bool = True,
     ) -> None:
         self.method = method
@@ -52,7 +53,7 @@ class Request:
         """What the client sent; None: nothing."""
         self.answer_form: Form = answer_form
         """What the client accepts."""
-        self.parameters = {} if parameters is None else parameters
+        self.parameters = parameters
         """The named parts of the path, as the route matched them."""
         self.takes_chunks = takes_chunks
         """Whether the client reads a body in chunks; one that speaks HTTP/1.0 does not."""

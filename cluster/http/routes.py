@@ -14,7 +14,7 @@ from typing import Final
 from urllib.parse import unquote
 
 from timeball.client.errors import InvalidRequest, MethodNotAllowed, NotFound
-from timeball.cluster.http.exchange import Handler
+from timeball.cluster.http.exchange import NO_PARAMETERS, Handler
 
 MAX_PATH = 2_000
 
@@ -118,7 +118,7 @@ class Router:
         literal = self._literal.get(path)
         if literal is not None:
             if asked in literal:
-                return literal[asked], {}
+                return literal[asked], NO_PARAMETERS
             raise MethodNotAllowed.among(method, _with_head(literal))
         if len(path) > MAX_PATH:
             raise NotFound("the path is too long for any route")

@@ -474,6 +474,8 @@ class GroupCommit(Observer):
         except BaseException:
             self._fail(proposals, OutcomeUnknown("the entry was not written in full"))
             raise
+        for proposal in proposals:
+            proposal.op = None  # freed while caches hold it
         room = max(0, waiting - self._new.room)
         written = _Written(index, term, proposals, room, len(self._new) > 0)
         self._in_flight.append(written)

@@ -101,8 +101,8 @@ RULES = (
     Mutant(
         "client-gone-with-its-answer",
         "A client that goes away before it took its answer leaves no lease behind.",
-        f"{CLAIMS}::WaitingClaims._leave",
-        "self._leases.give_back(lease.execution, lease.token)",
+        f"{CLAIMS}::_Caller.abandon",
+        "self._claims.give_back(self._result)",
         "pass",
         ["test_http_01_a_client_that_goes_away_between_commit_and_answer_gives_it_back"],
     ),
@@ -110,7 +110,7 @@ RULES = (
         "client-gone-before-its-answer",
         "What was granted to a client that has gone is given back at once.",
         f"{CLAIMS}::WaitingClaims._answer",
-        "if not listeners and not self._closed:",
+        "if not listeners:",
         "if False:",
         ["test_http_01_a_client_that_goes_away_while_its_claim_is_proposed_gives_it_back"],
     ),
@@ -133,9 +133,9 @@ RULES = (
     Mutant(
         "waits-for-those-who-went",
         "A claim that nobody listens to any more leaves the line.",
-        f"{CLAIMS}::WaitingClaims._leave",
-        "elif self._line.unlisten(waiter, listener):",
-        "elif False:",
+        f"{CLAIMS}::_Caller.abandon",
+        "self._claims.leave(self._waiter, self)",
+        "pass",
         ["test_a_claim_waits_no_longer_than_the_last_who_is_left_says"],
     ),
     Mutant(

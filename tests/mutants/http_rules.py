@@ -5,9 +5,58 @@ from mutant import Mutant
 FORWARD = "cluster/http/forward.py"
 WITHDRAWALS = "cluster/http/withdrawals.py"
 FRESHNESS = "cluster/http/freshness.py"
+HANDLING = "cluster/http/handling.py"
 HEADS = "cluster/http/heads.py"
 
 RULES = (
+    Mutant(
+        "deferred-kept-for-nobody",
+        "Who goes away abandons what its answer waited for.",
+        f"{HANDLING}::Handling.cancel",
+        "deferred.promise.abandon()",
+        "pass",
+        ["test_http_01_who_leaves_before_its_answer_is_rendered_abandons_the_promise"],
+    ),
+    Mutant(
+        "deferred-rendered-for-nobody",
+        "What was rendered and is not given counts as undelivered.",
+        f"{HANDLING}::Handling.cancel",
+        "_drop(rendered)",
+        "pass",
+        ["test_a_defect_in_one_answer_leaves_nobody_waiting"],
+    ),
+    Mutant(
+        "deferred-given-to-nobody",
+        "What a cancelled caller does not take counts as undelivered.",
+        f"{HANDLING}::Handling.abandon",
+        "_drop(self._result)",
+        "pass",
+        ["test_an_answer_that_a_cancelled_caller_does_not_take_is_undelivered"],
+    ),
+    Mutant(
+        "deferred-not-forwarded",
+        "What a deposed leader has not done goes to the next.",
+        f"{HANDLING}::Handling.resume",
+        "self._run(None)",
+        "pass",
+        ["test_what_a_promise_fails_with_is_answered_or_forwarded"],
+    ),
+    Mutant(
+        "deferred-stranded",
+        "A defect in one answer leaves no other waiting for ever.",
+        "cluster/http/application.py::Application._answer_settled",
+        "handling.cancel()",
+        "pass",
+        ["test_a_defect_in_one_answer_leaves_nobody_waiting"],
+    ),
+    Mutant(
+        "deferred-behind-all-others",
+        "A large answer does not wait for others to be rendered.",
+        "cluster/http/application.py::Application._answer_settled",
+        "size >= GATHERED_BYTES or ",
+        "",
+        ["test_small_answers_are_rendered_together_and_large_ones_go_at_once"],
+    ),
     Mutant(
         "half-a-body-behind-a-known-head",
         "A request with a known head is taken when all of its body is there.",
@@ -164,9 +213,9 @@ RULES = (
     Mutant(
         "write-goes-with-its-client",
         "A write that has come whole is written, whether or not its client waits for the answer.",
-        "cluster/http/proposals.py::_Verdict.done",
-        "return self._told",
-        "return self.awaited.done()",
+        "cluster/dispatch/promise.py::Promise.abandon",
+        "self._watcher = None",
+        "self._watcher, self._done = None, True",
         ["test_what_has_come_whole_is_written_though_its_client_leaves"],
     ),
     Mutant(
