@@ -355,6 +355,16 @@ async def test_a_worker_finishes_when_all_that_was_delivered_is_answered() -> No
     await Bench().worker.finish()  # nothing was delivered
 
 
+async def test_a_worker_that_is_cut_off_has_written_down_all_that_arrived() -> None:
+    bench = Bench()
+    bench.deliver(0, 1)
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(0):
+            await bench.worker.finish()
+    record = bench.worker.log.record(claims=0, reports=0, repeats=0, internal_errors=0)
+    assert list(numbers(record.numbers, "I")) == [0, 1]
+
+
 async def test_a_worker_finishes_not_before_the_answer_to_what_it_has_sent() -> None:
     bench = Bench()
     bench.deliver(0)
