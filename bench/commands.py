@@ -22,7 +22,7 @@ from timeball.bench.report import render
 from timeball.bench.timetables.commands import timetables
 from timeball.bench.watching import NotSeen
 from timeball.client.errors import TimeballError
-from timeball.cluster.localcluster import NodeFailed
+from timeball.cluster.dev.local_cluster import NodeFailed
 
 __all__ = ["bench", "demo"]
 

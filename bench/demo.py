@@ -24,8 +24,8 @@ from timeball.bench.planned import Planned, judge
 from timeball.bench.recording import RecordingClient
 from timeball.bench.scenario import Scenario
 from timeball.bench.watching import asking, final_answers
-from timeball.cluster import build_info
-from timeball.cluster.localcluster import LocalCluster
+from timeball.cluster.dev.local_cluster import LocalCluster
+from timeball.cluster.monitoring import build_info
 
 LEAST_EXECUTIONS = 500
 FAILOVER_LIMIT_MS = 1_500

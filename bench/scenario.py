@@ -24,7 +24,7 @@ from timeball.bench.processes import WorkerProcess
 from timeball.bench.recording import RecordingClient
 from timeball.bench.watching import GLANCE_S, Nodes, NotSeen, Watch, in_time
 from timeball.client.messages import At, ExecutionView, NewJob, Retry
-from timeball.cluster.localcluster import LocalCluster
+from timeball.cluster.dev.local_cluster import LocalCluster
 
 WORKERS = 3
 LEASE_MS = 2_000

@@ -12,13 +12,13 @@ import logging
 from collections.abc import Callable
 
 from timeball.cluster.raft.clock_vote import MAX_SKEW_MS
-from timeball.cluster.raft.commit import GroupCommit
 from timeball.cluster.raft.errors import ConsensusError, LevelTooLow, NotLeader
+from timeball.cluster.raft.group_commit import GroupCommit
 from timeball.cluster.raft.guarded_clock import GuardedClock
 from timeball.cluster.raft.interface import Replica
-from timeball.cluster.state.levels import SECOND_LEVEL
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.operations import RewindLogTime
+from timeball.cluster.state.schema.feature_levels import SECOND_LEVEL
+from timeball.cluster.state.schema.operations import RewindLogTime
 
 _log = logging.getLogger(__name__)
 

@@ -19,36 +19,36 @@ import random
 import socket
 from collections.abc import Callable, Mapping
 
-from timeball.cluster import build_info
-from timeball.cluster.clocks import ClockWatch
+from timeball.cluster.api.app import Application
+from timeball.cluster.api.completion_waiters import Ends
+from timeball.cluster.api.forwarding.forwarder import Forwarder
+from timeball.cluster.api.proposals import Proposals
+from timeball.cluster.api.routes import all_routes
+from timeball.cluster.api.services import Services
+from timeball.cluster.config import Address, ConfigError, Settings
 from timeball.cluster.dispatch.dispatcher import Dispatcher
-from timeball.cluster.dispatch.seams import DispatchSettings, Timers
-from timeball.cluster.history import History
-from timeball.cluster.http.application import Application
-from timeball.cluster.http.forward import Forwarder
-from timeball.cluster.http.nouns import all_routes
-from timeball.cluster.http.proposals import Proposals
+from timeball.cluster.dispatch.interfaces import DispatchSettings, Timers
+from timeball.cluster.event_log import History
 from timeball.cluster.http.server import HttpServer
-from timeball.cluster.http.services import Services
-from timeball.cluster.http.waiting import Ends
-from timeball.cluster.levels import LevelKeeper, objection_at
 from timeball.cluster.log_time import LogTime
-from timeball.cluster.metrics import Metrics
-from timeball.cluster.raft.clock_monitor import Clocks
-from timeball.cluster.raft.commit import GroupCommit
+from timeball.cluster.monitoring import build_info
+from timeball.cluster.monitoring.clock_steps import ClockWatch
+from timeball.cluster.monitoring.loop_lag import StallWatch
+from timeball.cluster.monitoring.metrics import Metrics
+from timeball.cluster.raft.config import CommitSettings, RaftSettings
 from timeball.cluster.raft.consensus import Consensus
-from timeball.cluster.raft.disk import Disk
+from timeball.cluster.raft.core.clock_monitor import Clocks
 from timeball.cluster.raft.errors import ConsensusError, NotLeader
+from timeball.cluster.raft.group_commit import GroupCommit
 from timeball.cluster.raft.guarded_clock import GuardedClock
 from timeball.cluster.raft.interface import Member
-from timeball.cluster.raft.network import Network
 from timeball.cluster.raft.observer import Applied, Observer
-from timeball.cluster.raft.settings import CommitSettings, RaftSettings
-from timeball.cluster.settings import Address, ConfigError, Settings
-from timeball.cluster.stalls import StallWatch
-from timeball.cluster.state import operations
+from timeball.cluster.raft.storage.filesystem import Disk
+from timeball.cluster.raft.transport.interface import Network
 from timeball.cluster.state.machine import Applied as StateApplied
 from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.schema import operations
+from timeball.cluster.upgrade import LevelKeeper, objection_at
 
 _log = logging.getLogger(__name__)
 

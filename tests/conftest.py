@@ -11,8 +11,8 @@ import pytest
 import pytest_asyncio
 from hypothesis import HealthCheck, settings
 
-from timeball.cluster import localcluster
-from timeball.cluster.localcluster import LocalCluster
+from timeball.cluster.dev import local_cluster as localcluster
+from timeball.cluster.dev.local_cluster import LocalCluster
 
 TESTS = Path(__file__).parent
 MARKED = {

@@ -19,7 +19,7 @@ from timeball.bench.chaos.plan import KINDS, schedule
 from timeball.bench.chaos.report import render, summarise
 from timeball.bench.chaos.storm import Round, Storm
 from timeball.bench.console import telling, until_signalled
-from timeball.cluster.localcluster import NodeFailed
+from timeball.cluster.dev.local_cluster import NodeFailed
 
 ROUND_S = 180.0
 """The longest round: a long run is several, so that what is recorded and compared stays bounded."""

@@ -27,7 +27,7 @@ from timeball.bench.history import (
     Signal,
 )
 from timeball.bench.watching import Nodes
-from timeball.cluster.localcluster import NodeFailed
+from timeball.cluster.dev.local_cluster import NodeFailed
 
 LOOK_S = 0.7
 """How long before a fault's instant it is asked who leads: longer than a silent node is waited for.

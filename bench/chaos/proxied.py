@@ -13,7 +13,7 @@ import random
 from pathlib import Path
 
 from timeball.bench.chaos.proxy import Links
-from timeball.cluster.localcluster import LOOPBACK, LocalCluster, free_ports
+from timeball.cluster.dev.local_cluster import LOOPBACK, LocalCluster, free_ports
 
 CLIENTS = "clients"
 """The party that all clients and workers are."""

@@ -15,8 +15,8 @@ from timeball.bench.console import run_or_exit, telling
 from timeball.bench.growth.dimensions import DIMENSIONS
 from timeball.bench.growth.session import WorkloadFailed
 from timeball.bench.growth.trial import FACTOR, Growth, measure
-from timeball.cluster.localcluster import NodeFailed
-from timeball.cluster.open_files import raise_open_files_limit
+from timeball.cluster.dev.local_cluster import NodeFailed
+from timeball.cluster.runtime.open_files import raise_open_files_limit
 
 
 @click.command()

@@ -14,7 +14,7 @@ import msgspec
 from timeball.bench.growth.dimensions import DIMENSIONS
 from timeball.bench.growth.session import Send, Session, WorkloadFailed
 from timeball.bench.load.probes import LONGEST_STALL, Usage, read_usage, scrape
-from timeball.cluster.localcluster import LocalCluster, NodeFailed
+from timeball.cluster.dev.local_cluster import LocalCluster, NodeFailed
 
 FACTOR: Final = 10
 MAX_RATIO: Final = 15.0

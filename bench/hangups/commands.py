@@ -12,7 +12,7 @@ import msgspec
 from timeball.bench.console import EXIT_BROKEN, run_or_exit, telling
 from timeball.bench.hangups.trial import Trial
 from timeball.client.errors import TimeballError
-from timeball.cluster.localcluster import NodeFailed
+from timeball.cluster.dev.local_cluster import NodeFailed
 
 _FORESEEN = (NodeFailed, TimeballError, TimeoutError)
 

@@ -17,7 +17,7 @@ from typing import Literal, get_args
 
 import msgspec
 
-from timeball.cluster.settings import Address
+from timeball.cluster.config import Address
 
 Manner = Literal["reset", "close", "half"]
 """How one hangs up: the connection is reset; it is closed, whatever has come of an answer by then;

@@ -20,7 +20,7 @@ from timeball.bench.hangups.ghosts import QUEUE, Ghosts, Manner
 from timeball.bench.load.probes import Samples, read_usage, scrape
 from timeball.client.client import Client
 from timeball.client.messages import Hold, NewJob, Success
-from timeball.cluster.localcluster import LocalCluster
+from timeball.cluster.dev.local_cluster import LocalCluster
 
 AFTER_S = 1.0
 """How soon after a wave nothing may be leased to it."""

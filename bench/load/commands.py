@@ -22,7 +22,7 @@ from timeball.bench.load.progress import showing
 from timeball.bench.load.render import failures, render
 from timeball.bench.load.scale import scale as measure_scale
 from timeball.bench.load.wheels import compare_wheels
-from timeball.cluster.localcluster import NodeFailed
+from timeball.cluster.dev.local_cluster import NodeFailed
 
 EXIT_BROKEN = 1
 EXIT_INTERRUPTED = 130

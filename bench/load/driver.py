@@ -35,7 +35,7 @@ from timeball.bench.load.surroundings import (
     read_processors,
 )
 from timeball.client.messages import ClusterView
-from timeball.cluster.localcluster import LocalCluster
+from timeball.cluster.dev.local_cluster import LocalCluster
 
 LEAD_MS = 1_000
 """From the word to go until the first batch is sent."""

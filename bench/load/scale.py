@@ -11,7 +11,7 @@ from timeball.bench.load.benches import Options, fill, observe_fire_lag
 from timeball.bench.load.driver import Driver, Observed, RunFailed, Show
 from timeball.bench.load.figures import Figures, fire_lag_figures, longest_stalls
 from timeball.bench.load.probes import SNAPSHOT_BYTES, SNAPSHOT_S, Samples
-from timeball.cluster.localcluster import LocalCluster
+from timeball.cluster.dev.local_cluster import LocalCluster
 
 
 async def scale(folder: Path, options: Options, show: Show) -> tuple[Figures, Observed]:

@@ -18,7 +18,7 @@ import msgspec
 
 from timeball.bench.demo import machine, versions
 from timeball.bench.load.probes import TICKS_S
-from timeball.cluster.raft.disk import make_durable
+from timeball.cluster.raft.storage.filesystem import make_durable
 
 LOOPS = 200_000
 ROUNDS = 3

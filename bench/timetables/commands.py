@@ -20,7 +20,7 @@ from timeball.bench.evidence import Run
 from timeball.bench.timetables.report import render, summarise
 from timeball.bench.timetables.strikes import PAUSE_S, SPACING_S
 from timeball.bench.timetables.trial import TimetablesTrial
-from timeball.cluster.localcluster import NodeFailed
+from timeball.cluster.dev.local_cluster import NodeFailed
 
 EXIT_BROKEN = 1
 EXIT_INTERRUPTED = 130

@@ -18,12 +18,12 @@ from timeball.client.testing.direct import DirectTransport, Way
 from timeball.client.testing.node import URL, VirtualNode
 from timeball.client.testing.virtual_time import VirtualTime
 from timeball.client.times import Duration
-from timeball.cluster.http.identity import encode_execution_id
-from timeball.cluster.http.instants import parse_instant
-from timeball.cluster.state.records import ExecutionState
+from timeball.cluster.api.encoding.ids import encode_execution_id
+from timeball.cluster.api.encoding.timestamps import parse_instant
+from timeball.cluster.state.model.records import ExecutionState
 
 if TYPE_CHECKING:
-    from timeball.cluster.state.records import Execution
+    from timeball.cluster.state.model.records import Execution
 
 Instant = str | int | datetime
 """ISO 8601 with an offset, epoch milliseconds, or a datetime with a time zone."""

@@ -13,7 +13,7 @@ from typing import Any, Protocol, TypeVar
 from timeball.client.failover import Trouble
 from timeball.client.flow import NoReply, Reply, Send, Steps
 from timeball.client.transport.async_http import drive
-from timeball.cluster.http.exchange import Request, Response, Stream, StreamBroken
+from timeball.cluster.http.messages import Request, Response, Stream, StreamBroken
 
 T = TypeVar("T")
 

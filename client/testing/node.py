@@ -17,10 +17,10 @@ from msgspec.structs import replace
 
 from timeball.client.messages import MAX_INSTANT_MS
 from timeball.client.testing.instant import InstantConsensus
+from timeball.cluster.config import Address, Limits, NodeSettings, Process, Settings
 from timeball.cluster.node import DISPATCH, Node
 from timeball.cluster.raft.observer import Applied
-from timeball.cluster.settings import Address, Limits, NodeSettings, Process, Settings
-from timeball.cluster.state.records import Execution
+from timeball.cluster.state.model.records import Execution
 
 NAME = "virtual"
 URL = "http://virtual:80"

@@ -9,21 +9,21 @@ from typing import Any
 
 from mypy_extensions import mypyc_attr
 
-from timeball.cluster.dispatch.duty import Duty
+from timeball.cluster.dispatch.claims.waiters import ClaimRequest
 from timeball.cluster.dispatch.errors import NotServing
-from timeball.cluster.dispatch.leases import Lease
-from timeball.cluster.dispatch.messages import Heartbeat
-from timeball.cluster.dispatch.promise import Promise
-from timeball.cluster.dispatch.seams import (
+from timeball.cluster.dispatch.interfaces import (
     Commit,
     DispatchSettings,
     Instruments,
     Timers,
 )
-from timeball.cluster.dispatch.timers import LoopTimers
-from timeball.cluster.dispatch.waiting import ClaimRequest
-from timeball.cluster.state.levels import SECOND_LEVEL
+from timeball.cluster.dispatch.leases.heartbeat import Heartbeat
+from timeball.cluster.dispatch.leases.tracker import Lease
+from timeball.cluster.dispatch.scheduler import Duty
+from timeball.cluster.runtime.promise import Promise
+from timeball.cluster.runtime.timers import LoopTimers
 from timeball.cluster.state.machine import Applied, StateMachine
+from timeball.cluster.state.schema.feature_levels import SECOND_LEVEL
 
 __all__ = ["ClaimRequest", "Dispatcher", "Heartbeat", "Lease"]
 

@@ -17,14 +17,10 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING, Final, Literal, cast
 
 from timeball.client.errors import InvalidRequest, Overloaded
-from timeball.cluster.dispatch.promise import Watcher
-from timeball.cluster.http.deadline import Deadline
-from timeball.cluster.http.eager import Eager
-from timeball.cluster.http.exchange import Request, Response, Stream, StreamBroken
-from timeball.cluster.http.handling import Handling
-from timeball.cluster.http.peers import peer_of
-from timeball.cluster.http.problems import RETRY_MS
-from timeball.cluster.http.wire import (
+from timeball.cluster.api.handling import Handling
+from timeball.cluster.api.problems import RETRY_MS
+from timeball.cluster.http.messages import Request, Response, Stream, StreamBroken
+from timeball.cluster.http.parser import (
     CONTINUE,
     LAST_CHUNK,
     Arrival,
@@ -32,6 +28,10 @@ from timeball.cluster.http.wire import (
     render_chunk,
     render_head,
 )
+from timeball.cluster.http.peers import peer_of
+from timeball.cluster.runtime.deadline import Deadline
+from timeball.cluster.runtime.eager_task import Eager
+from timeball.cluster.runtime.promise import Watcher
 
 if TYPE_CHECKING:
     from timeball.cluster.http.server import HttpServer

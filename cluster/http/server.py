@@ -15,10 +15,10 @@ from collections.abc import Callable
 from email.utils import formatdate
 from typing import cast
 
-from timeball.cluster.http.application import Application
+from timeball.cluster.api.app import Application
 from timeball.cluster.http.connection import Connection
-from timeball.cluster.http.heads import KnownHeads
-from timeball.cluster.open_files import raise_open_files_limit
+from timeball.cluster.http.head_cache import KnownHeads
+from timeball.cluster.runtime.open_files import raise_open_files_limit
 
 _log = logging.getLogger(__name__)
 

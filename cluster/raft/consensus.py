@@ -8,19 +8,24 @@ import random
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from timeball.cluster.raft.clock_monitor import Clocks
-from timeball.cluster.raft.disk import Disk, RealDisk
-from timeball.cluster.raft.engine import Engine
+from timeball.cluster.raft.config import RaftSettings
+from timeball.cluster.raft.core.clock_monitor import Clocks
+from timeball.cluster.raft.core.engine import Engine
 from timeball.cluster.raft.errors import Damaged, Halted, NotLeader
 from timeball.cluster.raft.interface import PeerStatus, Role, StateMachine
-from timeball.cluster.raft.metadata import MAX_INCARNATION, Standing, cluster_id, founding_id
-from timeball.cluster.raft.network import Network
 from timeball.cluster.raft.observer import Observer
-from timeball.cluster.raft.settings import RaftSettings
-from timeball.cluster.raft.space import Room
 from timeball.cluster.raft.stats import Stats
-from timeball.cluster.raft.storage import Storage
-from timeball.cluster.raft.transport import TcpNetwork
+from timeball.cluster.raft.storage.disk_space import Room
+from timeball.cluster.raft.storage.filesystem import Disk, RealDisk
+from timeball.cluster.raft.storage.metadata import (
+    MAX_INCARNATION,
+    Standing,
+    cluster_id,
+    founding_id,
+)
+from timeball.cluster.raft.storage.storage import Storage
+from timeball.cluster.raft.transport.interface import Network
+from timeball.cluster.raft.transport.tcp import TcpNetwork
 
 _logger = logging.getLogger(__name__)
 

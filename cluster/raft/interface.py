@@ -13,10 +13,10 @@ from typing import Literal, Protocol
 
 import msgspec
 
-from timeball.cluster.raft.metadata import Standing
 from timeball.cluster.raft.observer import Applied, Observer
-from timeball.cluster.raft.space import Room
 from timeball.cluster.raft.stats import Stats
+from timeball.cluster.raft.storage.disk_space import Room
+from timeball.cluster.raft.storage.metadata import Standing
 
 Role = Literal["leader", "follower", "candidate"]
 

@@ -14,28 +14,29 @@ from typing import Any, Final
 
 from mypy_extensions import mypyc_attr
 
-from timeball.cluster.state import (
-    budget,
-    changes,
-    deadletters,
-    instructions,
-    jobs,
-    leases,
-    limits,
-    listing,
-    queues,
-    receipts,
-    restore,
-    rewind,
-    skips,
-    snapshot,
-    timetables,
+from timeball.cluster.state import queries as listing
+from timeball.cluster.state.apply import catchup_budget as budget
+from timeball.cluster.state.apply import dead_letters as deadletters
+from timeball.cluster.state.apply import expiry as skips
+from timeball.cluster.state.apply import job_updates as changes
+from timeball.cluster.state.apply import jobs, leases, queues, receipts, rewind, timetables
+from timeball.cluster.state.apply import workers as instructions
+from timeball.cluster.state.apply.retention import trim
+from timeball.cluster.state.indexes.idempotency_keys import Key
+from timeball.cluster.state.indexes.sorted_names import SortedNames
+from timeball.cluster.state.model.events import NOTHING, Happenings
+from timeball.cluster.state.model.records import (
+    ConfiguredQueue,
+    Counters,
+    Execution,
+    ExecutionState,
+    Job,
+    JobState,
+    QueueCounts,
 )
-from timeball.cluster.state.happenings import NOTHING, Happenings
-from timeball.cluster.state.keys import Key
-from timeball.cluster.state.levels import SUPPORTED_LEVEL, level_of
-from timeball.cluster.state.names import SortedNames
-from timeball.cluster.state.operations import (
+from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL, level_of
+from timeball.cluster.state.schema.operations import (
     NUMBERED_PER_ENTRY,
     AdvanceTimetables,
     BackfillJob,
@@ -67,18 +68,10 @@ from timeball.cluster.state.operations import (
     UpdateJob,
     decode_entry,
 )
-from timeball.cluster.state.records import (
-    ConfiguredQueue,
-    Counters,
-    Execution,
-    ExecutionState,
-    Job,
-    JobState,
-    QueueCounts,
-)
-from timeball.cluster.state.retention import trim
+from timeball.cluster.state.schema.results import Recorded
+from timeball.cluster.state.snapshot import loader as restore
+from timeball.cluster.state.snapshot import writer as snapshot
 from timeball.cluster.state.store import Store
-from timeball.cluster.state.verdicts import Recorded
 from timeball.wheel import TimeBuckets
 
 

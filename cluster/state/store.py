@@ -13,18 +13,15 @@ from typing import TYPE_CHECKING, Final
 
 from mypy_extensions import mypyc_attr
 
-from timeball.cluster.state.expiry import EXPIRED, expires_by
-from timeball.cluster.state.fifo import Fifo
-from timeball.cluster.state.happenings import Happened, Happenings
-from timeball.cluster.state.jobmap import JobMap
-from timeball.cluster.state.keys import Keys
-from timeball.cluster.state.ledger import fate_of, write_down
-from timeball.cluster.state.levels import FIRST_LEVEL, SECOND_LEVEL
-from timeball.cluster.state.memory import Granted, Memory, Receipt, Request
-from timeball.cluster.state.names import SortedNames
-from timeball.cluster.state.operations import NUMBERED_PER_ENTRY, ClusterSettings, RetryPolicy
-from timeball.cluster.state.overlap import first_in_line
-from timeball.cluster.state.records import (
+from timeball.cluster.state.indexes.dedup import Granted, Memory, Receipt, Request
+from timeball.cluster.state.indexes.fifo import Fifo
+from timeball.cluster.state.indexes.idempotency_keys import Keys
+from timeball.cluster.state.indexes.job_map import JobMap
+from timeball.cluster.state.indexes.sorted_names import SortedNames
+from timeball.cluster.state.model.events import Happened, Happenings
+from timeball.cluster.state.model.expiry import EXPIRED, expires_by
+from timeball.cluster.state.model.overlap import first_in_line
+from timeball.cluster.state.model.records import (
     ConfiguredQueue,
     Counters,
     Execution,
@@ -37,13 +34,20 @@ from timeball.cluster.state.records import (
     Recurrence,
     origin_of,
 )
-from timeball.cluster.state.sizes import kept_bytes
-from timeball.cluster.state.transitions import TERMINAL, Event, move
-from timeball.cluster.state.usual import NO_OPTIONS
+from timeball.cluster.state.model.sizes import kept_bytes
+from timeball.cluster.state.model.timetable_history import fate_of, write_down
+from timeball.cluster.state.model.transitions import TERMINAL, Event, move
+from timeball.cluster.state.schema.defaults import NO_OPTIONS
+from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, SECOND_LEVEL
+from timeball.cluster.state.schema.operations import (
+    NUMBERED_PER_ENTRY,
+    ClusterSettings,
+    RetryPolicy,
+)
 from timeball.wheel import TimeBuckets
 
 if TYPE_CHECKING:
-    from timeball.cluster.state.snapshot import Dump
+    from timeball.cluster.state.snapshot.writer import Dump
 
 _BUCKET_MS: Final = 1_000
 _POLICIES_SHARED: Final = 1_024

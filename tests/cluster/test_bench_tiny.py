@@ -18,7 +18,7 @@ from timeball.bench.load.driver import RunFailed
 from timeball.bench.load.plot import plot
 from timeball.bench.load.render import failures
 from timeball.bench.load.scale import scale
-from timeball.cluster.localcluster import LocalCluster
+from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

@@ -23,7 +23,7 @@ from timeball.client import (
     Worker,
 )
 from timeball.client.cli import main
-from timeball.cluster.localcluster import LocalCluster
+from timeball.cluster.dev.local_cluster import LocalCluster
 
 QUICK = Retry(max_attempts=3, initial_ms=50, max_ms=100, jitter_pct=0)
 LATER = After(delay_ms=3_600_000)

@@ -14,7 +14,7 @@ from click.testing import CliRunner
 
 from timeball.client import After, Client, Every
 from timeball.client.cli import main
-from timeball.cluster.localcluster import LocalCluster
+from timeball.cluster.dev.local_cluster import LocalCluster
 
 WEEK_MS = 7 * 86_400_000
 DECADE_S = 3_650 * 86_400

@@ -17,7 +17,7 @@ import pytest
 import pytest_asyncio
 
 from timeball.client import Client
-from timeball.cluster.localcluster import LocalCluster, free_ports, write_config
+from timeball.cluster.dev.local_cluster import LocalCluster, free_ports, write_config
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 LIMIT_S = 30.0
@@ -324,7 +324,7 @@ async def test_limits_and_closed_queues_are_answered_by_name(tmp_path: Path) -> 
 
 async def run_server(config: Path, node: str) -> tuple[int, str]:
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "timeball.cluster.commands", "server"),
+        *(sys.executable, "-m", "timeball.cluster.cli", "server"),
         *("--config", str(config), "--node", node),
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.STDOUT,
@@ -410,7 +410,7 @@ async def test_a_data_dir_that_is_a_file_is_explained(tmp_path: Path, data_dir: 
     )
     (tmp_path / "taken").touch()
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-P", "-m", "timeball.cluster.commands", "server"),
+        *(sys.executable, "-P", "-m", "timeball.cluster.cli", "server"),
         *("--config", str(config), "--node", "n1"),
         stderr=asyncio.subprocess.PIPE,
     )
@@ -428,7 +428,7 @@ async def test_dev_runs_a_cluster_until_it_is_interrupted(
     (tmp_path / "queue.py").write_text('raise SystemExit("mine")')
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("PYTHONSAFEPATH", raising=False)
-    command = (sys.executable, "-P", "-m", "timeball.cluster.commands", "dev")
+    command = (sys.executable, "-P", "-m", "timeball.cluster.cli", "dev")
     process = await asyncio.create_subprocess_exec(
         *command,
         *("--data", str(tmp_path / "data"), "--base-port", str(base)),

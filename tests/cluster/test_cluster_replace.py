@@ -16,8 +16,8 @@ from msgspec import json, msgpack
 
 from timeball.client import Client
 from timeball.client.errors import NotFound
-from timeball.cluster.commands import main
-from timeball.cluster.localcluster import LocalCluster
+from timeball.cluster.cli import main
+from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 LIMIT_S = 30.0

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 
 from timeball.client import Client, Event, EventsGone, Success, SyncClient
 from timeball.client.cli import main
-from timeball.cluster.localcluster import LocalCluster
+from timeball.cluster.dev.local_cluster import LocalCluster
 
 JOBS = 300
 

@@ -9,7 +9,7 @@ import aiohttp
 
 from timeball.bench.load.probes import scrape
 from timeball.client import Client
-from timeball.cluster.localcluster import LocalCluster
+from timeball.cluster.dev.local_cluster import LocalCluster
 
 CREATED = "timeball_created_total"
 

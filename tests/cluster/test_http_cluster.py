@@ -16,7 +16,7 @@ import pytest
 import pytest_asyncio
 
 from timeball.client.messages import MAX_BODY_BYTES, MAX_PAYLOAD_BYTES
-from timeball.cluster.localcluster import LocalCluster
+from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 

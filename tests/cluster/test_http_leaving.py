@@ -15,7 +15,7 @@ from leaving import send_and_leave
 from timeball.client import Client, NewJob, OutcomeUnknown, Unavailable
 from timeball.client.errors import TimeballError
 from timeball.client.messages import Success
-from timeball.cluster.localcluster import LocalCluster
+from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 

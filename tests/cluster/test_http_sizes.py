@@ -22,7 +22,7 @@ from timeball.client.messages import (
     MAX_ERROR_TYPE,
     MAX_PAYLOAD_BYTES,
 )
-from timeball.cluster.localcluster import LocalCluster
+from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 

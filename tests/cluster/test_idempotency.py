@@ -10,7 +10,7 @@ import pytest
 
 from timeball.client import Client, DuplicateJob, Idempotency
 from timeball.client.messages import After
-from timeball.cluster.localcluster import LocalCluster
+from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 LATER = After(delay_ms=3_600_000)

@@ -16,7 +16,7 @@ from leaving import send_and_leave
 
 from timeball.client import Client
 from timeball.client.messages import Hold, Success
-from timeball.cluster.localcluster import LocalCluster
+from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 

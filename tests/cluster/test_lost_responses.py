@@ -6,7 +6,7 @@ import pytest
 from client_relay import Relay, dropped, rewritten
 
 from timeball.client import Client, Cron, Failure, NewJob
-from timeball.cluster.localcluster import LocalCluster
+from timeball.cluster.dev.local_cluster import LocalCluster
 
 YEARLY = Cron("0 3 1 1 *")
 

@@ -34,8 +34,8 @@ from schemathesis.specs.openapi.checks import (
 )
 
 from timeball.client.messages import Problem
-from timeball.cluster.http.openapi import build
-from timeball.cluster.localcluster import LocalCluster
+from timeball.cluster.api.openapi import build
+from timeball.cluster.dev.local_cluster import LocalCluster
 
 LARGE = "TIMEBALL_OPENAPI_EXAMPLES"
 EXAMPLES = int(os.environ.get(LARGE, "8"))

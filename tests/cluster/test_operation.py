@@ -21,14 +21,14 @@ import msgspec
 import pytest
 import pytest_asyncio
 
-from timeball.cluster.localcluster import LocalCluster
-from timeball.cluster.raft.disk import RealDisk
-from timeball.cluster.raft.entry import Entry
-from timeball.cluster.raft.metadata import cluster_id
-from timeball.cluster.raft.settings import RaftSettings
-from timeball.cluster.raft.storage import Storage
+from timeball.cluster.dev.local_cluster import LocalCluster
+from timeball.cluster.raft.config import RaftSettings
+from timeball.cluster.raft.storage.filesystem import RealDisk
+from timeball.cluster.raft.storage.memory_log import Entry
+from timeball.cluster.raft.storage.metadata import cluster_id
+from timeball.cluster.raft.storage.storage import Storage
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.operations import RaiseLevel, encode_entry
+from timeball.cluster.state.schema.operations import RaiseLevel, encode_entry
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 LIMIT_S = 30.0
@@ -407,7 +407,7 @@ def raise_level_on(one: LocalCluster) -> None:
 async def run_to_its_end(one: LocalCluster) -> tuple[int | None, str]:
     (name,) = one.names
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "timeball.cluster.commands", "server"),
+        *(sys.executable, "-m", "timeball.cluster.cli", "server"),
         *("--config", str(one.config), "--node", name),
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.STDOUT,

@@ -8,7 +8,7 @@ import pytest
 
 from timeball.client import Client, Worker
 from timeball.client.handlers.context import ExecutionContext
-from timeball.cluster.localcluster import LocalCluster
+from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 

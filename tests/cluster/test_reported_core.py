@@ -10,7 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 from timeball.client.cli import main
-from timeball.cluster import build_info
+from timeball.cluster.monitoring import build_info
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 

@@ -11,7 +11,7 @@ import aiohttp
 import pytest
 
 from timeball.client import Client, NewJob, NonRetryable, Retry, Worker
-from timeball.cluster.localcluster import LocalCluster
+from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 

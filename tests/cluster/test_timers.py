@@ -11,7 +11,7 @@ import aiohttp
 import msgspec
 import pytest
 
-from timeball.cluster.localcluster import LocalCluster
+from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from timeball.client import Client
-from timeball.cluster.localcluster import LocalCluster
+from timeball.cluster.dev.local_cluster import LocalCluster
 
 GUIDE = Path(__file__).resolve().parents[2] / "docs" / "timetables.md"
 BIN = Path(sys.executable).parent

@@ -13,7 +13,7 @@ import msgspec
 import pytest
 import pytest_asyncio
 
-from timeball.cluster.localcluster import LocalCluster
+from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 

@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from timeball.client import After, Client
-from timeball.cluster.localcluster import free_ports, write_config
+from timeball.cluster.dev.local_cluster import free_ports, write_config
 
 TIMEBALL = str(Path(sys.executable).parent / "timeball")
 ENVIRONMENT = os.environ | {"PYTHONPATH": str(Path(__file__).parent / "without_linux")}
@@ -61,7 +61,7 @@ def test_the_demo_and_the_bench_describe_the_machine(tmp_path):
 import json, os, pathlib, sys
 import timeball.bench.commands
 from timeball.bench.load import surroundings
-from timeball.cluster import alarm
+from timeball.cluster.runtime import timerfd as alarm
 assert not (alarm.AVAILABLE or hasattr(os, "fdatasync") or surroundings.read_processors())
 print(json.dumps(surroundings.describe(surroundings.measure_speed(pathlib.Path(sys.argv[1])))))
 """

@@ -22,8 +22,8 @@ import python_interface
 import sample_data
 import server_interface
 
-from timeball.cluster.localcluster import LocalCluster
-from timeball.cluster.state.levels import SUPPORTED_LEVEL
+from timeball.cluster.dev.local_cluster import LocalCluster
+from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 
 POLL_S = 0.05
 

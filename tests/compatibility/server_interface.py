@@ -17,8 +17,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 import timeball.cluster
 from timeball.client.cli.group import main
-from timeball.cluster.http import openapi
-from timeball.cluster.settings import _FileForm
+from timeball.cluster.api import openapi
+from timeball.cluster.config import _FileForm
 from timeball.cluster.state.machine import StateMachine
 
 

@@ -18,11 +18,11 @@ import pytest
 import sample_data
 import server_interface
 
-from timeball.cluster.localcluster import free_ports
+from timeball.cluster.config import load_settings
+from timeball.cluster.dev.local_cluster import free_ports
 from timeball.cluster.node import Node
-from timeball.cluster.raft.settings import RaftSettings
-from timeball.cluster.settings import load_settings
-from timeball.cluster.state.levels import SUPPORTED_LEVEL
+from timeball.cluster.raft.config import RaftSettings
+from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 
 
 @contextlib.asynccontextmanager

@@ -29,9 +29,9 @@ from timeball.bench.load.submitter import Submitter
 from timeball.bench.load.worker import LoadWorker
 from timeball.client.testing.instant import InstantConsensus
 from timeball.client.testing.virtual_time import VirtualTime
+from timeball.cluster.config import Address, Limits, NodeSettings, Process, Settings
 from timeball.cluster.http.connection import Connection
 from timeball.cluster.node import Node, tame_collector
-from timeball.cluster.settings import Address, Limits, NodeSettings, Process, Settings
 
 START_MS = 1_800_000_000_000
 ADDRESS = Address("leader", 80)

@@ -18,9 +18,10 @@ from typing import Any
 
 import msgspec
 
-from timeball.cluster.state.levels import FIRST_LEVEL, SUPPORTED_LEVEL, level_of
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.operations import (
+from timeball.cluster.state.model.records import Job
+from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, SUPPORTED_LEVEL, level_of
+from timeball.cluster.state.schema.operations import (
     INSTRUCTIONS,
     AdminOperation,
     Advance,
@@ -68,11 +69,10 @@ from timeball.cluster.state.operations import (
     Window,
     encode_entry,
 )
-from timeball.cluster.state.queue_settings import (
+from timeball.cluster.state.schema.queue_settings import (
     QueueChange,
     RateLimit,
 )
-from timeball.cluster.state.records import Job
 from timeball.wheel import TimeBuckets
 
 HERE = Path(__file__).parent

@@ -13,9 +13,10 @@ from typing import Any, get_args
 
 import pytest
 
-from timeball.cluster.state.levels import SUPPORTED_LEVEL
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.operations import (
+from timeball.cluster.state.model.records import Outcome
+from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
+from timeball.cluster.state.schema.operations import (
     AnyOperation,
     At,
     Cron,
@@ -24,7 +25,6 @@ from timeball.cluster.state.operations import (
     Window,
     decode_entry,
 )
-from timeball.cluster.state.records import Outcome
 
 HERE = Path(__file__).parent
 JOURNALS = sorted(HERE.glob("level-*.journal"))

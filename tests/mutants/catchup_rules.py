@@ -2,9 +2,9 @@
 
 from mutant import Mutant
 
-CATCHUP = "cluster/dispatch/catchup.py"
-DUTY = "cluster/dispatch/duty.py"
-PLANNER = "cluster/dispatch/planner.py"
+CATCHUP = "cluster/dispatch/recurring/catchup.py"
+DUTY = "cluster/dispatch/scheduler.py"
+PLANNER = "cluster/dispatch/recurring/planner.py"
 
 RULES = (
     Mutant(
@@ -98,7 +98,7 @@ RULES = (
     Mutant(
         "edits-shorten-what-runs",
         "An execution that began before an edit keeps the timeout that it began with.",
-        "cluster/dispatch/leases.py::Leases.hold",
+        "cluster/dispatch/leases/tracker.py::Leases.hold",
         "timeout_ms = timeout_of(execution)",
         "timeout_ms = execution.job.timeout_ms",
         ["test_recu_06_a_lease_keeps_the_timeout_that_it_began_with"],

@@ -50,7 +50,7 @@ RULES = (
     Mutant(
         "not-found-from-old-state",
         "A node catches up before it responds 404.",
-        "cluster/http/freshness.py::confirming_not_found",
+        "cluster/api/consistency.py::confirming_not_found",
         "await replica.read(0, strong=True)",
         "pass",
         ["test_a_node_that_cannot_catch_up_does_not_say_not_found"],

@@ -2,16 +2,16 @@
 
 from mutant import Mutant
 
-CANDIDACY = "cluster/raft/candidacy.py"
-COMMIT = "cluster/raft/commit.py"
+CANDIDACY = "cluster/raft/core/candidate.py"
+COMMIT = "cluster/raft/group_commit.py"
 GUARDED = "cluster/raft/guarded_clock.py"
-KEYS = "cluster/state/keys.py"
-LEADING = "cluster/raft/leading.py"
+KEYS = "cluster/state/indexes/idempotency_keys.py"
+LEADING = "cluster/raft/core/leader.py"
 LOG_TIME = "cluster/log_time.py"
-MONITOR = "cluster/raft/clock_monitor.py"
+MONITOR = "cluster/raft/core/clock_monitor.py"
 NODE = "cluster/node.py"
-REWIND = "cluster/state/rewind.py"
-TIMETABLES = "cluster/state/rewind_timetables.py"
+REWIND = "cluster/state/apply/rewind.py"
+TIMETABLES = "cluster/state/apply/rewind_timetables.py"
 VOTE = "cluster/raft/clock_vote.py"
 
 RULES = (

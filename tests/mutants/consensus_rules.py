@@ -2,11 +2,11 @@
 
 from mutant import Mutant
 
-COMMIT = "cluster/raft/commit.py"
-ENGINE = "cluster/raft/engine.py"
-FOLLOWING = "cluster/raft/following.py"
-LEADING = "cluster/raft/leading.py"
-PROGRESS = "cluster/raft/progress.py"
+COMMIT = "cluster/raft/group_commit.py"
+ENGINE = "cluster/raft/core/engine.py"
+FOLLOWING = "cluster/raft/core/follower.py"
+LEADING = "cluster/raft/core/leader.py"
+PROGRESS = "cluster/raft/core/progress.py"
 
 LOG = (
     Mutant(

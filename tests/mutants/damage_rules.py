@@ -3,12 +3,12 @@
 from mutant import Mutant
 
 CONSENSUS = "cluster/raft/consensus.py"
-DISKWATCH = "cluster/raft/diskwatch.py"
-FOLLOWING = "cluster/raft/following.py"
-JOURNAL = "cluster/raft/journal.py"
-PADDED = "cluster/raft/padded.py"
-SNAPSHOTS = "cluster/raft/snapshots.py"
-STORAGE = "cluster/raft/storage.py"
+DISKWATCH = "cluster/raft/core/disk_monitor.py"
+FOLLOWING = "cluster/raft/core/follower.py"
+JOURNAL = "cluster/raft/storage/journal.py"
+PADDED = "cluster/raft/storage/preallocated_file.py"
+SNAPSHOTS = "cluster/raft/storage/snapshots.py"
+STORAGE = "cluster/raft/storage/storage.py"
 
 RULES = (
     Mutant(

@@ -2,10 +2,10 @@
 
 from mutant import Mutant
 
-CLAIMS = "cluster/dispatch/claims.py"
-WAITING = "cluster/dispatch/waiting.py"
-DUTY = "cluster/dispatch/duty.py"
-LEASES = "cluster/dispatch/leases.py"
+CLAIMS = "cluster/dispatch/claims/matcher.py"
+WAITING = "cluster/dispatch/claims/waiters.py"
+DUTY = "cluster/dispatch/scheduler.py"
+LEASES = "cluster/dispatch/leases/tracker.py"
 
 RULES = (
     Mutant(
@@ -149,7 +149,7 @@ RULES = (
     Mutant(
         "progress-at-any-rate",
         "Progress is written once in a while at most, whatever workers send.",
-        "cluster/dispatch/progress.py::ProgressReports._write",
+        "cluster/dispatch/leases/progress.py::ProgressReports._write",
         "self._next_ms = self._timers.monotonic_ms() + self._every_ms",
         "pass",
         ["test_progress_is_written_once_a_second_at_most_and_the_latest_wins"],
@@ -157,7 +157,7 @@ RULES = (
     Mutant(
         "returning-progress-is-no-news",
         "Progress that returns to what the state has is written while another is on its way.",
-        "cluster/dispatch/progress.py::ProgressReports._is_news",
+        "cluster/dispatch/leases/progress.py::ProgressReports._is_news",
         "execution.latest.progress != progress or name in self._under_way",
         "execution.latest.progress != progress",
         ["test_progress_that_returns_while_another_is_on_its_way_is_written"],
@@ -165,7 +165,7 @@ RULES = (
     Mutant(
         "progress-is-lost-on-the-way",
         "What was told while an earlier report was on its way is written after it.",
-        "cluster/dispatch/progress.py::ProgressReports._settled",
+        "cluster/dispatch/leases/progress.py::ProgressReports._settled",
         "self._is_news(name)",
         "self._latest.pop(name, None)",
         ["test_what_is_told_while_the_log_is_slow_is_not_lost"],

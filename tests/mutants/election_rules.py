@@ -2,10 +2,10 @@
 
 from mutant import Mutant
 
-CANDIDACY = "cluster/raft/candidacy.py"
-ELECTIONS = "cluster/raft/elections.py"
-ENGINE = "cluster/raft/engine.py"
-LEADING = "cluster/raft/leading.py"
+CANDIDACY = "cluster/raft/core/candidate.py"
+ELECTIONS = "cluster/raft/core/election.py"
+ENGINE = "cluster/raft/core/engine.py"
+LEADING = "cluster/raft/core/leader.py"
 
 TERMS = (
     Mutant(

@@ -2,9 +2,9 @@
 
 from mutant import Mutant
 
-HISTORY = "cluster/history.py"
-EVENTS = "cluster/http/events.py"
-WAITING = "cluster/http/waiting.py"
+HISTORY = "cluster/event_log.py"
+EVENTS = "cluster/api/endpoints/events.py"
+WAITING = "cluster/api/completion_waiters.py"
 STORE = "cluster/state/store.py"
 
 RULES = (

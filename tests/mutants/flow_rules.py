@@ -2,10 +2,10 @@
 
 from mutant import Mutant
 
-FOLLOWING = "cluster/raft/following.py::Following"
-LEADING = "cluster/raft/leading.py::Leadership"
-PROGRESS = "cluster/raft/progress.py::Progress"
-WINDOW = "cluster/raft/window.py::SendWindow"
+FOLLOWING = "cluster/raft/core/follower.py::Following"
+LEADING = "cluster/raft/core/leader.py::Leadership"
+PROGRESS = "cluster/raft/core/progress.py::Progress"
+WINDOW = "cluster/raft/core/flow_control.py::SendWindow"
 BACKLOG = "test_a_backlog_of_entries_does_not_flood_a_slow_link"
 LARGE_ENTRY = "test_an_entry_that_takes_seconds_to_send_causes_no_election"
 ONE_COPY = "test_a_snapshot_crosses_a_slow_link_once_and_at_its_rate"

@@ -2,11 +2,11 @@
 
 from mutant import Mutant
 
-FORWARD = "cluster/http/forward.py"
-WITHDRAWALS = "cluster/http/withdrawals.py"
-FRESHNESS = "cluster/http/freshness.py"
-HANDLING = "cluster/http/handling.py"
-HEADS = "cluster/http/heads.py"
+FORWARD = "cluster/api/forwarding/forwarder.py"
+WITHDRAWALS = "cluster/api/forwarding/claim_release.py"
+FRESHNESS = "cluster/api/consistency.py"
+HANDLING = "cluster/api/handling.py"
+HEADS = "cluster/http/head_cache.py"
 
 RULES = (
     Mutant(
@@ -44,7 +44,7 @@ RULES = (
     Mutant(
         "deferred-stranded",
         "A defect in one answer leaves no other waiting for ever.",
-        "cluster/http/application.py::Application._answer_settled",
+        "cluster/api/app.py::Application._answer_settled",
         "handling.cancel()",
         "pass",
         ["test_a_defect_in_one_answer_leaves_nobody_waiting"],
@@ -52,7 +52,7 @@ RULES = (
     Mutant(
         "deferred-behind-all-others",
         "A large answer does not wait for others to be rendered.",
-        "cluster/http/application.py::Application._answer_settled",
+        "cluster/api/app.py::Application._answer_settled",
         "size >= GATHERED_BYTES or ",
         "",
         ["test_small_answers_are_rendered_together_and_large_ones_go_at_once"],
@@ -108,7 +108,7 @@ RULES = (
     Mutant(
         "untold-refusals",
         "A minimal answer leaves out what was created, and nothing else.",
-        "cluster/http/jobs.py::Jobs._answer_all",
+        "cluster/api/endpoints/jobs.py::Jobs._answer_all",
         "if minimal and verdict.status is _CREATED and not warnings:",
         "if minimal:",
         ["test_a_minimal_answer_is_given_to_whom_prefers_it"],
@@ -116,7 +116,7 @@ RULES = (
     Mutant(
         "unasked-queue",
         "Each job of a batch names a queue that the cluster serves.",
-        "cluster/http/definitions.py::Builder.build",
+        "cluster/api/parsing/jobs.py::Builder.build",
         "if queue != self._queue:",
         "if self._queue is None:",
         ["test_a_queue_that_nothing_can_be_named_refuses_the_batch_wherever_it_stands"],
@@ -124,7 +124,7 @@ RULES = (
     Mutant(
         "headers-that-are-no-text",
         "What could not be sent to the leader is refused, or passed over.",
-        "cluster/http/forward.py::_passed_on",
+        "cluster/api/forwarding/forwarder.py::_passed_on",
         "if not _is_text(value)",
         "if False",
         ["test_what_is_no_text_is_not_sent"],
@@ -181,7 +181,7 @@ RULES = (
     Mutant(
         "repeat-is-granted-what-ends",
         "What is on its way back is handed to nobody.",
-        "cluster/dispatch/claims.py::WaitingClaims._recall",
+        "cluster/dispatch/claims/matcher.py::WaitingClaims._recall",
         "if not lease.ending",
         "if True",
         ["test_a_repeat_is_not_granted_what_is_on_its_way_back"],
@@ -213,7 +213,7 @@ RULES = (
     Mutant(
         "write-goes-with-its-client",
         "A write that has come whole is written, whether or not its client waits for the answer.",
-        "cluster/dispatch/promise.py::Promise.abandon",
+        "cluster/runtime/promise.py::Promise.abandon",
         "self._watcher = None",
         "self._watcher, self._done = None, True",
         ["test_what_has_come_whole_is_written_though_its_client_leaves"],

@@ -2,8 +2,8 @@
 
 from mutant import Mutant
 
-RECEIPTS = "cluster/state/receipts.py"
-WRITE = "cluster/http/idempotency.py::Write"
+RECEIPTS = "cluster/state/apply/receipts.py"
+WRITE = "cluster/api/idempotency.py::Write"
 REPEATED = "test_a_repeated_write_has_no_effect_and_gets_the_first_response"
 
 RULES = (
@@ -34,7 +34,7 @@ RULES = (
     Mutant(
         "receipts-are-kept-for-ever",
         "Receipts are bounded by number and by age.",
-        "cluster/state/retention.py::trim",
+        "cluster/state/apply/retention.py::trim",
         "store.receipts.trim(",
         "store.requests.trim(",
         ["test_receipts_are_forgotten_by_number_and_by_age"],
@@ -58,7 +58,7 @@ RULES = (
     Mutant(
         "receipts-below-their-level",
         "No receipt is proposed, or promised, below feature level 2.",
-        "cluster/http/idempotency.py::_request_id",
+        "cluster/api/idempotency.py::_request_id",
         " and services.state.level >= SECOND_LEVEL",
         "",
         ["test_below_level_two_a_write_is_proposed_as_before_and_not_marked"],
@@ -66,7 +66,7 @@ RULES = (
     Mutant(
         "forwarded-write-is-resent",
         "A forwarding node sends a write once.",
-        "cluster/http/forward.py::Forwarder._send",
+        "cluster/api/forwarding/forwarder.py::Forwarder._send",
         "(_never_resend,) if write else ()",
         "()",
         ["test_a_write_whose_response_is_lost_is_not_sent_again"],

@@ -2,10 +2,10 @@
 
 from mutant import Mutant
 
-CLAIMS = "cluster/dispatch/claims.py"
-INSTRUCTIONS = "cluster/state/instructions.py"
-LEASES = "cluster/dispatch/leases.py"
-RETENTION = "cluster/state/retention.py"
+CLAIMS = "cluster/dispatch/claims/matcher.py"
+INSTRUCTIONS = "cluster/state/apply/workers.py"
+LEASES = "cluster/dispatch/leases/tracker.py"
+RETENTION = "cluster/state/apply/retention.py"
 FETCHER = "client/worker/fetcher.py"
 SESSION = "client/worker/session.py"
 

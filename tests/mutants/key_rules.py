@@ -2,9 +2,9 @@
 
 from mutant import Mutant
 
-JOBS = "cluster/state/jobs.py"
+JOBS = "cluster/state/apply/jobs.py"
 STORE = "cluster/state/store.py"
-KEYS = "cluster/state/keys.py"
+KEYS = "cluster/state/indexes/idempotency_keys.py"
 
 RULES = (
     Mutant(
@@ -50,7 +50,7 @@ RULES = (
     Mutant(
         "restart-frees-held-keys",
         "A restored state holds the keys of jobs that have not ended.",
-        "cluster/state/restore.py::Loader._hold_key",
+        "cluster/state/snapshot/loader.py::Loader._hold_key",
         "keys.hold(record)",
         "pass",
         ["test_a_key_holds_until_its_job_has_ended_and_is_free_at_once"],
@@ -109,7 +109,7 @@ RULES = (
     Mutant(
         "windows-without-bound",
         "No window is longer than the cluster allows for.",
-        "cluster/state/soundness.py::is_sound_rule",
+        "cluster/state/schema/validation.py::is_sound_rule",
         "0 <= rule.window_ms <= max_window_ms",
         "0 <= rule.window_ms",
         ["test_a_window_is_bounded_by_the_cluster"],

@@ -2,10 +2,10 @@
 
 from mutant import Mutant
 
-ENTRY = "cluster/raft/entry.py"
-JOURNAL = "cluster/raft/journal.py"
-LEADING = "cluster/raft/leading.py"
-STORAGE = "cluster/raft/storage.py"
+ENTRY = "cluster/raft/storage/memory_log.py"
+JOURNAL = "cluster/raft/storage/journal.py"
+LEADING = "cluster/raft/core/leader.py"
+STORAGE = "cluster/raft/storage/storage.py"
 
 RULES = (
     Mutant(

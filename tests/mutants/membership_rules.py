@@ -2,13 +2,13 @@
 
 from mutant import Mutant
 
-CANDIDACY = "cluster/raft/candidacy.py"
-LEADING = "cluster/raft/leading.py"
-MEMBERSHIP = "cluster/raft/membership.py"
-PROGRESS = "cluster/raft/progress.py"
-RECOVERY = "cluster/raft/recovery.py"
-STORAGE = "cluster/raft/storage.py"
-TRANSPORT = "cluster/raft/transport.py"
+CANDIDACY = "cluster/raft/core/candidate.py"
+LEADING = "cluster/raft/core/leader.py"
+MEMBERSHIP = "cluster/raft/core/bootstrap.py"
+PROGRESS = "cluster/raft/core/progress.py"
+RECOVERY = "cluster/raft/storage/recovery.py"
+STORAGE = "cluster/raft/storage/storage.py"
+TRANSPORT = "cluster/raft/transport/tcp.py"
 
 RULES = (
     Mutant(

@@ -17,7 +17,7 @@ class Mutant(NamedTuple):
     rule: str
     """What must hold, in one sentence."""
     place: str
-    """File and function, `cluster/raft/engine.py::Engine.append`."""
+    """File and function, `cluster/raft/core/engine.py::Engine.append`."""
     old: str
     """Stands exactly once in that function."""
     new: str

@@ -2,11 +2,11 @@
 
 from mutant import Mutant
 
-CRON_TIMES = "cluster/dispatch/cron_times.py"
-EXCLUSIONS = "cluster/dispatch/exclusions.py"
-RULES_OF_ONE = "cluster/dispatch/rules.py"
-TIMETABLE = "cluster/dispatch/timetable.py"
-ZONES = "cluster/dispatch/zones.py"
+CRON_TIMES = "cluster/schedule/cron/fire_times.py"
+EXCLUSIONS = "cluster/schedule/exclusions.py"
+RULES_OF_ONE = "cluster/schedule/rules.py"
+TIMETABLE = "cluster/schedule/timetable.py"
+ZONES = "cluster/schedule/zones.py"
 
 RULES = (
     Mutant(

@@ -2,10 +2,10 @@
 
 from mutant import Mutant
 
-COMMIT = "cluster/raft/commit.py"
-LEVELS = "cluster/levels.py"
+COMMIT = "cluster/raft/group_commit.py"
+LEVELS = "cluster/upgrade.py"
 MACHINE = "cluster/state/machine.py"
-RETENTION = "cluster/state/retention.py"
+RETENTION = "cluster/state/apply/retention.py"
 
 RULES = (
     Mutant(
@@ -51,7 +51,7 @@ RULES = (
     Mutant(
         "loads-above-its-level",
         "A state whose level a release does not support is not loaded.",
-        "cluster/state/restore.py::Loader._header",
+        "cluster/state/snapshot/loader.py::Loader._header",
         "if header.level > self._supported_level:",
         "if False:",
         ["test_oper_03_the_level_is_a_part_of_the_state_and_of_its_dump"],
@@ -59,7 +59,7 @@ RULES = (
     Mutant(
         "level-above-is-taken-for-damage",
         "A snapshot of a newer release is no damage: it stays, and the node does not start.",
-        "cluster/raft/storage.py::Storage._load_snapshot",
+        "cluster/raft/storage/storage.py::Storage._load_snapshot",
         "except NotImplementedError as error:\n                raise Halted",
         "except NotImplementedError as error:\n                raise ValueError",
         ["test_oper_03_after_the_raise_an_old_release_does_not_start_from_a_snapshot_above_it"],
@@ -75,7 +75,7 @@ RULES = (
     Mutant(
         "level-of-a-former-process",
         "What a member supports is asked anew of each connection: another release may run there.",
-        "cluster/raft/progress.py::Progress.restart",
+        "cluster/raft/core/progress.py::Progress.restart",
         "self.level = None",
         "pass",
         ["test_each_answer_to_a_leader_tells_the_level_and_a_new_connection_forgets_it"],

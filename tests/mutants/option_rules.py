@@ -2,16 +2,16 @@
 
 from mutant import Mutant
 
-LEASES = "cluster/state/leases.py"
+LEASES = "cluster/state/apply/leases.py"
 STORE = "cluster/state/store.py"
-SKIPS = "cluster/state/skips.py"
-DEAD = "cluster/state/deadletters.py"
-EXPIRY = "cluster/state/expiry.py"
-TIMETABLES = "cluster/state/timetables.py"
-DUTY = "cluster/dispatch/duty.py"
-EXPIRIES = "cluster/dispatch/expiries.py"
-AHEAD = "cluster/dispatch/ahead.py"
-CLAIMS = "cluster/dispatch/claims.py"
+SKIPS = "cluster/state/apply/expiry.py"
+DEAD = "cluster/state/apply/dead_letters.py"
+EXPIRY = "cluster/state/model/expiry.py"
+TIMETABLES = "cluster/state/apply/timetables.py"
+DUTY = "cluster/dispatch/scheduler.py"
+EXPIRIES = "cluster/dispatch/expirer.py"
+AHEAD = "cluster/dispatch/claims/lease_ahead.py"
+CLAIMS = "cluster/dispatch/claims/matcher.py"
 SETS = "wheel/ready_sets.py"
 
 RULES = (
@@ -93,7 +93,7 @@ RULES = (
     Mutant(
         "requirements-without-end",
         "The jobs of a queue require a bounded number of different sets of tags.",
-        "cluster/state/records.py::QueueCounts.has_room_for",
+        "cluster/state/model/records.py::QueueCounts.has_room_for",
         "known or len(self.requirements) < max_requirements(level)",
         "True",
         ["test_the_jobs_of_a_queue_require_a_bounded_number_of_different_sets"],
@@ -109,7 +109,7 @@ RULES = (
     Mutant(
         "expired-job-holds-its-key",
         "A key that holds until its job has ended is not held by one that expires at once.",
-        "cluster/state/jobs.py::create",
+        "cluster/state/apply/jobs.py::create",
         "if job.state is not JobState.ACTIVE:",
         "if False:",
         ["test_a_key_that_holds_until_its_job_has_ended_is_free_when_the_job_expires"],

@@ -2,10 +2,10 @@
 
 from mutant import Mutant
 
-SYNCING = "cluster/raft/syncing.py::Syncing"
-LEADING = "cluster/raft/leading.py::Leadership"
-SNAPSHOT = "cluster/raft/snapshotting.py::Snapshotting._sync_journal_to"
-TIMERS = "cluster/dispatch/punctual.py::PunctualTimers"
+SYNCING = "cluster/raft/core/syncing.py::Syncing"
+LEADING = "cluster/raft/core/leader.py::Leadership"
+SNAPSHOT = "cluster/raft/core/snapshotter.py::Snapshotting._sync_journal_to"
+TIMERS = "cluster/runtime/aligned_timers.py::PunctualTimers"
 KEEP_UP = "test_followers_that_keep_up_commit_without_a_sync_of_their_leader"
 STANDS_IN = "test_a_leader_stands_in_for_a_follower_until_that_has_caught_up"
 
@@ -13,7 +13,7 @@ RULES = (
     Mutant(
         "lead-never-grows",
         "A busy leader leases further ahead.",
-        "cluster/dispatch/duty.py::Duty._lead_ms",
+        "cluster/dispatch/scheduler.py::Duty._lead_ms",
         "(1 + growth)",
         "1",
         ["test_the_busier_the_log_the_longer_the_lead"],

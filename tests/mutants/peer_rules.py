@@ -2,8 +2,8 @@
 
 from mutant import Mutant
 
-HANDSHAKE = "cluster/raft/handshake.py"
-TRANSPORT = "cluster/raft/transport.py"
+HANDSHAKE = "cluster/raft/transport/handshake.py"
+TRANSPORT = "cluster/raft/transport/tcp.py"
 
 RULES = (
     Mutant(

@@ -2,8 +2,8 @@
 
 from mutant import Mutant
 
-STATE = "cluster/state/leases.py"
-LEASES = "cluster/dispatch/leases.py"
+STATE = "cluster/state/apply/leases.py"
+LEASES = "cluster/dispatch/leases/tracker.py"
 FETCHER = "client/worker/fetcher.py"
 KILLED = "test_the_unstarted_jobs_of_a_killed_worker_all_run"
 POISON = "test_a_job_that_kills_its_workers_runs_max_attempts_times_and_dies"
@@ -85,7 +85,7 @@ RULES = (
     Mutant(
         "reservations-at-level-one",
         "A leader grants reserved leases only from feature level 2 on.",
-        "cluster/dispatch/claims.py::WaitingClaims._bound",
+        "cluster/dispatch/claims/matcher.py::WaitingClaims._bound",
         "request.prefetch and self._state.level >= SECOND_LEVEL",
         "request.prefetch",
         ["test_leases_are_reserved_only_from_level_two_on"],

@@ -2,14 +2,14 @@
 
 from mutant import Mutant
 
-ADMISSION = "cluster/dispatch/admission.py"
-ASIDE = "cluster/dispatch/aside.py"
-CLAIMS = "cluster/dispatch/claims.py"
-DUTY = "cluster/dispatch/duty.py"
-JOBS = "cluster/state/jobs.py"
-LEASES = "cluster/state/leases.py"
-QUEUES = "cluster/state/queues.py"
-RESTORE = "cluster/state/restore.py"
+ADMISSION = "cluster/dispatch/claims/queue_limits.py"
+ASIDE = "cluster/dispatch/claims/key_blocked.py"
+CLAIMS = "cluster/dispatch/claims/matcher.py"
+DUTY = "cluster/dispatch/scheduler.py"
+JOBS = "cluster/state/apply/jobs.py"
+LEASES = "cluster/state/apply/leases.py"
+QUEUES = "cluster/state/apply/queues.py"
+RESTORE = "cluster/state/snapshot/loader.py"
 STORE = "cluster/state/store.py"
 
 RANDOM = "test_no_more_than_the_settings_allow_and_no_wake_up_lost"
@@ -256,7 +256,7 @@ FORESIGHT = (
     Mutant(
         "who-went-takes-room-for-ever",
         "Who came back and was taken makes room for the next, whatever bounds its key by then.",
-        "cluster/dispatch/ready.py::ReadyWork.take",
+        "cluster/dispatch/claims/ready.py::ReadyWork.take",
         "self.aside.left(taken)",
         "pass",
         ["test_those_who_went_while_there_was_no_limit_take_no_room_of_a_later_one"],

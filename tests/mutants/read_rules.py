@@ -2,11 +2,11 @@
 
 from mutant import Mutant
 
-ENGINE = "cluster/raft/engine.py"
-FOLLOWING = "cluster/raft/following.py"
-LEADING = "cluster/raft/leading.py"
-READING = "cluster/raft/reading.py"
-ROUNDS = "cluster/raft/rounds.py"
+ENGINE = "cluster/raft/core/engine.py"
+FOLLOWING = "cluster/raft/core/follower.py"
+LEADING = "cluster/raft/core/leader.py"
+READING = "cluster/raft/core/read_waiters.py"
+ROUNDS = "cluster/raft/core/read_index.py"
 
 RULES = (
     Mutant(

@@ -2,13 +2,13 @@
 
 from mutant import Mutant
 
-BACKOFF = "cluster/state/backoff.py"
-DEADLETTERS = "cluster/state/deadletters.py"
-DEFINITIONS = "cluster/http/definitions.py"
-EXECUTIONS = "cluster/http/executions.py"
-LEASES = "cluster/state/leases.py"
-LISTING = "cluster/state/listing.py"
-SIZES = "cluster/state/sizes.py"
+BACKOFF = "cluster/state/model/backoff.py"
+DEADLETTERS = "cluster/state/apply/dead_letters.py"
+DEFINITIONS = "cluster/api/parsing/jobs.py"
+EXECUTIONS = "cluster/api/endpoints/executions.py"
+LEASES = "cluster/state/apply/leases.py"
+LISTING = "cluster/state/queries.py"
+SIZES = "cluster/state/model/sizes.py"
 
 RETRIES = (
     Mutant(
@@ -84,7 +84,7 @@ RETRIES = (
     Mutant(
         "list-without-delays",
         "The state holds no list of delays that is empty.",
-        "cluster/state/soundness.py::is_sound_policy",
+        "cluster/state/schema/validation.py::is_sound_policy",
         "and (retry.backoff == LIST) is (retry.delays_ms != ())",
         "",
         ["test_a_job_beyond_the_limits_is_refused_and_the_others_are_made"],
@@ -119,7 +119,7 @@ ERRORS = (
     Mutant(
         "backtraces-do-not-count-in-the-queue",
         "Operations that wait are counted with their backtraces.",
-        "cluster/http/proposals.py::Proposals.propose",
+        "cluster/api/proposals.py::Proposals.propose",
         "len(encoded) + ",
         "",
         ["test_texts_of_failures_count"],

@@ -2,16 +2,16 @@
 
 from mutant import Mutant
 
-CANDIDACY = "cluster/raft/candidacy.py"
-DISKWATCH = "cluster/raft/diskwatch.py"
-ENGINE = "cluster/raft/engine.py"
-FOLLOWING = "cluster/raft/following.py"
-JOURNAL = "cluster/raft/journal.py"
-LEADING = "cluster/raft/leading.py"
-METADATA = "cluster/raft/metadata.py"
-PADDED = "cluster/raft/padded.py"
-SPACE = "cluster/raft/space.py"
-STORAGE = "cluster/raft/storage.py"
+CANDIDACY = "cluster/raft/core/candidate.py"
+DISKWATCH = "cluster/raft/core/disk_monitor.py"
+ENGINE = "cluster/raft/core/engine.py"
+FOLLOWING = "cluster/raft/core/follower.py"
+JOURNAL = "cluster/raft/storage/journal.py"
+LEADING = "cluster/raft/core/leader.py"
+METADATA = "cluster/raft/storage/metadata.py"
+PADDED = "cluster/raft/storage/preallocated_file.py"
+SPACE = "cluster/raft/storage/disk_space.py"
+STORAGE = "cluster/raft/storage/storage.py"
 
 RULES = (
     Mutant(

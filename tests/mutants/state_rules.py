@@ -2,17 +2,17 @@
 
 from mutant import Mutant
 
-JOBS = "cluster/state/jobs.py"
-LEASES = "cluster/state/leases.py"
+JOBS = "cluster/state/apply/jobs.py"
+LEASES = "cluster/state/apply/leases.py"
 MACHINE = "cluster/state/machine.py"
 STORE = "cluster/state/store.py"
-KEYS = "cluster/state/keys.py"
+KEYS = "cluster/state/indexes/idempotency_keys.py"
 
 REPORTS = (
     Mutant(
         "progress-of-a-zombie",
         "Progress counts by the latest token, while the lease holds.",
-        "cluster/state/leases.py::_report_progress",
+        "cluster/state/apply/leases.py::_report_progress",
         "if execution.token != token or token not in store.leased:",
         "if False:",
         ["test_the_latest_progress_of_who_holds_is_kept_with_its_attempt"],
@@ -170,7 +170,7 @@ ONCE = (
     Mutant(
         "lost-row",
         "Jobs of an entry are found though all before them are gone.",
-        "cluster/state/jobmap.py::JobMap.remove",
+        "cluster/state/indexes/job_map.py::JobMap.remove",
         "self._entry = -1",
         "pass",
         ["test_an_entry_whose_jobs_are_gone_may_go_on"],
@@ -210,7 +210,7 @@ ONCE = (
     Mutant(
         "requests-never-expire",
         "A request id is forgotten by log-time, on the instant, on every node.",
-        "cluster/state/memory.py::Memory.find",
+        "cluster/state/indexes/dedup.py::Memory.find",
         "if record is None or record.since_ms + window_ms <= now_ms:",
         "if record is None:",
         ["test_requests_are_remembered_for_a_time_and_a_number_of_jobs"],
@@ -269,7 +269,7 @@ CANCELS = (
     Mutant(
         "cancelled-job-is-replayed",
         "An execution of a cancelled job is not replayed.",
-        "cluster/state/deadletters.py::_replay",
+        "cluster/state/apply/dead_letters.py::_replay",
         "if job.state is JobState.CANCELLED:",
         "if False:",
         ["test_a_dead_occurrence_of_a_cancelled_job_is_not_replayed"],

@@ -2,16 +2,16 @@
 
 from mutant import Mutant
 
-JOURNAL = "cluster/raft/journal.py"
-PADDED = "cluster/raft/padded.py"
-METADATA = "cluster/raft/metadata.py"
-SNAPSHOTS = "cluster/raft/snapshots.py"
+JOURNAL = "cluster/raft/storage/journal.py"
+PADDED = "cluster/raft/storage/preallocated_file.py"
+METADATA = "cluster/raft/storage/metadata.py"
+SNAPSHOTS = "cluster/raft/storage/snapshots.py"
 
 RULES = (
     Mutant(
         "follower-acks-before-fsync",
         "A follower acknowledges only what its journal has synced (F1).",
-        "cluster/raft/following.py::Following.durable",
+        "cluster/raft/core/follower.py::Following.durable",
         "min(pending.index, engine.storage.durable_index)",
         "pending.index",
         ["test_what_comes_during_a_sync_is_acknowledged_after_the_next"],
@@ -19,7 +19,7 @@ RULES = (
     Mutant(
         "leader-counts-itself-before-fsync",
         "A leader counts itself only up to what its own journal has synced (F1).",
-        "cluster/raft/leading.py::Leadership.count",
+        "cluster/raft/core/leader.py::Leadership.count",
         "engine.storage.durable_index",
         "engine.last_index",
         ["test_f1_a_leader_counts_itself_only_once_durable"],
@@ -35,7 +35,7 @@ RULES = (
     Mutant(
         "macos-leaves-data-in-the-drive-cache",
         "On macOS a sync is F_FULLFSYNC: fsync does not flush the cache of the drive.",
-        "cluster/raft/disk.py::make_durable",
+        "cluster/raft/storage/filesystem.py::make_durable",
         "fcntl.fcntl(fd, full_sync)",
         "os.fsync(fd)",
         ["test_macos_flushes_the_cache_of_the_drive"],
@@ -43,7 +43,7 @@ RULES = (
     Mutant(
         "failed-full-sync-is-retried",
         "A failed F_FULLFSYNC is reported, not hidden by an fsync that succeeds.",
-        "cluster/raft/disk.py::make_durable",
+        "cluster/raft/storage/filesystem.py::make_durable",
         "error.errno not in _UNSUPPORTED",
         "False",
         ["test_a_failed_full_sync_is_not_hidden_by_a_second_sync"],
@@ -67,7 +67,7 @@ RULES = (
     Mutant(
         "failed-disk-goes-on",
         "An error in a turn stops the node: nothing is acknowledged after a failed sync (F1).",
-        "cluster/raft/engine.py::_Turn.__exit__",
+        "cluster/raft/core/engine.py::_Turn.__exit__",
         'self._engine.halt(f"{type(error).__name__}: {error}")',
         "pass",
         [
@@ -78,7 +78,7 @@ RULES = (
     Mutant(
         "vote-is-not-stored",
         "Term and vote are on disk before a vote leaves (F1, RAFT-05).",
-        "cluster/raft/storage.py::Storage._replace",
+        "cluster/raft/storage/storage.py::Storage._replace",
         "self._metadata_store.save(metadata)",
         "pass",
         [
@@ -129,7 +129,7 @@ RULES = (
     Mutant(
         "journal-goes-before-the-snapshot",
         "Segments are removed only after the snapshot that covers them is durable (F2, F3).",
-        "cluster/raft/snapshotting.py::Snapshotting._take",
+        "cluster/raft/core/snapshotter.py::Snapshotting._take",
         "            size = await self._write(position, dump)\n",
         "            engine.storage.remove_old(engine.storage.journal.forget_to(position.index))\n"
         "            size = await self._write(position, dump)\n",
@@ -138,7 +138,7 @@ RULES = (
     Mutant(
         "journal-does-not-reach-back-to-the-fallback",
         "The journal keeps what follows the older snapshot, which stands in for the newer.",
-        "cluster/raft/storage.py::Storage.adopt",
+        "cluster/raft/storage/storage.py::Storage.adopt",
         "self.snapshots.previous_index()",
         "position.index",
         ["test_raft04_a_damaged_snapshot_gives_way_to_the_one_before"],

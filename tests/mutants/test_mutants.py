@@ -14,7 +14,7 @@ from mutant import Mutant
 from run import ROOT, Copy, Run, judge_all, verdict
 from table import MUTANTS
 
-QUORUM = "cluster/raft/elections.py::quorum"
+QUORUM = "cluster/raft/core/election.py::quorum"
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}
 
 

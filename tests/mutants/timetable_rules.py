@@ -2,13 +2,13 @@
 
 from mutant import Mutant
 
-BUDGET = "cluster/state/budget.py"
-CHANGES = "cluster/state/changes.py"
-LEASES = "cluster/state/leases.py"
-LEDGER = "cluster/state/ledger.py"
-OVERLAP = "cluster/state/overlap.py"
+BUDGET = "cluster/state/apply/catchup_budget.py"
+CHANGES = "cluster/state/apply/job_updates.py"
+LEASES = "cluster/state/apply/leases.py"
+LEDGER = "cluster/state/model/timetable_history.py"
+OVERLAP = "cluster/state/model/overlap.py"
 STORE = "cluster/state/store.py"
-TIMETABLES = "cluster/state/timetables.py"
+TIMETABLES = "cluster/state/apply/timetables.py"
 
 STEPS = (
     Mutant(
@@ -199,7 +199,7 @@ EDITS = (
     Mutant(
         "times-before-the-creation",
         "A job has no occurrence of a time before its creation, however wide its jitter.",
-        "cluster/state/jobs.py::_add_job",
+        "cluster/state/apply/jobs.py::_add_job",
         "min(store.log_time_ms, nominal_ms - 1)",
         "0",
         ["test_a_job_that_is_paused_before_its_first_run_goes_no_further_back_than_its_creation"],

@@ -2,9 +2,9 @@
 
 from mutant import Mutant
 
-FLUSHING = "cluster/raft/flushing.py::Flushing"
-STORAGE = "cluster/raft/storage.py::Storage"
-DURABLE = "cluster/raft/following.py::Following.durable"
+FLUSHING = "cluster/raft/core/journal_sync.py::Flushing"
+STORAGE = "cluster/raft/storage/storage.py::Storage"
+DURABLE = "cluster/raft/core/follower.py::Following.durable"
 AFTER_THE_NEXT = "test_what_comes_during_a_sync_is_acknowledged_after_the_next"
 ANY_STEP = "test_nothing_is_acknowledged_at_any_step_within_the_writers_work"
 USES = (
@@ -43,7 +43,7 @@ RULES = (
     Mutant(
         "writer-drops-what-came-meanwhile",
         "What is appended during a sync is in the next batch.",
-        "cluster/raft/journal.py::Journal.write",
+        "cluster/raft/storage/journal.py::Journal.write",
         "[: len(entries)]",
         "[:]",
         [ANY_STEP],

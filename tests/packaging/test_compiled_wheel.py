@@ -11,7 +11,7 @@ from building import ROOT, copy_sources, run
 BUILD = (sys.executable, "-m", "build", "--wheel", "--no-isolation")
 CHECK = """
 import importlib, sys
-from timeball.cluster.state import backoff
+from timeball.cluster.state.model import backoff
 print(backoff.ADDED)
 for name in sys.argv[1:]:
     assert importlib.import_module(name).__file__.endswith(".so"), name
@@ -26,7 +26,7 @@ def test_a_compiled_wheel_is_rebuilt_incrementally_and_works(tmp_path, compiled_
         shutil.copytree(ROOT / "build/objects", sources / "build/objects")
     else:
         assert run(*BUILD, cwd=sources, TIMEBALL_COMPILE="1").returncode == 0
-    with (sources / "cluster/state/backoff.py").open("a") as module:
+    with (sources / "cluster/state/model/backoff.py").open("a") as module:
         module.write('ADDED = "a literal that renumbers all later ones"\n')
 
     done = run(*BUILD, cwd=sources, TIMEBALL_COMPILE="1")

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from building import ROOT, clean_variables, copy_sources, run
 
-from timeball.cluster.localcluster import free_ports
+from timeball.cluster.dev.local_cluster import free_ports
 
 pytestmark = pytest.mark.timeout(420)
 

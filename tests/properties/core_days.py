@@ -11,9 +11,9 @@ import random
 from pathlib import Path
 from typing import Any
 
-from timeball.cluster.dispatch.leases import Lease
+from timeball.cluster.dispatch.leases.tracker import Lease
 from timeball.cluster.raft.errors import OutcomeUnknown, Overloaded
-from timeball.cluster.state.operations import (
+from timeball.cluster.state.schema.operations import (
     CancelJobs,
     ConfigureQueue,
     CreateJobs,
@@ -29,7 +29,7 @@ from timeball.cluster.state.operations import (
     Success,
     Timetable,
 )
-from timeball.cluster.state.queue_settings import QueueChange, RateLimit
+from timeball.cluster.state.schema.queue_settings import QueueChange, RateLimit
 
 STEPS = 250
 POLICY = RetryPolicy(max_attempts=3, initial_ms=300, jitter_pct=0)

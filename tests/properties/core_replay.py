@@ -15,12 +15,12 @@ from pathlib import Path
 import msgspec
 from core_days import a_day
 
-from timeball.cluster.state.backoff import backoff_ms
-from timeball.cluster.state.jitter import jitter_offset
-from timeball.cluster.state.keys import short_fingerprint
+from timeball.cluster.state.indexes.idempotency_keys import short_fingerprint
 from timeball.cluster.state.machine import Applied, StateMachine
-from timeball.cluster.state.operations import BACKOFFS, RetryPolicy
-from timeball.cluster.state.records import Execution, Job
+from timeball.cluster.state.model.backoff import backoff_ms
+from timeball.cluster.state.model.jitter import jitter_offset
+from timeball.cluster.state.model.records import Execution, Job
+from timeball.cluster.state.schema.operations import BACKOFFS, RetryPolicy
 from timeball.wheel import ReadySets, TimeBuckets, TimingWheel, partition_of, partition_of_numbers
 
 DIGEST_EVERY = 20

@@ -6,10 +6,18 @@ from collections import Counter
 from dataclasses import dataclass, field
 from fractions import Fraction
 
-from timeball.cluster.state.created import CreateStatus
-from timeball.cluster.state.jitter import jitter_offset
-from timeball.cluster.state.limits import ATTEMPTS_KEPT, MAX_LEAD_MS
-from timeball.cluster.state.operations import (
+from timeball.cluster.state.model.jitter import jitter_offset
+from timeball.cluster.state.model.records import (
+    ExecutionState,
+    FateKind,
+    JobState,
+    Origin,
+    Outcome,
+)
+from timeball.cluster.state.schema.create_result import CreateStatus
+from timeball.cluster.state.schema.defaults import NO_OPTIONS
+from timeball.cluster.state.schema.limits import ATTEMPTS_KEPT, MAX_LEAD_MS
+from timeball.cluster.state.schema.operations import (
     ClusterSettings,
     Every,
     KeyRule,
@@ -17,19 +25,11 @@ from timeball.cluster.state.operations import (
     RetryPolicy,
     Timetable,
 )
-from timeball.cluster.state.queue_settings import (
+from timeball.cluster.state.schema.queue_settings import (
     QueueSettings,
     RateLimit,
 )
-from timeball.cluster.state.records import (
-    ExecutionState,
-    FateKind,
-    JobState,
-    Origin,
-    Outcome,
-)
-from timeball.cluster.state.usual import NO_OPTIONS
-from timeball.cluster.state.verdicts import (
+from timeball.cluster.state.schema.results import (
     Backfilled,
     CancelStatus,
     Changed,

@@ -5,10 +5,11 @@ from dataclasses import dataclass, field
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from timeball.cluster.dispatch import catchup
-from timeball.cluster.state.jitter import jitter_offset
+from timeball.cluster.dispatch.recurring import catchup
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.operations import (
+from timeball.cluster.state.model.jitter import jitter_offset
+from timeball.cluster.state.model.records import ExecutionState, FateKind
+from timeball.cluster.state.schema.operations import (
     AdvanceTimetables,
     At,
     Claim,
@@ -26,8 +27,7 @@ from timeball.cluster.state.operations import (
     Timetable,
     encode_entry,
 )
-from timeball.cluster.state.records import ExecutionState, FateKind
-from timeball.cluster.state.verdicts import Moved
+from timeball.cluster.state.schema.results import Moved
 
 DAY = 86_400_000
 START = 20_000 * DAY

@@ -30,7 +30,7 @@ from test_state_fuzz import DUMP, INTEGERS, OPERATIONS, hostile
 from test_state_model import Driver
 
 from timeball.cluster.state.machine import Applied, StateMachine
-from timeball.cluster.state.operations import (
+from timeball.cluster.state.schema.operations import (
     Claim,
     ClusterSettings,
     CreateJobs,

@@ -7,7 +7,7 @@ from itertools import count, islice
 from hypothesis import given
 from hypothesis import strategies as st
 
-from timeball.cluster.state.fifo import Fifo
+from timeball.cluster.state.indexes.fifo import Fifo
 
 counts = st.sampled_from([0, 1, 63, 64, 65, 128]) | st.integers(0, 200)
 

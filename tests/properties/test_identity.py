@@ -8,7 +8,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from timeball.cluster.http.identity import (
+from timeball.cluster.api.encoding.ids import (
     decode_execution_id,
     decode_job_id,
     encode_execution_id,

@@ -14,10 +14,10 @@ import msgspec
 import pytest
 from hypothesis import given
 
-from timeball.cluster.state import snapshot
-from timeball.cluster.state.fifo import Fifo
+from timeball.cluster.state.indexes.fifo import Fifo
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.operations import (
+from timeball.cluster.state.model.records import ExecutionState
+from timeball.cluster.state.schema.operations import (
     Advance,
     AdvanceTimetables,
     BackfillJob,
@@ -55,11 +55,11 @@ from timeball.cluster.state.operations import (
     UpdateJob,
     encode_entry,
 )
-from timeball.cluster.state.queue_settings import (
+from timeball.cluster.state.schema.queue_settings import (
     QueueChange,
     RateLimit,
 )
-from timeball.cluster.state.records import ExecutionState
+from timeball.cluster.state.snapshot import writer as snapshot
 
 EPOCH_MS = 1_764_480_000_000
 SETTINGS = ClusterSettings(

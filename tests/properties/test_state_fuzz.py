@@ -15,7 +15,7 @@ import pytest
 from hypothesis import given, settings
 
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.operations import (
+from timeball.cluster.state.schema.operations import (
     AnyOperation,
     Claim,
     ClusterSettings,
@@ -36,11 +36,11 @@ from timeball.cluster.state.operations import (
     Timetable,
     encode_entry,
 )
-from timeball.cluster.state.queue_settings import (
+from timeball.cluster.state.schema.queue_settings import (
     QueueChange,
     RateLimit,
 )
-from timeball.cluster.state.restore import LevelTooHigh
+from timeball.cluster.state.snapshot.loader import LevelTooHigh
 
 EPOCH_MS = 1_764_480_000_000
 

@@ -28,9 +28,19 @@ from state_model import (
     Model,
 )
 
-from timeball.cluster.state.happenings import RETRY, Happened
+from timeball.cluster.state.apply.queues import rate_room, rate_room_ms
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.operations import (
+from timeball.cluster.state.model.events import RETRY, Happened
+from timeball.cluster.state.model.overlap import waits
+from timeball.cluster.state.model.records import (
+    ExecutionState,
+    FateKind,
+    Outcome,
+    definition_of,
+    origin_of,
+)
+from timeball.cluster.state.model.sizes import kept_bytes
+from timeball.cluster.state.schema.operations import (
     Advance,
     AdvanceTimetables,
     BackfillJob,
@@ -62,26 +72,16 @@ from timeball.cluster.state.operations import (
     UpdateJob,
     encode_entry,
 )
-from timeball.cluster.state.overlap import waits
-from timeball.cluster.state.queue_settings import (
+from timeball.cluster.state.schema.queue_settings import (
     QueueChange,
     RateLimit,
 )
-from timeball.cluster.state.queues import rate_room, rate_room_ms
-from timeball.cluster.state.records import (
-    ExecutionState,
-    FateKind,
-    Outcome,
-    definition_of,
-    origin_of,
-)
-from timeball.cluster.state.sizes import kept_bytes
-from timeball.cluster.state.store import EndedJob
-from timeball.cluster.state.verdicts import (
+from timeball.cluster.state.schema.results import (
     ChangeStatus,
     JobsCreated,
     Moved,
 )
+from timeball.cluster.state.store import EndedJob
 
 
 class Driver:

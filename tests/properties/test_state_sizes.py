@@ -7,9 +7,9 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from timeball.cluster.state import operations as ops
-from timeball.cluster.state.queue_settings import QUEUE_STATES, QueueChange, RateLimit
-from timeball.cluster.state.sizes import count_items
+from timeball.cluster.state.model.sizes import count_items
+from timeball.cluster.state.schema import operations as ops
+from timeball.cluster.state.schema.queue_settings import QUEUE_STATES, QueueChange, RateLimit
 
 NUMBERS = st.integers(0, 2**53)
 IDENTITY = st.tuples(NUMBERS, NUMBERS)

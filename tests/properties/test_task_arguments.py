@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from timeball.client import Client, InvalidArguments, InvalidRequest, Worker, task
 from timeball.client.tasks import envelope_of
 from timeball.client.testing import SyncVirtualCluster, VirtualCluster
-from timeball.cluster.http.values import pack_value
+from timeball.cluster.api.encoding.payloads import pack_value
 
 BERLIN = ZoneInfo("Europe/Berlin")
 

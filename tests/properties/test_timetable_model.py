@@ -27,7 +27,7 @@ from wall_clocks import (
     windowed,
 )
 
-from timeball.cluster.dispatch.timetable import (
+from timeball.cluster.schedule.timetable import (
     TimetableError,
     count_between,
     first_after,
@@ -37,7 +37,7 @@ from timeball.cluster.dispatch.timetable import (
     validate,
     walk,
 )
-from timeball.cluster.state.operations import At, Cron, Dates, Every, Timetable, Window
+from timeball.cluster.state.schema.operations import At, Cron, Dates, Every, Timetable, Window
 
 PARTS = 4 * int(os.environ.get("TIMETABLE_TRIALS", "1"))
 MINUTE_S, HOUR_S = 60, 3600

@@ -8,11 +8,11 @@ from pathlib import Path
 
 from raft_harness import Cluster, Endpoint
 
-from timeball.cluster.dispatch.waiting import ClaimRequest
+from timeball.cluster.config import parse_settings
+from timeball.cluster.dispatch.claims.waiters import ClaimRequest
 from timeball.cluster.node import Node
 from timeball.cluster.raft.errors import NotLeader
-from timeball.cluster.settings import parse_settings
-from timeball.cluster.state.operations import CreateJobs, NewJob
+from timeball.cluster.state.schema.operations import CreateJobs, NewJob
 
 EPOCH_MS = 1_764_480_000_000
 HOUR_MS = 3_600_000

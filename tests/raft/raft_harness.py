@@ -18,9 +18,11 @@ from typing import Any
 
 import msgspec
 
+from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.consensus import Consensus
 from timeball.cluster.raft.errors import Misconfigured
-from timeball.cluster.raft.messages import (
+from timeball.cluster.raft.observer import Observer
+from timeball.cluster.raft.transport.messages import (
     Append,
     AppendReply,
     Introduction,
@@ -30,8 +32,6 @@ from timeball.cluster.raft.messages import (
     SnapshotReply,
     VoteReply,
 )
-from timeball.cluster.raft.observer import Observer
-from timeball.cluster.raft.settings import RaftSettings
 
 
 class VirtualSelector(selectors.BaseSelector):

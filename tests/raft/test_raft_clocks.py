@@ -9,7 +9,12 @@ from clock_nodes import DECADE_MS, HOUR_MS, Nodes, claim
 from raft_harness import virtual
 
 from timeball.cluster.raft.clock_vote import Reading, cautious_clock, majority_clock
-from timeball.cluster.raft.messages import ClockProbe, ClockReply, PreVoteRequest, TimeoutNow
+from timeball.cluster.raft.transport.messages import (
+    ClockProbe,
+    ClockReply,
+    PreVoteRequest,
+    TimeoutNow,
+)
 
 
 @pytest.mark.parametrize("jump_ms", [DECADE_MS, -DECADE_MS, 2_000])

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 from raft_harness import Applied, Cluster, encode_entry, operations, virtual
 
-from timeball.cluster.raft.commit import GroupCommit
+from timeball.cluster.raft.config import CommitSettings
 from timeball.cluster.raft.errors import (
     ConsensusError,
     EntryTooLarge,
@@ -20,8 +20,8 @@ from timeball.cluster.raft.errors import (
     OutcomeUnknown,
     Overloaded,
 )
+from timeball.cluster.raft.group_commit import GroupCommit
 from timeball.cluster.raft.observer import Observer
-from timeball.cluster.raft.settings import CommitSettings
 
 
 class FakeReplica:

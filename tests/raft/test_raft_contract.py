@@ -18,7 +18,7 @@ import pysyncobj.syncobj
 import pysyncobj.transport
 
 import timeball.cluster.raft as raft
-from timeball.cluster.raft.engine import Engine, _Link, _Log
+from timeball.cluster.raft.core.engine import Engine, _Link, _Log
 
 VERSION = "0.3.17"
 SHA256 = "e8bdf06797085d734df86e24ab4802fe87893dff77268565ec036f7ad4a1cfe4"

@@ -29,13 +29,13 @@ from test_raft_storage import (
     opened,
 )
 
-from timeball.cluster.raft.disk import RealDisk
-from timeball.cluster.raft.entry import Entry
+from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.errors import Damaged, DiskFull
-from timeball.cluster.raft.metadata import BLANK, Standing
-from timeball.cluster.raft.padded import MARGIN
-from timeball.cluster.raft.settings import RaftSettings
-from timeball.cluster.raft.storage import Storage
+from timeball.cluster.raft.storage.filesystem import RealDisk
+from timeball.cluster.raft.storage.memory_log import Entry
+from timeball.cluster.raft.storage.metadata import BLANK, Standing
+from timeball.cluster.raft.storage.preallocated_file import MARGIN
+from timeball.cluster.raft.storage.storage import Storage
 
 
 def segments(disk: SimDisk) -> list[Path]:
@@ -147,7 +147,7 @@ def test_the_real_disk_names_the_file_of_every_error(tmp_path: Path, monkeypatch
         raise OSError(errno.EIO, "Input/output error")
 
     for call in ("pwrite", "pread", "ftruncate", "fdatasync", "fsync"):
-        monkeypatch.setattr(f"timeball.cluster.raft.disk.os.{call}", broken)
+        monkeypatch.setattr(f"timeball.cluster.raft.storage.filesystem.os.{call}", broken)
     for work in (
         lambda: file.append(b"x"),
         lambda: file.write(0, b"x"),
@@ -330,7 +330,7 @@ def test_raft07_on_a_real_file_a_short_write_leaves_no_part_behind(tmp_path: Pat
         return pwrite(fd, bytes(data[:1000]), offset)
 
     storage.append(Entry(b"x" * 9000, 2, 0))
-    monkeypatch.setattr("timeball.cluster.raft.disk.os.pwrite", short)
+    monkeypatch.setattr("timeball.cluster.raft.storage.filesystem.os.pwrite", short)
     with pytest.raises(DiskFull, match="journal-"):
         storage.sync()
     assert journal.read_bytes() == before

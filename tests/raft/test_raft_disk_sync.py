@@ -9,7 +9,7 @@ from contextlib import closing
 
 import pytest
 
-from timeball.cluster.raft.disk import RealDisk
+from timeball.cluster.raft.storage.filesystem import RealDisk
 
 F_FULLFSYNC = 51
 """Its value on macOS."""

@@ -14,8 +14,9 @@ import msgspec
 import pytest
 from raft_harness import Cluster, Puppet, virtual
 
+from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.errors import NotLeader
-from timeball.cluster.raft.messages import (
+from timeball.cluster.raft.transport.messages import (
     Append,
     AppendReply,
     PreVoteReply,
@@ -26,7 +27,6 @@ from timeball.cluster.raft.messages import (
     VoteReply,
     VoteRequest,
 )
-from timeball.cluster.raft.settings import RaftSettings
 
 METADATA = Path("/data/metadata")
 

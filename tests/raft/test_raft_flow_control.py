@@ -6,8 +6,8 @@ import random
 import pytest
 from raft_harness import Cluster, virtual
 
-from timeball.cluster.raft.messages import Append, SnapshotChunk, SnapshotReply
-from timeball.cluster.raft.window import SendWindow
+from timeball.cluster.raft.core.flow_control import SendWindow
+from timeball.cluster.raft.transport.messages import Append, SnapshotChunk, SnapshotReply
 
 MEGABIT = 125_000
 KB = 1_000

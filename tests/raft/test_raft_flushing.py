@@ -10,10 +10,10 @@ from collections.abc import Callable
 import pytest
 from raft_harness import Puppet, virtual
 
-from timeball.cluster.raft.messages import AppendReply
-from timeball.cluster.raft.metadata import VOTER
-from timeball.cluster.raft.storage import Storage
-from timeball.cluster.raft.writer import ThreadWriter
+from timeball.cluster.raft.storage.io_thread import ThreadWriter
+from timeball.cluster.raft.storage.metadata import VOTER
+from timeball.cluster.raft.storage.storage import Storage
+from timeball.cluster.raft.transport.messages import AppendReply
 
 
 async def amid_a_sync() -> Puppet:

@@ -10,16 +10,16 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from raft_harness import SimDisk
 
-from timeball.cluster.raft.disk import RealDisk
-from timeball.cluster.raft.entry import Entry, MemoryLog
 from timeball.cluster.raft.errors import Damaged, Misconfigured
-from timeball.cluster.raft.journal import (
+from timeball.cluster.raft.storage.filesystem import RealDisk
+from timeball.cluster.raft.storage.journal import (
     Journal,
     encode_record,
     encode_segment_header,
     segment_name,
 )
-from timeball.cluster.raft.padded import MARGIN
+from timeball.cluster.raft.storage.memory_log import Entry, MemoryLog
+from timeball.cluster.raft.storage.preallocated_file import MARGIN
 
 DIR = Path("/data")
 STEP = 200

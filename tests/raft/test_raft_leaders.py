@@ -10,10 +10,10 @@ from unittest.mock import Mock
 
 from raft_harness import Cluster, Endpoint, Recorder, virtual
 
-from timeball.cluster.dispatch.waiting import ClaimRequest
+from timeball.cluster.config import parse_settings
+from timeball.cluster.dispatch.claims.waiters import ClaimRequest
 from timeball.cluster.node import Node
-from timeball.cluster.settings import parse_settings
-from timeball.cluster.state.operations import CreateJobs, NewJob
+from timeball.cluster.state.schema.operations import CreateJobs, NewJob
 
 EPOCH_MS = 1_764_480_000_000
 CONFIG = "name = 'harbour'\nsecret = '0123456789abcdef'\n" + "".join(

@@ -13,23 +13,23 @@ import msgspec
 import pytest
 from raft_harness import Cluster, Member, Puppet, virtual
 
-from timeball.cluster.levels import LOOK_S, LevelKeeper, objection_at
-from timeball.cluster.raft.commit import GroupCommit
+from timeball.cluster.raft.config import CommitSettings
 from timeball.cluster.raft.errors import Halted, LevelTooLow, NotLeader, OutcomeUnknown
-from timeball.cluster.raft.messages import AppendReply
+from timeball.cluster.raft.group_commit import GroupCommit
 from timeball.cluster.raft.observer import Observer
-from timeball.cluster.raft.settings import CommitSettings
+from timeball.cluster.raft.transport.messages import AppendReply
 from timeball.cluster.state import machine as machine_module
-from timeball.cluster.state import operations
-from timeball.cluster.state.levels import LEVELS
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.operations import (
+from timeball.cluster.state.schema import operations
+from timeball.cluster.state.schema.feature_levels import LEVELS
+from timeball.cluster.state.schema.operations import (
     AnyOperation,
     CreateJobs,
     NewJob,
     Operation,
     encode_entry,
 )
+from timeball.cluster.upgrade import LOOK_S, LevelKeeper, objection_at
 
 
 class Tally(Operation, frozen=True, tag=200):

@@ -16,14 +16,14 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from raft_harness import Cluster, ListMachine, Member, Puppet, SimDisk, SimFile, virtual
 from test_raft_storage import CLUSTER, DIR, write_snapshot
 
-from timeball.cluster.raft import storage as storage_module
-from timeball.cluster.raft.entry import Entry
+from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.errors import Damaged
-from timeball.cluster.raft.journal import BATCH_START, encode_record, segment_name
-from timeball.cluster.raft.messages import Append, AppendReply
-from timeball.cluster.raft.settings import RaftSettings
-from timeball.cluster.raft.snapshots import Position
-from timeball.cluster.raft.storage import Storage
+from timeball.cluster.raft.storage import storage as storage_module
+from timeball.cluster.raft.storage.journal import BATCH_START, encode_record, segment_name
+from timeball.cluster.raft.storage.memory_log import Entry
+from timeball.cluster.raft.storage.snapshots import Position
+from timeball.cluster.raft.storage.storage import Storage
+from timeball.cluster.raft.transport.messages import Append, AppendReply
 
 NEVER = 10**6
 SMALL: dict[str, Any] = {"max_entry_bytes": 400, "log_memory_bytes": 1_000}
@@ -217,7 +217,7 @@ def test_a_long_journal_is_opened_in_bounded_memory(monkeypatch):
         return data
 
     monkeypatch.setattr(SimFile, "read", noted)
-    monkeypatch.setattr("timeball.cluster.raft.journal._WINDOW", 1_000)
+    monkeypatch.setattr("timeball.cluster.raft.storage.journal._WINDOW", 1_000)
     storage = filled(disk, 0, segment_bytes=10_000)
     assert len(held(storage)) <= 10
     assert max(sizes) <= 1_000
@@ -231,7 +231,7 @@ def test_a_long_journal_is_opened_in_bounded_memory(monkeypatch):
 def test_a_record_larger_than_the_window_is_read_whole(monkeypatch):
     disk = SimDisk()
     filled(disk, 20)
-    monkeypatch.setattr("timeball.cluster.raft.journal._WINDOW", 40)
+    monkeypatch.setattr("timeball.cluster.raft.storage.journal._WINDOW", 40)
     assert filled(disk, 0).log.last_index == 20
 
 

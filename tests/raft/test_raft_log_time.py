@@ -10,7 +10,7 @@ from raft_harness import virtual
 
 from timeball.cluster.log_time import ClocksDisagree
 from timeball.cluster.raft.errors import LevelTooLow
-from timeball.cluster.state.operations import CreateJobs, NewJob
+from timeball.cluster.state.schema.operations import CreateJobs, NewJob
 
 
 async def with_log_time_ahead(cluster):

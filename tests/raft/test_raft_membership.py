@@ -15,8 +15,12 @@ import pytest
 from raft_harness import Cluster, ListMachine, Puppet, SimDisk, virtual
 from test_raft_random import Schedule
 
+from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.errors import Misconfigured
-from timeball.cluster.raft.messages import (
+from timeball.cluster.raft.storage.metadata import Metadata, cluster_id
+from timeball.cluster.raft.storage.recovery import found_anew
+from timeball.cluster.raft.storage.storage import Storage
+from timeball.cluster.raft.transport.messages import (
     Admission,
     Append,
     AppendReply,
@@ -29,10 +33,6 @@ from timeball.cluster.raft.messages import (
     VoteReply,
     VoteRequest,
 )
-from timeball.cluster.raft.metadata import Metadata, cluster_id
-from timeball.cluster.raft.recovery import found_anew
-from timeball.cluster.raft.settings import RaftSettings
-from timeball.cluster.raft.storage import Storage
 
 METADATA = Path("/data/metadata")
 

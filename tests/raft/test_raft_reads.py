@@ -16,7 +16,7 @@ from timeball.cluster.raft.errors import (
     NotLeader,
     TooManyReads,
 )
-from timeball.cluster.raft.messages import (
+from timeball.cluster.raft.transport.messages import (
     Append,
     AppendReply,
     Message,

@@ -13,10 +13,10 @@ import pytest
 import uvloop
 from raft_harness import ListMachine, encode_entry
 
-from timeball.cluster.raft.commit import GroupCommit
+from timeball.cluster.raft.config import CommitSettings, RaftSettings
 from timeball.cluster.raft.consensus import Consensus
 from timeball.cluster.raft.errors import Damaged, Misconfigured
-from timeball.cluster.raft.settings import CommitSettings, RaftSettings
+from timeball.cluster.raft.group_commit import GroupCommit
 
 
 class Node:

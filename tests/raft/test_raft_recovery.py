@@ -9,9 +9,9 @@ import pytest
 from raft_harness import ListMachine, SimDisk
 from test_raft_storage import CLUSTER, DIR, SETTINGS, crash_at_every_change, everything, filled
 
-from timeball.cluster.raft.metadata import MetadataStore
-from timeball.cluster.raft.recovery import found_anew
-from timeball.cluster.raft.storage import Storage
+from timeball.cluster.raft.storage.metadata import MetadataStore
+from timeball.cluster.raft.storage.recovery import found_anew
+from timeball.cluster.raft.storage.storage import Storage
 
 FOLDERS = {"a": DIR, "b": Path("/of-b"), "c": Path("/of-c")}
 ENTRIES = [b"%d" % n for n in range(1, 31)]

@@ -9,12 +9,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from timeball.cluster.raft.elections import Ballot, ElectionTimer, log_is_current, quorum
-from timeball.cluster.raft.entry import Entry, MemoryLog
-from timeball.cluster.raft.messages import AppendReply, Message
-from timeball.cluster.raft.progress import Progress, State
-from timeball.cluster.raft.settings import CommitSettings, RaftSettings
-from timeball.cluster.raft.window import SendWindow
+from timeball.cluster.raft.config import CommitSettings, RaftSettings
+from timeball.cluster.raft.core.election import Ballot, ElectionTimer, log_is_current, quorum
+from timeball.cluster.raft.core.flow_control import SendWindow
+from timeball.cluster.raft.core.progress import Progress, State
+from timeball.cluster.raft.storage.memory_log import Entry, MemoryLog
+from timeball.cluster.raft.transport.messages import AppendReply, Message
 
 
 def test_the_default_settings_are_valid():

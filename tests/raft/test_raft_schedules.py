@@ -14,7 +14,7 @@ import pytest
 from raft_checker import Checker
 from raft_harness import Cluster, Puppet, SimDisk, virtual
 
-from timeball.cluster.raft.messages import (
+from timeball.cluster.raft.transport.messages import (
     Append,
     AppendReply,
     Message,

@@ -15,14 +15,14 @@ import msgspec
 import pytest
 from raft_harness import Cluster, ListMachine, Member, Puppet, SimDisk, virtual
 
-from timeball.cluster.raft import storage as storage_module
-from timeball.cluster.raft.disk import RealDisk
-from timeball.cluster.raft.entry import Entry
+from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.errors import Halted, SnapshotUnderWay
-from timeball.cluster.raft.messages import AppendReply, SnapshotChunk, SnapshotReply
-from timeball.cluster.raft.metadata import cluster_id
-from timeball.cluster.raft.settings import RaftSettings
-from timeball.cluster.raft.snapshots import Position
+from timeball.cluster.raft.storage import storage as storage_module
+from timeball.cluster.raft.storage.filesystem import RealDisk
+from timeball.cluster.raft.storage.memory_log import Entry
+from timeball.cluster.raft.storage.metadata import cluster_id
+from timeball.cluster.raft.storage.snapshots import Position
+from timeball.cluster.raft.transport.messages import AppendReply, SnapshotChunk, SnapshotReply
 
 NEVER = 10**9
 WRITING = Path("/data/writing.tmp")

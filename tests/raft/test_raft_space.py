@@ -14,8 +14,10 @@ from typing import Any
 import pytest
 from raft_harness import Cluster, Member, Puppet, virtual
 
+from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.errors import DiskFull, NotLeader
-from timeball.cluster.raft.messages import (
+from timeball.cluster.raft.storage.disk_space import Space
+from timeball.cluster.raft.transport.messages import (
     Append,
     AppendReply,
     PreVoteReply,
@@ -26,8 +28,6 @@ from timeball.cluster.raft.messages import (
     VoteReply,
     VoteRequest,
 )
-from timeball.cluster.raft.settings import RaftSettings
-from timeball.cluster.raft.space import Space
 
 MARK = 40_000
 

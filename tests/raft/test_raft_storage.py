@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 from raft_harness import ListMachine, SimDisk
 
-from timeball.cluster.raft.entry import Entry
+from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.errors import Damaged, Misconfigured
-from timeball.cluster.raft.metadata import cluster_id
-from timeball.cluster.raft.settings import RaftSettings
-from timeball.cluster.raft.snapshots import Position, SnapshotStore
-from timeball.cluster.raft.storage import Storage
+from timeball.cluster.raft.storage.memory_log import Entry
+from timeball.cluster.raft.storage.metadata import cluster_id
+from timeball.cluster.raft.storage.snapshots import Position, SnapshotStore
+from timeball.cluster.raft.storage.storage import Storage
 
 DIR = Path("/data")
 SETTINGS = RaftSettings(segment_bytes=200, journal_step_bytes=200, trailing_entries=3)

@@ -7,7 +7,7 @@ from typing import Any
 
 from raft_harness import Cluster, Puppet, virtual
 
-from timeball.cluster.raft.messages import AppendReply
+from timeball.cluster.raft.transport.messages import AppendReply
 
 
 class Busy:

@@ -14,7 +14,8 @@ import msgspec
 import pytest
 import pytest_asyncio
 
-from timeball.cluster.raft.handshake import (
+from timeball.cluster.raft.config import RaftSettings
+from timeball.cluster.raft.transport.handshake import (
     MAX_HANDSHAKE_FRAME,
     VERSION,
     Challenge,
@@ -24,9 +25,14 @@ from timeball.cluster.raft.handshake import (
     Refused,
     Transcript,
 )
-from timeball.cluster.raft.messages import Append, AppendReply, Message, SnapshotChunk, TimeoutNow
-from timeball.cluster.raft.settings import RaftSettings
-from timeball.cluster.raft.transport import Connection, TcpNetwork
+from timeball.cluster.raft.transport.messages import (
+    Append,
+    AppendReply,
+    Message,
+    SnapshotChunk,
+    TimeoutNow,
+)
+from timeball.cluster.raft.transport.tcp import Connection, TcpNetwork
 
 SECRET = b"the secret of the cluster"
 CLUSTER = "c" * 32

@@ -14,15 +14,15 @@ from sim_loop import Process
 from sim_net import Network
 
 from timeball.client.errors import OutcomeUnknown, Unavailable
-from timeball.cluster.http.connection import Connection
-from timeball.cluster.http.exchange import HOPS, Request, Response
-from timeball.cluster.http.forward import (
+from timeball.cluster.api.forwarding.forwarder import (
     _PASSED_ON,
     _TAKEN_BACK,
     ANSWER_TIMEOUT_S,
     CONNECT_TIMEOUT_S,
 )
-from timeball.cluster.http.problems import RETRY_MS
+from timeball.cluster.api.problems import RETRY_MS
+from timeball.cluster.http.connection import Connection
+from timeball.cluster.http.messages import HOPS, Request, Response
 from timeball.cluster.http.server import HttpServer
 
 

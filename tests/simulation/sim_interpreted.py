@@ -44,5 +44,5 @@ def install() -> None:
 
 def is_interpreted() -> bool:
     """Whether the core of this process can be patched."""
-    spec = importlib.util.find_spec("timeball.cluster.state.leases")
+    spec = importlib.util.find_spec("timeball.cluster.state.apply.leases")
     return spec is not None and str(spec.origin).endswith(".py")

@@ -25,7 +25,7 @@ import msgspec
 from sim_loop import Process, SimLoop
 from sim_transfers import TransferChecker
 
-from timeball.cluster.raft.messages import Message
+from timeball.cluster.raft.transport.messages import Message
 
 DELAY_S = 0.0003
 VANISHED_AFTER_S = (1.0, 3.0)

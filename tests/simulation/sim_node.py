@@ -20,12 +20,12 @@ from sim_http import Passing, Web
 from sim_loop import Process, SimLoop
 from sim_net import Endpoint, Network
 
+from timeball.cluster.config import Address, Limits, NodeSettings, Settings
+from timeball.cluster.config import Process as ProcessSettings
 from timeball.cluster.node import Node
+from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.errors import Damaged, DiskFull
 from timeball.cluster.raft.observer import Observer
-from timeball.cluster.raft.settings import RaftSettings
-from timeball.cluster.settings import Address, Limits, NodeSettings, Settings
-from timeball.cluster.settings import Process as ProcessSettings
 
 EPOCH_MS = 1_800_000_000_000
 SUPERVISOR_S = 0.5

@@ -14,8 +14,8 @@ from sim_clients import Client, Surroundings
 
 from timeball.client import messages
 from timeball.cluster.state.machine import Applied, StateMachine
-from timeball.cluster.state.operations import NUMBERED_PER_ENTRY
-from timeball.cluster.state.records import Execution
+from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
 
 QUEUES = ("even", "odd")
 MEAN_PAUSE_S = 1.2

@@ -30,9 +30,9 @@ from sim_timetables import judge_timetables
 
 from timeball.bench.history import AnyEvent, FinalAnswers
 from timeball.client import messages
+from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.errors import Halted, SnapshotUnderWay
 from timeball.cluster.raft.observer import Applied, Observer
-from timeball.cluster.raft.settings import RaftSettings
 
 SETTLE_S = 90.0
 """How long a cluster in which nothing goes wrong any more has to finish all that is due."""

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from typing import Any
 
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.operations import NUMBERED_PER_ENTRY
-from timeball.cluster.state.records import Execution, ExecutionState, Job, Origin, origin_of
+from timeball.cluster.state.model.records import Execution, ExecutionState, Job, Origin, origin_of
+from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
 
 MAY_WAIT = {"skip": 0, "buffer_one": 1, "cancel_running": 1}
 """How many occurrences of a job may wait for one that is active, by its overlap rule."""

@@ -16,7 +16,7 @@ from sim_timetable_events import QUEUE, Asked, Explained, Handed, Told
 from timeball.bench.evidence import Run, instant_ms
 from timeball.bench.history import AnyEvent, Delivered, FinalAnswers
 from timeball.client.messages import ExecutionView, JobExplained, Timetable
-from timeball.cluster.state.limits import MAX_LEAD_MS
+from timeball.cluster.state.schema.limits import MAX_LEAD_MS
 
 AHEAD_MS = 25
 """A grant may commit this long before the instant at which its attempt counts as claimed."""

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from timeball.cluster.raft.messages import SnapshotChunk, SnapshotReply
+from timeball.cluster.raft.transport.messages import SnapshotChunk, SnapshotReply
 
 
 class _Transfer(msgspec.Struct):

@@ -18,17 +18,22 @@ from sim_disk import AgeingFile
 from sim_interpreted import is_interpreted
 from sim_mutants import BY_NAME, without_rule
 
-from timeball.cluster.dispatch import leases as dispatch_leases
-from timeball.cluster.dispatch.admission import Gate
-from timeball.cluster.dispatch.claims import WaitingClaims
+from timeball.cluster.dispatch.claims.matcher import WaitingClaims
+from timeball.cluster.dispatch.claims.queue_limits import Gate
+from timeball.cluster.dispatch.leases import tracker as dispatch_leases
 from timeball.cluster.node import Node
-from timeball.cluster.raft import candidacy, following, leading, progress, storage
-from timeball.cluster.raft.entry import Entry
-from timeball.cluster.raft.journal import Batch, Journal
-from timeball.cluster.raft.messages import AppendReply
-from timeball.cluster.state import leases, overlap
-from timeball.cluster.state.transitions import TERMINAL
-from timeball.cluster.state.verdicts import Verdict
+from timeball.cluster.raft.core import candidate as candidacy
+from timeball.cluster.raft.core import follower as following
+from timeball.cluster.raft.core import leader as leading
+from timeball.cluster.raft.core import progress
+from timeball.cluster.raft.storage import storage
+from timeball.cluster.raft.storage.journal import Batch, Journal
+from timeball.cluster.raft.storage.memory_log import Entry
+from timeball.cluster.raft.transport.messages import AppendReply
+from timeball.cluster.state.apply import leases
+from timeball.cluster.state.model import overlap
+from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.schema.results import Verdict
 
 Patch = tuple[Any, str, Callable[..., Any]]
 

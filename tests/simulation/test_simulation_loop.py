@@ -14,7 +14,7 @@ from sim_injector import Injector
 from sim_loop import Process, SimLoop, Spinning
 from sim_net import Endpoint, Network
 
-from timeball.cluster.raft.messages import AppendReply
+from timeball.cluster.raft.transport.messages import AppendReply
 
 
 class World:

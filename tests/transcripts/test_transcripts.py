@@ -20,7 +20,7 @@ import aiohttp
 import msgspec
 import pytest
 
-from timeball.cluster.localcluster import LocalCluster
+from timeball.cluster.dev.local_cluster import LocalCluster
 
 TRANSCRIPTS = sorted(Path(__file__).parent.glob("*.txt"))
 _runs = iter(range(10_000))

@@ -7,12 +7,12 @@ import tracemalloc
 
 import pytest
 
+from timeball.cluster.api.services import Services
 from timeball.cluster.dispatch.dispatcher import Dispatcher
-from timeball.cluster.dispatch.promise import Promise
-from timeball.cluster.http.services import Services
 from timeball.cluster.raft.errors import ConsensusError
+from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.state.machine import Applied, StateMachine
-from timeball.cluster.state.operations import (
+from timeball.cluster.state.schema.operations import (
     CancelJobs,
     Claim,
     ClusterSettings,

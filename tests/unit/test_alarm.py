@@ -8,7 +8,7 @@ from contextlib import closing
 
 import pytest
 
-from timeball.cluster.alarm import KernelAlarm
+from timeball.cluster.runtime.timerfd import KernelAlarm
 
 
 async def test_it_rings_not_before_its_time_and_until_it_is_set_anew():

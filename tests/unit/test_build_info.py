@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from timeball.cluster import build_info
+from timeball.cluster.monitoring import build_info
 from timeball.cluster.state import store
 
 SERVICE_UNIT = Path(__file__).parents[2] / "configs/timeball@.service"
@@ -29,7 +29,7 @@ def test_the_core_is_named_after_the_module_that_was_loaded(monkeypatch, file, c
 def test_the_allocator_is_the_one_that_the_environment_selects():
     tuned = dict(re.findall(r"Environment=(\w+)=(\S+)", SERVICE_UNIT.read_text()))
     plain = {name: value for name, value in os.environ.items() if name not in tuned}
-    program = "from timeball.cluster.build_info import allocator; print(allocator())"
+    program = "from timeball.cluster.monitoring.build_info import allocator; print(allocator())"
     for added, name in (
         ({}, "pymalloc"),
         (tuned, "jemalloc" if ctypes.util.find_library("jemalloc") else "malloc"),

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from timeball.cluster.clocks import PERIOD_S, STEP_MS, ClockWatch
+from timeball.cluster.monitoring.clock_steps import PERIOD_S, STEP_MS, ClockWatch
 
 
 class FakeTimer:

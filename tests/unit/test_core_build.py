@@ -15,7 +15,7 @@ import msgspec
 import pytest
 
 from timeball import cluster
-from timeball.cluster.state.operations import NewJob
+from timeball.cluster.state.schema.operations import NewJob
 from timeball.wheel import timing_wheel
 
 ROOT = Path(cluster.__file__).resolve().parents[1]

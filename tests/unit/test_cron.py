@@ -11,10 +11,15 @@ from typing import Any
 
 import pytest
 
-from timeball.cluster.dispatch.cron import HORIZON_YEARS, LAST_YEAR, CronExpression, parse
-from timeball.cluster.dispatch.cron_days import CronDays
-from timeball.cluster.dispatch.cron_text import NICKNAMES
 from timeball.cluster.dispatch.errors import TimetableError
+from timeball.cluster.schedule.cron.days import CronDays
+from timeball.cluster.schedule.cron.expression import (
+    HORIZON_YEARS,
+    LAST_YEAR,
+    CronExpression,
+    parse,
+)
+from timeball.cluster.schedule.cron.parser import NICKNAMES
 
 EPOCH = datetime.datetime(1970, 1, 1)
 SECOND = datetime.timedelta(seconds=1)

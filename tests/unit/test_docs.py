@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any, cast
 
 from timeball.client import errors
-from timeball.cluster.http.nouns import all_routes
-from timeball.cluster.state import poison
+from timeball.cluster.api.routes import all_routes
+from timeball.cluster.state.model import dead_reasons as poison
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"

@@ -18,8 +18,9 @@ from timeball.client.errors import (
     TooLarge,
     UnsupportedMediaType,
 )
-from timeball.cluster.http import codec, values
-from timeball.cluster.http.exchange import Form
+from timeball.cluster.api.encoding import codec
+from timeball.cluster.api.encoding import payloads as values
+from timeball.cluster.http.messages import Form
 
 DECODER = codec.BodyDecoder(messages.NewJobs)
 FORMS: tuple[Form, ...] = ("json", "msgpack")

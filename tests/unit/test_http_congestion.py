@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from timeball.client.errors import InvalidRequest
-from timeball.cluster.http.exchange import Request
-from timeball.cluster.http.jobs import Jobs
-from timeball.cluster.http.problems import as_timeball_error, problem_response
+from timeball.cluster.api.endpoints.jobs import Jobs
+from timeball.cluster.api.problems import as_timeball_error, problem_response
+from timeball.cluster.http.messages import Request
 from timeball.cluster.raft.errors import Overloaded
 
 

@@ -9,7 +9,7 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from timeball.cluster.http.deadline import Deadline
+from timeball.cluster.runtime.deadline import Deadline
 
 NAP_S = 10
 

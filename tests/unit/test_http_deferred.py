@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 
 from timeball.client.errors import InvalidRequest
-from timeball.cluster.dispatch.promise import Promise
-from timeball.cluster.http.application import GATHERED_BYTES, Application
+from timeball.cluster.api.app import GATHERED_BYTES, Application
+from timeball.cluster.api.router import Route
 from timeball.cluster.http.connection import Connection
-from timeball.cluster.http.exchange import Answered, Deferred, Request, Response
-from timeball.cluster.http.routes import Route
+from timeball.cluster.http.messages import Answered, Deferred, Request, Response
 from timeball.cluster.http.server import HttpServer
 from timeball.cluster.raft.errors import NotLeader, Overloaded
+from timeball.cluster.runtime.promise import Promise
 
 ASK = b"GET / HTTP/1.1\r\n\r\n"
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from timeball.cluster.http.eager import Eager
+from timeball.cluster.runtime.eager_task import Eager
 
 
 class Run:

@@ -12,14 +12,14 @@ import pytest_asyncio
 
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest, OutcomeUnknown, Overloaded, Unavailable
-from timeball.cluster.http import forward
-from timeball.cluster.http.application import Application
-from timeball.cluster.http.eager import Eager
-from timeball.cluster.http.exchange import Answered, Request
-from timeball.cluster.http.forward import Forwarder
-from timeball.cluster.http.routes import Route
-from timeball.cluster.localcluster import LOOPBACK, free_ports
+from timeball.cluster.api.app import Application
+from timeball.cluster.api.forwarding import forwarder as forward
+from timeball.cluster.api.forwarding.forwarder import Forwarder
+from timeball.cluster.api.router import Route
+from timeball.cluster.dev.local_cluster import LOOPBACK, free_ports
+from timeball.cluster.http.messages import Answered, Request
 from timeball.cluster.raft.errors import NotLeader
+from timeball.cluster.runtime.eager_task import Eager
 
 LIMIT_S = 20.0
 ME = "http://me"

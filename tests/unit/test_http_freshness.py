@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 
 from timeball.client.errors import InvalidRequest, NotCaughtUp, Overloaded, Unavailable
-from timeball.cluster.http.cluster_view import ClusterReports
-from timeball.cluster.http.dead import DeadLetters
-from timeball.cluster.http.exchange import Request
-from timeball.cluster.http.executions import Executions
-from timeball.cluster.http.freshness import wait_until_fresh
-from timeball.cluster.http.jobs import Jobs
-from timeball.cluster.http.problems import as_timeball_error, problem_response
+from timeball.cluster.api.consistency import wait_until_fresh
+from timeball.cluster.api.endpoints.cluster import ClusterReports
+from timeball.cluster.api.endpoints.dead_letters import DeadLetters
+from timeball.cluster.api.endpoints.executions import Executions
+from timeball.cluster.api.endpoints.jobs import Jobs
+from timeball.cluster.api.problems import as_timeball_error, problem_response
+from timeball.cluster.http.messages import Request
 from timeball.cluster.raft import errors as consensus
 
 

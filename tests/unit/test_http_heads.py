@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from timeball.cluster.http import heads as heads_module
-from timeball.cluster.http import wire
-from timeball.cluster.http.exchange import Request
-from timeball.cluster.http.heads import MAX_KNOWN, MAX_KNOWN_BYTES, KnownHeads
-from timeball.cluster.http.wire import RequestParser
+from timeball.cluster.http import head_cache as heads_module
+from timeball.cluster.http import parser as wire
+from timeball.cluster.http.head_cache import MAX_KNOWN, MAX_KNOWN_BYTES, KnownHeads
+from timeball.cluster.http.messages import Request
+from timeball.cluster.http.parser import RequestParser
 
 CREATE = b"POST /v1/jobs?a=1 HTTP/1.1\r\nHost: x\r\nContent-Length: 3\r\n%b\r\n%b"
 HEADERS = [

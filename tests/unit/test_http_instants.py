@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import MAX_INSTANT_MS
-from timeball.cluster.http.instants import parse_instant, render_instant, render_optional
+from timeball.cluster.api.encoding.timestamps import parse_instant, render_instant, render_optional
 
 
 @pytest.mark.parametrize(

@@ -8,16 +8,16 @@ import msgspec
 import pytest
 
 from timeball.client.messages import Problem
+from timeball.cluster.api.app import Application
+from timeball.cluster.api.endpoints.claims import Claims
+from timeball.cluster.api.endpoints.executions import Executions
+from timeball.cluster.api.endpoints.jobs import Jobs
+from timeball.cluster.api.forwarding.forwarder import Forwarder
+from timeball.cluster.config import parse_settings
 from timeball.cluster.dispatch.dispatcher import Dispatcher
 from timeball.cluster.dispatch.errors import TooManyClaims
-from timeball.cluster.http.application import Application
-from timeball.cluster.http.claims import Claims
-from timeball.cluster.http.exchange import Request, Response
-from timeball.cluster.http.executions import Executions
-from timeball.cluster.http.forward import Forwarder
-from timeball.cluster.http.jobs import Jobs
+from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.raft.errors import Expired, Overloaded
-from timeball.cluster.settings import parse_settings
 from timeball.cluster.state.machine import StateMachine
 
 CONFIG = """

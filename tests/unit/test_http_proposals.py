@@ -7,12 +7,12 @@ import asyncio
 import pytest
 
 from timeball.client.testing.instant import InstantConsensus
-from timeball.cluster.http.proposals import Proposals
-from timeball.cluster.raft.commit import GroupCommit
+from timeball.cluster.api.proposals import Proposals
+from timeball.cluster.raft.config import CommitSettings
 from timeball.cluster.raft.errors import NotLeader, Overloaded
-from timeball.cluster.raft.settings import CommitSettings
+from timeball.cluster.raft.group_commit import GroupCommit
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.operations import CreateJobs, Fail, Failure, NewJob, encode_entry
+from timeball.cluster.state.schema.operations import CreateJobs, Fail, Failure, NewJob, encode_entry
 
 CREATE = CreateJobs("", [NewJob("mail", b"\xc0")])
 

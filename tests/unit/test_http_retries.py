@@ -9,11 +9,11 @@ import pytest
 
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
-from timeball.cluster.http.definitions import read_policy, weight_of
-from timeball.cluster.http.executions import MAX_OPERATION_BYTES, _split, clip_beginning
-from timeball.cluster.http.views import show_policy
-from timeball.cluster.state import poison
-from timeball.cluster.state.operations import (
+from timeball.cluster.api.endpoints.executions import MAX_OPERATION_BYTES, _split, clip_beginning
+from timeball.cluster.api.parsing.jobs import read_policy, weight_of
+from timeball.cluster.api.views.jobs import show_policy
+from timeball.cluster.state.model import dead_reasons as poison
+from timeball.cluster.state.schema.operations import (
     BACKOFFS,
     Fail,
     Failure,

@@ -17,15 +17,15 @@ from timeball.client.errors import (
     from_problem,
 )
 from timeball.client.messages import Problem
-from timeball.cluster.http import paging
-from timeball.cluster.http.exchange import Answered, Request
-from timeball.cluster.http.executions import that_fit
-from timeball.cluster.http.problems import as_timeball_error, problem_response
-from timeball.cluster.http.routes import Route, Router
+from timeball.cluster.api import query as paging
+from timeball.cluster.api.endpoints.executions import that_fit
+from timeball.cluster.api.problems import as_timeball_error, problem_response
+from timeball.cluster.api.router import Route, Router
+from timeball.cluster.http.messages import Answered, Request
 from timeball.cluster.raft import errors as consensus
-from timeball.cluster.state.operations import RetryPolicy
-from timeball.cluster.state.records import Attempt, Execution, Job
-from timeball.cluster.state.values import AttemptError
+from timeball.cluster.state.model.records import Attempt, Execution, Job
+from timeball.cluster.state.schema.operations import RetryPolicy
+from timeball.cluster.state.schema.values import AttemptError
 
 
 async def nothing(_request: Request) -> Answered:

@@ -16,15 +16,15 @@ import uvloop
 
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import Problem
+from timeball.cluster.api.app import Application
+from timeball.cluster.api.forwarding.forwarder import Forwarder
+from timeball.cluster.api.router import Route
+from timeball.cluster.dev.local_cluster import LOOPBACK, free_ports
 from timeball.cluster.http import connection as connection_module
 from timeball.cluster.http import server as server_module
-from timeball.cluster.http.application import Application
-from timeball.cluster.http.exchange import Answered, Request, Response, Stream, StreamBroken
-from timeball.cluster.http.forward import Forwarder
+from timeball.cluster.http.messages import Answered, Request, Response, Stream, StreamBroken
 from timeball.cluster.http.peers import peer_of
-from timeball.cluster.http.routes import Route
 from timeball.cluster.http.server import HttpServer
-from timeball.cluster.localcluster import LOOPBACK, free_ports
 
 LIMIT_S = 20.0
 pytestmark = pytest.mark.filterwarnings("ignore:Overriding the .event_loop_policy. fixture")

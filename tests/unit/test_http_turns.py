@@ -9,13 +9,13 @@ from typing import Any, cast
 import msgspec
 import pytest
 
-from timeball.cluster.http import turns
-from timeball.cluster.http.exchange import Request
-from timeball.cluster.http.jobs import Jobs
-from timeball.cluster.http.services import Services
-from timeball.cluster.settings import parse_settings
-from timeball.cluster.state import operations
+from timeball.cluster.api.endpoints.jobs import Jobs
+from timeball.cluster.api.services import Services
+from timeball.cluster.config import parse_settings
+from timeball.cluster.http.messages import Request
+from timeball.cluster.runtime import time_slice as turns
 from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.schema import operations
 
 CONFIG = """
 name = "x"

@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 
 from timeball.client.errors import InvalidRequest, TimeballError, TooLarge
 from timeball.client.messages import MAX_BODY_BYTES
-from timeball.cluster.http.exchange import Response
-from timeball.cluster.http.heads import KnownHeads
-from timeball.cluster.http.wire import (
+from timeball.cluster.http.head_cache import KnownHeads
+from timeball.cluster.http.messages import Response
+from timeball.cluster.http.parser import (
     MAX_HEAD_BYTES,
     MAX_HEADER_BYTES,
     MAX_HEADERS,

@@ -12,16 +12,14 @@ import msgspec
 import pytest
 
 from timeball.client.errors import Conflict
-from timeball.cluster.http.problems import as_timeball_error
-from timeball.cluster.levels import common_level, objection_at
+from timeball.cluster.api.problems import as_timeball_error
 from timeball.cluster.raft.errors import LevelTooLow
 from timeball.cluster.raft.interface import PeerStatus
 from timeball.cluster.state import machine as machine_module
-from timeball.cluster.state import operations
-from timeball.cluster.state.dumped import Header
-from timeball.cluster.state.levels import FIRST_LEVEL, LEVELS, SUPPORTED_LEVEL
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.operations import (
+from timeball.cluster.state.schema import operations
+from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, LEVELS, SUPPORTED_LEVEL
+from timeball.cluster.state.schema.operations import (
     AnyOperation,
     CreateJobs,
     NewJob,
@@ -29,7 +27,9 @@ from timeball.cluster.state.operations import (
     RaiseLevel,
     encode_entry,
 )
-from timeball.cluster.state.restore import LevelTooHigh
+from timeball.cluster.state.snapshot.format import Header
+from timeball.cluster.state.snapshot.loader import LevelTooHigh
+from timeball.cluster.upgrade import common_level, objection_at
 
 NOW_MS = 1_764_480_000_000
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from timeball.client import messages
-from timeball.cluster.state import limits
+from timeball.cluster.state.schema import limits
 from timeball.wheel import PRIORITIES
 
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from timeball.cluster.settings import ConfigError, Limits, Process, load_settings, parse_settings
-from timeball.cluster.state.operations import ClusterSettings
+from timeball.cluster.config import ConfigError, Limits, Process, load_settings, parse_settings
+from timeball.cluster.state.schema.operations import ClusterSettings
 
 PATH = Path("/etc/timeball.toml")
 EXAMPLE = Path(__file__).parents[2] / "configs" / "three-nodes.toml"

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from timeball.cluster.stalls import PERIOD_S, WINDOW_S, StallWatch
+from timeball.cluster.monitoring.loop_lag import PERIOD_S, WINDOW_S, StallWatch
 
 
 class FakeTimer:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from timeball.cluster.state.backoff import backoff_ms
-from timeball.cluster.state.limits import MAX_DURATION_MS
-from timeball.cluster.state.operations import BACKOFFS, RetryPolicy
+from timeball.cluster.state.model.backoff import backoff_ms
+from timeball.cluster.state.schema.limits import MAX_DURATION_MS
+from timeball.cluster.state.schema.operations import BACKOFFS, RetryPolicy
 
 
 def delays(policy, attempts, job=7, nominal_ms=1_000):

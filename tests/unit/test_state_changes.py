@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from timeball.cluster.state.created import CreateStatus
-from timeball.cluster.state.jitter import jitter_offset
-from timeball.cluster.state.limits import MAX_PAYLOAD_BYTES, MAX_TIME_MS
-from timeball.cluster.state.operations import (
+from timeball.cluster.state.model.jitter import jitter_offset
+from timeball.cluster.state.model.records import ExecutionState, JobState, definition_of
+from timeball.cluster.state.model.sizes import kept_bytes
+from timeball.cluster.state.schema.create_result import CreateStatus
+from timeball.cluster.state.schema.limits import MAX_PAYLOAD_BYTES, MAX_TIME_MS
+from timeball.cluster.state.schema.operations import (
     Advance,
     AdvanceTimetables,
     Change,
@@ -21,9 +23,7 @@ from timeball.cluster.state.operations import (
     Timetable,
     UpdateJob,
 )
-from timeball.cluster.state.records import ExecutionState, JobState, definition_of
-from timeball.cluster.state.sizes import kept_bytes
-from timeball.cluster.state.verdicts import Changed, ChangeStatus, Moved, Verdict
+from timeball.cluster.state.schema.results import Changed, ChangeStatus, Moved, Verdict
 
 EVERY_MINUTE = Timetable((Every(60_000, 0),))
 EVERY_SECOND = Timetable((Every(1_000, 0),))

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from timeball.cluster.state import poison
-from timeball.cluster.state.operations import Every, RetryPolicy, Timetable
-from timeball.cluster.state.records import ExecutionState, FateKind, JobState, Outcome
-from timeball.cluster.state.verdicts import Verdict
+from timeball.cluster.state.model import dead_reasons as poison
+from timeball.cluster.state.model.records import ExecutionState, FateKind, JobState, Outcome
+from timeball.cluster.state.schema.operations import Every, RetryPolicy, Timetable
+from timeball.cluster.state.schema.results import Verdict
 
 
 def dead(log, **job):

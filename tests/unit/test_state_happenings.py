@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from timeball.cluster.state.happenings import RETRY, Happened
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.operations import (
+from timeball.cluster.state.model.events import RETRY, Happened
+from timeball.cluster.state.model.records import ExecutionState, FateKind
+from timeball.cluster.state.schema.operations import (
     Advance,
     AdvanceTimetables,
     CancelJobs,
@@ -24,7 +25,6 @@ from timeball.cluster.state.operations import (
     UpdateJob,
     encode_entry,
 )
-from timeball.cluster.state.records import ExecutionState, FateKind
 
 
 def told(log):

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from timeball.cluster.state import limits
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.operations import InstructWorker
-from timeball.cluster.state.verdicts import ChangeStatus
+from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema.operations import InstructWorker
+from timeball.cluster.state.schema.results import ChangeStatus
 
 
 def tell(log, worker="w1", instruction="quiet"):

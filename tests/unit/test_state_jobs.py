@@ -7,10 +7,12 @@ import itertools
 import msgspec
 import pytest
 
-from timeball.cluster.state import limits
-from timeball.cluster.state.created import CreateStatus
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.operations import (
+from timeball.cluster.state.model.records import ExecutionState, JobState, Outcome
+from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema.create_result import CreateStatus
+from timeball.cluster.state.schema.defaults import DEFAULT_POLICY
+from timeball.cluster.state.schema.operations import (
     Advance,
     AdvanceTimetables,
     CancelJobs,
@@ -21,9 +23,7 @@ from timeball.cluster.state.operations import (
     RetryPolicy,
     Timetable,
 )
-from timeball.cluster.state.records import ExecutionState, JobState, Outcome
-from timeball.cluster.state.usual import DEFAULT_POLICY
-from timeball.cluster.state.verdicts import CancelStatus, Moved, Verdict
+from timeball.cluster.state.schema.results import CancelStatus, Moved, Verdict
 
 MINUTELY = Timetable((Cron("* * * * *"),))
 

@@ -7,11 +7,12 @@ import sys
 
 import pytest
 
-from timeball.cluster.state import limits
-from timeball.cluster.state.created import CreateStatus
-from timeball.cluster.state.keys import Key, Keys
+from timeball.cluster.state.indexes.idempotency_keys import Key, Keys
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.operations import (
+from timeball.cluster.state.model.records import JobState
+from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema.create_result import CreateStatus
+from timeball.cluster.state.schema.operations import (
     Advance,
     AdvanceTimetables,
     CreateJobs,
@@ -22,8 +23,7 @@ from timeball.cluster.state.operations import (
     RetryPolicy,
     Timetable,
 )
-from timeball.cluster.state.records import JobState
-from timeball.cluster.state.verdicts import CancelStatus, ChangeStatus, Moved, Verdict
+from timeball.cluster.state.schema.results import CancelStatus, ChangeStatus, Moved, Verdict
 
 CREATED, DUPLICATE = CreateStatus.CREATED, CreateStatus.DUPLICATE
 UNTIL_ENDED = KeyRule(until_ended=True)

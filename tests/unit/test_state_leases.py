@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from timeball.cluster.state import limits
-from timeball.cluster.state.operations import (
+from timeball.cluster.state.model.records import ExecutionState, JobState, Outcome
+from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema.operations import (
     NUMBERED_PER_ENTRY,
     Claim,
     Expire,
@@ -13,8 +14,7 @@ from timeball.cluster.state.operations import (
     Succeed,
     Success,
 )
-from timeball.cluster.state.records import ExecutionState, JobState, Outcome
-from timeball.cluster.state.verdicts import Verdict
+from timeball.cluster.state.schema.results import Verdict
 
 
 def outcomes(log, hold):

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from timeball.cluster.state import listing
-from timeball.cluster.state.listing import DeadFilter
-from timeball.cluster.state.operations import (
+from timeball.cluster.state import queries as listing
+from timeball.cluster.state.model.records import ExecutionState, JobState
+from timeball.cluster.state.queries import DeadFilter
+from timeball.cluster.state.schema.operations import (
     Advance,
     AdvanceTimetables,
     Cron,
@@ -14,7 +15,6 @@ from timeball.cluster.state.operations import (
     RetryPolicy,
     Timetable,
 )
-from timeball.cluster.state.records import ExecutionState, JobState
 
 
 def walk(list_page, **arguments):

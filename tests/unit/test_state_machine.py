@@ -7,7 +7,7 @@ import pytest
 
 from timeball.cluster.state import machine
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.operations import (
+from timeball.cluster.state.schema.operations import (
     NUMBERED_PER_ENTRY,
     Claim,
     ClusterSettings,

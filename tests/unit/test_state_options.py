@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from timeball.cluster.state.created import CreateStatus
-from timeball.cluster.state.expiry import expires_ms
-from timeball.cluster.state.ledger import fate_of
-from timeball.cluster.state.limits import max_requirements
-from timeball.cluster.state.operations import (
+from timeball.cluster.state.model.expiry import expires_ms
+from timeball.cluster.state.model.records import ExecutionState, FateKind, JobState
+from timeball.cluster.state.model.timetable_history import fate_of
+from timeball.cluster.state.schema.create_result import CreateStatus
+from timeball.cluster.state.schema.limits import max_requirements
+from timeball.cluster.state.schema.operations import (
     Advance,
     AdvanceTimetables,
     BackfillJob,
@@ -28,8 +29,7 @@ from timeball.cluster.state.operations import (
     TriggerJob,
     UpdateJob,
 )
-from timeball.cluster.state.records import ExecutionState, FateKind, JobState
-from timeball.cluster.state.verdicts import ChangeStatus, Moved, Verdict
+from timeball.cluster.state.schema.results import ChangeStatus, Moved, Verdict
 
 MINUTE_MS = 60_000
 SKIPPED = ExecutionState.SKIPPED

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.operations import (
+from timeball.cluster.state.schema.operations import (
     Claim,
     CreateJobs,
     Fail,

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from timeball.cluster.state import limits
-from timeball.cluster.state.created import CreateStatus
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.operations import (
+from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema.create_result import CreateStatus
+from timeball.cluster.state.schema.operations import (
     CancelJobs,
     Claim,
     ConfigureQueue,
@@ -20,12 +20,12 @@ from timeball.cluster.state.operations import (
     Timetable,
     TriggerJob,
 )
-from timeball.cluster.state.queue_settings import (
+from timeball.cluster.state.schema.queue_settings import (
     QueueChange,
     QueueSettings,
     RateLimit,
 )
-from timeball.cluster.state.verdicts import ChangeStatus, TriggerStatus, Verdict
+from timeball.cluster.state.schema.results import ChangeStatus, TriggerStatus, Verdict
 
 ONCE = RetryPolicy(1)
 AGAIN = RetryPolicy(9, 0, 100, 0, 0)

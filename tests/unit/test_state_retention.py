@@ -6,9 +6,11 @@ import sys
 
 import pytest
 
-from timeball.cluster.state.limits import TRIM_STEP
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.operations import (
+from timeball.cluster.state.model.records import JobState
+from timeball.cluster.state.model.sizes import KEPT_RECORD, kept_bytes
+from timeball.cluster.state.schema.limits import TRIM_STEP
+from timeball.cluster.state.schema.operations import (
     Advance,
     AdvanceTimetables,
     CancelJobs,
@@ -27,8 +29,6 @@ from timeball.cluster.state.operations import (
     Timetable,
     encode_entry,
 )
-from timeball.cluster.state.records import JobState
-from timeball.cluster.state.sizes import KEPT_RECORD, kept_bytes
 
 
 def done(log, **job):

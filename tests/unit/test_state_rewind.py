@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from timeball.cluster.dispatch import catchup
-from timeball.cluster.state.created import CreateStatus
+from timeball.cluster.dispatch.recurring import catchup
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.operations import (
+from timeball.cluster.state.model.records import ExecutionState, JobState
+from timeball.cluster.state.schema.create_result import CreateStatus
+from timeball.cluster.state.schema.operations import (
     AdvanceTimetables,
     Change,
     ConfigureQueue,
@@ -28,8 +29,7 @@ from timeball.cluster.state.operations import (
     UpdateJob,
     encode_entry,
 )
-from timeball.cluster.state.queue_settings import QueueChange, RateLimit
-from timeball.cluster.state.records import ExecutionState, JobState
+from timeball.cluster.state.schema.queue_settings import QueueChange, RateLimit
 
 MINUTE_MS = 60_000
 HOUR_MS = 60 * MINUTE_MS

@@ -7,9 +7,9 @@ import gc
 import msgspec
 import pytest
 
-from timeball.cluster.state import snapshot
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.operations import (
+from timeball.cluster.state.model.records import ExecutionState
+from timeball.cluster.state.schema.operations import (
     Advance,
     AdvanceTimetables,
     Cron,
@@ -19,7 +19,7 @@ from timeball.cluster.state.operations import (
     NewJob,
     Timetable,
 )
-from timeball.cluster.state.records import ExecutionState
+from timeball.cluster.state.snapshot import writer as snapshot
 
 
 @pytest.fixture

@@ -6,9 +6,10 @@ from collections import Counter
 
 import pytest
 
-from timeball.cluster.state.jitter import jitter_offset
-from timeball.cluster.state.limits import LEDGER_KEPT
-from timeball.cluster.state.operations import (
+from timeball.cluster.state.model.jitter import jitter_offset
+from timeball.cluster.state.model.records import ExecutionState, FateKind, JobState, Origin
+from timeball.cluster.state.schema.limits import LEDGER_KEPT
+from timeball.cluster.state.schema.operations import (
     Advance,
     AdvanceTimetables,
     BackfillJob,
@@ -26,8 +27,7 @@ from timeball.cluster.state.operations import (
     TriggerJob,
     UpdateJob,
 )
-from timeball.cluster.state.records import ExecutionState, FateKind, JobState, Origin
-from timeball.cluster.state.verdicts import (
+from timeball.cluster.state.schema.results import (
     Backfilled,
     ChangeStatus,
     Moved,

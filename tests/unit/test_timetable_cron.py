@@ -6,8 +6,9 @@ import datetime
 
 import pytest
 
-from timeball.cluster.dispatch import cron_times, rules
-from timeball.cluster.dispatch.timetable import (
+from timeball.cluster.schedule import rules
+from timeball.cluster.schedule.cron import fire_times as cron_times
+from timeball.cluster.schedule.timetable import (
     LAST_INSTANT_MS,
     TimetableError,
     count_between,
@@ -17,8 +18,8 @@ from timeball.cluster.dispatch.timetable import (
     validate,
     walk,
 )
-from timeball.cluster.dispatch.zones import Stretch, Zone
-from timeball.cluster.state.operations import Cron, Timetable
+from timeball.cluster.schedule.zones import Stretch, Zone
+from timeball.cluster.state.schema.operations import Cron, Timetable
 
 NEW_YORK = "America/New_York"
 

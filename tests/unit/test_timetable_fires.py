@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import datetime
 
-from timeball.cluster.dispatch.fires import EXCLUDED_SHOWN, Fire, explain_fires
-from timeball.cluster.dispatch.timetable import next_fires
-from timeball.cluster.state.operations import Cron, Dates, Every, Timetable, Window
+from timeball.cluster.schedule.explain import EXCLUDED_SHOWN, Fire, explain_fires
+from timeball.cluster.schedule.timetable import next_fires
+from timeball.cluster.state.schema.operations import Cron, Dates, Every, Timetable, Window
 
 NEW_YORK = "America/New_York"
 HOUR = 3_600_000

@@ -9,16 +9,16 @@ from typing import Any
 
 import pytest
 
-from timeball.cluster.dispatch import exclusions as exclusions_module
-from timeball.cluster.dispatch import rules as rules_module
-from timeball.cluster.dispatch import timetable as timetable_module
-from timeball.cluster.dispatch.exclusions import MOST_DATES
-from timeball.cluster.dispatch.rules import (
+from timeball.cluster.schedule import exclusions as exclusions_module
+from timeball.cluster.schedule import rules as rules_module
+from timeball.cluster.schedule import timetable as timetable_module
+from timeball.cluster.schedule.exclusions import MOST_DATES
+from timeball.cluster.schedule.rules import (
     LONGEST_INTERVAL_MS,
     MOST_AT_TIMES,
     SHORTEST_INTERVAL_MS,
 )
-from timeball.cluster.dispatch.timetable import (
+from timeball.cluster.schedule.timetable import (
     LAST_INSTANT_MS,
     MOST_LOOKS,
     TimetableError,
@@ -31,13 +31,13 @@ from timeball.cluster.dispatch.timetable import (
     walk,
     walk_far,
 )
-from timeball.cluster.dispatch.validation import (
+from timeball.cluster.schedule.validation import (
     LAST_UNTIL_MS,
     LONGEST_JITTER_MS,
     MOST_EXCLUSIONS,
     MOST_RULES,
 )
-from timeball.cluster.state.operations import At, Cron, Dates, Every, Timetable, Window
+from timeball.cluster.state.schema.operations import At, Cron, Dates, Every, Timetable, Window
 
 SECOND, MINUTE, HOUR, DAY = 1_000, 60_000, 3_600_000, 86_400_000
 FOREVER = (datetime.date(2026, 1, 1).toordinal(), datetime.date(9999, 12, 31).toordinal())

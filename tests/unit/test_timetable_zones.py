@@ -10,11 +10,11 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from timeball.cluster.dispatch import rules
 from timeball.cluster.dispatch.errors import TimetableError
-from timeball.cluster.dispatch.timetable import first_after, next_fires, validate
-from timeball.cluster.dispatch.zones import Stretch, Zone, data_version, zone, zone_names
-from timeball.cluster.state.operations import Cron, Dates, Every, Timetable, Window
+from timeball.cluster.schedule import rules
+from timeball.cluster.schedule.timetable import first_after, next_fires, validate
+from timeball.cluster.schedule.zones import Stretch, Zone, data_version, zone, zone_names
+from timeball.cluster.state.schema.operations import Cron, Dates, Every, Timetable, Window
 
 
 def seconds(text: str) -> int:

@@ -11,16 +11,16 @@ from pathlib import Path
 import pytest
 
 from timeball.cluster import state
-from timeball.cluster.state.diagram import render_mermaid
-from timeball.cluster.state.operations import RetryPolicy
-from timeball.cluster.state.records import Execution, ExecutionState, Job
-from timeball.cluster.state.transitions import (
+from timeball.cluster.state.model.diagram import render_mermaid
+from timeball.cluster.state.model.records import Execution, ExecutionState, Job
+from timeball.cluster.state.model.transitions import (
     TERMINAL,
     TRANSITIONS,
     Event,
     IllegalTransitionError,
     move,
 )
+from timeball.cluster.state.schema.operations import RetryPolicy
 
 ROOT = Path(__file__).parents[2]
 
@@ -63,7 +63,7 @@ def test_every_event_of_a_state_with_two_targets_says_which_in_its_guard():
 def test_the_diagram_in_the_docs_is_drawn_from_the_table():
     page = (ROOT / "docs" / "state-diagram.md").read_text()
     (diagram,) = re.findall(r"```mermaid\n(.*?)```", page, re.DOTALL)
-    assert diagram == render_mermaid(), "run python -m timeball.cluster.state.diagram"
+    assert diagram == render_mermaid(), "run python -m timeball.cluster.state.model.diagram"
 
 
 def test_the_diagram_is_drawn_by_the_command_that_the_docs_name():

@@ -42,7 +42,7 @@ def test_only_the_kinds_that_are_asked_for_strike() -> None:
 def test_pauses_and_freezes_lie_on_either_side_of_an_election() -> None:
     """Shorter than the shortest election timeout, longer than the fallback and a lease."""
     from timeball.bench.chaos import load
-    from timeball.cluster.raft.settings import RaftSettings
+    from timeball.cluster.raft.config import RaftSettings
 
     settings = RaftSettings()
     longest = max(settings.leader_fallback_s, settings.election_max_s, load.LEASE_MS / 1000)

@@ -10,7 +10,7 @@ import pytest
 import pytest_asyncio
 
 from timeball.bench.chaos.proxy import CLEAR, HOST, REFUSED, SILENT, Links, Rule, Way
-from timeball.cluster.localcluster import free_ports
+from timeball.cluster.dev.local_cluster import free_ports
 
 
 class Echo:

@@ -14,7 +14,7 @@ from timeball.bench.chaos.proxied import ProxiedCluster
 from timeball.bench.chaos.report import render, summarise
 from timeball.bench.chaos.storm import Round
 from timeball.bench.checkers import Finding, Violation
-from timeball.cluster.settings import load_settings
+from timeball.cluster.config import load_settings
 
 
 def round_of(number: int, gaps: list[Gap], *violations: Violation) -> Round:

@@ -22,8 +22,8 @@ from timeball.bench.history import (
 from timeball.bench.timetables.reference import PERIODS_MS, ZONES, beats, timetables
 from timeball.bench.timetables.strikes import BEFORE_MS, strikes
 from timeball.client import messages
-from timeball.cluster.dispatch.timetable import next_fires
-from timeball.cluster.state.operations import Cron, Every, Timetable
+from timeball.cluster.schedule.timetable import next_fires
+from timeball.cluster.state.schema.operations import Cron, Every, Timetable
 
 T0 = 1_764_480_000_000
 """A full minute, epoch milliseconds."""

@@ -10,10 +10,10 @@ from collections.abc import Callable
 import pytest
 
 from timeball.cluster.dispatch.dispatcher import ClaimRequest, Dispatcher
-from timeball.cluster.dispatch.seams import DispatchSettings, Instruments
+from timeball.cluster.dispatch.interfaces import DispatchSettings, Instruments
 from timeball.cluster.raft.errors import NotLeader, OutcomeUnknown
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.operations import (
+from timeball.cluster.state.schema.operations import (
     CancelJobs,
     ClusterSettings,
     CreateJobs,

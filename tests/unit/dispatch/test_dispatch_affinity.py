@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from timeball.cluster.dispatch.errors import TooManyClaims
-from timeball.cluster.state.operations import Change, Claim, NewJob, Options, UpdateJob
+from timeball.cluster.state.schema.operations import Change, Claim, NewJob, Options, UpdateJob
 
 SECOND = 1_000
 
@@ -175,7 +175,7 @@ class Model:
 async def test_claims_and_work_meet_as_two_plain_lists_would(
     world, seed, offers_scanned, monkeypatch
 ) -> None:
-    monkeypatch.setattr("timeball.cluster.dispatch.waiting.OFFERS_SCANNED", offers_scanned)
+    monkeypatch.setattr("timeball.cluster.dispatch.claims.waiters.OFFERS_SCANNED", offers_scanned)
     rng = Random(seed)
     await world.lead(2, lead_ms=0, lead_span_ms=0)
     model = Model()

@@ -7,11 +7,12 @@ import random
 
 import pytest
 
-from timeball.cluster.dispatch.lone_claims import KEEP_LAST_MS
-from timeball.cluster.dispatch.seams import DispatchSettings
+from timeball.cluster.dispatch.claims.lone_claims import KEEP_LAST_MS
+from timeball.cluster.dispatch.interfaces import DispatchSettings
 from timeball.cluster.raft.errors import OutcomeUnknown, Overloaded
-from timeball.cluster.state.limits import MAX_LEAD_MS
-from timeball.cluster.state.operations import (
+from timeball.cluster.state.model.records import ExecutionState, Outcome
+from timeball.cluster.state.schema.limits import MAX_LEAD_MS
+from timeball.cluster.state.schema.operations import (
     Claim,
     ConfigureQueue,
     NewJob,
@@ -19,8 +20,7 @@ from timeball.cluster.state.operations import (
     Succeed,
     Success,
 )
-from timeball.cluster.state.queue_settings import QueueChange, RateLimit
-from timeball.cluster.state.records import ExecutionState, Outcome
+from timeball.cluster.state.schema.queue_settings import QueueChange, RateLimit
 
 SCHEDULED, LEASED = ExecutionState.SCHEDULED, ExecutionState.LEASED
 

@@ -8,8 +8,8 @@ import pytest
 
 from timeball.cluster.dispatch.errors import NotServing, TooManyClaims
 from timeball.cluster.raft.errors import OutcomeUnknown, Overloaded
-from timeball.cluster.state.operations import Claim, CreateJobs, NewJob
-from timeball.cluster.state.records import ExecutionState, Outcome
+from timeball.cluster.state.model.records import ExecutionState, Outcome
+from timeball.cluster.state.schema.operations import Claim, CreateJobs, NewJob
 
 
 def claims_of(world):

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from timeball.cluster.raft.errors import Overloaded
-from timeball.cluster.state.operations import (
+from timeball.cluster.state.model.records import ExecutionState
+from timeball.cluster.state.schema.operations import (
     Change,
     ConfigureQueue,
     Every,
@@ -17,7 +18,6 @@ from timeball.cluster.state.operations import (
     Timetable,
     UpdateJob,
 )
-from timeball.cluster.state.records import ExecutionState
 
 SCHEDULED, SKIPPED = ExecutionState.SCHEDULED, ExecutionState.SKIPPED
 SECOND = 1_000

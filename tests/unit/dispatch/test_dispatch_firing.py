@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import random
 
-from timeball.cluster.state.operations import Claim, NewJob, RetryPolicy
-from timeball.cluster.state.records import ExecutionState
+from timeball.cluster.state.model.records import ExecutionState
+from timeball.cluster.state.schema.operations import Claim, NewJob, RetryPolicy
 
 
 def names(grants):

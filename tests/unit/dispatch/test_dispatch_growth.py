@@ -1,7 +1,7 @@
 """Dispatch with many queues, offers, sets of requirements and keys."""
 
-from timeball.cluster.state.operations import Claim, ConfigureQueue, NewJob, Options
-from timeball.cluster.state.queue_settings import QueueChange
+from timeball.cluster.state.schema.operations import Claim, ConfigureQueue, NewJob, Options
+from timeball.cluster.state.schema.queue_settings import QueueChange
 
 
 def job(queue="q", *, priority=5, **options):

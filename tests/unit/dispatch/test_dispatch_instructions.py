@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from timeball.cluster.raft.errors import Overloaded
-from timeball.cluster.state.operations import InstructWorker
+from timeball.cluster.state.schema.operations import InstructWorker
 
 
 async def tell(world, worker="w", instruction="quiet"):

@@ -6,9 +6,9 @@ import pytest
 
 from timeball.cluster.dispatch.errors import NotServing
 from timeball.cluster.raft.errors import Overloaded
-from timeball.cluster.state.operations import Expire, Fail, Failure, NewJob, Release, Start
-from timeball.cluster.state.records import ExecutionState, Outcome
-from timeball.cluster.state.verdicts import Verdict
+from timeball.cluster.state.model.records import ExecutionState, Outcome
+from timeball.cluster.state.schema.operations import Expire, Fail, Failure, NewJob, Release, Start
+from timeball.cluster.state.schema.results import Verdict
 
 
 async def held(world, **rest):

@@ -8,9 +8,9 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from timeball.cluster.dispatch import rules
-from timeball.cluster.dispatch.timetable import first_after
-from timeball.cluster.state.operations import AdvanceTimetables, Cron, NewJob, Timetable
+from timeball.cluster.schedule import rules
+from timeball.cluster.schedule.timetable import first_after
+from timeball.cluster.state.schema.operations import AdvanceTimetables, Cron, NewJob, Timetable
 
 MINUTE = 60_000
 HOUR = 60 * MINUTE

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from timeball.cluster.state.operations import (
+from timeball.cluster.state.schema.operations import (
     AdvanceTimetables,
     BackfillJob,
     Change,

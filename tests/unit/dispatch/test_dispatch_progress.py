@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from timeball.cluster.raft.errors import Overloaded
-from timeball.cluster.state.operations import NewJob, ReportProgress
+from timeball.cluster.state.schema.operations import NewJob, ReportProgress
 
 
 async def held(world, count=1, **rest):

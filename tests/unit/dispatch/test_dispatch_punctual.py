@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from timeball.cluster.dispatch.punctual import PunctualTimers
+from timeball.cluster.runtime.aligned_timers import PunctualTimers
 
 MS = 1_000_000
 CLOSE_NS = 20_000

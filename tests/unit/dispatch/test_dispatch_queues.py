@@ -8,7 +8,9 @@ import random
 import pytest
 
 from timeball.cluster.raft.errors import Overloaded
-from timeball.cluster.state.operations import (
+from timeball.cluster.state.apply.queues import rate_room
+from timeball.cluster.state.model.records import ExecutionState
+from timeball.cluster.state.schema.operations import (
     CancelJobs,
     Change,
     Claim,
@@ -23,9 +25,7 @@ from timeball.cluster.state.operations import (
     Success,
     UpdateJob,
 )
-from timeball.cluster.state.queue_settings import QueueChange, RateLimit
-from timeball.cluster.state.queues import rate_room
-from timeball.cluster.state.records import ExecutionState
+from timeball.cluster.state.schema.queue_settings import QueueChange, RateLimit
 
 OPTIONS = [
     *(None, Options("a"), Options("a"), Options("b"), Options("c")),

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from timeball.cluster.dispatch.dispatcher import ClaimRequest
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.operations import RaiseLevel, RetryPolicy
-from timeball.cluster.state.records import ExecutionState, Outcome
+from timeball.cluster.state.model.records import ExecutionState, Outcome
+from timeball.cluster.state.schema.operations import RaiseLevel, RetryPolicy
 
 
 async def reserve(world, **options):

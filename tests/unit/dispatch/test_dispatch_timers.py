@@ -7,7 +7,8 @@ from collections import Counter
 
 import pytest
 
-from timeball.cluster.state.operations import (
+from timeball.cluster.state.model.records import ExecutionState
+from timeball.cluster.state.schema.operations import (
     CancelJobs,
     Claim,
     ClusterSettings,
@@ -17,8 +18,7 @@ from timeball.cluster.state.operations import (
     RetryPolicy,
     Timetable,
 )
-from timeball.cluster.state.records import ExecutionState
-from timeball.cluster.state.verdicts import CancelStatus
+from timeball.cluster.state.schema.results import CancelStatus
 
 HOUR_MS = 3_600_000
 STEP, PER_ENTRY = 1_000, 375

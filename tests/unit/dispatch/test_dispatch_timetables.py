@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from timeball.cluster.dispatch import catchup, rules
-from timeball.cluster.dispatch.timetable import LAST_INSTANT_MS, first_after
+from timeball.cluster.dispatch.recurring import catchup
 from timeball.cluster.raft.errors import Overloaded
-from timeball.cluster.state.operations import (
+from timeball.cluster.schedule import rules
+from timeball.cluster.schedule.timetable import LAST_INSTANT_MS, first_after
+from timeball.cluster.state.model.records import Execution, ExecutionState, Job, Recurrence
+from timeball.cluster.state.schema.operations import (
     AdvanceTimetables,
     Change,
     ClusterSettings,
@@ -23,7 +25,6 @@ from timeball.cluster.state.operations import (
     UpdateJob,
     Window,
 )
-from timeball.cluster.state.records import Execution, ExecutionState, Job, Recurrence
 
 SECOND = 1_000
 MINUTE = 60_000

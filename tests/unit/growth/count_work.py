@@ -22,7 +22,7 @@ from leader import START_MS, make_leader  # noqa: E402
 from timeball.bench.growth.dimensions import DIMENSIONS  # noqa: E402
 from timeball.bench.growth.session import QUEUE, Session  # noqa: E402
 from timeball.client.testing.virtual_time import VirtualTime  # noqa: E402
-from timeball.cluster.http.exchange import Request  # noqa: E402
+from timeball.cluster.http.messages import Request  # noqa: E402
 
 
 class Lines:

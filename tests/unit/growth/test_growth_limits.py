@@ -5,10 +5,10 @@ import sys
 
 import pytest
 
-from timeball.cluster.state import limits
-from timeball.cluster.state.created import CreateStatus
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.operations import (
+from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema.create_result import CreateStatus
+from timeball.cluster.state.schema.operations import (
     CancelJobs,
     ConfigureQueue,
     InstructWorker,
@@ -16,8 +16,8 @@ from timeball.cluster.state.operations import (
     Options,
     RaiseLevel,
 )
-from timeball.cluster.state.queue_settings import ACTIVE, PAUSED, QueueChange
-from timeball.cluster.state.verdicts import ChangeStatus
+from timeball.cluster.state.schema.queue_settings import ACTIVE, PAUSED, QueueChange
+from timeball.cluster.state.schema.results import ChangeStatus
 
 
 def in_batches(numbers):
@@ -86,7 +86,7 @@ def test_the_sorted_names_follow_the_queues_and_survive_a_snapshot(log):
 
 def test_a_low_soft_limit_of_open_files_is_raised_to_the_hard_limit():
     program = (
-        "import resource; from timeball.cluster.open_files import raise_open_files_limit;"
+        "import resource; from timeball.cluster.runtime.open_files import raise_open_files_limit;"
         "resource.setrlimit(resource.RLIMIT_NOFILE, (64, 512));"
         "print(raise_open_files_limit(), resource.getrlimit(resource.RLIMIT_NOFILE))"
     )

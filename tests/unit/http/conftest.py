@@ -9,24 +9,24 @@ from typing import Any, NamedTuple
 import msgspec
 import pytest
 
-from timeball.cluster.dispatch.catchup import plan
+from timeball.cluster.api.app import Application
+from timeball.cluster.api.completion_waiters import Ends
+from timeball.cluster.api.endpoints.claims import Claims
+from timeball.cluster.api.endpoints.dead_letters import DeadLetters
+from timeball.cluster.api.endpoints.executions import Executions
+from timeball.cluster.api.endpoints.explain import Explanations
+from timeball.cluster.api.endpoints.job_updates import Changes
+from timeball.cluster.api.endpoints.jobs import Jobs
+from timeball.cluster.api.endpoints.queues import Queues
+from timeball.cluster.api.endpoints.triggers import Occurrences
+from timeball.cluster.api.endpoints.workers import Workers
+from timeball.cluster.api.forwarding.forwarder import Forwarder
+from timeball.cluster.api.services import Services
 from timeball.cluster.dispatch.dispatcher import Dispatcher
-from timeball.cluster.dispatch.promise import Promise
-from timeball.cluster.http.application import Application
-from timeball.cluster.http.changes import Changes
-from timeball.cluster.http.claims import Claims
-from timeball.cluster.http.dead import DeadLetters
-from timeball.cluster.http.exchange import Request
-from timeball.cluster.http.executions import Executions
-from timeball.cluster.http.explain import Explanations
-from timeball.cluster.http.forward import Forwarder
-from timeball.cluster.http.jobs import Jobs
-from timeball.cluster.http.occurrences import Occurrences
-from timeball.cluster.http.queues import Queues
-from timeball.cluster.http.services import Services
-from timeball.cluster.http.waiting import Ends
-from timeball.cluster.http.workers import Workers
-from timeball.cluster.state.operations import AdvanceTimetables
+from timeball.cluster.dispatch.recurring.catchup import plan
+from timeball.cluster.http.messages import Request
+from timeball.cluster.runtime.promise import Promise
+from timeball.cluster.state.schema.operations import AdvanceTimetables
 
 
 class Reply(NamedTuple):

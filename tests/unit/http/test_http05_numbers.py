@@ -12,9 +12,9 @@ from msgspec import inspect
 
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import Request
-from timeball.cluster.http import paging
-from timeball.cluster.http.codec import BodyDecoder
-from timeball.cluster.http.operations import OPERATIONS
+from timeball.cluster.api import query as paging
+from timeball.cluster.api.encoding.codec import BodyDecoder
+from timeball.cluster.api.operations import OPERATIONS
 
 LISTS = (inspect.ListType, inspect.VarTupleType)
 SLOT = "@"

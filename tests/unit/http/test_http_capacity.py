@@ -2,7 +2,7 @@
 
 
 async def test_the_limit_of_queues_is_named(desk, monkeypatch):
-    monkeypatch.setattr("timeball.cluster.state.limits.MAX_QUEUES", 1)
+    monkeypatch.setattr("timeball.cluster.state.schema.limits.MAX_QUEUES", 1)
     await desk.create(queue="a")
     reply = await desk.ask("POST", "/v1/jobs", {"queue": "b"})
     assert reply.status == 429

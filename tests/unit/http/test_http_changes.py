@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from timeball.cluster.state.operations import CancelJobs, Change, UpdateJob
+from timeball.cluster.state.schema.operations import CancelJobs, Change, UpdateJob
 
 MINUTE_MS = 60_000
 HOUR_MS = 60 * MINUTE_MS

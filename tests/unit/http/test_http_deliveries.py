@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from timeball.cluster.dispatch.leases import Lease
-from timeball.cluster.http.views import deliveries
-from timeball.cluster.state.operations import RetryPolicy
-from timeball.cluster.state.records import Execution, Job
-from timeball.cluster.state.usual import DEFAULT_POLICY
+from timeball.cluster.api.views.jobs import deliveries
+from timeball.cluster.dispatch.leases.tracker import Lease
+from timeball.cluster.state.model.records import Execution, Job
+from timeball.cluster.state.schema.defaults import DEFAULT_POLICY
+from timeball.cluster.state.schema.operations import RetryPolicy
 
 
 def test_each_delivery_has_its_own_time_and_policy() -> None:

@@ -5,7 +5,8 @@ from datetime import UTC, datetime
 
 import pytest
 
-from timeball.cluster.dispatch import cron, zones
+from timeball.cluster.schedule import zones
+from timeball.cluster.schedule.cron import expression as cron
 
 SECONDS = 1_900_000_000
 QUARTZ = {"type": "cron", "expression": "0 0 12 ? * 2-6"}

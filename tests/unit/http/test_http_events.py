@@ -12,14 +12,14 @@ import msgspec
 import pytest
 
 from timeball.client.messages import EventType
-from timeball.cluster.history import History
-from timeball.cluster.http.application import Application
-from timeball.cluster.http.event_views import TYPES
-from timeball.cluster.http.events import Events
-from timeball.cluster.http.exchange import Request, Response, StreamBroken
-from timeball.cluster.http.forward import Forwarder
+from timeball.cluster.api.app import Application
+from timeball.cluster.api.endpoints.events import Events
+from timeball.cluster.api.forwarding.forwarder import Forwarder
+from timeball.cluster.api.views.events import TYPES
+from timeball.cluster.event_log import History
+from timeball.cluster.http.messages import Request, Response, StreamBroken
 from timeball.cluster.raft.errors import NotCaughtUp
-from timeball.cluster.state.operations import NewJob
+from timeball.cluster.state.schema.operations import NewJob
 
 
 class Replica:

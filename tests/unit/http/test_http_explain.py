@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from timeball.cluster.state.jitter import jitter_offset
-from timeball.cluster.state.operations import ParkTimetables
+from timeball.cluster.state.model.jitter import jitter_offset
+from timeball.cluster.state.schema.operations import ParkTimetables
 
 MINUTE_MS = 60_000
 DAY_MS = 86_400_000

@@ -3,7 +3,7 @@
 import pytest
 
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.operations import (
+from timeball.cluster.state.schema.operations import (
     BackfillJob,
     Change,
     RaiseLevel,

@@ -12,9 +12,9 @@ import pytest
 from timeball.client import Client, DuplicateJob, Idempotency, KeyReused, errors
 from timeball.client.failover import Trouble
 from timeball.client.flow import NoReply, Pause, Reply, Send
-from timeball.cluster.http.exchange import Request
+from timeball.cluster.http.messages import Request
 from timeball.cluster.raft.errors import NotLeader, OutcomeUnknown
-from timeball.cluster.state.operations import CreateJobs
+from timeball.cluster.state.schema.operations import CreateJobs
 
 DAY_MS = 86_400_000
 UNIQUE = {"until": "job_ends"}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from timeball.cluster.state import listing
+from timeball.cluster.state import queries as listing
 
 
 async def pages(desk, path: str, name: str) -> tuple[list[str], int]:

@@ -5,7 +5,7 @@ import re
 import msgspec
 import pytest
 
-from timeball.cluster.http.openapi import build
+from timeball.cluster.api.openapi import build
 
 RAW = re.compile(
     r"Expected `|got `|Invalid (enum )?value|regex|\\A|\[A-Za-z|is malformed|truncated|Object "

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from timeball.client.errors import NotFound
-from timeball.cluster.http.exchange import Request
-from timeball.cluster.http.nouns import all_routes
-from timeball.cluster.http.routes import Router
+from timeball.cluster.api.router import Router
+from timeball.cluster.api.routes import all_routes
+from timeball.cluster.http.messages import Request
 from timeball.cluster.raft.errors import NotConfirmed
 
 MISSING = [

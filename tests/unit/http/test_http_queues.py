@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from timeball.cluster.state.operations import Options
+from timeball.cluster.state.schema.operations import Options
 
 QUEUE = "/v1/queues/mail"
 DEFAULTS = {
@@ -166,7 +166,7 @@ async def test_a_draining_queue_refuses_jobs_by_name_one_by_one(desk) -> None:
 
 
 async def test_as_many_queues_as_may_have_settings(desk, monkeypatch) -> None:
-    monkeypatch.setattr("timeball.cluster.state.limits.MAX_CONFIGURED_QUEUES", 0)
+    monkeypatch.setattr("timeball.cluster.state.schema.limits.MAX_CONFIGURED_QUEUES", 0)
     reply = await patch(desk, {"state": "paused"})
     assert (reply.status, reply.body["type"]) == (429, "urn:timeball:problem:overloaded")
 

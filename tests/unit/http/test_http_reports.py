@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from timeball.cluster.http.exchange import Request
-from timeball.cluster.http.executions import Executions
+from timeball.cluster.api.endpoints.executions import Executions
+from timeball.cluster.http.messages import Request
 
 NAMES_NOTHING = "no execution"
 

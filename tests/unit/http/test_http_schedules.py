@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from timeball.client import messages
-from timeball.cluster.http.schedule_views import show_timetable
-from timeball.cluster.http.schedules import read_schedule
+from timeball.cluster.api.parsing.schedules import read_schedule
+from timeball.cluster.api.views.schedules import show_timetable
 
 DAY_MS = 86_400_000
 DEFAULTS = {

@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
-from timeball.cluster.http import waiting
-from timeball.cluster.http.preferences import preferred_wait_s
-from timeball.cluster.http.waiting import Ends
-from timeball.cluster.state.operations import CancelJobs, Change, UpdateJob
+from timeball.cluster.api import completion_waiters as waiting
+from timeball.cluster.api.completion_waiters import Ends
+from timeball.cluster.api.prefer import preferred_wait_s
+from timeball.cluster.state.schema.operations import CancelJobs, Change, UpdateJob
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from timeball.cluster.state import limits
+from timeball.cluster.state.schema import limits
 
 WORKER = "/v1/workers/w%2F1"
 NOTHING = {"name": "w/1", "instruction": None, "instructed_at": None, "applied_index": 7}

@@ -13,15 +13,15 @@ from click.testing import CliRunner
 
 from timeball.client.cli.group import main
 from timeball.client.errors import InvalidRequest, MethodNotAllowed
-from timeball.cluster.http import idempotency
-from timeball.cluster.http.codec import BodyDecoder
-from timeball.cluster.http.description import OF_A_KIND, Operation
-from timeball.cluster.http.exchange import Request
-from timeball.cluster.http.nouns import all_routes
-from timeball.cluster.http.openapi import build, document
-from timeball.cluster.http.operations import FRESHNESS, OPERATIONS, PATHS
-from timeball.cluster.http.paging import read_query
-from timeball.cluster.http.routes import Route
+from timeball.cluster.api import idempotency
+from timeball.cluster.api.encoding.codec import BodyDecoder
+from timeball.cluster.api.openapi import build, document
+from timeball.cluster.api.operations import FRESHNESS, OPERATIONS, PATHS
+from timeball.cluster.api.query import read_query
+from timeball.cluster.api.router import Route
+from timeball.cluster.api.routes import all_routes
+from timeball.cluster.api.spec import OF_A_KIND, Operation
+from timeball.cluster.http.messages import Request
 from timeball.cluster.state.machine import StateMachine
 
 PROTOCOL = (Path(__file__).resolve().parents[3] / "docs" / "protocol.md").read_text("utf-8")

@@ -1,0 +1,1 @@
+"""The REST API: the request pipeline and its endpoints."""

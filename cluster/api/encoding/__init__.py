@@ -1,0 +1,1 @@
+"""Wire encodings: JSON and MessagePack, ids, timestamps and payloads."""

@@ -1,0 +1,130 @@
+"""What is wrong with a body that no decoder takes: the field to blame, and why."""
+
+from __future__ import annotations
+
+import codecs
+import json
+from datetime import datetime
+from typing import Any
+
+import msgspec
+
+from timeball.client.errors import InvalidRequest, TooLarge
+from timeball.client.messages import MAX_BATCH, MAX_PAYLOAD_BYTES, NAME_RULE, FieldError
+from timeball.client.messages.validation import MAX_FIELD, explain, explain_json
+from timeball.client.messages.warnings import INSTANT_FIELDS
+from timeball.cluster.api.encoding.payloads import MAX_DEPTH
+from timeball.cluster.http.messages import Form
+
+_BATCHES = ("jobs", "items", "execution_ids")
+_UNKNOWN = "unknown field"
+_OPAQUE = ("payload", "result", "progress")
+
+
+def repaired(body: bytes, form: Form) -> bytes:
+    """Return a body without a byte order mark, and with timestamps in time fields as text."""
+    if form == "json":
+        return body.removeprefix(codecs.BOM_UTF8)
+    document = _untyped(body, form)
+    try:
+        changed = _with_text_instants(document, "")
+        return body if changed == document else msgspec.msgpack.encode(changed)
+    except RecursionError:
+        return body
+
+
+def _with_text_instants(value: Any, name: str) -> Any:
+    if isinstance(value, datetime) and name in INSTANT_FIELDS:
+        return value.isoformat()
+    if isinstance(value, list):
+        return [_with_text_instants(item, name) for item in value]
+    if isinstance(value, dict) and name not in _OPAQUE:
+        return {key: _with_text_instants(item, key) for key, item in value.items()}
+    return value
+
+
+def refusal(error: msgspec.ValidationError, kind: Any, body: bytes, form: Form) -> InvalidRequest:
+    """Explain a body that is well-formed but is not a `kind`."""
+    field, detail = explain(error, kind, _untyped(body, form))
+    field = field or "body"
+    if field in _BATCHES and f"length <= {MAX_BATCH}" in str(error):
+        return TooLarge.at(field, f"more than {MAX_BATCH} items; split them into several requests")
+    if detail.startswith(_UNKNOWN):  # programs compare the entry; people read the detail
+        return InvalidRequest(f"{field}: {detail}", errors=[FieldError(field, _UNKNOWN)])
+    if field == "queue" or field.endswith(".queue"):
+        detail = detail.replace("a string of at most 64 characters", NAME_RULE)
+    return InvalidRequest.at(field, detail)
+
+
+def malformed(body: bytes, form: Form, detail: str) -> InvalidRequest:
+    """Explain a body that is not well-formed; name the field if the rest can be read."""
+    is_text = "utf-8" in detail.lower()
+    field = _damaged_field(body, form) if is_text or form == "json" else ""
+    if form == "json":
+        if not field and len(body) <= MAX_PAYLOAD_BYTES:
+            field = _constant_field(body)
+        return InvalidRequest.at(field or "body", explain_json(body))
+    if is_text:
+        return InvalidRequest.at(field or "body", "a string is not valid UTF-8; send bytes as bin")
+    return InvalidRequest.at(
+        "body", "not one complete MessagePack value; for JSON set Content-Type: application/json"
+    )
+
+
+def _untyped(body: bytes, form: Form) -> Any:
+    try:
+        return msgspec.json.decode(body) if form == "json" else msgspec.msgpack.decode(body)
+    except (msgspec.DecodeError, RecursionError):
+        return msgspec.UNSET
+
+
+class _Constant(str):
+    """NaN or an infinity, which JSON does not have but many write."""
+
+    __slots__ = ()
+
+
+def _constant_field(body: bytes) -> str:
+    """The field that holds NaN or an infinity; empty if that is not what is wrong."""
+    try:
+        document = json.loads(body, parse_constant=_Constant)
+    except (ValueError, RecursionError):
+        return ""
+    within: list[tuple[str, Any]] = [("", document)]
+    while within:
+        path, part = within.pop()
+        if isinstance(part, _Constant):
+            return path[:MAX_FIELD]
+        if isinstance(part, dict):
+            within += [(f"{path}.{name}".removeprefix("."), inner) for name, inner in part.items()]
+        elif isinstance(part, list):
+            within += [(f"{path}[{place}]", inner) for place, inner in enumerate(part)]
+    return ""
+
+
+def _damaged_field(body: bytes, form: Form) -> str:
+    decode: Any = msgspec.json.decode if form == "json" else msgspec.msgpack.decode
+    path = ""
+    raw = body
+    for _ in range(MAX_DEPTH):
+        parts = _split(raw, decode)
+        for name, part in parts:
+            try:
+                decode(part)
+            except (msgspec.DecodeError, RecursionError):
+                path += f".{name}" if isinstance(name, str) else f"[{name}]"
+                raw = bytes(part)
+                break
+        else:
+            break
+    return path.removeprefix(".")[:MAX_FIELD]
+
+
+def _split(raw: bytes, decode: Any) -> list[tuple[str | int, msgspec.Raw]]:
+    for shape in (dict[str, msgspec.Raw], list[msgspec.Raw]):
+        try:
+            found = decode(raw, type=shape)
+        except (msgspec.DecodeError, RecursionError):
+            continue
+        return list(found.items()) if isinstance(found, dict) else list(enumerate(found))
+    return []

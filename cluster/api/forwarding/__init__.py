@@ -1,0 +1,1 @@
+"""Forwards requests from a follower to the leader."""

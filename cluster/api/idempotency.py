@@ -1,0 +1,128 @@
+"""Administrative writes that take effect once for each request id (see `state.receipts`).
+
+Below feature level 2, and without a request id, each attempt is a request of its own. A response
+carries `Timeball-Idempotent` only if the guarantee holds, so a client knows what it can trust.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from hashlib import blake2b
+from typing import Generic, TypeVar
+
+import msgspec
+
+from timeball.client.errors import (
+    Conflict,
+    InvalidRequest,
+    KeyReused,
+    NotFound,
+    PreconditionFailed,
+)
+from timeball.cluster.api.parsing.preconditions import IF_MATCH, IF_NONE_MATCH
+from timeball.cluster.api.problems import problem_response
+from timeball.cluster.api.router import Route
+from timeball.cluster.api.services import Services
+from timeball.cluster.http.messages import (
+    APPLIED_INDEX,
+    Answered,
+    Request,
+    Response,
+    read_request_id,
+)
+from timeball.cluster.state.schema.feature_levels import SECOND_LEVEL
+from timeball.cluster.state.schema.operations import AdminOperation, Idempotent
+from timeball.cluster.state.schema.results import Recorded
+
+T = TypeVar("T")
+IDEMPOTENT = "Timeball-Idempotent"
+_REFUSALS = (Conflict, InvalidRequest, NotFound, PreconditionFailed)
+"""Errors that are a request's outcome; after the others the client tries again."""
+
+
+def idempotent_route(
+    services: Services, method: str, pattern: str, handler: Callable[[Request], Awaitable[Answered]]
+) -> Route:
+    """The route of a handler that proposes through a `Write`; it marks the responses."""
+
+    async def handle(request: Request) -> Answered | Response:
+        if not _request_id(services, request):
+            return await handler(request)
+        response: Answered | Response
+        try:
+            response = await handler(request)
+        except _REFUSALS as refusal:
+            response = problem_response(refusal, request.answer_form)
+            response.headers[APPLIED_INDEX] = str(services.applied_index)
+        response.headers[IDEMPOTENT] = "true"
+        return response
+
+    return Route(method=method, pattern=pattern, handler=handle, leader=True, write=True)
+
+
+class Write(Generic[T]):
+    """One attempt of a request whose operation has a verdict of type `T`."""
+
+    def __init__(self, services: Services, request: Request, verdict_type: type[T]) -> None:
+        self._services = services
+        self._request = request
+        self._verdict_type = verdict_type
+        self._request_id = _request_id(services, request)
+        self.context = ""
+        """What the response needs besides the verdict. Set it before `propose`; afterwards it is
+        that of the attempt that took effect."""
+
+    @property
+    def gets_receipt(self) -> bool:
+        """Whether the request has an id, and the cluster records receipts."""
+        return bool(self._request_id)
+
+    async def propose(self, operation: AdminOperation) -> T:
+        """The verdict of the operation, or that of an earlier attempt. Raises KeyReused."""
+        if not self._request_id:
+            verdict: T = await self._services.propose(operation)
+            return verdict
+        once = Idempotent(self._request_id, _fingerprint(self._request), operation, self.context)
+        return self._read(await self._services.propose(once))
+
+    async def run(self, attempt: Callable[[], Awaitable[T]]) -> T:
+        """Call `attempt`, which checks the state and then proposes, unless the outcome is known.
+
+        An earlier attempt may have changed what the checks look at. So a refusal stands only if
+        a leader that is known to be current has no receipt.
+        """
+        if not self._request_id:
+            return await attempt()
+        state = self._services.state
+        recorded = state.receipt(self._request_id)
+        if recorded is None:
+            try:
+                return await attempt()
+            except _REFUSALS:
+                await self._services.wait_until_fresh({"consistency": "strong"})
+                recorded = state.receipt(self._request_id)
+                if recorded is None:
+                    raise
+        return self._read(recorded)
+
+    def _read(self, recorded: Recorded) -> T:
+        if recorded.fingerprint != _fingerprint(self._request):
+            raise KeyReused.at(
+                "request_id",
+                f"request id {self._request_id!r} was already used with another method, path,"
+                " body or precondition; use a new id for each request",
+            )
+        self.context = recorded.context
+        return msgspec.msgpack.decode(recorded.verdict, type=self._verdict_type)
+
+
+def _request_id(services: Services, request: Request) -> str:
+    """The id under which the request gets a receipt; empty if it gets none."""
+    request_id = read_request_id(request)
+    return request_id if request_id and services.state.level >= SECOND_LEVEL else ""
+
+
+def _fingerprint(request: Request) -> bytes:
+    conditions = (request.headers.get(name, "") for name in (IF_MATCH, IF_NONE_MATCH))
+    head = "\n".join((request.method, request.path, *conditions, ""))
+    return blake2b(head.encode(errors="replace") + request.body, digest_size=8).digest()

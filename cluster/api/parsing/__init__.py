@@ -1,0 +1,1 @@
+"""Converts request messages to log operations."""

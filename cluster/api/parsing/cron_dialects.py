@@ -1,0 +1,238 @@
+"""Rewrites common spellings of cron expressions and zone names into the form that is logged.
+
+The log holds only what `cron_text` and `zones` read, which is the same in every release. Text
+that is already in that form stays as it is. Another scheduler's dialect is refused with its
+name and the equivalent here.
+"""
+
+from __future__ import annotations
+
+import re
+from functools import lru_cache
+
+from timeball.client.errors import InvalidRequest
+from timeball.client.messages.validation import suggestion
+from timeball.client.messages.warnings import named_days
+from timeball.cluster.dispatch.errors import TimetableError
+from timeball.cluster.schedule.cron.parser import NICKNAMES, read
+from timeball.cluster.schedule.zones import zone_names
+
+# fmt: off
+_MONTHS = (
+    "january", "february", "march", "april", "may", "june", "july", "august", "september",
+    "october", "november", "december",
+)
+# fmt: on
+_DAYS = ("sunday", "monday", "tuesday", "wednesday", "thursday", "friday", "saturday")
+_CYCLES = (range(60), range(60), range(24), range(1, 32), range(1, 13), range(7))
+"""The values of each field, from the second to the day of week."""
+_DAY_OF_MONTH, _MONTH, _DAY_OF_WEEK = 3, 4, 5
+_NAMES = {_MONTH: _MONTHS, _DAY_OF_WEEK: _DAYS}
+
+_SPAN = re.compile(r"(?:\*|(?P<first>\w+)(?:-(?P<last>\w+))?)(?:/(?P<step>[0-9]{1,2}))?", re.ASCII)
+_HASH = re.compile(r"\bH(?:\((\d+)-(\d+)\))?(/\d+)?(?!\w)")
+_OFFSET = re.compile(r"(?:UTC|GMT)?\s*([+-])([0-9]{1,2})(?::?([0-9]{2}))?", re.IGNORECASE)
+
+
+def canonical_expression(text: str, field: str) -> str:
+    """Return an expression as it is logged. Raises InvalidRequest for another dialect.
+
+    Any other fault is left to the validation of the schedule.
+    """
+    if _is_readable(text):
+        return text
+    tidy = re.sub(" ?, ?", ",", " ".join(text.removeprefix("\ufeff").split())).strip("'\"")
+    if hint := _dialect_hint(tidy):
+        raise InvalidRequest.at(field, hint)
+    fields = tidy.split()
+    if len(fields) > 5 and _is_command(fields[5]) and _is_readable(_rewritten(fields[:5])):
+        raise InvalidRequest.at(
+            field,
+            f"{fields[5]!r} is not a day of the week (0-7 or sun-sat); if this is a crontab line, "
+            f"leave out the command: {' '.join(fields[:5])!r}",
+        )
+    return _rewritten(fields) if len(fields) in (5, 6) else tidy
+
+
+def _is_command(word: str) -> bool:
+    """Whether a sixth field starts like a command and is no day of the week."""
+    starts_like_one = re.match(r"[A-Za-z_]{2}|[/~$.]", word) is not None
+    has_day_syntax = re.search(r"[#,]|/[0-9]", word) is not None
+    return starts_like_one and not has_day_syntax and not _is_readable(_rewritten([*"****", word]))
+
+
+def _rewritten(fields: list[str]) -> str:
+    any_weekday = fields[-1] in ("*", "?")
+    return " ".join(
+        ",".join(_item(item, position, any_weekday) for item in part.split(","))
+        for position, part in enumerate(fields, start=6 - len(fields))
+    )
+
+
+def canonical_zone(name: str, field: str) -> str:
+    """Return a zone's IANA name, in its own letter case. Raises InvalidRequest."""
+    if name in zone_names():
+        return name
+    folded = "_".join(name.lower().split())
+    known = _zones_by_folded_name()
+    if folded in known:
+        return known[folded]
+    if offset := _OFFSET.fullmatch(name.strip()):
+        sign, hours, minutes = offset[1], int(offset[2]), int(offset[3] or 0)
+        if not hours and not minutes:
+            return "UTC"
+        fixed = f"Etc/GMT{'-' if sign == '+' else '+'}{hours}"
+        detail = (
+            f"{name!r} is a UTC offset, whose sign POSIX and ISO 8601 read in opposite ways; name "
+            "a place, such as 'Europe/Berlin', to follow its daylight saving time"
+        )
+        if not minutes and fixed in zone_names():
+            side = "ahead of" if sign == "+" else "behind"
+            detail += f", or use {fixed!r} for always {hours} h {side} UTC"
+        raise InvalidRequest.at(field, detail)
+    cities = [zone for key, zone in known.items() if key.endswith(f"/{folded}")]
+    close = f" (did you mean {cities[0]!r}?)" if cities else ""
+    if not close and "/" in name:
+        close = suggestion(name, known.values())
+    raise InvalidRequest.at(
+        field,
+        f"{name!r} is not a known IANA time zone name{close}; use a name such as 'Europe/Berlin', "
+        "'America/New_York' or 'UTC'",
+    )
+
+
+@lru_cache(maxsize=1)
+def _zones_by_folded_name() -> dict[str, str]:
+    return {"z": "UTC"} | {name.lower(): name for name in sorted(zone_names())}
+
+
+@lru_cache(maxsize=1024)
+def _is_readable(text: str) -> bool:
+    try:
+        read(text, second="0")
+    except TimetableError:
+        return False
+    return True
+
+
+# --- spellings -------------------------------------------------------------------------------
+
+
+def _item(item: str, position: int, any_weekday: bool) -> str:
+    """Rewrite long names, a range that wraps around, and a step of one whole cycle."""
+    item = re.sub("[A-Za-z]{4,}", lambda word: _short_name(word[0], position), item)
+    span = _SPAN.fullmatch(item)
+    if span is None:
+        return item
+    cycle, step = _CYCLES[position], int(span["step"] or 1)
+    first = _value(span["first"], position) if span["first"] else cycle[0]
+    last = _value(span["last"], position) if span["last"] else None
+    if first is None or step == 0:
+        return item
+    if last is not None and first > last:
+        if position == _DAY_OF_MONTH and step > 1:  # where it lands depends on the month
+            return item
+        if step == 1 and first <= cycle[-1]:
+            return f"{_range(first, cycle[-1])},{_range(cycle[0], last)}"
+        values = [*range(first, cycle.stop), *range(cycle[0], last + 1)]
+        return ",".join(map(str, values[::step])) if step <= len(cycle) else item
+    # A day field without its leading * would change how the two day fields combine.
+    keeps_meaning = position != _DAY_OF_MONTH or any_weekday
+    whole = span["last"] is None or last == cycle[-1]
+    if step == len(cycle) and whole and keeps_meaning and item != "*/7":
+        return str(first)
+    return item
+
+
+def _range(first: int, last: int) -> str:
+    return str(first) if first == last else f"{first}-{last}"
+
+
+def _short_name(word: str, position: int) -> str:
+    for name in _NAMES.get(position, ()):
+        if name.startswith(word.lower()):
+            return word[:3]
+        if position == _DAY_OF_WEEK and word.lower() == f"{name}l":
+            return f"{word[:3]}L"
+    return word
+
+
+def _value(text: str, position: int) -> int | None:
+    cycle = _CYCLES[position]
+    for value, name in zip(cycle, _NAMES.get(position, ()), strict=False):
+        if text.lower() == name[:3]:
+            return value
+    valid = text.isdigit() and len(text) <= 2
+    if valid and (int(text) in cycle or (position == _DAY_OF_WEEK and int(text) == 7)):
+        return int(text)
+    return None
+
+
+# --- dialects --------------------------------------------------------------------------------
+
+
+def _dialect_hint(text: str) -> str:
+    """Name the dialect of an expression and give its equivalent; empty if none is recognised."""
+    fields = text.split()
+    if prefix := re.fullmatch(r"(CRON_TZ|TZ)=(\S+) ?(.*)", text):
+        return (
+            f"{prefix[1]}= is a prefix of crontab files and Go's robfig/cron; use the expression "
+            f"{prefix[3]!r} and set time_zone to {prefix[2]!r}"
+        )
+    if call := re.fullmatch(r"(cron|rate|at) ?\((.*)\)", text, re.IGNORECASE):
+        return f"{call[1]}(...) is AWS EventBridge syntax; {_aws_remedy(call[1].lower(), call[2])}"
+    if len(fields) == 6 and "?" in (fields[2], fields[4]):
+        remedy = _without_year(fields)
+        return f"this looks like an AWS EventBridge expression, which ends with a year; {remedy}"
+    if len(fields) == 7 and re.fullmatch(r"\*|[0-9]{4}\S*", fields[6]):
+        return (
+            f"this looks like a Quartz expression, which ends with a year; {_without_year(fields)}"
+        )
+    if len(fields) == 5 and _HASH.search(text):
+        fixed = " ".join(_without_hash(part, at) for at, part in enumerate(fields, start=1))
+        return (
+            f"H is Jenkins syntax; use {fixed!r}, and set jitter_ms to delay each job by its "
+            "own constant offset"
+        )
+    if f"@{text.lower()}" in NICKNAMES:
+        return f"{text!r} is systemd's spelling; use '@{text.lower()}'" + (
+            " for Sundays, or '0 0 * * mon' for Mondays" if text.lower() == "weekly" else ""
+        )
+    if len(fields) <= 4 and re.search(r"[0-9*]:[0-9]", text):
+        return (
+            "this looks like a systemd OnCalendar expression; write five fields (minute hour "
+            "day-of-month month day-of-week), such as '30 9 * * mon-fri'"
+        )
+    if len(fields) > 5 and re.search(r"[A-Za-z]/[A-Za-z]|\.[A-Za-z]", " ".join(fields[5:])):
+        return f"this looks like a crontab line; leave out the command: {' '.join(fields[:5])!r}"
+    return ""
+
+
+def _aws_remedy(kind: str, inner: str) -> str:
+    if kind == "at":
+        return f"use a schedule of type at, with the time {inner!r} and its offset"
+    if kind == "cron":
+        fields = inner.split()
+        return _without_year(fields) if len(fields) == 6 else f"use {inner!r}"
+    rate = re.fullmatch(r" ?([0-9]{1,9}) (minute|hour|day)s? ?", inner)
+    unit_ms = {"minute": 60_000, "hour": 3_600_000, "day": 86_400_000}
+    interval = f" {int(rate[1]) * unit_ms[rate[2]]}" if rate else ""
+    return f"use a schedule of type every, with interval_ms{interval}"
+
+
+def _without_year(fields: list[str]) -> str:
+    """Give the equivalent of an expression that ends with a year and counts Sunday as 1."""
+    *others, days, year = fields
+    days = "sat" if days.upper() == "L" else named_days(days, sunday=1) or days
+    bounds = "" if year == "*" else f", and limit it to {year} with start and until"
+    return f"use {' '.join([*others, days])!r}{bounds}"
+
+
+def _without_hash(part: str, position: int) -> str:
+    def replace(found: re.Match[str]) -> str:
+        first, last, step = found.groups()
+        if step:
+            return f"{first}-{last}{step}" if first else f"*{step}"
+        return first or str(_CYCLES[position][0])
+
+    return _HASH.sub(replace, part)

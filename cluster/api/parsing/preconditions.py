@@ -1,0 +1,127 @@
+"""Conditional requests (RFC 9110, section 13): the versions that a change may come upon.
+
+A job's entity tag is its version: `"3"`. By its name a job is tagged with its id too, `"17-3"`,
+for the name may have gone to another job meanwhile, whose versions count anew; `"3"` alone is
+understood there as well. A queue's settings are tagged with their version, too. Weak tags never
+match, as `If-Match` wants it.
+
+The response to a GET also shows what changes without the version, in one of two formats, so its tag
+ends with a hash of the body: `"3.9f86d081884c7d65"`. `If-Match` compares the version alone.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+
+import msgspec
+
+from timeball.client.errors import InvalidRequest
+from timeball.cluster.api.encoding.codec import encode
+from timeball.cluster.http.messages import Answered, Request
+from timeball.cluster.state.model.records import Job
+from timeball.cluster.state.schema.feature_levels import SECOND_LEVEL
+
+IF_MATCH = "if-match"
+IF_NONE_MATCH = "if-none-match"
+_TAG = re.compile(r'(?P<weak>W/)?"(?P<text>[^"\x00-\x20\x7f]*)"')
+_BODY_HASH = re.compile(r"\.[0-9a-f]{16}\Z")
+_SETTINGS = re.compile(r"0|[1-9]\d{0,15}", re.ASCII)
+_VERSION = re.compile(r"(?:(?P<job>[1-9]\d{0,15})-)?(?P<version>[1-9]\d{0,15})", re.ASCII)
+
+
+def etag_of(version: int) -> str:
+    """The entity tag of a job."""
+    return f'"{version}"'
+
+
+def named_etag_of(job: int, version: int) -> str:
+    """The entity tag of a job that was asked for by name."""
+    return f'"{job}-{version}"'
+
+
+def tagged(request: Request, view: object, etag: str, level: int) -> Answered:
+    """The response to a GET, with an entity tag that differs whenever its body does.
+
+    Below the second feature level the leader may be of a release that knows plain tags only.
+    """
+    if level >= SECOND_LEVEL:
+        digest = hashlib.blake2b(encode(view, request.answer_form), digest_size=8).hexdigest()
+        etag = f'{etag[:-1]}.{digest}"'
+    return Answered(view, headers={"ETag": etag})
+
+
+class Condition(msgspec.Struct, frozen=True):
+    """What `If-Match` asks for: any version of an existing job, or one of those tagged."""
+
+    tags: tuple[str, ...] | None
+    """Strong tags, without the hash of a body; None: any."""
+
+    def version_of(self, job: Job, *, named: bool = False) -> int | None:
+        """The version at which to change the job: 0 for any, None if no tag can be of it.
+
+        What is returned need not be the version of `job`: whether it still holds when the change
+        comes is for the log to say.
+        """
+        if self.tags is None:
+            return 0
+        versions: list[int] = []
+        for tag in self.tags:
+            found = _VERSION.fullmatch(tag)
+            if found is None or (found["job"] is not None and not named):
+                continue
+            if found["job"] in (None, str(job.id)):
+                versions.append(int(found["version"]))
+        if job.version in versions:
+            return job.version
+        return versions[0] if versions else None
+
+    def version_among(self, present: int) -> int | None:
+        """The version at which to change settings of a queue, which are at `present`: -1 for
+        any, None if no tag can be of them. The default is at version 0."""
+        if self.tags is None:
+            return -1
+        versions = [int(tag) for tag in self.tags if _SETTINGS.fullmatch(tag)]
+        if present in versions:
+            return present
+        return versions[0] if versions else None
+
+
+def read_if_match(request: Request) -> Condition | None:
+    """The condition of a change; None when there is none. Raises InvalidRequest."""
+    text = request.headers.get(IF_MATCH)
+    if text is None:
+        return None
+    return Condition(None if text == "*" else tuple(_strong_tags(text)))
+
+
+def read_if_none_match(request: Request) -> bool:
+    """Whether nothing may be there yet: `If-None-Match: *`, which is all that is understood."""
+    text = request.headers.get(IF_NONE_MATCH)
+    if text is not None and text != "*":
+        raise InvalidRequest.at(IF_NONE_MATCH, "expected `*`: nothing else is understood here")
+    return text is not None
+
+
+def refuse_conditions(request: Request, *names: str) -> None:
+    """Raise InvalidRequest for a condition that would be ignored."""
+    for name in names or (IF_MATCH, IF_NONE_MATCH):
+        if name in request.headers:
+            raise InvalidRequest.at(name, "this request can not be made conditional so")
+
+
+def _strong_tags(text: str) -> list[str]:
+    expected = 'expected `*`, or entity tags such as "3", "4"'
+    tags: list[str] = []
+    rest = text.lstrip(" \t,")
+    while rest:
+        found = _TAG.match(rest)
+        if found is None:
+            raise InvalidRequest.at(IF_MATCH, expected)
+        if not found["weak"]:
+            tags.append(_BODY_HASH.sub("", found["text"]))
+        rest = rest[found.end() :].lstrip(" \t")
+        if rest and not rest.startswith(","):
+            raise InvalidRequest.at(IF_MATCH, expected)
+        rest = rest.lstrip(" \t,")
+    return tags

@@ -1,0 +1,1 @@
+"""Converts state records to response messages."""

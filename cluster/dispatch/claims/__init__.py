@@ -1,0 +1,1 @@
+"""Matches long-polling claims with ready executions."""

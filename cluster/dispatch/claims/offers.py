@@ -1,0 +1,106 @@
+"""Finds the next claim to serve in a queue whose claims offer many different sets of tags.
+
+Asking every offer whether it has work would cost each claim the number of offers. This index
+looks only at claims that can have work. A claim that can take a ready set of requirements
+
+- either joined the line after the set got work: it is then still `_unchecked`;
+- or was in line by then: the set is then in `_heap`, under the place of the first claim that
+  satisfies it, and moves on to the next such claim when that one leaves.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Collection, Iterable
+from heapq import heappop, heappush
+from typing import TYPE_CHECKING, TypeAlias
+
+from timeball.cluster.state.model.records import Execution
+from timeball.wheel import ReadySets
+
+if TYPE_CHECKING:
+    from timeball.cluster.dispatch.claims.waiters import Waiter
+
+_Tags: TypeAlias = tuple[str, ...]
+_Line: TypeAlias = "OrderedDict[Waiter, None]"
+
+
+class OfferIndex:
+    """The waiting claims of one queue, by the tags that they offer."""
+
+    def __init__(self, waiters: Iterable[Waiter]) -> None:
+        """`waiters` come in the order of their places."""
+        self.line: _Line = OrderedDict()
+        """All of them, in order."""
+        self._by_tag: dict[str, _Line] = {}
+        self._unchecked: _Line = OrderedDict()
+        self._heap: list[tuple[int, _Tags]] = []
+        self._matches: dict[_Tags, tuple[int, Waiter]] = {}
+        """The place and claim of each set's valid entry in the heap."""
+        for waiter in waiters:
+            self.join(waiter, first=False)
+
+    def join(self, waiter: Waiter, *, first: bool) -> None:
+        """Add a claim behind all others, or before them."""
+        lines = [self._by_tag.setdefault(tag, OrderedDict()) for tag in waiter.request.offered]
+        for line in (self.line, self._unchecked, *lines):
+            line[waiter] = None
+            if first:
+                line.move_to_end(waiter, last=False)
+
+    def leave(self, waiter: Waiter) -> None:
+        """Remove a claim."""
+        del self.line[waiter]
+        self._unchecked.pop(waiter, None)
+        for tag in waiter.request.offered:
+            line = self._by_tag[tag]
+            del line[waiter]
+            if not line:
+                del self._by_tag[tag]
+
+    def candidates(self, requires: Iterable[str]) -> Iterable[Waiter]:
+        """In order, the claims that offer the rarest of these tags: no other can offer all."""
+        lines: list[Collection[Waiter]] = [self._by_tag.get(tag, ()) for tag in requires]
+        return min(lines, key=len, default=self.line)
+
+    def first(self, ready: ReadySets[Execution]) -> Waiter | None:
+        """The first claim in line that can take something; the line is not empty."""
+        if ready.holds(()):
+            return next(iter(self.line))
+        for requires in ready.take_arrivals():
+            self._match(requires, ready)
+        matched = self._first_matched(ready)
+        while self._unchecked:
+            waiter = next(iter(self._unchecked))
+            if matched is not None and matched.place <= waiter.place:
+                break
+            if ready.has(waiter.request.offered):
+                return waiter
+            del self._unchecked[waiter]
+        return matched
+
+    def _first_matched(self, ready: ReadySets[Execution]) -> Waiter | None:
+        while self._heap:
+            place, requires = self._heap[0]
+            match = self._matches.get(requires)
+            if match is None or match[0] != place:
+                heappop(self._heap)
+                continue
+            waiter, has_work = match[1], ready.holds(requires)
+            if has_work and waiter.in_line and waiter.place == place:
+                return waiter
+            heappop(self._heap)
+            del self._matches[requires]
+            if has_work:
+                self._match(requires, ready)
+        return None
+
+    def _match(self, requires: _Tags, ready: ReadySets[Execution]) -> None:
+        """Enter a ready set under the first claim that satisfies it, if there is one."""
+        for waiter in self.candidates(requires):
+            ready.searched += 1
+            if waiter.request.offered.issuperset(requires):
+                if self._matches.get(requires) != (waiter.place, waiter):
+                    self._matches[requires] = waiter.place, waiter
+                    heappush(self._heap, (waiter.place, requires))
+                return

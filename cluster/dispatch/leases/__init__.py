@@ -1,0 +1,1 @@
+"""Tracks leases on the leader: deadlines and expiry, heartbeats, progress."""

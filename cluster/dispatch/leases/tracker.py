@@ -1,0 +1,324 @@
+"""How long each lease still runs, in the leader's memory and on its monotonic clock.
+
+A lease begins anew with every leader, so time without one ends no lease; and a step of
+the wall clock neither ends nor prolongs any.
+
+Leases that were granted together end together, so all that end at one instant share one
+timer. Heartbeats only move a number: the lease stays with those it was granted with, and
+when their instant comes, it joins those that end when it does by then.
+"""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from mypy_extensions import mypyc_attr
+
+from timeball.cluster.dispatch.interfaces import Commit, DispatchSettings, Instruments, Timers
+from timeball.cluster.dispatch.leases.heartbeat import Heartbeat
+from timeball.cluster.dispatch.leases.progress import Name, ProgressReports
+from timeball.cluster.dispatch.outbox import Outbox
+from timeball.cluster.state.apply.leases import is_unstarted_reservation
+from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.model.records import Execution, ExecutionState, timeout_of
+from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.schema.operations import Expire, Release, Start
+from timeball.wheel import Timer, TimingWheel
+
+HELD: Final = frozenset({ExecutionState.LEASED, ExecutionState.RUNNING})
+
+_RUNNING: Final = ExecutionState.RUNNING
+_NOT_TOLD: Final[tuple[None, int]] = (None, 0)
+
+
+@mypyc_attr(acyclic=True)
+class Lease:
+    """One execution leased to a claim's worker, under its fencing token.
+
+    Only `Leases` changes it, and what it says of the grant never changes. Instants are of
+    the monotonic clock, in milliseconds.
+    """
+
+    __slots__ = (
+        "answers",
+        "attempt",
+        "awaits_start",
+        "deadline_ms",
+        "ending",
+        "execution",
+        "lease_ms",
+        "limit_ms",
+        "look_ms",
+        "place",
+        "start_proposed",
+        "token",
+    )
+
+    def __init__(
+        self,
+        execution: Execution,
+        token: int,
+        attempt: int,
+        lease_ms: int,
+        limit_ms: int | None,
+        deadline_ms: int,
+    ) -> None:
+        """One that is looked at when it ends."""
+        self.execution = execution
+        self.token = token
+        self.attempt = attempt
+        self.lease_ms = lease_ms
+        self.limit_ms = limit_ms
+        """Where the attempt's timeout ends it, whatever heartbeats say."""
+        self.deadline_ms = deadline_ms
+        self.look_ms: int | None = None
+        """When it is looked at next, if at all: its deadline, as it was when that was decided."""
+        self.place = 0
+        """Where it stands among those that are looked at then."""
+        self.answers = 0
+        """Claim answers that carry it and may still arrive."""
+        self.awaits_start = False
+        """Whether it is reserved and its timeout does not run yet."""
+        self.ending = False
+        self.start_proposed = False
+
+    def extend(self, now_ms: int) -> None:
+        """One lease from now, within the attempt's timeout."""
+        end = now_ms + self.lease_ms
+        self.deadline_ms = end if self.limit_ms is None else min(end, self.limit_ms)
+
+    def name(self) -> tuple[int, int, int]:
+        """What operations call it."""
+        return (self.execution.job.id, self.execution.nominal_ms, self.token)
+
+
+class _Look:
+    """The leases to look at at one instant, in order of coming; None where one has gone."""
+
+    __slots__ = ("held", "leases", "timer")
+
+    def __init__(self, timer: Timer) -> None:
+        self.timer: Final = timer
+        self.leases: list[Lease | None] = []
+        self.held = 0
+
+
+class Leases:
+    """The live leases of the cluster, as their leader sees them."""
+
+    def __init__(
+        self,
+        state: StateMachine,
+        commit: Commit,
+        timers: Timers,
+        settings: DispatchSettings,
+        instruments: Instruments,
+    ) -> None:
+        self._state = state
+        self._timers = timers
+        self._instruments = instruments
+        self._live: dict[Execution, Lease] = {}
+        self._looks: dict[int, _Look] = {}
+        """Leases by the instant at which to look at them."""
+        self._wheel: TimingWheel[int] = TimingWheel(timers.monotonic_ms())
+        """These instants."""
+        self._expiries: Outbox[Lease] = Outbox(
+            "expire", commit, timers, settings, instruments,
+            build=self._expire, wanted=self._is_live,
+        )  # fmt: skip
+        self._starts: Outbox[Lease] = Outbox(
+            "start", commit, timers, settings, instruments,
+            build=lambda leases: Start([lease.name() for lease in leases]),
+            wanted=lambda lease: (
+                self._is_live(lease) and lease.execution.state is ExecutionState.LEASED
+            ),
+        )  # fmt: skip
+        self._releases: Outbox[Lease] = Outbox(
+            "release", commit, timers, settings, instruments,
+            build=lambda leases: Release([lease.name() for lease in leases]),
+            wanted=self._is_live,
+        )  # fmt: skip
+        self.progress = ProgressReports(commit, timers, settings, instruments, holder=self._holder)
+
+    def __len__(self) -> int:
+        """Live leases known so far."""
+        return len(self._live)
+
+    def hold(
+        self,
+        execution: Execution,
+        monotonic_ms: int,
+        log_time_ms: int,
+        *,
+        now_ms: int | None = None,
+    ) -> Lease:
+        """The lease of a leased execution; it begins at `monotonic_ms` when first seen, or
+        if it was granted ahead of time, when the execution is due. `log_time_ms` is that of the
+        state, which whoever holds many asks once.
+
+        `now_ms` is given for a lease that an earlier leader granted: how much of the
+        attempt's timeout is over by then (never less than one lease remains). A reserved lease
+        with a timeout begins again when its start is committed, and the timeout with it.
+        """
+        token = execution.token
+        known = self._live.get(execution)
+        if known is not None:
+            if known.token == token and not (known.awaits_start and execution.state is _RUNNING):
+                return known
+            self.drop(execution)
+        assert execution.state in HELD
+        attempt = execution.latest
+        lease_ms = attempt.lease_ms
+        begin_ms = monotonic_ms + 1  # a millisecond that has begun is not over
+        if (ahead_ms := execution.due_ms - log_time_ms) > 0:
+            begin_ms += ahead_ms
+        deadline_ms = begin_ms + lease_ms
+        limit_ms: int | None = None
+        timeout_ms = timeout_of(execution)
+        awaits_start = timeout_ms > 0 and is_unstarted_reservation(execution)
+        if timeout_ms and not awaits_start:
+            began_ms = attempt.started_ms if attempt.reserved else attempt.claimed_ms
+            over = 0 if now_ms is None else max(now_ms - began_ms, 0)
+            limit_ms = begin_ms + min(timeout_ms, max(timeout_ms - over, lease_ms))
+            deadline_ms = min(deadline_ms, limit_ms)
+        lease = self._live[execution] = Lease(
+            execution, token, execution.attempts_used, lease_ms, limit_ms, deadline_ms
+        )
+        lease.awaits_start = awaits_start
+        self._look_at_end(lease)
+        return lease
+
+    def drop(self, execution: Execution) -> bool:
+        """The execution is leased no more: nobody looks at it again. False if it was not held."""
+        live = self._live
+        lease = live.get(execution)
+        if lease is None:
+            return False
+        del live[execution]  # for each execution, so not by `pop`: compiled, that is a slow call
+        if (look_ms := lease.look_ms) is not None:
+            look = self._looks[look_ms]
+            look.leases[lease.place] = None
+            look.held -= 1
+            if not look.held:
+                del self._looks[look_ms]
+                self._wheel.cancel(look.timer)
+        return True
+
+    def heartbeat(
+        self,
+        job: int,
+        nominal_ms: int,
+        token: int,
+        progress: bytes | None = None,
+        buffered: bool = False,
+    ) -> Heartbeat:
+        """Extend a lease by its own length from now, and tell its holder how things stand.
+
+        `progress` is how far that has come, in MessagePack; None: it says nothing of it. A
+        `buffered` heartbeat does not start a reserved lease.
+        """
+        execution = self._state.execution(job, nominal_ms)
+        if execution is None:
+            return Heartbeat("unknown")
+        if execution.state in TERMINAL:
+            return Heartbeat("finished")
+        if execution.state not in HELD or execution.token != token:
+            return Heartbeat("lost")
+        now_ms = self._timers.monotonic_ms()
+        lease = self.hold(execution, now_ms, self._state.log_time_ms)
+        if lease.ending or lease.deadline_ms <= now_ms:
+            return Heartbeat("lost")  # its end is on the way into the log
+        lease.extend(now_ms)
+        starts = not (buffered and is_unstarted_reservation(execution))
+        if starts and execution.state is ExecutionState.LEASED and not lease.start_proposed:
+            lease.start_proposed = True
+            self._starts.put(lease)
+        if progress is not None:
+            self.progress.tell(lease.name(), progress)
+        remaining_ms = lease.deadline_ms - now_ms
+        instruction: str | None = None
+        if instructions := self._state.instructions:
+            instruction, _ = instructions.get(execution.latest.worker, _NOT_TOLD)
+        if execution.cancel_requested:
+            return Heartbeat("cancel_requested", remaining_ms, instruction)
+        return Heartbeat("extended", remaining_ms, instruction)
+
+    def give_back(self, execution: Execution, token: int) -> None:
+        """An answer that carried the lease did not arrive: release it, unless another may."""
+        if execution.state not in HELD or execution.token != token:
+            return
+        lease = self.hold(execution, self._timers.monotonic_ms(), self._state.log_time_ms)
+        lease.answers -= 1
+        if lease.answers <= 0 and not lease.ending:
+            lease.ending = True
+            self._instruments.unused_released(1)
+            self._releases.put(lease)
+
+    def advance(self, now_ms: int, limit: int) -> bool:
+        """End what ran out by the monotonic clock; True when more may have run out.
+
+        Looks at `limit` leases, and at all the others that end with the last of them.
+        """
+        looked = expired = 0
+        while looked < limit:
+            fired = self._wheel.advance(now_ms, 1)
+            if not fired:
+                break
+            (look_ms,) = fired
+            together = [one for one in self._looks.pop(look_ms).leases if one is not None]
+            looked += len(together)
+            for lease in together:
+                lease.look_ms = None
+                if lease.deadline_ms > now_ms:
+                    self._look_at_end(lease)
+                elif not lease.ending:
+                    lease.ending = True
+                    expired += 1
+                    self._expiries.put(lease)
+        if expired:
+            self._instruments.leases_expired(expired)
+        return looked >= limit
+
+    def next_expiry_ms(self) -> int | None:
+        """When to call `advance` next."""
+        return self._wheel.next_expiry()
+
+    def close(self) -> None:
+        """End of the leadership: nothing expires here any more."""
+        for outbox in (self._expiries, self._starts, self._releases):
+            outbox.close()
+        self.progress.close()
+        self._live.clear()
+        self._looks.clear()
+
+    def _look_at_end(self, lease: Lease) -> None:
+        """Look at a lease when it ends by what is known now."""
+        at_ms = lease.deadline_ms
+        look = self._looks.get(at_ms)
+        if look is None:
+            look = self._looks[at_ms] = _Look(self._wheel.insert(at_ms, at_ms))
+        lease.look_ms, lease.place = at_ms, len(look.leases)
+        look.leases.append(lease)
+        look.held += 1
+
+    def _holder(self, name: Name) -> Execution | None:
+        """The execution that a lease of this name holds."""
+        job, nominal_ms, token = name
+        execution = self._state.execution(job, nominal_ms)
+        if execution is None or execution not in self._live or execution.token != token:
+            return None
+        return execution
+
+    def _is_live(self, lease: Lease) -> bool:
+        return self._live.get(lease.execution) is lease
+
+    def _expire(self, leases: Sequence[Lease]) -> Expire:
+        return Expire(
+            [
+                (*lease.name(), lease.limit_ms is not None and lease.deadline_ms >= lease.limit_ms)
+                for lease in leases
+            ]
+        )

@@ -1,0 +1,115 @@
+"""Heads of requests that are known already: the same bytes mean the same again.
+
+A client that stays sends the same head each time, but for the id by which it may repeat a
+request. To parse one takes longer than all that is decided by it, so what httptools has made of
+a head is kept: nothing is ever read here that it has not read before.
+"""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from typing import Final
+
+from timeball.cluster.http.messages import IDEMPOTENCY_KEY, REQUEST_ID, Request
+
+MAX_KNOWN = 512
+"""Heads kept; clients that never send one twice push the others out, which costs no more."""
+MAX_KNOWN_BYTES: Final = 2_048
+"""Of one of them."""
+
+_HEAD_END: Final = b"\r\n\r\n"
+_OTHERWISE = frozenset({"transfer-encoding", "expect", "upgrade"})
+"""Headers by which a request is more than its head and as many bytes as that announces."""
+_OWN: Final = tuple(
+    (name, b"\r\n" + name.title().encode() + b": ") for name in (REQUEST_ID, IDEMPOTENCY_KEY)
+)
+"""Headers whose value is another in each request, written as they usually are."""
+_FIRST_VISIBLE: Final = 0x21
+_LAST_VISIBLE: Final = 0x7E
+
+
+class Head:
+    """What one means."""
+
+    __slots__ = ("_after", "_before", "_headers", "_length", "_method", "_own", "_path", "_query")
+
+    def __init__(self, request: Request, before: bytes, own: str, after: bytes) -> None:
+        """`before` and `after` stand around the value of the header `own`; without one, `before`
+        is all."""
+        self._before = before
+        self._own = own
+        self._after = after
+        self._method = request.method
+        self._path = request.path
+        self._query = request.query
+        self._headers = dict(request.headers)
+        self._length = len(request.body)
+
+    def read(self, data: bytes) -> Request | None:
+        """The request that `data` is from its first byte to its last, if it has this head."""
+        body_at = len(data) - self._length
+        value_at, after_at = len(self._before), body_at - len(self._after)
+        if after_at < value_at or not data.startswith(self._before):
+            return None
+        headers = self._headers
+        if self._own:
+            value = data[value_at:after_at]
+            if data[after_at:body_at] != self._after or not _is_sound(value):
+                return None
+            headers = headers.copy()
+            headers[self._own] = value.decode()
+        elif after_at != value_at:
+            return None
+        return Request(self._method, self._path, self._query, headers, data[body_at:])
+
+
+class KnownHeads:
+    """What heads mean that were read before, for all connections of a server."""
+
+    __slots__ = ("_heads",)
+
+    def __init__(self) -> None:
+        self._heads: dict[tuple[bytes, str, bytes], Head] = {}
+
+    def find(self, data: bytes) -> Head | None:
+        """The one that `data` may begin with; None where that takes a parser to tell."""
+        return self._heads.get(_around_own(data[: data.find(_HEAD_END) + len(_HEAD_END)]))
+
+    def learn(self, data: bytes, request: Request) -> None:
+        """Keep what the head of `data` means, which was parsed as this request, if that is all."""
+        body_at = data.find(_HEAD_END) + len(_HEAD_END)
+        raw, headers = data[:body_at], request.headers
+        if body_at > MAX_KNOWN_BYTES or data[body_at:] != request.body:
+            return
+        # No header stands there twice, or on two lines.
+        if raw.count(b"\n") != len(headers) + 2 or not _OTHERWISE.isdisjoint(headers):
+            return
+        if all(name in headers for name, _ in _OWN):
+            return  # such a head never comes again
+        if not request.takes_chunks:
+            return
+        if len(self._heads) >= MAX_KNOWN:
+            self._heads.clear()
+        before, own, after = _around_own(raw)
+        self._heads[before, own, after] = Head(request, before, own, after)
+
+
+def _around_own(raw: bytes) -> tuple[bytes, str, bytes]:
+    """What stands before the value that this head has for itself, the header's name, and what
+    stands after it; all stands before, if it has no such value, or one that takes a parser."""
+    for name, line in _OWN:
+        at = raw.find(line)
+        if at >= 0:
+            at += len(line)
+            end = raw.find(b"\r\n", at)
+            if _is_sound(raw[at:end]):
+                return raw[:at], name, raw[end:]
+    return raw, "", b""
+
+
+def _is_sound(value: bytes) -> bool:
+    """Whether a value is one that no parser can see anything else in."""
+    return 0 < len(value) <= MAX_KNOWN_BYTES and all(
+        _FIRST_VISIBLE <= value[at] <= _LAST_VISIBLE for at in range(len(value))
+    )

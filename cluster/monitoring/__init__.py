@@ -1,0 +1,1 @@
+"""Prometheus metrics, and monitors of event loop lag and clock steps."""

@@ -1,0 +1,121 @@
+"""Metrics by queue, collected in slices so that any number of queues leaves the event loop free.
+
+Labels are bounded: queues beyond the first `LABELLED_QUEUES`, by name, are added up under one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+from prometheus_client.core import GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from timeball.cluster.dispatch.claims.queue_limits import HELD_BACK_BY
+from timeball.cluster.dispatch.dispatcher import Dispatcher
+from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.model.records import QueueCounts
+from timeball.cluster.state.schema.queue_settings import PAUSED, QUEUE_STATES
+
+LABELLED_QUEUES: Final = 100
+OTHER_QUEUES: Final = "(other)"
+_SLICE: Final = 250
+"""Queues, and sets of requirements in them, that are read in one turn of the loop."""
+
+_REPLICATED: Final = {
+    "scheduled_executions": "Executions that wait for their due time or a claim",
+    "leased_executions": "Executions that workers hold",
+    "dead_executions": "Dead letters",
+    "paused_queue": "1 while the queue is paused",
+}
+_LEADER_ONLY: Final = {
+    "ready_executions": "Due executions that wait for a claim",
+    "waiting_claims": "Claims that wait for work",
+}
+
+
+class QueueMetrics(Collector):
+    """One scrape's figures: `read` them, then `collect` them."""
+
+    def __init__(self, state: StateMachine, dispatcher: Dispatcher | None, now_ms: int) -> None:
+        """`dispatcher` is None on a node that does not serve; its figures are then left out."""
+        self._state = state
+        self._dispatcher = dispatcher
+        self._now_ms = now_ms
+        self._texts = _REPLICATED if dispatcher is None else _REPLICATED | _LEADER_ONLY
+        self._depths: dict[str, Counter[str]] = {metric: Counter() for metric in self._texts}
+        self._oldest_ms: dict[str, int] = {}
+        self._states = dict.fromkeys(QUEUE_STATES, 0)
+        self._held_back = dict.fromkeys(HELD_BACK_BY, 0)
+        self._work = 0
+
+    async def read(self) -> None:
+        """Read every queue. Entries are applied in between, so a queue may be gone by its turn."""
+        for place, name in enumerate(list(self._state.queue_names)):
+            counts = self._state.queues.get(name)
+            if counts is not None:
+                self._read_queue(counts, name if place < LABELLED_QUEUES else OTHER_QUEUES)
+                await self._spend(1 + len(counts.requirements))
+        for name in list(self._state.configured_names):
+            configured = self._state.configured.get(name)
+            if configured is not None:
+                self._states[configured.settings.state] += 1
+                if self._dispatcher is not None:
+                    for reason in self._dispatcher.held_back_by(name):
+                        self._held_back[reason] += 1
+                await self._spend(1)
+
+    async def _spend(self, work: int) -> None:
+        self._work += work
+        if self._work >= _SLICE:
+            self._work = 0
+            await asyncio.sleep(0)
+
+    def _read_queue(self, counts: QueueCounts, label: str) -> None:
+        name, depths = counts.name, self._depths
+        configured = self._state.configured.get(name)
+        paused = configured is not None and configured.settings.state == PAUSED
+        depths["scheduled_executions"][label] += counts.scheduled
+        depths["leased_executions"][label] += counts.leased
+        depths["dead_executions"][label] += counts.dead
+        depths["paused_queue"][label] += paused
+        if self._dispatcher is not None:
+            depths["ready_executions"][label] += self._dispatcher.ready_depth(name)
+            depths["waiting_claims"][label] += self._dispatcher.waiting_claims(name)
+            due_ms = self._dispatcher.oldest_due_ms(name)
+            if due_ms is not None:
+                self._oldest_ms[label] = min(due_ms, self._oldest_ms.get(label, due_ms))
+
+    def collect(self) -> Iterator[Metric]:
+        """The families of what was read."""
+        for metric, depths in self._depths.items():
+            if depths:
+                yield _family(metric, self._texts[metric], "queue", depths)
+        yield _family(
+            "oldest_due_age_seconds",
+            "How long the oldest due execution has waited",
+            "queue",
+            {label: max(self._now_ms - due, 0) / 1000 for label, due in self._oldest_ms.items()},
+        )
+        yield _family(
+            "configured_queues",
+            "Queues that have settings of their own, by their state",
+            "state",
+            self._states,
+        )
+        if self._dispatcher is not None:
+            yield _family(
+                "held_back_queues",
+                "Queues in which due executions wait for what a setting allows, by the setting",
+                "reason",
+                self._held_back,
+            )
+
+
+def _family(name: str, text: str, label: str, values: Mapping[str, float]) -> Metric:
+    family = GaugeMetricFamily(f"timeball_{name}", text, labels=(label,))
+    for key, value in values.items():
+        family.add_metric((key,), value)
+    return family

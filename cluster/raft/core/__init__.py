@@ -1,0 +1,1 @@
+"""The Raft algorithm: elections, replication, commitment and linearizable reads."""

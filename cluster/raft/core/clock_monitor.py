@@ -1,0 +1,292 @@
+"""Compares the members' clocks, sets the node's time, and keeps a wrong clock from leading.
+
+Twice a second, and at once after a step of its wall clock, a node probes every peer. The replies to
+one probe form a round. Only readings of one round are compared, so clocks that were wrong at
+different moments never add up to a majority. The node's time is the first of these that exists:
+
+1. a clock that a majority of the members agrees with;
+2. the time confirmed earlier, carried on by the monotonic clock (its own, else a peer's);
+3. the most cautious of a majority's clocks;
+4. its own clock as it was at the start, if the rest of the majority runs a release without probes.
+
+Without any of them the node does not stand for election. A node whose wall clock differs from its
+time is *skewed*. It hands leadership over, and stands for election only if no other node wins.
+Decision 0027 has the reasons.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import TYPE_CHECKING, NamedTuple
+
+from timeball.cluster.raft.clock_vote import MAX_SKEW_MS, Reading, cautious_clock, majority_clock
+from timeball.cluster.raft.core.election import quorum
+from timeball.cluster.raft.guarded_clock import SETTLE_S, TOLERANCE_MS, GuardedClock
+from timeball.cluster.raft.transport.messages import ClockProbe, ClockReply, Introduction, Message
+
+if TYPE_CHECKING:
+    from timeball.cluster.raft.core.engine import Engine
+
+_logger = logging.getLogger(__name__)
+
+PROBE_S = 0.5
+FAST_PROBE_S = 0.1
+"""The period while the node has no time yet, and just after a step."""
+ROUND_S = 2.0
+"""A round ends after this long even if replies are missing."""
+HAND_OVER_AGAIN_S = 10.0
+"""The pause after a failed hand-over; the leader accepts no writes while it tries."""
+
+
+class Clocks(NamedTuple):
+    """What the monitor needs from its node."""
+
+    guarded: GuardedClock
+    log_time_ms: Callable[[bytes], int]
+    """The latest log time, given the last entry of the log (or no bytes), applied or not."""
+
+
+class _Report(NamedTuple):
+    """One peer's reply, as offsets from this node's monotonic clock."""
+
+    wall: Reading
+    confirmed: Reading | None
+    skewed: bool
+
+
+class _Round(NamedTuple):
+    sent_at: float
+    asked: list[str]
+    reports: dict[str, _Report]
+
+
+class ClockMonitor:
+    """The part of an engine that compares clocks. Without `clocks` it objects to nothing."""
+
+    def __init__(self, engine: Engine, clocks: Clocks | None) -> None:
+        self._engine = engine
+        self._clocks = clocks if engine.others else None
+        self._quorum = quorum(len(engine.members))
+        self._answers_probes: dict[str, bool] = {}
+        """For each connected peer that has said so. An older release disconnects on a probe."""
+        self._latest: dict[str, _Report] = {}
+        self._rounds: dict[int, _Round] = {}
+        self._probed_at = self._stepped_at = float("-inf")
+        self._steps = 0
+        self._has_time = self._clocks is None
+        self._skewed_since: float | None = None
+        self._warned = False
+        self._leaderless_since: float | None = None
+        self._hand_over_at = float("-inf")
+        """When this leader last began to hand over."""
+        self.handing_over = False
+
+    @property
+    def enabled(self) -> bool:
+        """Whether this node answers probes."""
+        return self._clocks is not None
+
+    def skew_ms(self, peer: str) -> int | None:
+        """How far a peer's wall clock is ahead of this node's time; None if it is not measured."""
+        report = self._latest.get(peer)
+        if report is None or self._clocks is None:
+            return None
+        offset_ms = self._clocks.guarded.offset_ms
+        return min(max(offset_ms, report.wall.low_ms), report.wall.high_ms) - offset_ms
+
+    # Who may lead.
+
+    @property
+    def fit(self) -> bool:
+        """Whether this node has a time and its wall clock shows it."""
+        return self._has_time and self._skewed_since is None
+
+    def peer_is_fit(self, peer: str) -> bool:
+        """Whether a peer is not known to be skewed."""
+        report = self._latest.get(peer)
+        return report is None or not report.skewed
+
+    def may_stand(self, now: float) -> bool:
+        """Whether to stand for election now that the timeout has passed.
+
+        A skewed node lets the others try first. It may hold the only complete log, so it stands in
+        the end, and then leads by its time, not by its wall clock.
+        """
+        if not self._has_time:
+            return False
+        engine = self._engine
+        if self.fit or not any(engine.connected(p) and self.peer_is_fit(p) for p in engine.others):
+            return True
+        if self._leaderless_since is None:
+            self._leaderless_since = now
+        return now - self._leaderless_since >= 2 * engine.settings.election_max_s
+
+    def _hand_over_if_skewed(self, now: float) -> None:
+        engine, since = self._engine, self._skewed_since
+        leadership = engine.leadership
+        if leadership is None:
+            self._hand_over_at = float("-inf")
+        # The wait lets clocks that step together, as after a sleep, confirm each other.
+        if leadership is None or since is None or now - since < SETTLE_S:
+            self.handing_over = False
+            return
+        if now - self._hand_over_at >= HAND_OVER_AGAIN_S and any(
+            engine.connected(peer)
+            and self.peer_is_fit(peer)
+            and leadership.progress(peer).votes
+            and leadership.progress(peer).match >= engine.commit_index
+            for peer in engine.others
+        ):
+            self._hand_over_at = now
+        self.handing_over = now - self._hand_over_at < engine.settings.transfer_timeout_s
+        if self.handing_over:
+            leadership.hand_over()
+
+    # Measuring.
+
+    def tick(self, now: float) -> None:
+        """Probe when it is time, end rounds that are overdue, and act on the result."""
+        clocks = self._clocks
+        if clocks is None:
+            return
+        self._notice_step(clocks, now)
+        for number, old in list(self._rounds.items()):
+            if now - old.sent_at >= ROUND_S:
+                self._decide(clocks, number, final=True)
+        hurry = not self._has_time or now - self._stepped_at < PROBE_S
+        if now - self._probed_at >= (FAST_PROBE_S if hurry else PROBE_S):
+            self._probe(clocks, now)
+        self._check_own_clock(clocks, now)
+        if self._engine.leader is not None:
+            self._leaderless_since = None
+        self._hand_over_if_skewed(now)
+
+    def _notice_step(self, clocks: Clocks, now: float) -> None:
+        """Readings from before a step say nothing about it: the peers may have stepped too."""
+        clocks.guarded.settling()
+        if clocks.guarded.steps != self._steps:
+            self._steps, self._stepped_at = clocks.guarded.steps, now
+            self._rounds.clear()
+            self._probed_at = float("-inf")
+
+    def _probe(self, clocks: Clocks, now: float) -> None:
+        engine, number = self._engine, int(now * 1_000_000)
+        self._probed_at = now
+        asked = [peer for peer, answers in self._answers_probes.items() if answers]
+        self._rounds[number] = _Round(now, asked, {})
+        for peer in engine.others:
+            if peer in asked:
+                engine.send(peer, ClockProbe(engine.term, number))
+            elif peer not in self._answers_probes:
+                engine.membership.connected(peer)  # the introductions may have been lost
+        if not asked:
+            self._decide(clocks, number, final=True)
+
+    def disconnected(self, peer: str) -> None:
+        """The peer may come back with another release or another clock."""
+        self._answers_probes.pop(peer, None)
+        self._latest.pop(peer, None)
+
+    def receive(self, peer: str, message: Message) -> bool:
+        """Whether the message was about clocks only. Such messages are valid in any term."""
+        clocks = self._clocks
+        if isinstance(message, Introduction):
+            self._answers_probes[peer] = message.answers_clock_probes
+        elif isinstance(message, ClockProbe) and clocks is not None:
+            self._answers_probes[peer] = True
+            self._reply(clocks.guarded, peer, message)
+            return True
+        elif isinstance(message, ClockReply) and clocks is not None:
+            self._on_reply(clocks, peer, message)
+            return True
+        return False
+
+    def _reply(self, guarded: GuardedClock, peer: str, probe: ClockProbe) -> None:
+        confirmed_ms = guarded.now_ms() if guarded.confirmed else None
+        skewed = abs(guarded.error_ms) > MAX_SKEW_MS
+        term, wall_ms = self._engine.term, guarded.wall_clock_ms()
+        self._engine.send(peer, ClockReply(term, probe.number, wall_ms, confirmed_ms, skewed))
+
+    def _on_reply(self, clocks: Clocks, peer: str, reply: ClockReply) -> None:
+        now = self._engine.clock()
+        self._notice_step(clocks, now)
+        current = self._rounds.get(reply.number)
+        if current is None:
+            return
+
+        def reading(time_ms: int) -> Reading:
+            return Reading(time_ms - int(now * 1000), time_ms - int(current.sent_at * 1000))
+
+        confirmed = None if reply.confirmed_ms is None else reading(reply.confirmed_ms)
+        report = _Report(reading(reply.wall_ms), confirmed, reply.skewed)
+        self._latest[peer] = current.reports[peer] = report
+        self._decide(clocks, reply.number, final=len(current.reports) >= len(current.asked))
+        self._check_own_clock(clocks, now)
+
+    # Deciding.
+
+    def _decide(self, clocks: Clocks, number: int, *, final: bool) -> None:
+        """Set the node's time from a round; `final` if it gets no more replies."""
+        guarded, reports = clocks.guarded, list(self._rounds[number].reports.values())
+        offset_ms = guarded.wall_offset_ms()
+        own = Reading(offset_ms, offset_ms)
+        agreed = majority_clock(own, [report.wall for report in reports], self._quorum)
+        if agreed is not None:
+            self._follow(guarded, agreed, confirmed=True)
+        elif final and not guarded.confirmed:
+            self._decide_without_majority(clocks, own, reports)
+        if agreed is not None or (final and reports):
+            self._rounds = {key: later for key, later in self._rounds.items() if key >= number}
+        if final:
+            del self._rounds[number]
+
+    def _decide_without_majority(
+        self, clocks: Clocks, own: Reading, reports: list[_Report]
+    ) -> None:
+        remembered = [report.confirmed for report in reports if report.confirmed is not None]
+        walls = [own, *(report.wall for report in reports)]
+        older_releases = sum(not answers for answers in self._answers_probes.values())
+        if remembered:
+            self._follow(clocks.guarded, min(remembered), confirmed=True)
+        elif len(walls) + (0 if self._has_time else older_releases) >= self._quorum:
+            log_time_ms = clocks.log_time_ms(self._last_entry()) - int(self._engine.clock() * 1000)
+            if not reports:
+                walls = [Reading(clocks.guarded.offset_ms, clocks.guarded.offset_ms)]
+            chosen = cautious_clock(walls, self._quorum, log_time_ms)
+            self._follow(clocks.guarded, chosen, confirmed=False)
+
+    def _last_entry(self) -> bytes:
+        """After a restart nothing is applied until there is a leader, but the log is there."""
+        storage = self._engine.storage
+        for index in range(storage.log.last_index, storage.log.held_index, -1):
+            if data := storage.entry(index).data:
+                return data
+        return b""
+
+    def _follow(self, guarded: GuardedClock, clock: Reading, *, confirmed: bool) -> None:
+        """Take a clock's earliest possible time, unless the present offset fits the reading."""
+        slack_ms = TOLERANCE_MS // 2
+        fits = clock.low_ms - slack_ms <= guarded.offset_ms <= clock.high_ms + slack_ms
+        guarded.adopt(guarded.offset_ms if fits else clock.low_ms, confirmed=confirmed)
+        self._has_time = True
+
+    def _check_own_clock(self, clocks: Clocks, now: float) -> None:
+        error_ms = clocks.guarded.error_ms
+        if abs(error_ms) <= MAX_SKEW_MS:
+            self._skewed_since = None
+        elif self._skewed_since is None:
+            self._skewed_since = now
+        lasts = self._skewed_since is not None and now - self._skewed_since >= SETTLE_S
+        if lasts == self._warned:
+            return
+        self._warned = lasts
+        if lasts:
+            _logger.warning(
+                "%s: the wall clock differs from the cluster's time by %+.1f s and is ignored"
+                " until a majority of the nodes agrees with it",
+                self._engine.name,
+                error_ms / 1000,
+            )
+        else:
+            _logger.info("%s: the wall clock agrees with the cluster again", self._engine.name)

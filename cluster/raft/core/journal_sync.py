@@ -1,0 +1,120 @@
+"""How what a node has written becomes durable while its event loop goes on.
+
+The disk does one thing at a time: a mark, a batch of the journal, or the zeros for the next ones.
+A batch begins in the turn after it was asked for: the leader's messages have left by then, and a
+follower has gathered all that lay in its sockets. What comes meanwhile is the next batch.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+from timeball.cluster.raft.storage.io_thread import Work
+
+if TYPE_CHECKING:
+    from timeball.cluster.raft.core.engine import Engine
+
+
+class Flushing:
+    """The part of an engine that keeps its disk at work."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._storage = engine.storage
+        self._sync_wanted = self._mark_wanted = self._scheduled = False
+        self._began_at: float | None = None
+        """Of the work under way."""
+        self._took_s = 0.0
+        """The latest work, without its ways to the writer and back."""
+
+    @property
+    def busy(self) -> bool:
+        """Whether something is under way or about to be; `Engine.vouch` follows it."""
+        return self._scheduled or self._began_at is not None
+
+    def sync_soon(self) -> None:
+        """Make durable what is written by the time that the disk is free."""
+        self._sync_wanted = True
+        self._schedule()
+
+    def mark_soon(self) -> None:
+        """See `Storage.mark`."""
+        if self._storage.unmarked:
+            self._mark_wanted = True
+            self._schedule()
+
+    def sync_now(self) -> None:
+        """Make durable what is written, and hold up the loop for it. Raises like `Storage.sync`."""
+        self._storage.wait()
+        if self._storage.unsynced:
+            began_at = self._engine.clock()
+            size = self._storage.sync()
+            self._synced(size, self._engine.clock() - began_at)
+        self._engine.vouch()
+
+    def tick(self, now: float) -> None:
+        """Hold up the loop once the disk has hung for long: what waits for it must not grow
+        without end, and the others are to elect a leader that can write."""
+        patience_s = self._engine.settings.leader_fallback_s
+        if self._began_at is not None and now - self._began_at >= patience_s:
+            self._storage.wait()
+
+    def _schedule(self) -> None:
+        if not self.busy:
+            self._scheduled = True
+            self._engine.call_soon(self._turn)
+
+    def _turn(self) -> None:
+        self._scheduled = False
+        if self._engine.halted is None:
+            with self._engine.turn():
+                self._begin_next()
+                if not self.busy:
+                    self._engine.vouch()
+
+    def _begin_next(self) -> None:
+        storage = self._storage
+        self._sync_wanted &= storage.unsynced
+        if self._mark_wanted:
+            self._mark_wanted = False
+            self._begin(storage.write_mark)
+        elif self._sync_wanted:
+            self._sync_wanted = False
+            batch = storage.journal.batch()
+            self._begin(partial(storage.write, batch), len(batch.data))
+        elif storage.journal.wants_zeros and not self._engine.space.full:
+            self._begin(storage.journal.prepare)
+
+    def _begin(self, work: Work, size: int = 0) -> None:
+        """`size` is that of its batch, if it has one."""
+        self._began_at = self._engine.clock()
+        self._storage.writer.begin(partial(self._time, work), partial(self._ended, size))
+
+    def _time(self, work: Work) -> None:
+        began_at = self._engine.clock()
+        work()
+        self._took_s = self._engine.clock() - began_at
+
+    def _ended(self, size: int, error: Exception | None) -> None:
+        self._began_at = None
+        engine, storage = self._engine, self._storage
+        if engine.halted is None:
+            with engine.turn():
+                if error is not None:
+                    raise error
+                if size:
+                    storage.log.shed(storage.durable_index)
+                    self._synced(size, self._took_s)
+                if self._sync_wanted or self._mark_wanted or storage.journal.wants_zeros:
+                    self._schedule()
+        if engine.halted is None:  # also on a full disk: what is committed waits to be applied
+            with engine.turn():
+                engine.vouch()
+
+    def _synced(self, size: int, took_s: float) -> None:
+        engine = self._engine
+        engine.stats.journal_bytes += size
+        engine.disk_watch.wrote(engine.clock())
+        for observe in engine.fsync_observers:
+            observe(took_s)

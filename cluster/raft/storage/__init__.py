@@ -1,0 +1,1 @@
+"""Durable Raft state: the journal, snapshot files, term and vote."""

@@ -1,0 +1,1 @@
+"""Messages between peers, over authenticated TCP."""

@@ -1,0 +1,1 @@
+"""Event loop and process helpers that know nothing of jobs."""

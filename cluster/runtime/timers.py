@@ -1,0 +1,32 @@
+"""The timers of a real node. They are asked several times for each request, so this is compiled."""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from timeball.cluster.dispatch.interfaces import Handle
+
+
+class LoopTimers:
+    """The timers of the asyncio loop that runs when they are first used."""
+
+    def __init__(self) -> None:
+        self._running: asyncio.AbstractEventLoop | None = None
+        """To ask which loop runs is a system call each time."""
+
+    def _loop(self) -> asyncio.AbstractEventLoop:
+        if self._running is None:
+            self._running = asyncio.get_running_loop()
+        return self._running
+
+    def monotonic_ms(self) -> int:
+        return int(self._loop().time() * 1000)
+
+    def call_soon(self, callback: Callable[[], None]) -> Handle:
+        return self._loop().call_soon(callback)
+
+    def call_later(self, delay_ms: int, callback: Callable[[], None]) -> Handle:
+        return self._loop().call_later(delay_ms / 1000, callback)

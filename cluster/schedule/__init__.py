@@ -1,0 +1,1 @@
+"""Pure calendar arithmetic: schedule rules, exclusions and time zones."""

@@ -1,0 +1,1 @@
+"""Applies log operations to the store, one module per family of operations."""

@@ -1,0 +1,51 @@
+"""Receipts: the outcomes of administrative writes, by request id.
+
+A client that gets no response sends its request again. The receipt is written by the same
+operation as the effect, so every later leader has both or neither: the repeat changes nothing and
+gets the first outcome. Creates, triggers and claims have memories of their own (see `memory`).
+"""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+import msgspec
+
+from timeball.cluster.state.indexes.dedup import Receipt
+from timeball.cluster.state.schema.operations import Idempotent
+from timeball.cluster.state.schema.results import Backfilled, ChangeStatus, Recorded
+from timeball.cluster.state.store import Store
+
+_encode: Final = msgspec.msgpack.Encoder().encode
+_NO_ROOM: Final = frozenset({ChangeStatus.FULL, ChangeStatus.TOO_MANY_REQUIREMENTS})
+
+
+def find_receipt(store: Store, request_id: str) -> Recorded | None:
+    """The outcome that is recorded for a request id, if it has not been forgotten."""
+    receipt = store.receipts.find(request_id, store.log_time_ms, store.settings.request_memory_ms)
+    return None if receipt is None else receipt.recorded
+
+
+def apply_once(
+    store: Store, operation: Idempotent, rule: Callable[[Store, Any], object]
+) -> Recorded:
+    """Apply the wrapped operation by its rule, unless its request id has a receipt."""
+    recorded = find_receipt(store, operation.request_id)
+    if recorded is None:
+        verdict = rule(store, operation.operation)
+        recorded = Recorded(operation.fingerprint, _encode(verdict), operation.context)
+        if _is_final(verdict):
+            store.receipts.add(Receipt(operation.request_id, store.log_time_ms, recorded))
+    return recorded
+
+
+def _is_final(verdict: object) -> bool:
+    """False for a refusal after which the same request is tried again, and may then succeed."""
+    if isinstance(verdict, list):
+        return True
+    if isinstance(verdict, Backfilled) and verdict.status is ChangeStatus.OTHER_VERSION:
+        return False
+    return getattr(verdict, "status", verdict) not in _NO_ROOM

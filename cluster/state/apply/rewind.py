@@ -1,0 +1,113 @@
+"""Sets log time back to the present, after wrong clocks have moved it ahead.
+
+A timestamp later than the present was written by a wrong clock, and the event happened at the
+present or before. So every such timestamp becomes the present. That keeps their order, and it
+ends no delay, backoff, key window or retention period early: these start again. Times that a user
+gave as instants stay, and so does the identity of every execution.
+
+Whoever adds a log time to the state adds it here.
+"""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from timeball.cluster.state.apply.rewind_timetables import forget_skipped, rewind_timetable
+from timeball.cluster.state.indexes.dedup import Memory
+from timeball.cluster.state.model.records import AT_INSTANT, Execution, ExecutionState, Job
+from timeball.cluster.state.schema.operations import RewindLogTime
+from timeball.cluster.state.store import Store
+
+
+def rewind_log_time(store: Store, operation: RewindLogTime) -> int:
+    """Apply the operation. Returns the milliseconds by which log time went back."""
+    from_ms, now_ms = store.log_time_ms, operation.to_ms
+    if not 0 < now_ms < from_ms:
+        return 0
+    if store.dump is not None:
+        store.dump.read_ahead()
+    store.log_time_ms = now_ms
+    store.keys.rewind(now_ms)
+    forgotten: list[Execution] = []
+    reopened: list[Job] = []
+    for job in list(store.jobs.newest_first()):
+        if job.recurrence is not None and rewind_timetable(store, job, from_ms, forgotten):
+            reopened.append(job)
+        for execution in store.executions_of(job):
+            _rewind_execution(store, execution, from_ms)
+        job.created_ms = min(job.created_ms, now_ms)
+    forget_skipped(store, forgotten, reopened)
+    for ended in store.finished:
+        ended.finished_ms = min(ended.finished_ms, now_ms)
+    _rewind_the_rest(store, from_ms)
+    return from_ms - now_ms
+
+
+def _rewind_execution(store: Store, execution: Execution, from_ms: int) -> None:
+    now_ms, job = store.log_time_ms, execution.job
+    delay_ms = _delay_while_ahead(execution, now_ms, from_ms)
+    if execution.due_ms > now_ms:
+        due_ms = min(execution.due_ms, _due_ms(execution, now_ms, delay_ms))
+        if execution.state is ExecutionState.SCHEDULED and due_ms != execution.due_ms:
+            store.pending.discard(execution.due_ms, execution)
+            store.pending.add(due_ms, execution)
+            store.touched.append(execution)
+        execution.due_ms = due_ms
+    options = job.options
+    if delay_ms >= 0 and options.expires_after_ms:  # it counts from the nominal time, which stays
+        by_ms = max(execution.due_ms, now_ms) + options.expires_after_ms
+        job.options = replace(options, expires_ms=min(options.expires_ms or by_ms, by_ms))
+    execution.finished_ms = min(execution.finished_ms, now_ms)
+    for attempt in execution.attempts:
+        attempt.claimed_ms = min(attempt.claimed_ms, now_ms)
+        attempt.started_ms = min(attempt.started_ms, now_ms)
+        attempt.finished_ms = min(attempt.finished_ms, now_ms)
+
+
+def _delay_while_ahead(execution: Execution, now_ms: int, from_ms: int) -> int:
+    """The delay of a one-shot job, if it was counted from a log time after the present; else -1."""
+    job = execution.job
+    if job.recurrence is not None or job.delay_ms == AT_INSTANT:
+        return -1
+    if job.delay_ms >= 0:
+        return job.delay_ms if execution.nominal_ms - job.delay_ms > now_ms else -1
+    # Feature level 1 did not record whether a delay or an instant was given. A time that is nearer
+    # to the wrong log time than that is to the present is taken for a delay.
+    since_ms = from_ms if job.version > 1 and execution.nominal_ms >= from_ms else job.created_ms
+    delay_ms = execution.nominal_ms - since_ms
+    return delay_ms if since_ms > now_ms and 0 <= delay_ms < from_ms - now_ms else -1
+
+
+def _due_ms(execution: Execution, now_ms: int, delay_ms: int) -> int:
+    """When an execution is due by the corrected time; its attempts are not corrected yet."""
+    job, recurrence = execution.job, execution.job.recurrence
+    if not execution.token:
+        if recurrence is not None and execution.nominal_ms in recurrence.asked:
+            return now_ms  # a trigger or a backfill
+        return now_ms + delay_ms if delay_ms >= 0 else execution.due_ms
+    if execution.state is not ExecutionState.SCHEDULED:
+        return now_ms  # a lease, a release and a replay all wait for the due time
+    # A job that was handed out before its instant, and came back, waits for that instant.
+    first_ms = execution.nominal_ms if job.recurrence is None and delay_ms < 0 else now_ms
+    failed_ms = execution.latest.finished_ms
+    if not execution.attempts_used:  # released or replayed: no backoff
+        return max(first_ms, now_ms)
+    return max(first_ms, execution.due_ms - max(failed_ms - now_ms, 0))
+
+
+def _rewind_the_rest(store: Store, from_ms: int) -> None:
+    now_ms = store.log_time_ms
+    memories: tuple[Memory[Any], ...] = (store.requests, store.claims, store.receipts)
+    for memory in memories:
+        for remembered in memory:
+            remembered.since_ms = min(remembered.since_ms, now_ms)
+    for queue in store.configured.values():
+        queue.charged_ms = min(queue.charged_ms, now_ms)
+    for worker, (instruction, since_ms) in store.instructions.items():
+        store.instructions[worker] = (instruction, min(since_ms, now_ms))
+    owed_us = max(store.catch_up_us - from_ms * 1_000, 0)
+    store.catch_up_us = min(store.catch_up_us, now_ms * 1_000 + owed_us)

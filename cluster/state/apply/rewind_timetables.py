@@ -1,0 +1,213 @@
+"""The part of `rewind` that brings a recurring job back to the present.
+
+While log time was ahead, the job's timetable passed nominal times that had not come. Those that
+were skipped or only planned are taken back, so they run at their time. Those that ran are listed
+in `Recurrence.ran_early`, and the timetable makes no second run for them. To the planner the
+result looks like the end of an outage, so the job's catch-up rule covers what was really missed.
+"""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from timeball.cluster.state.indexes.fifo import Fifo
+from timeball.cluster.state.model.jitter import jitter_offset
+from timeball.cluster.state.model.records import (
+    Execution,
+    ExecutionState,
+    FateKind,
+    Job,
+    JobState,
+    Origin,
+    Recurrence,
+    origin_of,
+)
+from timeball.cluster.state.model.sizes import kept_bytes
+from timeball.cluster.state.model.timetable_history import fate_of
+from timeball.cluster.state.schema.limits import LEDGER_KEPT
+from timeball.cluster.state.schema.operations import At, Cron, Every, Fate
+from timeball.cluster.state.store import EndedJob, Store
+
+_ANCHOR_SLACK_MS: Final = 10_000
+"""A default anchor is read from the leader's clock at most this long before its entry."""
+
+
+def rewind_timetable(store: Store, job: Job, from_ms: int, forgotten: list[Execution]) -> bool:
+    """Rewind one timetable to the store's log time. Returns whether it had ended and goes on.
+
+    Records of skipped occurrences that are taken back are added to `forgotten`.
+    """
+    recurrence, now_ms = job.recurrence, store.log_time_ms
+    assert recurrence is not None
+    recurrence.paused_ms = min(recurrence.paused_ms, now_ms)
+    present_ms = now_ms - jitter_offset(job.id, recurrence.timetable.jitter_ms)
+    recurrence.skip_to_ms = min(recurrence.skip_to_ms, max(present_ms, 0))
+    if job.state is JobState.CANCELLED or not _went_ahead(recurrence, present_ms):
+        return False
+    reopened = recurrence.ended
+    if reopened and not _reopen(store, job, recurrence):
+        return False
+    store.unplan(job)
+    _move_default_anchors(job, recurrence, now_ms, from_ms)
+    resume_ms = _resume_point(store, job, recurrence, present_ms)
+    ran = _runs_in_ledger(store, job, recurrence, resume_ms)
+    for execution in store.executions_of(job):
+        nominal_ms, origin = execution.nominal_ms, origin_of(execution)
+        if nominal_ms <= resume_ms or origin is Origin.TRIGGER:
+            continue
+        if execution.token or origin is Origin.BACKFILL:
+            ran.append((nominal_ms, nominal_ms))
+        elif execution.state is ExecutionState.SCHEDULED:
+            store.withdraw(execution)
+        else:
+            forgotten.append(execution)
+    for fate in recurrence.ledger:
+        if fate.last_ms > resume_ms and fate.kind != FateKind.FIRED:
+            _uncount(recurrence, fate)
+    recurrence.ledger = [
+        fate
+        for fate in recurrence.ledger
+        if fate.last_ms <= resume_ms or fate.kind == FateKind.FIRED
+    ]
+    recurrence.ran_early = _merged(recurrence.ran_early + ran)
+    recurrence.planned_ms = recurrence.passed_ms = resume_ms
+    store.plan(job)
+    store.touched.append(job)
+    return reopened
+
+
+def _went_ahead(recurrence: Recurrence, present_ms: int) -> bool:
+    """Whether the timetable is further than at its next occurrence after the present."""
+    if recurrence.passed_ms > present_ms:
+        return True
+    planned = recurrence.live.get(recurrence.planned_ms)
+    waits = planned is not None and not planned.token and not recurrence.ended
+    return recurrence.planned_ms > present_ms and not waits
+
+
+def _reopen(store: Store, job: Job, recurrence: Recurrence) -> bool:
+    """Undo the end of a timetable, unless another job has taken its name or its key since."""
+    if recurrence.name in store.names or not store.keys.hold_again(job.id, store.log_time_ms):
+        return False
+    job.state = JobState.ACTIVE
+    recurrence.ended = False
+    if recurrence.name:
+        store.names[recurrence.name] = job
+    store.plan(job)
+    return True
+
+
+def _move_default_anchors(job: Job, recurrence: Recurrence, now_ms: int, from_ms: int) -> None:
+    """An interval without an anchor counts from the create or edit, which was now or earlier."""
+    stamps = [job.created_ms, from_ms] if job.version > 1 else [job.created_ms]
+    rules: list[Every | Cron | At] = []
+    for rule in recurrence.timetable.rules:
+        if isinstance(rule, Every) and rule.anchor_ms > now_ms:
+            anchor_ms = rule.anchor_ms
+            if any(0 <= stamp_ms - anchor_ms <= _ANCHOR_SLACK_MS for stamp_ms in stamps):
+                rules.append(Every(rule.interval_ms, now_ms))
+                continue
+        rules.append(rule)
+    recurrence.timetable = replace(recurrence.timetable, rules=tuple(rules))
+
+
+def _resume_point(store: Store, job: Job, recurrence: Recurrence, present_ms: int) -> int:
+    """The nominal time after which the timetable goes on.
+
+    It is just before the first time that catch-up dropped because of the jump, but never before a
+    past time that has a run.
+    """
+    resume_ms, last_run_ms = present_ms, 0
+    for fate in recurrence.ledger:
+        if fate.kind == FateKind.FIRED and fate.first_ms <= present_ms:
+            last_run_ms = max(last_run_ms, min(fate.last_ms, present_ms))
+        elif fate.kind != FateKind.FIRED and fate.last_ms > present_ms:
+            resume_ms = min(resume_ms, fate.first_ms - 1)
+    for execution in store.executions_of(job):
+        if execution.nominal_ms > present_ms or origin_of(execution) is not Origin.TIMETABLE:
+            continue
+        if _dropped_by_catch_up(execution) and execution.finished_ms > store.log_time_ms:
+            resume_ms = min(resume_ms, execution.nominal_ms - 1)
+        else:
+            last_run_ms = max(last_run_ms, execution.nominal_ms)
+    return max(resume_ms, last_run_ms)
+
+
+def _dropped_by_catch_up(execution: Execution) -> bool:
+    skipped = execution.state is ExecutionState.SKIPPED
+    return skipped and fate_of(execution).kind != FateKind.SKIPPED
+
+
+def _runs_in_ledger(
+    store: Store, job: Job, recurrence: Recurrence, resume_ms: int
+) -> list[tuple[int, int]]:
+    """Ranges after `resume_ms` in which every nominal time ran, though no record is kept.
+
+    A ledger line joins all runs that were dropped in a row, so it can span times without a run.
+    It counts only if it is a single run, or if the job has no such times that it could span.
+    """
+    complete = job.version == 1 and len(recurrence.ledger) < LEDGER_KEPT
+    complete = complete and not recurrence.ran_early
+    gaps = [(f.first_ms, f.last_ms) for f in recurrence.ledger if f.kind != FateKind.FIRED]
+    gaps += [(one.nominal_ms, one.nominal_ms) for one in store.executions_of(job) if not one.token]
+    ranges: list[tuple[int, int]] = []
+    for fate in recurrence.ledger:
+        if fate.kind == FateKind.FIRED and fate.last_ms > resume_ms:
+            first_ms = max(fate.first_ms, resume_ms + 1)
+            spans = any(first <= fate.last_ms and first_ms <= last for first, last in gaps)
+            ranges.append((first_ms if complete and not spans else fate.last_ms, fate.last_ms))
+    return ranges
+
+
+def _merged(ranges: list[tuple[int, int]]) -> list[tuple[int, int]]:
+    """The same times as sorted ranges that do not overlap."""
+    merged: list[tuple[int, int]] = []
+    for first_ms, last_ms in sorted(ranges):
+        if merged and first_ms <= merged[-1][1]:
+            merged[-1] = (merged[-1][0], max(merged[-1][1], last_ms))
+        else:
+            merged.append((first_ms, last_ms))
+    return merged
+
+
+def _uncount(recurrence: Recurrence, fate: Fate) -> None:
+    """Take nominal times out of the job's totals. The cluster's counters never fall."""
+    if fate.kind == FateKind.COALESCED:
+        recurrence.coalesced -= fate.count
+    elif fate.kind == FateKind.SKIPPED:
+        recurrence.skipped -= fate.count
+    else:
+        recurrence.missed -= fate.count
+
+
+def forget_skipped(store: Store, forgotten: list[Execution], reopened: list[Job]) -> None:
+    """Drop the records that `rewind_timetable` took back, and keep reopened jobs from retention."""
+    if not forgotten and not reopened:
+        return
+    executions, jobs = set(forgotten), set(reopened)
+    kept: Fifo[Execution | EndedJob] = Fifo()
+    for ended in store.finished:
+        if isinstance(ended, EndedJob) and ended.job in jobs:
+            store.finished_bytes -= kept_bytes(ended.job)
+        elif isinstance(ended, Execution) and ended in executions:
+            store.finished_bytes -= kept_bytes(ended)
+            _forget(store, ended)
+        else:
+            kept.append(ended)
+    store.finished = kept
+
+
+def _forget(store: Store, execution: Execution) -> None:
+    job = execution.job
+    recurrence = job.recurrence
+    assert recurrence is not None
+    assert isinstance(job.executions, dict)
+    _uncount(recurrence, fate_of(execution))
+    if not _dropped_by_catch_up(execution):  # catch-up has given its share of `max_runs` back
+        recurrence.made -= 1
+    del job.executions[execution.nominal_ms]
+    store.queues[job.queue].skipped -= 1

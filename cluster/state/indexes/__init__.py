@@ -1,0 +1,1 @@
+"""The store's indexes: jobs by id, idempotency keys, request deduplication."""

@@ -1,0 +1,1 @@
+"""Jobs, executions and attempts, and pure rules about them."""

@@ -1,0 +1,1 @@
+"""What is written to the log: operations, results, limits and feature levels."""

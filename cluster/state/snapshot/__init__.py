@@ -1,0 +1,1 @@
+"""The snapshot format, its writer and its loader."""
