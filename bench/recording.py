@@ -16,10 +16,10 @@ from timeball.bench.history import (
     ReportSent,
 )
 from timeball.client import messages
-from timeball.client.client import Client
-from timeball.client.failover import Backoff
-from timeball.client.flow import Call, encode_request
+from timeball.client.api.client import Client
 from timeball.client.messages import Failure, Hold, NewJob, Success
+from timeball.client.transport.failover import Backoff
+from timeball.client.transport.flow import Call, encode_request
 
 QUICK = Backoff(base_ms=20, cap_ms=150)
 """Pauses between attempts: a demo on one machine looks for the next leader eagerly."""

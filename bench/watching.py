@@ -17,7 +17,7 @@ from timeball.bench.history import (
     LeaderObserved,
     Recorder,
 )
-from timeball.client.client import Client
+from timeball.client.api.client import Client
 from timeball.client.errors import TimeballError
 from timeball.client.messages import ClusterView
 

@@ -1,9 +1,9 @@
 """What users import: wire types, clients and the worker."""
 
 from timeball.client import aliases
-from timeball.client.blocking import SyncClient
-from timeball.client.calls import DEFAULT_URLS
-from timeball.client.client import Client
+from timeball.client.api.base import DEFAULT_URLS
+from timeball.client.api.client import Client
+from timeball.client.api.sync_client import SyncClient
 from timeball.client.errors import (
     Conflict,
     DuplicateJob,
@@ -23,7 +23,6 @@ from timeball.client.errors import (
     TooLarge,
     Unavailable,
 )
-from timeball.client.failover import Backoff
 from timeball.client.handlers import Handler, RunIn
 from timeball.client.handlers.context import (
     ExecutionCancelled,
@@ -85,6 +84,7 @@ from timeball.client.messages import (
 from timeball.client.middleware import CreateMiddleware, HandlerMiddleware
 from timeball.client.tasks import Envelope, InvalidArguments, Task, UnknownTask, task
 from timeball.client.times import ScheduleWarning
+from timeball.client.transport.failover import Backoff
 from timeball.client.worker import Worker
 
 aliases.install()

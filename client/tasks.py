@@ -18,9 +18,9 @@ from typing import Any, Generic, ParamSpec, TypedDict, TypeVar, Unpack, overload
 
 import msgspec
 
-from timeball.client.blocking import SyncClient
-from timeball.client.calls import as_tags
-from timeball.client.client import Client
+from timeball.client.api.base import as_tags
+from timeball.client.api.client import Client
+from timeball.client.api.sync_client import SyncClient
 from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.executors import Handling, RunIn, check_importable, handling, is_async

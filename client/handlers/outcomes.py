@@ -8,7 +8,6 @@ from typing import NamedTuple
 import msgspec
 
 from timeball.client.errors import InvalidRequest
-from timeball.client.flow import encode_request
 from timeball.client.handlers.context import NonRetryable, RetryLater
 from timeball.client.messages import (
     MAX_BACKTRACE,
@@ -17,6 +16,7 @@ from timeball.client.messages import (
     MAX_ERROR_TYPE,
     MAX_PAYLOAD_BYTES,
 )
+from timeball.client.transport.flow import encode_request
 
 MAX_FRAMES = 50
 """Innermost frames kept of each exception in a chain: those of a recursion are all alike."""

@@ -12,8 +12,8 @@ from typing import Any
 import msgspec
 
 from timeball.client.errors import InvalidRequest
-from timeball.client.flow import encode_request
 from timeball.client.messages import MAX_PROGRESS_BYTES
+from timeball.client.transport.flow import encode_request
 
 _DEEPEST = 16
 _PLAIN = (type(None), bool, int, float, str, bytes, datetime)

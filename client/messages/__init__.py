@@ -7,12 +7,12 @@ worker path (`…_ms`). Identifiers are opaque strings; a fencing token is an in
 below 2**53 that only ever rises.
 """
 
-from timeball.client.messages.changes import *
+from timeball.client.messages.base import *
 from timeball.client.messages.cluster import *
-from timeball.client.messages.dead import *
+from timeball.client.messages.dead_letters import *
 from timeball.client.messages.events import *
 from timeball.client.messages.executions import *
-from timeball.client.messages.fields import *
+from timeball.client.messages.job_updates import *
 from timeball.client.messages.jobs import *
 from timeball.client.messages.options import *
 from timeball.client.messages.queues import *

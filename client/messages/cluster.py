@@ -6,7 +6,7 @@ from typing import Literal
 
 from msgspec import UNSET, UnsetType
 
-from timeball.client.messages.fields import Answer
+from timeball.client.messages.base import Answer
 
 Standing = Literal["blank", "joining", "voter"]
 

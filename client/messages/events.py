@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from timeball.client.messages.fields import Answer, ExecutionStateName
+from timeball.client.messages.base import Answer, ExecutionStateName
 
 EventType = Literal[
     "execution.created",

@@ -6,7 +6,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from timeball.client.messages.fields import Answer, ExecutionStateName
+from timeball.client.messages.base import Answer, ExecutionStateName
 
 
 class AttemptView(Answer, frozen=True):

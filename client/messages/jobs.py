@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from timeball.client.messages.fields import (
+from timeball.client.messages.base import (
     MAX_BATCH,
     MAX_DELAY_MS,
     Answer,

@@ -6,7 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from timeball.client.messages.fields import MAX_DELAY_MS, Request
+from timeball.client.messages.base import MAX_DELAY_MS, Request
 
 MAX_TAG = 64
 MAX_TAGS = 16

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 from msgspec import UNSET, Meta, UnsetType
 
-from timeball.client.messages.fields import Answer, Duration, Request
+from timeball.client.messages.base import Answer, Duration, Request
 
 QueueState = Literal["active", "paused", "draining"]
 """A paused queue hands nothing out; a draining one takes no new jobs."""

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, TypedDict, Unpack
 import msgspec
 from msgspec import Meta
 
-from timeball.client.messages.fields import (
+from timeball.client.messages.base import (
     MAX_DELAY_MS,
     MAX_ERROR_TYPE,
     BackoffName,

@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 from msgspec import UNSET, inspect
 
-from timeball.client.messages.fields import NAME_RULE, QUEUE_NAME
+from timeball.client.messages.base import NAME_RULE, QUEUE_NAME
 
 MAX_FIELD = 200
 MAX_DETAIL = 500

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from datetime import UTC, datetime
 
-from timeball.client.messages.fields import Request
+from timeball.client.messages.base import Request
 
 INSTANT_FIELDS = frozenset(
     {"time", "times", "start", "until", "anchor", "after", "expires_at"}

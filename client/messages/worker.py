@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal
 
 from msgspec import Meta
 
-from timeball.client.messages.fields import (
+from timeball.client.messages.base import (
     MAX_BATCH,
     MAX_DELAY_MS,
     MAX_INSTANT_MS,

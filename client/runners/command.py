@@ -19,10 +19,10 @@ from collections.abc import Collection
 from typing import Any
 
 from timeball.client.handlers.context import ExecutionContext, NonRetryable, RetryLater
-from timeball.client.runners.child import Child
-from timeball.client.runners.facts import environment, payload_json
-from timeball.client.runners.limits import Limits, limits
-from timeball.client.runners.results import last_words, result_of
+from timeball.client.runners.execution_env import environment, payload_json
+from timeball.client.runners.output import last_words, result_of
+from timeball.client.runners.process_group import Child
+from timeball.client.runners.timeouts import Limits, limits
 from timeball.client.times import Duration, duration_ms
 
 log = logging.getLogger("timeball.runners")

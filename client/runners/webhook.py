@@ -19,17 +19,17 @@ import aiohttp
 from yarl import URL
 
 from timeball.client.handlers.context import ExecutionContext
-from timeball.client.runners.facts import headers, payload_json, reserved_headers
-from timeball.client.runners.limits import limits
-from timeball.client.runners.pace import Pace
-from timeball.client.runners.replies import (
+from timeball.client.runners.execution_env import headers, payload_json, reserved_headers
+from timeball.client.runners.http_status import (
     FATAL_STATUSES,
     SLOW_DOWN,
     ServerBusy,
     judge,
     retry_after,
 )
-from timeball.client.runners.results import MAX_OUTPUT_BYTES
+from timeball.client.runners.output import MAX_OUTPUT_BYTES
+from timeball.client.runners.throttle import Pace
+from timeball.client.runners.timeouts import limits
 from timeball.client.times import Duration, duration_ms
 
 log = logging.getLogger("timeball.runners")

@@ -16,8 +16,8 @@ This package is the one part of the client that imports the cluster, and nothing
 """
 
 try:
-    from timeball.client.testing.blocking import SyncVirtualCluster
     from timeball.client.testing.cluster import Instant, NotIdle, VirtualCluster
+    from timeball.client.testing.sync_cluster import SyncVirtualCluster
     from timeball.client.testing.virtual_time import TimeStood
 except ModuleNotFoundError as error:
     raise ModuleNotFoundError(

@@ -11,15 +11,15 @@ from random import Random
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
-from timeball.client.client import Client
+from timeball.client.api.client import Client
+from timeball.client.api.environment import Surroundings
 from timeball.client.middleware import CreateMiddleware
-from timeball.client.surroundings import Surroundings
-from timeball.client.testing.direct import DirectTransport, Way
-from timeball.client.testing.node import URL, VirtualNode
+from timeball.client.testing.transport import DirectTransport, Way
 from timeball.client.testing.virtual_time import VirtualTime
 from timeball.client.times import Duration
 from timeball.cluster.api.encoding.ids import encode_execution_id
 from timeball.cluster.api.encoding.timestamps import parse_instant
+from timeball.cluster.dev.embedded import URL, VirtualNode
 from timeball.cluster.state.model.records import ExecutionState
 
 if TYPE_CHECKING:

@@ -6,9 +6,9 @@ import asyncio
 import contextlib
 import socket
 
-from timeball.client.event_stream import SILENCE_MS
-from timeball.client.flow import NoReply
+from timeball.client.transport.flow import NoReply
 from timeball.client.transport.http1 import Response, interrupted
+from timeball.client.transport.sse import SILENCE_MS
 
 MAX_UNREAD_BYTES = 256 * 1024
 """A stream stops reading from its socket when its reader is this far behind."""

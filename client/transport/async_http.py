@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from timeball.client.failover import Trouble
-from timeball.client.flow import NoReply, Pause, Reply, Send, Steps
 from timeball.client.transport.async_connection import Connection, OpenedStream
 from timeball.client.transport.async_pool import Pool
+from timeball.client.transport.failover import Trouble
+from timeball.client.transport.flow import NoReply, Pause, Reply, Send, Steps
 from timeball.client.transport.http1 import Endpoints, closed_error, interrupted, unreachable
 from timeball.client.transport.scopes import PerLoop
 

@@ -12,8 +12,8 @@ from collections.abc import AsyncGenerator, Sequence
 
 from aiohappyeyeballs import AddrInfoType, start_connection
 
-from timeball.client.flow import Lane
 from timeball.client.transport.async_connection import Connection
+from timeball.client.transport.flow import Lane
 from timeball.client.transport.http1 import CONNECT_TIMEOUT_MS, MAX_IDLE_S, Endpoint, Endpoints
 
 DNS_TTL_S = 10.0

@@ -11,8 +11,8 @@ from typing import NamedTuple
 import httptools
 from yarl import URL
 
-from timeball.client.failover import Trouble
-from timeball.client.flow import NoReply, Reply, Send
+from timeball.client.transport.failover import Trouble
+from timeball.client.transport.flow import NoReply, Reply, Send
 
 MAX_RESPONSE_BYTES = 128 * 1024 * 1024
 """Largest response: a full claim of full payloads is a little over 64 MiB."""

@@ -14,8 +14,7 @@ import time
 from collections.abc import Callable
 from typing import NamedTuple, TypeVar
 
-from timeball.client.event_stream import SILENCE_MS
-from timeball.client.flow import NoReply, Pause, Reply, Send, Steps
+from timeball.client.transport.flow import NoReply, Pause, Reply, Send, Steps
 from timeball.client.transport.http1 import (
     CONNECT_TIMEOUT_MS,
     MAX_IDLE_S,
@@ -26,6 +25,7 @@ from timeball.client.transport.http1 import (
     unreachable,
 )
 from timeball.client.transport.scopes import PerProcess
+from timeball.client.transport.sse import SILENCE_MS
 
 T = TypeVar("T")
 
@@ -60,7 +60,7 @@ class _Pool:
 class BlockingTransport:
     """Sends requests and keeps at most `connections` idle connections.
 
-    Its coroutines never suspend, so one step finishes them: see `timeball.client.blocking`.
+    Its coroutines never suspend, so one step finishes them: see `timeball.client.api.sync_client`.
     """
 
     def __init__(

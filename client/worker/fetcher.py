@@ -15,10 +15,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from timeball.client.client import Client
+from timeball.client.api.client import Client
 from timeball.client.errors import InvalidRequest, NotFound, TimeballError
-from timeball.client.failover import Backoff
 from timeball.client.messages import MAX_BATCH, Claimed, Instruction
+from timeball.client.transport.failover import Backoff
 from timeball.client.worker.heartbeats import LeaseKeeper
 from timeball.client.worker.lease import Lease
 from timeball.client.worker.prefetch import MAX_BUFFER_MS

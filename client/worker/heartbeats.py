@@ -8,11 +8,11 @@ import logging
 from collections.abc import Callable
 from functools import partial
 
-from timeball.client.client import Client
+from timeball.client.api.client import Client
 from timeball.client.errors import TimeballError
-from timeball.client.failover import Backoff
 from timeball.client.handlers.context import post
 from timeball.client.messages import Beat, Heartbeat, Instruction
+from timeball.client.transport.failover import Backoff
 from timeball.client.worker.lease import BEATS_PER_LEASE, NEVER_MS, Lease, clock_of
 
 log = logging.getLogger("timeball.worker")

@@ -18,11 +18,11 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from timeball.client.client import Client
+from timeball.client.api.client import Client
 from timeball.client.errors import TimeballError
-from timeball.client.failover import Backoff
 from timeball.client.handlers.outcomes import RemoteError, ResultNotStored, failed
 from timeball.client.messages import MAX_BATCH, Failure, Hold, Report, Success
+from timeball.client.transport.failover import Backoff
 from timeball.client.worker.heartbeats import LeaseKeeper
 from timeball.client.worker.lease import Lease
 

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
-from timeball.client.client import Client
+from timeball.client.api.client import Client
 from timeball.client.handlers.context import ExecutionContext, Signal
 from timeball.client.handlers.exits import contain_exits
 from timeball.client.messages import Instruction

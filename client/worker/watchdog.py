@@ -13,7 +13,7 @@ import threading
 import traceback
 from collections.abc import Callable, Sequence
 
-from timeball.client.client import Client
+from timeball.client.api.client import Client
 from timeball.client.errors import TimeballError
 from timeball.client.handlers.context import post
 from timeball.client.worker.fetcher import Fetcher

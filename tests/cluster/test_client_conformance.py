@@ -43,8 +43,8 @@ from timeball.client import (
     TimeballError,
     TooLarge,
     Unavailable,
-    failover,
 )
+from timeball.client.transport import failover
 
 LATER = After(delay_ms=3_600_000)
 NIGHTLY = Cron("0 3 1 1 *")

@@ -16,7 +16,7 @@ from facts import Interface, unique
 from prometheus_client.parser import text_string_to_metric_families
 
 import timeball.cluster
-from timeball.client.cli.group import main
+from timeball.client.cli.main import main
 from timeball.cluster.api import openapi
 from timeball.cluster.config import _FileForm
 from timeball.cluster.state.machine import StateMachine

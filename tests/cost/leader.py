@@ -27,9 +27,9 @@ from timeball.bench.load import submissions
 from timeball.bench.load.plan import Plan
 from timeball.bench.load.submitter import Submitter
 from timeball.bench.load.worker import LoadWorker
-from timeball.client.testing.instant import InstantConsensus
 from timeball.client.testing.virtual_time import VirtualTime
 from timeball.cluster.config import Address, Limits, NodeSettings, Process, Settings
+from timeball.cluster.dev.single_node_consensus import InstantConsensus
 from timeball.cluster.http.connection import Connection
 from timeball.cluster.node import Node, tame_collector
 

@@ -173,7 +173,7 @@ DEAD = (
     Mutant(
         "repeats-meet-what-died-since",
         "The client moves what is dead when it begins, and nothing that dies meanwhile.",
-        "client/dead.py::DeadLetterCalls._move",
+        "client/api/dead_letters.py::DeadLetterCalls._move",
         '{**_given(selection), "died_before": newest}',
         "_given(selection)",
         ["test_what_dies_while_dead_letters_are_moved_is_left_alone"],

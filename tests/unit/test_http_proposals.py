@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from timeball.client.testing.instant import InstantConsensus
 from timeball.cluster.api.proposals import Proposals
+from timeball.cluster.dev.single_node_consensus import InstantConsensus
 from timeball.cluster.raft.config import CommitSettings
 from timeball.cluster.raft.errors import NotLeader, Overloaded
 from timeball.cluster.raft.group_commit import GroupCommit

@@ -8,8 +8,10 @@ from importlib.metadata import EntryPoint, version
 import pytest
 from click.testing import CliRunner
 
-from timeball.client.cli import group, main, output, replacing
-from timeball.client.cli.durations import DURATION
+from timeball.client.cli import main, output
+from timeball.client.cli import main as group
+from timeball.client.cli.commands import replace_node as replacing
+from timeball.client.cli.options.duration import DURATION
 
 CREATED = {"status": "created", "job_id": "7", "next_fires": ["2026-01-01T00:00:00Z"]}
 EXECUTION = {
@@ -331,7 +333,7 @@ def test_the_version_is_the_distributions() -> None:
 
 
 def test_commands_of_other_parts_are_found(monkeypatch) -> None:
-    entry = EntryPoint("hello", "timeball.client.cli.cluster:cluster", group.COMMANDS)
+    entry = EntryPoint("hello", "timeball.client.cli.commands.cluster:cluster", group.COMMANDS)
     _install(monkeypatch, entry)
     assert "hello" in call("--help").stdout
     assert "nodes and queues" in call("hello", "--help").stdout

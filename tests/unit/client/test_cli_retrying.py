@@ -7,7 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 from timeball.client.cli import main
-from timeball.client.cli.retrying import retry_options, revised, tell_retry
+from timeball.client.cli.options.retry import retry_options, revised, tell_retry
 from timeball.client.messages import Retry
 
 

@@ -11,7 +11,7 @@ from random import Random
 import pytest
 
 from timeball.client import Client, Hold, NotFound, OutcomeUnknown, SyncClient, Unavailable
-from timeball.client.blocking import blocking, iterating
+from timeball.client.api.sync_client import blocking, iterating
 
 CREATED = {"status": "created", "job_id": "7", "execution_id": "7-1764480000000"}
 

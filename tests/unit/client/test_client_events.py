@@ -10,7 +10,7 @@ import pytest
 
 from timeball.client import Client, EventsGone, InternalError, InvalidRequest, SyncClient
 from timeball.client.errors import PROBLEM_PREFIX, TimeballError, Unavailable
-from timeball.client.event_stream import Frames
+from timeball.client.transport.sse import Frames
 
 STREAM = "text/event-stream"
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from timeball.client.failover import (
+from timeball.client.transport.failover import (
     LEAST_ATTEMPT_MS,
     MAX_ATTEMPTS,
     RULES,

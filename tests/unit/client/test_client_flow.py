@@ -8,8 +8,9 @@ import msgspec
 import pytest
 
 from timeball.client import errors
-from timeball.client.failover import Backoff, Nodes, Trouble
-from timeball.client.flow import (
+from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, JobCancelled, JobView
+from timeball.client.transport.failover import Backoff, Nodes, Trouble
+from timeball.client.transport.flow import (
     Call,
     NoReply,
     Pause,
@@ -20,7 +21,6 @@ from timeball.client.flow import (
     flow,
     in_batches,
 )
-from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, JobCancelled, JobView
 from timeball.client.transport.seen_index import SeenIndex
 
 CREATE = Call("POST", "/v1/jobs", JobCancelled, b"body", request_id="r1")

@@ -17,14 +17,15 @@ import pytest
 from timeball.client import ExecutionContext
 from timeball.client.errors import LeaseLost
 from timeball.client.messages import Delivery
-from timeball.client.runners import CommandRunner, child, command
+from timeball.client.runners import CommandRunner, command
+from timeball.client.runners import process_group as child
 from timeball.client.runners.command import (
     CommandFailed,
     CommandNotNow,
     CommandRefused,
     CommandTimedOut,
 )
-from timeball.client.runners.facts import NotTold
+from timeball.client.runners.execution_env import NotTold
 from timeball.client.worker.session import CANCEL_GRACE_MS
 
 LONG_MS = 3_600_000

@@ -6,10 +6,11 @@ import msgspec
 import pytest
 
 from timeball.client.messages import MAX_PAYLOAD_BYTES, Delivery
-from timeball.client.runners import facts, replies
-from timeball.client.runners.limits import Limits, limits
-from timeball.client.runners.pace import MAX_PAUSE_MS, Pace
-from timeball.client.runners.results import MAX_OUTPUT_BYTES, Tail, last_words, result_of
+from timeball.client.runners import execution_env as facts
+from timeball.client.runners import http_status as replies
+from timeball.client.runners.output import MAX_OUTPUT_BYTES, Tail, last_words, result_of
+from timeball.client.runners.throttle import MAX_PAUSE_MS, Pace
+from timeball.client.runners.timeouts import Limits, limits
 
 
 def delivery(**fields) -> Delivery:

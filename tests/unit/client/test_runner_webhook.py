@@ -13,8 +13,8 @@ from aiohttp import web
 from timeball.client import ExecutionContext
 from timeball.client.messages import Delivery
 from timeball.client.runners import WebhookRunner
-from timeball.client.runners.facts import NotTold
-from timeball.client.runners.replies import RequestFailed, RequestRefused, ServerBusy
+from timeball.client.runners.execution_env import NotTold
+from timeball.client.runners.http_status import RequestFailed, RequestRefused, ServerBusy
 from timeball.client.runners.webhook import RequestBroken, RequestTimedOut, check_headers
 
 LOOPBACK = Path(__file__).with_name("loopback.pem")

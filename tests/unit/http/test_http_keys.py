@@ -10,8 +10,8 @@ import msgspec
 import pytest
 
 from timeball.client import Client, DuplicateJob, Idempotency, KeyReused, errors
-from timeball.client.failover import Trouble
-from timeball.client.flow import NoReply, Pause, Reply, Send
+from timeball.client.transport.failover import Trouble
+from timeball.client.transport.flow import NoReply, Pause, Reply, Send
 from timeball.cluster.http.messages import Request
 from timeball.cluster.raft.errors import NotLeader, OutcomeUnknown
 from timeball.cluster.state.schema.operations import CreateJobs

@@ -11,7 +11,7 @@ from typing import Any, cast
 import pytest
 from click.testing import CliRunner
 
-from timeball.client.cli.group import main
+from timeball.client.cli.main import main
 from timeball.client.errors import InvalidRequest, MethodNotAllowed
 from timeball.cluster.api import idempotency
 from timeball.cluster.api.encoding.codec import BodyDecoder

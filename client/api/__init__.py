@@ -1,0 +1,1 @@
+"""`Client` and `SyncClient`, with one module per resource."""

@@ -1,0 +1,216 @@
+"""How a client calls: where the cluster is, how long to try, what has been seen, how to ask."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping, Sequence
+from random import Random, SystemRandom
+from types import TracebackType
+from typing import NoReturn, Protocol, Self, TypeVar
+from urllib.parse import quote
+
+from yarl import URL
+
+from timeball.client.api.environment import Surroundings
+from timeball.client.errors import InvalidRequest
+from timeball.client.messages import Consistency
+from timeball.client.times import Duration, Time, duration_ms, query_value
+from timeball.client.transport.async_http import AsyncTransport
+from timeball.client.transport.failover import Backoff, Nodes
+from timeball.client.transport.flow import (
+    Call,
+    NoReply,
+    Policy,
+    Repeat,
+    Reply,
+    Send,
+    Steps,
+    flow,
+    target,
+)
+from timeball.client.transport.scopes import running_loop
+from timeball.client.transport.seen_index import SeenIndex
+from timeball.client.transport.sse import Opened
+
+T = TypeVar("T")
+
+DEFAULT_URLS = ("http://127.0.0.1:7001", "http://127.0.0.1:7002", "http://127.0.0.1:7003")
+"""Where `timeball dev` serves."""
+MAX_URLS = 32
+_UUID_FIXED_BITS = 0xF << 76 | 0x3 << 62
+_UUID_VERSION_4 = 0x4 << 76 | 0x2 << 62
+
+
+class Transport(Protocol):
+    """What takes a flow's steps; see `timeball.client.transport`."""
+
+    async def drive(self, steps: Steps[T]) -> T:
+        """Take a flow to its end: its value or its exception."""
+        ...
+
+    async def open(self, send: Send) -> Opened | Reply | NoReply:
+        """Send a request for a stream; anything but a success is read whole."""
+        ...
+
+    async def close(self) -> None:
+        """Close all connections."""
+        ...
+
+
+def loop_ms() -> int:
+    """Read the running loop's monotonic clock."""
+    return int(running_loop().time() * 1_000)
+
+
+def as_tags(field: str, given: Sequence[str]) -> tuple[str, ...]:
+    """Take tags as they are given. Raises TypeError, naming the field, for a single text."""
+    if isinstance(given, str):
+        raise TypeError(f"{field} takes a sequence of tags, such as [{given!r}], not one text")
+    return tuple(given)
+
+
+class Calls:
+    """What the requests of all nouns share; `Client` documents it for users."""
+
+    def __init__(
+        self,
+        urls: Sequence[str] | str = DEFAULT_URLS,
+        *,
+        timeout_ms: Duration = 30_000,
+        attempt_timeout_ms: Duration = 5_000,
+        connections: int = 100,
+        read_your_writes: bool = True,
+        backoff: Backoff | None = None,
+        rng: Random | None = None,
+        now_ms: Callable[[], int] = loop_ms,
+        transport: Transport | None = None,
+        surroundings: Surroundings | None = None,
+    ) -> None:
+        self.timeout_ms = duration_ms(timeout_ms, "timeout_ms")
+        self.attempt_timeout_ms = duration_ms(attempt_timeout_ms, "attempt_timeout_ms")
+        if self.timeout_ms < 1 or self.attempt_timeout_ms < 1 or connections < 1:
+            raise ValueError("timeout_ms, attempt_timeout_ms and connections are at least 1")
+        self.rng = rng or SystemRandom()
+        self.read_your_writes = read_your_writes
+        self.surroundings = surroundings or Surroundings()
+        self._pid = os.getpid()
+        nodes = Nodes(parse_urls(urls))
+        self.direct_urls = nodes.urls if transport is None else ()
+        """The URLs at which another client reaches this cluster; none with a custom transport."""
+        self._policy = Policy(nodes, backoff or Backoff(), self.rng, now_ms, SeenIndex())
+        self._transport: Transport = transport or AsyncTransport(connections)
+
+    @property
+    def seen_index(self) -> int:
+        """The highest position of the log that this client has seen in a response."""
+        return self._policy.seen.value
+
+    @seen_index.setter
+    def seen_index(self, index: int) -> None:
+        self._policy.seen.value = index
+
+    def __enter__(self) -> NoReturn:
+        raise TypeError("Client is asynchronous: write `async with`, or use SyncClient")
+
+    def __exit__(self, *_: object) -> None:
+        """Never called; `with` looks it up before it calls `__enter__`."""
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Close all connections."""
+        await self._transport.close()
+
+    def new_request_id(self) -> str:
+        """Make a request id: 128 random bits as a version-4 UUID in hexadecimal."""
+        self._check_fork()
+        return f"{self.rng.getrandbits(128) & ~_UUID_FIXED_BITS | _UUID_VERSION_4:032x}"
+
+    def _check_fork(self) -> None:
+        """Stop using the parent's generator in a forked child, where it would repeat its ids."""
+        if os.getpid() != self._pid:
+            self.rng = SystemRandom()
+            self._policy = self._policy._replace(rng=self.rng)
+            self._pid = os.getpid()
+
+    def _fresh(self, consistency: Consistency, min_index: int) -> dict[str, str | int | None]:
+        """Return the arguments of `_get` for a read that must be this fresh."""
+        return {
+            "consistency": None if consistency == "applied" else consistency,
+            "min_index": min_index or None,
+            "seen_index": self.seen_index if self.read_your_writes else None,
+        }
+
+    async def _get(self, path: str, answer: type[T], **query: Time | None) -> T:
+        return await self._call(read_call(path, answer, query))
+
+    async def _call(self, call: Call[T], timeout_ms: Duration | None = None) -> T:
+        self._check_fork()
+        if call.writes and not call.request_id and call.repeat is not Repeat.ALWAYS_SAFE:
+            call = call._replace(request_id=self.new_request_id())
+        steps = flow(
+            call,
+            self._policy,
+            self.timeout_ms
+            if timeout_ms is None
+            else max(1, duration_ms(timeout_ms, "timeout_ms")),
+            self.attempt_timeout_ms,
+        )
+        return await self._transport.drive(steps)
+
+
+def read_call(path: str, answer: type[T], query: Mapping[str, Time | None]) -> Call[T]:
+    """Make a GET. `seen_index` in the query is a position that the client has seen itself.
+
+    A strong read is always at least that fresh, so it may stand in. It cannot stand in for the
+    caller's own `min_index`, which may lie in the future.
+    """
+    given = {name: query_value(name, value) for name, value in query.items() if value is not None}
+    seen_index, min_index = given.pop("seen_index", 0), given.get("min_index", 0)
+    strong_path = ""
+    if isinstance(seen_index, int) and isinstance(min_index, int) and seen_index > min_index:
+        strong_path = target(path, given | {"consistency": "strong"})
+        given["min_index"] = seen_index
+    return Call("GET", target(path, given), answer, writes=False, strong_path=strong_path)
+
+
+def parse_urls(urls: Sequence[str] | str) -> list[str]:
+    """Parse nodes' base URLs (a sequence, or one string with commas); raises ValueError."""
+    given = urls.split(",") if isinstance(urls, str) else urls
+    bases = [text.strip().rstrip("/") for text in given if text.strip()]
+    if not 1 <= len(bases) <= MAX_URLS:
+        raise ValueError(f"a client takes 1 to {MAX_URLS} URLs, got {len(bases)}")
+    for base in bases:
+        _check_url(base)
+    return bases
+
+
+def _check_url(base: str) -> None:
+    if "@" in base.partition("://")[2].partition("/")[0]:  # not quoted: it may hold a password
+        raise ValueError("a node's URL cannot hold a user name or password")
+    try:
+        url = URL(base)
+        host = (url.raw_host or "").encode("idna")
+    except ValueError:
+        raise ValueError(f"the URL {base!r} has an invalid host or port") from None
+    if not host or url.scheme not in ("http", "https"):
+        raise ValueError(f"not an http or https URL: {base!r}; write it as {DEFAULT_URLS[0]}")
+    if url.query_string or url.fragment:
+        raise ValueError(f"a node's URL is scheme, host, port and an optional path: {base!r}")
+
+
+def segment(text: str) -> str:
+    """Quote an id or name for a path. Raises `InvalidRequest` if it cannot be one."""
+    try:
+        return quote(text, safe="")
+    except (TypeError, UnicodeEncodeError):
+        raise InvalidRequest(f"expected an id or name as a string, got {text!r:.80}") from None

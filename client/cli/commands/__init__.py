@@ -1,0 +1,1 @@
+"""The commands of `timeball`, one module per command group."""

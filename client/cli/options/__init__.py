@@ -1,0 +1,1 @@
+"""Option sets and parameter types that several commands share."""

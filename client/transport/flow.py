@@ -1,0 +1,375 @@
+"""One request's way through the cluster, without input or output of its own.
+
+`flow` is a generator: it yields what is to be done (`Send` a request, `Pause`), is sent what
+came of it (`Reply`, `NoReply`), and returns the typed answer or raises an exception of
+`timeball.client.errors`. Whoever drives it owns sockets and sleeping, so that an asynchronous
+and a synchronous client share every rule.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from random import Random
+from typing import Any, Generic, NamedTuple, TypeVar
+from urllib.parse import urlencode
+
+import msgspec
+
+from timeball.client import errors
+from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, MAX_INDEX, Problem
+from timeball.client.messages.validation import explain_encoding
+from timeball.client.times import encode_time, normalized
+from timeball.client.transport.failover import Attempts, Backoff, Nodes, Trouble
+from timeball.client.transport.seen_index import SeenIndex
+
+T = TypeVar("T")
+
+MSGPACK = "application/msgpack"
+_HEADERS = {"Accept": MSGPACK}
+_HEADERS_WITH_BODY = {"Accept": MSGPACK, "Content-Type": MSGPACK}
+_ENVELOPE_BYTES = 4 * 1024
+"""Room that a batch's body leaves for what surrounds its items."""
+_INDEX_DIGITS = len(str(MAX_INDEX))
+
+encode = msgspec.msgpack.Encoder(enc_hook=encode_time).encode
+
+
+class Lane(enum.IntEnum):
+    """Which connections a request uses. Requests never wait for those of another lane."""
+
+    CALLS = enum.auto()
+    LEASES = enum.auto()
+    """Heartbeats, reports, and claims that do not wait."""
+    POLLS = enum.auto()
+    """Long polls; each has a connection of its own."""
+
+
+class Repeat(enum.Enum):
+    """What a node's response to a repeated write says about the attempt that was lost."""
+
+    ALWAYS_SAFE = enum.auto()
+    """Every node recognises the repeat, by its request id or its fencing tokens."""
+    SAME_EFFECT = enum.auto()
+    """A node that does not recognise it does no harm, but may refuse it because of the first."""
+    NEW_EFFECT = enum.auto()
+    """A node that does not recognise it may apply it to other objects."""
+
+
+class Call(NamedTuple, Generic[T]):
+    """A request and the type of its response."""
+
+    method: str
+    path: str
+    answer: type[T]
+    body: bytes | None = None
+    request_id: str = ""
+    writes: bool = True
+    """Whether an attempt without a response may have changed something."""
+    wait_ms: int = 0
+    """How long the node may hold the request before it responds (a long poll)."""
+    if_version: int | None = None
+    """The version that the object must be at for the request to have an effect."""
+    prefer: str = ""
+    """The `Prefer` header (RFC 7240)."""
+    lane: Lane = Lane.CALLS
+    repeat: Repeat = Repeat.SAME_EFFECT
+    strong_path: str = ""
+    """The same read as a strong one, for a node that does not reach the client's seen index."""
+
+
+class Send(NamedTuple):
+    """Send this request to a node and wait at most `timeout_ms` for the whole response."""
+
+    url: str
+    method: str
+    path: str
+    headers: dict[str, str]
+    body: bytes | None
+    timeout_ms: int
+    lane: Lane = Lane.POLLS
+    left_ms: int = 0
+    """The time that the whole call has left, which bounds the wait for a free connection."""
+
+
+class Pause(NamedTuple):
+    """Let this much time pass."""
+
+    pause_ms: int
+
+
+class Reply(NamedTuple):
+    """What a node answered."""
+
+    status: int
+    content_type: str
+    body: bytes
+    retry_after: str = ""
+    applied_index: str = ""
+    """How far the state was that it was given from."""
+    idempotent: bool = False
+    """Whether the node promises that a repeat gets the outcome of the first attempt."""
+    until_close: bool = False
+    """Whether only the end of the connection marked the end of the body, so it may be cut off."""
+    leader: str = ""
+    """The URL of the leader that the node forwarded the request to, if it did."""
+
+
+class NoReply(NamedTuple):
+    """Why a node did not answer: UNREACHABLE, BROKEN or TIMED_OUT, with the cause."""
+
+    trouble: Trouble
+    cause: str
+
+
+class Policy(NamedTuple):
+    """What all calls of a client share."""
+
+    nodes: Nodes
+    backoff: Backoff
+    rng: Random
+    now_ms: Callable[[], int]
+    seen: SeenIndex
+
+
+Steps = Generator[Send | Pause, Reply | NoReply | None, T]
+
+
+def pausing(pause_ms: int) -> Steps[None]:
+    """Let time pass."""
+    yield Pause(pause_ms)
+
+
+def flow(call: Call[T], policy: Policy, timeout_ms: int, attempt_timeout_ms: int) -> Steps[T]:
+    """Drive one call to its answer, over as many attempts as its deadline allows.
+
+    `timeout_ms` bounds the whole call, `attempt_timeout_ms` one attempt, both on top of the
+    call's own `wait_ms`. A node that hangs never uses up more than half of the whole. Raises
+    the problem that a node answered; `Unavailable` or `Overloaded` when the time ran out and
+    certainly nothing happened; `OutcomeUnknown` when it ran out and something may have.
+    """
+    now_ms = policy.now_ms()
+    deadline_ms = now_ms + call.wait_ms + timeout_ms
+    patience_ms = call.wait_ms + min(attempt_timeout_ms, max(1, timeout_ms // 2))
+    lane = Lane.POLLS if call.wait_ms else call.lane
+    direct = call.writes and lane is Lane.CALLS
+    attempts = Attempts(policy.nodes, policy.backoff, policy.rng, deadline_ms, direct=direct)
+    headers, path = _headers(call), call.path
+    error: errors.TimeballError | None = None
+    while True:
+        left_ms, seen_before = max(1, deadline_ms - now_ms), policy.seen.value
+        attempt_ms = min(patience_ms, left_ms)
+        reply = yield Send(
+            attempts.url, call.method, path, headers, call.body, attempt_ms, lane, left_ms
+        )
+        assert reply is not None, "a Send is answered with a Reply or NoReply"
+        strong = path == call.strong_path
+        if isinstance(reply, Reply):
+            _learn(reply, policy, now_ms, seen_before if strong else 0)
+            if 200 <= reply.status < 300:
+                try:
+                    return _accept(reply, attempts, call)
+                except errors.InternalError:
+                    if not reply.until_close:
+                        raise
+                    reply = NoReply(Trouble.BROKEN, "the response is incomplete")
+        earlier = error
+        trouble, error = judge(reply, attempts.url)
+        if trouble is None:
+            assert isinstance(reply, Reply)
+            raise _final(error, reply, attempts, call)
+        now_ms = policy.now_ms()
+        if earlier and isinstance(reply, NoReply) and now_ms >= deadline_ms - 1:
+            error = earlier  # the deadline cut this attempt short: the earlier one knows the cause
+        if trouble is Trouble.BEHIND and call.strong_path and not strong and now_ms < deadline_ms:
+            path = call.strong_path
+            continue
+        # The attempt may have ended before the node could say that it is behind.
+        path = call.path if strong or trouble is not Trouble.TIMED_OUT else call.strong_path or path
+        following = attempts.after(
+            trouble, now_ms, retry_after_ms=error.retry_after_ms, leader=error.leader
+        )
+        if following is None:
+            raise _last_word(error, attempts, call)
+        if following.pause_ms:
+            yield Pause(following.pause_ms)
+            now_ms = policy.now_ms()
+
+
+def _learn(reply: Reply, policy: Policy, now_ms: int, seen_before_strong_read: int) -> None:
+    """Record what a response says about the cluster."""
+    index = _number(reply.applied_index, _INDEX_DIGITS)
+    policy.seen.advance(index)
+    if seen_before_strong_read and reply.status in (200, 404):
+        policy.seen.confirm(index, seen_before_strong_read)
+    if reply.leader:
+        policy.nodes.forwarded_to(reply.leader, now_ms)
+
+
+def _accept(reply: Reply, attempts: Attempts, call: Call[T]) -> T:
+    """Return the value of a successful response, unless it may be that of a second effect."""
+    value = _decode(reply, call.answer, attempts.url)
+    attempts.succeeded()
+    if attempts.maybe_applied and call.repeat is Repeat.NEW_EFFECT and not reply.idempotent:
+        raise errors.OutcomeUnknown(
+            f"{call.method} {call.path} may have been applied twice: a response was lost, and "
+            "the cluster recognises repeats of this request only once all its nodes are upgraded; "
+            "read the current state"
+        )
+    return value
+
+
+def _headers(call: Call[Any]) -> dict[str, str]:
+    headers = dict(_HEADERS if call.body is None else _HEADERS_WITH_BODY)
+    if call.request_id:
+        if not (isinstance(call.request_id, str) and call.request_id.isprintable()):
+            raise errors.InvalidRequest.at(
+                "request_id", "expected a string of printable characters"
+            )
+        headers["Timeball-Request-Id"] = call.request_id
+    if call.if_version is not None:
+        if not str(call.if_version).isprintable():
+            raise errors.InvalidRequest.at("if_version", "expected an integer")
+        headers["If-Match"] = f'"{call.if_version}"'
+    if call.prefer:
+        headers["Prefer"] = call.prefer
+    return headers
+
+
+def judge(reply: Reply | NoReply, url: str) -> tuple[Trouble | None, errors.TimeballError]:
+    """Return a failed attempt's error, and its trouble if it is worth another attempt."""
+    if isinstance(reply, NoReply):
+        return reply.trouble, errors.Unavailable(f"{url} {reply.trouble.value}: {reply.cause}")
+    error = _error(reply, url)
+    return _TROUBLES.get(type(error)), error
+
+
+_TROUBLES: dict[type[errors.TimeballError], Trouble] = {
+    errors.Unavailable: Trouble.NO_LEADER,
+    errors.Overloaded: Trouble.OVERLOADED,
+    errors.NotCaughtUp: Trouble.BEHIND,
+    errors.StorageFull: Trouble.STORAGE_FULL,
+    errors.OutcomeUnknown: Trouble.OUTCOME_UNKNOWN,
+    errors.InternalError: Trouble.INTERNAL,
+}
+
+
+_PROXY_ERRORS: dict[int, type[errors.TimeballError]] = {
+    408: errors.Unavailable,
+    413: errors.TooLarge,
+    429: errors.Overloaded,
+}
+"""What a status means without a problem type that this client knows. All of these say that the
+request was not passed on; from 500 on, it may have been."""
+
+
+def _error(reply: Reply, url: str) -> errors.TimeballError:
+    """Make the exception for a response that is not a success: a node's, or a proxy's."""
+    detail = (
+        f"{url} responded {reply.status} without a Timeball problem document: check the URL, "
+        "and any proxy in front of the node"
+    )
+    error = errors.TimeballError(detail, status=reply.status)
+    if "problem+" in reply.content_type:
+        with contextlib.suppress(errors.InternalError):
+            error = errors.from_problem(_decode(reply, Problem, url))
+    if type(error) is errors.TimeballError:
+        kind = errors.OutcomeUnknown if reply.status >= 500 else _PROXY_ERRORS.get(reply.status)
+        if kind is not None:
+            error = kind(error.detail, status=reply.status, retry_after_ms=error.retry_after_ms)
+    error.retry_after_ms = error.retry_after_ms or _seconds_ms(reply.retry_after)
+    return error
+
+
+def _seconds_ms(text: str) -> int:
+    return _number(text, 7) * 1_000
+
+
+def _number(text: str, most_digits: int) -> int:
+    """Read a number of a header; 0 when it is none."""
+    return int(text) if text.isascii() and text.isdigit() and len(text) <= most_digits else 0
+
+
+def _final(
+    error: errors.TimeballError, reply: Reply, attempts: Attempts, call: Call[Any]
+) -> errors.TimeballError:
+    """Return a refusal, or `OutcomeUnknown` if an earlier attempt may have succeeded despite it."""
+    if not (call.writes and attempts.maybe_applied) or reply.idempotent:
+        return error
+    from_proxy = type(error) is errors.TimeballError
+    by_state = isinstance(error, errors.PreconditionFailed | errors.Conflict | errors.NotFound)
+    if not (from_proxy or (by_state and call.repeat is not Repeat.ALWAYS_SAFE)):
+        return error
+    unknown = errors.OutcomeUnknown(
+        f"{call.method} {call.path} may have been applied by an attempt whose response was lost; "
+        f"read the current state. The repeat was refused: {error.detail}"
+    )
+    unknown.__cause__ = error
+    return unknown
+
+
+def _last_word(
+    error: errors.TimeballError, attempts: Attempts, call: Call[Any]
+) -> errors.TimeballError:
+    """Say what is known when no attempt is left: an early unknown outcome stays unknown."""
+    told = f"{error.detail} ({call.method} {call.path}, {attempts.count} attempts)"
+    kind = type(error)
+    if call.writes and attempts.maybe_applied:
+        kind = errors.OutcomeUnknown
+    elif kind is errors.OutcomeUnknown:
+        kind = errors.Unavailable
+    last = kind(told, retry_after_ms=error.retry_after_ms, leader=error.leader)
+    last.__cause__ = error
+    return last
+
+
+def _decode(reply: Reply, kind: type[T], url: str) -> T:
+    try:
+        if "json" in reply.content_type:
+            return msgspec.json.decode(reply.body, type=kind)
+        return msgspec.msgpack.decode(reply.body, type=kind)
+    except (msgspec.DecodeError, ValueError, RecursionError) as error:
+        raise errors.InternalError(
+            f"the response of {url} ({reply.status}, {reply.content_type or 'no content type'}) "
+            f"is not a {kind.__name__}: check that the URL leads to a Timeball node"
+        ) from error
+
+
+def target(path: str, query: Mapping[str, str | int]) -> str:
+    """Join a path and a query; raises `InvalidRequest` for a value that is not valid Unicode."""
+    try:
+        return f"{path}?{urlencode(query)}" if query else path
+    except UnicodeEncodeError as error:
+        raise errors.InvalidRequest(f"{error.object!r:.80} is not valid Unicode") from None
+
+
+def encode_request(request: object) -> bytes:
+    """Encode a request; raises `InvalidRequest` when it holds what MessagePack cannot."""
+    request = normalized(request)
+    try:
+        return encode(request)
+    except (TypeError, ValueError, OverflowError, RecursionError) as error:
+        field, detail = explain_encoding(request, encode)
+        if not field:
+            raise errors.InvalidRequest(detail) from error
+        raise errors.InvalidRequest.at(field, detail) from error
+
+
+def in_batches(items: Iterable[object]) -> Iterator[list[msgspec.Raw]]:
+    """Encode items and group them into batches that stay within both limits of a request.
+
+    An item that is too large even alone makes a batch of its own, for the node to refuse.
+    """
+    batch: list[msgspec.Raw] = []
+    size = 0
+    for item in items:
+        encoded = encode_request(item)
+        full = len(batch) == MAX_BATCH or size + len(encoded) > MAX_BODY_BYTES - _ENVELOPE_BYTES
+        if batch and full:
+            yield batch
+            batch, size = [], 0
+        batch.append(msgspec.Raw(encoded))
+        size += len(encoded)
+    if batch:
+        yield batch
