@@ -14,11 +14,11 @@ import click
 import msgspec
 from rich.console import Console
 
-from timeball.bench.chaos.mixture import MixtureTrial
+from timeball.bench.chaos.mixed_trial import MixtureTrial
 from timeball.bench.chaos.plan import KINDS, schedule
 from timeball.bench.chaos.report import render, summarise
-from timeball.bench.chaos.storm import Round, Storm
-from timeball.bench.console import telling, until_signalled
+from timeball.bench.chaos.round import Round, Storm
+from timeball.bench.harness.console import telling, until_signalled
 from timeball.cluster.dev.local_cluster import NodeFailed
 
 ROUND_S = 180.0

@@ -14,8 +14,8 @@ from bisect import bisect_right
 import msgspec
 
 from timeball.bench.chaos.plan import KINDS
-from timeball.bench.evidence import Run
-from timeball.bench.history import Delivered, FaultHealed, FaultOvercome, FaultStruck
+from timeball.bench.verify.history import Delivered, FaultHealed, FaultOvercome, FaultStruck
+from timeball.bench.verify.run import Run
 
 AHEAD_US = 25_000
 """What is due within this may have been granted before the fault, ahead of its time."""

@@ -18,11 +18,11 @@ from typing import Any
 import aiohttp
 import msgspec
 
-from timeball.bench import workload
-from timeball.bench.history import Recorder, StatusRead, WorkerReady
-from timeball.bench.processes import WorkerProcess
-from timeball.bench.recording import RecordingClient
-from timeball.bench.watching import Watch
+from timeball.bench.harness import workload
+from timeball.bench.harness.polling import Watch
+from timeball.bench.harness.recording_client import RecordingClient
+from timeball.bench.harness.worker_process import WorkerProcess
+from timeball.bench.verify.history import Recorder, StatusRead, WorkerReady
 from timeball.client.errors import (
     NotFound,
     OutcomeUnknown,

@@ -15,9 +15,10 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Literal
 
 from timeball.bench.chaos.plan import Fault
-from timeball.bench.chaos.proxied import CLIENTS, ProxiedCluster
+from timeball.bench.chaos.proxied_cluster import CLIENTS, ProxiedCluster
 from timeball.bench.chaos.proxy import REFUSED, SILENT, Rule
-from timeball.bench.history import (
+from timeball.bench.harness.polling import Nodes
+from timeball.bench.verify.history import (
     FaultHealed,
     FaultOvercome,
     FaultStruck,
@@ -26,7 +27,6 @@ from timeball.bench.history import (
     Recorder,
     Signal,
 )
-from timeball.bench.watching import Nodes
 from timeball.cluster.dev.local_cluster import NodeFailed
 
 LOOK_S = 0.7

@@ -12,8 +12,8 @@ from rich.table import Table
 
 from timeball.bench.chaos.gaps import Gap
 from timeball.bench.chaos.plan import KINDS
-from timeball.bench.chaos.storm import Round
-from timeball.bench.metrics import rank
+from timeball.bench.chaos.round import Round
+from timeball.bench.verify.metrics import rank
 
 GOAL_MS = 1_500
 """How long the first fire after the loss of a leader may take, at p99."""

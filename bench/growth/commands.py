@@ -11,10 +11,10 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
-from timeball.bench.console import run_or_exit, telling
 from timeball.bench.growth.dimensions import DIMENSIONS
 from timeball.bench.growth.session import WorkloadFailed
 from timeball.bench.growth.trial import FACTOR, Growth, measure
+from timeball.bench.harness.console import run_or_exit, telling
 from timeball.cluster.dev.local_cluster import NodeFailed
 from timeball.cluster.runtime.open_files import raise_open_files_limit
 

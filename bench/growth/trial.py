@@ -13,7 +13,7 @@ import msgspec
 
 from timeball.bench.growth.dimensions import DIMENSIONS
 from timeball.bench.growth.session import Send, Session, WorkloadFailed
-from timeball.bench.load.probes import LONGEST_STALL, Usage, read_usage, scrape
+from timeball.bench.harness.probes import LONGEST_STALL, Usage, read_usage, scrape
 from timeball.cluster.dev.local_cluster import LocalCluster, NodeFailed
 
 FACTOR: Final = 10

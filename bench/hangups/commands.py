@@ -9,8 +9,8 @@ from pathlib import Path
 import click
 import msgspec
 
-from timeball.bench.console import EXIT_BROKEN, run_or_exit, telling
 from timeball.bench.hangups.trial import Trial
+from timeball.bench.harness.console import EXIT_BROKEN, run_or_exit, telling
 from timeball.client.errors import TimeballError
 from timeball.cluster.dev.local_cluster import NodeFailed
 

@@ -16,8 +16,8 @@ from statistics import median
 import aiohttp
 import msgspec
 
-from timeball.bench.hangups.ghosts import QUEUE, Ghosts, Manner
-from timeball.bench.load.probes import Samples, read_usage, scrape
+from timeball.bench.hangups.pollers import QUEUE, Ghosts, Manner
+from timeball.bench.harness.probes import Samples, read_usage, scrape
 from timeball.client.api.client import Client
 from timeball.client.messages import Hold, NewJob, Success
 from timeball.cluster.dev.local_cluster import LocalCluster

@@ -12,16 +12,16 @@ from typing import Any, TypeVar
 import click
 import msgspec
 
-from timeball.bench.console import until_signalled
-from timeball.bench.load import benches
-from timeball.bench.load.children import GeneratorFailed
+from timeball.bench.harness.console import until_signalled
+from timeball.bench.load import scenarios as benches
 from timeball.bench.load.driver import Observed, RunFailed, Show
-from timeball.bench.load.figures import Figures
+from timeball.bench.load.generator_process import GeneratorFailed
 from timeball.bench.load.plot import PlotUnavailable, plot
 from timeball.bench.load.progress import showing
 from timeball.bench.load.render import failures, render
+from timeball.bench.load.results import Figures
 from timeball.bench.load.scale import scale as measure_scale
-from timeball.bench.load.wheels import compare_wheels
+from timeball.bench.load.wheel_benchmark import compare_wheels
 from timeball.cluster.dev.local_cluster import NodeFailed
 
 EXIT_BROKEN = 1

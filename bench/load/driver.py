@@ -18,21 +18,21 @@ from pathlib import Path
 import aiohttp
 import msgspec
 
+from timeball.bench.harness.machine import (
+    Processors,
+    Speed,
+    measure_speed,
+    read_processors,
+)
+from timeball.bench.harness.probes import SNAPSHOTS, Samples, Usage, read_usage, scrape
 from timeball.bench.load.accounting import Merged, merge
-from timeball.bench.load.children import Generator, GeneratorFailed
+from timeball.bench.load.generator_process import Generator, GeneratorFailed
 from timeball.bench.load.plan import Plan
-from timeball.bench.load.probes import SNAPSHOTS, Samples, Usage, read_usage, scrape
 from timeball.bench.load.records import (
     SubmitterRecord,
     WorkerRecord,
     read_submitter,
     read_worker,
-)
-from timeball.bench.load.surroundings import (
-    Processors,
-    Speed,
-    measure_speed,
-    read_processors,
 )
 from timeball.client.messages import ClusterView
 from timeball.cluster.dev.local_cluster import LocalCluster

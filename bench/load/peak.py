@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import msgspec
 
-from timeball.bench.load.figures import MUST_NOT_BE, Figures
+from timeball.bench.load.results import MUST_NOT_BE, Figures
 
 GROWTH = 1.5
 """From one rising rate to the next."""

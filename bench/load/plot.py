@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from timeball.bench.load.driver import Observed
-from timeball.bench.load.figures import Figures, fire_lags, measured
 from timeball.bench.load.records import NEVER
+from timeball.bench.load.results import Figures, fire_lags, measured
 
 SPANS_MS = (100, 200, 500, 1_000, 2_000, 5_000, 10_000, 30_000, 60_000, 300_000, 600_000)
 MOST_POINTS = 150

@@ -10,7 +10,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from timeball.bench.load.figures import MUST_NOT_BE, Figures
+from timeball.bench.load.results import MUST_NOT_BE, Figures
 
 _ELSEWHERE = ("settings", "versions", "machine", "account", "fire_lag_hdr")
 

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import msgspec
 
-from timeball.bench.load.benches import Options, fill, observe_fire_lag
+from timeball.bench.harness.probes import SNAPSHOT_BYTES, SNAPSHOT_S, Samples
 from timeball.bench.load.driver import Driver, Observed, RunFailed, Show
-from timeball.bench.load.figures import Figures, fire_lag_figures, longest_stalls
-from timeball.bench.load.probes import SNAPSHOT_BYTES, SNAPSHOT_S, Samples
+from timeball.bench.load.results import Figures, fire_lag_figures, longest_stalls
+from timeball.bench.load.scenarios import Options, fill, observe_fire_lag
 from timeball.cluster.dev.local_cluster import LocalCluster
 
 

@@ -14,12 +14,12 @@ import click
 import msgspec
 from rich.console import Console
 
-from timeball.bench.chaos.storm import Round, Storm
-from timeball.bench.console import telling, until_signalled
-from timeball.bench.evidence import Run
+from timeball.bench.chaos.round import Round, Storm
+from timeball.bench.harness.console import telling, until_signalled
+from timeball.bench.timetables.fault_plan import PAUSE_S, SPACING_S
 from timeball.bench.timetables.report import render, summarise
-from timeball.bench.timetables.strikes import PAUSE_S, SPACING_S
 from timeball.bench.timetables.trial import TimetablesTrial
+from timeball.bench.verify.run import Run
 from timeball.cluster.dev.local_cluster import NodeFailed
 
 EXIT_BROKEN = 1

@@ -5,9 +5,9 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import defaultdict
 
-from timeball.bench.evidence import Run
-from timeball.bench.history import Delivered, FaultOvercome, FaultStruck
-from timeball.bench.timetables.strikes import BEFORE_MS
+from timeball.bench.timetables.fault_plan import BEFORE_MS
+from timeball.bench.verify.history import Delivered, FaultOvercome, FaultStruck
+from timeball.bench.verify.run import Run
 
 QUIET = "none"
 """Stands for no fault in what follows."""

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from timeball.bench.evidence import Creation, Run, instant_ms
+from timeball.bench.verify.run import Creation, Run, instant_ms
 from timeball.client.messages import Cron, Every, ExecutionView, JobView, Schedule, TimetableView
 
 PERIODS_MS = {"each-second": 1_000, "each-minute": 60_000}

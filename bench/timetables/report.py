@@ -13,11 +13,11 @@ from rich.table import Table
 
 from timeball.bench.chaos.plan import KINDS
 from timeball.bench.chaos.report import SHOWN, Spread, rules_table, spread
-from timeball.bench.chaos.storm import Round
-from timeball.bench.evidence import Run
-from timeball.bench.history import Delivered, FaultStruck
+from timeball.bench.chaos.round import Round
 from timeball.bench.timetables.lags import QUIET, lags_ms
 from timeball.bench.timetables.reference import ledgers
+from timeball.bench.verify.history import Delivered, FaultStruck
+from timeball.bench.verify.run import Run
 
 
 class Lag(msgspec.Struct, frozen=True, kw_only=True):

@@ -9,18 +9,18 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
-from timeball.bench import workload
 from timeball.bench.chaos import load
+from timeball.bench.chaos.checkers import check_complaints, check_ended, check_overcome
 from timeball.bench.chaos.nemesis import Nemesis
-from timeball.bench.chaos.proxied import ProxiedCluster
-from timeball.bench.chaos.rules import check_complaints, check_ended, check_overcome
-from timeball.bench.checkers import Finding, check
-from timeball.bench.evidence import Run
-from timeball.bench.history import Recorder, wall_clock_us
-from timeball.bench.recording import RecordingClient
-from timeball.bench.timetables.occurrences import check_occurrences
+from timeball.bench.chaos.proxied_cluster import ProxiedCluster
+from timeball.bench.harness import workload
+from timeball.bench.harness.recording_client import RecordingClient
+from timeball.bench.timetables.checkers import check_occurrences
+from timeball.bench.timetables.fault_plan import strikes
 from timeball.bench.timetables.reference import beats, timetables
-from timeball.bench.timetables.strikes import strikes
+from timeball.bench.verify.checkers import Finding, check
+from timeball.bench.verify.history import Recorder, wall_clock_us
+from timeball.bench.verify.run import Run
 
 CREATED_WITHIN_MS = 5_000
 """A timetable whose only time is sooner may be created after it."""

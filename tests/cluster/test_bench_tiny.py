@@ -12,12 +12,12 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from timeball.bench.load import benches
-from timeball.bench.load.benches import Options
+from timeball.bench.load import scenarios as benches
 from timeball.bench.load.driver import RunFailed
 from timeball.bench.load.plot import plot
 from timeball.bench.load.render import failures
 from timeball.bench.load.scale import scale
+from timeball.bench.load.scenarios import Options
 from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")

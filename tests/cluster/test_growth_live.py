@@ -7,7 +7,7 @@ import sys
 
 import aiohttp
 
-from timeball.bench.load.probes import scrape
+from timeball.bench.harness.probes import scrape
 from timeball.client import Client
 from timeball.cluster.dev.local_cluster import LocalCluster
 
@@ -16,7 +16,7 @@ CREATED = "timeball_created_total"
 
 async def test_three_thousand_queues_come_due_together_while_creates_succeed():
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-c", "from timeball.bench.commands import bench; bench()"),
+        *(sys.executable, "-c", "from timeball.bench.cli import bench; bench()"),
         *("growth", "--dimension", "queues", "--count", "3000", "--json"),
         stdout=asyncio.subprocess.PIPE,
     )

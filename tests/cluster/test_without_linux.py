@@ -59,8 +59,8 @@ async def test_dev_and_an_exec_worker_run_a_job(tmp_path):
 def test_the_demo_and_the_bench_describe_the_machine(tmp_path):
     program = """
 import json, os, pathlib, sys
-import timeball.bench.commands
-from timeball.bench.load import surroundings
+import timeball.bench.cli
+from timeball.bench.harness import machine as surroundings
 from timeball.cluster.runtime import timerfd as alarm
 assert not (alarm.AVAILABLE or hasattr(os, "fdatasync") or surroundings.read_processors())
 print(json.dumps(surroundings.describe(surroundings.measure_speed(pathlib.Path(sys.argv[1])))))

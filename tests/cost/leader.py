@@ -23,10 +23,10 @@ from typing import Any
 
 import msgspec
 
-from timeball.bench.load import submissions
+from timeball.bench.load.generators import submissions
+from timeball.bench.load.generators.submitter import Submitter
+from timeball.bench.load.generators.worker import LoadWorker
 from timeball.bench.load.plan import Plan
-from timeball.bench.load.submitter import Submitter
-from timeball.bench.load.worker import LoadWorker
 from timeball.client.testing.virtual_time import VirtualTime
 from timeball.cluster.config import Address, Limits, NodeSettings, Process, Settings
 from timeball.cluster.dev.single_node_consensus import InstantConsensus

@@ -19,9 +19,9 @@ from zlib import crc32
 from msgspec.structs import replace
 from sim_timetable_events import QUEUE
 
-from timeball.bench.checkers import check
-from timeball.bench.evidence import Run
-from timeball.bench.history import AnyEvent, FinalAnswers
+from timeball.bench.verify.checkers import check
+from timeball.bench.verify.history import AnyEvent, FinalAnswers
+from timeball.bench.verify.run import Run
 
 
 class Ledger:

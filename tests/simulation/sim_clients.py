@@ -18,7 +18,7 @@ from sim_loop import Process, SimLoop
 from sim_options import OFFERS, Demands, draw_from, with_options
 from sim_timetable_events import QUEUE, Handed
 
-from timeball.bench.history import (
+from timeball.bench.verify.history import (
     AnyEvent,
     CancelAcknowledged,
     CreateSent,

@@ -12,8 +12,8 @@ from typing import Any
 
 import msgspec
 
-from timeball.bench.evidence import instant_ms
-from timeball.bench.history import FinalAnswers
+from timeball.bench.verify.history import FinalAnswers
+from timeball.bench.verify.run import instant_ms
 from timeball.client import messages
 
 OFFERS = ((), ("gpu",), ("eu", "gpu"), ("eu", "gpu", "ssd"))

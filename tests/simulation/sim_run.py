@@ -28,7 +28,7 @@ from sim_timekeeper import Closing, Timekeeper
 from sim_timetable_events import QUEUE
 from sim_timetables import judge_timetables
 
-from timeball.bench.history import AnyEvent, FinalAnswers
+from timeball.bench.verify.history import AnyEvent, FinalAnswers
 from timeball.client import messages
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.errors import Halted, SnapshotUnderWay

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import random
 
-from timeball.bench.evidence import instant_ms
+from timeball.bench.verify.run import instant_ms
 from timeball.client.messages import (
     AtRule,
     Cron,

@@ -15,8 +15,8 @@ from sim_clients import Client, Surroundings
 from sim_schedules import new_schedule
 from sim_timetable_events import QUEUE, Asked, Explained, Told
 
-from timeball.bench.evidence import instant_ms
-from timeball.bench.history import CancelAcknowledged
+from timeball.bench.verify.history import CancelAcknowledged
+from timeball.bench.verify.run import instant_ms
 from timeball.client import messages
 
 LATE_MS = 2_000

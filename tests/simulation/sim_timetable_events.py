@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from timeball.bench.history import Event
+from timeball.bench.verify.history import Event
 from timeball.client.messages import JobExplained, Timetable
 
 QUEUE = "kept"

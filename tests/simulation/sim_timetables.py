@@ -13,8 +13,8 @@ from functools import cached_property
 from sim_schedules import beats
 from sim_timetable_events import QUEUE, Asked, Explained, Handed, Told
 
-from timeball.bench.evidence import Run, instant_ms
-from timeball.bench.history import AnyEvent, Delivered, FinalAnswers
+from timeball.bench.verify.history import AnyEvent, Delivered, FinalAnswers
+from timeball.bench.verify.run import Run, instant_ms
 from timeball.client.messages import ExecutionView, JobExplained, Timetable
 from timeball.cluster.state.schema.limits import MAX_LEAD_MS
 

@@ -14,7 +14,7 @@ from sim_schedules import beats
 from sim_timetable_events import QUEUE, Asked, Explained, Handed, Told
 from sim_timetables import RULES, judge_timetables
 
-from timeball.bench.history import Delivered, FinalAnswers
+from timeball.bench.verify.history import Delivered, FinalAnswers
 from timeball.client.messages import (
     AtRule,
     Cron,

@@ -8,9 +8,8 @@ from typing import Any, Literal
 import msgspec
 import pytest
 
-from timeball.bench.checkers import CHECKERS, check
-from timeball.bench.evidence import Run
-from timeball.bench.history import (
+from timeball.bench.verify.checkers import CHECKERS, check
+from timeball.bench.verify.history import (
     AnyEvent,
     CancelAcknowledged,
     CreateSent,
@@ -21,6 +20,7 @@ from timeball.bench.history import (
     ReportAnswered,
     ReportKind,
 )
+from timeball.bench.verify.run import Run
 from timeball.client.messages import (
     After,
     At,

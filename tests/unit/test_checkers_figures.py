@@ -10,10 +10,11 @@ import msgspec
 import pytest
 from rich.console import Console
 
-from timeball.bench.checkers import CHECKERS, Finding, Violation, check
-from timeball.bench.demo import Outcome
-from timeball.bench.evidence import Run
-from timeball.bench.history import (
+from timeball.bench.demo.expectations import Planned, judge
+from timeball.bench.demo.report import PROMISES, render
+from timeball.bench.demo.run import Outcome
+from timeball.bench.verify.checkers import CHECKERS, Finding, Violation, check
+from timeball.bench.verify.history import (
     AnyEvent,
     Delivered,
     FinalAnswers,
@@ -23,9 +24,8 @@ from timeball.bench.history import (
     ReportAnswered,
     Signal,
 )
-from timeball.bench.metrics import Lag, Window, failover_gap, lag_of, measure
-from timeball.bench.planned import Planned, judge
-from timeball.bench.report import PROMISES, render
+from timeball.bench.verify.metrics import Lag, Window, failover_gap, lag_of, measure
+from timeball.bench.verify.run import Run
 
 T0 = 1_764_480_000_000
 

@@ -7,15 +7,15 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from timeball.bench.evidence import Creation, instant_ms
-from timeball.bench.history import (
+from timeball.bench.verify.history import (
     HandlerStarted,
     HistoryReader,
     JobAcknowledged,
     Recorder,
     read_history,
 )
-from timeball.bench.nominal_times import NotEnumerable, nominal_times
+from timeball.bench.verify.nominal_times import NotEnumerable, nominal_times
+from timeball.bench.verify.run import Creation, instant_ms
 from timeball.client.messages import At, Cron, DatesExcluded, Every, Schedule
 
 T0 = 1_764_480_000_000

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 import msgspec
 import pytest
 
-from timeball.bench.load.connection import BUSY, Answer, Connection, Leaders, Line, Lost
+from timeball.bench.load.generators.http_client import BUSY, Answer, Connection, Leaders, Line, Lost
 from timeball.client.messages import ClusterView
 
 Respond = Callable[[bytes, bytes], list[bytes]]

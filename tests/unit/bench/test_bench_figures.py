@@ -8,10 +8,8 @@ from pathlib import Path
 import msgspec
 from hdrh.histogram import HdrHistogram
 
-from timeball.bench.load.driver import Kill
-from timeball.bench.load.figures import failover_figures, snapshot_figures, stall_figures
-from timeball.bench.load.percentiles import DIGITS, LONGEST_US, Lags
-from timeball.bench.load.probes import (
+from timeball.bench.harness.machine import measure_speed, read_processors
+from timeball.bench.harness.probes import (
     LONGEST_STALL,
     LOOP_STALL,
     SNAPSHOT_S,
@@ -19,9 +17,11 @@ from timeball.bench.load.probes import (
     Buckets,
     read_usage,
 )
+from timeball.bench.load.driver import Kill
+from timeball.bench.load.percentiles import DIGITS, LONGEST_US, Lags
 from timeball.bench.load.render import failures
-from timeball.bench.load.surroundings import measure_speed, read_processors
-from timeball.bench.load.wheels import compare_wheels
+from timeball.bench.load.results import failover_figures, snapshot_figures, stall_figures
+from timeball.bench.load.wheel_benchmark import compare_wheels
 
 
 def test_percentiles_of_a_known_distribution() -> None:

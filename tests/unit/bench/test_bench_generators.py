@@ -10,11 +10,11 @@ from typing import Any
 import msgspec
 import pytest
 
-from timeball.bench.load.control import until_broken
+from timeball.bench.load.generators.control import until_broken
+from timeball.bench.load.generators.submitter import Jobs, Submitter
+from timeball.bench.load.generators.worker import LoadWorker
 from timeball.bench.load.plan import Plan, read_payload, write_payload
 from timeball.bench.load.records import ACKNOWLEDGED, REFUSED, UNKNOWN, numbers
-from timeball.bench.load.submitter import Jobs, Submitter
-from timeball.bench.load.worker import LoadWorker
 from timeball.client.messages import (
     At,
     Claim,

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 from click.testing import CliRunner
 
-from timeball.bench.commands import bench
-from timeball.bench.load import library_worker
+from timeball.bench.cli import bench
 from timeball.bench.load.accounting import merge
+from timeball.bench.load.generators import library_worker
 from timeball.bench.load.plan import Plan, write_payload
 from timeball.bench.load.records import ACKNOWLEDGED
 from timeball.client import Client, Report, Success

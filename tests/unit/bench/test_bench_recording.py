@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from timeball.bench.history import Delivered, HistoryReader, Recorder
-from timeball.bench.recording import RecordingClient
+from timeball.bench.harness.recording_client import RecordingClient
+from timeball.bench.verify.history import Delivered, HistoryReader, Recorder
 from timeball.client import Client, messages
 from timeball.client.errors import OutcomeUnknown
 

@@ -10,10 +10,10 @@ from pathlib import Path
 from rich.console import Console
 
 from timeball.bench.chaos.gaps import Gap
-from timeball.bench.chaos.proxied import ProxiedCluster
+from timeball.bench.chaos.proxied_cluster import ProxiedCluster
 from timeball.bench.chaos.report import render, summarise
-from timeball.bench.chaos.storm import Round
-from timeball.bench.checkers import Finding, Violation
+from timeball.bench.chaos.round import Round
+from timeball.bench.verify.checkers import Finding, Violation
 from timeball.cluster.config import load_settings
 
 

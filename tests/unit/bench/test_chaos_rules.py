@@ -6,10 +6,9 @@ from typing import Any
 
 import pytest
 
+from timeball.bench.chaos.checkers import RULES, check_conduct
 from timeball.bench.chaos.gaps import Gap, gaps
-from timeball.bench.chaos.rules import RULES, check_conduct
-from timeball.bench.evidence import Run
-from timeball.bench.history import (
+from timeball.bench.verify.history import (
     AnyEvent,
     CreateSent,
     Delivered,
@@ -22,6 +21,7 @@ from timeball.bench.history import (
     NodeEnded,
     StatusRead,
 )
+from timeball.bench.verify.run import Run
 from timeball.client.messages import ClusterView
 
 T0 = 1_764_480_000_000

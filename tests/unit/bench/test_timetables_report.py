@@ -9,11 +9,11 @@ from pathlib import Path
 from rich.console import Console
 
 from timeball.bench.chaos.gaps import Gap
-from timeball.bench.chaos.storm import Round
-from timeball.bench.checkers import Finding, Violation
-from timeball.bench.evidence import Run
-from timeball.bench.history import Delivered, FaultOvercome, FaultStruck, FinalAnswers
+from timeball.bench.chaos.round import Round
 from timeball.bench.timetables.report import Report, render, summarise
+from timeball.bench.verify.checkers import Finding, Violation
+from timeball.bench.verify.history import Delivered, FaultOvercome, FaultStruck, FinalAnswers
+from timeball.bench.verify.run import Run
 
 T0 = 1_764_480_000_000
 

@@ -8,8 +8,11 @@ from typing import Any, Literal
 import msgspec
 import pytest
 
-from timeball.bench.evidence import Run
-from timeball.bench.history import (
+from timeball.bench.timetables.checkers import RULES
+from timeball.bench.timetables.lags import lags_ms
+from timeball.bench.timetables.reference import timetables
+from timeball.bench.timetables.trial import TimetablesTrial
+from timeball.bench.verify.history import (
     AnyEvent,
     Delivered,
     FaultOvercome,
@@ -19,10 +22,7 @@ from timeball.bench.history import (
     ReportAnswered,
     ReportSent,
 )
-from timeball.bench.timetables.lags import lags_ms
-from timeball.bench.timetables.occurrences import RULES
-from timeball.bench.timetables.reference import timetables
-from timeball.bench.timetables.trial import TimetablesTrial
+from timeball.bench.verify.run import Run
 from timeball.client.messages import (
     AttemptView,
     ClusterView,

@@ -10,8 +10,9 @@ import pytest
 
 from timeball.bench.chaos.nemesis import Nemesis, NotOvercome
 from timeball.bench.chaos.plan import KINDS, Fault
-from timeball.bench.evidence import Run
-from timeball.bench.history import (
+from timeball.bench.timetables.fault_plan import BEFORE_MS, strikes
+from timeball.bench.timetables.reference import PERIODS_MS, ZONES, beats, timetables
+from timeball.bench.verify.history import (
     AnyEvent,
     FaultHealed,
     FaultOvercome,
@@ -19,8 +20,7 @@ from timeball.bench.history import (
     FinalAnswers,
     Recorder,
 )
-from timeball.bench.timetables.reference import PERIODS_MS, ZONES, beats, timetables
-from timeball.bench.timetables.strikes import BEFORE_MS, strikes
+from timeball.bench.verify.run import Run
 from timeball.client import messages
 from timeball.cluster.schedule.timetable import next_fires
 from timeball.cluster.state.schema.operations import Cron, Every, Timetable

@@ -1,0 +1,1 @@
+"""`timeball demo`: a cluster under load that loses its leader, with a verified report."""

@@ -1,0 +1,1 @@
+"""The processes that generate load: submitters and workers."""

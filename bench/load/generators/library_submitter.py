@@ -1,0 +1,72 @@
+"""A submitter process as users write it: the public `Client` submits calls of a `@task`.
+
+Run as ``python -m timeball.bench.load.generators.library_submitter PLAN NUMBER``. Unlike the raw submitter,
+the client retries an overloaded cluster; a job counts as refused when the client gives up.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from timeball.bench.load.generators.control import Control, run_application
+from timeball.bench.load.generators.library_worker import stamp
+from timeball.bench.load.generators.submissions import Submissions
+from timeball.bench.load.plan import Plan, write_payload
+from timeball.bench.load.records import ACKNOWLEDGED, REFUSED, UNKNOWN
+from timeball.client import (
+    At,
+    Client,
+    JobCreated,
+    NewJob,
+    OutcomeUnknown,
+    Overloaded,
+    Unavailable,
+)
+
+
+class LibrarySubmitter(Submissions):
+    """Sends each batch in a task of its own."""
+
+    def __init__(
+        self, plan: Plan, number: int, start_ms: int, client: Client, group: asyncio.TaskGroup
+    ) -> None:
+        super().__init__(plan, number, start_ms, plan.submitter_connections)
+        self._client = client
+        self._group = group
+
+    def _submit(self, _batch: int, numbers: range, dues_ms: list[int], sent_ns: int) -> None:
+        self._group.create_task(self._send(numbers, dues_ms, sent_ns))
+
+    async def _send(self, numbers: range, dues_ms: list[int], sent_ns: int) -> None:
+        try:
+            results = await self._create(numbers, dues_ms)
+        except (Overloaded, Unavailable):
+            outcomes = [REFUSED] * len(numbers)
+        except OutcomeUnknown:
+            outcomes = [UNKNOWN] * len(numbers)
+        else:
+            outcomes = [REFUSED if one.status == "refused" else ACKNOWLEDGED for one in results]
+        self._answered(numbers, bytes(outcomes), sent_ns)
+
+    async def _create(self, numbers: range, dues_ms: list[int]) -> list[JobCreated]:
+        queue = self._plan.queue
+        if self._plan.jobs_per_post == 1:
+            scheduled = stamp.with_options(queue=queue, schedule=At(dues_ms[0]))
+            return [await scheduled.submit(self._client, write_payload(numbers[0]))]
+        # Each job has its own due time, whereas `submit_many` gives all jobs the same schedule.
+        jobs = [
+            NewJob(queue=queue, payload=stamp.envelope(write_payload(number)), schedule=At(due_ms))
+            for number, due_ms in zip(numbers, dues_ms, strict=True)
+        ]
+        return await self._client.create_many(jobs)
+
+
+async def submit(plan: Plan, number: int, control: Control) -> None:
+    """Submit from the driver's "go" until everything is answered."""
+    async with Client(plan.urls) as client, asyncio.TaskGroup() as group:
+        start_ms = await control.ready()
+        await LibrarySubmitter(plan, number, start_ms, client, group).run(control)
+
+
+if __name__ == "__main__":
+    run_application(submit)

@@ -1,0 +1,160 @@
+"""The raw submitter process: ``python -m timeball.bench.load.generators.submitter PLAN NUMBER``.
+
+It fills in pre-encoded jobs and sends them on its own connections, to cost as little as possible.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from itertools import chain
+from typing import Literal
+
+import msgspec
+
+from timeball.bench.load.generators.control import Control, run_generator
+from timeball.bench.load.generators.http_client import BUSY, MINIMAL, Leaders, Line, watching
+from timeball.bench.load.generators.submissions import PRELOADING, Submissions
+from timeball.bench.load.plan import NUMBER_DIGITS, Plan, write_payload
+from timeball.bench.load.records import ACKNOWLEDGED, REFUSED
+from timeball.client.messages import At
+
+NUMBER_SAMPLE = 7_000_000_007
+DUE_SAMPLE_MS = 2**48 + 0x0102_0304_0506
+"""Values that no other part of an encoded job contains."""
+KEY_CHARACTERS = 36
+OK = (200, 201)
+UNAVAILABLE = 503
+BUSY_PAUSE_S = 0.05
+"""Before a create is repeated in preloaded mode that the node had no room for at present."""
+
+CallLater = Callable[[float, Callable[[], None]], object]
+
+
+class _Job(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+    queue: str
+    payload: str
+    schedule: At
+    partition_key: str
+    idempotency_key: str | None = None
+
+
+class _Jobs(msgspec.Struct, frozen=True, gc=False):
+    jobs: msgspec.Raw
+    request_id: str
+
+
+class _NotCreated(msgspec.Struct, frozen=True, gc=False):
+    status: Literal["duplicate", "refused"]
+    place: int
+
+
+class _Answer(msgspec.Struct, frozen=True, gc=False):
+    results: list[_NotCreated]
+
+
+_encoder = msgspec.msgpack.Encoder()
+_answer = msgspec.msgpack.Decoder(_Answer)
+
+
+class Jobs:
+    """Writes jobs: one is encoded, and for each other only what differs is replaced."""
+
+    def __init__(self, plan: Plan) -> None:
+        digits = f"{NUMBER_SAMPLE:0{NUMBER_DIGITS}d}"
+        sample = _encoder.encode(
+            _Job(
+                queue=plan.queue,
+                payload=write_payload(NUMBER_SAMPLE),
+                schedule=At(DUE_SAMPLE_MS),
+                partition_key=plan.partition_key,
+                idempotency_key=f"{plan.name}-{digits}".ljust(KEY_CHARACTERS, "k")
+                if plan.keyed
+                else None,
+            )
+        )
+        parts = sample.replace(b"%", b"%%").replace(digits.encode(), b"%010d")
+        self._template = parts.replace(DUE_SAMPLE_MS.to_bytes(8, "big"), b"%b")
+        """With places for the number, the due time and, in a key, the number again."""
+        self._keyed = plan.keyed
+
+    def one(self, number: int, due_ms: int) -> bytes:
+        """One job."""
+        due = due_ms.to_bytes(8, "big")
+        return self._template % ((number, due, number) if self._keyed else (number, due))
+
+    def several(self, numbers: range, dues_ms: Sequence[int]) -> bytes:
+        """An array of jobs."""
+        dues = [due_ms.to_bytes(8, "big") for due_ms in dues_ms]
+        columns = (numbers, dues, numbers) if self._keyed else (numbers, dues)
+        values = tuple(chain.from_iterable(zip(*columns, strict=True)))
+        return b"\xdc" + len(dues).to_bytes(2, "big") + self._template * len(dues) % values
+
+
+class Submitter(Submissions):
+    """Sends each batch on a free connection, from callback to callback."""
+
+    def __init__(
+        self, plan: Plan, number: int, start_ms: int, lines: Sequence[Line], call_later: CallLater
+    ) -> None:
+        super().__init__(plan, number, start_ms, len(lines))
+        self._call_later = call_later
+        self._name = f"{plan.name}-s{number}"
+        self._lines = lines[: self._capacity]
+        self._free = list(self._lines)
+        self._jobs = Jobs(plan)
+
+    def _submit(self, batch: int, numbers: range, dues_ms: list[int], sent_ns: int) -> None:
+        request_id = f"{self._name}-{batch}"
+        if self._plan.jobs_per_post == 1:
+            path, body = b"/v1/jobs", self._jobs.one(batch, dues_ms[0])
+            extra = b"Timeball-Request-Id: %b\r\n" % request_id.encode()
+        else:
+            jobs = msgspec.Raw(self._jobs.several(numbers, dues_ms))
+            path, body, extra = b"/v1/jobs/batch", _encoder.encode(_Jobs(jobs, request_id)), MINIMAL
+        self._send(self._free.pop(), numbers, (path, body, extra), sent_ns)
+
+    def _send(
+        self, line: Line, numbers: range, request: tuple[bytes, bytes, bytes], sent_ns: int
+    ) -> None:
+        def answered(status: int, answer: bytes) -> None:
+            if status == UNAVAILABLE and not self._steady:  # nothing hurries, and all must exist
+                self._call_later(BUSY_PAUSE_S, lambda: self._send(line, numbers, request, sent_ns))
+                return
+            self._free.append(line)
+            self._answered(numbers, self._read_outcomes(len(numbers), status, answer), sent_ns)
+
+        path, body, extra = request
+        line.post(path, body, answered, extra)
+
+    def _read_outcomes(self, count: int, status: int, answer: bytes) -> bytes:
+        """Return the outcome of each job. In an open loop, a refused job is not sent again."""
+        if status not in OK:
+            assert status in BUSY, f"create: {status} {answer[:500]!r}"
+            return bytes([REFUSED]) * count
+        outcomes = bytearray([ACKNOWLEDGED]) * count
+        if self._plan.jobs_per_post > 1:
+            for result in _answer.decode(answer).results:
+                if result.status == "refused":
+                    outcomes[result.place] = REFUSED
+        return bytes(outcomes)
+
+    def _retries(self) -> tuple[int, int]:
+        lines = self._lines
+        return sum(line.repeats for line in lines), sum(line.internal_errors for line in lines)
+
+
+async def submit(plan: Plan, number: int, control: Control) -> None:
+    """Submit from the driver's word until everything is answered."""
+    leaders = Leaders(plan.urls)
+    lines = [Line(leaders) for _ in range(plan.submitter_connections)]
+    async with watching(lines):
+        for line in lines[:PRELOADING]:
+            await line.connect()
+        start_ms = await control.ready()
+        loop = asyncio.get_running_loop()
+        await Submitter(plan, number, start_ms, lines, loop.call_later).run(control)
+
+
+if __name__ == "__main__":
+    run_generator(submit)
