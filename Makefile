@@ -23,7 +23,7 @@ REMOVE_COMPILED := find client wheel cluster bench -name '*.so' -delete
 PYTEST := $(BIN)/python -m pytest
 PARALLEL := --numprocesses auto --dist worksteal
 
-# Seeds of the simulator (docs/testing.md): how many, and the first one.
+# Seeds of the simulator (docs/internals/testing.md): how many, and the first one.
 SEEDS ?= 200
 FIRST ?= 0
 
@@ -104,7 +104,7 @@ cost: $(TOOLS) $(FAST_CORE)
 	$(BIN)/python tests/cost/leader.py
 	! command -v valgrind > /dev/null || $(BIN)/python tests/cost/leader.py --instructions
 
-# Adds this version to the compatibility tests (docs/compatibility.md).
+# Adds this version to the compatibility tests (docs/reference/compatibility.md).
 record-release: $(TOOLS) core-0
 	$(BIN)/python tests/compatibility/record_release.py
 

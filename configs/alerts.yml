@@ -1,4 +1,4 @@
-# Alerting rules for Prometheus: rule_files: [alerts.yml]. docs/operations.md says what to do.
+# Alerting rules for Prometheus: rule_files: [alerts.yml]. docs/guides/operations.md says what to do.
 groups:
   - name: timeball-clocks
     rules:

@@ -164,7 +164,7 @@ class Cron(Recurring, frozen=True, tag_field="type", tag="cron"):
     """By the wall clock of `time_zone` (IANA name).
 
     `expression` has five fields (minute hour day-of-month month day-of-week), or six with
-    the seconds FIRST, or is a name such as `@daily` (docs/cron.md); the answer to a create
+    the seconds FIRST, or is a name such as `@daily` (docs/guides/cron.md); the answer to a create
     echoes the next fires.
     """
 

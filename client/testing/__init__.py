@@ -9,7 +9,7 @@
             assert len((await client.execution(job.execution_id)).attempts) == 3
 
 `VirtualCluster` is for asyncio, `SyncVirtualCluster` for everything else. The guide is
-docs/testing-your-jobs.md. A cluster runs the code of a node: `pip install 'timeball[server]'`.
+docs/guides/testing-your-jobs.md. A cluster runs the code of a node: `pip install 'timeball[server]'`.
 
 This package is the one part of the client that imports the cluster, and nothing imports it
 (decision 0020).

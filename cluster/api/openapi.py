@@ -38,7 +38,7 @@ and query parameters are refused by name; an integer is written without a fracti
 status of 400 or more is a problem document (RFC
 9457) whose `type` is stable. What a schema cannot say (cron expressions, time zones, instants,
 sizes) is refused with 400 or 413 by the name of the field. HEAD is answered wherever GET is;
-any other method by 405 with `Allow`. The protocol's own text is docs/protocol.md."""
+any other method by 405 with `Allow`. The protocol's own text is docs/reference/protocol.md."""
 
 _HEADERS: dict[str, dict[str, Any]] = {
     "Timeball-Applied-Index": {

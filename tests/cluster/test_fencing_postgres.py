@@ -301,7 +301,9 @@ def test_earlier_writes_of_an_open_transaction_share_the_fate_of_the_block(store
 
 @pytest.fixture
 def guide() -> str:
-    return (Path(__file__).resolve().parents[2] / "docs/idempotent-handlers.md").read_text("utf-8")
+    return (Path(__file__).resolve().parents[2] / "docs/guides/idempotent-handlers.md").read_text(
+        "utf-8"
+    )
 
 
 async def test_the_postgres_example_of_the_guide_runs(store, database, guide) -> None:

@@ -24,7 +24,7 @@ JSON = {"Content-Type": "application/json"}
 PACK = {"Content-Type": "application/msgpack"}
 pack = msgspec.msgpack.encode
 LIMIT_S = 20.0
-ARCHITECTURE = Path(__file__).parents[2] / "docs" / "architecture.md"
+ARCHITECTURE = Path(__file__).parents[2] / "docs" / "internals/architecture.md"
 
 
 @pytest_asyncio.fixture(loop_scope="session")

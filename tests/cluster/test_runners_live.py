@@ -19,7 +19,7 @@ from timeball.client import Client, ExecutionView, Retry
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 BIN = Path(sys.executable).parent
-GUIDE = Path(__file__).resolve().parents[2] / "docs" / "runners.md"
+GUIDE = Path(__file__).resolve().parents[2] / "docs" / "guides/runners.md"
 QUICK = Retry(max_attempts=3, initial_ms=50, max_ms=100, jitter_pct=0)
 DONE = {"succeeded", "dead", "cancelled"}
 

@@ -14,7 +14,7 @@ from typing import Any
 from timeball.client import Client
 from timeball.cluster.dev.local_cluster import LocalCluster
 
-GUIDE = Path(__file__).resolve().parents[2] / "docs" / "timetables.md"
+GUIDE = Path(__file__).resolve().parents[2] / "docs" / "guides/timetables.md"
 BIN = Path(sys.executable).parent
 LIMIT_S = 120
 TOOLS = {

@@ -1,4 +1,4 @@
-"""Everything that a release offered is still offered (see docs/compatibility.md)."""
+"""Everything that a release offered is still offered (see docs/reference/compatibility.md)."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Whole clusters under random faults: every seed must pass, and give one trace only.
 
-More of them: `make simulate SEEDS=1000`. How to replay and shorten one is told in docs/testing.md.
+More of them: `make simulate SEEDS=1000`. How to replay and shorten one is told in docs/internals/testing.md.
 """
 
 from __future__ import annotations

@@ -133,7 +133,7 @@ def test_outcomes(expression: str, after: str, expected: str) -> None:
     assert first(expression, after, len(wanted)) == wanted
 
 
-GUIDE = (Path(__file__).resolve().parents[2] / "docs" / "cron.md").read_text("utf-8")
+GUIDE = (Path(__file__).resolve().parents[2] / "docs" / "guides/cron.md").read_text("utf-8")
 EXAMPLES = re.findall(r"^\| `([^`]+)` \| [^|]+ \| (\d[^|]*) \|$", GUIDE, re.MULTILINE)
 
 

@@ -12,7 +12,7 @@ from timeball.cluster.state.model import dead_reasons as poison
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
-PROTOCOL = (DOCS / "protocol.md").read_text("utf-8")
+PROTOCOL = (DOCS / "reference/protocol.md").read_text("utf-8")
 NOTHING = cast("Any", None)
 """Routes are a table: they need nothing of a node until they are asked."""
 
@@ -57,7 +57,7 @@ def test_every_alert_watches_metrics_that_a_node_exports() -> None:
         bare = family.removeprefix("timeball_")
         assert f'"{family}"' in source or f'"{bare}"' in source, name
     named = set(re.findall(r"^ +- alert: (\w+)", rules, re.MULTILINE))
-    operations = (DOCS / "operations.md").read_text("utf-8")
+    operations = (DOCS / "guides/operations.md").read_text("utf-8")
     assert all(f"`{name}`" in operations for name in named)
 
 

@@ -61,13 +61,13 @@ def test_every_event_of_a_state_with_two_targets_says_which_in_its_guard():
 
 
 def test_the_diagram_in_the_docs_is_drawn_from_the_table():
-    page = (ROOT / "docs" / "state-diagram.md").read_text()
+    page = (ROOT / "docs" / "reference/state-diagram.md").read_text()
     (diagram,) = re.findall(r"```mermaid\n(.*?)```", page, re.DOTALL)
     assert diagram == render_mermaid(), "run python -m timeball.cluster.state.model.diagram"
 
 
 def test_the_diagram_is_drawn_by_the_command_that_the_docs_name():
-    page = (ROOT / "docs" / "state-diagram.md").read_text()
+    page = (ROOT / "docs" / "reference/state-diagram.md").read_text()
     (module,) = re.findall(r"^    python -m (\S+)$", page, re.MULTILINE)
     drawn = subprocess.run(
         [sys.executable, "-P", "-m", module], capture_output=True, text=True, check=False

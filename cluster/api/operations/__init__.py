@@ -4,7 +4,7 @@ A new route needs one entry here, in the module of its noun: the method and the 
 has them, and an `Operation`. A new part of a path is named in `parameters.PATHS`, a new noun below.
 All the rest follows: schemas come from the messages, the problems of every read or write from its
 kind, and the document, its fuzzing and the tests that hold it against the routes, the handlers and
-docs/protocol.md from this table.
+docs/reference/protocol.md from this table.
 """
 
 from __future__ import annotations

@@ -85,7 +85,7 @@ class Membership:
             return (
                 f"no leader can be elected: the disks of {len(without)} of {len(members)} members "
                 f"are empty or incomplete and have no vote: {listed}; a majority must bring back "
-                "the disks it had (see docs/operations.md)"
+                "the disks it had (see docs/guides/operations.md)"
             )
         if standing != VOTER:
             return "this node's disk is new to the cluster: it has no vote until it has caught up"

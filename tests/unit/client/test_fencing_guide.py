@@ -12,7 +12,7 @@ import pytest
 
 from timeball.client.fencing import StaleToken, sqlite
 
-GUIDE = Path(__file__).resolve().parents[3] / "docs" / "idempotent-handlers.md"
+GUIDE = Path(__file__).resolve().parents[3] / "docs" / "guides/idempotent-handlers.md"
 
 
 def test_the_examples_of_the_guide_run(tmp_path: Path) -> None:

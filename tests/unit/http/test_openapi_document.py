@@ -1,4 +1,4 @@
-"""The description of the interface agrees with the routes, the handlers and docs/protocol.md."""
+"""The description of the interface agrees with the routes, the handlers and docs/reference/protocol.md."""
 
 from __future__ import annotations
 
@@ -24,7 +24,9 @@ from timeball.cluster.api.spec import OF_A_KIND, Operation
 from timeball.cluster.http.messages import Request
 from timeball.cluster.state.machine import StateMachine
 
-PROTOCOL = (Path(__file__).resolve().parents[3] / "docs" / "protocol.md").read_text("utf-8")
+PROTOCOL = (Path(__file__).resolve().parents[3] / "docs" / "reference/protocol.md").read_text(
+    "utf-8"
+)
 DESCRIBED: dict[str, Operation] = {
     route: operation for table in OPERATIONS.values() for route, operation in table.items()
 }

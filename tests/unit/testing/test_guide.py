@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-PAGE = Path(__file__).resolve().parents[3] / "docs" / "testing-your-jobs.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs" / "guides/testing-your-jobs.md"
 CONFIGURATION = """
 [pytest]
 asyncio_mode = auto
