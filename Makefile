@@ -8,6 +8,8 @@ INSTALL := -m pip install --quiet --use-pep517 --disable-pip-version-check
 SERVER := $(VENV)/.installed-server
 TOOLS := $(VENV)/.installed
 export PYTHONSAFEPATH := 1
+# Runs a script under tests/, which imports `support` as the tests do.
+SCRIPT := PYTHONPATH=tests $(BIN)/python
 # Tests start hundreds of processes; without cached bytecode each would parse every module again.
 unexport PYTHONDONTWRITEBYTECODE
 
@@ -62,7 +64,7 @@ test-all: $(TOOLS) $(FAST_CORE)
 test-lowest: core-0
 	rm -rf build/lowest
 	$(PYTHON) -m venv build/lowest
-	$(PYTHON) tests/lowest_versions.py > build/lowest/constraints.txt
+	$(PYTHON) tests/project/lowest_versions.py > build/lowest/constraints.txt
 	TIMEBALL_COMPILE=0 build/lowest/bin/python $(INSTALL) --constraint build/lowest/constraints.txt --editable '.[dev]'
 	TIMEBALL_COMPILE=0 build/lowest/bin/python -m pytest $(PARALLEL) -m "not slow"
 
@@ -83,7 +85,7 @@ format: $(TOOLS)
 	$(BIN)/ruff format .
 
 simulate: $(TOOLS) $(FAST_CORE)
-	$(BIN)/python tests/simulation/simulate.py --seeds $(SEEDS) --first $(FIRST)
+	$(SCRIPT) tests/simulation/simulate.py --seeds $(SEEDS) --first $(FIRST)
 
 # A cluster under load and faults for MINUTES; SEED repeats a schedule of faults.
 MINUTES ?= 3
@@ -97,16 +99,16 @@ timetables: $(TOOLS) $(FAST_CORE)
 
 # Removes each safety rule in turn, in an interpreted copy, and shows that its tests fail.
 mutants: $(TOOLS)
-	PYTHONPATH=tests/mutants $(BIN)/python tests/mutants/run.py
+	$(SCRIPT) tests/mutants/run.py
 
 # A leader's CPU time per execution; also in instructions if valgrind is installed.
 cost: $(TOOLS) $(FAST_CORE)
-	$(BIN)/python tests/cost/leader.py
-	! command -v valgrind > /dev/null || $(BIN)/python tests/cost/leader.py --instructions
+	$(SCRIPT) tests/project/leader_cost.py
+	! command -v valgrind > /dev/null || $(SCRIPT) tests/project/leader_cost.py --instructions
 
 # Adds this version to the compatibility tests (docs/reference/compatibility.md).
 record-release: $(TOOLS) core-0
-	$(BIN)/python tests/compatibility/record_release.py
+	$(SCRIPT) tests/compatibility/record_release.py
 
 # Pins the newest version of every dependency, so that a later release of one cannot break CI.
 pins:

@@ -87,7 +87,8 @@ from timeball.client.times import ScheduleWarning
 from timeball.client.transport.failover import Backoff
 from timeball.client.worker import Worker
 
-aliases.install()
+aliases.install(__name__)
+aliases.install(f"{__name__}.messages")
 
 __all__ = [
     "DEFAULT_URLS",

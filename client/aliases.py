@@ -5,18 +5,27 @@ from __future__ import annotations
 import sys
 from importlib import import_module
 
-PACKAGE = "timeball.client"
-
 MOVED = {
-    "context": "handlers.context",
-    "processes": "handlers.process_pool",
+    "timeball.client": {
+        "blocking": "api.sync_client",
+        "client": "api.client",
+        "context": "handlers.context",
+        "failover": "transport.failover",
+        "processes": "handlers.process_pool",
+    },
+    "timeball.client.messages": {
+        "changes": "job_updates",
+        "dead": "dead_letters",
+        "fields": "base",
+    },
+    "timeball.client.testing": {"blocking": "sync_cluster"},
 }
-"""Old and current name of each moved module that defined an exported class."""
+"""For each package, the old and current name of each moved module that defined a public class."""
 
 
-def install() -> None:
-    """Make each old name import the module that replaced it."""
-    for old, current in MOVED.items():
-        module = import_module(f"{PACKAGE}.{current}")
-        sys.modules[f"{PACKAGE}.{old}"] = module
-        setattr(sys.modules[PACKAGE], old, module)
+def install(package: str) -> None:
+    """Make each old module name in `package` import the module that replaced it."""
+    for old, current in MOVED[package].items():
+        module = import_module(f"{package}.{current}")
+        sys.modules[f"{package}.{old}"] = module
+        setattr(sys.modules[package], old, module)

@@ -11,8 +11,10 @@ import pytest
 import pytest_asyncio
 from hypothesis import HealthCheck, settings
 
-from timeball.cluster.dev import local_cluster as localcluster
+from timeball.cluster.dev import local_cluster
 from timeball.cluster.dev.local_cluster import LocalCluster
+
+pytest_plugins = ["support.fixtures"]
 
 TESTS = Path(__file__).parent
 MARKED = {
@@ -21,19 +23,22 @@ MARKED = {
         "properties/test_timetable_model.py",
         "simulation/test_simulation_seeds.py",
         "simulation/test_simulation_unsafe.py",
-        "unit/dispatch/test_dispatch_nights.py",
+        "unit/cluster/dispatch/test_dispatch_nights.py",
     ),
-    "realtime": ("cluster/", "transcripts/"),
+    "realtime": ("integration/", "compatibility/transcripts/"),
     "alone": (
-        "cluster/test_bench_",
-        "cluster/test_chaos.py",
-        "cluster/test_demo.py",
-        "cluster/test_hangups.py",
-        "cluster/test_operation.py::test_oper_07",
-        "packaging/test_distribution.py",
+        "integration/bench/test_bench_",
+        "integration/bench/test_chaos.py",
+        "integration/bench/test_demo.py",
+        "integration/bench/test_hangups.py",
+        "integration/cluster/test_operation.py::test_oper_07",
+        "project/test_distribution.py",
     ),
 }
 """For each marker (see pyproject.toml), the prefixes of the tests that get it."""
+
+# Scripts and handlers that a test starts in another process import `support` too.
+os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(TESTS)]))
 
 # A busy machine must not fail a property; pytest-timeout still ends a test that hangs.
 settings.register_profile("patient", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -58,9 +63,9 @@ def pytest_configure(config: pytest.Config) -> None:
     """Give each parallel worker its own ports: those of a stopped node look free to the others."""
     worker = getattr(config, "workerinput", None)
     if worker is not None:
-        share = len(localcluster.PORTS) // worker["workercount"]
+        share = len(local_cluster.PORTS) // worker["workercount"]
         first = int(worker["workerid"].removeprefix("gw")) % worker["workercount"] * share
-        localcluster.PORTS = localcluster.PORTS[first : first + share]
+        local_cluster.PORTS = local_cluster.PORTS[first : first + share]
 
 
 @pytest_asyncio.fixture(scope="session", loop_scope="session")

@@ -40,7 +40,7 @@ class Generator:
 
     async def start(self) -> None:
         """Start it and wait until it is ready; raises GeneratorFailed."""
-        module = f"timeball.bench.load.{self._module}"
+        module = f"timeball.bench.load.generators.{self._module}"
         with self._log.open("ab") as log:
             self._process = await asyncio.create_subprocess_exec(
                 *(sys.executable, "-P", "-m", module, str(self._plan), str(self._number)),

@@ -1,5 +1,5 @@
 """The command line `timeball`."""
 
-from timeball.client.cli.main import main
+from timeball.client.cli.app import main
 
 __all__ = ["main"]

@@ -9,11 +9,14 @@
             assert len((await client.execution(job.execution_id)).attempts) == 3
 
 `VirtualCluster` is for asyncio, `SyncVirtualCluster` for everything else. The guide is
-docs/guides/testing-your-jobs.md. A cluster runs the code of a node: `pip install 'timeball[server]'`.
+docs/guides/testing-your-jobs.md.
+A cluster runs the code of a node: `pip install 'timeball[server]'`.
 
 This package is the one part of the client that imports the cluster, and nothing imports it
 (decision 0020).
 """
+
+from timeball.client import aliases
 
 try:
     from timeball.client.testing.cluster import Instant, NotIdle, VirtualCluster
@@ -26,3 +29,5 @@ except ModuleNotFoundError as error:
     ) from error
 
 __all__ = ["Instant", "NotIdle", "SyncVirtualCluster", "TimeStood", "VirtualCluster"]
+
+aliases.install(__name__)

@@ -12,7 +12,7 @@ import sys
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from facts import Interface
+from compatibility.facts import Interface
 
 PUBLIC_MODULES = (
     "timeball.client",

@@ -14,14 +14,9 @@ import time
 from importlib.metadata import version
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parent))
-
 import aiohttp
-import facts
-import python_interface
-import sample_data
-import server_interface
 
+from compatibility import facts, python_interface, sample_data, server_interface
 from timeball.cluster.dev.local_cluster import LocalCluster
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 

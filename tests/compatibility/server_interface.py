@@ -12,11 +12,11 @@ from collections.abc import Iterable, Iterator
 
 import click
 import msgspec
-from facts import Interface, unique
 from prometheus_client.parser import text_string_to_metric_families
 
 import timeball.cluster
-from timeball.client.cli.main import main
+from compatibility.facts import Interface, unique
+from timeball.client.cli.app import main
 from timeball.cluster.api import openapi
 from timeball.cluster.config import _FileForm
 from timeball.cluster.state.machine import StateMachine

@@ -13,11 +13,9 @@ import re
 import time
 
 import aiohttp
-import facts
 import pytest
-import sample_data
-import server_interface
 
+from compatibility import facts, sample_data, server_interface
 from timeball.cluster.config import load_settings
 from timeball.cluster.dev.local_cluster import free_ports
 from timeball.cluster.node import Node

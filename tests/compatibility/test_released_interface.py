@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import facts
 import pytest
-import python_interface
-import server_interface
+
+from compatibility import facts, python_interface, server_interface
 
 each_release = pytest.mark.parametrize("release", facts.releases(), ids=lambda path: path.name)
 

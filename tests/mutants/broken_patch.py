@@ -10,14 +10,14 @@ import ast
 import os
 import sys
 
-from mutant import function_in
+from mutants.mutant import function_in
 
 ERRORS = (NameError, AttributeError, ImportError)
 NAMES = "NameError|UnboundLocalError|AttributeError|ImportError|ModuleNotFoundError"
 REPORT_FILE = "TIMEBALL_BROKEN_PATCH"
 """The environment variable that names the file to which errors are appended."""
 
-_REPORT = f"__import__({__name__!r}).report()"
+_REPORT = f"__import__({__name__!r}, fromlist=['report']).report()"
 
 
 def report() -> None:

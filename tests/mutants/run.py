@@ -1,6 +1,6 @@
 """Remove each safety rule in turn, in a copy of the source, and see that its tests fail.
 
-    PYTHONPATH=tests/mutants python tests/mutants/run.py [--only WORD ...] [--jobs N] [--limit-s S]
+    PYTHONPATH=tests python tests/mutants/run.py [--only WORD ...] [--jobs N] [--limit-s S]
 
 First the tests must pass as the source is. A mutant is caught when each of its tests fails: one
 that passes, a run that breaks before its tests (a module that cannot be imported), or one that
@@ -26,9 +26,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
-import broken_patch
-from mutant import Mutant
-from table import MUTANTS
+from mutants import broken_patch
+from mutants.mutant import Mutant
+from mutants.table import MUTANTS
 
 ROOT = Path(__file__).resolve().parents[2]
 LAYERS = ("client", "wheel", "cluster", "bench")
@@ -77,7 +77,7 @@ class Copy:
             broken_patch.REPORT_FILE: str(self._stale_names),
             "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",  # loading all of them takes most of a run
             "PYTEST_PLUGINS": "pytest_asyncio.plugin,pytest_timeout,_hypothesis_pytestplugin",
-            "PYTHONPATH": f"{packages.parent}{os.pathsep}{self.root / 'tests/mutants'}",
+            "PYTHONPATH": f"{packages.parent}{os.pathsep}{self.root / 'tests'}",
             "PYTHONSAFEPATH": "1",
             "COLUMNS": "1000",  # names of tests are told whole
         }

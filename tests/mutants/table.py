@@ -1,35 +1,39 @@
 """All safety rules and their mutants, by layer."""
 
-import catchup_rules
-import client_rules
-import clock_rules
-import consensus_rules
-import damage_rules
-import dispatch_rules
-import election_rules
-import event_rules
-import flow_rules
-import growth_rules
-import http_rules
-import idempotency_rules
-import instruction_rules
-import key_rules
-import log_rules
-import membership_rules
-import nominal_rules
-import operation_rules
-import option_rules
-import pace_rules
-import peer_rules
-import prefetch_rules
-import queue_rules
-import read_rules
-import retry_rules
-import space_rules
-import state_rules
-import storage_rules
-import timetable_rules
-import writer_rules
+from mutants.api import client_rules, http_rules, prefetch_rules
+from mutants.dispatch import (
+    catchup_rules,
+    dispatch_rules,
+    nominal_rules,
+    queue_rules,
+    timetable_rules,
+)
+from mutants.raft import (
+    clock_rules,
+    consensus_rules,
+    damage_rules,
+    election_rules,
+    flow_rules,
+    log_rules,
+    membership_rules,
+    pace_rules,
+    peer_rules,
+    read_rules,
+    space_rules,
+    storage_rules,
+    writer_rules,
+)
+from mutants.state import (
+    event_rules,
+    growth_rules,
+    idempotency_rules,
+    instruction_rules,
+    key_rules,
+    operation_rules,
+    option_rules,
+    retry_rules,
+    state_rules,
+)
 
 MUTANTS = (
     *storage_rules.RULES,

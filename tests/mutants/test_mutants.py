@@ -10,9 +10,10 @@ import threading
 from pathlib import Path
 
 import pytest
-from mutant import Mutant
-from run import ROOT, Copy, Run, judge_all, verdict
-from table import MUTANTS
+
+from mutants.mutant import Mutant
+from mutants.run import ROOT, Copy, Run, judge_all, verdict
+from mutants.table import MUTANTS
 
 QUORUM = "cluster/raft/core/election.py::quorum"
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}

@@ -24,11 +24,11 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from core_replay import Came, Life, Work, do
-from state_model import EPOCH_MS
-from test_state_fuzz import DUMP, INTEGERS, OPERATIONS, hostile
-from test_state_model import Driver
 
+from properties.test_state_fuzz import DUMP, INTEGERS, OPERATIONS, hostile
+from properties.test_state_model import Driver
+from support.core_replay import Came, Life, Work, do
+from support.state_model import EPOCH_MS
 from timeball.cluster.state.machine import Applied, StateMachine
 from timeball.cluster.state.schema.operations import (
     Claim,
@@ -78,7 +78,7 @@ def a_modelled_life(seed: int) -> Life:
 
 
 def a_recorded_life(journal: Path) -> Life:
-    """What an earlier release recorded (see `tests/golden`)."""
+    """What an earlier release recorded (see `tests/compatibility/golden`)."""
     spec = importlib.util.spec_from_file_location("golden_record", journal.parent / "record.py")
     assert spec is not None
     assert spec.loader is not None
@@ -133,7 +133,7 @@ def a_life_of_large_numbers(base: int) -> Life:
 def work(compiled_modules: list[Path]) -> tuple[list[str], Work]:
     """All that both are to do, with the names of the lives."""
     lives = {f"modelled-{seed}": a_modelled_life(seed) for seed in range(12)}
-    for journal in sorted((ROOT / "tests" / "golden").glob("level-*.journal")):
+    for journal in sorted((ROOT / "tests/compatibility/golden").glob("level-*.journal")):
         lives[f"recorded-{journal.stem}"] = a_recorded_life(journal)
     for seed in range(HOSTILE):
         lives[f"hostile-{seed}"] = a_hostile_life(seed, 0.002 * (seed % 8))
@@ -158,9 +158,9 @@ def there(work: tuple[list[str], Work], tmp_path_factory: pytest.TempPathFactory
     )
     for layer in LAYERS:
         shutil.copytree(ROOT / layer, packages / "timeball" / layer, ignore=unwanted)
-    paths = [str(packages), str(Path(__file__).parent)]
+    paths = [str(packages), str(ROOT / "tests")]
     done = subprocess.run(
-        [sys.executable, "-P", Path(__file__).with_name("core_replay.py")],
+        [sys.executable, "-P", ROOT / "tests/support/core_replay.py"],
         env={**os.environ, "PYTHONPATH": os.pathsep.join(paths), "PYTHONHASHSEED": "7"},
         input=msgspec.msgpack.encode(work[1]), capture_output=True, check=False,
     )  # fmt: skip

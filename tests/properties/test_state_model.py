@@ -15,7 +15,8 @@ import msgspec
 import pytest
 from hypothesis import settings as hypothesis_settings
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
-from state_model import (
+
+from support.state_model import (
     EPOCH_MS,
     HELD,
     KEY_RULES,
@@ -27,7 +28,6 @@ from state_model import (
     TIMETABLES,
     Model,
 )
-
 from timeball.cluster.state.apply.queues import rate_room, rate_room_ms
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.events import RETRY, Happened

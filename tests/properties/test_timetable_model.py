@@ -15,7 +15,8 @@ import croniter
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from wall_clocks import (
+
+from support.wall_clocks import (
     Author,
     Clocks,
     changes,
@@ -26,7 +27,6 @@ from wall_clocks import (
     parts_near,
     windowed,
 )
-
 from timeball.cluster.schedule.timetable import (
     TimetableError,
     count_between,

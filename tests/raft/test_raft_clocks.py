@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from clock_nodes import DECADE_MS, HOUR_MS, Nodes, claim
-from raft_harness import virtual
 
+from support.clock_nodes import DECADE_MS, HOUR_MS, Nodes, claim
+from support.raft_harness import virtual
 from timeball.cluster.raft.clock_vote import Reading, cautious_clock, majority_clock
 from timeball.cluster.raft.transport.messages import (
     ClockProbe,

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from raft_harness import Cluster, virtual
 
+from support.raft_harness import Cluster, virtual
 from timeball.cluster.raft.errors import NotLeader, OutcomeUnknown
 
 

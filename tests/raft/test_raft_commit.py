@@ -8,8 +8,8 @@ from typing import Any
 
 import msgspec
 import pytest
-from raft_harness import Applied, Cluster, encode_entry, operations, virtual
 
+from support.raft_harness import Applied, Cluster, encode_entry, operations, virtual
 from timeball.cluster.raft.config import CommitSettings
 from timeball.cluster.raft.errors import (
     ConsensusError,

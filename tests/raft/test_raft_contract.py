@@ -57,7 +57,7 @@ def test_the_library_is_the_one_that_was_read():
 
 
 def test_exactly_the_pinned_private_names_are_used():
-    used = set(re.findall(r"_SyncObj__(\w+)", (FOLDER / "engine.py").read_text()))
+    used = set(re.findall(r"_SyncObj__(\w+)", (FOLDER / "core/engine.py").read_text()))
     assert used == READ_OR_SET | CALLED | set(OVERRIDDEN)
 
 
@@ -82,7 +82,7 @@ def test_each_override_takes_what_the_library_passes():
 
 
 def test_no_other_module_touches_the_library():
-    for path in FOLDER.glob("*.py"):
+    for path in FOLDER.rglob("*.py"):
         if path.name != "engine.py":
             text = path.read_text()
             assert "import pysyncobj" not in text
@@ -104,5 +104,5 @@ def test_the_library_keeps_the_seams_that_are_built_upon():
 
 
 def test_no_pickle_is_used_by_the_consensus_layer():
-    for path in FOLDER.glob("*.py"):
+    for path in FOLDER.rglob("*.py"):
         assert not re.search(r"^\s*(import|from) .*pickle", path.read_text(), re.MULTILINE)

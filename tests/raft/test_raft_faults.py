@@ -12,8 +12,8 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from raft_harness import Cluster, Puppet, virtual
 
+from support.raft_harness import Cluster, Puppet, virtual
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.errors import NotLeader
 from timeball.cluster.raft.transport.messages import (

@@ -4,8 +4,8 @@ import asyncio
 import random
 
 import pytest
-from raft_harness import Cluster, virtual
 
+from support.raft_harness import Cluster, virtual
 from timeball.cluster.raft.core.flow_control import SendWindow
 from timeball.cluster.raft.transport.messages import Append, SnapshotChunk, SnapshotReply
 

@@ -8,8 +8,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
-from raft_harness import Cluster, Endpoint, Recorder, virtual
-
+from support.raft_harness import Cluster, Endpoint, Recorder, virtual
 from timeball.cluster.config import parse_settings
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest
 from timeball.cluster.node import Node

@@ -11,8 +11,8 @@ from typing import Any
 
 import msgspec
 import pytest
-from raft_harness import Cluster, Member, Puppet, virtual
 
+from support.raft_harness import Cluster, Member, Puppet, virtual
 from timeball.cluster.raft.config import CommitSettings
 from timeball.cluster.raft.errors import Halted, LevelTooLow, NotLeader, OutcomeUnknown
 from timeball.cluster.raft.group_commit import GroupCommit

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from clock_nodes import DECADE_MS, HOUR_MS, Nodes, claim
-from raft_harness import virtual
 
+from support.clock_nodes import DECADE_MS, HOUR_MS, Nodes, claim
+from support.raft_harness import virtual
 from timeball.cluster.log_time import ClocksDisagree
 from timeball.cluster.raft.errors import LevelTooLow
 from timeball.cluster.state.schema.operations import CreateJobs, NewJob

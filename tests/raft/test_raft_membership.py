@@ -12,9 +12,9 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from raft_harness import Cluster, ListMachine, Puppet, SimDisk, virtual
-from test_raft_random import Schedule
 
+from raft.test_raft_random import Schedule
+from support.raft_harness import Cluster, ListMachine, Puppet, SimDisk, virtual
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.errors import Misconfigured
 from timeball.cluster.raft.storage.metadata import Metadata, cluster_id

@@ -9,8 +9,9 @@ import asyncio
 import random
 
 import pytest
-from raft_checker import Checker
-from raft_harness import Cluster, Member, virtual
+
+from support.raft_checker import Checker
+from support.raft_harness import Cluster, Member, virtual
 
 
 class Schedule:

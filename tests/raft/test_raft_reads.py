@@ -7,8 +7,8 @@ import random
 
 import msgspec
 import pytest
-from raft_harness import Cluster, Puppet, virtual
 
+from support.raft_harness import Cluster, Puppet, virtual
 from timeball.cluster.raft.errors import (
     ConsensusError,
     NotCaughtUp,

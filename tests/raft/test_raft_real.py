@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 import uvloop
-from raft_harness import ListMachine, encode_entry
 
+from support.raft_harness import ListMachine, encode_entry
 from timeball.cluster.raft.config import CommitSettings, RaftSettings
 from timeball.cluster.raft.consensus import Consensus
 from timeball.cluster.raft.errors import Damaged, Misconfigured

@@ -11,9 +11,9 @@ import random
 from pathlib import Path
 
 import pytest
-from raft_checker import Checker
-from raft_harness import Cluster, Puppet, SimDisk, virtual
 
+from support.raft_checker import Checker
+from support.raft_harness import Cluster, Puppet, SimDisk, virtual
 from timeball.cluster.raft.transport.messages import (
     Append,
     AppendReply,

@@ -7,13 +7,21 @@ import random
 from pathlib import Path
 
 import pytest
-from sim_checkers import JudgesClock, Ledger
-from sim_disk import FaultyDisk
-from sim_faults import KINDS, LEADER, NODE_FAULTS, PAIR_FAULTS, VICTIM_FAULTS, WIDE_FAULTS, plan
-from sim_injector import Injector
-from sim_loop import Process, SimLoop, Spinning
-from sim_net import Endpoint, Network
 
+from support.sim.checks.run import JudgesClock, Ledger
+from support.sim.disk import FaultyDisk
+from support.sim.faults import (
+    KINDS,
+    LEADER,
+    NODE_FAULTS,
+    PAIR_FAULTS,
+    VICTIM_FAULTS,
+    WIDE_FAULTS,
+    plan,
+)
+from support.sim.injector import Injector
+from support.sim.loop import Process, SimLoop, Spinning
+from support.sim.net import Endpoint, Network
 from timeball.cluster.raft.transport.messages import AppendReply
 
 

@@ -1,6 +1,6 @@
 """Whole clusters under random faults: every seed must pass, and give one trace only.
 
-More of them: `make simulate SEEDS=1000`. How to replay and shorten one is told in docs/internals/testing.md.
+More of them: `make simulate SEEDS=1000`. To replay one, see docs/internals/testing.md.
 """
 
 from __future__ import annotations
@@ -11,10 +11,11 @@ import sys
 from pathlib import Path
 
 import pytest
-from sim_command import main
-from sim_faults import plan
-from sim_run import OPERATED_EVERY, simulate
-from sim_shrink import shrink
+
+from support.sim.command import main
+from support.sim.faults import plan
+from support.sim.run import OPERATED_EVERY, simulate
+from support.sim.shrink import shrink
 
 RUN = Path(__file__).with_name("simulate.py")
 

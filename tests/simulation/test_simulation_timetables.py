@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from sim_faults import plan
-from sim_run import Simulation, quiet
-from sim_schedules import beats
-from sim_timetable_events import QUEUE, Asked, Explained, Handed, Told
-from sim_timetables import RULES, judge_timetables
 
+from support.sim.checks.timetable_events import QUEUE, Asked, Explained, Handed, Told
+from support.sim.checks.timetables import RULES, judge_timetables
+from support.sim.faults import plan
+from support.sim.run import Simulation, quiet
+from support.sim.schedules import beats
 from timeball.bench.verify.history import Delivered, FinalAnswers
 from timeball.client.messages import (
     AtRule,

@@ -8,7 +8,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from sim_unsafe import UNSAFE
+
+from support.sim.unsafe import UNSAFE
 
 RUN = Path(__file__).with_name("simulate.py")
 RAFT_TESTS = Path(__file__).parents[1] / "raft"
@@ -123,6 +124,6 @@ def test_every_fault_put_back_is_accounted_for():
     beyond = {*BEYOND_RANDOM_SEEDS, *TIMETABLES_BEYOND_RANDOM_SEEDS}
     assert SEEN.keys() | beyond == set(UNSAFE)
     assert not SEEN.keys() & beyond
-    directed = "".join(path.read_text("utf-8") for path in RAFT_TESTS.glob("test_*.py"))
+    directed = "".join(path.read_text("utf-8") for path in RAFT_TESTS.rglob("test_*.py"))
     for name in BEYOND_RANDOM_SEEDS.values():
         assert f"def {name}(" in directed

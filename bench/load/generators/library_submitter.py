@@ -1,6 +1,8 @@
 """A submitter process as users write it: the public `Client` submits calls of a `@task`.
 
-Run as ``python -m timeball.bench.load.generators.library_submitter PLAN NUMBER``. Unlike the raw submitter,
+Run as ``python -m timeball.bench.load.generators.library_submitter PLAN NUMBER``.
+
+Unlike the raw submitter,
 the client retries an overloaded cluster; a job counts as refused when the client gives up.
 """
 

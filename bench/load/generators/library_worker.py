@@ -1,6 +1,8 @@
 """A worker process as users write it: the public `Worker` runs an async `@task`.
 
-Run as ``python -m timeball.bench.load.generators.library_worker PLAN NUMBER``. An execution is stamped in the
+Run as ``python -m timeball.bench.load.generators.library_worker PLAN NUMBER``.
+
+An execution is stamped in the
 first line of the task, so its lag includes all that the library does. Accepted completions are
 counted from the cluster's responses, not from the worker's own counters.
 """

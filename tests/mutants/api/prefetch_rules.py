@@ -1,0 +1,93 @@
+"""Prefetch: a buffered job is not hoarded, and neither dies nor times out before it has run."""
+
+from mutants.mutant import Mutant
+
+STATE = "cluster/state/apply/leases.py"
+LEASES = "cluster/dispatch/leases/tracker.py"
+FETCHER = "client/worker/fetcher.py"
+KILLED = "test_the_unstarted_jobs_of_a_killed_worker_all_run"
+POISON = "test_a_job_that_kills_its_workers_runs_max_attempts_times_and_dies"
+BUFFER_TIME = "test_time_in_the_buffer_does_not_count_against_the_timeout"
+
+RULES = (
+    Mutant(
+        "an-unstarted-last-attempt-counts",
+        "A reserved last attempt that expires unstarted is not counted.",
+        f"{STATE}::_expire",
+        "if is_last and is_unstarted_reservation(execution):",
+        "if False:",
+        [KILLED],
+    ),
+    Mutant(
+        "no-unstarted-attempt-counts",
+        "An earlier attempt counts although its start was not committed: it may have run.",
+        f"{STATE}::_expire",
+        "if is_last and is_unstarted_reservation(execution):",
+        "if is_unstarted_reservation(execution):",
+        [POISON],
+    ),
+    Mutant(
+        "a-last-attempt-runs-before-its-start",
+        "A worker runs a reserved last attempt only after its start is committed.",
+        "client/worker/runner.py::_needs_committed_start",
+        "lease.delivery.attempt >= lease.delivery.max_attempts",
+        "False",
+        [POISON],
+    ),
+    Mutant(
+        "a-buffered-heartbeat-starts",
+        "A heartbeat for a buffered execution does not start its attempt.",
+        f"{LEASES}::Leases.heartbeat",
+        "starts = not (buffered and is_unstarted_reservation(execution))",
+        "starts = True",
+        [KILLED],
+    ),
+    Mutant(
+        "the-timeout-runs-in-the-buffer",
+        "The timeout of a reserved lease runs from its start.",
+        f"{LEASES}::Leases.hold",
+        "if timeout_ms and not awaits_start:",
+        "if timeout_ms:",
+        [BUFFER_TIME],
+    ),
+    Mutant(
+        "a-reserved-lease-never-times-out",
+        "The leader enforces the timeout of a reserved lease once it has started.",
+        f"{LEASES}::Leases.hold",
+        "lease.awaits_start = awaits_start",
+        "pass",
+        ["test_the_timeout_still_ends_a_prefetched_attempt_long_before_its_lease"],
+    ),
+    Mutant(
+        "a-released-reservation-loses-its-place",
+        "An execution that is released from a buffer keeps its due time.",
+        f"{STATE}::_give_back",
+        "if is_unstarted_reservation(execution) else",
+        "if False else",
+        ["test_released_jobs_keep_their_order_and_priority_overtakes_the_buffer"],
+    ),
+    Mutant(
+        "a-worker-hoards",
+        "A worker releases a buffer that does not drain.",
+        f"{FETCHER}::Fetcher._check_buffer",
+        "self.release_buffer()",
+        "pass",
+        ["test_long_jobs_after_short_ones_are_spread_over_all_workers_in_one_round"],
+    ),
+    Mutant(
+        "prefetch-without-permission",
+        "A worker prefetches by default only if the cluster allows it.",
+        f"{FETCHER}::Fetcher._capacity",
+        "if prefetch is None and self._may_prefetch:",
+        "if prefetch is None:",
+        ["test_a_cluster_without_reservations_is_never_asked_for_more_than_the_free_slots"],
+    ),
+    Mutant(
+        "reservations-at-level-one",
+        "A leader grants reserved leases only from feature level 2 on.",
+        "cluster/dispatch/claims/matcher.py::WaitingClaims._bound",
+        "request.prefetch and self._state.level >= SECOND_LEVEL",
+        "request.prefetch",
+        ["test_leases_are_reserved_only_from_level_two_on"],
+    ),
+)

@@ -1,0 +1,109 @@
+"""Rules of when things are done: a leader's lead, its own syncs, and its timers."""
+
+from mutants.mutant import Mutant
+
+SYNCING = "cluster/raft/core/syncing.py::Syncing"
+LEADING = "cluster/raft/core/leader.py::Leadership"
+SNAPSHOT = "cluster/raft/core/snapshotter.py::Snapshotting._sync_journal_to"
+TIMERS = "cluster/runtime/aligned_timers.py::PunctualTimers"
+KEEP_UP = "test_followers_that_keep_up_commit_without_a_sync_of_their_leader"
+STANDS_IN = "test_a_leader_stands_in_for_a_follower_until_that_has_caught_up"
+
+RULES = (
+    Mutant(
+        "lead-never-grows",
+        "A busy leader leases further ahead.",
+        "cluster/dispatch/scheduler.py::Duty._lead_ms",
+        "(1 + growth)",
+        "1",
+        ["test_the_busier_the_log_the_longer_the_lead"],
+    ),
+    Mutant(
+        "leader-never-syncs",
+        "A busy leader syncs now and then.",
+        f"{SYNCING}.tick",
+        "self.catch_up()",
+        "pass",
+        [KEEP_UP],
+    ),
+    Mutant(
+        "leader-steps-in-for-nobody",
+        "A commit ends the wait for the last follower.",
+        f"{SYNCING}.counted",
+        "self._stop_waiting()",
+        "pass",
+        [KEEP_UP],
+    ),
+    Mutant(
+        "idle-leader-puts-off-its-sync",
+        "A leader with little to do syncs at once.",
+        f"{SYNCING}.written",
+        "busy and followers_suffice",
+        "followers_suffice",
+        ["test_a_leader_with_little_to_do_syncs_at_once"],
+    ),
+    Mutant(
+        "unsynced-bytes-pile-up",
+        "What one sync has to write is bounded.",
+        f"{SYNCING}.written",
+        "+= size",
+        "= size",
+        ["test_a_leader_syncs_before_much_has_gathered"],
+    ),
+    Mutant(
+        "leader-waits-for-the-slowest",
+        "A leader syncs when a commit has waited for its copy.",
+        f"{LEADING}.count",
+        "once_synced > index",
+        "False",
+        [STANDS_IN],
+    ),
+    Mutant(
+        "leader-relies-on-who-lags",
+        "A follower that lags is not waited for again.",
+        f"{LEADING}._followers_suffice",
+        "progress.match >= engine.commit_index",
+        "True",
+        [STANDS_IN],
+    ),
+    Mutant(
+        "former-leader-stays-unsynced",
+        "Who leads no more syncs what was left.",
+        f"{LEADING}.close",
+        "self._syncing.catch_up()",
+        "pass",
+        ["test_who_leads_no_more_syncs_what_was_left"],
+    ),
+    Mutant(
+        "snapshot-without-a-sync",
+        "The journal is synced up to a snapshot.",
+        SNAPSHOT,
+        "engine.flushing.sync_now()",
+        "pass",
+        ["test_a_snapshot_is_not_ahead_of_its_journal"],
+    ),
+    Mutant(
+        "snapshot-ahead-of-a-full-journal",
+        "No snapshot is published that the journal could not stand in for.",
+        SNAPSHOT,
+        "raise DiskFull",
+        "DiskFull",
+        ["test_there_is_no_snapshot_of_what_the_journal_has_no_room_for"],
+    ),
+    Mutant(
+        "timers-stay-out-of-step",
+        "Timers follow a step of the wall clock.",
+        f"{TIMERS}._ring",
+        "self._keep_in_step()",
+        "pass",
+        ["test_a_step_of_the_wall_clock_is_followed_and_sets_nothing_back"],
+    ),
+    Mutant(
+        "hold-up-counts-as-a-step",
+        "Clocks are compared only when they were read at one moment.",
+        f"{TIMERS}._keep_in_step",
+        "2 * (after_ns - before_ns) < _MARGIN_NS",
+        "True",
+        ["test_to_be_held_up_between_two_clocks_is_not_taken_for_a_step"],
+    ),
+)

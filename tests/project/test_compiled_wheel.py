@@ -1,0 +1,54 @@
+"""`TIMEBALL_COMPILE=1` builds a wheel with the compiled core, and recompiles only what changed."""
+
+import re
+import shutil
+import sys
+import zipfile
+
+import pytest
+
+from support.building import ROOT, copy_sources, run
+
+BUILD = (sys.executable, "-m", "build", "--wheel", "--no-isolation")
+CHECK = """
+import importlib, sys
+from timeball.cluster.state.model import backoff
+print(backoff.ADDED)
+for name in sys.argv[1:]:
+    assert importlib.import_module(name).__file__.endswith(".so"), name
+"""
+
+
+@pytest.mark.compiles
+@pytest.mark.timeout(1200)
+def test_a_compiled_wheel_is_rebuilt_incrementally_and_works(tmp_path, compiled_modules):
+    sources = copy_sources(tmp_path / "sources")
+    if list((ROOT / "wheel").glob("*.so")):  # the checkout's own build saves the first one
+        shutil.copytree(ROOT / "build/objects", sources / "build/objects")
+    else:
+        assert run(*BUILD, cwd=sources, TIMEBALL_COMPILE="1").returncode == 0
+    with (sources / "cluster/state/model/backoff.py").open("a") as module:
+        module.write('ADDED = "a literal that renumbers all later ones"\n')
+
+    done = run(*BUILD, cwd=sources, TIMEBALL_COMPILE="1")
+
+    assert done.returncode == 0, done.stdout + done.stderr
+    # The module itself, and the main file with the table of literals.
+    assert re.findall(r"timeball: compiling (\d+) of", done.stdout + done.stderr) == ["2"]
+    (wheel,) = sources.glob("dist/*.whl")
+    with zipfile.ZipFile(wheel) as archive:
+        archive.extractall(tmp_path / "site")
+    unpacked = {"cwd": tmp_path, "PYTHONPATH": str(tmp_path / "site")}
+    names = [".".join(("timeball", *path.with_suffix("").parts)) for path in compiled_modules]
+    checked = run(sys.executable, "-c", CHECK, *names, **unpacked)
+    assert checked.stdout == "a literal that renumbers all later ones\n", checked.stderr
+    assert checked.returncode == 0, checked.stderr
+    golden = ("-m", "pytest", "-p", "no:cacheprovider", ROOT / "tests/compatibility/golden")
+    replayed = run(sys.executable, *golden, **unpacked)
+    assert replayed.returncode == 0, replayed.stdout
+
+
+def test_an_unknown_choice_of_core_is_refused(tmp_path):
+    done = run(sys.executable, ROOT / "setup.py", "--version", cwd=tmp_path, TIMEBALL_COMPILE="yes")
+    assert done.returncode == 1
+    assert "TIMEBALL_COMPILE must be 0 or 1, not 'yes'" in done.stderr

@@ -1,0 +1,21 @@
+"""The measure of a leader's work runs, so that it cannot rot."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+
+def test_a_leader_is_put_under_load_and_its_cost_told() -> None:
+    program = [
+        sys.executable,
+        str(Path(__file__).with_name("leader_cost.py")),
+        "--executions",
+        "2000",
+    ]
+    told = subprocess.run(program, capture_output=True, text=True, check=True).stdout
+    found = re.findall(r"^(\w+): ([\d.]+) µs an execution", told, re.MULTILINE)
+    assert [load for load, _ in found] == ["batched", "steady", "single"]
+    assert all(float(cost) > 0 for _, cost in found)

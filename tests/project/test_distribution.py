@@ -1,0 +1,140 @@
+"""The default distribution builds without a compiler, and works in a clean environment."""
+
+from __future__ import annotations
+
+import re
+import signal
+import subprocess
+import sys
+import zipfile
+from pathlib import Path
+
+import pytest
+
+from support.building import ROOT, clean_variables, copy_sources, run
+from timeball.cluster.dev.local_cluster import free_ports
+
+pytestmark = pytest.mark.timeout(420)
+
+LAYERS = ("client", "wheel", "cluster", "bench")
+EXAMPLE_ON_OTHER_PORT = """
+import runpy, sys
+from timeball.client import Client
+Client.__init__.__defaults__ = (sys.argv[1],)
+runpy.run_path("example.py", run_name="__main__")
+"""
+
+
+def modules_in_the_tree() -> set[str]:
+    """Every module of the four layers, as it should be importable."""
+    found = set()
+    for layer in LAYERS:
+        for path in (ROOT / layer).rglob("*.py"):
+            parts = ("timeball", *path.relative_to(ROOT).with_suffix("").parts)
+            found.add(".".join(part for part in parts if part != "__init__"))
+    return found
+
+
+def install(python: Path, requirement: str) -> None:
+    pip = (sys.executable, "-m", "pip", "--python", python, "install", "--quiet", "--no-compile")
+    done = run(*pip, "--constraint", ROOT / "constraints.txt", requirement, cwd=python.parent)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.fixture(scope="module")
+def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The wheel, built from the source distribution with a compiler that always fails."""
+    out = tmp_path_factory.mktemp("dist")
+    sources = copy_sources(out / "sources")
+    done = run(sys.executable, "-m", "build", "--outdir", out, sources, cwd=out, CC="false")
+    assert done.returncode == 0, done.stdout + done.stderr
+    (wheel,) = out.glob("timeball-*.whl")
+    return wheel
+
+
+def clean_environment(home: Path, requirement: str) -> Path:
+    assert run(sys.executable, "-m", "venv", "--without-pip", home, cwd=home).returncode == 0
+    install(home / "bin" / "python", requirement)
+    return home / "bin" / "python"
+
+
+@pytest.fixture(scope="module")
+def installed(built: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The Python of a clean environment with the distribution and the extras of its modules."""
+    return clean_environment(tmp_path_factory.mktemp("clean"), f"{built}[otel,server]")
+
+
+def test_the_default_wheel_is_pure_python(built: Path) -> None:
+    assert built.name.endswith("-py3-none-any.whl")
+
+
+def test_the_wheel_holds_exactly_the_modules_of_the_tree(built: Path) -> None:
+    with zipfile.ZipFile(built) as archive:
+        names = [name for name in archive.namelist() if name.endswith(".py")]
+    inside = {
+        ".".join(part for part in Path(name).with_suffix("").parts if part != "__init__")
+        for name in names
+    }
+    assert inside == modules_in_the_tree()
+    assert not any(name == "timeball/__init__.py" for name in names)
+
+
+def test_every_module_imports_in_a_clean_environment(installed: Path, tmp_path: Path) -> None:
+    names = sorted(modules_in_the_tree())
+    assert len(names) > 30
+    program = "import importlib, sys\nfor name in sys.argv[1:]: importlib.import_module(name)"
+    done = run(installed, "-W", "error", "-c", program, *names, cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+    assert run(installed, "-c", "import wheel, cluster", cwd=tmp_path).returncode != 0
+
+
+def test_the_installed_command_runs(installed: Path, tmp_path: Path) -> None:
+    done = run(installed.parent / "timeball", "--help", cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+    for command in ("server", "dev", "demo", "job", "execution"):
+        assert command in done.stdout
+
+
+def test_a_users_program_is_type_checked_against_the_installed_package(
+    installed: Path, tmp_path: Path
+) -> None:
+    """py.typed is in the wheel, and mypy --strict sees what is right and what is wrong."""
+    program = tmp_path / "program.py"
+    text = Path(__file__).with_name("user_program.txt").read_text("utf-8")
+    program.write_text(text, "utf-8")
+    check = ("-m", "mypy", "--strict", "--python-executable", installed, program)
+    done = run(sys.executable, *check, cwd=tmp_path)
+    told = {int(line.split(":")[1]) for line in done.stdout.splitlines() if ": error:" in line}
+    wanted = {n for n, line in enumerate(text.splitlines(), 1) if line.endswith("# error")}
+    assert told == wanted, done.stdout
+    assert len(wanted) == 6
+
+
+def test_timeball_dev_runs_the_readme_example(installed: Path, tmp_path: Path) -> None:
+    [example] = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text("utf-8"), re.S)
+    assert len([line for line in example.splitlines() if line.strip()]) <= 15
+    (tmp_path / "example.py").write_text(example, "utf-8")
+    (port,) = free_ports(1)
+    command = [installed.parent / "timeball", "dev", "--base-port", str(port)]
+    with subprocess.Popen(
+        command, cwd=tmp_path, env=clean_variables(), stdout=subprocess.PIPE, text=True
+    ) as dev:
+        try:
+            assert any("Ctrl-C" in line for line in dev.stdout)
+            program = ("-W", "error", "-c", EXAMPLE_ON_OTHER_PORT, f"http://127.0.0.1:{port}")
+            done = run(installed, *program, cwd=tmp_path)
+        finally:
+            dev.send_signal(signal.SIGINT)
+            dev.communicate()
+    assert (done.returncode, done.stdout, done.stderr) == (0, "succeeded sent to ann\n", "")
+    assert dev.returncode == 0
+
+
+def test_the_light_client_needs_no_server_package(built: Path, tmp_path: Path) -> None:
+    python = clean_environment(tmp_path, str(built))
+    assert run(python, "-c", "import timeball.client", cwd=tmp_path).returncode == 0
+    assert run(python, "-c", "import pysyncobj", cwd=tmp_path).returncode != 0
+    refused = run(python.parent / "timeball", "server", cwd=tmp_path)
+    assert refused.returncode == 2
+    assert "timeball[server]" in refused.stderr
+    assert "Traceback" not in refused.stderr

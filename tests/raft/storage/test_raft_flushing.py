@@ -1,0 +1,201 @@
+"""The loop goes on while the disk works, and vouches for nothing that the disk has not done."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import threading
+from collections.abc import Callable
+
+import pytest
+
+from support.raft_harness import Puppet, virtual
+from timeball.cluster.raft.storage.io_thread import ThreadWriter
+from timeball.cluster.raft.storage.metadata import VOTER
+from timeball.cluster.raft.storage.storage import Storage
+from timeball.cluster.raft.transport.messages import AppendReply
+
+
+async def amid_a_sync() -> Puppet:
+    """A follower whose first entry is durable, and whose disk is busy with the second."""
+    puppet = await Puppet.start()
+    puppet.follow((1, b"one"))
+    await puppet.settle()
+    assert acknowledged(puppet) == [1]
+    puppet.node.engine.storage.writer.slow = True
+    puppet.follow((1, b"two"), prev=(1, 1))
+    await puppet.settle()
+    return puppet
+
+
+async def end_sync(puppet: Puppet) -> None:
+    puppet.node.engine.storage.writer.wait()
+    await puppet.settle()
+
+
+def acknowledged(puppet: Puppet) -> list[int]:
+    return [reply.index for reply in puppet.heard(AppendReply) if reply.accepted]
+
+
+@virtual
+async def test_what_comes_during_a_sync_is_acknowledged_after_the_next():
+    puppet = await amid_a_sync()
+    puppet.follow((1, b"three"), prev=(2, 1))
+    puppet.follow((1, b"four"), prev=(3, 1))
+    await puppet.settle()
+    assert (puppet.node.engine.last_index, acknowledged(puppet)) == (4, [])
+    await end_sync(puppet)
+    assert acknowledged(puppet) == [2]
+    await end_sync(puppet)
+    assert acknowledged(puppet) == [4]
+
+
+@virtual
+async def test_the_sync_of_an_entry_does_not_vouch_for_the_one_in_its_place():
+    puppet = await amid_a_sync()
+    puppet.follow((2, b"other"), prev=(1, 1))
+    await puppet.settle()
+    assert acknowledged(puppet) == []
+    await end_sync(puppet)
+    assert acknowledged(puppet) == [2]
+    puppet.cluster.kill("a", power_lost=True)
+    await puppet.restart(found=False)
+    assert puppet.node.engine.storage.entry(2).data == b"other"
+
+
+@pytest.mark.parametrize("segment_bytes", [64, 2**20], ids=["new segments", "one segment"])
+@virtual
+async def test_nothing_is_acknowledged_at_any_step_within_the_writers_work(segment_bytes: int):
+    """A thread lets the loop in wherever it calls the disk."""
+    puppet = await Puppet.start(segment_bytes=segment_bytes, journal_step_bytes=64)
+    puppet.follow((1, bytes(100)))
+    await puppet.settle()
+    puppet.heard()
+    storage, steps = puppet.node.engine.storage, []
+
+    def meanwhile(action: str, _path: object) -> None:
+        steps.append(action)
+        puppet.follow(prev=(2, 1))
+        puppet.follow((1, b"three"), prev=(2, 1))
+        puppet.node.engine.vouch()
+
+    storage.writer.slow = True
+    puppet.follow((1, b"two"), prev=(1, 1))
+    await puppet.settle()
+    puppet.node.disk.may_fail = meanwhile
+    storage.writer.wait()
+    assert "sync" in steps
+    assert acknowledged(puppet) == []
+    assert [entry.data for entry in storage.journal.batch().entries] == [b"three"]
+
+
+@virtual
+async def test_what_was_committed_meanwhile_is_applied_though_the_disk_turns_out_full():
+    puppet = await amid_a_sync()
+    puppet.follow(prev=(2, 1), commit=1)
+    puppet.node.disk.fail["append"] = OSError(errno.ENOSPC, "No space left on device")
+    await end_sync(puppet)
+    assert (puppet.consensus.room, puppet.consensus.applied_index) == ("full", 1)
+    assert acknowledged(puppet) == []
+
+
+@virtual
+async def test_what_the_writer_has_made_durable_leaves_memory():
+    puppet = await Puppet.start(max_entry_bytes=1_000, log_memory_bytes=1_000)
+    puppet.follow((1, bytes(600)), (1, bytes(600)))
+    assert puppet.node.engine.log.held_index == 0
+    await puppet.settle()
+    assert puppet.node.engine.log.held_index == 1
+
+
+def from_the_journal(storage: Storage) -> Storage:
+    storage.log._drop(1)
+    return storage
+
+
+USES: dict[str, Callable[[Storage], object]] = {
+    "save_vote": lambda storage: storage.save_vote(2, "c"),
+    "save_standing": lambda storage: storage.save_standing(VOTER, {}),
+    "mark": Storage.mark,
+    "lower_mark": lambda storage: storage.lower_mark(0),
+    "probe": Storage.probe,
+    "sync": Storage.sync,
+    "entries_from": lambda storage: from_the_journal(storage).entries_from(1, 1, 100),
+    "entry": lambda storage: from_the_journal(storage).entry(1),
+    "truncate_from": lambda storage: storage.truncate_from(2),
+    "adopt": lambda storage: storage.adopt(storage.position),
+    "close": Storage.close,
+}
+
+
+@pytest.mark.parametrize("use", USES)
+@virtual
+async def test_whoever_needs_the_files_waits_for_the_writer(use: str):
+    storage = (await amid_a_sync()).node.engine.storage
+    assert storage.writer.under_way
+    USES[use](storage)
+    assert not storage.writer.under_way
+
+
+@virtual
+async def test_a_sync_that_failed_is_not_repeated_before_its_end_is_told():
+    puppet = await amid_a_sync()
+    storage, disk = puppet.node.engine.storage, puppet.node.disk
+    disk.fail["sync"] = OSError(errno.EIO, "the disk failed")
+    storage.writer.wait()
+    disk.fail.clear()
+    with pytest.raises(OSError, match="the disk failed"):
+        storage.sync()
+    await puppet.settle()
+    assert "the disk failed" in puppet.node.engine.halted
+    assert acknowledged(puppet) == []
+
+
+@virtual
+async def test_a_node_stands_still_with_a_disk_that_has_done_so_for_long():
+    engine = (await amid_a_sync()).node.engine
+    await asyncio.sleep(0.9 * engine.settings.leader_fallback_s)
+    assert engine.storage.durable_index == 1
+    await asyncio.sleep(0.2 * engine.settings.leader_fallback_s)
+    assert engine.storage.durable_index == 2
+
+
+@virtual
+async def test_a_leader_commits_by_its_followers_while_its_own_disk_is_slow():
+    puppet = await Puppet.start()
+    term, engine = await puppet.lead(), puppet.node.engine
+    engine.storage.writer.slow = True
+    index = engine.append(b"x")
+    await puppet.settle()
+    puppet.say("b", AppendReply(term, True, index))
+    assert engine.commit_index < index
+    puppet.say("c", AppendReply(term, True, index))
+    assert engine.storage.durable_index < engine.applied_index == index
+
+
+async def test_a_thread_works_while_the_loop_goes_on_and_tells_how_it_ended():
+    writer, free, failure = ThreadWriter(), threading.Event(), OSError("the disk failed")
+    told: asyncio.Queue[Exception | None] = asyncio.Queue()
+
+    def fail() -> None:
+        assert free.wait(30)
+        raise failure
+
+    writer.begin(fail, told.put_nowait)
+    await asyncio.sleep(0)
+    free.set()
+    assert writer.wait() is failure
+    assert await told.get() is failure
+    writer.begin(free.clear, told.put_nowait)
+    assert await told.get() is None
+    writer.close()
+
+
+async def test_a_closed_writer_has_ended_its_work_and_tells_nobody():
+    writer, done, told = ThreadWriter(), [], []
+    writer.begin(lambda: done.append(threading.current_thread()), told.append)
+    writer.close()
+    writer.begin(done.clear, told.append)
+    await asyncio.sleep(0)
+    assert writer.wait() is None
+    assert ([thread.is_alive() for thread in done], told) == ([False], [])

@@ -1,0 +1,145 @@
+"""A busy leader leaves the majority to followers that keep up, and steps in when one does not."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from support.raft_harness import Cluster, Puppet, virtual
+from timeball.cluster.raft.transport.messages import AppendReply
+
+
+class Busy:
+    """A leader that has just written, and whose followers hold all of it."""
+
+    def __init__(self, puppet: Puppet) -> None:
+        self.puppet = puppet
+        self.engine = puppet.node.engine
+        self.settings = self.engine.settings
+
+    @classmethod
+    async def start(cls, names: str = "abc", **settings: Any) -> Busy:
+        puppet = await Puppet.start(names, **settings)
+        await puppet.lead()
+        busy = cls(puppet)
+        await asyncio.sleep(2 * busy.settings.tick_s)
+        await busy.write(held_by=names[1:])
+        return busy
+
+    async def write(self, data: bytes = b"x", held_by: str = "") -> int:
+        index = self.engine.append(data)
+        await self.puppet.settle()
+        for peer in held_by:
+            self.puppet.say(peer, AppendReply(self.engine.term, True, index))
+        await self.puppet.settle()
+        return index
+
+    @property
+    def durable(self) -> int:
+        return self.engine.storage.durable_index
+
+
+@virtual
+async def test_followers_that_keep_up_commit_without_a_sync_of_their_leader():
+    leader = await Busy.start()
+    index = await leader.write(held_by="bc")
+    await asyncio.sleep(2 * leader.settings.sync_patience_s)
+    assert (leader.engine.applied_index, leader.durable) == (index, index - 1)
+    await asyncio.sleep(leader.settings.sync_every_s + leader.settings.tick_s)
+    assert leader.durable == index
+
+
+@virtual
+async def test_a_leader_with_little_to_do_syncs_at_once():
+    leader = await Busy.start()
+    await asyncio.sleep(1.5 * leader.settings.tick_s)
+    assert await leader.write() == leader.durable
+
+
+@virtual
+async def test_a_leader_syncs_before_much_has_gathered():
+    leader = await Busy.start(sync_every_bytes=100)
+    assert await leader.write(bytes(60), held_by="bc") > leader.durable
+    assert await leader.write(bytes(60), held_by="bc") == leader.durable
+    assert await leader.write(bytes(60), held_by="bc") > leader.durable
+
+
+@virtual
+async def test_a_leader_stands_in_for_a_follower_until_that_has_caught_up():
+    leader = await Busy.start()
+    index = await leader.write(held_by="b")
+    assert leader.engine.commit_index < index, "one durable copy is no majority"
+    await asyncio.sleep(1.1 * leader.settings.sync_patience_s)
+    assert leader.engine.commit_index == leader.durable == index
+    assert await leader.write(held_by="b") == leader.engine.commit_index
+    assert await leader.write(held_by="bc") == leader.durable
+    assert await leader.write(held_by="bc") > leader.durable
+
+
+@virtual
+async def test_of_five_members_three_followers_suffice():
+    leader = await Busy.start("abcde")
+    for _ in range(2):
+        assert await leader.write(held_by="bcd") == leader.engine.commit_index > leader.durable
+    assert await leader.write(held_by="bc") > leader.engine.commit_index
+
+
+@virtual
+async def test_who_leads_no_more_syncs_what_was_left():
+    leader = await Busy.start()
+    index = await leader.write(held_by="bc")
+    leader.engine.step_down(leader.engine.term)
+    await leader.puppet.settle()
+    assert leader.durable == index
+
+
+@virtual
+async def test_raft07_a_leader_whose_late_sync_finds_no_room_follows_and_makes_up_for_it():
+    leader = await Busy.start()
+    disk = leader.puppet.node.disk
+    plenty, disk.capacity = disk.capacity, disk.used
+    index = await leader.write(bytes(5_000), held_by="bc")
+    await asyncio.sleep(leader.settings.sync_every_s + 2 * leader.settings.tick_s)
+    assert (leader.engine.role, leader.durable) == ("follower", index - 1)
+    disk.capacity = plenty
+    await asyncio.sleep(2 * leader.settings.disk_check_s)
+    assert (leader.engine.halted, leader.durable) == (None, index)
+
+
+@virtual
+async def test_a_snapshot_is_not_ahead_of_its_journal():
+    leader = await Busy.start(sync_every_s=60.0)
+    index = await leader.write(held_by="bc")
+    leader.engine.snapshotting.ask()
+    await leader.engine.snapshotting.ended()
+    assert leader.engine.storage.position.index == leader.durable == index
+
+
+@virtual
+async def test_there_is_no_snapshot_of_what_the_journal_has_no_room_for():
+    leader = await Busy.start(sync_every_s=60.0, journal_step_bytes=65_536)
+    index = await leader.write(bytes(70_000), held_by="bc")
+    leader.engine.machine.applied.clear()  # so that the snapshot itself finds room
+    disk = leader.puppet.node.disk
+    disk.capacity = disk.used + 10_000
+    leader.engine.snapshotting.ask()
+    await leader.engine.snapshotting.ended()
+    assert leader.engine.storage.position.index < index
+    assert (leader.engine.stats.snapshot_failures, leader.engine.halted) == (1, None)
+
+
+@virtual
+async def test_what_the_leader_never_synced_outlives_a_power_cut_of_all_and_a_follower():
+    cluster = await Cluster(sync_every_s=60.0, sync_patience_s=60.0).start()
+    leader = await cluster.elected()
+    await cluster.settled(await cluster.propose(b"first"))
+    leader.engine.append(b"busy")
+    await asyncio.sleep(0.001)
+    index = leader.engine.append(b"acknowledged")
+    await cluster.wait(lambda: leader.engine.applied_index == index)
+    assert leader.engine.storage.durable_index < index
+    follower, _ = cluster.followers()
+    for name in "abc":
+        cluster.kill(name, power_lost=True)
+    await cluster.start(leader.name, follower.name)
+    await cluster.wait(lambda: (index, b"acknowledged") in leader.machine.applied)

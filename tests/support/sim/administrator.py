@@ -1,0 +1,162 @@
+"""A client that sends every kind of administrative write, and knows what each must return.
+
+It works on jobs, queues and a worker name that no other client touches, and repeats each request
+until it has a response. So its model is exact, however many responses are lost: a write that takes
+effect twice, or whose repeat reports another outcome, contradicts it.
+
+After `not_applied` it continues under a new request id, unless an earlier attempt is in doubt. A
+node that says so falsely therefore causes a second effect too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from typing import Any
+
+from support.sim.clients import ADMINISTERED, Client, Surroundings
+from timeball.client import messages
+
+DAY_MS = 86_400_000
+DEAD_LETTERS = 8
+YEARLY = messages.Cron("0 0 1 1 *")
+
+
+class Contradiction(Exception):
+    """A response is not what the writes before it imply."""
+
+
+class Administrator(Client):
+    """Runs one scenario after the other until the run's end."""
+
+    def __init__(self, around: Surroundings, name: str, rng: random.Random) -> None:
+        super().__init__(around, name, rng)
+        self.ended = asyncio.Event()
+        self.repeated = 0
+        """Writes that were sent again after an attempt with an unknown outcome."""
+        self._queue_version = 0
+        self.process.start(self._administer())
+
+    async def _administer(self) -> None:
+        scenarios = [self._job, self._dead_letters, self._queue, self._worker]
+        try:
+            while self.around.true_ms() < self.around.ends_ms:
+                await self.rng.choice(scenarios)()
+        except Contradiction as contradiction:
+            self.around.violated(f"idempotency: {contradiction}")
+        self.ended.set()
+
+    async def _send(
+        self, method: str, path: str, kind: Any, body: Any = None, headers: Any = None
+    ) -> Any:
+        """The response, after however many attempts; a refusal is a contradiction."""
+        await asyncio.sleep(self.rng.expovariate(1 / 0.4))
+        doubts, request_id = self.doubts, ""
+        while True:
+            in_doubt = self.doubts > doubts
+            request_id = request_id if in_doubt else self.new_id()
+            sent = {"timeball-request-id": request_id, **(headers or {})}
+            answer = await self.ask(method, path, body, kind=kind, headers=sent, patience_s=0.0)
+            if isinstance(answer, messages.Problem):
+                raise Contradiction(f"{method} {path} ({request_id}) was refused: {answer.detail}")
+            if answer is not None:
+                self.repeated += in_doubt and method != "GET"
+                return answer
+            await asyncio.sleep(self.rng.uniform(0.02, 0.3))
+
+    async def _read(self, path: str, kind: Any, query: str = "") -> Any:
+        return await self._send("GET", f"{path}?consistency=strong{query}", kind)
+
+    async def _job(self) -> None:
+        definition = messages.JobPut(queue=ADMINISTERED, schedule=YEARLY)
+        named = f"/v1/jobs/by-name/{self.name}"
+        absent = {"if-none-match": "*"}
+        put = await self._send("PUT", named, messages.JobChanged, definition, absent)
+        expect("put", (put.status, put.version), ("created", 1))
+        job = f"/v1/jobs/{put.job_id}"
+        replaced = messages.JobPut(queue=ADMINISTERED, schedule=YEARLY, priority=1)
+        for method, path, body, headers, version in (
+            ("PUT", named, replaced, {"if-match": '"1"'}, 2),
+            ("PATCH", job, messages.JobUpdate(priority=2), {"if-match": '"2"'}, 3),
+            ("POST", f"{job}/pause", None, None, 3),
+            ("POST", f"{job}/resume", None, None, 3),
+        ):
+            changed = await self._send(method, path, messages.JobChanged, body, headers)
+            expect(f"{method} {path}", (changed.status, changed.version), ("changed", version))
+        until_ms = self.around.true_ms() - DAY_MS
+        year = messages.BackfillRequest(until_ms - 365 * DAY_MS, until_ms)
+        filled = await self._send("POST", f"{job}/backfill", messages.JobBackfilled, year)
+        expect("backfill", (len(filled.created), filled.existing), (1, []))
+        await self._send("POST", f"{job}/trigger", messages.JobTriggered)
+        view = await self._read(job, messages.JobView)
+        expect("the job", (view.version, view.timetable.paused), (3, None))
+        listed = await self._read(
+            "/v1/executions", messages.ExecutionList, f"&queue={ADMINISTERED}"
+        )
+        origins = [one.origin for one in listed.executions if one.job_id == put.job_id]
+        expect("its executions", sorted(origins), ["backfill", "timetable", "trigger"])
+        method, path = self.rng.choice([("DELETE", job), ("POST", f"{job}/cancel")])
+        cancelled = await self._send(method, path, messages.JobCancelled)
+        expect("cancel", cancelled.status, "cancelled")
+
+    async def _dead_letters(self) -> None:
+        job = messages.NewJob(queue=ADMINISTERED, retry=messages.Retry(max_attempts=1))
+        batch = messages.NewJobs([job] * DEAD_LETTERS)
+        await self._send("POST", "/v1/jobs/batch", messages.JobsCreated, batch)
+        await self._let_die(DEAD_LETTERS)
+        left = DEAD_LETTERS
+        for verb, status, kind, by_id in (
+            ("replay", "replayed", messages.ReplayAnswers, messages.Replay),
+            ("purge", "purged", messages.PurgeAnswers, messages.Purge),
+        ):
+            page = messages.DeadSelection(queue=ADMINISTERED, limit=2)
+            moved = await self._send("POST", f"/v1/dead/{verb}-matching", messages.DeadMoved, page)
+            dead = await self._dead()
+            expect(f"{verb} by filter", (moved.moved, len(dead)), (2, left - 2))
+            named = await self._send("POST", f"/v1/dead/{verb}", kind, by_id(dead[:1]))
+            expect(f"{verb} by id", named.results[0].status, status)
+            left -= 3
+        await self._let_die(DEAD_LETTERS - 3)
+        rest = messages.DeadSelection(queue=ADMINISTERED)
+        moved = await self._send("POST", "/v1/dead/purge-matching", messages.DeadMoved, rest)
+        expect("the last purge", moved.moved, DEAD_LETTERS - 3)
+
+    async def _dead(self) -> list[str]:
+        page = await self._read("/v1/dead", messages.ExecutionList, f"&queue={ADMINISTERED}")
+        return [execution.execution_id for execution in page.executions]
+
+    async def _let_die(self, count: int) -> None:
+        """Claim executions and let their only attempt expire, until `count` are dead."""
+        claim = messages.Claim(
+            queue=ADMINISTERED, worker=self.name, max_executions=99, lease_ms=500
+        )
+        while (dead := len(await self._dead())) < count:
+            await self._send("POST", "/v1/claims", messages.Claimed, claim)
+        expect("dead letters", dead, count)
+
+    async def _queue(self) -> None:
+        path = f"/v1/queues/{self.name}"
+        limit = self._queue_version + 1
+        for method, suffix, body, state in (
+            ("PUT", "", messages.QueueSettings(max_concurrency=limit), "active"),
+            ("POST", "/pause", None, "paused"),
+            ("POST", "/drain", None, "draining"),
+            ("PATCH", "", messages.QueueUpdate(max_concurrency=limit + 1), "draining"),
+            ("POST", "/resume", None, "active"),
+        ):
+            headers = {"if-match": f'"{self._queue_version}"'}
+            queue = await self._send(method, path + suffix, messages.QueueDetails, body, headers)
+            expect(f"{method} {path}{suffix}", queue.state, state)
+            self._queue_version = queue.version
+
+    async def _worker(self) -> None:
+        path = f"/v1/workers/{self.name}-worker"
+        for verb, instruction in (("quiet", "quiet"), ("terminate", "terminate"), ("resume", None)):
+            await self._send("POST", f"{path}/{verb}", messages.WorkerDetails)
+            worker = await self._read(path, messages.WorkerDetails)
+            expect(verb, worker.instruction, instruction)
+
+
+def expect(what: str, found: Any, expected: Any) -> None:
+    if found != expected:
+        raise Contradiction(f"{what}: {found}, expected {expected}")

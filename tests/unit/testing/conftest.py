@@ -1,8 +1,0 @@
-"""Handlers that run in processes are imported by name."""
-
-from __future__ import annotations
-
-import sys
-from pathlib import Path
-
-sys.path.insert(0, str(Path(__file__).parent))
