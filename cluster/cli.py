@@ -29,7 +29,7 @@ from timeball.cluster.raft.storage.filesystem import RealDisk
 from timeball.cluster.raft.storage.metadata import MAX_INCARNATION, cluster_id
 from timeball.cluster.raft.storage.recovery import found_anew
 from timeball.cluster.runtime import timerfd as alarm
-from timeball.cluster.runtime.aligned_timers import PunctualTimers
+from timeball.cluster.runtime.aligned_timers import AlignedTimers
 from timeball.cluster.runtime.clock import wall_clock_ms
 from timeball.cluster.runtime.timers import LoopTimers
 from timeball.cluster.state.machine import StateMachine
@@ -93,7 +93,7 @@ async def _serve(settings: Settings, name: str) -> int:
     if not alarm.AVAILABLE:
         return await _run_node(settings, name, LoopTimers())
     call_soon = asyncio.get_running_loop().call_soon
-    timers = PunctualTimers(alarm.KernelAlarm, call_soon, time.monotonic_ns, time.time_ns)
+    timers = AlignedTimers(alarm.TimerFd, call_soon, time.monotonic_ns, time.time_ns)
     with contextlib.closing(timers):
         return await _run_node(settings, name, timers)
 

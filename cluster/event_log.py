@@ -54,7 +54,7 @@ class Batch(msgspec.Struct, frozen=True, gc=False):
         return BATCH_BYTES + len(self.packed)
 
 
-class Told(NamedTuple):
+class LoggedEvent(NamedTuple):
     """An event, at its place in what its entry did."""
 
     entry: int
@@ -73,7 +73,7 @@ class Counts(msgspec.Struct):
     """Events told."""
 
 
-class History(Observer):
+class EventLog(Observer):
     """The batches kept, oldest first, each under a number that rises by one.
 
     It follows the state's progress before anybody else does who may ask it.
@@ -200,7 +200,7 @@ class History(Observer):
 class Reader:
     """One reader's place in a history."""
 
-    def __init__(self, history: History, position: Position) -> None:
+    def __init__(self, history: EventLog, position: Position) -> None:
         """At a position that is not older than what is kept."""
         assert position.entry >= history.oldest
         self._history = history
@@ -224,7 +224,7 @@ class Reader:
         """Up to which entry everything has been read, while it is at the end."""
         return max(self._history.index, self._begun)
 
-    def next(self) -> Told | None:
+    def next(self) -> LoggedEvent | None:
         """The next event; None when it is not kept any more."""
         assert not self.at_end
         batch = self._history.batch(self._number)
@@ -233,7 +233,7 @@ class Reader:
         if self._unpacked is None or self._unpacked[0] != self._number:
             self._unpacked = self._number, Happenings.unpack(batch.packed)
         happening = self._unpacked[1][self._place]
-        found = Told(batch.entry, self._place, batch.log_time_ms, happening)
+        found = LoggedEvent(batch.entry, self._place, batch.log_time_ms, happening)
         self._place += 1
         self._leave_batch_when_read(batch)
         return found

@@ -28,7 +28,7 @@ from timeball.cluster.api.services import Services
 from timeball.cluster.config import Address, ConfigError, Settings
 from timeball.cluster.dispatch.dispatcher import Dispatcher
 from timeball.cluster.dispatch.interfaces import DispatchSettings, Timers
-from timeball.cluster.event_log import History
+from timeball.cluster.event_log import EventLog
 from timeball.cluster.http.server import HttpServer
 from timeball.cluster.log_time import LogTime
 from timeball.cluster.monitoring import build_info
@@ -48,7 +48,7 @@ from timeball.cluster.raft.transport.interface import Network
 from timeball.cluster.state.machine import Applied as StateApplied
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema import operations
-from timeball.cluster.upgrade import LevelKeeper, objection_at
+from timeball.cluster.upgrade import FeatureLevelUpgrader, level_check
 
 _log = logging.getLogger(__name__)
 
@@ -66,7 +66,7 @@ DISPATCH = DispatchSettings(
     max_executions_per_claim=EXECUTIONS_BOUND, executions_per_entry=EXECUTIONS_BOUND
 )
 YOUNG_OBJECTS, YOUNG_TO_MIDDLE, MIDDLE_TO_OLD = 10_000, 50, 100_000
-"""Thresholds of the garbage collector (see `tame_collector`)."""
+"""Thresholds of the garbage collector (see `configure_gc`)."""
 
 
 class Node(Observer):
@@ -128,13 +128,13 @@ class Node(Observer):
                 clocks=Clocks(self.guarded_clock, self._latest_log_time_ms),
             )
         # Before the group commit, which tells verdicts: who hears one may ask what happened.
-        self.history = History(
+        self.history = EventLog(
             self.state, settings.process.event_history, settings.process.event_history_bytes
         )
         self.consensus.add_observer(self.history)
         self.ends = Ends()
         self.consensus.add_observer(self.ends)
-        self._level_objection = objection_at(self.state)
+        self._level_objection = level_check(self.state)
         self.commit = GroupCommit(
             self.consensus,
             operations.encode_entry,
@@ -148,7 +148,7 @@ class Node(Observer):
             objection=self._objection,
             clock_settling=self.guarded_clock.settling,
         )
-        self.levels = LevelKeeper(self.state, self.consensus, self.commit.propose)
+        self.levels = FeatureLevelUpgrader(self.state, self.consensus, self.commit.propose)
         self.log_time = LogTime(
             self.state,
             self.guarded_clock,
@@ -208,7 +208,7 @@ class Node(Observer):
         except BaseException:
             await self._close()
             raise
-        tame_collector()
+        configure_gc()
         self.stalls.start(asyncio.get_running_loop())
         self.clocks.start(asyncio.get_running_loop())
         _log.info(
@@ -397,7 +397,7 @@ class Node(Observer):
 _ADDRESS_ERRORS = (errno.EADDRINUSE, errno.EADDRNOTAVAIL, errno.EACCES)
 
 
-def tame_collector() -> None:
+def configure_gc() -> None:
     """Keep full collections from stalling the event loop.
 
     A full collection walks every container, and takes tens of milliseconds in a node that

@@ -19,7 +19,7 @@ from timeball.cluster.state.schema.operations import Operation, RaiseLevel
 
 _log = logging.getLogger(__name__)
 
-LOOK_S = 0.1
+CHECK_INTERVAL_S = 0.1
 """How often a leader checks the members' levels while the cluster is below its own."""
 
 
@@ -29,11 +29,11 @@ def common_level(own_level: int, replica: Replica) -> int | None:
     Known on a leader only.
     """
     levels = [peer.level for peer in replica.peers()]
-    told = [level for level in levels if level is not None]
-    return min([own_level, *told]) if len(told) == len(levels) else None
+    reported = [level for level in levels if level is not None]
+    return min([own_level, *reported]) if len(reported) == len(levels) else None
 
 
-class LevelKeeper:
+class FeatureLevelUpgrader:
     """Keeps the operations of one node to the level of its state, and raises it as leader."""
 
     def __init__(
@@ -54,7 +54,7 @@ class LevelKeeper:
         Returns the verdict of the raise if one could be proposed at once.
         """
         self.stop()
-        self._look()
+        self._check()
         return self._proposed
 
     def stop(self) -> None:
@@ -64,33 +64,33 @@ class LevelKeeper:
             self._timer = None
         self._proposed = None
 
-    def _look(self) -> None:
+    def _check(self) -> None:
         level = self._state.level
         if level == self._state.supported_level:
             return
-        self._timer = asyncio.get_running_loop().call_later(LOOK_S, self._look)
+        self._timer = asyncio.get_running_loop().call_later(CHECK_INTERVAL_S, self._check)
         common = common_level(self._state.supported_level, self._replica)
         if common is not None and common > level and self._proposed is None:
             self._proposed = self._propose(RaiseLevel(level, common))
             self._proposed.add_done_callback(self._done)
 
-    def _done(self, verdict: asyncio.Future[object]) -> None:
-        error = verdict.exception()
+    def _done(self, result: asyncio.Future[object]) -> None:
+        error = result.exception()
         if error is not None:
             _log.warning("the feature level was not raised yet: %s", error)
-        elif verdict.result():
+        elif result.result():
             _log.info("the cluster is at feature level %d now", self._state.level)
-        if self._proposed is verdict:
+        if self._proposed is result:
             self._proposed = None
 
 
-def objection_at(state: StateMachine) -> Callable[[Operation], LevelTooLow | None]:
+def level_check(state: StateMachine) -> Callable[[Operation], LevelTooLow | None]:
     """Tells of an operation why it must not be proposed at the state's level, if so."""
 
-    def objection(operation: Operation) -> LevelTooLow | None:
+    def check(operation: Operation) -> LevelTooLow | None:
         needed, level = level_of(operation), state.level
         if needed <= level:
             return None
         return LevelTooLow(type(operation).__name__, needed, level)
 
-    return objection
+    return check

@@ -74,7 +74,7 @@ async def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncItera
 
     Tests that use it run in the session's loop: `pytest.mark.asyncio(loop_scope="session")`.
     """
-    cluster = LocalCluster.in_folder(tmp_path_factory.mktemp("cluster"))
+    cluster = LocalCluster.in_directory(tmp_path_factory.mktemp("cluster"))
     async with cluster:
         yield cluster
     for name in cluster.names:

@@ -111,7 +111,7 @@ class Storm:
         final = FinalAnswers(asked_us=0, jobs=[], executions=[], nodes=[], expected_nodes=3)
         async with AsyncExitStack() as stack:
             recorder = stack.enter_context(Recorder(self._history, CLIENT))
-            cluster = ProxiedCluster.in_folder(self._folder, cluster="chaos", limits=LIMITS)
+            cluster = ProxiedCluster.in_directory(self._folder, cluster="chaos", limits=LIMITS)
             await stack.enter_async_context(cluster)
             urls = {name: cluster.url(name) for name in cluster.names}
             nodes = await stack.enter_async_context(asking(urls, recorder))

@@ -96,7 +96,7 @@ async def run_demo(folder: Path, tell: Callable[[str], None]) -> Outcome:
         history = folder / f"{CLIENT}.history.jsonl"
         recorder = stack.enter_context(Recorder(history, CLIENT))
         tell("Starting three nodes")
-        cluster = await stack.enter_async_context(LocalCluster.in_folder(folder, cluster="demo"))
+        cluster = await stack.enter_async_context(LocalCluster.in_directory(folder, cluster="demo"))
         urls = {name: cluster.url(name) for name in cluster.names}
         nodes = await stack.enter_async_context(asking(urls, recorder))
         client = await stack.enter_async_context(RecordingClient(cluster.urls, recorder))

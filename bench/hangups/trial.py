@@ -122,7 +122,7 @@ class Trial:
         async with AsyncExitStack() as stack:
             self._tell("Starting three nodes")
             cluster = await stack.enter_async_context(
-                LocalCluster.in_folder(folder, cluster="hangups", limits=LIMITS)
+                LocalCluster.in_directory(folder, cluster="hangups", limits=LIMITS)
             )
             client = await stack.enter_async_context(Client(cluster.urls))
             session = await stack.enter_async_context(aiohttp.ClientSession())

@@ -138,7 +138,7 @@ class Driver:
             speed = measure_speed(folder)
             if not urls:
                 show("Starting three nodes", 0.0)
-                cluster = LocalCluster.in_folder(
+                cluster = LocalCluster.in_directory(
                     folder, cluster="bench", limits=limits, process=process
                 )
                 await stack.enter_async_context(cluster)

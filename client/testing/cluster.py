@@ -18,8 +18,8 @@ from timeball.client.testing.transport import DirectTransport, Way
 from timeball.client.testing.virtual_time import VirtualTime
 from timeball.client.times import Duration
 from timeball.cluster.api.encoding.ids import encode_execution_id
-from timeball.cluster.api.encoding.timestamps import parse_instant
-from timeball.cluster.dev.embedded import URL, VirtualNode
+from timeball.cluster.api.encoding.timestamps import parse_timestamp
+from timeball.cluster.dev.embedded import URL, EmbeddedNode
 from timeball.cluster.state.model.records import ExecutionState
 
 if TYPE_CHECKING:
@@ -71,7 +71,7 @@ class VirtualCluster:
         self._rng = Random(seed)
         self._changed = asyncio.Event()
         self._time: VirtualTime | None = None
-        self._node: VirtualNode | None = None
+        self._node: EmbeddedNode | None = None
         self._way: Way | None = None
 
     async def __aenter__(self) -> Self:
@@ -80,7 +80,7 @@ class VirtualCluster:
         self._time = time = VirtualTime(self._start_ms, self._patience_s)
         try:
             seed = self._rng.getrandbits(64)
-            self._node = node = VirtualNode(
+            self._node = node = EmbeddedNode(
                 lambda: time.now_ms, self._changed.set, self._queues, seed
             )
             self._way = Way(node.application.handle)
@@ -229,7 +229,7 @@ class VirtualCluster:
                 await time.rest()
         return (time.now_ms - began_ms) * _MS
 
-    def _parts(self) -> tuple[VirtualTime, VirtualNode, Way]:
+    def _parts(self) -> tuple[VirtualTime, EmbeddedNode, Way]:
         if self._time is None or self._node is None or self._way is None:
             raise RuntimeError("the cluster has not begun: use it with `async with`")
         return self._time, self._node, self._way
@@ -238,8 +238,8 @@ class VirtualCluster:
 def instant_ms(instant: Instant, field: str) -> int:
     """Read an instant as epoch milliseconds; raises InvalidRequest naming `field`."""
     if isinstance(instant, datetime):
-        return parse_instant(instant.isoformat(), field)
-    return parse_instant(instant, field)
+        return parse_timestamp(instant.isoformat(), field)
+    return parse_timestamp(instant, field)
 
 
 def _tell(executions: list[Execution], now_ms: int, within: timedelta) -> str:

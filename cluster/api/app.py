@@ -12,15 +12,15 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from timeball.client.errors import NotAcceptable, TimeballError, Unavailable
-from timeball.cluster.api.encoding.codec import answer_form, body_form
+from timeball.cluster.api.encoding.codec import body_format, response_format
 from timeball.cluster.api.forwarding.forwarder import Forwarder
-from timeball.cluster.api.handling import Handling
+from timeball.cluster.api.handling import RequestTask
 from timeball.cluster.api.problems import ELECTION_MS, as_timeball_error, problem_response
 from timeball.cluster.api.router import Route, Router
 from timeball.cluster.http.messages import (
     APPLIED_INDEX,
     HOPS,
-    Form,
+    Format,
     Request,
     Response,
 )
@@ -28,7 +28,7 @@ from timeball.cluster.raft.errors import DiskFull
 
 LEADER: Final = "Timeball-Leader"
 """Names the leader in a forwarded response, so that the client can write to it directly."""
-GATHERED_BYTES: Final = 16_384
+RENDER_BATCH_BYTES: Final = 16_384
 """Of answers, so much is rendered before any is given: to render and to write push each other out
 of the processor's caches. No more, for the first waits for the last."""
 
@@ -52,13 +52,13 @@ class Application:
         self._has_room = has_room
         self._applied_index = applied_index
         self._forwarder = forwarder
-        self._settled: list[Handling] = []
+        self._settled: list[RequestTask] = []
         self.answers: dict[tuple[str, str, int], int] = {}
         """How many answers were given, by method, route pattern and status."""
 
     async def handle(self, request: Request) -> Response:
         """Answer one request from within this process; raises nothing but cancellation."""
-        handling = Handling(self, request)
+        handling = RequestTask(self, request)
         handling.begin()
         response = await handling.wait()
         if response is None:
@@ -93,7 +93,7 @@ class Application:
         counted = ("", "", status) if route is None else (route.method, route.pattern, status)
         self.answers[counted] = self.answers.get(counted, 0) + 1
 
-    def answer_soon(self, handling: Handling) -> None:
+    def answer_soon(self, handling: RequestTask) -> None:
         """Not now: promises are settled in the midst of the work on an entry."""
         if not self._settled:
             asyncio.get_running_loop().call_soon(self._answer_settled)
@@ -106,7 +106,7 @@ class Application:
         try:
             for place, handling in enumerate(settled):
                 size += handling.resume(position)
-                if size >= GATHERED_BYTES or place + 1 == len(settled):
+                if size >= RENDER_BATCH_BYTES or place + 1 == len(settled):
                     for each in settled[given : place + 1]:
                         each.give()
                     given, size = place + 1, 0
@@ -130,15 +130,15 @@ class Application:
         return response
 
 
-def _accepted_form(request: Request) -> Form:
+def _accepted_form(request: Request) -> Format:
     """Like negotiation, but never refuses: a problem is told in JSON if nothing else fits."""
-    default: Form = "json"
+    default: Format = "json"
     try:
         if request.headers.get("content-type"):
-            default = body_form(request.headers["content-type"])
+            default = body_format(request.headers["content-type"])
     except TimeballError:
         default = "json"
     try:
-        return answer_form(request.headers.get("accept", ""), default)
+        return response_format(request.headers.get("accept", ""), default)
     except NotAcceptable:
         return default

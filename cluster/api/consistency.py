@@ -6,7 +6,7 @@ from timeball.client.errors import InvalidRequest, NotFound
 from timeball.client.messages import MAX_INDEX
 from timeball.cluster.api.query import read_choice
 from timeball.cluster.api.router import Route
-from timeball.cluster.http.messages import Answered, Deferred, Request, Response
+from timeball.cluster.http.messages import Deferred, HandlerResult, Request, Response
 from timeball.cluster.raft.interface import Replica
 
 FRESHNESS = ("consistency", "min_index")
@@ -32,12 +32,12 @@ def confirming_not_found(route: Route, replica: Replica) -> Route:
     their object pay nothing.
     """
 
-    async def attempt(request: Request) -> Answered | Response:
+    async def attempt(request: Request) -> HandlerResult | Response:
         response = route.handler(request)
         assert not isinstance(response, Deferred), "reads are coroutines"
         return await response
 
-    async def handle(request: Request) -> Answered | Response:
+    async def handle(request: Request) -> HandlerResult | Response:
         try:
             return await attempt(request)
         except NotFound:

@@ -14,16 +14,16 @@ from timeball.client.errors import Unavailable
 from timeball.cluster.api.encoding.codec import CONTENT_TYPES, encode, negotiate
 from timeball.cluster.api.router import Route
 from timeball.cluster.dispatch.errors import NotServing
-from timeball.cluster.http.messages import APPLIED_INDEX, Answered, Deferred, Request, Response
+from timeball.cluster.http.messages import APPLIED_INDEX, Deferred, HandlerResult, Request, Response
 from timeball.cluster.raft.errors import NotLeader
-from timeball.cluster.runtime.eager_task import Eager
+from timeball.cluster.runtime.eager_task import EagerTask
 from timeball.cluster.runtime.promise import Promise, Watcher
 
 if TYPE_CHECKING:
     from timeball.cluster.api.app import Application
 
 
-class Handling(Promise[Response | None], Watcher):
+class RequestTask(Promise[Response | None], Watcher):
     """The response to a request, whatever its handler raises; None if that was cancelled."""
 
     __slots__ = ("_application", "_deferred", "_rendered", "_route", "_running", "request")
@@ -34,14 +34,14 @@ class Handling(Promise[Response | None], Watcher):
         self.request = request
         self._route: Route | None = None
         # Where it stands.
-        self._running: Eager | None = None
+        self._running: EagerTask | None = None
         self._deferred: Deferred | None = None
         self._rendered: Response | None = None
 
     def begin(self) -> None:
         """Handle it as far as can be done without waiting, which may be to its end."""
         application, request = self._application, self.request
-        begun: Deferred | Awaitable[Answered | Response] | None = None
+        begun: Deferred | Awaitable[HandlerResult | Response] | None = None
         try:
             route = self._route = application.route(request)
             if not route.plain:
@@ -83,8 +83,8 @@ class Handling(Promise[Response | None], Watcher):
             self._application.count(self._route, response.status)
             self.set_result(response)
 
-    def _render(self, answer: Answered, position: str) -> Response:
-        form, headers = self.request.answer_form, answer.headers
+    def _render(self, answer: HandlerResult, position: str) -> Response:
+        form, headers = self.request.response_format, answer.headers
         headers[APPLIED_INDEX] = position
         body = encode(answer.message, form)
         return Response(answer.status, body, CONTENT_TYPES[form], headers, answer.undelivered)
@@ -117,16 +117,16 @@ class Handling(Promise[Response | None], Watcher):
 
     # --- the answer of a coroutine, or of the leader -------------------------------------------
 
-    def _run(self, handler: Awaitable[Answered | Response] | None) -> None:
-        self._running = Eager(self._respond(handler), self._ran)
+    def _run(self, handler: Awaitable[HandlerResult | Response] | None) -> None:
+        self._running = EagerTask(self._respond(handler), self._ran)
         self._running.start()
 
-    async def _respond(self, handler: Awaitable[Answered | Response] | None) -> None:
+    async def _respond(self, handler: Awaitable[HandlerResult | Response] | None) -> None:
         application = self._application
         if handler is not None:
             try:
                 answer = await handler
-                if isinstance(answer, Answered):
+                if isinstance(answer, HandlerResult):
                     answer = self._render(answer, application.position())
                 self._rendered = answer
             except Exception as error:  # noqa: BLE001 — all are rendered
@@ -149,7 +149,7 @@ class Handling(Promise[Response | None], Watcher):
         handler = route.handler(self.request)
         assert not isinstance(handler, Deferred), "such a route is a read"
         answer = await handler
-        if isinstance(answer, Answered):
+        if isinstance(answer, HandlerResult):
             return self._render(answer, application.position())
         return answer
 
@@ -163,7 +163,7 @@ class Handling(Promise[Response | None], Watcher):
 
 def _negotiate(request: Request) -> None:
     headers = request.headers
-    request.body_form, request.answer_form = negotiate(
+    request.body_format, request.response_format = negotiate(
         headers.get("accept", ""), headers.get("content-type", "") if request.body else None
     )
 

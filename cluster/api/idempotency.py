@@ -25,10 +25,10 @@ from timeball.cluster.api.router import Route
 from timeball.cluster.api.services import Services
 from timeball.cluster.http.messages import (
     APPLIED_INDEX,
-    Answered,
+    HandlerResult,
     Request,
     Response,
-    read_request_id,
+    parse_request_id,
 )
 from timeball.cluster.state.schema.feature_levels import SECOND_LEVEL
 from timeball.cluster.state.schema.operations import AdminOperation, Idempotent
@@ -41,18 +41,21 @@ _REFUSALS = (Conflict, InvalidRequest, NotFound, PreconditionFailed)
 
 
 def idempotent_route(
-    services: Services, method: str, pattern: str, handler: Callable[[Request], Awaitable[Answered]]
+    services: Services,
+    method: str,
+    pattern: str,
+    handler: Callable[[Request], Awaitable[HandlerResult]],
 ) -> Route:
     """The route of a handler that proposes through a `Write`; it marks the responses."""
 
-    async def handle(request: Request) -> Answered | Response:
+    async def handle(request: Request) -> HandlerResult | Response:
         if not _request_id(services, request):
             return await handler(request)
-        response: Answered | Response
+        response: HandlerResult | Response
         try:
             response = await handler(request)
         except _REFUSALS as refusal:
-            response = problem_response(refusal, request.answer_form)
+            response = problem_response(refusal, request.response_format)
             response.headers[APPLIED_INDEX] = str(services.applied_index)
         response.headers[IDEMPOTENT] = "true"
         return response
@@ -118,7 +121,7 @@ class Write(Generic[T]):
 
 def _request_id(services: Services, request: Request) -> str:
     """The id under which the request gets a receipt; empty if it gets none."""
-    request_id = read_request_id(request)
+    request_id = parse_request_id(request)
     return request_id if request_id and services.state.level >= SECOND_LEVEL else ""
 
 

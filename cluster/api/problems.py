@@ -17,7 +17,7 @@ from timeball.client.errors import (
     Unavailable,
 )
 from timeball.cluster.api.encoding.codec import PROBLEM_TYPES, encode
-from timeball.cluster.http.messages import Form, Response
+from timeball.cluster.http.messages import Format, Response
 from timeball.cluster.raft import errors as consensus
 
 _log = logging.getLogger(__name__)
@@ -72,7 +72,7 @@ def as_timeball_error(error: Exception, *, leader_url: str = "") -> TimeballErro
             return InternalError("the node's log tells more")
 
 
-def problem_response(error: TimeballError, form: Form) -> Response:
+def problem_response(error: TimeballError, form: Format) -> Response:
     """Render an error, with Retry-After in whole seconds where the client should come again."""
     headers: dict[str, str] = {}
     if error.retry_after_ms:

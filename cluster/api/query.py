@@ -18,7 +18,7 @@ from timeball.client.messages import MAX_BATCH, MAX_TAG
 from timeball.client.messages.warnings import EPOCH_SECONDS, INSTANT_FIELDS, epoch_seconds_hint
 from timeball.cluster.api.encoding.codec import check_queue_name
 from timeball.cluster.api.encoding.ids import decode_job_id
-from timeball.cluster.api.encoding.timestamps import parse_instant
+from timeball.cluster.api.encoding.timestamps import parse_timestamp
 from timeball.cluster.state.queries import ALWAYS, Span
 
 DEFAULT_LIMIT: Final = 100
@@ -126,7 +126,7 @@ def read_instant(parameters: dict[str, str], name: str) -> int | None:
         return None
     digits = text.isascii() and text.isdigit() and len(text) <= 16
     # A query string turns the unescaped + of an offset into a space.
-    return parse_instant(int(text) if digits else _LOST_PLUS.sub("+", text), name)
+    return parse_timestamp(int(text) if digits else _LOST_PLUS.sub("+", text), name)
 
 
 def query_warnings(parameters: dict[str, str]) -> list[str]:

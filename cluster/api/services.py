@@ -14,7 +14,7 @@ from timeball.cluster.api.consistency import wait_until_fresh
 from timeball.cluster.api.encoding.codec import check_queue_name
 from timeball.cluster.config import NodeSettings, Settings
 from timeball.cluster.dispatch.dispatcher import Dispatcher
-from timeball.cluster.event_log import History
+from timeball.cluster.event_log import EventLog
 from timeball.cluster.log_time import LogTime
 from timeball.cluster.raft.errors import OutcomeUnknown as ConsensusOutcomeUnknown
 from timeball.cluster.raft.errors import Overloaded
@@ -34,7 +34,7 @@ class Services:
     me: NodeSettings
     state: StateMachine
     replica: Replica
-    history: History
+    history: EventLog
     """What happened lately."""
     ends: Ends
     """Who waits for an execution to end."""

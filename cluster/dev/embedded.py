@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from timeball.client.messages import MAX_INSTANT_MS
 from timeball.cluster.config import Address, Limits, NodeSettings, Process, Settings
-from timeball.cluster.dev.single_node_consensus import InstantConsensus
+from timeball.cluster.dev.single_node_consensus import SingleNodeConsensus
 from timeball.cluster.node import DISPATCH, Node
 from timeball.cluster.raft.observer import Applied
 from timeball.cluster.state.model.records import Execution
@@ -28,7 +28,7 @@ _LOOK_MS = 3_600_000
 _ADDRESS = Address("virtual", 80)
 
 
-class VirtualNode(Node):
+class EmbeddedNode(Node):
     """A node that leads from its start on. `changed` is called after each entry."""
 
     def __init__(
@@ -54,7 +54,7 @@ class VirtualNode(Node):
             wall_clock_ms=wall_clock_ms,
             clock=asyncio.get_running_loop().time,
             rng=random.Random(seed),
-            member=lambda machine: InstantConsensus(NAME, machine),
+            member=lambda machine: SingleNodeConsensus(NAME, machine),
             dispatch=replace(
                 DISPATCH,
                 lead_ms=0,

@@ -110,11 +110,11 @@ class LocalCluster:
         self._session: aiohttp.ClientSession | None = None
 
     @classmethod
-    def in_folder(cls, folder: Path, **options: Any) -> Self:
-        """Three nodes on free ports with everything under `folder`; see `write_config`."""
+    def in_directory(cls, directory: Path, **options: Any) -> Self:
+        """Three nodes on free ports with everything under `directory`; see `write_config`."""
         names = options.get("names", ("a", "b", "c"))
         ports = free_ports(2 * len(names))
-        config = folder / "timeball.toml"
+        config = directory / "timeball.toml"
         write_config(
             config, http_ports=ports[: len(names)], raft_ports=ports[len(names) :], **options
         )
@@ -306,8 +306,8 @@ class LocalCluster:
         if self._session is None:
             self._session = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=2.0))
         try:
-            async with self._session.get(url) as answer:
-                body = await answer.read()
-                return body if answer.status == 200 else None
+            async with self._session.get(url) as response:
+                body = await response.read()
+                return body if response.status == 200 else None
         except (aiohttp.ClientError, TimeoutError):
             return None

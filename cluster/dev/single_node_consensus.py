@@ -19,7 +19,7 @@ from timeball.cluster.raft.stats import Stats
 TERM = 1
 
 
-class InstantConsensus:
+class SingleNodeConsensus:
     """The only member of a cluster; see `timeball.cluster.raft.interface.Member`."""
 
     role: Literal["leader"] = "leader"

@@ -17,20 +17,20 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING, Final, Literal, cast
 
 from timeball.client.errors import InvalidRequest, Overloaded
-from timeball.cluster.api.handling import Handling
+from timeball.cluster.api.handling import RequestTask
 from timeball.cluster.api.problems import RETRY_MS
 from timeball.cluster.http.messages import Request, Response, Stream, StreamBroken
 from timeball.cluster.http.parser import (
     CONTINUE,
     LAST_CHUNK,
-    Arrival,
+    ParsedRequest,
     RequestParser,
     render_chunk,
     render_head,
 )
-from timeball.cluster.http.peers import peer_of
+from timeball.cluster.http.peers import peer_key
 from timeball.cluster.runtime.deadline import Deadline
-from timeball.cluster.runtime.eager_task import Eager
+from timeball.cluster.runtime.eager_task import EagerTask
 from timeball.cluster.runtime.promise import Watcher
 
 if TYPE_CHECKING:
@@ -46,11 +46,11 @@ LINGER_S = 1.0
 """How long a client may go on after the last answer, so that it can read it."""
 RESET_WINDOW_S = 1.0
 """A connection reset this soon after an answer takes the answer with it."""
-CROSSING_S = 0.1
+RESET_DELAY_S = 0.1
 """How long a reset may be behind the client's FIN that crossed an answer: a round trip."""
 SLICE_BYTES: Final = 16_384
 """Parsed in one go: bounds how many requests that were sent ahead are answered in one turn."""
-JOINED_BYTES: Final = 65_536
+COALESCE_BYTES: Final = 65_536
 """Up to this size a body is copied behind its head, into one packet if it fits."""
 
 Stage = Literal["idle", "head", "body", "answer"]
@@ -60,24 +60,24 @@ class Connection(Watcher):
     """Serves one client; belongs to an HttpServer. An `asyncio.Protocol` by its methods."""
 
     __slots__ = (
-        "_answered_at",
-        "_answering",
+        "_current",
         "_deadline",
+        "_dispatching",
         "_drained",
         "_ending",
         "_half_closed",
-        "_held_back",
         "_keep_alive",
         "_long_poll",
         "_loop",
         "_lost",
         "_parser",
+        "_reading_paused",
+        "_responded_at",
         "_server",
         "_stage",
-        "_taking_up",
         "_transport",
         "_undelivered",
-        "_unread",
+        "_unparsed",
         "peer",
     )
 
@@ -87,16 +87,16 @@ class Connection(Watcher):
         self._parser = RequestParser(server.heads)
         self._transport: asyncio.Transport
         self.peer = ""
-        """Whom it counts for; see `peer_of`."""
-        self._answering: Handling | Eager | None = None
+        """Whom it counts for; see `peer_key`."""
+        self._current: RequestTask | EagerTask | None = None
         """What makes the answer under way, or writes it if that takes time."""
         self._keep_alive = False
-        self._taking_up = False
-        self._unread = b""
+        self._dispatching = False
+        self._unparsed = b""
         self._drained: asyncio.Future[None] | None = None
         self._undelivered: Callable[[], None] | None = None
-        self._answered_at = 0.0
-        self._held_back = False
+        self._responded_at = 0.0
+        self._reading_paused = False
         self._ending = False
         self._half_closed = False
         """The client sends no more. It may still read, or it may be gone."""
@@ -109,26 +109,26 @@ class Connection(Watcher):
     @property
     def busy(self) -> bool:
         """Whether a request is being answered, or has begun to arrive with its whole head."""
-        return self._answering is not None or bool(self._unread) or self._parser.in_body
+        return self._current is not None or bool(self._unparsed) or self._parser.in_body
 
     # --- what the transport calls ----------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """A client has come."""
         self._transport = cast(asyncio.Transport, transport)  # uvloop's is none by its class
-        self.peer = peer_of(transport.get_extra_info("peername"))
-        if no_room := self._server.admit(self):
-            self._parser.refuse(Overloaded(no_room, retry_after_ms=RETRY_MS))
-            self._begin_answers()
+        self.peer = peer_key(transport.get_extra_info("peername"))
+        if reason := self._server.admit(self):
+            self._parser.reject(Overloaded(reason, retry_after_ms=RETRY_MS))
+            self._start_responding()
         else:
-            self._await_more()
+            self._wait_for_input()
 
     def data_received(self, data: bytes) -> None:
         """Take what the client sends, or let it wait behind what is being answered."""
         if self._parser.closed or self._ending:
             return  # it was told so, or is about to be
-        if self._answering is not None or self._unread:
-            self._keep_unread(self._unread + data)
+        if self._current is not None or self._unparsed:
+            self._buffer(self._unparsed + data)
         else:
             self._parse(data)
 
@@ -139,12 +139,12 @@ class Connection(Watcher):
         be told from a disconnect, so a long-poll ends: no job is leased to a worker that is gone.
         """
         self._half_closed = True
-        answering = self._answering
-        if answering is None and (self._ending or not self._unread):
+        current = self._current
+        if current is None and (self._ending or not self._unparsed):
             self._close_half_closed()
-        elif isinstance(answering, Handling) and answering.request.long_poll:
-            answering.cancel()
-        elif isinstance(answering, Eager) and self._long_poll:
+        elif isinstance(current, RequestTask) and current.request.long_poll:
+            current.cancel()
+        elif isinstance(current, EagerTask) and self._long_poll:
             return False
         return True
 
@@ -166,10 +166,10 @@ class Connection(Watcher):
         self._undelivered = None
         self._lost = self._ending = True
         self._deadline.end()
-        self._unread = b""
+        self._unparsed = b""
         self._parser = RequestParser(self._server.heads)
-        if self._answering is not None:
-            self._answering.cancel()
+        if self._current is not None:
+            self._current.cancel()
         else:
             self._server.forget(self)
 
@@ -183,8 +183,8 @@ class Connection(Watcher):
     def close_now(self) -> None:
         """Close, whatever is under way."""
         self._close()
-        if self._answering is not None:
-            self._answering.cancel()
+        if self._current is not None:
+            self._current.cancel()
 
     def abort(self) -> None:
         """Close without writing what the client has not taken, which it will never see."""
@@ -201,21 +201,25 @@ class Connection(Watcher):
         for start in range(0, len(data), SLICE_BYTES):
             end = start + SLICE_BYTES
             parser.feed(data[start:end])
-            if parser.arrivals:
+            if parser.parsed:
                 if end < len(data):
-                    self._keep_unread(data[end:])
-                self._begin_answers()
+                    self._buffer(data[end:])
+                self._start_responding()
                 return
-        self._read_on()
+        self._continue_reading()
 
-    def _keep_unread(self, data: bytes) -> None:
+    def _buffer(self, data: bytes) -> None:
         """Keep what was sent ahead; only much of it stops reading, which hides that clients go."""
-        self._unread = b"" if self._parser.closed else data
-        if len(data) > SLICE_BYTES and not self._held_back and not self._transport.is_closing():
-            self._held_back = True
+        self._unparsed = b"" if self._parser.closed else data
+        if (
+            len(data) > SLICE_BYTES
+            and not self._reading_paused
+            and not self._transport.is_closing()
+        ):
+            self._reading_paused = True
             self._transport.pause_reading()
 
-    def _await_more(self) -> None:
+    def _wait_for_input(self) -> None:
         """There is nothing to answer: see what has to come next, and until when.
 
         A deadline counts from the beginning of its stage, whatever drips in meanwhile.
@@ -229,85 +233,85 @@ class Connection(Watcher):
             return
         self._stage = stage
         if stage == "body":
-            self._deadline.set(BODY_DEADLINE_S, self._refuse_body)
+            self._deadline.set(BODY_DEADLINE_S, self._time_out_body)
         elif stage == "head":
             self._deadline.set(HEADER_DEADLINE_S, self._close)
         else:
             self._deadline.set(KEEP_ALIVE_S, self._close)
 
-    def _refuse_body(self) -> None:
+    def _time_out_body(self) -> None:
         late = InvalidRequest.at("body", f"did not arrive within {BODY_DEADLINE_S:.0f} s")
-        self._parser.refuse(late)
-        self._begin_answers()
+        self._parser.reject(late)
+        self._start_responding()
 
     # --- answering ---------------------------------------------------------------------------
 
-    def _begin_answers(self) -> None:
+    def _start_responding(self) -> None:
         self._stage = "answer"
         self._deadline.lift()
-        self._answer_next()
+        self._respond_next()
 
-    def _answer_next(self) -> None:
+    def _respond_next(self) -> None:
         """No answer is under way any more: go on with what has arrived."""
-        self._answering = None
-        if not self._taking_up:  # else it was given at once, and that loop goes on
-            self._take_up_arrivals()
+        self._current = None
+        if not self._dispatching:  # else it was given at once, and that loop goes on
+            self._dispatch_parsed()
 
-    def _take_up_arrivals(self) -> None:
-        self._taking_up = True
-        arrivals = self._parser.arrivals
+    def _dispatch_parsed(self) -> None:
+        self._dispatching = True
+        parsed = self._parser.parsed
         try:
-            while self._answering is None and arrivals and not self._ending:
-                self._take_up(arrivals.popleft())
+            while self._current is None and parsed and not self._ending:
+                self._dispatch(parsed.popleft())
         finally:
-            self._taking_up = False
-        if self._answering is None:
-            self._end_answers()
+            self._dispatching = False
+        if self._current is None:
+            self._after_responses()
 
-    def _take_up(self, arrival: Arrival) -> None:
+    def _dispatch(self, item: ParsedRequest) -> None:
         application = self._server.application
         self._undelivered = None  # that the client asks again proves that it has that
-        self._keep_alive = arrival.keep_alive
-        handling = Handling(application, arrival.request)
-        self._answering = handling
-        handling.watch(self)
-        if arrival.refusal is None:
-            handling.begin()
-            if self._half_closed and arrival.request.long_poll:
-                handling.cancel()
+        self._keep_alive = item.keep_alive
+        pending = RequestTask(application, item.request)
+        self._current = pending
+        pending.watch(self)
+        if item.refusal is None:
+            pending.begin()
+            if self._half_closed and item.request.long_poll:
+                pending.cancel()
         else:
-            handling.set_result(application.refuse(arrival.request, arrival.refusal))
+            pending.set_result(application.reject(item.request, item.refusal))
 
     def settled(self) -> None:
         """The handling under way has ended: send its response."""
-        handling = self._answering
-        assert isinstance(handling, Handling), "nothing else is watched"
-        response = handling.result()
-        if response is None and self._half_closed and handling.request.long_poll:
+        pending = self._current
+        assert isinstance(pending, RequestTask), "nothing else is watched"
+        response = pending.result()
+        if response is None and self._half_closed and pending.request.long_poll:
             self._keep_alive = False
-            response = self._server.application.refuse(handling.request, _half_close_error())
-        rest: Eager | None = None
+            response = self._server.application.reject(pending.request, _half_close_error())
+        rest: EagerTask | None = None
         if response is None:
-            self._break_off(asyncio.CancelledError())
+            self._abort_response(asyncio.CancelledError())
         else:
             try:
-                rest = self._send(handling.request, response)
+                rest = self._send(pending.request, response)
             except Exception as error:  # noqa: BLE001 — logged there
-                self._break_off(error)
+                self._abort_response(error)
         if rest is None:
-            self._answer_next()
+            self._respond_next()
         else:
-            self._answering = rest
+            self._current = rest
             rest.start()
 
-    def _send(self, request: Request, response: Response) -> Eager | None:
+    def _send(self, request: Request, response: Response) -> EagerTask | None:
         """Write a response; what is left to do if that takes time."""
         keep_alive = self._keep_alive and not self._server.draining
         self._long_poll = request.long_poll
         if response.stream is None:
             self._write(request, response, keep_alive=keep_alive)
         if response.stream is not None or self._drained is not None:
-            return Eager(self._send_rest(request, response, keep_alive), self._answer_next)
+            return EagerTask(self._send_rest(request, response, keep_alive), self._respond_next)
         if not keep_alive:
             self._finish()
         return None
@@ -315,19 +319,19 @@ class Connection(Watcher):
     async def _send_rest(self, request: Request, response: Response, keep_alive: bool) -> None:
         try:
             if response.stream is not None:
-                keep_alive &= request.takes_chunks
+                keep_alive &= request.accepts_chunked
                 await self._stream(request, response, response.stream, keep_alive)
             if self._drained is not None:
                 self._deadline.set(WRITE_DEADLINE_S, self.abort)
                 await self._drained
                 self._deadline.lift()
-                self._answered_at = self._loop.time()
+                self._responded_at = self._loop.time()
             if not keep_alive:
                 self._finish()
         except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 — told apart there
-            self._break_off(error)
+            self._abort_response(error)
 
-    def _break_off(self, error: BaseException) -> None:
+    def _abort_response(self, error: BaseException) -> None:
         """An answer will never be whole, and nobody should wait for it."""
         self._ending = True
         if isinstance(error, StreamBroken):
@@ -345,11 +349,11 @@ class Connection(Watcher):
             return
         # Until it asks again, nothing says that the client has read it.
         self._undelivered = response.undelivered
-        self._answered_at = self._loop.time()
+        self._responded_at = self._loop.time()
         head = self._head(request, response, keep_alive)
         if request.method == "HEAD" or not response.body:
             self._transport.write(head)
-        elif len(response.body) <= JOINED_BYTES:
+        elif len(response.body) <= COALESCE_BYTES:
             self._transport.write(head + response.body)
         else:
             self._transport.writelines((head, response.body))
@@ -362,7 +366,7 @@ class Connection(Watcher):
             response,
             date=self._server.http_date(),
             connection=connection,
-            chunked=request.takes_chunks,
+            chunked=request.accepts_chunked,
         )
 
     async def _stream(
@@ -376,38 +380,38 @@ class Connection(Watcher):
             return
         async with aclosing(stream.parts) as parts:
             async for part in parts:
-                self._transport.write(render_chunk(part) if request.takes_chunks else part)
+                self._transport.write(render_chunk(part) if request.accepts_chunked else part)
                 if self._drained is not None:
-                    self._deadline.set(WRITE_DEADLINE_S, lambda: self._give_up(stream))
+                    self._deadline.set(WRITE_DEADLINE_S, lambda: self._abort_stream(stream))
                     await self._drained
                     self._deadline.lift()
-        if request.takes_chunks:
+        if request.accepts_chunked:
             self._transport.write(LAST_CHUNK)
 
-    def _give_up(self, stream: Stream) -> None:
+    def _abort_stream(self, stream: Stream) -> None:
         stream.stalled()
         self.abort()
 
-    def _end_answers(self) -> None:
+    def _after_responses(self) -> None:
         """What had arrived is answered, or nobody is left to take it: see what is next."""
-        self._server.settle()
+        self._server.notify_progress()
         if self._lost:
             self._server.forget(self)
-        elif self._unread and not self._ending:
-            self._loop.call_soon(self._take_up_unread)
+        elif self._unparsed and not self._ending:
+            self._loop.call_soon(self._parse_buffered)
         elif not self._transport.is_closing():
-            self._read_on()
+            self._continue_reading()
 
-    def _take_up_unread(self) -> None:
+    def _parse_buffered(self) -> None:
         """In a turn of its own, so that no client who sends much ahead has one to itself."""
-        unread, self._unread = self._unread, b""
-        if unread and not self._ending:
-            self._parse(unread)
+        unparsed, self._unparsed = self._unparsed, b""
+        if unparsed and not self._ending:
+            self._parse(unparsed)
 
-    def _read_on(self) -> None:
+    def _continue_reading(self) -> None:
         parser = self._parser
-        if self._held_back:
-            self._held_back = False
+        if self._reading_paused:
+            self._reading_paused = False
             self._transport.resume_reading()
         if not self._ending:
             if self._half_closed:
@@ -415,7 +419,7 @@ class Connection(Watcher):
             elif self._server.draining and not parser.in_head and not parser.in_body:
                 self._close()
             else:
-                self._await_more()
+                self._wait_for_input()
 
     # --- the end -----------------------------------------------------------------------------
 
@@ -444,7 +448,7 @@ class Connection(Watcher):
             self._close()
         else:
             self._ending = True
-            self._deadline.set(CROSSING_S, self._close)
+            self._deadline.set(RESET_DELAY_S, self._close)
 
     def _close(self) -> None:
         self._ending = True
@@ -457,7 +461,7 @@ class Connection(Watcher):
         Its kernel then resets the connection; a client that reads and closes never does.
         Where the client's FIN was seen first, only the socket's error tells of the reset.
         """
-        if self._loop.time() - self._answered_at > RESET_WINDOW_S:
+        if self._loop.time() - self._responded_at > RESET_WINDOW_S:
             return False
         if isinstance(exc, ConnectionError):
             return True

@@ -13,13 +13,13 @@ from typing import Final
 
 from timeball.cluster.http.messages import IDEMPOTENCY_KEY, REQUEST_ID, Request
 
-MAX_KNOWN = 512
+MAX_CACHED_HEADS = 512
 """Heads kept; clients that never send one twice push the others out, which costs no more."""
-MAX_KNOWN_BYTES: Final = 2_048
+MAX_CACHED_BYTES: Final = 2_048
 """Of one of them."""
 
 _HEAD_END: Final = b"\r\n\r\n"
-_OTHERWISE = frozenset({"transfer-encoding", "expect", "upgrade"})
+_UNCACHEABLE = frozenset({"transfer-encoding", "expect", "upgrade"})
 """Headers by which a request is more than its head and as many bytes as that announces."""
 _OWN: Final = tuple(
     (name, b"\r\n" + name.title().encode() + b": ") for name in (REQUEST_ID, IDEMPOTENCY_KEY)
@@ -29,16 +29,25 @@ _FIRST_VISIBLE: Final = 0x21
 _LAST_VISIBLE: Final = 0x7E
 
 
-class Head:
+class CachedHead:
     """What one means."""
 
-    __slots__ = ("_after", "_before", "_headers", "_length", "_method", "_own", "_path", "_query")
+    __slots__ = (
+        "_after",
+        "_before",
+        "_headers",
+        "_length",
+        "_method",
+        "_path",
+        "_query",
+        "_varying",
+    )
 
-    def __init__(self, request: Request, before: bytes, own: str, after: bytes) -> None:
-        """`before` and `after` stand around the value of the header `own`; without one, `before`
+    def __init__(self, request: Request, before: bytes, varying: str, after: bytes) -> None:
+        """`before` and `after` stand around the value of the header `varying`; without one, `before`
         is all."""
         self._before = before
-        self._own = own
+        self._varying = varying
         self._after = after
         self._method = request.method
         self._path = request.path
@@ -53,49 +62,49 @@ class Head:
         if after_at < value_at or not data.startswith(self._before):
             return None
         headers = self._headers
-        if self._own:
+        if self._varying:
             value = data[value_at:after_at]
-            if data[after_at:body_at] != self._after or not _is_sound(value):
+            if data[after_at:body_at] != self._after or not _is_plain_value(value):
                 return None
             headers = headers.copy()
-            headers[self._own] = value.decode()
+            headers[self._varying] = value.decode()
         elif after_at != value_at:
             return None
         return Request(self._method, self._path, self._query, headers, data[body_at:])
 
 
-class KnownHeads:
+class HeadCache:
     """What heads mean that were read before, for all connections of a server."""
 
     __slots__ = ("_heads",)
 
     def __init__(self) -> None:
-        self._heads: dict[tuple[bytes, str, bytes], Head] = {}
+        self._heads: dict[tuple[bytes, str, bytes], CachedHead] = {}
 
-    def find(self, data: bytes) -> Head | None:
+    def find(self, data: bytes) -> CachedHead | None:
         """The one that `data` may begin with; None where that takes a parser to tell."""
-        return self._heads.get(_around_own(data[: data.find(_HEAD_END) + len(_HEAD_END)]))
+        return self._heads.get(_split_at_varying(data[: data.find(_HEAD_END) + len(_HEAD_END)]))
 
-    def learn(self, data: bytes, request: Request) -> None:
+    def add(self, data: bytes, request: Request) -> None:
         """Keep what the head of `data` means, which was parsed as this request, if that is all."""
         body_at = data.find(_HEAD_END) + len(_HEAD_END)
         raw, headers = data[:body_at], request.headers
-        if body_at > MAX_KNOWN_BYTES or data[body_at:] != request.body:
+        if body_at > MAX_CACHED_BYTES or data[body_at:] != request.body:
             return
         # No header stands there twice, or on two lines.
-        if raw.count(b"\n") != len(headers) + 2 or not _OTHERWISE.isdisjoint(headers):
+        if raw.count(b"\n") != len(headers) + 2 or not _UNCACHEABLE.isdisjoint(headers):
             return
         if all(name in headers for name, _ in _OWN):
             return  # such a head never comes again
-        if not request.takes_chunks:
+        if not request.accepts_chunked:
             return
-        if len(self._heads) >= MAX_KNOWN:
+        if len(self._heads) >= MAX_CACHED_HEADS:
             self._heads.clear()
-        before, own, after = _around_own(raw)
-        self._heads[before, own, after] = Head(request, before, own, after)
+        before, varying, after = _split_at_varying(raw)
+        self._heads[before, varying, after] = CachedHead(request, before, varying, after)
 
 
-def _around_own(raw: bytes) -> tuple[bytes, str, bytes]:
+def _split_at_varying(raw: bytes) -> tuple[bytes, str, bytes]:
     """What stands before the value that this head has for itself, the header's name, and what
     stands after it; all stands before, if it has no such value, or one that takes a parser."""
     for name, line in _OWN:
@@ -103,13 +112,13 @@ def _around_own(raw: bytes) -> tuple[bytes, str, bytes]:
         if at >= 0:
             at += len(line)
             end = raw.find(b"\r\n", at)
-            if _is_sound(raw[at:end]):
+            if _is_plain_value(raw[at:end]):
                 return raw[:at], name, raw[end:]
     return raw, "", b""
 
 
-def _is_sound(value: bytes) -> bool:
+def _is_plain_value(value: bytes) -> bool:
     """Whether a value is one that no parser can see anything else in."""
-    return 0 < len(value) <= MAX_KNOWN_BYTES and all(
+    return 0 < len(value) <= MAX_CACHED_BYTES and all(
         _FIRST_VISIBLE <= value[at] <= _LAST_VISIBLE for at in range(len(value))
     )

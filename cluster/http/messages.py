@@ -13,7 +13,7 @@ from mypy_extensions import mypyc_attr
 from timeball.client.errors import InvalidRequest
 from timeball.cluster.runtime.promise import Promise
 
-Form = Literal["json", "msgpack"]
+Format = Literal["json", "msgpack"]
 """The two representations that every message has."""
 NO_HEADERS: Final[dict[str, str]] = {}
 NO_PARAMETERS: Final[dict[str, str]] = {}
@@ -23,16 +23,16 @@ class Request:
     """One request, its body already read whole."""
 
     __slots__ = (
-        "answer_form",
+        "accepts_chunked",
         "body",
-        "body_form",
+        "body_format",
         "headers",
         "long_poll",
         "method",
         "parameters",
         "path",
         "query",
-        "takes_chunks",
+        "response_format",
     )
 
     def __init__(
@@ -42,10 +42,10 @@ class Request:
         query: str = "",
         headers: dict[str, str] = NO_HEADERS,
         body: bytes = b"",
-        body_form: Form | None = None,
-        answer_form: Form = "json",
+        body_format: Format | None = None,
+        response_format: Format = "json",
         parameters: dict[str, str] = NO_PARAMETERS,
-        takes_chunks: bool = True,
+        accepts_chunked: bool = True,
     ) -> None:
         self.method = method
         self.path = path
@@ -53,13 +53,13 @@ class Request:
         self.headers = headers
         """Keyed by lower-case names."""
         self.body = body
-        self.body_form: Form | None = body_form
+        self.body_format: Format | None = body_format
         """What the client sent; None: nothing."""
-        self.answer_form: Form = answer_form
+        self.response_format: Format = response_format
         """What the client accepts."""
         self.parameters = parameters
         """The named parts of the path, as the route matched them."""
-        self.takes_chunks = takes_chunks
+        self.accepts_chunked = accepts_chunked
         """Whether the client reads a body in chunks; one that speaks HTTP/1.0 does not."""
         self.long_poll = False
         """Set by a handler that may wait for long: if the client closes its sending side, it is
@@ -73,10 +73,10 @@ class Request:
             self.query,
             headers,
             self.body,
-            self.body_form,
-            self.answer_form,
+            self.body_format,
+            self.response_format,
             self.parameters,
-            self.takes_chunks,
+            self.accepts_chunked,
         )
 
 
@@ -121,7 +121,7 @@ class Response:
         self.stream = stream
 
 
-class Answered:
+class HandlerResult:
     """What a handler returns: a message that still has to be put into the negotiated form."""
 
     __slots__ = ("headers", "message", "status", "undelivered")
@@ -149,12 +149,12 @@ class Deferred:
     def __init__(self, promise: Promise[Any]) -> None:
         self.promise = promise
 
-    def answer(self) -> Answered:
+    def answer(self) -> HandlerResult:
         """The rest of the handler, once the promise is settled; raises as a handler does."""
         raise NotImplementedError
 
 
-Handler = Callable[[Request], Deferred | Awaitable[Answered | Response]]
+Handler = Callable[[Request], Deferred | Awaitable[HandlerResult | Response]]
 
 IDEMPOTENCY_KEY: Final = "idempotency-key"
 REQUEST_ID: Final = "timeball-request-id"
@@ -167,7 +167,7 @@ _QUOTED: Final = re.compile(r'"((?:[^"\\]|\\["\\])*)"(?:; *[a-z*].*)?')
 _ESCAPED: Final = re.compile(r"\\(.)")
 
 
-def read_idempotency_key(request: Request) -> str:
+def parse_idempotency_key(request: Request) -> str:
     """The key in the header, quoted or bare; empty if none was sent. Raises InvalidRequest."""
     value = request.headers.get(IDEMPOTENCY_KEY)
     if value is None:
@@ -185,7 +185,7 @@ def _checked(name: str, value: str, longest: int) -> str:
     return value
 
 
-def read_request_id(request: Request, field: str | None = None) -> str:
+def parse_request_id(request: Request, field: str | None = None) -> str:
     """The request id, empty when none was sent; raises InvalidRequest by the header's name.
 
     A body's `field` counts if it has one: a node that forwards a claim adds a header of its own,

@@ -30,7 +30,7 @@ from timeball.client.errors import (
     UnsupportedMediaType,
 )
 from timeball.client.messages import MAX_BODY_BYTES, FieldError
-from timeball.cluster.http.head_cache import Head, KnownHeads
+from timeball.cluster.http.head_cache import CachedHead, HeadCache
 from timeball.cluster.http.messages import IDEMPOTENCY_KEY, REQUEST_ID, Request, Response
 
 _log = logging.getLogger(__name__)
@@ -58,7 +58,7 @@ _NOT_HTTP: Final = (
 )
 
 
-class Arrival:
+class ParsedRequest:
     """A request that is whole, or that is refused before the application sees it."""
 
     __slots__ = ("keep_alive", "refusal", "request")
@@ -80,14 +80,14 @@ class RequestParser:
     """
 
     __slots__ = (
-        "_barren",
         "_body",
+        "_bytes_without_progress",
         "_fields",
-        "_fruitful",
         "_heads",
         "_http",
         "_keep_alive",
-        "_latest",
+        "_last_head",
+        "_made_progress",
         "_request",
         "_target",
         "arrivals",
@@ -97,11 +97,11 @@ class RequestParser:
         "in_head",
     )
 
-    def __init__(self, heads: KnownHeads) -> None:
+    def __init__(self, heads: HeadCache) -> None:
         """`heads` are those that any connection has read before."""
         self._heads = heads
-        self._latest: Head | None = None
-        self.arrivals: deque[Arrival] = deque()
+        self._last_head: CachedHead | None = None
+        self.parsed: deque[ParsedRequest] = deque()
         self.closed = False
         self.in_head = False
         self.in_body = False
@@ -113,33 +113,35 @@ class RequestParser:
         self._request: Request | None = None  # until its head is whole
         self._keep_alive = False
         self._body: bytes | bytearray = b""
-        self._barren = 0  # bytes since the last that began or completed a head, or brought a body
-        self._fruitful = False
+        self._bytes_without_progress = (
+            0  # bytes since the last that began or completed a head, or brought a body
+        )
+        self._made_progress = False
 
     def feed(self, data: bytes) -> None:
         """Take the next bytes; raises nothing, what is no HTTP becomes a refused arrival."""
         if self.in_head or self.in_body or self.closed:
             self._parse(data)
-        elif (request := self._read_known(data)) is not None:
-            self._barren = 0
-            self.arrivals.append(Arrival(request, None, True))
+        elif (request := self._read_cached(data)) is not None:
+            self._bytes_without_progress = 0
+            self.parsed.append(ParsedRequest(request, None, True))
         else:
-            before = len(self.arrivals)
+            before = len(self.parsed)
             self._parse(data)
             whole = not (self.in_head or self.in_body or self.closed)
-            if whole and len(self.arrivals) == before + 1:
-                self._heads.learn(data, self.arrivals[-1].request)
+            if whole and len(self.parsed) == before + 1:
+                self._heads.add(data, self.parsed[-1].request)
 
-    def _read_known(self, data: bytes) -> Request | None:
+    def _read_cached(self, data: bytes) -> Request | None:
         """A whole request with a known head; most have that of the one before."""
-        request = None if self._latest is None else self._latest.read(data)
+        request = None if self._last_head is None else self._last_head.read(data)
         if request is None and (head := self._heads.find(data)) is not None:
-            self._latest, request = head, head.read(data)
+            self._last_head, request = head, head.read(data)
         return request
 
     def _parse(self, data: bytes) -> None:
         size = len(data)
-        self._fruitful = False
+        self._made_progress = False
         while data and not self.closed:
             try:
                 self._http.feed_data(data)
@@ -151,14 +153,16 @@ class RequestParser:
                     break
                 if isinstance(error, HttpParserCallbackError):
                     _log.error("a request failed in being parsed", exc_info=error)
-                self._refuse_malformed(_NOT_HTTP)
-        self._barren = 0 if self._fruitful else self._barren + size
-        if self._barren > MAX_HEAD_BYTES and (self.in_head or self.in_body):
-            self._refuse_malformed(f"a head of more than {MAX_HEAD_BYTES} bytes")
+                self._reject_malformed(_NOT_HTTP)
+        self._bytes_without_progress = (
+            0 if self._made_progress else self._bytes_without_progress + size
+        )
+        if self._bytes_without_progress > MAX_HEAD_BYTES and (self.in_head or self.in_body):
+            self._reject_malformed(f"a head of more than {MAX_HEAD_BYTES} bytes")
 
-    def refuse(self, error: TimeballError) -> None:
+    def reject(self, error: TimeballError) -> None:
         """Give up what is under way: the answer is `error`, and nothing is parsed any more."""
-        self.arrivals.append(Arrival(self._request or Request("", ""), error))
+        self.parsed.append(ParsedRequest(self._request or Request("", ""), error))
         self.in_head = self.in_body = self.awaits_continue = False
         self.closed = True
         self._body = b""
@@ -170,7 +174,7 @@ class RequestParser:
         self._target = b""
         self._fields = []
         self._request = None
-        self._fruitful = True
+        self._made_progress = True
         self.in_head = True
 
     def on_url(self, part: bytes) -> None:
@@ -194,9 +198,9 @@ class RequestParser:
         path, _, query = target.partition("?")
         self._request = Request(self._http.get_method().decode("ascii"), path, query, headers)
         self._keep_alive = self._http.should_keep_alive()
-        self._request.takes_chunks = self._http.get_http_version() != "1.0"
+        self._request.accepts_chunked = self._http.get_http_version() != "1.0"
         self.in_head = False
-        self._fruitful = True
+        self._made_progress = True
         length = int(headers.get("content-length") or 0)
         if not length and "transfer-encoding" not in headers:
             return
@@ -213,7 +217,7 @@ class RequestParser:
     def on_body(self, part: bytes) -> None:
         """A part of the body."""
         self.awaits_continue = False
-        self._fruitful = True
+        self._made_progress = True
         if len(self._body) + len(part) > MAX_BODY_BYTES:
             self._fail(_too_large())
         if not self._body:
@@ -233,7 +237,7 @@ class RequestParser:
         request.body = bytes(self._body)
         self._body = b""
         self.closed = not self._keep_alive
-        self.arrivals.append(Arrival(request, None, self._keep_alive))
+        self.parsed.append(ParsedRequest(request, None, self._keep_alive))
 
     # --- particulars -----------------------------------------------------------------------
 
@@ -271,22 +275,22 @@ class RequestParser:
             return b""
         fields = [field for field in self._fields if _header_name(field[0]) != "upgrade"]
         if len(fields) == len(self._fields):
-            self.refuse(InvalidRequest.at("request", f"{method.decode()} is not supported"))
+            self.reject(InvalidRequest.at("request", f"{method.decode()} is not supported"))
             return b""
         self.in_body = False
         lines = [b"%b %b HTTP/%b" % (method, self._target, version)]
         lines += [name + b": " + value for name, value in fields]
         return b"\r\n".join(lines) + b"\r\n\r\n"
 
-    def _refuse_malformed(self, detail: str) -> None:
+    def _reject_malformed(self, detail: str) -> None:
         if self.in_body:
-            self.refuse(InvalidRequest.at("body", "the transfer is malformed"))
+            self.reject(InvalidRequest.at("body", "the transfer is malformed"))
         else:
-            self.refuse(InvalidRequest.at("request", detail))
+            self.reject(InvalidRequest.at("request", detail))
 
     def _fail(self, error: TimeballError) -> NoReturn:
         """Refuse from within the parser, which then stops."""
-        self.refuse(error)
+        self.reject(error)
         raise HttpParserError("refused")
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ipaddress
 
 
-def peer_of(name: object) -> str:
+def peer_key(name: object) -> str:
     """The peer of a socket's peer name: its address; a network of 64 bits is one peer, since
     hosts have such a one to themselves under IPv6."""
     host = name[0] if isinstance(name, tuple) and name else ""

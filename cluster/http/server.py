@@ -17,7 +17,7 @@ from typing import cast
 
 from timeball.cluster.api.app import Application
 from timeball.cluster.http.connection import Connection
-from timeball.cluster.http.head_cache import KnownHeads
+from timeball.cluster.http.head_cache import HeadCache
 from timeball.cluster.runtime.open_files import raise_open_files_limit
 
 _log = logging.getLogger(__name__)
@@ -49,7 +49,7 @@ class HttpServer:
     ) -> None:
         """Without a clock, answers carry no Date (RFC 9110, section 6.6.1)."""
         self.application = application
-        self.heads = KnownHeads()
+        self.heads = HeadCache()
         self.draining = False
         """New connections are no longer taken, and standing ones close after their answer."""
         self._host = host
@@ -59,10 +59,10 @@ class HttpServer:
         self._listeners: list[asyncio.Server] = []
         self._connections: dict[Connection, None] = {}
         """In the order in which they came: what is done to all is done alike each time."""
-        self._most = MAX_CONNECTIONS
-        self._most_per_peer = connections_per_peer
+        self._max_connections = MAX_CONNECTIONS
+        self._max_per_peer = connections_per_peer
         self._by_peer: Counter[str] = Counter()
-        self._settled: asyncio.Event | None = None
+        self._progress: asyncio.Event | None = None
         """While somebody waits for connections to be done."""
         self._date = ""
         self._date_s = -1
@@ -75,7 +75,7 @@ class HttpServer:
     def bind(self) -> None:
         """Take the address, without answering yet; raises OSError when it is in use."""
         # The rest is for the journal, snapshots, peers and forwarded requests.
-        self._most = raise_open_files_limit() * 3 // 4
+        self._max_connections = raise_open_files_limit() * 3 // 4
         family = socket.AF_INET6 if ":" in self._host else socket.AF_INET
         self._socket = socket.create_server((self._host, self._port), family=family)
 
@@ -126,18 +126,18 @@ class HttpServer:
         anyway."""
         self._connections[connection] = None
         self._by_peer[connection.peer] += 1
-        most = min(self._most, MAX_CONNECTIONS)
-        if len(self._connections) > most:
-            return f"too many connections: this node takes {most}"
-        if self._by_peer[connection.peer] > self._most_per_peer:
+        limit = min(self._max_connections, MAX_CONNECTIONS)
+        if len(self._connections) > limit:
+            return f"too many connections: this node takes {limit}"
+        if self._by_peer[connection.peer] > self._max_per_peer:
             return f"too many connections from {connection.peer}"
         return ""
 
-    def settle(self) -> None:
+    def notify_progress(self) -> None:
         """A connection has answered what it was asked."""
-        if self._settled is not None:
-            self._settled.set()
-            self._settled = None
+        if self._progress is not None:
+            self._progress.set()
+            self._progress = None
 
     def forget(self, connection: Connection) -> None:
         """A connection is lost and its last handler has ended."""
@@ -146,7 +146,7 @@ class HttpServer:
             self._by_peer[connection.peer] -= 1
             if not self._by_peer[connection.peer]:
                 del self._by_peer[connection.peer]
-        self.settle()
+        self.notify_progress()
 
     def http_date(self) -> str:
         """The Date of an answer given now, empty without a clock."""
@@ -162,8 +162,8 @@ class HttpServer:
         try:
             async with asyncio.timeout(timeout_s):
                 while not reached():
-                    self._settled = self._settled or asyncio.Event()
-                    await self._settled.wait()
+                    self._progress = self._progress or asyncio.Event()
+                    await self._progress.wait()
         except TimeoutError:
             return False
         return True

@@ -18,7 +18,7 @@ from prometheus_client.registry import Collector
 
 from timeball.cluster.dispatch.dispatcher import Dispatcher
 from timeball.cluster.dispatch.interfaces import Instruments
-from timeball.cluster.event_log import History
+from timeball.cluster.event_log import EventLog
 from timeball.cluster.monitoring import build_info
 from timeball.cluster.monitoring.histogram import BatchHistogram
 from timeball.cluster.monitoring.loop_lag import StallWatch
@@ -88,7 +88,7 @@ class Measured(Protocol):
     def dispatcher(self) -> Dispatcher: ...
 
     @property
-    def history(self) -> History: ...
+    def history(self) -> EventLog: ...
 
     @property
     def stalls(self) -> StallWatch: ...

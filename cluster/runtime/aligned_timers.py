@@ -43,7 +43,7 @@ class _Call:
         self.callback = None
 
 
-class PunctualTimers:
+class AlignedTimers:
     """`Timers` on one alarm, whose monotonic milliseconds begin with those of the wall clock."""
 
     def __init__(
@@ -61,11 +61,11 @@ class PunctualTimers:
         """Added to the monotonic clock; it only grows."""
         self._compare_at_ms = 0
         self._calls: dict[int, list[_Call]] = {}
-        self._instants: list[int] = []
+        self._due_times: list[int] = []
         """Those of the calls, as a heap."""
-        self._ringing = False
-        self._alarm: Final = alarm(self._ring)
-        self._keep_in_step()
+        self._firing = False
+        self._alarm: Final = alarm(self._fire)
+        self._realign()
 
     def monotonic_ms(self) -> int:
         """Milliseconds since some moment; never goes back."""
@@ -82,8 +82,8 @@ class PunctualTimers:
             self._calls[at_ms].append(call)
         else:
             self._calls[at_ms] = [call]
-            heappush(self._instants, at_ms)
-            if self._instants[0] == at_ms and not self._ringing:
+            heappush(self._due_times, at_ms)
+            if self._due_times[0] == at_ms and not self._firing:
                 self._set_alarm()
         return call
 
@@ -91,29 +91,29 @@ class PunctualTimers:
         """Call nothing any more."""
         self._alarm.close()
 
-    def _ring(self) -> None:
-        now_ms, instants = self.monotonic_ms(), self._instants
-        self._ringing = True
+    def _fire(self) -> None:
+        now_ms, due_times = self.monotonic_ms(), self._due_times
+        self._firing = True
         try:
-            while instants and instants[0] <= now_ms:
-                calls = self._calls[instants[0]]
+            while due_times and due_times[0] <= now_ms:
+                calls = self._calls[due_times[0]]
                 if not calls:
-                    del self._calls[heappop(instants)]
+                    del self._calls[heappop(due_times)]
                 elif (callback := calls.pop(0).callback) is not None:
                     callback()
         finally:  # the calls behind one that raises come with the next ring
-            self._ringing = False
+            self._firing = False
             if now_ms >= self._compare_at_ms:
-                self._keep_in_step()
+                self._realign()
             self._set_alarm()
 
     def _set_alarm(self) -> None:
-        instants = self._instants
-        while instants and all(call.callback is None for call in self._calls[instants[0]]):
-            del self._calls[heappop(instants)]
-        self._alarm.set(instants[0] * _MS - self._shift_ns if instants else 0)
+        due_times = self._due_times
+        while due_times and all(call.callback is None for call in self._calls[due_times[0]]):
+            del self._calls[heappop(due_times)]
+        self._alarm.set(due_times[0] * _MS - self._shift_ns if due_times else 0)
 
-    def _keep_in_step(self) -> None:
+    def _realign(self) -> None:
         """Both clocks run at one pace, so only a step of the wall clock leaves something to do."""
         before_ns = self._monotonic_ns()
         wall_ns = self._wall_clock_ns()

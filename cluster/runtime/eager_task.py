@@ -16,7 +16,7 @@ T = TypeVar("T")
 _ENDED: Final[Any] = object()
 
 
-class Eager:
+class EagerTask:
     """Runs one coroutine: up to its first wait at once, and on whenever what it waits for is done.
 
     Like a Task but for what nothing here needs: it has no result, nobody can await it, and it is
@@ -76,15 +76,15 @@ class Eager:
             self._cancelling = False
 
 
-def carried_out(future: asyncio.Future[T]) -> asyncio.Future[T]:
+def shielded(future: asyncio.Future[T]) -> asyncio.Future[T]:
     """To be awaited in place of what goes on when whoever waits for it is cancelled.
 
     How it ends is looked at in any case: else the loop would complain of an error that nobody took.
     """
-    future.add_done_callback(_look_at)
+    future.add_done_callback(_retrieve_exception)
     return asyncio.shield(future)
 
 
-def _look_at(future: asyncio.Future[Any]) -> None:
+def _retrieve_exception(future: asyncio.Future[Any]) -> None:
     if not future.cancelled():
         future.exception()

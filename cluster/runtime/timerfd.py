@@ -22,13 +22,13 @@ _itimerspec = struct.Struct("4l").pack
 """Seconds and nanoseconds of the interval, then of the first ring."""
 
 
-class KernelAlarm:
+class TimerFd:
     """Rings in the running loop, from its time on, until it is set anew. Raises OSError."""
 
-    def __init__(self, ring: Callable[[], None]) -> None:
+    def __init__(self, callback: Callable[[], None]) -> None:
         self._loop = asyncio.get_running_loop()
         self._fd = _checked(_libc.timerfd_create(time.CLOCK_MONOTONIC, os.O_CLOEXEC))
-        self._loop.add_reader(self._fd, ring)
+        self._loop.add_reader(self._fd, callback)
         self._closed = False
 
     def set(self, at_ns: int) -> None:

@@ -35,7 +35,7 @@ async def take_snapshot(api: sample_data.Api) -> int:
 
 async def record_cluster(directory: Path) -> tuple[dict[str, dict], str]:
     """Run a cluster in `directory`; return the JSON files to write and the archive of its data."""
-    cluster = LocalCluster.in_folder(directory, limits=sample_data.LIMITS)
+    cluster = LocalCluster.in_directory(directory, limits=sample_data.LIMITS)
     async with asyncio.timeout(120), cluster, aiohttp.ClientSession() as session:
         nodes = {name: sample_data.Api(session, cluster.url(name)) for name in cluster.names}
         api = nodes[await cluster.leader()]

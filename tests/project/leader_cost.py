@@ -29,9 +29,9 @@ from timeball.bench.load.generators.worker import LoadWorker
 from timeball.bench.load.plan import Plan
 from timeball.client.testing.virtual_time import VirtualTime
 from timeball.cluster.config import Address, Limits, NodeSettings, Process, Settings
-from timeball.cluster.dev.single_node_consensus import InstantConsensus
+from timeball.cluster.dev.single_node_consensus import SingleNodeConsensus
 from timeball.cluster.http.connection import Connection
-from timeball.cluster.node import Node, tame_collector
+from timeball.cluster.node import Node, configure_gc
 
 START_MS = 1_800_000_000_000
 ADDRESS = Address("leader", 80)
@@ -55,7 +55,7 @@ def make_leader(wall_clock_ms: Callable[[], int]) -> Node:
         wall_clock_ms=wall_clock_ms,
         clock=asyncio.get_running_loop().time,
         rng=random.Random(1),
-        member=lambda machine: InstantConsensus("leader", machine),
+        member=lambda machine: SingleNodeConsensus("leader", machine),
     )
 
 
@@ -139,7 +139,7 @@ async def run(load: Load, executions: int) -> float:
         worker.poll(Line(node))
     start_ms = virtual.now_ms + 2 * plan.ahead_ms
     submitter = Submitter(plan, 0, start_ms, [Line(node) for _ in range(64)], loop.call_later)
-    tame_collector()  # as a started node does
+    configure_gc()  # as a started node does
     began = time.process_time()
     await submitter.submit_all()
     await asyncio.sleep(2 * plan.ahead_ms / 1000)  # of virtual time: all is due by then

@@ -29,7 +29,7 @@ from timeball.cluster.state.schema.operations import (
     Operation,
     encode_entry,
 )
-from timeball.cluster.upgrade import LOOK_S, LevelKeeper, objection_at
+from timeball.cluster.upgrade import LOOK_S, FeatureLevelUpgrader, level_check
 
 
 class Tally(Operation, frozen=True, tag=200):
@@ -58,7 +58,7 @@ def next_release(monkeypatch):
 class _Duty(Observer):
     """What a node does with leadership, as far as the level goes."""
 
-    def __init__(self, keeper: LevelKeeper) -> None:
+    def __init__(self, keeper: FeatureLevelUpgrader) -> None:
         self._keeper = keeper
 
     def on_leadership(self, term):
@@ -90,10 +90,10 @@ class Fleet(Cluster):
             CommitSettings(),
             last_log_time=lambda: state.log_time_ms,
             clock=self.loop.time,
-            objection=objection_at(state),
+            objection=level_check(state),
         )
         self.commits[member.name] = commit
-        keeper = LevelKeeper(state, replica, commit.propose)
+        keeper = FeatureLevelUpgrader(state, replica, commit.propose)
         replica.add_observer(_Duty(keeper))
 
     async def restart(self, name: str, supports: int) -> None:

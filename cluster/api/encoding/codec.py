@@ -23,21 +23,25 @@ from timeball.client.errors import (
     UnsupportedMediaType,
 )
 from timeball.client.messages import NAME_RULE, QUEUE_NAME
-from timeball.cluster.api.encoding.decode_errors import malformed, refusal, repaired
+from timeball.cluster.api.encoding.decode_errors import (
+    normalize_body,
+    syntax_error,
+    validation_error,
+)
 from timeball.cluster.api.encoding.payloads import MAX_DEPTH
-from timeball.cluster.http.messages import Form
+from timeball.cluster.http.messages import Format
 
 Message = TypeVar("Message")
 
-CONTENT_TYPES: Final[dict[Form, str]] = {
+CONTENT_TYPES: Final[dict[Format, str]] = {
     "json": "application/json",
     "msgpack": "application/msgpack",
 }
-PROBLEM_TYPES: dict[Form, str] = {
+PROBLEM_TYPES: dict[Format, str] = {
     "json": "application/problem+json",
     "msgpack": "application/problem+msgpack",
 }
-_FORMS: dict[str, Form] = {
+_FORMATS: dict[str, Format] = {
     "application/json": "json",
     "application/problem+json": "json",
     "application/msgpack": "msgpack",
@@ -56,21 +60,21 @@ _json: Final = msgspec.json.Encoder()
 
 
 @functools.lru_cache(maxsize=64)
-def negotiate(accept: str, content_type: str | None) -> tuple[Form | None, Form]:
+def negotiate(accept: str, content_type: str | None) -> tuple[Format | None, Format]:
     """The forms of a body and of its answer; a `content_type` of None: there is no body.
 
     Raises NotAcceptable and UnsupportedMediaType.
     """
-    answer = answer_form(accept, "json")
+    answer = response_format(accept, "json")
     if content_type is None:
         return None, answer
-    body = body_form(content_type)
-    return body, answer_form(accept, body)
+    body = body_format(content_type)
+    return body, response_format(accept, body)
 
 
-def body_form(content_type: str) -> Form:
+def body_format(content_type: str) -> Format:
     """The form of a body, by its Content-Type; raises UnsupportedMediaType."""
-    form = _FORMS.get(content_type.partition(";")[0].strip().lower())
+    form = _FORMATS.get(content_type.partition(";")[0].strip().lower())
     if form is None:
         raise UnsupportedMediaType(
             f"{repr(content_type[:100]) if content_type else 'no content type'}: "
@@ -79,19 +83,19 @@ def body_form(content_type: str) -> Form:
     return form
 
 
-def answer_form(accept: str, default: Form) -> Form:
+def response_format(accept: str, default: Format) -> Format:
     """The form of the answer: the best that `accept` allows; raises NotAcceptable.
 
     An empty header, and a tie that includes the default, are decided by `default`.
     """
     if not accept.strip():
         return default
-    best: Form | None = None
+    best: Format | None = None
     best_quality = 0.0
     for choice in accept.split(","):
         kind, _, parameters = choice.partition(";")
         kind = kind.strip().lower()
-        form = default if kind in _ANY else _FORMS.get(kind)
+        form = default if kind in _ANY else _FORMATS.get(kind)
         quality = _quality(parameters)
         if form is None or quality == 0:
             continue
@@ -126,12 +130,12 @@ class BodyDecoder:
         self.kind = kind
         self.optional = default is not None
         self._default = default
-        self._decoders: dict[Form, Callable[[bytes], Any]] = {
+        self._decoders: dict[Format, Callable[[bytes], Any]] = {
             "json": msgspec.json.Decoder(kind).decode,
             "msgpack": msgspec.msgpack.Decoder(kind).decode,
         }
 
-    def decode(self, body: bytes, form: Form | None, retried: bool = False) -> Any:
+    def decode(self, body: bytes, form: Format | None, retried: bool = False) -> Any:
         """Decode a body; raises InvalidRequest or TooLarge, naming the field at fault."""
         if not body and self._default is not None:
             return self._default
@@ -140,17 +144,17 @@ class BodyDecoder:
         try:
             return self._decoders[form](body)
         except msgspec.DecodeError as error:
-            other = repaired(body, form)
+            other = normalize_body(body, form)
             if other != body and not retried:
                 return self.decode(other, form, True)
             if isinstance(error, msgspec.ValidationError):
-                raise refusal(error, self.kind, body, form) from error
-            raise malformed(body, form, str(error)) from error
+                raise validation_error(error, self.kind, body, form) from error
+            raise syntax_error(body, form, str(error)) from error
         except RecursionError as error:
             raise InvalidRequest.at("body", f"nested more than {MAX_DEPTH} deep") from error
 
 
-def encode(message: Any, form: Form) -> bytes:
+def encode(message: Any, form: Format) -> bytes:
     """Encode an answer."""
     return _json.encode(message) if form == "json" else _msgpack.encode(message)
 

@@ -14,36 +14,38 @@ from timeball.client.messages import MAX_BATCH, MAX_PAYLOAD_BYTES, NAME_RULE, Fi
 from timeball.client.messages.validation import MAX_FIELD, explain, explain_json
 from timeball.client.messages.warnings import INSTANT_FIELDS
 from timeball.cluster.api.encoding.payloads import MAX_DEPTH
-from timeball.cluster.http.messages import Form
+from timeball.cluster.http.messages import Format
 
 _BATCHES = ("jobs", "items", "execution_ids")
 _UNKNOWN = "unknown field"
 _OPAQUE = ("payload", "result", "progress")
 
 
-def repaired(body: bytes, form: Form) -> bytes:
+def normalize_body(body: bytes, form: Format) -> bytes:
     """Return a body without a byte order mark, and with timestamps in time fields as text."""
     if form == "json":
         return body.removeprefix(codecs.BOM_UTF8)
     document = _untyped(body, form)
     try:
-        changed = _with_text_instants(document, "")
+        changed = _with_text_timestamps(document, "")
         return body if changed == document else msgspec.msgpack.encode(changed)
     except RecursionError:
         return body
 
 
-def _with_text_instants(value: Any, name: str) -> Any:
+def _with_text_timestamps(value: Any, name: str) -> Any:
     if isinstance(value, datetime) and name in INSTANT_FIELDS:
         return value.isoformat()
     if isinstance(value, list):
-        return [_with_text_instants(item, name) for item in value]
+        return [_with_text_timestamps(item, name) for item in value]
     if isinstance(value, dict) and name not in _OPAQUE:
-        return {key: _with_text_instants(item, key) for key, item in value.items()}
+        return {key: _with_text_timestamps(item, key) for key, item in value.items()}
     return value
 
 
-def refusal(error: msgspec.ValidationError, kind: Any, body: bytes, form: Form) -> InvalidRequest:
+def validation_error(
+    error: msgspec.ValidationError, kind: Any, body: bytes, form: Format
+) -> InvalidRequest:
     """Explain a body that is well-formed but is not a `kind`."""
     field, detail = explain(error, kind, _untyped(body, form))
     field = field or "body"
@@ -56,10 +58,10 @@ def refusal(error: msgspec.ValidationError, kind: Any, body: bytes, form: Form) 
     return InvalidRequest.at(field, detail)
 
 
-def malformed(body: bytes, form: Form, detail: str) -> InvalidRequest:
+def syntax_error(body: bytes, form: Format, detail: str) -> InvalidRequest:
     """Explain a body that is not well-formed; name the field if the rest can be read."""
     is_text = "utf-8" in detail.lower()
-    field = _damaged_field(body, form) if is_text or form == "json" else ""
+    field = _undecodable_field(body, form) if is_text or form == "json" else ""
     if form == "json":
         if not field and len(body) <= MAX_PAYLOAD_BYTES:
             field = _constant_field(body)
@@ -71,7 +73,7 @@ def malformed(body: bytes, form: Form, detail: str) -> InvalidRequest:
     )
 
 
-def _untyped(body: bytes, form: Form) -> Any:
+def _untyped(body: bytes, form: Format) -> Any:
     try:
         return msgspec.json.decode(body) if form == "json" else msgspec.msgpack.decode(body)
     except (msgspec.DecodeError, RecursionError):
@@ -102,7 +104,7 @@ def _constant_field(body: bytes) -> str:
     return ""
 
 
-def _damaged_field(body: bytes, form: Form) -> str:
+def _undecodable_field(body: bytes, form: Format) -> str:
     decode: Any = msgspec.json.decode if form == "json" else msgspec.msgpack.decode
     path = ""
     raw = body

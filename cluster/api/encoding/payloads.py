@@ -12,7 +12,7 @@ import msgspec
 
 from timeball.client.errors import InvalidRequest, TooLarge
 from timeball.client.messages import MAX_PAYLOAD_BYTES, FieldError
-from timeball.cluster.http.messages import Form
+from timeball.cluster.http.messages import Format
 
 MAX_DEPTH: Final = 64
 """Deepest nesting of lists and maps in a payload or result."""
@@ -34,7 +34,7 @@ def pack_value(value: Any, field: str, prefix: str = "", most: int = MAX_PAYLOAD
     """
     if value is None:
         return EMPTY
-    if type(value) not in _SOUND:
+    if type(value) not in _ALWAYS_VALID:
         _check_value(value, f"{prefix}{field}")
     try:
         packed = _msgpack.encode(value)
@@ -51,7 +51,7 @@ def pack_value(value: Any, field: str, prefix: str = "", most: int = MAX_PAYLOAD
     return packed
 
 
-_SOUND: Final = frozenset({type(None), str, bool, int, bytes, datetime})
+_ALWAYS_VALID: Final = frozenset({type(None), str, bool, int, bytes, datetime})
 """What both forms carry, whatever its value; the encoder itself refuses integers too large.
 JSON shows bytes in Base64 and a timestamp in RFC 3339."""
 
@@ -70,11 +70,11 @@ def _check_value(value: Any, field: str, depth: int = 1) -> None:
                 raise InvalidRequest.at(
                     field, "the keys of a map must be text; convert them to strings"
                 )
-            if type(inner) not in _SOUND:
+            if type(inner) not in _ALWAYS_VALID:
                 _check_value(inner, field, depth + 1)
     elif kind is list:
         for inner in value:
-            if type(inner) not in _SOUND:
+            if type(inner) not in _ALWAYS_VALID:
                 _check_value(inner, field, depth + 1)
     else:
         raise InvalidRequest.at(
@@ -82,7 +82,7 @@ def _check_value(value: Any, field: str, depth: int = 1) -> None:
         )
 
 
-def show_value(packed: bytes, form: Form) -> Any:
+def render_value(packed: bytes, form: Format) -> Any:
     """A kept payload or result, ready to be put into an answer of that form."""
     if not packed:
         return None

@@ -31,7 +31,7 @@ _EXPECTED: Final = (
 )
 
 
-def parse_instant(value: str | int, field: str, prefix: str = "") -> int:
+def parse_timestamp(value: str | int, field: str, prefix: str = "") -> int:
     """Read an instant as epoch milliseconds, rounded up: nothing is ever early.
 
     Raises InvalidRequest naming `field` after `prefix` for a time without an offset (it would
@@ -60,7 +60,7 @@ def _parse_text(text: str, field: str) -> int:
     return (second - _EPOCH) // _MILLISECOND + fraction_ms
 
 
-def render_instant(instant_ms: int) -> str:
+def render_timestamp(instant_ms: int) -> str:
     """Write epoch milliseconds as RFC 3339, such as 2026-01-01T00:00:00.000Z."""
     assert 0 <= instant_ms <= MAX_INSTANT_MS
     return _render_second(instant_ms // 1000) + _MILLISECONDS[instant_ms % 1000]
@@ -73,5 +73,5 @@ def _render_second(seconds: int) -> str:
 
 
 def render_optional(instant_ms: int) -> str | None:
-    """Like `render_instant`; 0 stands for an instant that has not come."""
-    return render_instant(instant_ms) if instant_ms else None
+    """Like `render_timestamp`; 0 stands for an instant that has not come."""
+    return render_timestamp(instant_ms) if instant_ms else None

@@ -23,7 +23,13 @@ from timeball.cluster.api.views.jobs import deliveries
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest
 from timeball.cluster.dispatch.errors import TooManyClaims
 from timeball.cluster.dispatch.leases.tracker import Lease
-from timeball.cluster.http.messages import Answered, Deferred, Form, Request, read_request_id
+from timeball.cluster.http.messages import (
+    Deferred,
+    Format,
+    HandlerResult,
+    Request,
+    parse_request_id,
+)
 from timeball.cluster.state.schema import operations
 from timeball.wheel import NOTHING
 
@@ -40,13 +46,13 @@ class _Claiming(Deferred):
 
     __slots__ = ("_asked", "_form", "_services")
 
-    def __init__(self, services: Services, asked: ClaimRequest, form: Form) -> None:
+    def __init__(self, services: Services, asked: ClaimRequest, form: Format) -> None:
         super().__init__(services.dispatcher.claim(asked))
         self._services = services
         self._asked = asked
-        self._form: Form = form
+        self._form: Format = form
 
-    def answer(self) -> Answered:
+    def answer(self) -> HandlerResult:
         leases: list[Lease] = self.promise.result()
         instruction = None
         if instructions := self._services.state.instructions:
@@ -58,7 +64,7 @@ class _Claiming(Deferred):
         if self._asked.prefetch:
             may_prefetch = dispatcher.allows_prefetch(self._asked.queue)
         granted = deliveries(leases, self._form)
-        return Answered(
+        return HandlerResult(
             message=_Claimed(self._asked.request_id, granted, instruction, reserved, may_prefetch),
             undelivered=(lambda: dispatcher.release_unused(leases)) if leases else None,
         )
@@ -87,12 +93,12 @@ class Claims:
         """Lease up to `max_executions`; what cannot be delivered is given back at once."""
         request.long_poll = True
         read_query(request.query, ())
-        body: messages.Claim = _claim.decode(request.body, request.body_form)
+        body: messages.Claim = _claim.decode(request.body, request.body_format)
         self._services.require_queue(body.queue)
         asked = ClaimRequest(
             queue=body.queue,
             worker=body.worker,
-            request_id=read_request_id(request, body.request_id) or uuid.uuid4().hex,
+            request_id=parse_request_id(request, body.request_id) or uuid.uuid4().hex,
             max_executions=body.max_executions,
             wait_ms=body.wait_ms,
             lease_ms=body.lease_ms,
@@ -100,22 +106,22 @@ class Claims:
             prefetch=prefers_prefetch(request),
         )
         try:
-            return _Claiming(self._services, asked, request.answer_form)
+            return _Claiming(self._services, asked, request.response_format)
         except TooManyClaims as error:
             raise cluster_full(str(error)) from error
 
-    async def withdraw(self, request: Request) -> Answered:
+    async def withdraw(self, request: Request) -> HandlerResult:
         """Release what is held under a claim's request id: nobody is left to take it."""
         read_query(request.query, ())
         return await self._withdraw([request.parameters["request_id"]])
 
-    async def withdraw_many(self, request: Request) -> Answered:
+    async def withdraw_many(self, request: Request) -> HandlerResult:
         """The same for several claims, as a node asks for whose clients have gone away."""
         read_query(request.query, ())
-        body: messages.Withdrawals = _withdrawals.decode(request.body, request.body_form)
+        body: messages.Withdrawals = _withdrawals.decode(request.body, request.body_format)
         return await self._withdraw(body.request_ids)
 
-    async def _withdraw(self, request_ids: Iterable[str]) -> Answered:
+    async def _withdraw(self, request_ids: Iterable[str]) -> HandlerResult:
         """Release what is held under these request ids, a batch of executions at a time: each
         claim may hold as many as that, and other work goes between.
 
@@ -130,7 +136,7 @@ class Claims:
                 results += await self._release(held, results)
                 held = []
         results += await self._release(held, results)
-        return Answered(message=messages.Reports(results=results))
+        return HandlerResult(message=messages.Reports(results=results))
 
     async def _release(
         self, held: list[Hold], before: Sequence[messages.Report]

@@ -18,7 +18,7 @@ from timeball.cluster.api.problems import RETRY_MS
 from timeball.cluster.api.query import read_choice, read_query
 from timeball.cluster.api.router import Route
 from timeball.cluster.api.services import Services
-from timeball.cluster.http.messages import Answered, Request, Response
+from timeball.cluster.http.messages import HandlerResult, Request, Response
 from timeball.cluster.log_time import ClocksDisagree
 from timeball.cluster.monitoring import build_info
 from timeball.cluster.raft.core.election import quorum
@@ -63,17 +63,17 @@ class ClusterReports:
             Route(method="GET", pattern="/metrics", handler=self.metrics, plain=True),
         ]
 
-    async def cluster(self, request: Request) -> Answered:
+    async def cluster(self, request: Request) -> HandlerResult:
         """Members, roles, positions, queues and totals; the digest of the state on demand."""
         parameters = read_query(request.query, (*FRESHNESS, "digest"))
         with_digest = read_choice(parameters, "digest", ("true", "false")) == "true"
         await self._services.wait_until_fresh(parameters)
         if not with_digest:
-            return Answered(message=self._view())
+            return HandlerResult(message=self._view())
         async with self._digesting:  # each dump in progress makes every change cost more
             view = self._view()
             digest = await self._digest()
-        return Answered(message=msgspec.structs.replace(view, state_digest=digest))
+        return HandlerResult(message=msgspec.structs.replace(view, state_digest=digest))
 
     async def _digest(self) -> str:
         """The hash of the state as it is at the call, a chunk in each turn of the loop."""
@@ -153,7 +153,7 @@ class ClusterReports:
             return self._services.replica.standing
         return None if peer is None else peer.standing
 
-    async def replacement(self, request: Request) -> Answered:
+    async def replacement(self, request: Request) -> HandlerResult:
         """How far one node has come since its disk is new; the leader alone knows."""
         read_query(request.query, ())
         services, name = self._services, request.parameters["name"]
@@ -177,7 +177,7 @@ class ClusterReports:
             quorum=quorum(len(nodes)),
             voters=sorted(voter for voter in voters if voter != name),
         )
-        return Answered(message=view)
+        return HandlerResult(message=view)
 
     def _queues(self) -> list[messages.QueueView]:
         services = self._services
@@ -203,14 +203,14 @@ class ClusterReports:
             )
         return views
 
-    async def snapshot(self, request: Request) -> Answered:
+    async def snapshot(self, request: Request) -> HandlerResult:
         """Begin a snapshot on this very node."""
         read_query(request.query, ())
         index = self._services.take_snapshot()
         begun = messages.SnapshotBegun(node=self._services.me.name, index=index)
-        return Answered(message=begun, status=202)
+        return HandlerResult(message=begun, status=202)
 
-    async def repair_time(self, request: Request) -> Answered:
+    async def repair_time(self, request: Request) -> HandlerResult:
         """Set log time back to the present, if it is ahead."""
         read_query(request.query, ())
         try:
@@ -222,13 +222,13 @@ class ClusterReports:
                 " skew), then try again"
             ) from None
         log_time_ms = self._services.state.log_time_ms
-        return Answered(message=messages.TimeRepaired(rewound_ms, log_time_ms))
+        return HandlerResult(message=messages.TimeRepaired(rewound_ms, log_time_ms))
 
     async def health(self, _request: Request) -> Response:
         """The process serves."""
         return Response(status=200, body=b"ok\n", content_type="text/plain; charset=utf-8")
 
-    async def readiness(self, request: Request) -> Response | Answered:
+    async def readiness(self, request: Request) -> Response | HandlerResult:
         """This node is of use to clients: caught up, and in touch with a majority."""
         read_query(request.query, ())
         if not self._services.ready():

@@ -11,7 +11,7 @@ from timeball.client.messages.warnings import warnings_for
 from timeball.cluster.api.consistency import FRESHNESS
 from timeball.cluster.api.encoding.codec import BodyDecoder, check_queue_name
 from timeball.cluster.api.encoding.ids import decode_execution_id
-from timeball.cluster.api.encoding.timestamps import parse_instant
+from timeball.cluster.api.encoding.timestamps import parse_timestamp
 from timeball.cluster.api.endpoints.executions import MAX_ID_SHOWN, list_answer, that_fit
 from timeball.cluster.api.idempotency import Write, idempotent_route
 from timeball.cluster.api.query import (
@@ -29,7 +29,7 @@ from timeball.cluster.api.query import (
 )
 from timeball.cluster.api.router import Route
 from timeball.cluster.api.services import Services
-from timeball.cluster.http.messages import Answered, Request
+from timeball.cluster.http.messages import HandlerResult, Request
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.queries import DeadFilter
 from timeball.cluster.state.schema.operations import PurgeDead, Replay
@@ -66,7 +66,7 @@ class DeadLetters:
             ),
         ]
 
-    async def list_page(self, request: Request) -> Answered:
+    async def list_page(self, request: Request) -> HandlerResult:
         """A page of dead executions, the latest dead first."""
         services = self._services
         parameters = read_query(request.query, (*FRESHNESS, *_FILTERS, "limit", "cursor"))
@@ -90,25 +90,25 @@ class DeadLetters:
         cursor = None if following is None else write_cursor(_CURSOR, following)
         return list_answer(services, request, found, cursor, parameters)
 
-    async def replay(self, request: Request) -> Answered:
+    async def replay(self, request: Request) -> HandlerResult:
         """Give dead executions a new attempt budget."""
         read_query(request.query, ())
-        body: messages.Replay = _replay.decode(request.body, request.body_form)
+        body: messages.Replay = _replay.decode(request.body, request.body_format)
         results = await self._move_named(request, Replay, body.execution_ids, _replayed)
-        return Answered(message=messages.ReplayAnswers(results=results))
+        return HandlerResult(message=messages.ReplayAnswers(results=results))
 
-    async def purge(self, request: Request) -> Answered:
+    async def purge(self, request: Request) -> HandlerResult:
         """Forget dead executions."""
         read_query(request.query, ())
-        body: messages.Purge = _purge.decode(request.body, request.body_form)
+        body: messages.Purge = _purge.decode(request.body, request.body_format)
         results = await self._move_named(request, PurgeDead, body.execution_ids, _purged)
-        return Answered(message=messages.PurgeAnswers(results=results))
+        return HandlerResult(message=messages.PurgeAnswers(results=results))
 
-    async def replay_matching(self, request: Request) -> Answered:
+    async def replay_matching(self, request: Request) -> HandlerResult:
         """Give a page of a selection a new attempt budget."""
         return await self._move_matching(request, Replay)
 
-    async def purge_matching(self, request: Request) -> Answered:
+    async def purge_matching(self, request: Request) -> HandlerResult:
         """Forget a page of a selection."""
         return await self._move_matching(request, PurgeDead)
 
@@ -132,11 +132,11 @@ class DeadLetters:
             for text, verdict in zip(ids, verdicts, strict=True)
         ]
 
-    async def _move_matching(self, request: Request, move: Move) -> Answered:
+    async def _move_matching(self, request: Request, move: Move) -> HandlerResult:
         """Look at what the leader has applied, and name each death that is found to the log."""
         services = self._services
         read_query(request.query, ())
-        body: messages.DeadSelection = _selection.decode(request.body, request.body_form)
+        body: messages.DeadSelection = _selection.decode(request.body, request.body_format)
         wanted, position = _read_selection(body)
         write = Write(services, request, list[Verdict])
 
@@ -152,7 +152,7 @@ class DeadLetters:
             return await write.propose(move([_death(execution) for execution in page.items]))
 
         verdicts = await write.run(move_page)
-        return Answered(
+        return HandlerResult(
             message=messages.DeadMoved(
                 matched=len(verdicts),
                 moved=verdicts.count(Verdict.ACCEPTED),
@@ -179,9 +179,9 @@ def _read_selection(body: messages.DeadSelection) -> tuple[DeadFilter, Position 
 def _read_span(after: str | int | None, before: str | int | None) -> dict[str, int]:
     span = {}
     if after is not None:
-        span["died_after_ms"] = parse_instant(after, "died_after")
+        span["died_after_ms"] = parse_timestamp(after, "died_after")
     if before is not None:
-        span["died_before_ms"] = parse_instant(before, "died_before")
+        span["died_before_ms"] = parse_timestamp(before, "died_before")
     return span
 
 

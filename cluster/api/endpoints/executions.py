@@ -37,7 +37,7 @@ from timeball.cluster.api.query import (
 from timeball.cluster.api.router import Route
 from timeball.cluster.api.services import Propose, Services, all_verdicts
 from timeball.cluster.api.views.jobs import EXECUTION_STATES, execution_state, execution_view
-from timeball.cluster.http.messages import Answered, Handler, Request
+from timeball.cluster.http.messages import Handler, HandlerResult, Request
 from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.queries import Span
@@ -116,7 +116,7 @@ class Executions:
 
     # --- reading -----------------------------------------------------------------------------
 
-    async def get(self, request: Request) -> Answered:
+    async def get(self, request: Request) -> HandlerResult:
         """One execution with its attempts."""
         parameters = read_query(request.query, FRESHNESS)
         services = self._services
@@ -129,8 +129,8 @@ class Executions:
             await services.ends.wait(execution, wait_s)
             execution = self._find(request)
             headers[APPLIED] = f"wait={wait_s}"
-        view = execution_view(execution, request.answer_form, services.wall_clock_ms())
-        return Answered(message=view, headers=headers)
+        view = execution_view(execution, request.response_format, services.wall_clock_ms())
+        return HandlerResult(message=view, headers=headers)
 
     def _find(self, request: Request) -> Execution:
         text = request.parameters["execution_id"]
@@ -142,7 +142,7 @@ class Executions:
             raise _no_execution(text)
         return execution
 
-    async def list_page(self, request: Request) -> Answered:
+    async def list_page(self, request: Request) -> HandlerResult:
         """A page of executions."""
         services = self._services
         span = ("due_after", "due_before")
@@ -245,17 +245,17 @@ class Executions:
         reporting = report_all(self._services.propose, kind, built)
         return _with_unknown(reporting, nothing) if nothing else reporting
 
-    async def heartbeat_batch(self, request: Request) -> Answered:
+    async def heartbeat_batch(self, request: Request) -> HandlerResult:
         """Extend leases."""
         read_query(request.query, ())
-        items = _beats.decode(request.body, request.body_form).items
+        items = _beats.decode(request.body, request.body_format).items
         answers = self._heartbeat([item.execution_id for item in items], items, _IN_BATCH)
-        return Answered(messages.HeartbeatAnswers(answers))
+        return HandlerResult(messages.HeartbeatAnswers(answers))
 
-    async def heartbeat(self, request: Request) -> Answered:
+    async def heartbeat(self, request: Request) -> HandlerResult:
         """Extend one lease."""
         read_query(request.query, ())
-        body = _one_beat.decode(request.body, request.body_form)
+        body = _one_beat.decode(request.body, request.body_format)
         (answer,) = self._heartbeat([request.parameters["execution_id"]], [body], "")
         return _single_answer(answer)
 
@@ -315,9 +315,9 @@ def _failure(job: int, nominal_ms: int, item: Any, _place: int) -> operations.Fa
 def _batch_handler(report: Report, batch: type[Any]) -> Handler:
     decoder = BodyDecoder(batch)
 
-    async def handle(request: Request) -> Answered:
+    async def handle(request: Request) -> HandlerResult:
         read_query(request.query, ())
-        items = decoder.decode(request.body, request.body_form).items
+        items = decoder.decode(request.body, request.body_format).items
         ids = [item.execution_id for item in items]
         reporting = report(ids, items, _IN_BATCH)
         items.clear()  # while caches still hold them
@@ -328,9 +328,9 @@ def _batch_handler(report: Report, batch: type[Any]) -> Handler:
                 for place, verdict in enumerate(verdicts)
                 if verdict is not _ACCEPTED
             ]
-            return Answered(messages.Reports(others), headers={APPLIED: MINIMAL})
+            return HandlerResult(messages.Reports(others), headers={APPLIED: MINIMAL})
         told = [answer_report(text, verdict) for text, verdict in zip(ids, verdicts, strict=True)]
-        return Answered(messages.Reports(told))
+        return HandlerResult(messages.Reports(told))
 
     return handle
 
@@ -338,9 +338,9 @@ def _batch_handler(report: Report, batch: type[Any]) -> Handler:
 def _single_handler(report: Report, single: type[Any]) -> Handler:
     decoder = BodyDecoder(single)
 
-    async def handle(request: Request) -> Answered:
+    async def handle(request: Request) -> HandlerResult:
         read_query(request.query, ())
-        body = decoder.decode(request.body, request.body_form)
+        body = decoder.decode(request.body, request.body_format)
         text = request.parameters["execution_id"]
         (verdict,) = await report([text], [body], "")
         return _single_answer(answer_report(text, verdict))
@@ -364,12 +364,12 @@ def answer_report(execution_id: str, verdict: Verdict, place: int | None = None)
     return _Report(execution_id[:MAX_ID_SHOWN], told, status, place)
 
 
-def _single_answer(answer: messages.Report | messages.Heartbeat) -> Answered:
+def _single_answer(answer: messages.Report | messages.Heartbeat) -> HandlerResult:
     """The answer to a report on one execution; raises what it is refused by."""
     refusal = _refusal(answer)
     if refusal is not None:
         raise refusal
-    return Answered(answer)
+    return HandlerResult(answer)
 
 
 def _refusal(answer: messages.Report | messages.Heartbeat) -> TimeballError | None:
@@ -407,17 +407,17 @@ def list_answer(
     found: Sequence[Execution],
     cursor: str | None,
     parameters: dict[str, str],
-) -> Answered:
+) -> HandlerResult:
     """A page of executions."""
     now_ms = services.wall_clock_ms()
-    views = [execution_view(execution, request.answer_form, now_ms) for execution in found]
+    views = [execution_view(execution, request.response_format, now_ms) for execution in found]
     message = messages.ExecutionList(
         executions=views,
         cursor=cursor,
         applied_index=services.applied_index,
         warnings=query_warnings(parameters),
     )
-    return Answered(message=message)
+    return HandlerResult(message=message)
 
 
 def clip(text: str, longest: int) -> str:

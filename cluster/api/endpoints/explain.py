@@ -9,7 +9,7 @@ from timeball.client.errors import InvalidRequest
 from timeball.client.messages.warnings import warnings_for
 from timeball.cluster.api.consistency import FRESHNESS
 from timeball.cluster.api.encoding.codec import BodyDecoder
-from timeball.cluster.api.encoding.timestamps import parse_instant, render_instant
+from timeball.cluster.api.encoding.timestamps import parse_timestamp, render_timestamp
 from timeball.cluster.api.job_errors import no_such_job, not_recurring
 from timeball.cluster.api.parsing.jobs import read_job_id
 from timeball.cluster.api.parsing.schedules import Plan, read_schedule
@@ -19,7 +19,7 @@ from timeball.cluster.api.services import Services
 from timeball.cluster.api.views.jobs import job_state, timetable_view
 from timeball.cluster.api.views.schedules import NEXT_FIRES, show_timetable
 from timeball.cluster.api.views.timetable_history import coming_fires, fire_view, past_fates
-from timeball.cluster.http.messages import Answered, Request
+from timeball.cluster.http.messages import HandlerResult, Request
 from timeball.cluster.schedule.explain import Fire, explain_fires
 from timeball.cluster.schedule.timetable import TimetableError
 from timeball.cluster.state.model.records import JobState
@@ -43,7 +43,7 @@ class Explanations:
             Route(method="POST", pattern="/v1/schedules/preview", handler=self.preview),
         ]
 
-    async def explain(self, request: Request) -> Answered:
+    async def explain(self, request: Request) -> HandlerResult:
         """Past fates and next fires of a recurring job."""
         services = self._services
         parameters = read_query(request.query, (*FRESHNESS, "limit", "fires"))
@@ -66,7 +66,7 @@ class Explanations:
             except TimetableError as error:
                 # About to be parked; or this node's release has other zones than the leader's.
                 timetable = msgspec.structs.replace(timetable, parked=str(error))
-        return Answered(
+        return HandlerResult(
             messages.JobExplained(
                 job_id=str(job.id),
                 state=job_state(job),
@@ -79,19 +79,19 @@ class Explanations:
             )
         )
 
-    async def preview(self, request: Request) -> Answered:
+    async def preview(self, request: Request) -> HandlerResult:
         """What a schedule means, as a create would understand it now."""
         read_query(request.query, ())
-        body: messages.SchedulePreview = _preview.decode(request.body, request.body_form)
+        body: messages.SchedulePreview = _preview.decode(request.body, request.body_format)
         now_ms = self._services.now_ms()
-        after_ms = now_ms if body.after is None else parse_instant(body.after, "after")
+        after_ms = now_ms if body.after is None else parse_timestamp(body.after, "after")
         plan = read_schedule(body.schedule, "", now_ms, after_ms=after_ms).settled()
         if plan.timetable is None:
             answer = _once(plan, now_ms)
         else:
             fires = _previewed(plan.timetable, after_ms, body.count)
             answer = messages.SchedulePreviewed(show_timetable(plan.timetable), fires)
-        return Answered(msgspec.structs.replace(answer, warnings=warnings_for(body)))
+        return HandlerResult(msgspec.structs.replace(answer, warnings=warnings_for(body)))
 
 
 def _previewed(
@@ -112,7 +112,7 @@ def _previewed(
 def _once(plan: Plan, now_ms: int) -> messages.SchedulePreviewed:
     """A schedule of one instant; what is past is due at once."""
     nominal_ms = plan.first_ms or min(now_ms + plan.delay_ms, messages.MAX_INSTANT_MS)
-    at = render_instant(nominal_ms)
+    at = render_timestamp(nominal_ms)
     due_ms = max(nominal_ms, now_ms)
     why = ["it is past: due at once"] if due_ms > nominal_ms else []
     local = at.replace("Z", "+00:00")

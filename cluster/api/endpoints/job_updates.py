@@ -30,7 +30,7 @@ from timeball.cluster.api.query import read_query
 from timeball.cluster.api.router import Route
 from timeball.cluster.api.services import Services
 from timeball.cluster.api.views.schedules import show_fires
-from timeball.cluster.http.messages import Answered, Request
+from timeball.cluster.http.messages import HandlerResult, Request
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema import operations
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
@@ -66,10 +66,10 @@ class Changes:
             )
         ]
 
-    async def update(self, request: Request) -> Answered:
+    async def update(self, request: Request) -> HandlerResult:
         """Give a job a new definition, in part."""
         read_query(request.query, ())
-        body: messages.JobUpdate = _update.decode(request.body, request.body_form)
+        body: messages.JobUpdate = _update.decode(request.body, request.body_format)
         refuse_conditions(request, IF_NONE_MATCH)
         condition = read_if_match(request)
         write = Write(self._services, request, Changed)
@@ -90,12 +90,12 @@ class Changes:
             raise other_version(request, job.version)
         return await write.propose(operations.UpdateJob(job.id, version, change))
 
-    async def put(self, request: Request) -> Answered:
+    async def put(self, request: Request) -> HandlerResult:
         """Give the job of a name a definition, or create it."""
         self._services.require_room()
         read_query(request.query, ())
         name = _read_name(request)
-        body: messages.JobPut = _put.decode(request.body, request.body_form)
+        body: messages.JobPut = _put.decode(request.body, request.body_format)
         condition = read_if_match(request)
         only_new = read_if_none_match(request)
         write = Write(self._services, request, Changed)
@@ -156,21 +156,21 @@ class Changes:
         asked = messages.NewJob(**msgspec.structs.asdict(body))
         return Builder(self._services).build(asked, "", former).job
 
-    async def pause(self, request: Request) -> Answered:
+    async def pause(self, request: Request) -> HandlerResult:
         """Let a timetable make no occurrences."""
         read_query(request.query, ())
         refuse_conditions(request)
-        body: messages.PauseRequest = _pause.decode(request.body, request.body_form)
+        body: messages.PauseRequest = _pause.decode(request.body, request.body_format)
         job_id = read_job_id(request)
         write = Write(self._services, request, Changed)
         changed = await write.propose(operations.PauseJob(job_id, body.reason))
         return self._answer(request, changed, body)
 
-    async def resume(self, request: Request) -> Answered:
+    async def resume(self, request: Request) -> HandlerResult:
         """Let a paused or parked timetable go on."""
         read_query(request.query, ())
         refuse_conditions(request)
-        body: messages.ResumeRequest = _resume.decode(request.body, request.body_form)
+        body: messages.ResumeRequest = _resume.decode(request.body, request.body_format)
         job_id = read_job_id(request)
         catch_up = body.missed == "catch_up"
         write = Write(self._services, request, Changed)
@@ -179,7 +179,7 @@ class Changes:
 
     def _answer(
         self, request: Request, changed: Changed, body: messages.Request, *, named: bool = False
-    ) -> Answered:
+    ) -> HandlerResult:
         done = _DONE.get(changed.status)
         job = self._services.state.job(changed.job)
         if done is None:
@@ -191,8 +191,8 @@ class Changes:
         tag = named_etag_of(changed.job, changed.version) if named else etag_of(changed.version)
         headers = {"ETag": tag}
         if done == "created":
-            return Answered(answer, 201, {**headers, "Location": f"/v1/jobs/{changed.job}"})
-        return Answered(answer, headers=headers)
+            return HandlerResult(answer, 201, {**headers, "Location": f"/v1/jobs/{changed.job}"})
+        return HandlerResult(answer, headers=headers)
 
 
 def _changed_parts(body: messages.JobUpdate, job: Job, now_ms: int) -> operations.Change:

@@ -18,7 +18,7 @@ from timeball.client.errors import (
 from timeball.cluster.api.consistency import FRESHNESS
 from timeball.cluster.api.encoding.codec import BodyDecoder
 from timeball.cluster.api.encoding.ids import encode_execution_id
-from timeball.cluster.api.encoding.timestamps import render_instant
+from timeball.cluster.api.encoding.timestamps import render_timestamp
 from timeball.cluster.api.idempotency import Write, idempotent_route
 from timeball.cluster.api.job_errors import (
     DRAINING,
@@ -57,14 +57,14 @@ from timeball.cluster.api.services import Services, all_verdicts
 from timeball.cluster.api.views.jobs import JOB_STATES, job_view
 from timeball.cluster.api.views.schedules import show_first_fires
 from timeball.cluster.http.messages import (
-    Answered,
     Deferred,
+    HandlerResult,
     Request,
-    read_idempotency_key,
-    read_request_id,
+    parse_idempotency_key,
+    parse_request_id,
 )
 from timeball.cluster.runtime.promise import Promise
-from timeball.cluster.runtime.time_slice import Turns
+from timeball.cluster.runtime.time_slice import TimeSlice
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema import operations
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
@@ -113,14 +113,16 @@ class _Creating(Deferred):
         self._over = built.over
         self._warnings = built.warnings
 
-    def answer(self) -> Answered:
+    def answer(self) -> HandlerResult:
         verdict: JobsCreated = self.promise.result()
         created = _matched(verdict, 1)[0]
         if created.status not in _EXISTING:
             raise _refusal(self._services, created, "", self._over)
         answer = _created(self._services, created, self._recurs, self._warnings)
         is_new = created.status is _CREATED and not verdict.repeated
-        return Answered(answer, 201 if is_new else 200, {"Location": f"/v1/jobs/{answer.job_id}"})
+        return HandlerResult(
+            answer, 201 if is_new else 200, {"Location": f"/v1/jobs/{answer.job_id}"}
+        )
 
 
 class Jobs:
@@ -128,7 +130,7 @@ class Jobs:
 
     def __init__(self, services: Services) -> None:
         self._services = services
-        self._turns = Turns()
+        self._turns = TimeSlice()
 
     def routes(self) -> list[Route]:
         """The table of this noun."""
@@ -152,9 +154,9 @@ class Jobs:
         """Create one job."""
         self._services.require_room()
         read_query(request.query, ())
-        body: messages.NewJob = _one_job.decode(request.body, request.body_form)
-        request_id = read_request_id(request)
-        key = read_idempotency_key(request)
+        body: messages.NewJob = _one_job.decode(request.body, request.body_format)
+        request_id = parse_request_id(request)
+        key = parse_idempotency_key(request)
         if key and body.idempotency_key not in (None, key):
             raise InvalidRequest.at(
                 "idempotency_key", "the header Idempotency-Key names another key than the body"
@@ -162,7 +164,7 @@ class Jobs:
         built = Builder(self._services, request_id, key).build(body, "")
         return _Creating(self._services, request_id, built)
 
-    async def create_batch(self, request: Request) -> Answered:
+    async def create_batch(self, request: Request) -> HandlerResult:
         """Create up to a thousand jobs."""
         self._services.require_room()
         await self._turns.begin()
@@ -174,12 +176,12 @@ class Jobs:
         minimal = prefers_minimal(request)
         results = await self._answer_all(batch, created, minimal)
         answer = messages.JobsCreated(results, self._services.applied_index)
-        return Answered(answer, headers={APPLIED: MINIMAL} if minimal else {})
+        return HandlerResult(answer, headers={APPLIED: MINIMAL} if minimal else {})
 
     async def _propose_batch(self, request: Request) -> _Batch:
         """Read and propose its jobs. What was decoded ends here, while caches still hold it."""
-        body: messages.NewJobs = _many_jobs.decode(request.body, request.body_form)
-        request_id = read_request_id(request, body.request_id)
+        body: messages.NewJobs = _many_jobs.decode(request.body, request.body_format)
+        request_id = parse_request_id(request, body.request_id)
         builder = Builder(self._services, request_id)
         turns = self._turns
         batch = _Batch()
@@ -223,7 +225,7 @@ class Jobs:
                 await turns.share()
         return results
 
-    async def get(self, request: Request) -> Answered:
+    async def get(self, request: Request) -> HandlerResult:
         """One job."""
         parameters = read_query(request.query, FRESHNESS)
         services = self._services
@@ -233,7 +235,7 @@ class Jobs:
             raise no_such_job(request)
         return tagged(request, self._view(job, request), etag_of(job.version), services.state.level)
 
-    async def get_named(self, request: Request) -> Answered:
+    async def get_named(self, request: Request) -> HandlerResult:
         """The recurring job that has a name."""
         parameters = read_query(request.query, FRESHNESS)
         services = self._services
@@ -248,9 +250,9 @@ class Jobs:
         services = self._services
         executions = list(services.state.executions_of(job))
         key = services.state.key_of(job)
-        return job_view(job, executions, key, request.answer_form, services.now_ms())
+        return job_view(job, executions, key, request.response_format, services.now_ms())
 
-    async def list_page(self, request: Request) -> Answered:
+    async def list_page(self, request: Request) -> HandlerResult:
         """A page of jobs."""
         services = self._services
         span = ("created_after", "created_before")
@@ -282,14 +284,14 @@ class Jobs:
                 job,
                 list(machine.executions_of(job)),
                 machine.key_of(job),
-                request.answer_form,
+                request.response_format,
                 now_ms,
                 fires=0,
             )
             for job in jobs
         ]
         cursor = None if following is None else write_cursor("jobs", (following,))
-        return Answered(
+        return HandlerResult(
             message=messages.JobList(
                 jobs=views,
                 cursor=cursor,
@@ -298,7 +300,7 @@ class Jobs:
             )
         )
 
-    async def cancel(self, request: Request) -> Answered:
+    async def cancel(self, request: Request) -> HandlerResult:
         """Cancel one job."""
         read_query(request.query, ())
         refuse_conditions(request)
@@ -307,7 +309,7 @@ class Jobs:
         status = (await write.propose(operations.CancelJobs([job_id])))[0]
         if status is CancelStatus.UNKNOWN:
             raise no_such_job(request)
-        return Answered(
+        return HandlerResult(
             message=messages.JobCancelled(job_id=str(job_id), status=_CANCELLED[status])
         )
 
@@ -325,7 +327,7 @@ def _created(
     if kept is not None and kept.timetable is not None:
         fires = show_first_fires(kept.timetable, nominal_ms)
     else:
-        fires = [render_instant(nominal_ms)]
+        fires = [render_timestamp(nominal_ms)]
     job_id = str(job)
     return _JobCreated(
         "created" if verdict.status is _CREATED else "duplicate",

@@ -23,7 +23,7 @@ from timeball.cluster.api.problems import cluster_full
 from timeball.cluster.api.query import read_limit, read_query
 from timeball.cluster.api.router import Route
 from timeball.cluster.api.services import Services
-from timeball.cluster.http.messages import Answered, Request
+from timeball.cluster.http.messages import HandlerResult, Request
 from timeball.cluster.state.model.records import QueueCounts
 from timeball.cluster.state.schema.operations import ConfigureQueue
 from timeball.cluster.state.schema.queue_settings import (
@@ -72,7 +72,7 @@ class Queues:
             ),
         ]
 
-    async def get(self, request: Request) -> Answered:
+    async def get(self, request: Request) -> HandlerResult:
         """One queue. A name that no job has used yet is a queue that is empty."""
         parameters = read_query(request.query, FRESHNESS)
         name = self._named(request)
@@ -83,7 +83,7 @@ class Queues:
         view = self._view(name, settings, version)
         return tagged(request, view, etag_of(version), self._services.state.level)
 
-    async def list_page(self, request: Request) -> Answered:
+    async def list_page(self, request: Request) -> HandlerResult:
         """A page of the queues that hold jobs, have settings, or are configured, by name."""
         parameters = read_query(request.query, (*FRESHNESS, "limit", "cursor"))
         limit = read_limit(parameters)
@@ -107,12 +107,12 @@ class Queues:
             settings = DEFAULT_QUEUE_SETTINGS if configured is None else configured.settings
             views.append(self._view(name, settings, version))
         cursor = shown[-1] if len(page) > limit else None
-        return Answered(messages.QueueList(views, cursor, services.applied_index))
+        return HandlerResult(messages.QueueList(views, cursor, services.applied_index))
 
-    async def put(self, request: Request) -> Answered:
+    async def put(self, request: Request) -> HandlerResult:
         """Give a queue all its settings; the default for those that are left out."""
         read_query(request.query, ())
-        body: messages.QueueSettings = _settings.decode(request.body, request.body_form)
+        body: messages.QueueSettings = _settings.decode(request.body, request.body_format)
         change = QueueChange(
             body.state,
             body.max_concurrency or 0,
@@ -121,10 +121,10 @@ class Queues:
         )
         return await self._configure(request, change)
 
-    async def update(self, request: Request) -> Answered:
+    async def update(self, request: Request) -> HandlerResult:
         """Change some settings of a queue."""
         read_query(request.query, ())
-        body: messages.QueueUpdate = _update.decode(request.body, request.body_form)
+        body: messages.QueueUpdate = _update.decode(request.body, request.body_format)
         unset = msgspec.UNSET
         change = QueueChange(
             "" if body.state is unset else body.state,
@@ -134,24 +134,24 @@ class Queues:
         )
         return await self._configure(request, change)
 
-    async def pause(self, request: Request) -> Answered:
+    async def pause(self, request: Request) -> HandlerResult:
         """Hand nothing out; jobs are taken, and leases that are held go on."""
         return await self._stand(request, PAUSED)
 
-    async def drain(self, request: Request) -> Answered:
+    async def drain(self, request: Request) -> HandlerResult:
         """Take no new jobs, and work off what is there."""
         return await self._stand(request, DRAINING)
 
-    async def resume(self, request: Request) -> Answered:
+    async def resume(self, request: Request) -> HandlerResult:
         """Take jobs and hand them out."""
         return await self._stand(request, ACTIVE)
 
-    async def _stand(self, request: Request, state: str) -> Answered:
+    async def _stand(self, request: Request, state: str) -> HandlerResult:
         read_query(request.query, ())
-        _nothing.decode(request.body, request.body_form)
+        _nothing.decode(request.body, request.body_format)
         return await self._configure(request, QueueChange(state))
 
-    async def _configure(self, request: Request, change: QueueChange) -> Answered:
+    async def _configure(self, request: Request, change: QueueChange) -> HandlerResult:
         refuse_conditions(request, IF_NONE_MATCH)
         name = self._named(request)
         condition = read_if_match(request)
@@ -181,8 +181,10 @@ class Queues:
         self._services.require_queue(name)
         return name
 
-    def _answer(self, name: str, settings: QueueSettings, version: int) -> Answered:
-        return Answered(self._view(name, settings, version), headers={"ETag": etag_of(version)})
+    def _answer(self, name: str, settings: QueueSettings, version: int) -> HandlerResult:
+        return HandlerResult(
+            self._view(name, settings, version), headers={"ETag": etag_of(version)}
+        )
 
     def _view(self, name: str, settings: QueueSettings, version: int) -> messages.QueueDetails:
         services = self._services

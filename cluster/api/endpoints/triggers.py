@@ -10,7 +10,7 @@ from timeball.client.errors import Conflict, InvalidRequest, KeyReused, Overload
 from timeball.client.messages.warnings import warnings_for
 from timeball.cluster.api.encoding.codec import BodyDecoder
 from timeball.cluster.api.encoding.ids import encode_execution_id
-from timeball.cluster.api.encoding.timestamps import parse_instant, render_instant
+from timeball.cluster.api.encoding.timestamps import parse_timestamp, render_timestamp
 from timeball.cluster.api.idempotency import Write, idempotent_route
 from timeball.cluster.api.job_errors import (
     FULL,
@@ -25,7 +25,7 @@ from timeball.cluster.api.problems import RETRY_MS, cluster_full
 from timeball.cluster.api.query import read_query
 from timeball.cluster.api.router import Route
 from timeball.cluster.api.services import Services
-from timeball.cluster.http.messages import Answered, Request, read_request_id
+from timeball.cluster.http.messages import HandlerResult, Request, parse_request_id
 from timeball.cluster.schedule.timetable import TimetableError, walk_far
 from timeball.cluster.state.apply.timetables import OVERLAP
 from timeball.cluster.state.model.records import Job
@@ -74,13 +74,13 @@ class Occurrences:
             idempotent_route(self._services, "POST", "/v1/jobs/{job_id}/backfill", self.backfill),
         ]
 
-    async def trigger(self, request: Request) -> Answered:
+    async def trigger(self, request: Request) -> HandlerResult:
         """Make one occurrence now."""
         self._services.require_room()
         read_query(request.query, ())
         refuse_conditions(request)
-        _trigger.decode(request.body, request.body_form)
-        request_id = read_request_id(request)
+        _trigger.decode(request.body, request.body_format)
+        request_id = parse_request_id(request)
         job_id = read_job_id(request)
         operation = operations.TriggerJob(job_id, request_id)
         triggered: Triggered = await self._services.propose(operation)
@@ -93,10 +93,10 @@ class Occurrences:
         execution_id = encode_execution_id(str(job_id), triggered.nominal_ms)
         answer = messages.JobTriggered(done, str(job_id), execution_id)
         if done != "created":
-            return Answered(answer)
-        return Answered(answer, 201, {"Location": f"/v1/executions/{execution_id}"})
+            return HandlerResult(answer)
+        return HandlerResult(answer, 201, {"Location": f"/v1/executions/{execution_id}"})
 
-    async def backfill(self, request: Request) -> Answered:
+    async def backfill(self, request: Request) -> HandlerResult:
         """Make the occurrences of a past range that are not there.
 
         The job's timetable names them; if it has been edited when they come to be made, it is
@@ -106,9 +106,9 @@ class Occurrences:
         services.require_room()
         read_query(request.query, ())
         refuse_conditions(request)
-        body: messages.BackfillRequest = _backfill.decode(request.body, request.body_form)
-        start_ms = parse_instant(body.start, "start")
-        until_ms = parse_instant(body.until, "until")
+        body: messages.BackfillRequest = _backfill.decode(request.body, request.body_format)
+        start_ms = parse_timestamp(body.start, "start")
+        until_ms = parse_timestamp(body.until, "until")
         if until_ms < start_ms:
             raise InvalidRequest.at("until", "it is earlier than `start`")
         if until_ms > services.now_ms():
@@ -118,7 +118,7 @@ class Occurrences:
         job_id = read_job_id(request)
         if filled.status not in (ChangeStatus.CHANGED, ChangeStatus.UNCHANGED):
             raise change_refusal(Changed(filled.status), request, services.state.job(job_id))
-        return Answered(
+        return HandlerResult(
             messages.JobBackfilled(
                 job_id=str(job_id),
                 created=_identities(job_id, filled.created),
@@ -148,7 +148,7 @@ def _nominals(job: Job, start_ms: int, until_ms: int, request: Request) -> list[
     except TimetableError as error:
         raise Conflict(f"the schedule of job {job.id} fails ({error}): update it") from error
     if len(nominals) > MAX_BACKFILL:
-        reached = render_instant(nominals[MAX_BACKFILL - 1])
+        reached = render_timestamp(nominals[MAX_BACKFILL - 1])
         raise InvalidRequest.at(
             "until",
             f"the range holds more than {MAX_BACKFILL} nominal times; the first {MAX_BACKFILL} "
@@ -158,7 +158,7 @@ def _nominals(job: Job, start_ms: int, until_ms: int, request: Request) -> list[
         raise InvalidRequest.at(
             "until",
             "exclusions leave so little of the range that it takes too long to look through; "
-            f"fill up to {render_instant(reached_ms)}, then go on after it",
+            f"fill up to {render_timestamp(reached_ms)}, then go on after it",
         )
     return nominals
 

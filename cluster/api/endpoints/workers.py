@@ -12,13 +12,13 @@ from timeball.client.errors import InvalidRequest
 from timeball.client.messages.validation import explain
 from timeball.cluster.api.consistency import FRESHNESS
 from timeball.cluster.api.encoding.codec import BodyDecoder
-from timeball.cluster.api.encoding.timestamps import render_instant
+from timeball.cluster.api.encoding.timestamps import render_timestamp
 from timeball.cluster.api.idempotency import Write, idempotent_route
 from timeball.cluster.api.problems import cluster_full
 from timeball.cluster.api.query import read_query
 from timeball.cluster.api.router import Route
 from timeball.cluster.api.services import Services
-from timeball.cluster.http.messages import Answered, Request
+from timeball.cluster.http.messages import HandlerResult, Request
 from timeball.cluster.state.schema.operations import QUIET, TERMINATE, InstructWorker
 from timeball.cluster.state.schema.results import ChangeStatus
 
@@ -48,28 +48,28 @@ class Workers:
             ),
         ]
 
-    async def get(self, request: Request) -> Answered:
+    async def get(self, request: Request) -> HandlerResult:
         """What a worker is told. Any name may be a worker's."""
         parameters = read_query(request.query, FRESHNESS)
         name = _named(request)
         await self._services.wait_until_fresh(parameters)
         return self._answer(name)
 
-    async def quiet(self, request: Request) -> Answered:
+    async def quiet(self, request: Request) -> HandlerResult:
         """Claim no more, and finish what it has."""
         return await self._instruct(request, QUIET)
 
-    async def terminate(self, request: Request) -> Answered:
+    async def terminate(self, request: Request) -> HandlerResult:
         """The same, and end then."""
         return await self._instruct(request, TERMINATE)
 
-    async def resume(self, request: Request) -> Answered:
+    async def resume(self, request: Request) -> HandlerResult:
         """Nothing any more."""
         return await self._instruct(request, "")
 
-    async def _instruct(self, request: Request, instruction: str) -> Answered:
+    async def _instruct(self, request: Request, instruction: str) -> HandlerResult:
         read_query(request.query, ())
-        _nothing.decode(request.body, request.body_form)
+        _nothing.decode(request.body, request.body_format)
         name = _named(request)
         write = Write(self._services, request, ChangeStatus)
         status = await write.propose(InstructWorker(name, instruction))
@@ -78,14 +78,14 @@ class Workers:
         assert status is not ChangeStatus.INVALID, "the state takes every name that is let in"
         return self._answer(name)
 
-    def _answer(self, name: str) -> Answered:
+    def _answer(self, name: str) -> HandlerResult:
         services = self._services
         instruction, since_ms = services.state.instructions.get(name, _NOT_TOLD)
-        return Answered(
+        return HandlerResult(
             messages.WorkerDetails(
                 name=name,
                 instruction=cast("messages.Instruction | None", instruction or None),
-                instructed_at=render_instant(since_ms) if instruction else None,
+                instructed_at=render_timestamp(since_ms) if instruction else None,
                 applied_index=services.applied_index,
             )
         )

@@ -41,9 +41,9 @@ from timeball.cluster.http.messages import (
     REQUEST_ID,
     Request,
     Response,
-    read_request_id,
+    parse_request_id,
 )
-from timeball.cluster.runtime.eager_task import carried_out
+from timeball.cluster.runtime.eager_task import shielded
 
 _log = logging.getLogger(__name__)
 
@@ -52,15 +52,15 @@ MAX_CLAIMS = 2_000
 MAX_CONNECTIONS = MAX_CLAIMS + 1_000
 """More than claims can take, so that idle workers never hold up creates and reports."""
 CONNECT_TIMEOUT_S = 1.0
-ANSWER_TIMEOUT_S = 75.0
+RESPONSE_TIMEOUT_S = 75.0
 """Longer than the longest long-poll."""
-LOOK_S = 0.05
+LEADER_CHECK_S = 0.05
 """How often it is looked whether what was asked leads still, while requests are under way."""
-_PASSED_ON = (
+_REQUEST_HEADERS = (
     *("accept", "content-type", "idempotency-key", REQUEST_ID),
     *("if-match", "if-none-match", "prefer"),
 )
-_TAKEN_BACK = (
+_RESPONSE_HEADERS = (
     *("Location", "Retry-After", "Allow", "ETag", "Timeball-Applied-Index"),
     *(APPLIED, IDEMPOTENT),
 )
@@ -80,9 +80,9 @@ class Forwarder:
         self._closing = False
         self._claimed_at: str | None = None
         """The node that was asked for the latest claim."""
-        self._under_way: dict[asyncio.Timeout, str] = {}
+        self._in_flight: dict[asyncio.Timeout, str] = {}
         """The limit of each request under way, and the node that was asked."""
-        self._looking: asyncio.TimerHandle | None = None
+        self._leader_timer: asyncio.TimerHandle | None = None
 
     def leader_url(self) -> str | None:
         """The leader's address as far as it is known."""
@@ -92,7 +92,7 @@ class Forwarder:
         """Open the pool; call it within the running loop."""
         self._session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=MAX_CONNECTIONS, keepalive_timeout=30),
-            timeout=aiohttp.ClientTimeout(total=ANSWER_TIMEOUT_S, connect=CONNECT_TIMEOUT_S),
+            timeout=aiohttp.ClientTimeout(total=RESPONSE_TIMEOUT_S, connect=CONNECT_TIMEOUT_S),
             auto_decompress=False,
             cookie_jar=aiohttp.DummyCookieJar(),
         )
@@ -105,8 +105,8 @@ class Forwarder:
 
     async def stop(self) -> None:
         """Give up what is under way and close the pool."""
-        if self._looking is not None:
-            self._looking.cancel()
+        if self._leader_timer is not None:
+            self._leader_timer.cancel()
         await self._withdrawals.stop()
         if self._session is not None:
             await self._session.close()
@@ -126,7 +126,7 @@ class Forwarder:
         sending = self._start(self._send(url, request, write=write))
         if not write:
             return await sending
-        return await carried_out(sending)
+        return await shielded(sending)
 
     def _start(self, sending: Coroutine[Any, Any, Response]) -> asyncio.Task[Response]:
         """Send in a Task, as aiohttp wants it; handlers run in none."""
@@ -134,11 +134,11 @@ class Forwarder:
 
     async def _send(self, url: str, request: Request, *, write: bool) -> Response:
         assert self._session is not None, "start() comes first"
-        headers = {**_passed_on(request), HOPS: "1"}
+        headers = {**_forwarded_headers(request), HOPS: "1"}
         target = f"{url}{request.path}" + (f"?{request.query}" if request.query else "")
         try:
             async with (
-                self._while_it_leads(url),
+                self._while_leader(url),
                 self._session.request(
                     "GET" if request.method == "HEAD" else request.method,
                     URL(target, encoded=True),
@@ -147,9 +147,9 @@ class Forwarder:
                     allow_redirects=False,
                     middlewares=(_never_resend,) if write else (),
                     skip_auto_headers=("Content-Type", "User-Agent", "Accept"),
-                ) as answer,
+                ) as reply,
             ):
-                body = await answer.read()
+                body = await reply.read()
         except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
             raise Unavailable("the leader cannot be reached", retry_after_ms=ELECTION_MS) from error
         except (aiohttp.ClientError, TimeoutError) as error:
@@ -161,34 +161,40 @@ class Forwarder:
                 ) from error
             raise Unavailable("the leader did not answer", retry_after_ms=pause_ms) from error
         return Response(
-            status=answer.status,
+            status=reply.status,
             body=body,
-            content_type=answer.headers.get("Content-Type", ""),
-            headers={name: answer.headers[name] for name in _TAKEN_BACK if name in answer.headers},
+            content_type=reply.headers.get("Content-Type", ""),
+            headers={
+                name: reply.headers[name] for name in _RESPONSE_HEADERS if name in reply.headers
+            },
         )
 
     @asynccontextmanager
-    async def _while_it_leads(self, url: str) -> AsyncIterator[None]:
+    async def _while_leader(self, url: str) -> AsyncIterator[None]:
         """Raises TimeoutError when the node at `url` leads no more."""
         async with asyncio.timeout(None) as limit:
-            self._under_way[limit] = url
-            if self._looking is None:
-                self._look()
+            self._in_flight[limit] = url
+            if self._leader_timer is None:
+                self._check_leader()
             try:
                 yield
             finally:
-                del self._under_way[limit]
+                del self._in_flight[limit]
 
-    def _look(self) -> None:
+    def _check_leader(self) -> None:
         loop = asyncio.get_running_loop()
         leader = self._leader_url()
         if leader is None and self._closing:
-            self._looking = None  # a node that stops names no leader: what is under way may end
+            self._leader_timer = (
+                None  # a node that stops names no leader: what is under way may end
+            )
             return
-        for limit, url in self._under_way.items():
+        for limit, url in self._in_flight.items():
             if url != leader and limit.when() is None:  # once: an expired limit cannot be moved
                 limit.reschedule(loop.time())
-        self._looking = loop.call_later(LOOK_S, self._look) if self._under_way else None
+        self._leader_timer = (
+            loop.call_later(LEADER_CHECK_S, self._check_leader) if self._in_flight else None
+        )
 
     # --- claims: what was granted to a client that is gone must be given back ----------------
 
@@ -237,8 +243,8 @@ class Forwarder:
     def _request_id(self, claim: Request) -> str:
         """What the leader knows the claim by; empty if malformed: then the leader refuses it."""
         try:
-            body: messages.Claim = _claims.decode(claim.body, claim.body_form)
-            return read_request_id(claim, body.request_id)
+            body: messages.Claim = _claims.decode(claim.body, claim.body_format)
+            return parse_request_id(claim, body.request_id)
         except TimeballError as error:
             _log.info("a claim can hold nothing, for it is malformed: %s", error)
             return ""
@@ -268,13 +274,13 @@ async def _never_resend(
         raise aiohttp.ClientConnectionError(str(error)) from error
 
 
-def _passed_on(request: Request) -> dict[str, str]:
+def _forwarded_headers(request: Request) -> dict[str, str]:
     """The headers that the leader is to see.
 
     What is no text could not be sent. Raises InvalidRequest for it, but for a preference: one that
     cannot be read is passed over.
     """
-    headers = {name: request.headers[name] for name in _PASSED_ON if name in request.headers}
+    headers = {name: request.headers[name] for name in _REQUEST_HEADERS if name in request.headers}
     for name in [name for name, value in headers.items() if not _is_text(value)]:
         if name != "prefer":
             raise InvalidRequest.at(name, "expected characters in UTF-8")

@@ -11,7 +11,7 @@ import msgspec
 
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
-from timeball.cluster.api.encoding.timestamps import parse_instant, render_instant
+from timeball.cluster.api.encoding.timestamps import parse_timestamp, render_timestamp
 from timeball.cluster.api.job_errors import conflict_at
 from timeball.cluster.api.parsing.schedules import Plan
 from timeball.cluster.state.model.records import Job
@@ -82,15 +82,15 @@ def show_expiry(expires_ms: int) -> str | None:
     """When something expires; None for never, and for what lies beyond all instants."""
     if not 0 < expires_ms <= messages.MAX_INSTANT_MS:
         return None
-    return render_instant(expires_ms)
+    return render_timestamp(expires_ms)
 
 
 def _read_expiry(expires_at: str | int, first_ms: int, prefix: str) -> int:
-    expires_ms = parse_instant(expires_at, "expires_at", prefix)
+    expires_ms = parse_timestamp(expires_at, "expires_at", prefix)
     if first_ms and expires_ms <= first_ms:
         raise InvalidRequest.at(
             f"{prefix}expires_at",
-            f"the job is due at {render_instant(first_ms)}: it must expire later",
+            f"the job is due at {render_timestamp(first_ms)}: it must expire later",
         )
     return max(expires_ms, 1)  # 0 stands for none in the log
 

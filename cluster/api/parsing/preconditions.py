@@ -18,7 +18,7 @@ import msgspec
 
 from timeball.client.errors import InvalidRequest
 from timeball.cluster.api.encoding.codec import encode
-from timeball.cluster.http.messages import Answered, Request
+from timeball.cluster.http.messages import HandlerResult, Request
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema.feature_levels import SECOND_LEVEL
 
@@ -40,15 +40,15 @@ def named_etag_of(job: int, version: int) -> str:
     return f'"{job}-{version}"'
 
 
-def tagged(request: Request, view: object, etag: str, level: int) -> Answered:
+def tagged(request: Request, view: object, etag: str, level: int) -> HandlerResult:
     """The response to a GET, with an entity tag that differs whenever its body does.
 
     Below the second feature level the leader may be of a release that knows plain tags only.
     """
     if level >= SECOND_LEVEL:
-        digest = hashlib.blake2b(encode(view, request.answer_form), digest_size=8).hexdigest()
+        digest = hashlib.blake2b(encode(view, request.response_format), digest_size=8).hexdigest()
         etag = f'{etag[:-1]}.{digest}"'
-    return Answered(view, headers={"ETag": etag})
+    return HandlerResult(view, headers={"ETag": etag})
 
 
 class Condition(msgspec.Struct, frozen=True):

@@ -16,7 +16,7 @@ from typing import Any, Final, cast
 
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
-from timeball.cluster.api.encoding.timestamps import parse_instant
+from timeball.cluster.api.encoding.timestamps import parse_timestamp
 from timeball.cluster.api.parsing.cron_dialects import canonical_expression, canonical_zone
 from timeball.cluster.schedule.timetable import (
     LAST_INSTANT_MS,
@@ -108,7 +108,7 @@ def read_once(schedule: messages.Schedule | None, prefix: str) -> Plan | None:
         return _AT_ONCE
     if type(schedule) is _At:
         # 0 means "no instant" in the log; the first millisecond of 1970 is as long past.
-        instant_ms = parse_instant(schedule.time, "schedule.time", prefix) or 1
+        instant_ms = parse_timestamp(schedule.time, "schedule.time", prefix) or 1
         return Plan(("at", instant_ms), instant_ms)
     if type(schedule) is _After:
         return Plan(("after", schedule.delay_ms), 0, schedule.delay_ms)
@@ -170,7 +170,7 @@ class _Reader:
         match rule:
             case messages.Every() | messages.EveryRule():
                 anchor = rule.anchor
-                anchor_ms = None if anchor is None else parse_instant(anchor, f"{field}.anchor")
+                anchor_ms = None if anchor is None else parse_timestamp(anchor, f"{field}.anchor")
                 return "every", rule.interval_ms, anchor_ms
             case messages.Cron() | messages.CronRule():
                 expression = canonical_expression(rule.expression, f"{field}.expression")
@@ -205,7 +205,7 @@ class _Reader:
         return "UTC"
 
     def _bound(self, name: str, value: str | int | None) -> int:
-        return 0 if value is None else max(parse_instant(value, f"{self._field}.{name}"), 1)
+        return 0 if value is None else max(parse_timestamp(value, f"{self._field}.{name}"), 1)
 
     # --- what it names -----------------------------------------------------------------------
 
@@ -260,7 +260,7 @@ def _anchored(
 
 
 def _read_time(value: str | int, field: str) -> int:
-    time_ms = parse_instant(value, field)
+    time_ms = parse_timestamp(value, field)
     if time_ms > LAST_INSTANT_MS:
         raise InvalidRequest.at(field, "timetables end with the year 9990")
     return time_ms

@@ -10,10 +10,10 @@ from timeball.client import messages
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import MAX_INDEX, OLDEST
 from timeball.cluster.api.encoding.ids import encode_execution_id
-from timeball.cluster.api.encoding.timestamps import render_instant
+from timeball.cluster.api.encoding.timestamps import render_timestamp
 from timeball.cluster.api.query import read_job, read_queue
 from timeball.cluster.api.views.jobs import EXECUTION_STATE_NAMES
-from timeball.cluster.event_log import Position, Told, behind
+from timeball.cluster.event_log import LoggedEvent, Position, behind
 from timeball.cluster.state.model.events import RETRY, Happened, Happening
 
 TYPES: dict[int, messages.EventType] = dict(
@@ -104,7 +104,7 @@ def _is_number(text: str, digits: int) -> bool:
     return text.isascii() and text.isdigit() and len(text) <= digits
 
 
-def frame_event(told: Told) -> bytes:
+def frame_event(told: LoggedEvent) -> bytes:
     """One event of the stream."""
     view = event_view(told)
     return b"id: %b\ndata: %b\n\n" % (view.id.encode(), _encode(view))
@@ -115,13 +115,13 @@ def frame_position(index: int) -> bytes:
     return b"id: %d\n\n" % index
 
 
-def event_view(told: Told) -> messages.Event:
+def event_view(told: LoggedEvent) -> messages.Event:
     """An event as its readers see it."""
     what, state, queue, job, nominal_ms, token, number, other_ms, who, why = told.happening
     head: dict[str, Any] = {
         "id": f"{told.entry}-{told.place}",
         "type": TYPES[what],
-        "at": render_instant(told.log_time_ms),
+        "at": render_timestamp(told.log_time_ms),
         "queue": queue,
         "job_id": str(job),
         "reason": why,
@@ -131,7 +131,7 @@ def event_view(told: Told) -> messages.Event:
             **head,
             execution_id=encode_execution_id(str(job), nominal_ms),
             state=None if what in _GONE else _STATES[state],
-            due_at=render_instant(other_ms),
+            due_at=render_timestamp(other_ms),
             attempt=number or None,
             token=token or None,
             worker=who if what == Happened.LEASED else "",
@@ -142,7 +142,7 @@ def event_view(told: Told) -> messages.Event:
             **head,
             name=who,
             count=number,
-            first_nominal_at=render_instant(other_ms),
-            last_nominal_at=render_instant(nominal_ms),
+            first_nominal_at=render_timestamp(other_ms),
+            last_nominal_at=render_timestamp(nominal_ms),
         )
     return messages.Event(**head, name=who, version=number)

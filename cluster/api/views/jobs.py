@@ -9,12 +9,12 @@ from typing import Final, Literal, cast
 
 from timeball.client import messages
 from timeball.cluster.api.encoding.ids import encode_execution_id
-from timeball.cluster.api.encoding.payloads import show_value
-from timeball.cluster.api.encoding.timestamps import render_instant, render_optional
+from timeball.cluster.api.encoding.payloads import render_value
+from timeball.cluster.api.encoding.timestamps import render_optional, render_timestamp
 from timeball.cluster.api.parsing.job_options import show_expiry
 from timeball.cluster.api.views.schedules import NEXT_FIRES, show_fires, show_timetable
 from timeball.cluster.dispatch.leases.tracker import Lease
-from timeball.cluster.http.messages import Form
+from timeball.cluster.http.messages import Format
 from timeball.cluster.state.indexes.idempotency_keys import UNTIL_ENDED, Key
 from timeball.cluster.state.model.expiry import expires_ms
 from timeball.cluster.state.model.records import (
@@ -95,7 +95,7 @@ def job_view(
     job: Job,
     executions: list[Execution],
     key: Key | None,
-    form: Form,
+    form: Format,
     now_ms: int,
     *,
     fires: int = NEXT_FIRES,
@@ -110,14 +110,14 @@ def job_view(
         job_id=str(job.id),
         queue=job.queue,
         state=job_state(job),
-        payload=show_value(job.payload, form),
+        payload=render_value(job.payload, form),
         schedule=_schedule(job, executions),
         priority=job.priority,
         partition_key=job.partition_key,
         retry=show_policy(job.retry),
         timeout_ms=job.timeout_ms or None,
         idempotency_key=job.idempotency_key or None,
-        created_at=render_instant(job.created_ms),
+        created_at=render_timestamp(job.created_ms),
         next_fires=_next_fires(job, executions, now_ms, fires),
         execution_counts=counts,
         version=job.version,
@@ -134,7 +134,7 @@ def job_view(
 def _key_view(key: Key) -> messages.KeyView:
     expires_at = None
     if key.window_ms != UNTIL_ENDED:
-        expires_at = render_instant(min(key.since_ms + key.window_ms, MAX_TIME_MS))
+        expires_at = render_timestamp(min(key.since_ms + key.window_ms, MAX_TIME_MS))
     return messages.KeyView(
         scope="cluster" if isinstance(key.name, str) else "queue",
         until="window_ends" if expires_at else "job_ends",
@@ -148,11 +148,11 @@ def timetable_view(
     """How a timetable stands."""
     paused = None
     if recurrence.paused_ms:
-        since_at = render_instant(recurrence.paused_ms)
+        since_at = render_timestamp(recurrence.paused_ms)
         paused = messages.Paused(since_at=since_at, reason=recurrence.pause_reason)
     return messages.TimetableView(
         name=recurrence.name or None,
-        planned_at=render_instant(recurrence.planned_ms),
+        planned_at=render_timestamp(recurrence.planned_ms),
         ended=recurrence.ended,
         paused=paused,
         parked=recurrence.parked or None,
@@ -193,7 +193,7 @@ def _schedule(job: Job, executions: list[Execution]) -> messages.Schedule | None
     if job.timetable is not None:
         return show_timetable(job.timetable)
     if executions and executions[0].nominal_ms != job.created_ms:
-        return messages.At(time=render_instant(_first_due_ms(executions[0])))
+        return messages.At(time=render_timestamp(_first_due_ms(executions[0])))
     return None
 
 
@@ -201,7 +201,7 @@ def _next_fires(job: Job, executions: list[Execution], now_ms: int, count: int) 
     if job.timetable is not None:
         return show_fires(job, now_ms, count)
     return [
-        render_instant(_first_due_ms(execution))
+        render_timestamp(_first_due_ms(execution))
         for execution in executions
         if execution.state is ExecutionState.SCHEDULED and _first_due_ms(execution) > now_ms
     ]
@@ -212,7 +212,7 @@ def _first_due_ms(execution: Execution) -> int:
     return min(execution.nominal_ms, execution.due_ms)
 
 
-def attempt_view(attempt: Attempt, form: Form) -> messages.AttemptView:
+def attempt_view(attempt: Attempt, form: Format) -> messages.AttemptView:
     """One lease of an execution."""
     error = attempt.error or _NO_ERROR
     return messages.AttemptView(
@@ -220,17 +220,17 @@ def attempt_view(attempt: Attempt, form: Form) -> messages.AttemptView:
         worker=attempt.worker,
         token=attempt.token,
         outcome=_OUTCOME_NAMES[attempt.outcome],
-        claimed_at=render_instant(attempt.claimed_ms),
+        claimed_at=render_timestamp(attempt.claimed_ms),
         started_at=render_optional(attempt.started_ms),
         finished_at=render_optional(attempt.finished_ms),
         error_type=error.error_type,
         message=error.message,
         backtrace=error.backtrace,
-        progress=show_value(attempt.progress, form),
+        progress=render_value(attempt.progress, form),
     )
 
 
-def execution_view(execution: Execution, form: Form, now_ms: int) -> messages.ExecutionView:
+def execution_view(execution: Execution, form: Format, now_ms: int) -> messages.ExecutionView:
     """An execution with its attempts."""
     job = execution.job
     origin = None if job.recurrence is None else _ORIGIN_NAMES[origin_of(execution)]
@@ -242,20 +242,20 @@ def execution_view(execution: Execution, form: Form, now_ms: int) -> messages.Ex
         state=execution_state(execution),
         reason=execution.reason,
         origin=origin,
-        nominal_at=render_instant(execution.nominal_ms),
-        due_at=render_instant(execution.due_ms),
+        nominal_at=render_timestamp(execution.nominal_ms),
+        due_at=render_timestamp(execution.due_ms),
         due=scheduled and execution.due_ms <= now_ms,
         finished_at=render_optional(execution.finished_ms),
         attempts_used=execution.attempts_used,
         max_attempts=retry_of(execution).max_attempts,
         cancel_requested=execution.cancel_requested,
-        result=show_value(execution.result, form),
+        result=render_value(execution.result, form),
         attempts=[attempt_view(attempt, form) for attempt in execution.attempts],
         expires_at=show_expiry(expires_ms(execution)),
     )
 
 
-def deliveries(leases: list[Lease], form: Form) -> list[messages.Delivery]:
+def deliveries(leases: list[Lease], form: Format) -> list[messages.Delivery]:
     """Granted leases, as their worker receives them; neighbours mostly share time and policy."""
     told: list[messages.Delivery] = []
     nominal_ms, id_ending = -1, ""
@@ -282,7 +282,7 @@ def deliveries(leases: list[Lease], form: Form) -> list[messages.Delivery]:
             lease.lease_ms,
             timeout_of(execution),
             identity,
-            show_value(payload_of(execution), form),
+            render_value(payload_of(execution), form),
         )
         told.append(delivery)
     return told

@@ -6,7 +6,7 @@ from datetime import date
 from typing import Any, cast
 
 from timeball.client import messages
-from timeball.cluster.api.encoding.timestamps import render_instant, render_optional
+from timeball.cluster.api.encoding.timestamps import render_optional, render_timestamp
 from timeball.cluster.schedule.timetable import TimetableError, next_fires
 from timeball.cluster.state.model.jitter import jitter_offset
 from timeball.cluster.state.model.records import Job, JobState, Recurrence
@@ -32,7 +32,7 @@ def show_timetable(timetable: operations.Timetable) -> messages.Timetable:
     }
     match timetable.rules:
         case (operations.Every(interval_ms, anchor_ms),):
-            anchor = render_instant(anchor_ms)
+            anchor = render_timestamp(anchor_ms)
             return messages.Every(interval_ms=interval_ms, anchor=anchor, **recurring)
         case (operations.Cron(expression, time_zone),):
             return messages.Cron(expression=expression, time_zone=time_zone, **recurring)
@@ -45,11 +45,11 @@ def _show_rule(
 ) -> messages.EveryRule | messages.CronRule | messages.AtRule:
     match rule:
         case operations.Every(interval_ms, anchor_ms):
-            return messages.EveryRule(interval_ms=interval_ms, anchor=render_instant(anchor_ms))
+            return messages.EveryRule(interval_ms=interval_ms, anchor=render_timestamp(anchor_ms))
         case operations.Cron(expression, time_zone):
             return messages.CronRule(expression=expression, time_zone=time_zone)
         case operations.At(times_ms):
-            return messages.AtRule(times=[render_instant(time_ms) for time_ms in times_ms])
+            return messages.AtRule(times=[render_timestamp(time_ms) for time_ms in times_ms])
 
 
 def _show_exclusion(
@@ -86,7 +86,7 @@ def show_fires(job: Job, now_ms: int, count: int = NEXT_FIRES) -> list[str]:
     if count:
         return _show_next(recurrence.timetable, after_ms, coming)
     planned_ms = recurrence.planned_ms
-    return [render_instant(planned_ms)] if planned_ms > after_ms else []
+    return [render_timestamp(planned_ms)] if planned_ms > after_ms else []
 
 
 def to_come(job: Job, recurrence: Recurrence, now_ms: int, count: int) -> tuple[int, int]:
@@ -107,6 +107,6 @@ def to_come(job: Job, recurrence: Recurrence, now_ms: int, count: int) -> tuple[
 def _show_next(timetable: operations.Timetable, after_ms: int, count: int) -> list[str]:
     """The next times; none where the zones of this node's release cannot tell."""
     try:
-        return [render_instant(fire_ms) for fire_ms in next_fires(timetable, after_ms, count)]
+        return [render_timestamp(fire_ms) for fire_ms in next_fires(timetable, after_ms, count)]
     except TimetableError:
         return []

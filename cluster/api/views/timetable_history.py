@@ -13,7 +13,7 @@ from typing import Literal
 
 from timeball.client import messages
 from timeball.cluster.api.encoding.ids import encode_execution_id
-from timeball.cluster.api.encoding.timestamps import render_instant
+from timeball.cluster.api.encoding.timestamps import render_timestamp
 from timeball.cluster.api.views.jobs import execution_state
 from timeball.cluster.api.views.schedules import to_come
 from timeball.cluster.schedule.explain import Fire, explain_fires
@@ -60,8 +60,8 @@ def _latest_ms(one: Fate | Execution) -> int:
 
 def _fate_view(fate: Fate) -> messages.FateView:
     return messages.FateView(
-        first_at=render_instant(fate.first_ms),
-        last_at=render_instant(fate.last_ms),
+        first_at=render_timestamp(fate.first_ms),
+        last_at=render_timestamp(fate.last_ms),
         count=fate.count,
         fate=_FATE_NAMES[FateKind(fate.kind)],
         reason=fate.reason,
@@ -71,7 +71,7 @@ def _fate_view(fate: Fate) -> messages.FateView:
 
 
 def _execution_fate(execution: Execution, now_ms: int) -> messages.FateView:
-    nominal_at = render_instant(execution.nominal_ms)
+    nominal_at = render_timestamp(execution.nominal_ms)
     identity = encode_execution_id(str(execution.job.id), execution.nominal_ms)
     state = execution_state(execution)
     fate, reason = _ASKED.get(origin_of(execution)), execution.reason
@@ -104,10 +104,10 @@ def fire_view(fire: Fire) -> messages.FireView:
         text.replace("rules[", "schedules[").replace("exclusions[", "exclude[") for text in fire.why
     ]
     return messages.FireView(
-        nominal_at=render_instant(fire.nominal_ms),
+        nominal_at=render_timestamp(fire.nominal_ms),
         local=fire.local,
         time_zone=fire.time_zone,
-        due_at=render_instant(min(fire.due_ms, messages.MAX_INSTANT_MS)),
+        due_at=render_timestamp(min(fire.due_ms, messages.MAX_INSTANT_MS)),
         excluded=fire.excluded,
         why=why,
     )

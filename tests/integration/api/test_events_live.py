@@ -35,7 +35,7 @@ def places(events: list[Event]) -> list[tuple[int, ...]]:
 
 
 async def test_a_killed_node_leaves_no_gap_and_no_repeat(tmp_path: Path) -> None:
-    cluster = LocalCluster.in_folder(tmp_path)
+    cluster = LocalCluster.in_directory(tmp_path)
     async with cluster, Client(cluster.urls) as client:
         leader = await cluster.leader()
         follower = next(name for name in cluster.names if name != leader)
@@ -80,7 +80,7 @@ async def test_a_killed_node_leaves_no_gap_and_no_repeat(tmp_path: Path) -> None
 
 async def test_what_is_not_kept_is_gone_and_limits_hold(tmp_path: Path) -> None:
     process = {"event_history": 5, "event_streams": 1}
-    cluster = LocalCluster.in_folder(tmp_path, process=process)
+    cluster = LocalCluster.in_directory(tmp_path, process=process)
     async with cluster, Client(cluster.urls) as client:
         await cluster.leader()
         for _ in range(10):

@@ -159,7 +159,7 @@ async def test_etags_differ_with_the_representation_and_each_matches_its_version
 
 
 async def test_an_event_source_resumes_after_a_time_without_a_quorum(tmp_path: Path):
-    async with LocalCluster.in_folder(tmp_path) as cluster, aiohttp.ClientSession() as session:
+    async with LocalCluster.in_directory(tmp_path) as cluster, aiohttp.ClientSession() as session:
         url = cluster.url("a")
 
         async def create():

@@ -38,7 +38,7 @@ async def test_http_02_what_a_client_that_leaves_has_asked_for_is_done_whole_or_
     tmp_path: Path,
 ) -> None:
     """Creates, claims and completions in batches of three, whose clients leave at any moment."""
-    async with LocalCluster.in_folder(tmp_path) as cluster, Client(cluster.urls) as client:
+    async with LocalCluster.in_directory(tmp_path) as cluster, Client(cluster.urls) as client:
         ports = [node.http.port for node in cluster.settings.nodes]
         batch = msgspec.json.encode({"jobs": [NewJob(queue="left")] * 3})
         poll = msgspec.json.encode(
@@ -93,7 +93,7 @@ async def test_http_09_without_a_leader_every_call_ends_in_time_and_after_few_re
     tmp_path: Path,
 ) -> None:
     """500 clients against one node of three, which knows no leader for ten seconds."""
-    async with LocalCluster.in_folder(tmp_path) as cluster:
+    async with LocalCluster.in_directory(tmp_path) as cluster:
         left, *others = cluster.names
         for name in others:
             await cluster.kill(name)

@@ -22,7 +22,7 @@ EACH = 8
 
 async def test_idem_04_creates_whose_leader_is_killed_make_one_job_each(tmp_path: Path) -> None:
     """With a key and without: the library makes a request id for every create."""
-    cluster = LocalCluster.in_folder(tmp_path)
+    cluster = LocalCluster.in_directory(tmp_path)
     answered: dict[tuple[str, int, int], str] = {}
     async with cluster, Client(cluster.urls, timeout_ms=60_000) as client:
 

@@ -74,7 +74,7 @@ async def test_leas_01_all_that_a_zombie_sends_is_refused_and_changes_nothing(
     tmp_path: Path,
 ) -> None:
     """Its lease ran out and another worker holds the execution; tokens rise over a fail-over."""
-    async with LocalCluster.in_folder(tmp_path) as cluster, Client(cluster.urls) as client:
+    async with LocalCluster.in_directory(tmp_path) as cluster, Client(cluster.urls) as client:
         await client.create(queue="zombies")
         first = await claim(client, "zombies", lease_ms=500)
         second = await claim(client, "zombies", lease_ms=LONG_LEASE_MS)
@@ -110,7 +110,7 @@ async def test_leas_03_a_completion_whose_answer_is_lost_can_be_repeated_anywher
 ) -> None:
     """The connection goes after the commit; then another result; then after the trimming."""
     limits = {"keep_finished": 1}
-    cluster = LocalCluster.in_folder(tmp_path, limits=limits)
+    cluster = LocalCluster.in_directory(tmp_path, limits=limits)
     async with cluster, Client(cluster.urls, read_your_writes=True) as client:
         for node in cluster.settings.nodes:  # one of them leads, the others pass it on
             await client.create(queue="repeats")

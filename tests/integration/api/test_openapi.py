@@ -254,7 +254,7 @@ def _mended(part: Any) -> Any:
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
 async def fuzzed(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Fuzzed]:
-    cluster = LocalCluster.in_folder(tmp_path_factory.mktemp("fuzzed"))
+    cluster = LocalCluster.in_directory(tmp_path_factory.mktemp("fuzzed"))
     async with cluster:
         fuzzed = Fuzzed(cluster)
         yield fuzzed

@@ -64,7 +64,7 @@ async def test_retr_03_a_job_that_kills_its_workers_is_dead_after_its_attempts(
     tmp_path: Path,
 ) -> None:
     """Three workers whose supervisors start them again; the other jobs go on meanwhile."""
-    cluster = LocalCluster.in_folder(tmp_path)
+    cluster = LocalCluster.in_directory(tmp_path)
     deaths = 0
 
     async def supervise() -> None:
@@ -112,7 +112,7 @@ async def test_many_dead_letters_are_replayed_and_purged_by_what_they_died_of(
         if failing:
             raise NonRetryable("down") if context.payload % 2 else KeyError("wrong")
 
-    cluster = LocalCluster.in_folder(tmp_path)
+    cluster = LocalCluster.in_directory(tmp_path)
     async with cluster, Client(cluster.urls, read_your_writes=True) as client:
         retry = Retry(max_attempts=1)
         await client.create_many([NewJob(payload=number, retry=retry) for number in range(2_500)])

@@ -34,7 +34,7 @@ TIMEBALL = str(Path(sys.executable).parent / "timeball")
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[LocalCluster]:
     """Nodes for the benches that end none of them; what they leave pending is nobody else's."""
-    async with LocalCluster.in_folder(tmp_path_factory.mktemp("bench")) as cluster:
+    async with LocalCluster.in_directory(tmp_path_factory.mktemp("bench")) as cluster:
         yield cluster
 
 
@@ -152,7 +152,7 @@ async def test_a_burst_comes_in_the_order_of_creation(
 
 
 async def test_what_a_full_cluster_refuses_is_counted_and_nothing_is_lost(tmp_path: Path) -> None:
-    full = LocalCluster.in_folder(tmp_path / "nodes", limits={"max_pending": 50})
+    full = LocalCluster.in_directory(tmp_path / "nodes", limits={"max_pending": 50})
     async with full as cluster:
         options = tiny(cluster, mode="preloaded", workers=1)
         figures, _ = await benches.fire_lag(tmp_path, options, show)

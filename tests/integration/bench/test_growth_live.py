@@ -40,7 +40,7 @@ async def test_totals_never_fall_across_restarts_and_a_new_disk(tmp_path):
                 await asyncio.sleep(0.005)
         return samples[CREATED]
 
-    async with LocalCluster.in_folder(tmp_path) as cluster, aiohttp.ClientSession() as http:
+    async with LocalCluster.in_directory(tmp_path) as cluster, aiohttp.ClientSession() as http:
         async with Client(cluster.urls) as client:
             for _ in range(20):
                 await client.create(queue="q")

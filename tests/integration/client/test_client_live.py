@@ -56,7 +56,7 @@ async def test_jobs_run_fail_die_replay_and_are_cancelled(tmp_path: Path) -> Non
             await asyncio.Event().wait()
         return kind
 
-    cluster = LocalCluster.in_folder(tmp_path)
+    cluster = LocalCluster.in_directory(tmp_path)
     async with cluster, Client(cluster.urls, read_your_writes=True) as client:
         async with Worker(client, "default", handler, lease_ms=1_500):
             plain = await client.create(payload="plain")
@@ -84,7 +84,7 @@ async def test_jobs_run_fail_die_replay_and_are_cancelled(tmp_path: Path) -> Non
 
 async def test_creates_under_way_when_the_leader_dies_make_one_job_each(tmp_path: Path) -> None:
     """IDEM-04: no idempotency key, only the request ids that the library makes."""
-    cluster = LocalCluster.in_folder(tmp_path)
+    cluster = LocalCluster.in_directory(tmp_path)
     async with cluster, Client(cluster.urls) as client:
         leader = await cluster.leader()
         job_ids: set[str] = set()
@@ -121,7 +121,7 @@ async def test_a_worker_outlives_its_leader_and_nothing_is_lost(tmp_path: Path) 
         if wanted and wanted <= done:
             all_done.set()
 
-    cluster = LocalCluster.in_folder(tmp_path)
+    cluster = LocalCluster.in_directory(tmp_path)
     async with cluster, Client(cluster.urls) as client:
         leader = await cluster.leader()
         async with Worker(client, "default", handler, lease_ms=2_000, concurrency=50) as worker:
@@ -151,7 +151,7 @@ async def test_the_life_of_a_timetable(tmp_path: Path) -> None:
 
     # At new year, so that nothing comes due by itself while this runs.
     yearly = Cron("0 0 1 1 *", "Europe/Berlin", start="2020-06-01T00:00:00Z", overlap="buffer_one")
-    cluster = LocalCluster.in_folder(tmp_path)
+    cluster = LocalCluster.in_directory(tmp_path)
     async with cluster, Client(cluster.urls, read_your_writes=True) as client:
         put = await client.put_job("yearly", schedule=yearly, payload="old")
         assert (put.status, put.version) == ("created", 1)

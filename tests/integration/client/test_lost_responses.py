@@ -40,7 +40,7 @@ async def test_a_conditional_put_whose_response_is_lost_reports_its_change(share
 
 async def test_a_replay_by_filter_moves_one_page_across_a_change_of_leader(tmp_path):
     loop = asyncio.get_running_loop()
-    async with LocalCluster.in_folder(tmp_path) as cluster, Client(cluster.urls) as direct:
+    async with LocalCluster.in_directory(tmp_path) as cluster, Client(cluster.urls) as direct:
         await make_dead_letters(direct, "q", 30)
         leader = (await direct.cluster(consistency="strong")).leader
 

@@ -75,7 +75,7 @@ async def test_the_guide_runs(tmp_path: Path) -> None:
     blocks = re.findall(r"^```(\w+)\n(.*?)^```$", GUIDE.read_text("utf-8"), re.M | re.S)
     assert {kind for kind, _ in blocks} == {"python", "sh", "text"}
     tools = tools_in(tmp_path / "tools")
-    cluster = LocalCluster.in_folder(tmp_path)
+    cluster = LocalCluster.in_directory(tmp_path)
     async with (
         asyncio.timeout(LIMIT_S),
         cluster,

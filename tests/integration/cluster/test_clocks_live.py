@@ -61,7 +61,7 @@ async def claimed(client: Client, queue: str, wait_ms: int) -> list[str]:
 
 
 async def test_a_leaders_clock_ten_years_ahead_moves_nothing(tmp_path: Path, set_clock) -> None:
-    cluster = LocalCluster.in_folder(tmp_path / "cluster")
+    cluster = LocalCluster.in_directory(tmp_path / "cluster")
     async with cluster, Client(cluster.urls) as client:
         await client.create(queue="next-week", schedule=After(WEEK_MS))
         await client.create(queue="recurring", schedule=Every(500))
@@ -90,7 +90,7 @@ async def test_a_leaders_clock_ten_years_ahead_moves_nothing(tmp_path: Path, set
 async def test_log_time_left_ahead_is_reported_and_one_command_repairs_it(
     tmp_path: Path, set_clock
 ) -> None:
-    cluster = LocalCluster.in_folder(tmp_path / "cluster", names=("a",))
+    cluster = LocalCluster.in_directory(tmp_path / "cluster", names=("a",))
     url = cluster.url("a")
     async with cluster, Client(url) as client:
         next_week = await client.create(queue="next-week", schedule=After(WEEK_MS))

@@ -26,7 +26,7 @@ LIMIT_S = 30.0
 @pytest_asyncio.fixture(loop_scope="session")
 async def cluster(tmp_path: Path) -> AsyncIterator[LocalCluster]:
     """Three nodes of the test's own."""
-    async with LocalCluster.in_folder(tmp_path) as cluster:
+    async with LocalCluster.in_directory(tmp_path) as cluster:
         yield cluster
 
 
@@ -298,7 +298,7 @@ async def test_a_node_that_was_away_catches_up_before_it_is_ready(cluster: Local
 
 async def test_limits_and_closed_queues_are_answered_by_name(tmp_path: Path) -> None:
     limits = {"max_pending": 3}
-    one = LocalCluster.in_folder(tmp_path, names=("solo",), queues=["only"], limits=limits)
+    one = LocalCluster.in_directory(tmp_path, names=("solo",), queues=["only"], limits=limits)
     async with one, aiohttp.ClientSession() as session:
         url = one.urls[0]
         later = {"type": "after", "delay_ms": 3_600_000}

@@ -26,7 +26,7 @@ LIMIT_S = 30.0
 @pytest_asyncio.fixture(loop_scope="session")
 async def cluster(tmp_path: Path) -> AsyncIterator[LocalCluster]:
     """Three nodes of the test's own."""
-    async with LocalCluster.in_folder(tmp_path) as cluster:
+    async with LocalCluster.in_directory(tmp_path) as cluster:
         yield cluster
 
 

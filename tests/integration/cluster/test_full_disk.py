@@ -100,7 +100,7 @@ async def test_raft07_full_disks_are_told_as_507_and_come_back_by_themselves(
     options = {"names": NAMES, "process": {"min_free_mib": MARK // 1024 // 1024}}
     timeout = aiohttp.ClientTimeout(total=10)
     async with (
-        LocalCluster.in_folder(small_disks, **options) as cluster,
+        LocalCluster.in_directory(small_disks, **options) as cluster,
         aiohttp.ClientSession(timeout=timeout) as session,
     ):
         await cluster.wait_ready()
@@ -162,7 +162,7 @@ async def test_raft07_a_disk_that_fills_up_in_mid_write_loses_nothing_acknowledg
     payload = "x" * 20_000
     timeout = aiohttp.ClientTimeout(total=10)
     async with (
-        LocalCluster.in_folder(small_disks, **options) as cluster,
+        LocalCluster.in_directory(small_disks, **options) as cluster,
         aiohttp.ClientSession(timeout=timeout) as session,
     ):
         await cluster.wait_ready()

@@ -38,7 +38,7 @@ Body = dict[str, Any]
 @pytest_asyncio.fixture(loop_scope="session")
 async def cluster(tmp_path: Path) -> AsyncIterator[LocalCluster]:
     """Three nodes of the test's own."""
-    async with LocalCluster.in_folder(tmp_path) as cluster:
+    async with LocalCluster.in_directory(tmp_path) as cluster:
         yield cluster
 
 
@@ -272,7 +272,7 @@ async def test_oper_07_overload_is_refused_early_and_what_ends_work_goes_on(
 ) -> None:
     """Five times what the node can do, for some seconds, by clients that repeat after 2 s."""
     slow = {"commit_spacing_ms": SPACING_MS, "commit_entry_items": ENTRY_ITEMS}
-    one = LocalCluster.in_folder(tmp_path, names=("solo",), process=slow)
+    one = LocalCluster.in_directory(tmp_path, names=("solo",), process=slow)
     async with one, aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as session:
         (url,) = one.urls
         asking = Asking(one.urls, session)
@@ -379,7 +379,7 @@ async def test_oper_03_a_node_that_is_too_old_for_its_data_ends_with_code_4_and_
     tmp_path: Path,
 ) -> None:
     """A newer release has raised the level on this disk; then the old one is started again."""
-    one = LocalCluster.in_folder(tmp_path, names=("solo",))
+    one = LocalCluster.in_directory(tmp_path, names=("solo",))
     async with one:
         assert await one.stop_node("solo") == 0
     raise_level_on(one)

@@ -93,15 +93,15 @@ RULES = (
     Mutant(
         "timers-stay-out-of-step",
         "Timers follow a step of the wall clock.",
-        f"{TIMERS}._ring",
-        "self._keep_in_step()",
+        f"{TIMERS}._fire",
+        "self._realign()",
         "pass",
         ["test_a_step_of_the_wall_clock_is_followed_and_sets_nothing_back"],
     ),
     Mutant(
         "hold-up-counts-as-a-step",
         "Clocks are compared only when they were read at one moment.",
-        f"{TIMERS}._keep_in_step",
+        f"{TIMERS}._realign",
         "2 * (after_ns - before_ns) < _MARGIN_NS",
         "True",
         ["test_to_be_held_up_between_two_clocks_is_not_taken_for_a_step"],

@@ -11,7 +11,7 @@ RULES = (
     Mutant(
         "gap-in-the-history-is-not-noticed",
         "What a snapshot covers, or came before a start, is known not to be kept.",
-        f"{HISTORY}::History._follow_the_state",
+        f"{HISTORY}::EventLog._follow_the_state",
         "if applied != self._index:",
         "if False:",
         ["test_a_snapshot_that_takes_the_state_on_leaves_a_gap_that_is_told"],
@@ -19,7 +19,7 @@ RULES = (
     Mutant(
         "entry-after-a-gap-is-joined-to-the-history",
         "Each entry tells which came before it, so that a gap is no time of rest.",
-        f"{HISTORY}::History.on_applied",
+        f"{HISTORY}::EventLog.on_applied",
         "if applied.previous != self._index:",
         "if False:",
         ["test_a_gap_is_noticed_though_nobody_asked_before_the_next_entry"],

@@ -68,7 +68,7 @@ RULES = (
         "absent-members-do-not-count",
         "The level rises only when every member has told that it supports a higher one.",
         f"{LEVELS}::common_level",
-        " if len(told) == len(levels) else None",
+        " if len(reported) == len(levels) else None",
         "",
         ["test_oper_03_a_member_that_is_away_holds_the_level"],
     ),

@@ -15,10 +15,10 @@ from support.sim.loop import Process
 from support.sim.net import Network
 from timeball.client.errors import OutcomeUnknown, Unavailable
 from timeball.cluster.api.forwarding.forwarder import (
-    _PASSED_ON,
-    _TAKEN_BACK,
-    ANSWER_TIMEOUT_S,
+    _REQUEST_HEADERS,
+    _RESPONSE_HEADERS,
     CONNECT_TIMEOUT_S,
+    RESPONSE_TIMEOUT_S,
 )
 from timeball.cluster.api.problems import RETRY_MS
 from timeball.cluster.http.connection import Connection
@@ -288,11 +288,13 @@ class Passing:
 
     async def __call__(self, url: str, request: Request, *, write: bool) -> Response:
         node = node_at(url)
-        headers = {name: request.headers[name] for name in _PASSED_ON if name in request.headers}
+        headers = {
+            name: request.headers[name] for name in _REQUEST_HEADERS if name in request.headers
+        }
         headers[HOPS] = "1"
         target = request.path + (f"?{request.query}" if request.query else "")
         raw = render_request(request.method, target, request.body, headers)
-        timeout_s = ANSWER_TIMEOUT_S
+        timeout_s = RESPONSE_TIMEOUT_S
         if not self._web.network.passes(self._place, node):
             timeout_s = CONNECT_TIMEOUT_S  # the connection does not even come about
         try:
@@ -309,7 +311,7 @@ class Passing:
             status=answer.status,
             body=answer.body,
             content_type=answer.headers.get("Content-Type", ""),
-            headers={n: answer.headers[n] for n in _TAKEN_BACK if n in answer.headers},
+            headers={n: answer.headers[n] for n in _RESPONSE_HEADERS if n in answer.headers},
         )
 
 

@@ -61,7 +61,7 @@ def test_a_violation_is_shown_with_its_evidence_and_where_to_look() -> None:
 
 
 def test_each_node_knows_its_own_addresses_and_its_peers_by_proxies(tmp_path: Path) -> None:
-    cluster = ProxiedCluster.in_folder(tmp_path)
+    cluster = ProxiedCluster.in_directory(tmp_path)
     ports: Counter[int] = Counter()
     for me, other in itertools.product(cluster.settings.nodes, repeat=2):
         settings = load_settings(cluster.config_of(me.name))

@@ -29,7 +29,7 @@ from timeball.cluster.state.schema.operations import (
 )
 from timeball.cluster.state.snapshot.format import Header
 from timeball.cluster.state.snapshot.loader import LevelTooHigh
-from timeball.cluster.upgrade import common_level, objection_at
+from timeball.cluster.upgrade import common_level, level_check
 
 NOW_MS = 1_764_480_000_000
 
@@ -152,7 +152,7 @@ def test_a_dump_from_before_there_were_levels_is_of_the_first():
 @pytest.mark.usefixtures("next_release")
 def test_oper_03_a_leader_names_what_it_does_not_propose():
     machine = StateMachine(2)
-    objection = objection_at(machine)
+    objection = level_check(machine)
     assert objection(CreateJobs("", [])) is None
     error = objection(Tally(1))
     assert isinstance(error, LevelTooLow)

@@ -126,7 +126,7 @@ async def test_a_claim_that_is_waited_for_again_is_withdrawn_no_more(leader: Lea
 async def test_what_was_tried_for_long_enough_is_left_to_its_lease(
     leader: Leader, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(withdrawals, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(withdrawals, "RETRY_FOR_S", 0.0)
     owed = Withdrawals(leader.send)
     leader.answers = [Unavailable("no leader is known")]
     with caplog.at_level(logging.WARNING):
@@ -143,7 +143,7 @@ async def test_what_was_tried_for_long_enough_is_left_to_its_lease(
 async def test_what_is_owed_is_bounded(
     leader: Leader, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(withdrawals, "MAX_OWED", 2)
+    monkeypatch.setattr(withdrawals, "MAX_PENDING", 2)
     owed = Withdrawals(leader.send)
     with caplog.at_level(logging.WARNING):
         for name in ("a", "b", "c"):

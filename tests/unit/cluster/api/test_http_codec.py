@@ -20,10 +20,10 @@ from timeball.client.errors import (
 )
 from timeball.cluster.api.encoding import codec
 from timeball.cluster.api.encoding import payloads as values
-from timeball.cluster.http.messages import Form
+from timeball.cluster.http.messages import Format
 
 DECODER = codec.BodyDecoder(messages.NewJobs)
-FORMS: tuple[Form, ...] = ("json", "msgpack")
+FORMS: tuple[Format, ...] = ("json", "msgpack")
 pack = msgspec.msgpack.encode
 
 
@@ -31,7 +31,7 @@ def jobs(job: str) -> bytes:
     return f'{{"jobs": [{{}}, {job}]}}'.encode()
 
 
-def refusal(body: bytes, form: Form) -> InvalidRequest:
+def refusal(body: bytes, form: Format) -> InvalidRequest:
     def read() -> None:
         decoded = DECODER.decode(body, form)
         for place, job in enumerate(decoded.jobs):
@@ -127,7 +127,7 @@ def test_messagepack_refused(body: bytes, field: str) -> None:
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_a_batch_over_its_limit_is_too_large(form: Form) -> None:
+def test_a_batch_over_its_limit_is_too_large(form: Format) -> None:
     body = codec.encode({"jobs": [{}] * (messages.MAX_BATCH + 1)}, form)
     with pytest.raises(TooLarge) as caught:
         DECODER.decode(body, form)
@@ -147,7 +147,7 @@ def test_nesting_up_to_the_limit_is_fine() -> None:
     value: Any = 1
     for _ in range(values.MAX_DEPTH):
         value = [value]
-    assert values.show_value(values.pack_value(value, "payload"), "json") == value
+    assert values.render_value(values.pack_value(value, "payload"), "json") == value
     with pytest.raises(InvalidRequest):
         values.pack_value([value], "payload")
 
@@ -169,8 +169,8 @@ def test_a_payload_means_the_same_in_both_forms(value: Any) -> None:
     as_pack = DECODER.decode(codec.encode({"jobs": [{"payload": value}]}, "msgpack"), "msgpack")
     packed = values.pack_value(as_json.jobs[0].payload, "payload")
     assert packed == values.pack_value(as_pack.jobs[0].payload, "payload")
-    assert values.show_value(packed, "json") == value
-    shown = codec.encode({"payload": values.show_value(packed, "msgpack")}, "msgpack")
+    assert values.render_value(packed, "json") == value
+    shown = codec.encode({"payload": values.render_value(packed, "msgpack")}, "msgpack")
     assert msgspec.msgpack.decode(shown) == {"payload": value}
 
 
@@ -219,8 +219,8 @@ def test_arbitrary_bytes_are_refused_or_decoded(body: bytes) -> None:
         ("APPLICATION/MSGPACK", "json", "msgpack"),
     ],
 )
-def test_the_answer_takes_the_accepted_form(accept: str, default: Form, form: Form) -> None:
-    assert codec.answer_form(accept, default) == form
+def test_the_answer_takes_the_accepted_form(accept: str, default: Format, form: Format) -> None:
+    assert codec.response_format(accept, default) == form
 
 
 @pytest.mark.parametrize(
@@ -228,12 +228,12 @@ def test_the_answer_takes_the_accepted_form(accept: str, default: Form, form: Fo
 )
 def test_an_answer_that_nobody_accepts(accept: str) -> None:
     with pytest.raises(NotAcceptable):
-        codec.answer_form(accept, "json")
+        codec.response_format(accept, "json")
 
 
 def test_content_types() -> None:
-    assert codec.body_form("application/json; charset=utf-8") == "json"
-    assert codec.body_form("application/x-msgpack") == "msgpack"
+    assert codec.body_format("application/json; charset=utf-8") == "json"
+    assert codec.body_format("application/x-msgpack") == "msgpack"
     for unknown in ("", "text/plain", "application/x-www-form-urlencoded"):
         with pytest.raises(UnsupportedMediaType):
-            codec.body_form(unknown)
+            codec.body_format(unknown)

@@ -17,7 +17,7 @@ from timeball.cluster.raft.errors import Overloaded
 async def test_creates_are_refused_unread_and_told_when_to_come_again(
     handler: str, services_with: Any
 ) -> None:
-    request = Request(method="POST", path="/", body=b"no JSON", body_form="json")
+    request = Request(method="POST", path="/", body=b"no JSON", body_format="json")
     with pytest.raises(Overloaded) as refused:
         await getattr(Jobs(services_with(congested=lambda: True)), handler)(request)
     answer = problem_response(as_timeball_error(refused.value), "json")

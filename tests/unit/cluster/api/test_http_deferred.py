@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from timeball.client.errors import InvalidRequest
-from timeball.cluster.api.app import GATHERED_BYTES, Application
+from timeball.cluster.api.app import RENDER_BATCH_BYTES, Application
 from timeball.cluster.api.router import Route
 from timeball.cluster.http.connection import Connection
-from timeball.cluster.http.messages import Answered, Deferred, Request, Response
+from timeball.cluster.http.messages import Deferred, HandlerResult, Request, Response
 from timeball.cluster.http.server import HttpServer
 from timeball.cluster.raft.errors import NotLeader, Overloaded
 from timeball.cluster.runtime.promise import Promise
@@ -27,10 +27,10 @@ class Echo(Deferred):
         super().__init__(Promise())
         self.story = story
 
-    def answer(self) -> Answered:
+    def answer(self) -> HandlerResult:
         message = self.promise.result()
         self.story.append("rendered")
-        return Answered(message, undelivered=lambda: self.story.append("undelivered"))
+        return HandlerResult(message, undelivered=lambda: self.story.append("undelivered"))
 
 
 class Wire(asyncio.Transport):
@@ -92,7 +92,7 @@ class Desk:
 
 async def test_small_answers_are_rendered_together_and_large_ones_go_at_once() -> None:
     desk = Desk()
-    for message in ("x" * GATHERED_BYTES, "a", "b"):
+    for message in ("x" * RENDER_BATCH_BYTES, "a", "b"):
         desk.ask()
         desk.promises[-1].set_result(message)
     assert desk.story == [], "not within the work of who settles"

@@ -17,9 +17,9 @@ from timeball.cluster.api.forwarding import forwarder as forward
 from timeball.cluster.api.forwarding.forwarder import Forwarder
 from timeball.cluster.api.router import Route
 from timeball.cluster.dev.local_cluster import LOOPBACK, free_ports
-from timeball.cluster.http.messages import Answered, Request
+from timeball.cluster.http.messages import HandlerResult, Request
 from timeball.cluster.raft.errors import NotLeader
-from timeball.cluster.runtime.eager_task import Eager
+from timeball.cluster.runtime.eager_task import EagerTask
 
 LIMIT_S = 20.0
 ME = "http://me"
@@ -82,7 +82,7 @@ async def forwarder(leader: Leader) -> AsyncIterator[Forwarder]:
 
 
 def request(path: str = "/v1/jobs", **headers: str) -> Request:
-    return Request(method="POST", path=path, headers=headers, body=b"{}", body_form="json")
+    return Request(method="POST", path=path, headers=headers, body=b"{}", body_format="json")
 
 
 def answered(status: str, body: bytes, *headers: str) -> bytes:
@@ -147,7 +147,7 @@ async def test_it_needs_no_task_around_it(leader: Leader, forwarder: Forwarder, 
     statuses: list[int] = []
     ended = asyncio.Event()
     leader.answer = answered("200 OK", b"{}")
-    Eager(handle(), ended.set).start()
+    EagerTask(handle(), ended.set).start()
     await asyncio.wait_for(ended.wait(), LIMIT_S)
     assert statuses == [200]
 
@@ -194,7 +194,7 @@ async def test_leas_03_what_has_come_whole_is_passed_on_though_its_client_leaves
 
     leader.answer = answered("200 OK", b"{}")
     ended = asyncio.Event()
-    handling = Eager(handle(), ended.set)
+    handling = EagerTask(handle(), ended.set)
     handling.start()
     handling.cancel()
     await asyncio.wait_for(ended.wait(), LIMIT_S)
@@ -204,7 +204,7 @@ async def test_leas_03_what_has_come_whole_is_passed_on_though_its_client_leaves
 
 def claim() -> Request:
     body = msgspec.json.encode(messages.Claim(worker="w", request_id="a b/c"))
-    return Request(method="POST", path="/v1/claims", body=body, body_form="json")
+    return Request(method="POST", path="/v1/claims", body=body, body_format="json")
 
 
 async def heads(leader: Leader, count: int) -> None:
@@ -324,7 +324,7 @@ async def test_what_waits_for_a_node_that_leads_no_more_is_given_up(
 async def test_what_waits_for_the_leader_waits_on_while_it_leads(
     leader: Leader, forwarder: Forwarder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(forward, "LOOK_S", 0.0)
+    monkeypatch.setattr(forward, "LEADER_CHECK_S", 0.0)
     leader.answer = b""
     claiming = asyncio.ensure_future(forwarder.forward(claim(), write=True))
     await heads(leader, 1)
@@ -334,21 +334,21 @@ async def test_what_waits_for_the_leader_waits_on_while_it_leads(
     leader.url = None
     with pytest.raises(OutcomeUnknown):
         await asyncio.wait_for(claiming, LIMIT_S)
-    assert not forwarder._under_way
+    assert not forwarder._in_flight
 
 
 async def test_the_limit_of_a_request_is_the_leadership_of_who_was_asked(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def request() -> None:
-        async with forwarder._while_it_leads("http://one"):
+        async with forwarder._while_leader("http://one"):
             for leader in ("http://one", "http://another"):
                 leaders.append(leader)
                 for _ in range(50):
                     await asyncio.sleep(0)
                 outlived.append(leader)
 
-    monkeypatch.setattr(forward, "LOOK_S", 0.0)
+    monkeypatch.setattr(forward, "LEADER_CHECK_S", 0.0)
     leaders, outlived = ["http://one"], list[str]()
     forwarder = Forwarder(lambda: leaders[-1], ME)
     with pytest.raises(TimeoutError):
@@ -367,17 +367,17 @@ async def test_one_that_is_slow_to_give_up_stops_no_other_from_it(
             await asyncio.sleep(0)
 
     async def slow() -> None:
-        async with forwarder._while_it_leads("http://one"):
+        async with forwarder._while_leader("http://one"):
             try:
                 await asyncio.Event().wait()
             finally:
                 await looks()
 
     async def quick() -> None:
-        async with forwarder._while_it_leads("http://another"):
+        async with forwarder._while_leader("http://another"):
             await asyncio.Event().wait()
 
-    monkeypatch.setattr(forward, "LOOK_S", 0.0)
+    monkeypatch.setattr(forward, "LEADER_CHECK_S", 0.0)
     leaders = ["http://one"]
     forwarder = Forwarder(lambda: leaders[-1], ME)
     first = asyncio.ensure_future(slow())
@@ -410,7 +410,7 @@ async def test_a_stopping_node_names_no_leader_and_withdraws_where_it_claimed(
 async def test_what_is_under_way_when_a_node_stops_is_answered(
     leader: Leader, forwarder: Forwarder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(forward, "LOOK_S", 0.0)
+    monkeypatch.setattr(forward, "LEADER_CHECK_S", 0.0)
     leader.answer = b""
     creating = asyncio.ensure_future(forwarder.forward(request(), write=True))
     await heads(leader, 1)
@@ -438,7 +438,7 @@ async def test_http_09_a_forwarded_request_is_never_forwarded_again(
 ) -> None:
     leader.answer = answered("200 OK", b"{}", "Content-Type: application/json")
 
-    async def not_leading(_request: Request) -> Answered:
+    async def not_leading(_request: Request) -> HandlerResult:
         raise NotLeader("b")
 
     route = Route(method="POST", pattern="/v1/jobs", handler=not_leading, leader=True)
@@ -468,7 +468,7 @@ async def test_http_09_a_forwarded_request_is_never_forwarded_again(
 async def test_raft07_a_write_that_nobody_can_take_names_the_full_disk(
     write: bool, room: bool, status: int
 ) -> None:
-    async def unreached(_request: Request) -> Answered:
+    async def unreached(_request: Request) -> HandlerResult:
         raise AssertionError("this node does not lead")
 
     route = Route(method="POST", pattern="/v1/jobs", handler=unreached, leader=True, write=write)

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from timeball.cluster.api.proposals import Proposals
-from timeball.cluster.dev.single_node_consensus import InstantConsensus
+from timeball.cluster.dev.single_node_consensus import SingleNodeConsensus
 from timeball.cluster.raft.config import CommitSettings
 from timeball.cluster.raft.errors import NotLeader, Overloaded
 from timeball.cluster.raft.group_commit import GroupCommit
@@ -22,7 +22,7 @@ class Log:
 
     def __init__(self) -> None:
         self.state = StateMachine()
-        self.consensus = InstantConsensus("a", self.state)
+        self.consensus = SingleNodeConsensus("a", self.state)
         self.took_ms: list[float] = []
         clock = asyncio.get_running_loop().time
         commit = GroupCommit(

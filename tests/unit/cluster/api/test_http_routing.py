@@ -21,14 +21,14 @@ from timeball.cluster.api import query as paging
 from timeball.cluster.api.endpoints.executions import that_fit
 from timeball.cluster.api.problems import as_timeball_error, problem_response
 from timeball.cluster.api.router import Route, Router
-from timeball.cluster.http.messages import Answered, Request
+from timeball.cluster.http.messages import HandlerResult, Request
 from timeball.cluster.raft import errors as consensus
 from timeball.cluster.state.model.records import Attempt, Execution, Job
 from timeball.cluster.state.schema.operations import RetryPolicy
 from timeball.cluster.state.schema.values import AttemptError
 
 
-async def nothing(_request: Request) -> Answered:
+async def nothing(_request: Request) -> HandlerResult:
     raise AssertionError("the router calls no handler")
 
 

@@ -10,7 +10,11 @@ from hypothesis import strategies as st
 
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import MAX_INSTANT_MS
-from timeball.cluster.api.encoding.timestamps import parse_instant, render_instant, render_optional
+from timeball.cluster.api.encoding.timestamps import (
+    parse_timestamp,
+    render_optional,
+    render_timestamp,
+)
 
 
 @pytest.mark.parametrize(
@@ -43,15 +47,15 @@ from timeball.cluster.api.encoding.timestamps import parse_instant, render_insta
     ],
 )
 def test_instants_are_read(value: str | int, instant_ms: int) -> None:
-    assert parse_instant(value, "time") == instant_ms
+    assert parse_timestamp(value, "time") == instant_ms
 
 
 def test_fractions_of_a_millisecond_round_up_so_that_nothing_is_early() -> None:
-    assert parse_instant("2026-01-01T00:00:00.000001Z", "time") == 1_767_225_600_001
-    assert parse_instant("2026-01-01T00:00:00.000999Z", "time") == 1_767_225_600_001
-    assert parse_instant("2026-01-01T00:00:00.0000000001Z", "time") == 1_767_225_600_001
-    assert parse_instant("2026-01-01T00:00:00.001000000Z", "time") == 1_767_225_600_001
-    assert parse_instant("2026-01-01T00:00:59.9999+01:00", "time") == 1_767_222_060_000
+    assert parse_timestamp("2026-01-01T00:00:00.000001Z", "time") == 1_767_225_600_001
+    assert parse_timestamp("2026-01-01T00:00:00.000999Z", "time") == 1_767_225_600_001
+    assert parse_timestamp("2026-01-01T00:00:00.0000000001Z", "time") == 1_767_225_600_001
+    assert parse_timestamp("2026-01-01T00:00:00.001000000Z", "time") == 1_767_225_600_001
+    assert parse_timestamp("2026-01-01T00:00:59.9999+01:00", "time") == 1_767_222_060_000
 
 
 @pytest.mark.parametrize(
@@ -111,15 +115,15 @@ def test_fractions_of_a_millisecond_round_up_so_that_nothing_is_early() -> None:
 )
 def test_timr_01_what_is_no_instant_names_its_field(value: str | int) -> None:
     with pytest.raises(InvalidRequest) as caught:
-        parse_instant(value, "schedule.time")
+        parse_timestamp(value, "schedule.time")
     assert caught.value.errors[0].field == "schedule.time"
 
 
 @given(st.integers(0, MAX_INSTANT_MS))
 def test_what_is_written_is_read_back(instant_ms: int) -> None:
-    text = render_instant(instant_ms)
+    text = render_timestamp(instant_ms)
     assert len(text) == len("2026-01-01T00:00:00.000Z")
-    assert parse_instant(text, "time") == instant_ms
+    assert parse_timestamp(text, "time") == instant_ms
 
 
 @given(
@@ -129,7 +133,7 @@ def test_what_is_written_is_read_back(instant_ms: int) -> None:
 def test_any_offset_names_the_same_instant(moment: datetime, offset_minutes: int) -> None:
     moment = moment.replace(microsecond=0, tzinfo=UTC)
     there = moment.astimezone(timezone(timedelta(minutes=offset_minutes)))
-    assert parse_instant(there.isoformat(), "time") == parse_instant(moment.isoformat(), "time")
+    assert parse_timestamp(there.isoformat(), "time") == parse_timestamp(moment.isoformat(), "time")
 
 
 def test_an_instant_that_has_not_come() -> None:

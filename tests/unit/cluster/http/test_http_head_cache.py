@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from timeball.cluster.http import head_cache as heads_module
 from timeball.cluster.http import parser as wire
-from timeball.cluster.http.head_cache import MAX_KNOWN, MAX_KNOWN_BYTES, KnownHeads
+from timeball.cluster.http.head_cache import MAX_CACHED_BYTES, MAX_CACHED_HEADS, HeadCache
 from timeball.cluster.http.messages import Request
 from timeball.cluster.http.parser import RequestParser
 
@@ -59,11 +59,11 @@ REQUESTS += [
 ]  # fmt: skip
 
 
-def told(heads: KnownHeads, data: bytes, before: bytes = b"") -> list[tuple[object, ...]]:
+def told(heads: HeadCache, data: bytes, before: bytes = b"") -> list[tuple[object, ...]]:
     """All that a connection makes of these bytes, which has had the request `before`, if any."""
     parser = RequestParser(heads)
     parser.feed(before)
-    parser.arrivals.clear()
+    parser.parsed.clear()
     parser.feed(data)
     found: list[tuple[object, ...]] = [
         (
@@ -75,38 +75,38 @@ def told(heads: KnownHeads, data: bytes, before: bytes = b"") -> list[tuple[obje
             arrival.keep_alive,
             repr(arrival.refusal),
         )
-        for arrival in parser.arrivals
+        for arrival in parser.parsed
     ]
     return [*found, (parser.closed, parser.in_head, parser.in_body, parser.awaits_continue)]
 
 
 @given(st.lists(st.sampled_from(REQUESTS), max_size=30))
 def test_what_is_known_means_what_a_parser_makes_of_it(sent: list[bytes]) -> None:
-    heads = KnownHeads()
+    heads = HeadCache()
     for data in sent:
-        assert told(heads, data) == told(KnownHeads(), data)
+        assert told(heads, data) == told(HeadCache(), data)
 
 
 def test_each_sort_of_request_after_each_other() -> None:
-    heads = KnownHeads()
+    heads = HeadCache()
     for data in REQUESTS + REQUESTS[::-1]:
-        assert told(heads, data) == told(KnownHeads(), data)
+        assert told(heads, data) == told(HeadCache(), data)
 
 
 def test_each_sort_of_request_behind_each_other_on_one_connection() -> None:
     known = [data for data in REQUESTS if read(learned(data), data) is not None]
     assert len(known) > 10
     for before, data in product(known, REQUESTS):
-        assert told(learned(before), data, before) == told(KnownHeads(), data)
+        assert told(learned(before), data, before) == told(HeadCache(), data)
 
 
-def read(heads: KnownHeads, data: bytes) -> Request | None:
+def read(heads: HeadCache, data: bytes) -> Request | None:
     head = heads.find(data)
     return None if head is None else head.read(data)
 
 
-def learned(*sent: bytes) -> KnownHeads:
-    heads = KnownHeads()
+def learned(*sent: bytes) -> HeadCache:
+    heads = HeadCache()
     for data in sent:
         RequestParser(heads).feed(data)
     return heads
@@ -144,7 +144,7 @@ def test_nothing_else_is(other: bytes) -> None:
         CREATE % (b"Connection: close\r\n", b"abc"),
         CREATE % (b"X: 1\r\nX: 2\r\n", b"abc"),
         CREATE % (b"Idempotency-Key: 4\r\nTimeball-Request-Id: 5\r\n", b"abc"),
-        CREATE % (b"X: " + b"x" * MAX_KNOWN_BYTES + b"\r\n", b"abc"),
+        CREATE % (b"X: " + b"x" * MAX_CACHED_BYTES + b"\r\n", b"abc"),
         b"GET / HTTP/1.1\r\n\r\nGET / HTTP/1.1\r\n\r\n",
     ],
 )
@@ -158,26 +158,28 @@ def test_a_known_head_is_not_parsed() -> None:
     with patch.object(wire, "HttpRequestParser", return_value=None):
         parser = RequestParser(heads)
     parser.feed(data)
-    assert parser.arrivals[0].keep_alive
+    assert parser.parsed[0].keep_alive
 
 
 def test_so_many_heads_are_kept_and_no_more() -> None:
-    heads = learned(*(CREATE % (b"X: %d\r\n" % number, b"abc") for number in range(MAX_KNOWN)))
+    heads = learned(
+        *(CREATE % (b"X: %d\r\n" % number, b"abc") for number in range(MAX_CACHED_HEADS))
+    )
     first = CREATE % (b"X: 0\r\n", b"abc")
     assert read(heads, first) is not None
     RequestParser(heads).feed(CREATE % (b"Y: 1\r\n", b"abc"))
     assert read(heads, first) is None
     assert len(heads._heads) == 1
-    assert heads_module.MAX_KNOWN * MAX_KNOWN_BYTES <= 2**20
+    assert heads_module.MAX_CACHED_HEADS * MAX_CACHED_BYTES <= 2**20
 
 
 def test_an_empty_line_is_no_request_that_came_before_it() -> None:
-    heads = KnownHeads()
+    heads = HeadCache()
     parser = RequestParser(heads)
     parser.feed(b"GET / HTTP/1.1\r\n\r\n")
     parser.feed(b"\r\n\r\n")
     assert read(heads, b"\r\n\r\n") is None
-    assert len(parser.arrivals) == 1
+    assert len(parser.parsed) == 1
 
 
 def test_within_a_body_there_are_no_heads() -> None:
@@ -185,7 +187,7 @@ def test_within_a_body_there_are_no_heads() -> None:
     parser = RequestParser(learned(data))
     parser.feed(b"POST / HTTP/1.1\r\nContent-Length: %d\r\n\r\n" % len(data))
     parser.feed(data)
-    assert [arrival.request.body for arrival in parser.arrivals] == [data]
+    assert [arrival.request.body for arrival in parser.parsed] == [data]
 
 
 @pytest.mark.parametrize("length", [200, 201])

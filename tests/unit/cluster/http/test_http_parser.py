@@ -11,13 +11,13 @@ from hypothesis import strategies as st
 
 from timeball.client.errors import InvalidRequest, TimeballError, TooLarge
 from timeball.client.messages import MAX_BODY_BYTES
-from timeball.cluster.http.head_cache import KnownHeads
+from timeball.cluster.http.head_cache import HeadCache
 from timeball.cluster.http.messages import Response
 from timeball.cluster.http.parser import (
     MAX_HEAD_BYTES,
     MAX_HEADER_BYTES,
     MAX_HEADERS,
-    Arrival,
+    ParsedRequest,
     RequestParser,
     render_head,
 )
@@ -35,21 +35,21 @@ STREAM = (
 
 
 def parse(*pieces: bytes) -> RequestParser:
-    parser = RequestParser(KnownHeads())
+    parser = RequestParser(HeadCache())
     for piece in pieces:
         parser.feed(piece)
     return parser
 
 
 def refusal(parser: RequestParser) -> TimeballError:
-    error = parser.arrivals[-1].refusal
+    error = parser.parsed[-1].refusal
     assert error is not None
     assert parser.closed
-    assert not parser.arrivals[-1].keep_alive
+    assert not parser.parsed[-1].keep_alive
     return error
 
 
-def told(arrival: Arrival) -> tuple[str, str, str, bytes, bool]:
+def told(arrival: ParsedRequest) -> tuple[str, str, str, bytes, bool]:
     request = arrival.request
     assert arrival.refusal is None
     return request.method, request.path, request.query, request.body, arrival.keep_alive
@@ -59,7 +59,7 @@ def told(arrival: Arrival) -> tuple[str, str, str, bytes, bool]:
 def test_however_it_is_cut_a_stream_means_the_same(cuts: list[int]) -> None:
     edges = [0, *cuts, len(STREAM)]
     parser = parse(*(STREAM[a:b] for a, b in pairwise(edges)))
-    assert [told(arrival) for arrival in parser.arrivals] == [
+    assert [told(arrival) for arrival in parser.parsed] == [
         ("GET", "/a%20b", "x=1&y", b"", True),
         ("POST", "/c", "", b"abc", True),
         ("GET", "/u", "", b"", True),
@@ -67,8 +67,8 @@ def test_however_it_is_cut_a_stream_means_the_same(cuts: list[int]) -> None:
         ("DELETE", "/last", "", b"", False),
     ]
     assert parser.closed
-    assert parser.arrivals[0].request.headers == {"host": "x", "x-twice": "1, 2", "nothing": ""}
-    assert parser.arrivals[3].request.headers == {"transfer-encoding": "chunked"}
+    assert parser.parsed[0].request.headers == {"host": "x", "x-twice": "1, 2", "nothing": ""}
+    assert parser.parsed[3].request.headers == {"transfer-encoding": "chunked"}
 
 
 @pytest.mark.parametrize("framing", ["Content-Length: 3", "Transfer-Encoding: chunked"])
@@ -80,7 +80,7 @@ def test_a_body_beside_an_offered_upgrade_is_read_and_the_connection_stays_open(
     sent = (head.encode() + body) * 2
     for cut in range(len(sent)):
         parser = parse(sent[:cut], sent[cut:])
-        assert [told(one) for one in parser.arrivals] == [("POST", "/", "", b"abc", True)] * 2
+        assert [told(one) for one in parser.parsed] == [("POST", "/", "", b"abc", True)] * 2
         assert not parser.closed
 
 
@@ -95,7 +95,7 @@ def test_a_body_beside_an_offered_upgrade_is_read_and_the_connection_stays_open(
     ],
 )
 def test_a_target_may_be_absolute(target: str, path: str, query: str) -> None:
-    request = parse(f"GET {target} HTTP/1.1\r\n\r\n".encode()).arrivals[0].request
+    request = parse(f"GET {target} HTTP/1.1\r\n\r\n".encode()).parsed[0].request
     assert (request.path, request.query) == (path, query)
 
 
@@ -132,7 +132,7 @@ def test_what_is_no_request_is_refused_once(raw: bytes, caplog: pytest.LogCaptur
         error = refusal(parser)
         assert isinstance(error, InvalidRequest)
         assert error.errors[0].field == "request"
-        assert len(parser.arrivals) == 1
+        assert len(parser.parsed) == 1
     assert not caplog.records
 
 
@@ -150,16 +150,16 @@ def test_a_header_without_end_is_refused_before_it_ends(start: bytes) -> None:
 def test_a_body_is_refused_where_it_exceeds_the_limit() -> None:
     exact = b"x" * MAX_BODY_BYTES
     head = b"POST / HTTP/1.1\r\nContent-Length: %d\r\n\r\n"
-    assert parse(head % MAX_BODY_BYTES, exact).arrivals[0].request.body == exact
+    assert parse(head % MAX_BODY_BYTES, exact).parsed[0].request.body == exact
     assert isinstance(refusal(parse(head % (MAX_BODY_BYTES + 1))), TooLarge)
     chunk = b"%x\r\n" % MAX_BODY_BYTES + exact + b"\r\n"
-    assert parse(CHUNKED, chunk, b"0\r\n\r\n").arrivals[0].request.body == exact
+    assert parse(CHUNKED, chunk, b"0\r\n\r\n").parsed[0].request.body == exact
     parser = parse(CHUNKED, chunk)
     assert parser.in_body
     parser.feed(b"1\r\nx")
     assert isinstance(refusal(parser), TooLarge)
     parser.feed(b"x" * 100)
-    assert len(parser.arrivals) == 1
+    assert len(parser.parsed) == 1
 
 
 def test_connect_with_a_body_is_refused() -> None:

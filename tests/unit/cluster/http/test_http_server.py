@@ -22,8 +22,8 @@ from timeball.cluster.api.router import Route
 from timeball.cluster.dev.local_cluster import LOOPBACK, free_ports
 from timeball.cluster.http import connection as connection_module
 from timeball.cluster.http import server as server_module
-from timeball.cluster.http.messages import Answered, Request, Response, Stream, StreamBroken
-from timeball.cluster.http.peers import peer_of
+from timeball.cluster.http.messages import HandlerResult, Request, Response, Stream, StreamBroken
+from timeball.cluster.http.peers import peer_key
 from timeball.cluster.http.server import HttpServer
 
 LIMIT_S = 20.0
@@ -52,15 +52,15 @@ class Desk:
             Route(method="GET", pattern="/stream", handler=self.stream, plain=True),
         ]
 
-    async def ok(self, _request: Request) -> Answered:
-        return Answered(message={"ok": True})
+    async def ok(self, _request: Request) -> HandlerResult:
+        return HandlerResult(message={"ok": True})
 
-    async def echo(self, request: Request) -> Answered:
+    async def echo(self, request: Request) -> HandlerResult:
         if b"bad" in request.body:
             raise InvalidRequest.at("body", "it is bad")
-        return Answered(message={"size": len(request.body)})
+        return HandlerResult(message={"size": len(request.body)})
 
-    async def wait(self, request: Request) -> Answered:
+    async def wait(self, request: Request) -> HandlerResult:
         request.long_poll = True
         self.asked.set()
         try:
@@ -99,10 +99,10 @@ class Desk:
         finally:
             self.cancelled.set()
 
-    async def broken(self, _request: Request) -> Answered:
+    async def broken(self, _request: Request) -> HandlerResult:
         raise RuntimeError("a defect")
 
-    async def give_up(self, _request: Request) -> Answered:
+    async def give_up(self, _request: Request) -> HandlerResult:
         raise asyncio.CancelledError
 
 
@@ -367,7 +367,7 @@ async def test_an_answer_that_was_read_is_delivered(served: Served) -> None:
 async def test_an_answer_that_crosses_the_clients_fin_is_judged_by_the_reset_behind_it(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connection_module, "CROSSING_S", LIMIT_S)
+    monkeypatch.setattr(connection_module, "RESET_DELAY_S", LIMIT_S)
     monkeypatch.setattr(connection_module, "RESET_WINDOW_S", LIMIT_S)
     served.desk.go.set()
     _, writer = await served.connect()
@@ -386,7 +386,7 @@ async def test_an_answer_that_crosses_the_clients_fin_is_judged_by_the_reset_beh
 async def test_an_answer_that_crosses_the_clients_fin_and_is_read_is_delivered(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connection_module, "CROSSING_S", 0.01)
+    monkeypatch.setattr(connection_module, "RESET_DELAY_S", 0.01)
     served.desk.go.set()
     reader, writer = await served.connect()
     writer.write(get("/grant"))
@@ -683,7 +683,7 @@ async def test_http_03_connections_are_bounded_for_each_peer(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Who holds many idle ones has no more of them; others are served, and so is he by those."""
-    monkeypatch.setattr(served.server, "_most_per_peer", 3)
+    monkeypatch.setattr(served.server, "_max_per_peer", 3)
     held = [await served.connect() for _ in range(3)]
     other, writer = await served.connect()
     status, body = await answer(other)
@@ -692,13 +692,13 @@ async def test_http_03_connections_are_bounded_for_each_peer(
     assert await asyncio.wait_for(other.read(), LIMIT_S) == b""
     writer.close()
     monkeypatch.setattr(
-        connection_module, "peer_of", lambda name: "another" if name else "without a name"
+        connection_module, "peer_key", lambda name: "another" if name else "without a name"
     )
     reader, writer = await served.connect()
     writer.write(get("/ok"))
     assert (await answer(reader))[0] == 200
     monkeypatch.undo()
-    monkeypatch.setattr(served.server, "_most_per_peer", 3)
+    monkeypatch.setattr(served.server, "_max_per_peer", 3)
     for _, writer in held:
         writer.write(get("/ok"))
     for reader, writer in held:
@@ -724,7 +724,7 @@ async def test_http_03_connections_are_bounded_for_each_peer(
     ],
 )
 def test_http_03_whom_a_connection_counts_for(name: Any, peer: str) -> None:
-    assert peer_of(name) == peer
+    assert peer_key(name) == peer
 
 
 async def test_a_draining_server_answers_what_it_was_asked(served: Served) -> None:

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from timeball.cluster.runtime.aligned_timers import PunctualTimers
+from timeball.cluster.runtime.aligned_timers import AlignedTimers
 
 MS = 1_000_000
 CLOSE_NS = 20_000
@@ -21,7 +21,7 @@ class Clocks:
     def __init__(self, offset_ns: int = 0) -> None:
         self.now_ns, self.offset_ns = 1_000 * MS, offset_ns
         self.at_ns = self.rings = self.held_up_ns = 0
-        self.timers = PunctualTimers(self._alarm, pytest.fail, lambda: self.now_ns, self.wall_ns)
+        self.timers = AlignedTimers(self._alarm, pytest.fail, lambda: self.now_ns, self.wall_ns)
 
     def _alarm(self, ring):
         self._ring = ring

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from timeball.cluster.runtime.eager_task import Eager
+from timeball.cluster.runtime.eager_task import EagerTask
 
 
 class Run:
@@ -16,7 +16,7 @@ class Run:
 
     def __init__(self, coroutine: Coroutine[Any, None, None]) -> None:
         self.ended = 0
-        self.eager = Eager(coroutine, self._end)
+        self.eager = EagerTask(coroutine, self._end)
         self.eager.start()
 
     def _end(self) -> None:
@@ -133,7 +133,7 @@ async def test_an_error_ends_it_and_is_not_swallowed() -> None:
         raise OSError("a defect")
 
     ended: list[int] = []
-    eager = Eager(work(), lambda: ended.append(1))
+    eager = EagerTask(work(), lambda: ended.append(1))
     with pytest.raises(OSError, match="a defect"):
         eager.start()
     assert ended == [1]

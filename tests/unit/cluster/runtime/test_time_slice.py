@@ -48,7 +48,7 @@ def services(tmp_path: Any, services_with: Any) -> Services:
 async def turns_of_others(services: Services, jobs: list[dict[str, Any]]) -> int:
     """How often others run while these are created."""
     body = msgspec.json.encode({"jobs": jobs})
-    request = Request(method="POST", path="/v1/jobs/batch", body=body, body_form="json")
+    request = Request(method="POST", path="/v1/jobs/batch", body=body, body_format="json")
     creating = asyncio.ensure_future(Jobs(services).create_batch(request))
     others = 0
     while not creating.done():
@@ -62,7 +62,7 @@ async def turns_of_others(services: Services, jobs: list[dict[str, Any]]) -> int
 async def test_others_run_between_jobs_that_may_take_long_and_after_a_few_that_do_not(
     services: Services, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(turns, "LONGEST_TURN_S", 0.0)
+    monkeypatch.setattr(turns, "SLICE_S", 0.0)
     schedule = {"type": "cron", "expression": "0 0 29 2 *", "time_zone": "Europe/Berlin"}
     timetables = await turns_of_others(services, [{"schedule": schedule}] * 50)
     assert timetables >= 2 * 50, "once after each job is read, once after each is answered"
@@ -74,9 +74,9 @@ async def test_others_run_between_jobs_that_may_take_long_and_after_a_few_that_d
 async def test_a_short_turn_is_not_shared(
     services: Services, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(turns, "LONGEST_TURN_S", 3600.0)
+    monkeypatch.setattr(turns, "SLICE_S", 3600.0)
     body = msgspec.json.encode({"jobs": [{}] * 50})
-    request = Request(method="POST", path="/v1/jobs/batch", body=body, body_form="json")
+    request = Request(method="POST", path="/v1/jobs/batch", body=body, body_format="json")
     ran: list[int] = []
     asyncio.get_running_loop().call_soon(ran.append, 1)
     await Jobs(services).create_batch(request)
@@ -86,7 +86,7 @@ async def test_a_short_turn_is_not_shared(
 async def test_a_turn_of_the_loop_has_one_bound_for_all(monkeypatch: pytest.MonkeyPatch) -> None:
     now_s = 0.0
     monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: now_s)
-    shared = turns.Turns()
+    shared = turns.TimeSlice()
     began: list[str] = []
 
     async def work(name: str) -> None:
@@ -96,7 +96,7 @@ async def test_a_turn_of_the_loop_has_one_bound_for_all(monkeypatch: pytest.Monk
     await shared.begin()
     assert shared.clock() < shared.ends_s
     await work("in time")
-    now_s += turns.LONGEST_TURN_S
+    now_s += turns.SLICE_S
     assert shared.clock() >= shared.ends_s
     asyncio.get_running_loop().call_soon(began.append, "others")
     await work("late")
@@ -107,8 +107,8 @@ async def test_a_turn_of_the_loop_has_one_bound_for_all(monkeypatch: pytest.Monk
 async def test_a_shared_turn_begins_anew(monkeypatch: pytest.MonkeyPatch) -> None:
     now_s = 0.0
     monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: now_s)
-    shared = turns.Turns()
+    shared = turns.TimeSlice()
     await shared.begin()
-    now_s += turns.LONGEST_TURN_S
+    now_s += turns.SLICE_S
     await shared.share()
     assert shared.clock() < shared.ends_s

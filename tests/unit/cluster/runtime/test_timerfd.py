@@ -8,12 +8,12 @@ from contextlib import closing
 
 import pytest
 
-from timeball.cluster.runtime.timerfd import KernelAlarm
+from timeball.cluster.runtime.timerfd import TimerFd
 
 
 async def test_it_rings_not_before_its_time_and_until_it_is_set_anew():
     rung: asyncio.Queue[int] = asyncio.Queue()
-    with closing(KernelAlarm(lambda: rung.put_nowait(time.monotonic_ns()))) as alarm:
+    with closing(TimerFd(lambda: rung.put_nowait(time.monotonic_ns()))) as alarm:
         at_ns = time.monotonic_ns() + 2_000_000
         alarm.set(at_ns)
         assert at_ns <= await rung.get() <= await rung.get()
@@ -26,15 +26,15 @@ async def test_it_rings_not_before_its_time_and_until_it_is_set_anew():
 
 
 async def test_what_the_kernel_refuses_is_raised():
-    with closing(KernelAlarm(pytest.fail)) as alarm, pytest.raises(OSError, match="Invalid"):
+    with closing(TimerFd(pytest.fail)) as alarm, pytest.raises(OSError, match="Invalid"):
         alarm.set(-1)
 
 
 async def test_one_that_is_closed_leaves_the_next_alone():
     rung = asyncio.Event()
-    former = KernelAlarm(pytest.fail)
+    former = TimerFd(pytest.fail)
     former.close()
-    with closing(KernelAlarm(rung.set)) as alarm:
+    with closing(TimerFd(rung.set)) as alarm:
         alarm.set(1)
         former.set(0)
         former.close()

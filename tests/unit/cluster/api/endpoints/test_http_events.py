@@ -16,7 +16,7 @@ from timeball.cluster.api.app import Application
 from timeball.cluster.api.endpoints.events import Events
 from timeball.cluster.api.forwarding.forwarder import Forwarder
 from timeball.cluster.api.views.events import TYPES
-from timeball.cluster.event_log import History
+from timeball.cluster.event_log import EventLog
 from timeball.cluster.http.messages import Request, Response, StreamBroken
 from timeball.cluster.raft.errors import NotCaughtUp
 from timeball.cluster.state.schema.operations import NewJob
@@ -41,7 +41,7 @@ class Stage:
 
     def __init__(self, log: Any, *, events: int = 1_000, streams: int = 4) -> None:
         self.log = log
-        self.history = History(log.machine, events, 10**9)
+        self.history = EventLog(log.machine, events, 10**9)
         apply = log.machine.apply
 
         def applying(index: int, entry: bytes) -> Any:

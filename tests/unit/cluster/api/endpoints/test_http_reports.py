@@ -36,6 +36,6 @@ async def test_a_report_without_a_verdict_is_an_error(others, services_with) -> 
     services = services_with(decide=lambda _operation: [])
     routes = {route.pattern: route.handler for route in Executions(services).routes()}
     target, body = "/v1/executions/start", msgspec.json.encode(items("1-1", *others))
-    request = Request("POST", target, "", {}, body, body_form="json")
+    request = Request("POST", target, "", {}, body, body_format="json")
     with pytest.raises(ValueError, match="zip"):
         await routes[target](request)
