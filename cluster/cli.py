@@ -24,10 +24,10 @@ from timeball.cluster.dev.local_cluster import LocalCluster, NodeFailed, write_c
 from timeball.cluster.dispatch.interfaces import Timers
 from timeball.cluster.node import EXIT_CONFIG, EXIT_DAMAGED, EXIT_HALTED, Node
 from timeball.cluster.raft.config import RaftSettings
-from timeball.cluster.raft.errors import Damaged, DiskFull, Halted, Misconfigured
+from timeball.cluster.raft.errors import Corrupted, DiskFull, Halted, Misconfigured
 from timeball.cluster.raft.storage.filesystem import RealDisk
 from timeball.cluster.raft.storage.metadata import MAX_INCARNATION, cluster_id
-from timeball.cluster.raft.storage.recovery import found_anew
+from timeball.cluster.raft.storage.recovery import recover_from_survivor
 from timeball.cluster.runtime import timerfd as alarm
 from timeball.cluster.runtime.aligned_timers import AlignedTimers
 from timeball.cluster.runtime.clock import wall_clock_ms
@@ -112,7 +112,7 @@ async def _run_node(settings: Settings, name: str, timers: Timers) -> int:
         loop.add_signal_handler(number, node.request_stop)
     try:
         await node.start()
-    except (Damaged, DiskFull, Misconfigured) as error:
+    except (Corrupted, DiskFull, Misconfigured) as error:
         raise UnusableFiles(str(error)) from error
     except Halted as error:
         raise Stopped(str(error)) from error
@@ -246,7 +246,7 @@ def recover(config: Path, survivor: str, force_new_cluster: bool) -> None:
         )
     rng = random.SystemRandom()
     try:
-        last = found_anew(
+        last = recover_from_survivor(
             RealDisk(),
             survivor,
             {name: settings.data_dir(name) for name in names},
@@ -255,7 +255,7 @@ def recover(config: Path, survivor: str, force_new_cluster: bool) -> None:
             RaftSettings(cluster=settings.name),
             lambda: rng.randrange(1, MAX_INCARNATION),
         )
-    except (Damaged, Misconfigured) as error:
+    except (Corrupted, Misconfigured) as error:
         raise UnusableFiles(str(error)) from error
     except Halted as error:
         raise Stopped(str(error)) from error

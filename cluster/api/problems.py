@@ -61,7 +61,7 @@ def as_timeball_error(error: Exception, *, leader_url: str = "") -> TimeballErro
             return StorageFull(str(error), retry_after_ms=STORAGE_RETRY_MS)
         case consensus.EntryTooLarge():
             return TooLarge(str(error))
-        case consensus.SnapshotUnderWay():
+        case consensus.SnapshotInProgress():
             return Conflict(str(error))
         case consensus.OutcomeUnknown():
             return OutcomeUnknown(str(error), retry_after_ms=ELECTION_MS)

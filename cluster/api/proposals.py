@@ -60,7 +60,7 @@ class Proposals:
             verdict,
             weight=count_items(operation),
             size=len(encoded) + _HELD_BYTES,
-            begins=isinstance(unwrapped(operation), BEGINNING),
+            is_new_work=isinstance(unwrapped(operation), BEGINNING),
             encoded=encoded,
         )
         return verdict

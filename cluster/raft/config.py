@@ -140,7 +140,7 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     """Messages to a peer whose unsent bytes exceed this are dropped; Raft sends again."""
 
     handshake_timeout_s: float = 3.0
-    max_strangers: int = 32
+    max_unauthenticated: int = 32
     """Incoming connections that have not proved themselves; of more the oldest are closed."""
 
     redial_min_s: float = 0.05
@@ -200,7 +200,7 @@ class CommitSettings(msgspec.Struct, frozen=True, kw_only=True):
     max_entry_bytes: int = 1024 * 1024
     entry_weight: int = MAX_ENTRY_WEIGHT
     """Items of one entry, at most. An operation that weighs more has an entry of its own."""
-    entry_weight_least: int = 250
+    min_entry_weight: int = 250
     """What an entry may always hold, where that is less."""
     entry_apply_s: float = 0.004
     """Between the two, an entry holds what can be applied in this time, by what the latest ones

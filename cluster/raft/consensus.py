@@ -11,15 +11,15 @@ from pathlib import Path
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.core.clock_monitor import Clocks
 from timeball.cluster.raft.core.engine import Engine
-from timeball.cluster.raft.errors import Damaged, Halted, NotLeader
+from timeball.cluster.raft.errors import Corrupted, Halted, NotLeader
 from timeball.cluster.raft.interface import PeerStatus, Role, StateMachine
 from timeball.cluster.raft.observer import Observer
 from timeball.cluster.raft.stats import Stats
-from timeball.cluster.raft.storage.disk_space import Room
+from timeball.cluster.raft.storage.disk_space import DiskState
 from timeball.cluster.raft.storage.filesystem import Disk, RealDisk
 from timeball.cluster.raft.storage.metadata import (
     MAX_INCARNATION,
-    Standing,
+    MemberStatus,
     cluster_id,
     founding_id,
 )
@@ -99,8 +99,8 @@ class Consensus:
         try:
             self._storage.open(self._cluster_id, self._name, self._machine)
             self._storage.identify(self._rng.randrange(1, MAX_INCARNATION))
-        except Damaged as damage:
-            _logger.critical("%s must not start: %s", self._name, damage)
+        except Corrupted as corruption:
+            _logger.critical("%s must not start: %s", self._name, corruption)
             self._storage.close()
             raise
         except BaseException:
@@ -147,12 +147,12 @@ class Consensus:
         if self._ticker is not None:
             self._ticker.cancel()
         if engine.halted is None:
-            with engine.turn():
-                engine.flushing.sync_now()
-            with engine.turn():  # also when the sync found no room
+            with engine.guard():
+                engine.journal_sync.sync_now()
+            with engine.guard():  # also when the sync found no room
                 engine.step_down(engine.term)
                 self._storage.mark()
-        engine.reading.end()
+        engine.read_waiters.end()
         await engine.end_tasks()
         await self._network.stop()
         engine.destroy()
@@ -186,12 +186,12 @@ class Consensus:
 
     def read(self, index: int, *, strong: bool) -> asyncio.Future[None]:
         """Wait until a read may be answered from this node's state; see `interface.Replica`."""
-        return self._running.reading.wait(index, strong)
+        return self._running.read_waiters.wait(index, strong)
 
     @property
     def waiting_reads(self) -> int:
         """Reads that wait for this node to apply more, or to know how much."""
-        return self._running.reading.waiting
+        return self._running.read_waiters.waiting
 
     def take_snapshot(self) -> int:
         """Begin a snapshot of all that is applied here; the position that it covers.
@@ -200,7 +200,7 @@ class Consensus:
         """
         if self.halted is not None or not self._started:
             raise Halted("this node has stopped")
-        return self._running.snapshotting.ask()
+        return self._running.snapshotter.ask()
 
     @property
     def role(self) -> Role:
@@ -245,7 +245,7 @@ class Consensus:
         return self._running.halted
 
     @property
-    def room(self) -> Room:
+    def room(self) -> DiskState:
         """What the room on this node's disk allows (see `space`)."""
         return self._running.space.room
 
@@ -281,7 +281,7 @@ class Consensus:
         return statuses
 
     @property
-    def standing(self) -> Standing:
+    def standing(self) -> MemberStatus:
         return self._storage.metadata.standing
 
     @property

@@ -73,7 +73,7 @@ class EntryTooLarge(ConsensusError):
         self.limit = limit
 
 
-class SnapshotUnderWay(ConsensusError):
+class SnapshotInProgress(ConsensusError):
     """This node is taking a snapshot already; `index` is its position."""
 
     def __init__(self, index: int) -> None:
@@ -113,7 +113,7 @@ class OutcomeUnknown(ConsensusError):
         self.reason = reason
 
 
-class Damaged(ConsensusError):
+class Corrupted(ConsensusError):
     """A file cannot be trusted; the node must not start with it."""
 
     def __init__(self, path: Path, reason: str) -> None:

@@ -49,13 +49,13 @@ Encode: TypeAlias = Callable[[int, Sequence[Any]], bytes]
 Objection: TypeAlias = Callable[[Any], ConsensusError | None]
 
 _NEW_SHARE = 0.25
-_REST_SHARE = 0.5
+_IN_PROGRESS_SHARE = 0.5
 """What new work, and what else waits, may take of an entry that is wanted by the other or by
 sources: to these is left what remains, and to each what the others do not take."""
 
 _FULL_SHARE = 0.75
 """An entry that takes more than this of its room counts as full: the next is likely to be, too."""
-_CLOSEST = 0.4
+_MIN_SPACING_SHARE = 0.4
 """Of the spacing: what an entry keeps from one that held next to nothing, or was full."""
 _BUSY_ITEMS = 30
 """From an entry of so many items, or more, the next one keeps the whole spacing."""
@@ -76,7 +76,7 @@ _SWEEPS = 20
 """How often in the time of one deadline the queues are looked through."""
 
 
-def _room(weight: int) -> int:
+def _slots_for(weight: int) -> int:
     """What an operation takes of an entry; one without items has a place too."""
     if not 0 <= weight <= MAX_ENTRY_WEIGHT:
         raise ValueError(f"an operation has 0 to {MAX_ENTRY_WEIGHT} items, not {weight}")
@@ -114,11 +114,11 @@ class GroupCommit(Observer):
         self._objection = objection
         self._clock_settling = clock_settling
         self._sources: list[Source] = []
-        self._new = ProposalQueue()
-        self._rest = ProposalQueue()
+        self._new_work = ProposalQueue()
+        self._in_progress_work = ProposalQueue()
         self._in_flight: deque[WrittenEntry] = deque()
-        self._in_flight_room = 0
-        self._entry_room = settings.entry_weight
+        self._in_flight_slots = 0
+        self._entry_slots = settings.entry_weight
         """Items of the next entry."""
         self._item_s = 0.0
         """What applying one item of a full entry takes."""
@@ -128,11 +128,11 @@ class GroupCommit(Observer):
         self._drained = 0
         """Room taken out since `_applied_at`, when the last entry was applied."""
         self._applied_at = float("-inf")
-        self._crowded = False
+        self._backlogged = False
         """Whether the entry applied last left something in the queue of new work."""
-        self._beyond_share = False
+        self._share_exceeded = False
         """Whether something in the latest entry took more than its share."""
-        self._rest_went_beyond = False
+        self._in_progress_exceeded_share = False
         """Whether that was, the last time that something could, none of the new work."""
         self._log_time_ms = 0
         self._leading: int | None = None
@@ -152,7 +152,7 @@ class GroupCommit(Observer):
     @property
     def pending(self) -> int:
         """Operations that wait for an entry."""
-        return len(self._new) + len(self._rest)
+        return len(self._new_work) + len(self._in_progress_work)
 
     @property
     def congested(self) -> bool:
@@ -165,26 +165,26 @@ class GroupCommit(Observer):
         ):
             return True
         now = self._clock()
-        waiting = self._new.room + self._in_flight_room
+        waiting = self._new_work.slots + self._in_flight_slots
         if waiting > self._pace * settings.max_wait_s and now - self._paced_at < (
             settings.deadline_s
         ):
             return True
-        oldest = min(self._new.oldest, self._rest.oldest)
+        oldest = min(self._new_work.oldest, self._in_progress_work.oldest)
         if self._in_flight:
             oldest = min(oldest, self._in_flight[0].oldest)
         return oldest - settings.deadline_s < now - settings.max_wait_s
 
     @property
     def _pending_bytes(self) -> int:
-        return self._new.bytes + self._rest.bytes
+        return self._new_work.bytes + self._in_progress_work.bytes
 
     def add_source(self, source: Source) -> None:
-        """Ask `source(log_time_ms, room)` for operations whenever an entry is put together.
+        """Ask `source(log_time_ms, slots)` for operations whenever an entry is put together.
 
         It yields (operation, weight, who is told the verdict), and should do so lazily: what was
         yielded is proposed, what was not asked for stays with the source. What it yields beyond
-        `room` waits for the next entry, and may be overtaken by what it yields then.
+        `slots` waits for the next entry, and may be overtaken by what it yields then.
         """
         self._sources.append(source)
 
@@ -200,51 +200,59 @@ class GroupCommit(Observer):
         weight: int = 1,
         size: int = 256,
         as_of_ms: int = 0,
-        begins: bool = False,
+        is_new_work: bool = False,
     ) -> Verdict:
         """Propose an operation; the future gives its verdict or raises a ConsensusError. What is
         cancelled before it is written will not be. For the rest see `submit`."""
-        verdict: Verdict = asyncio.get_running_loop().create_future()
-        self.submit(op, verdict, weight=weight, size=size, as_of_ms=as_of_ms, begins=begins)
-        return verdict
+        waiter: Verdict = asyncio.get_running_loop().create_future()
+        self.submit(
+            op, waiter, weight=weight, size=size, as_of_ms=as_of_ms, is_new_work=is_new_work
+        )
+        return waiter
 
     def submit(
         self,
         op: object,
-        verdict: Proposer,
+        waiter: Proposer,
         *,
         weight: int = 1,
         size: int = 256,
         as_of_ms: int = 0,
-        begins: bool = False,
+        is_new_work: bool = False,
         encoded: object = None,
     ) -> None:
         """Propose an operation for somebody who is told its verdict, or a ConsensusError.
 
         `weight` is the number of numbered items in it; `size` a guess at its bytes, for the limit
         on what waits. `as_of_ms` is the present that the operation was decided by: its entry has no
-        earlier log-time, though the clock be set back meanwhile. If it `begins` new work, what
+        earlier log-time, though the clock be set back meanwhile. If it `is_new_work` new work, what
         brings work to its end goes first. `encoded`, if given, is kept instead of the operation
         and handed to `encode`. Raises ValueError when no entry could hold the weight.
         """
-        room = _room(weight)
+        slots = _slots_for(weight)
         settings = self._settings
         if self._leading is None:
-            verdict.set_exception(NotLeader(self._leader_elsewhere()))
+            waiter.set_exception(NotLeader(self._leader_elsewhere()))
         elif (error := self._objection(op)) is not None:
-            verdict.set_exception(error)
+            waiter.set_exception(error)
         elif (
             self.pending >= settings.max_pending
             or self._pending_bytes + size > settings.max_pending_bytes
         ):
-            verdict.set_exception(Overloaded())
+            waiter.set_exception(Overloaded())
         else:
             deadline = self._clock() + settings.deadline_s
             self._log_time_ms = max(self._log_time_ms, as_of_ms)
-            kept = op if encoded is None else encoded
-            self._queue_of(begins).join(Proposal(kept, room, size, verdict, deadline, begins))
+            reserved = op if encoded is None else encoded
+            self._queue_of(is_new_work).join(
+                Proposal(reserved, slots, size, waiter, deadline, is_new_work)
+            )
             self._watch_deadlines()
-            if begins and self._single_submit and self._new.room + self._in_flight_room == 1:
+            if (
+                is_new_work
+                and self._single_submit
+                and self._new_work.slots + self._in_flight_slots == 1
+            ):
                 self._skip_spacing()
             self._schedule()
 
@@ -252,8 +260,8 @@ class GroupCommit(Observer):
         """Take log time from the state again, where it may have been set back."""
         self._log_time_ms = 0
 
-    def _queue_of(self, begins: bool) -> ProposalQueue:
-        return self._new if begins else self._rest
+    def _queue_of(self, is_new_work: bool) -> ProposalQueue:
+        return self._new_work if is_new_work else self._in_progress_work
 
     def _leader_elsewhere(self) -> str | None:
         return None if self._replica.role == "leader" else self._replica.leader
@@ -293,7 +301,7 @@ class GroupCommit(Observer):
             return
         self._woken = False
         self._log_time_ms = max(self._log_time_ms, self._last_log_time(), self._wall_clock_ms())
-        waiting = self._new.room
+        waiting = self._new_work.slots
         try:
             proposals = self._gather()
             if proposals:
@@ -306,81 +314,89 @@ class GroupCommit(Observer):
 
     def _gather(self) -> list[Proposal]:
         """The next entry's operations: what brings work to its end, new work, those of sources."""
-        room, spare = self._entry_room, self._settings.max_entry_bytes
-        rest_kept, new_kept, new_bytes = self._kept(room, spare)
+        slots, free_bytes = self._entry_slots, self._settings.max_entry_bytes
+        in_progress_slots, new_slots, new_bytes = self._reserve(slots, free_bytes)
         found: list[Proposal] = []
-        if rest_kept + new_kept < room and new_bytes < spare:
-            found = self._ask_sources(room - rest_kept - new_kept)
+        if in_progress_slots + new_slots < slots and new_bytes < free_bytes:
+            found = self._ask_sources(slots - in_progress_slots - new_slots)
         else:
             self._woken = True
-        room -= sum(proposal.room for proposal in found)
-        alone = not (found or new_kept)
-        rest, spare = self._take(self._rest, room - new_kept, spare - new_bytes, alone=alone)
-        room -= sum(proposal.room for proposal in rest)
-        new, _ = self._take(self._new, room, spare + new_bytes, alone=not (found or rest))
-        return rest + new + found
+        slots -= sum(proposal.slots for proposal in found)
+        alone = not (found or new_slots)
+        in_progress, free_bytes = self._take(
+            self._in_progress_work, slots - new_slots, free_bytes - new_bytes, alone=alone
+        )
+        slots -= sum(proposal.slots for proposal in in_progress)
+        new, _ = self._take(
+            self._new_work, slots, free_bytes + new_bytes, alone=not (found or in_progress)
+        )
+        return in_progress + new + found
 
-    def _kept(self, room: int, spare: int) -> tuple[int, int, int]:
+    def _reserve(self, slots: int, free_bytes: int) -> tuple[int, int, int]:
         """What is kept of an entry's room for what brings work to its end and for new work, and of
         its bytes for new work.
 
         What has waited longest goes now, and be it alone; then the next entry is for all again,
         and the one behind it for the other queue.
         """
-        new_share, rest_share = int(room * _NEW_SHARE), int(room * _REST_SHARE)
-        bytes_share = int(spare * _NEW_SHARE)
-        whole = not self._beyond_share
-        rest_first = not (self._rest_went_beyond and self._new.proposals)
-        rest_kept, _ = self._rest.kept(rest_share, spare, whole=whole and rest_first)
-        rest_goes_beyond = rest_kept > rest_share
-        new_whole = whole and not rest_goes_beyond
-        new_kept, new_bytes = self._new.kept(new_share, bytes_share, whole=new_whole)
-        if rest_goes_beyond:
-            new_kept = min(new_kept, max(room - rest_kept, 0))
+        new_share, in_progress_share = int(slots * _NEW_SHARE), int(slots * _IN_PROGRESS_SHARE)
+        bytes_share = int(free_bytes * _NEW_SHARE)
+        whole = not self._share_exceeded
+        in_progress_first = not (self._in_progress_exceeded_share and self._new_work.proposals)
+        in_progress_slots, _ = self._in_progress_work.reserved(
+            in_progress_share, free_bytes, whole=whole and in_progress_first
+        )
+        in_progress_exceeds = in_progress_slots > in_progress_share
+        new_whole = whole and not in_progress_exceeds
+        new_slots, new_bytes = self._new_work.reserved(new_share, bytes_share, whole=new_whole)
+        if in_progress_exceeds:
+            new_slots = min(new_slots, max(slots - in_progress_slots, 0))
         else:
-            rest_kept = min(rest_kept, max(room - new_kept, 0))
-        if not new_kept:
+            in_progress_slots = min(in_progress_slots, max(slots - new_slots, 0))
+        if not new_slots:
             new_bytes = 0
         if whole:
-            self._rest_went_beyond = rest_goes_beyond
-        self._beyond_share = rest_goes_beyond or new_kept > new_share or new_bytes > bytes_share
-        return rest_kept, new_kept, new_bytes
+            self._in_progress_exceeded_share = in_progress_exceeds
+        self._share_exceeded = (
+            in_progress_exceeds or new_slots > new_share or new_bytes > bytes_share
+        )
+        return in_progress_slots, new_slots, new_bytes
 
     def _take(
-        self, queue: ProposalQueue, room: int, spare: int, *, alone: bool
+        self, queue: ProposalQueue, slots: int, free_bytes: int, *, alone: bool
     ) -> tuple[list[Proposal], int]:
         """What fits from the head of a queue, and the bytes that are to spare then; the first
         whatever it takes, if the entry is to hold nothing else (`alone`)."""
         chosen: list[Proposal] = []
         while queue.proposals:
             proposal = queue.proposals[0]
-            if proposal.room > room and (chosen or not alone):
+            if proposal.slots > slots and (chosen or not alone):
                 break
-            if proposal.size > spare and (chosen or not alone):
+            if proposal.size > free_bytes and (chosen or not alone):
                 break  # to encode what cannot be written would only hold up the loop
             queue.leave()
-            if proposal.verdict.done():
+            if proposal.waiter.done():
                 continue  # its caller has gone away before anything was written
-            room -= proposal.room
-            spare -= proposal.size
+            slots -= proposal.slots
+            free_bytes -= proposal.size
             chosen.append(proposal)
-        return chosen, spare
+        return chosen, free_bytes
 
-    def _ask_sources(self, room: int) -> list[Proposal]:
+    def _ask_sources(self, slots: int) -> list[Proposal]:
         found: list[Proposal] = []
         deadline = self._clock() + self._settings.deadline_s
         try:
             for source in self._sources:
-                for op, weight, verdict in source(self._log_time_ms, room):
+                for op, weight, waiter in source(self._log_time_ms, slots):
                     if (error := self._objection(op)) is not None:
-                        verdict.set_exception(error)
+                        waiter.set_exception(error)
                         continue
-                    proposal = Proposal(op, _room(weight), 0, verdict, deadline, False)
-                    if proposal.room > room:
-                        self._rest.join(proposal)
+                    proposal = Proposal(op, _slots_for(weight), 0, waiter, deadline, False)
+                    if proposal.slots > slots:
+                        self._in_progress_work.join(proposal)
                         self._woken = True  # it may have more: ask again for the next entry
                         break
-                    room -= proposal.room
+                    slots -= proposal.slots
                     found.append(proposal)
         except BaseException:
             self._return_to_queue(found)
@@ -390,7 +406,7 @@ class GroupCommit(Observer):
 
     def _return_to_queue(self, proposals: list[Proposal]) -> None:
         for proposal in reversed(proposals):
-            self._queue_of(proposal.begins).join(proposal, in_front=True)
+            self._queue_of(proposal.is_new_work).join(proposal, in_front=True)
 
     def _write(self, proposals: list[Proposal], waiting: int) -> None:
         """Write as many of them as fit into one entry; the others wait in front.
@@ -422,23 +438,23 @@ class GroupCommit(Observer):
             raise
         for proposal in proposals:
             proposal.op = None  # freed while caches hold it
-        room = max(0, waiting - self._new.room)
-        written = WrittenEntry(index, term, proposals, room, len(self._new) > 0)
+        slots = max(0, waiting - self._new_work.slots)
+        written = WrittenEntry(index, term, proposals, slots, len(self._new_work) > 0)
         self._in_flight.append(written)
-        self._in_flight_room += room
+        self._in_flight_slots += slots
         self._not_before = self._clock() + self._spacing_s(written.weight)
-        single = room == 1 if room else self._single_submit
+        single = slots == 1 if slots else self._single_submit
         self._single_submit = single and written.weight < _BUSY_ITEMS
-        self.load += (min(1.0, written.weight / self._entry_room) - self.load) * _LOAD_SHARE
+        self.load += (min(1.0, written.weight / self._entry_slots) - self.load) * _LOAD_SHARE
         self.entries += 1
         self.operations += len(proposals)
         self._watch_deadlines()
 
     def _spacing_s(self, weight: int) -> float:
         """How far the next entry keeps from one of so many items."""
-        full = bool(self.pending) or weight > _FULL_SHARE * self._entry_room
+        full = bool(self.pending) or weight > _FULL_SHARE * self._entry_slots
         busy = 0.0 if full else min(1.0, weight / _BUSY_ITEMS)
-        return self._settings.spacing_s * (_CLOSEST + (1 - _CLOSEST) * busy)
+        return self._settings.spacing_s * (_MIN_SPACING_SHARE + (1 - _MIN_SPACING_SHARE) * busy)
 
     def _encoded(self, proposals: list[Proposal]) -> bytes:
         try:
@@ -458,42 +474,42 @@ class GroupCommit(Observer):
         assert written.term == term, "another leader's entry has taken the place of ours"
         verdicts = applied.verdicts
         assert len(verdicts) == len(written.proposals), "one verdict for each operation"
-        for proposal, verdict in zip(written.proposals, verdicts, strict=True):
-            if not proposal.verdict.done():
-                proposal.verdict.set_result(verdict)
+        for proposal, waiter in zip(written.proposals, verdicts, strict=True):
+            if not proposal.waiter.done():
+                proposal.waiter.set_result(waiter)
         self._schedule()
 
     def _measure_pace(self, written: WrittenEntry) -> None:
         """One more entry is applied; the time since the last one counts if new work was crowded
         all that time. What the last of a crowd holds is what was left, not what it could hold."""
-        self._in_flight_room -= written.room
+        self._in_flight_slots -= written.slots
         now = self._clock()
-        if self._crowded:
-            self._drained += written.room
+        if self._backlogged:
+            self._drained += written.slots
             took = now - self._applied_at
-            if took > 0 and written.crowded:
+            if took > 0 and written.backlogged:
                 pace = self._drained / took
                 known = now - self._paced_at < self._settings.deadline_s
-                if not known and self._drained < self._entry_room * _NEW_SHARE:
+                if not known and self._drained < self._entry_slots * _NEW_SHARE:
                     # A large operation waits for its turn: measure over the next entry too.
                     return
                 self._pace += (pace - self._pace) * (_PACE_SHARE if known else 1)
                 self._paced_at = now
         if now > self._applied_at:
             self._applied_at, self._drained = now, 0
-        self._crowded = written.crowded
+        self._backlogged = written.backlogged
 
     def _measure_cost(self, written: WrittenEntry) -> None:
         """The next entries hold what is applied in time, by what this one and those before took."""
         settings = self._settings
-        least = min(settings.entry_weight_least, settings.entry_weight)
+        least = min(settings.min_entry_weight, settings.entry_weight)
         if written.weight >= least:  # else the price of an entry as such counts for too much
             item_s = self._replica.apply_s / written.weight
             self._item_s += (item_s - self._item_s) * (_COST_SHARE if self._item_s else 1)
             most = settings.entry_weight
             if self._item_s * most > settings.entry_apply_s:
                 most = max(least, int(settings.entry_apply_s / self._item_s))
-            self._entry_room = most
+            self._entry_slots = most
 
     def on_leadership(self, term: int | None) -> None:
         self._leading = term
@@ -513,16 +529,16 @@ class GroupCommit(Observer):
         for written in self._in_flight:
             self._fail(written.proposals, OutcomeUnknown(reason))
         self._in_flight.clear()
-        self._in_flight_room = 0
-        self._crowded = False
-        for queue in (self._rest, self._new):
+        self._in_flight_slots = 0
+        self._backlogged = False
+        for queue in (self._in_progress_work, self._new_work):
             self._fail(queue.proposals, NotLeader(self._leader_elsewhere()))
-        self._rest, self._new = ProposalQueue(), ProposalQueue()
+        self._in_progress_work, self._new_work = ProposalQueue(), ProposalQueue()
 
     def _fail(self, proposals: Iterable[Proposal], error: ConsensusError) -> None:
         for proposal in proposals:
-            if not proposal.verdict.done():
-                proposal.verdict.set_exception(error)
+            if not proposal.waiter.done():
+                proposal.waiter.set_exception(error)
 
     def _watch_deadlines(self) -> None:
         if self._deadline_timer is None and (self._in_flight or self.pending):
@@ -537,7 +553,7 @@ class GroupCommit(Observer):
         for written in self._in_flight:
             late = [p for p in written.proposals if p.deadline <= now]
             self._fail(late, OutcomeUnknown("the deadline passed before it was committed"))
-        for queue in (self._rest, self._new):
+        for queue in (self._in_progress_work, self._new_work):
             for _ in range(len(queue)):
                 proposal = queue.leave()
                 if proposal.deadline <= now:

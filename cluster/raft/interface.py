@@ -15,8 +15,8 @@ import msgspec
 
 from timeball.cluster.raft.observer import Applied, Observer
 from timeball.cluster.raft.stats import Stats
-from timeball.cluster.raft.storage.disk_space import Room
-from timeball.cluster.raft.storage.metadata import Standing
+from timeball.cluster.raft.storage.disk_space import DiskState
+from timeball.cluster.raft.storage.metadata import MemberStatus
 
 Role = Literal["leader", "follower", "candidate"]
 
@@ -83,7 +83,7 @@ class PeerStatus(msgspec.Struct, frozen=True):
     match_index: int | None
     """This and the next are known to a leader only."""
     last_response_age_s: float | None
-    standing: Standing | None = None
+    standing: MemberStatus | None = None
     """What its disk counts for, and which disk it is; None when it has not said so."""
     incarnation: int | None = None
     snapshot_share: float | None = None
@@ -135,7 +135,7 @@ class Replica(Protocol):
     def peers(self) -> list[PeerStatus]: ...
 
     @property
-    def standing(self) -> Standing:
+    def standing(self) -> MemberStatus:
         """What this node's own disk counts for."""
 
     @property
@@ -174,7 +174,7 @@ class Member(Replica, Protocol):
     def waiting_reads(self) -> int: ...
 
     @property
-    def room(self) -> Room: ...
+    def room(self) -> DiskState: ...
 
     @property
     def free_bytes(self) -> int: ...

@@ -17,15 +17,15 @@ class Proposal:
     __slots__ = ("begins", "deadline", "op", "room", "size", "verdict")
 
     def __init__(
-        self, op: Any, room: int, size: int, verdict: Proposer, deadline: float, begins: bool
+        self, op: Any, slots: int, size: int, waiter: Proposer, deadline: float, is_new_work: bool
     ) -> None:
         self.op = op
-        self.room = room
+        self.slots = slots
         """What it takes of an entry."""
         self.size = size
-        self.verdict = verdict
+        self.waiter = waiter
         self.deadline = deadline
-        self.begins = begins
+        self.is_new_work = is_new_work
         """Whether it is new work."""
 
 
@@ -37,7 +37,7 @@ class ProposalQueue:
     def __init__(self) -> None:
         self.proposals: deque[Proposal] = deque()
         self.bytes = 0
-        self.room = 0
+        self.slots = 0
 
     def __len__(self) -> int:
         return len(self.proposals)
@@ -53,22 +53,22 @@ class ProposalQueue:
         else:
             self.proposals.append(proposal)
         self.bytes += proposal.size
-        self.room += proposal.room
+        self.slots += proposal.slots
 
     def leave(self) -> Proposal:
         proposal = self.proposals.popleft()
         self.bytes -= proposal.size
-        self.room -= proposal.room
+        self.slots -= proposal.slots
         return proposal
 
-    def kept(self, room: int, spare: int, *, whole: bool) -> tuple[int, int]:
+    def reserved(self, slots: int, free_bytes: int, *, whole: bool) -> tuple[int, int]:
         """What is kept for it of an entry, if its share is so much room and so many bytes;
         `whole`: at least what has waited longest goes."""
         if not self.proposals:
             return 0, 0
         first = self.proposals[0]
-        least_room, least_bytes = (first.room, first.size) if whole else (0, 0)
-        return max(min(self.room, room), least_room), max(min(self.bytes, spare), least_bytes)
+        min_slots, min_bytes = (first.slots, first.size) if whole else (0, 0)
+        return max(min(self.slots, slots), min_slots), max(min(self.bytes, free_bytes), min_bytes)
 
 
 class WrittenEntry:
@@ -77,16 +77,16 @@ class WrittenEntry:
     __slots__ = ("crowded", "index", "oldest", "proposals", "room", "term", "weight")
 
     def __init__(
-        self, index: int, term: int, proposals: list[Proposal], room: int, crowded: bool
+        self, index: int, term: int, proposals: list[Proposal], slots: int, backlogged: bool
     ) -> None:
-        """`room` is what it took out of the queue of new work, and `crowded` tells whether more
+        """`slots` is what it took out of the queue of new work, and `backlogged` tells whether more
         was left there: the next entry follows as soon as it can."""
         self.index = index
         self.term = term
         self.proposals = proposals
-        self.weight = sum([proposal.room for proposal in proposals])
+        self.weight = sum([proposal.slots for proposal in proposals])
         """What it holds."""
-        self.room = room
-        self.crowded = crowded
+        self.slots = slots
+        self.backlogged = backlogged
         self.oldest = min([proposal.deadline for proposal in proposals])
         """The earliest deadline of what it holds."""

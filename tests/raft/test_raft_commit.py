@@ -122,7 +122,7 @@ async def test_f9_an_idle_node_writes_at_once_and_a_busy_one_keeps_the_spacing()
 async def submit_in_a_loop(bench: Bench, *, at_once: int = 1, beside: int = 0) -> float:
     """The longest time between entries, if each commits at once and the next submits follow."""
     for _ in range(10):
-        verdicts = [bench.commit.propose("job", begins=True) for _ in range(at_once)]
+        verdicts = [bench.commit.propose("job", is_new_work=True) for _ in range(at_once)]
         if beside:
             bench.commit.propose("reports", weight=beside)
         for _ in range(1_000):
@@ -345,7 +345,9 @@ async def test_oper_07_a_crowd_is_let_in_only_as_far_as_the_queue_drains_in_time
     for _ in range(1_000):
         for _ in range(50):
             if not bench.commit.congested:
-                bench.commit.propose("create", begins=True).add_done_callback(told(loop.time()))
+                bench.commit.propose("create", is_new_work=True).add_done_callback(
+                    told(loop.time())
+                )
         await asyncio.sleep(0.01)
     offered_until = loop.time()
     while bench.commit.congested:  # noqa: ASYNC110 — a client that tries again
@@ -363,7 +365,7 @@ async def a_bench_whose_pace_is_known() -> Bench:
     """Its entries hold 10 and take 0.1 s each; nothing waits any more."""
     bench = Bench(entry_weight=10, max_in_flight=1)
     for _ in range(30):
-        bench.commit.propose("create", begins=True)
+        bench.commit.propose("create", is_new_work=True)
     for _ in range(3):
         await asyncio.sleep(0.1)
         bench.replica.commit()
@@ -375,7 +377,7 @@ async def test_a_burst_is_judged_by_the_pace_that_was_known_before():
     bench = await a_bench_whose_pace_is_known()
     taken = 0
     while not bench.commit.congested:
-        bench.commit.propose("create", begins=True)
+        bench.commit.propose("create", is_new_work=True)
         taken += 1
     assert taken in (50, 51), "half a second's worth"
     await turn()
@@ -389,19 +391,19 @@ async def test_what_was_measured_long_ago_says_nothing_of_a_burst():
     await asyncio.sleep(bench.commit._settings.deadline_s)
     for _ in range(100):
         assert not bench.commit.congested
-        bench.commit.propose("create", begins=True)
+        bench.commit.propose("create", is_new_work=True)
 
 
 @virtual
 async def test_the_pace_of_entries_that_leave_nothing_behind_is_not_measured():
     bench = Bench(entry_weight=10, max_in_flight=1)
     for _ in range(5):
-        bench.commit.propose("create", begins=True)
+        bench.commit.propose("create", is_new_work=True)
         await asyncio.sleep(0.2)
         bench.replica.commit()
     for _ in range(100):
         assert not bench.commit.congested, "an idle node has done one in 0.2 s, and can do more"
-        bench.commit.propose("create", begins=True)
+        bench.commit.propose("create", is_new_work=True)
 
 
 @virtual
@@ -409,14 +411,14 @@ async def test_the_pace_of_the_entry_that_ends_a_crowd_is_not_measured():
     """It holds what the others have left, and could have held more."""
     bench = Bench(entry_weight=10, max_in_flight=1)
     for _ in range(13):
-        bench.commit.propose("create", begins=True)
+        bench.commit.propose("create", is_new_work=True)
     for _ in range(2):
         await asyncio.sleep(0.1)
         bench.replica.commit()
     assert [len(entry) for entry in bench.entries()] == [10, 3]
     for _ in range(100):
         assert not bench.commit.congested, "it did three in 0.1 s, and can do more"
-        bench.commit.propose("create", begins=True)
+        bench.commit.propose("create", is_new_work=True)
 
 
 @virtual
@@ -424,7 +426,7 @@ async def test_an_entry_that_had_no_room_for_a_waiting_batch_is_no_pace_of_zero(
     """Large batches of creates take turns with other work, and nothing waits for long."""
     bench = Bench(entry_weight=1_000, max_in_flight=1)
     for _ in range(2):
-        bench.commit.propose("batch", weight=1_000, begins=True)
+        bench.commit.propose("batch", weight=1_000, is_new_work=True)
     await turn()
     bench.commit.propose("grants", weight=500)
     for _ in range(3):
@@ -463,8 +465,8 @@ def test_oper_07_overload_is_refused_at_the_door_and_what_was_taken_is_done_in_t
                     await asyncio.sleep(len(bench.entries()[bench.replica.applied]) / 1000)
                     bench.replica.commit()
 
-        def propose(op: str, *, begins: bool = False) -> asyncio.Future[object]:
-            future, began = bench.commit.propose(op, begins=begins), loop.time()
+        def propose(op: str, *, is_new_work: bool = False) -> asyncio.Future[object]:
+            future, began = bench.commit.propose(op, is_new_work=is_new_work), loop.time()
             future.add_done_callback(lambda _: waits.append(loop.time() - began))
             return future
 
@@ -476,7 +478,7 @@ def test_oper_07_overload_is_refused_at_the_door_and_what_was_taken_is_done_in_t
                 if bench.commit.congested:
                     refused += 1
                 else:
-                    taken.append(propose("create", begins=True))
+                    taken.append(propose("create", is_new_work=True))
             await asyncio.sleep(0.01)
         within_deadline = sum(wait <= 2 for wait in waits)
         ended = loop.time()
@@ -677,7 +679,7 @@ async def test_a_source_keeps_what_has_no_room_and_is_asked_again():
 
 @virtual
 async def test_an_entry_holds_what_is_applied_in_time_by_what_the_latest_took():
-    bench = Bench(entry_weight=100, entry_weight_least=40, entry_apply_s=0.003, max_in_flight=1)
+    bench = Bench(entry_weight=100, min_entry_weight=40, entry_apply_s=0.003, max_in_flight=1)
     for _ in range(10_000):
         bench.commit.propose("x")
     sizes = {}
@@ -709,7 +711,7 @@ async def test_the_load_tells_how_full_entries_were_lately():
 
 @virtual
 async def test_what_entries_of_a_few_operations_take_tells_nothing_of_full_ones():
-    bench = Bench(entry_weight=100, entry_weight_least=40, entry_apply_s=0.003, max_in_flight=1)
+    bench = Bench(entry_weight=100, min_entry_weight=40, entry_apply_s=0.003, max_in_flight=1)
     for _ in range(30):
         bench.commit.propose("x")
         await asyncio.sleep(0.01)
@@ -774,7 +776,7 @@ async def test_oper_07_in_a_crowd_what_ends_work_goes_first_and_new_work_has_a_p
 
     bench.commit.add_source(source)
     for _ in range(300):
-        bench.commit.propose("create", begins=True)
+        bench.commit.propose("create", is_new_work=True)
     for _ in range(40):
         bench.commit.propose("report")
     bench.commit.wake()
@@ -824,7 +826,7 @@ def test_nothing_waits_for_ever_behind_what_goes_first(report: int, create: int,
         bench = Bench(entry_weight=100, max_in_flight=1)
         bench.commit.add_source(Source(*[(f"claim{n}", 10) for n in range(claims)]))
         bench.commit.propose("report", weight=report)
-        bench.commit.propose("create", weight=create, begins=True)
+        bench.commit.propose("create", weight=create, is_new_work=True)
         for _ in range(8):
             bench.commit.propose("report", weight=report)
             bench.commit.wake()
@@ -844,7 +846,7 @@ async def test_new_work_has_its_part_of_an_entrys_bytes_too():
     bench = Bench(max_entry_bytes=1_000, max_in_flight=1)
     for _ in range(12):
         bench.commit.propose("report", size=200)
-    bench.commit.propose("create", size=100, begins=True)
+    bench.commit.propose("create", size=100, is_new_work=True)
     await asyncio.sleep(0.1)
     assert [entry.count("create") for entry in bench.entries()] == [1]
 
@@ -860,7 +862,7 @@ def test_nothing_waits_for_ever_for_its_bytes(report: int, create: int, claims: 
         bench.commit.add_source(Source(*[(f"claim{n}", 1) for n in range(claims)]))
         for _ in range(8):
             bench.commit.wake()
-            bench.commit.propose("create", size=create, begins=True)
+            bench.commit.propose("create", size=create, is_new_work=True)
             for _ in range(20):
                 bench.commit.propose("report", size=report)
             await asyncio.sleep(0.1)

@@ -18,7 +18,7 @@ from support.raft_harness import Cluster, ListMachine, Puppet, SimDisk, virtual
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.errors import Misconfigured
 from timeball.cluster.raft.storage.metadata import Metadata, cluster_id
-from timeball.cluster.raft.storage.recovery import found_anew
+from timeball.cluster.raft.storage.recovery import recover_from_survivor
 from timeball.cluster.raft.storage.storage import Storage
 from timeball.cluster.raft.transport.messages import (
     Admission,
@@ -498,7 +498,7 @@ async def test_a_disk_that_lost_what_it_vouched_for_can_give_up_its_vote():
     storage = Storage(disk, Path("/data"), cluster.settings)
     storage.open(cluster_id("timeball", "abc"), name, ListMachine())
     storage.truncate_from(storage.log.last_index)
-    storage.disown(before.incarnation + 1)
+    storage.give_up_vote(before.incarnation + 1)
     storage.close()
     assert on_disk(disk).standing == "joining"
     assert on_disk(disk).founders == before.founders
@@ -602,7 +602,7 @@ async def one_disk_is_left(snapshot: bool) -> Cluster:
 
 def recovered(cluster: Cluster, directories: dict[str, Path]) -> int:
     numbers = iter(range(100, 200))
-    return found_anew(
+    return recover_from_survivor(
         cluster["a"].disk,
         "a",
         directories,
@@ -652,7 +652,7 @@ async def test_nothing_is_founded_over_what_is_there():
     disk.remove(Path("/of-c/journal-00000000000000000001"))
     storage = Storage(disk, Path("/data"), cluster.settings)
     storage.open(cluster_id("timeball", "abc"), "a", ListMachine())
-    storage.disown(5)
+    storage.give_up_vote(5)
     storage.close()
     with pytest.raises(Misconfigured, match="the disk of 'a' had no vote"):
         recovered(cluster, folders)

@@ -15,7 +15,7 @@ import uvloop
 from support.raft_harness import ListMachine, encode_entry
 from timeball.cluster.raft.config import CommitSettings, RaftSettings
 from timeball.cluster.raft.consensus import Consensus
-from timeball.cluster.raft.errors import Damaged, Misconfigured
+from timeball.cluster.raft.errors import Corrupted, Misconfigured
 from timeball.cluster.raft.group_commit import GroupCommit
 
 
@@ -117,7 +117,7 @@ def test_a_node_refuses_anothers_directory_and_a_second_process(tmp_path: Path):
             await Node("b", members, tmp_path).consensus.start()
         (tmp_path / "b" / "metadata").write_bytes(b"")
         (tmp_path / "b").rename(tmp_path / "a")
-        with pytest.raises(Damaged, match="metadata"):
+        with pytest.raises(Corrupted, match="metadata"):
             await Node("a", members, tmp_path).consensus.start()
 
     uvloop.run(run())

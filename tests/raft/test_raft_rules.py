@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from timeball.cluster.raft.config import CommitSettings, RaftSettings
 from timeball.cluster.raft.core.election import Ballot, ElectionTimer, log_is_current, quorum
 from timeball.cluster.raft.core.flow_control import SendWindow
-from timeball.cluster.raft.core.progress import Progress, State
+from timeball.cluster.raft.core.progress import FollowerProgress, State
 from timeball.cluster.raft.storage.memory_log import Entry, MemoryLog
 from timeball.cluster.raft.transport.messages import AppendReply, Message
 
@@ -144,7 +144,7 @@ def test_a_late_check_is_excused_once_until_the_next_reset():
 
 
 def test_a_success_never_moves_next_back():
-    progress = Progress(5, 0.0, SendWindow(100, 100))
+    progress = FollowerProgress(5, 0.0, SendWindow(100, 100))
     progress.accepted(4)
     assert (progress.state, progress.next) == (State.REPLICATING, 5)
     progress.sent(9, 100, 0, 0.0)
@@ -156,7 +156,7 @@ def test_a_success_never_moves_next_back():
 
 
 def test_flight_is_bounded_and_freed_by_answers():
-    progress = Progress(1, 0.0, SendWindow(100, 100))
+    progress = FollowerProgress(1, 0.0, SendWindow(100, 100))
     progress.accepted(0)
     progress.sent(3, 100, 0, 0.0)
     assert not progress.may_replicate
@@ -167,7 +167,7 @@ def test_flight_is_bounded_and_freed_by_answers():
 
 
 def test_only_the_refusal_of_the_outstanding_probe_counts():
-    progress = Progress(10, 0.0, SendWindow(100, 100))
+    progress = FollowerProgress(10, 0.0, SendWindow(100, 100))
     progress.sent(9, 0, 0, 0.0)
     assert not progress.refused(AppendReply(1, False, 7), 3)
     assert progress.refused(AppendReply(1, False, 9), 4)
@@ -176,7 +176,7 @@ def test_only_the_refusal_of_the_outstanding_probe_counts():
 
 
 def test_a_refusal_below_what_was_matched_is_stale():
-    progress = Progress(10, 0.0, SendWindow(100, 100))
+    progress = FollowerProgress(10, 0.0, SendWindow(100, 100))
     progress.accepted(9)
     assert not progress.refused(AppendReply(1, False, 9), 1)
     assert progress.refused(AppendReply(1, False, 15), 1)
@@ -184,7 +184,7 @@ def test_a_refusal_below_what_was_matched_is_stale():
 
 
 def test_a_new_connection_forgets_what_was_matched():
-    progress = Progress(10, 0.0, SendWindow(100, 100))
+    progress = FollowerProgress(10, 0.0, SendWindow(100, 100))
     progress.accepted(9)
     progress.restart(20)
     assert (progress.match, progress.next, progress.state) == (0, 20, State.PROBING)

@@ -21,8 +21,8 @@ from timeball.cluster.raft.transport.handshake import (
     Challenge,
     FrameMac,
     Hello,
+    PeerRejected,
     Proof,
-    Refused,
     Transcript,
 )
 from timeball.cluster.raft.transport.messages import (
@@ -36,7 +36,7 @@ from timeball.cluster.raft.transport.tcp import Connection, TcpNetwork
 
 SECRET = b"the secret of the cluster"
 CLUSTER = "c" * 32
-SETTINGS = RaftSettings(handshake_timeout_s=0.3, max_strangers=5, idle_timeout_s=0.8)
+SETTINGS = RaftSettings(handshake_timeout_s=0.3, max_unauthenticated=5, idle_timeout_s=0.8)
 
 
 class Receiver:
@@ -349,7 +349,7 @@ async def test_raft20_a_replayed_handshake_is_refused(net: Net):
 async def test_raft20_a_reflected_proof_is_refused():
     transcript = Transcript(SECRET, Hello(VERSION, CLUSTER, "", "b", "a", b"n" * 32), b"m" * 32)
     transcript.check("dialler", transcript.proof("dialler"))
-    with pytest.raises(Refused):
+    with pytest.raises(PeerRejected):
         transcript.check("dialler", transcript.proof("listener"))
     assert transcript.key("dialler") != transcript.key("listener")
 
@@ -367,7 +367,7 @@ async def test_raft20_a_reflected_proof_is_refused():
 )
 async def test_raft20_a_proof_is_bound_to_all_that_was_said(changed: Hello):
     transcript = Transcript(SECRET, Hello(VERSION, CLUSTER, "", "b", "a", b"n" * 32), b"m" * 32)
-    with pytest.raises(Refused):
+    with pytest.raises(PeerRejected):
         Transcript(SECRET, changed, b"m" * 32).check("dialler", transcript.proof("dialler"))
 
 
@@ -421,22 +421,22 @@ async def test_raft20_slow_strangers_are_closed_after_the_deadline(net: Net):
 
 
 async def test_raft20_of_strangers_beyond_the_limit_the_oldest_are_closed_at_once(net: Net):
-    await net.start("a", settings=RaftSettings(handshake_timeout_s=60, max_strangers=5))
+    await net.start("a", settings=RaftSettings(handshake_timeout_s=60, max_unauthenticated=5))
     strangers = [await net.dial() for _ in range(5)]
-    await until(lambda: len(net.networks["a"]._strangers) == 5)
+    await until(lambda: len(net.networks["a"]._unauthenticated) == 5)
     strangers += [await net.dial() for _ in range(3)]
     for reader, _ in strangers[:3]:
         await assert_closed(reader)
-    assert len(net.networks["a"]._strangers) == 5
+    assert len(net.networks["a"]._unauthenticated) == 5
     for _, writer in strangers:
         writer.close()
-    await until(lambda: not net.networks["a"]._strangers)
+    await until(lambda: not net.networks["a"]._unauthenticated)
 
 
 @pytest.mark.parametrize("blind", ["a", "b"])
 async def test_raft20_idle_strangers_keep_no_member_out(net: Net, blind: str):
     """Not even three hundred, of whom each comes back when it is closed; whoever dials."""
-    settings = RaftSettings(handshake_timeout_s=60, max_strangers=5)
+    settings = RaftSettings(handshake_timeout_s=60, max_unauthenticated=5)
     (nowhere,) = free_ports(1)
     other = {"a": "b", "b": "a"}[blind]
     sees = {blind: {other: ("127.0.0.1", nowhere)}}
@@ -460,7 +460,7 @@ async def test_raft20_idle_strangers_keep_no_member_out(net: Net, blind: str):
     a.send("b", TimeoutNow(1))
     b.send("a", TimeoutNow(2))
     await until(lambda: net.receivers["a"].messages and net.receivers["b"].messages)
-    assert len([one for one in a._strangers if not one.dials]) <= 5
+    assert len([one for one in a._unauthenticated if not one.dials]) <= 5
     over = True
     while not all(one.done() for one in crowd):
         for writer in net.writers:
@@ -492,7 +492,7 @@ async def test_a_weak_secret_is_refused():
 
 async def test_a_proof_must_be_one():
     transcript = Transcript(SECRET, Hello(VERSION, CLUSTER, "", "b", "a", b"n" * 32), b"m" * 32)
-    with pytest.raises(Refused):
+    with pytest.raises(PeerRejected):
         transcript.check("dialler", Proof(b""))
 
 

@@ -359,7 +359,7 @@ class SimDisk:
     def writer(self) -> SimWriter:
         return SimWriter()
 
-    async def aside(self, work: Callable[[], None]) -> None:
+    async def run_in_thread(self, work: Callable[[], None]) -> None:
         work()
 
     def crash(self, rng: random.Random) -> None:
@@ -743,7 +743,7 @@ class Puppet:
         """Let what was received be installed, or refused."""
         engine = self.node.engine
         for _ in range(10_000):
-            if engine._following._installation is None or engine.halted is not None:
+            if engine._follower._installation is None or engine.halted is not None:
                 return
             await asyncio.sleep(0)
         raise AssertionError("the installation never ended")

@@ -23,7 +23,7 @@ import logging
 from typing import TYPE_CHECKING
 
 from timeball.cluster.raft.core.election import quorum
-from timeball.cluster.raft.storage.metadata import BLANK, JOINING, VOTER, Standing
+from timeball.cluster.raft.storage.metadata import BLANK, JOINING, VOTER, MemberStatus
 from timeball.cluster.raft.transport.messages import (
     Admission,
     AppendReply,
@@ -46,8 +46,8 @@ class Membership:
         self._storage = engine.storage
         self._seen: dict[str, Introduction] = {}
         """The latest word of each member that is connected."""
-        self._told: dict[str, int] = {}
-        self._told_at = float("-inf")
+        self._sent_founders: dict[str, int] = {}
+        self._introduced_at = float("-inf")
         self._obstacle: str | None = None
         self._obstacle_since = 0.0
         self._obstacle_logged = False
@@ -59,7 +59,7 @@ class Membership:
         """Whether this disk votes, may lead, and vouches for what it acknowledges."""
         return self._storage.metadata.standing == VOTER
 
-    def of(self, peer: str) -> tuple[Standing | None, int | None]:
+    def of(self, peer: str) -> tuple[MemberStatus | None, int | None]:
         """What another member's disk counts for, and which it is; None when it is not known."""
         leadership, seen = self._engine.leadership, self._seen.get(peer)
         if leadership is not None:
@@ -129,7 +129,7 @@ class Membership:
                 engine.send(peer, word)
 
     def _introduce_to_all(self) -> None:
-        self._told, self._told_at = self._founders(), self._engine.clock()
+        self._sent_founders, self._introduced_at = self._founders(), self._engine.clock()
         self._introduce(*self._engine.others)
 
     def connected(self, peer: str) -> None:
@@ -141,12 +141,12 @@ class Membership:
     def tick(self, now: float) -> None:
         """While this disk does not count, say so again and again: words may get lost."""
         if not self.votes:
-            self._found()
-        if not self.votes and now - self._told_at >= self._engine.settings.probe_retry_s:
+            self._try_bootstrap()
+        if not self.votes and now - self._introduced_at >= self._engine.settings.probe_retry_s:
             self._introduce_to_all()
-        self._tell_obstacle(now)
+        self._log_obstacle(now)
 
-    def _tell_obstacle(self, now: float) -> None:
+    def _log_obstacle(self, now: float) -> None:
         """Log once what has been in the way for longer than a start takes."""
         obstacle = self.obstacle()
         if obstacle != self._obstacle:
@@ -172,12 +172,12 @@ class Membership:
         elif message.standing == VOTER:
             self._learn(message.founders)
         else:
-            self._found()
-            if self._founders() != self._told:
+            self._try_bootstrap()
+            if self._founders() != self._sent_founders:
                 self._introduce_to_all()
         return True
 
-    def _found(self) -> None:
+    def _try_bootstrap(self) -> None:
         """Become a voter if all members are blank, and each has said that it sees the same."""
         own, founders = self._storage.metadata, self._founders()
         agreed = all(
@@ -197,12 +197,12 @@ class Membership:
             _logger.info("%s is one of the cluster's founders", own.node)
             self._become_voter(founders)
         elif own.standing == BLANK or own.founders != founders:
-            self._storage.save_standing(JOINING, founders)
+            self._storage.save_status(JOINING, founders)
 
     def follow(self) -> None:
         """A leader is met: what it sends makes this disk no blank one."""
         if self._storage.metadata.standing == BLANK:
-            self._storage.save_standing(JOINING, {})
+            self._storage.save_status(JOINING, {})
 
     def admitted(self, peer: str, message: Message) -> bool:
         """Whether the message was an admission; it holds for this very disk and term."""
@@ -218,5 +218,5 @@ class Membership:
 
     def _become_voter(self, founders: dict[str, int]) -> None:
         """Durable before anybody hears of it."""
-        self._storage.save_standing(VOTER, founders)
+        self._storage.save_status(VOTER, founders)
         self._introduce_to_all()

@@ -41,14 +41,14 @@ class Candidacy:
         engine = self._engine
         if engine.timer.due(now):
             if engine.membership.votes:
-                self._stand()
+                self._start_pre_vote()
             else:
                 engine.forget_leader()
                 engine.timer.reset(now)
         elif self._ballot and now - self._asked_at >= engine.settings.probe_retry_s:
             self._ask()
 
-    def _stand(self) -> None:
+    def _start_pre_vote(self) -> None:
         """The deadline has passed without word from a leader: ask whether one could win.
 
         Not with too little room on the disk: whoever leads writes all that comes. And not with a
@@ -60,7 +60,7 @@ class Candidacy:
         if engine.space.low:
             self.abandon()
             return
-        if not engine.clocks.may_stand(engine.clock()):
+        if not engine.clocks.may_campaign(engine.clock()):
             self.abandon()
             return
         self._transfer = False
@@ -111,14 +111,14 @@ class Candidacy:
             self._answer_lower_term(peer, message)
             return False
         if not isinstance(message, PreVoteRequest):
-            if isinstance(message, VoteRequest) and self._refuses_disturbance(message):
+            if isinstance(message, VoteRequest) and self._protects_live_leader(message):
                 engine.send(peer, VoteReply(engine.term, granted=False))
                 return False
             engine.step_down(message.term)
         return True
 
-    def _refuses_disturbance(self, message: VoteRequest) -> bool:
-        return not message.transfer and self._engine.must_not_be_disturbed()
+    def _protects_live_leader(self, message: VoteRequest) -> bool:
+        return not message.transfer and self._engine.has_live_leader()
 
     def _answer_lower_term(self, peer: str, message: Message) -> None:
         """Who asks in an older term must learn the newer one; old answers say nothing."""
@@ -170,7 +170,7 @@ class Candidacy:
         engine = self._engine
         granted = (
             self._would_vote(message)
-            and not engine.must_not_be_disturbed()
+            and not engine.has_live_leader()
             and not engine.space.full  # the vote could not be made durable
         )
         # A grant speaks in the asker's term, which may be higher, or it would count as stale.
@@ -183,7 +183,7 @@ class Candidacy:
             engine.vote in (None, peer)
             and engine.leadership is None
             and self._would_vote(message)
-            and not self._refuses_disturbance(message)
+            and not self._protects_live_leader(message)
         )
         if granted:
             if engine.vote is None:

@@ -107,7 +107,7 @@ class ClockMonitor:
         report = self._latest.get(peer)
         return report is None or not report.skewed
 
-    def may_stand(self, now: float) -> bool:
+    def may_campaign(self, now: float) -> bool:
         """Whether to stand for election now that the timeout has passed.
 
         A skewed node lets the others try first. It may hold the only complete log, so it stands in

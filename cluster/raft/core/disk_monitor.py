@@ -10,7 +10,7 @@ import logging
 from typing import TYPE_CHECKING
 
 from timeball.cluster.raft.errors import DiskFull
-from timeball.cluster.raft.storage.disk_space import Room, Space
+from timeball.cluster.raft.storage.disk_space import DiskSpace, DiskState
 
 if TYPE_CHECKING:
     from timeball.cluster.raft.core.engine import Engine
@@ -18,14 +18,14 @@ if TYPE_CHECKING:
 _logger = logging.getLogger(__name__)
 
 
-class DiskWatch:
+class DiskMonitor:
     """The part of an engine that looks after its disk."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._lead_until: float | None = None
         self._written_at = self._marked_at = float("-inf")
-        self.space = Space(engine.settings)
+        self.space = DiskSpace(engine.settings)
 
     def wrote(self, now: float) -> None:
         """Entries have become durable just now."""
@@ -40,9 +40,9 @@ class DiskWatch:
             space.found(engine.storage.free_bytes())
             if space.refused:
                 self._probe()
-            self._tell(before)
+            self._log_change(before)
         if space.low and engine.leadership is not None:
-            self._give_leadership_away(now)
+            self._hand_over_leadership(now)
         if not space.full:
             self._mark(now)
 
@@ -51,16 +51,16 @@ class DiskWatch:
         settings = self._engine.settings
         rests = now - self._written_at >= settings.mark_after_s
         if rests or now - self._marked_at >= settings.mark_every_s:
-            self._engine.flushing.mark_soon()
+            self._engine.journal_sync.mark_soon()
             self._marked_at = now
 
-    def found_no_room(self, error: DiskFull) -> None:
+    def on_disk_full(self, error: DiskFull) -> None:
         """A write has met a full disk; nothing has changed by it."""
         before = self.space.room
-        self.space.found_none()
+        self.space.write_failed()
         if before != "full":
             _logger.error("%s: %s", self._engine.name, error)
-        self._tell(before)
+        self._log_change(before)
 
     def _probe(self) -> None:
         """A write that finds room ends what one that found none began."""
@@ -69,9 +69,9 @@ class DiskWatch:
         except DiskFull as error:
             _logger.debug("%s: still: %s", self._engine.name, error)
         else:
-            self.space.found_some()
+            self.space.write_succeeded()
 
-    def _tell(self, before: Room) -> None:
+    def _log_change(self, before: DiskState) -> None:
         engine, space = self._engine, self.space
         if space.room == before:
             return
@@ -82,11 +82,11 @@ class DiskWatch:
             space.free_bytes,
         )
         if before == "full":
-            engine.flushing.sync_soon()  # what waits for its place
+            engine.journal_sync.sync_soon()  # what waits for its place
         if space.room == "plenty":
-            engine.snapshotting.try_again()
+            engine.snapshotter.try_again()
 
-    def _give_leadership_away(self, now: float) -> None:
+    def _hand_over_leadership(self, now: float) -> None:
         engine = self._engine
         assert engine.leadership is not None
         if self._lead_until is None:

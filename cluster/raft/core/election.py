@@ -51,7 +51,7 @@ class ElectionTimer:
     def __init__(self, settings: RaftSettings, rng: random.Random) -> None:
         self._settings = settings
         self._rng = rng
-        self._patience = settings.election_max_s
+        self._timeout_s = settings.election_max_s
         """How long to wait for a leader. Drawn anew for each election, not for each message."""
         self._last_contact = float("-inf")
         self._last_check: float | None = None
@@ -61,11 +61,11 @@ class ElectionTimer:
     def reset(self, now: float) -> None:
         """Wait a full random time from now on."""
         low, high = self._settings.election_min_s, self._settings.election_max_s
-        self._patience = self._rng.uniform(low, high)
+        self._timeout_s = self._rng.uniform(low, high)
         self._wait(now)
 
     def _wait(self, now: float) -> None:
-        self.deadline = now + self._patience
+        self.deadline = now + self._timeout_s
         self._excused = False
 
     def heard_leader(self, now: float) -> None:

@@ -8,7 +8,7 @@ faults is restated in the tests of this package, by fault id. A test pins the ve
 the file, and each private name used below.
 
 The engine is driven from one event loop: a message, a proposal or a coarse tick. It leaves the
-waiting for its disk to a writer (see `flushing`). A follower applies after its sync: the leader
+waiting for its disk to a writer (see `journal_sync`). A follower applies after its sync: the leader
 waits for its acknowledgement, nobody for its state. A busy leader syncs less often (see `syncing`).
 """
 
@@ -30,13 +30,13 @@ from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.core.bootstrap import Membership
 from timeball.cluster.raft.core.candidate import Candidacy
 from timeball.cluster.raft.core.clock_monitor import ClockMonitor, Clocks
-from timeball.cluster.raft.core.disk_monitor import DiskWatch
+from timeball.cluster.raft.core.disk_monitor import DiskMonitor
 from timeball.cluster.raft.core.election import ElectionTimer
-from timeball.cluster.raft.core.follower import Following
-from timeball.cluster.raft.core.journal_sync import Flushing
+from timeball.cluster.raft.core.follower import Follower
+from timeball.cluster.raft.core.journal_sync import JournalSync
 from timeball.cluster.raft.core.leader import Leadership
-from timeball.cluster.raft.core.read_waiters import Reading
-from timeball.cluster.raft.core.snapshotter import Snapshotting
+from timeball.cluster.raft.core.read_waiters import ReadWaiters
+from timeball.cluster.raft.core.snapshotter import Snapshotter
 from timeball.cluster.raft.errors import DiskFull, Halted, NotLeader, OutcomeUnknown
 from timeball.cluster.raft.interface import Role, StateMachine
 from timeball.cluster.raft.observer import Observer
@@ -60,7 +60,7 @@ _FOLLOWER, _CANDIDATE, _LEADER = range(3)
 class _Link(LibraryTransport):  # type: ignore[misc]
     """The library's transport, over our network."""
 
-    def __init__(self, network: Network, nodes: Mapping[str, Node], following: Following) -> None:
+    def __init__(self, network: Network, nodes: Mapping[str, Node], following: Follower) -> None:
         super().__init__(None, None, [])
         self.on_receiving = following.receiving
         self._network = network
@@ -109,7 +109,7 @@ class _NoPoller:
         return
 
 
-class _Turn:
+class _FailStopGuard:
     """Whatever goes wrong inside stops the node: half a turn must not be built upon.
 
     But for a full disk: it is met before anything has changed, and what was to be done is lost
@@ -128,7 +128,7 @@ class _Turn:
         if not isinstance(error, Exception):
             return False
         if isinstance(error, DiskFull):
-            self._engine.found_no_room(error)
+            self._engine.on_disk_full(error)
             return True
         self._engine.halt(f"{type(error).__name__}: {error}")
         return isinstance(error, OSError | Halted)
@@ -171,27 +171,27 @@ class Engine(LibraryObject):  # type: ignore[misc]
         self.known_commit_index = 0
         """The highest position that a leader has told to be committed, here or not yet here."""
         self.handing_over = False
-        self.disk_watch = DiskWatch(self)
-        self.space = self.disk_watch.space
+        self.disk_monitor = DiskMonitor(self)
+        self.space = self.disk_monitor.space
         self.fsync_observers: list[Callable[[float], None]] = []
         self._loop = loop
         self._observers = observers
         self._nodes = {member: Node(member) for member in self.members}
         self._connected: set[str] = set()
-        self._turn = _Turn(self)
+        self._guard = _FailStopGuard(self)
         self._applying = False
         self._apply_scheduled = False
-        self._apply_ends: float | None = None
+        self._apply_until: float | None = None
         self.apply_s = 0.0
-        self.flushing = Flushing(self)
+        self.journal_sync = JournalSync(self)
         self.timer = ElectionTimer(settings, rng)
         self._candidacy = Candidacy(self)
-        self._following = Following(self)
+        self._follower = Follower(self)
         self.membership = Membership(self)
         self.clocks = ClockMonitor(self, clocks)
-        self.reading = Reading(self, rng.getrandbits(48))
-        self.snapshotting = Snapshotting(self)
-        self.link = _Link(network, self._nodes, self._following)
+        self.read_waiters = ReadWaiters(self, rng.getrandbits(48))
+        self.snapshotter = Snapshotter(self)
+        self.link = _Link(network, self._nodes, self._follower)
         super().__init__(
             self._nodes[name],
             [self._nodes[other] for other in self.others],
@@ -296,12 +296,12 @@ class Engine(LibraryObject):  # type: ignore[misc]
         self._SyncObj__setState(_FOLLOWER)
         self._SyncObj__raftLeader = None
         self.timer.reset(self.clock())
-        self.disk_watch.lost_leadership()
+        self.disk_monitor.lost_leadership()
         leadership, self.leadership = self.leadership, None
         if leadership is not None:
             _logger.info("%s leads no more, term %d", self.name, self.term)
             leadership.close()
-            self.reading.lost("this node leads no more")
+            self.read_waiters.lost("this node leads no more")
             if leadership.announced:
                 self._notify(lambda observer: observer.on_leadership(None))
 
@@ -321,7 +321,7 @@ class Engine(LibraryObject):  # type: ignore[misc]
         self._SyncObj__raftLeader = None
         self.timer.forget_leader()
 
-    def must_not_be_disturbed(self) -> bool:
+    def has_live_leader(self) -> bool:
         """Whether a leader is alive as far as this node can tell: others must not unseat it."""
         now = self.clock()
         if self.leadership is not None:
@@ -330,29 +330,29 @@ class Engine(LibraryObject):  # type: ignore[misc]
 
     # Turns.
 
-    def turn(self) -> _Turn:
+    def guard(self) -> _FailStopGuard:
         """What changes the state is done within one of these; see there."""
-        return self._turn
+        return self._guard
 
     def _onTick(self, timeToWait: float = 0.0) -> None:  # noqa: ARG002, N802, N803
         if self.halted is not None:
             return
-        with self.turn():
+        with self.guard():
             now = self.clock()
             self.membership.tick(now)
-            self.disk_watch.tick(now)
+            self.disk_monitor.tick(now)
             self.clocks.tick(now)
             if self.leadership is not None:
                 self.leadership.tick(now)
             else:
                 self._candidacy.tick(now)
-            self.reading.tick(now)
-            self.flushing.tick(now)
+            self.read_waiters.tick(now)
+            self.journal_sync.tick(now)
 
     def _SyncObj__onMessageReceived(self, node: Node, message: Message) -> None:  # noqa: N802
         if self.halted is not None:
             return
-        with self.turn():
+        with self.guard():
             if self.clocks.receive(node.id, message):
                 return
             if self.membership.introduced(node.id, message):
@@ -361,11 +361,11 @@ class Engine(LibraryObject):  # type: ignore[misc]
                 return
             if self.leadership is not None and self.leadership.receive(node.id, message):
                 return
-            if self._following.receive(node.id, message):
+            if self._follower.receive(node.id, message):
                 return
             if self.membership.admitted(node.id, message):
                 return
-            if self.reading.receive(node.id, message):
+            if self.read_waiters.receive(node.id, message):
                 return
             self._candidacy.receive(node.id, message)
 
@@ -373,7 +373,7 @@ class Engine(LibraryObject):  # type: ignore[misc]
         self._connected.add(node.id)
         if self.halted is not None:
             return
-        with self.turn():
+        with self.guard():
             self.membership.connected(node.id)
             if self.leadership is not None:
                 self.leadership.connected(node.id)
@@ -399,18 +399,18 @@ class Engine(LibraryObject):  # type: ignore[misc]
             raise NotLeader(None)
         if self.leadership is None or self.handing_over or self.halted is not None:
             raise NotLeader(None if self.leader == self.name else self.leader)
-        with self.turn():
+        with self.guard():
             return self.leadership.append(data)
         raise OutcomeUnknown("the node stopped itself while it wrote the entry")
 
     def write(self, entry: Entry) -> None:
         """Take an entry into log and journal, and see that it becomes durable."""
         self.storage.append(entry)
-        self.flushing.sync_soon()
+        self.journal_sync.sync_soon()
 
-    def vouch(self) -> None:
+    def acknowledge_durable(self) -> None:
         """Acknowledge, or count, what is durable by now."""
-        self._following.durable()
+        self._follower.durable()
         if self.leadership is not None:
             self.leadership.count()
         self._apply_soon()
@@ -420,12 +420,12 @@ class Engine(LibraryObject):  # type: ignore[misc]
     def commit(self, index: int) -> None:
         """All up to `index` is committed; apply it, as a follower after what is to be vouched for.
 
-        `vouch` goes on with it then, once the acknowledgement has left.
+        `acknowledge_durable` goes on with it then, once the acknowledgement has left.
         """
         if index > self.commit_index:
             assert index <= self.last_index
             self._SyncObj__raftCommitIndex = index
-            if self.leadership is not None or not self.flushing.busy:
+            if self.leadership is not None or not self.journal_sync.busy:
                 self._SyncObj__applyLogEntries()
 
     def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802
@@ -435,7 +435,7 @@ class Engine(LibraryObject):  # type: ignore[misc]
         self._applying = True
         try:
             limit = self.applied_index + self.settings.max_apply_per_turn
-            ends = self._applying_ends()
+            ends = self._apply_deadline()
             while self.applied_index < min(self.commit_index, limit) and self.halted is None:
                 if self.clock() >= ends:
                     break
@@ -443,30 +443,30 @@ class Engine(LibraryObject):  # type: ignore[misc]
             self._SyncObj__tryLogCompaction()
         finally:
             self._applying = False
-        self.reading.applied()
+        self.read_waiters.applied()
         self._apply_soon()
         return False
 
-    def _applying_ends(self) -> float:
+    def _apply_deadline(self) -> float:
         """When applying is over for this turn of the loop, whatever it is called by."""
-        if self._apply_ends is None:
-            self._apply_ends = self.clock() + self.settings.max_apply_s
-            self._loop.call_soon(self._begin_applying_anew)
-        return self._apply_ends
+        if self._apply_until is None:
+            self._apply_until = self.clock() + self.settings.max_apply_s
+            self._loop.call_soon(self._reset_apply_deadline)
+        return self._apply_until
 
-    def _begin_applying_anew(self) -> None:
-        self._apply_ends = None
+    def _reset_apply_deadline(self) -> None:
+        self._apply_until = None
 
     def _apply_soon(self) -> None:
         """Apply what is committed and not applied yet in the next turn."""
         if self.applied_index < self.commit_index and not self._apply_scheduled:
             self._apply_scheduled = True
-            self._loop.call_soon(self._apply_turn)
+            self._loop.call_soon(self._apply_next_batch)
 
-    def _apply_turn(self) -> None:
+    def _apply_next_batch(self) -> None:
         self._apply_scheduled = False
         if self.halted is None:
-            with self.turn():
+            with self.guard():
                 self._SyncObj__applyLogEntries()
 
     def _apply(self, entry: Entry) -> None:
@@ -479,7 +479,7 @@ class Engine(LibraryObject):  # type: ignore[misc]
             if applied.halt is not None:
                 raise Halted(f"the entry {entry.index} cannot be applied: {applied.halt}")
             self._SyncObj__raftLastApplied = entry.index
-            self.snapshotting.grown_bytes += len(entry.data)
+            self.snapshotter.grown_bytes += len(entry.data)
             self.stats.entries_applied += 1
             for observer in self._observers:
                 observer.on_applied(entry.index, entry.term, entry.data, applied)
@@ -488,40 +488,40 @@ class Engine(LibraryObject):  # type: ignore[misc]
             term = self.term
             self._notify(lambda observer: observer.on_leadership(term))
             if self.leadership is not None:
-                self.leadership.rounds.begin()
+                self.leadership.read_index.begin()
 
     def _notify(self, call: Callable[[Observer], None]) -> None:
         for observer in self._observers:
             call(observer)
 
     def _SyncObj__tryLogCompaction(self) -> None:  # noqa: N802
-        self.snapshotting.consider()
+        self.snapshotter.consider()
 
     def install(self, snapshot: Snapshot) -> None:
         """Go on from a received snapshot, which is verified and loaded into the state machine."""
         index = snapshot.position.index
         assert index > self.applied_index
-        self.snapshotting.abandon()
+        self.snapshotter.abandon()
         self.storage.install(snapshot)
         self._SyncObj__raftCommitIndex = index
         self._SyncObj__raftLastApplied = index
-        self.snapshotting.grown_bytes = 0
+        self.snapshotter.grown_bytes = 0
         self.stats.last_snapshot_index = index
         self.stats.snapshots_installed += 1
         self._notify(lambda observer: observer.on_installed(index))
-        self.reading.applied()
+        self.read_waiters.applied()
 
     # The end.
 
     async def end_tasks(self) -> None:
         """End what is done beside the turns: a snapshot, an installation."""
-        self._following.abandon()
-        self.snapshotting.abandon()
-        await self.snapshotting.ended()
+        self._follower.abandon()
+        self.snapshotter.abandon()
+        await self.snapshotter.ended()
 
-    def found_no_room(self, error: DiskFull) -> None:
+    def on_disk_full(self, error: DiskFull) -> None:
         """What was to be written found no room, and nothing has changed."""
-        self.disk_watch.found_no_room(error)
+        self.disk_monitor.on_disk_full(error)
 
     def halt(self, reason: str) -> None:
         """Stop for good: nothing is sent, applied, accepted or given to the disk any more."""
@@ -538,7 +538,7 @@ class Engine(LibraryObject):  # type: ignore[misc]
             if leadership.announced:
                 self._notify(lambda observer: observer.on_leadership(None))
         self._notify(lambda observer: observer.on_halt(reason))
-        self.reading.end()
+        self.read_waiters.end()
 
     def create_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         return self._loop.create_task(work)

@@ -12,10 +12,10 @@ import logging
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from timeball.cluster.raft.errors import Damaged, DiskFull, Halted
-from timeball.cluster.raft.storage.filesystem import finding_room
+from timeball.cluster.raft.errors import Corrupted, DiskFull, Halted
+from timeball.cluster.raft.storage.filesystem import raising_disk_full
 from timeball.cluster.raft.storage.memory_log import Entry
-from timeball.cluster.raft.storage.snapshots import Position
+from timeball.cluster.raft.storage.snapshots import SnapshotPosition
 from timeball.cluster.raft.transport.messages import (
     Append,
     AppendReply,
@@ -41,7 +41,7 @@ class _Acknowledgement:
         self.round = 0
 
 
-class Following:
+class Follower:
     """The part of an engine that follows."""
 
     def __init__(self, engine: Engine) -> None:
@@ -82,7 +82,7 @@ class Following:
         engine = self._engine
         engine.follow(peer)
         engine.known_commit_index = max(engine.known_commit_index, message.commit_index)
-        engine.reading.leader_answers = message.round > 0
+        engine.read_waiters.leader_answers = message.round > 0
         if engine.space.full:
             # Every log agrees at index 0, so this refusal only says that the node is alive.
             engine.send(peer, engine.membership.append_reply(False, 0, 0, 0, message.round))
@@ -133,7 +133,7 @@ class Following:
         pending.index = max(pending.index, index)
         pending.round = max(pending.round, round_number)
         if self._engine.storage.unsynced:
-            self._engine.flushing.sync_soon()
+            self._engine.journal_sync.sync_soon()
         else:
             self.durable()
 
@@ -161,7 +161,7 @@ class Following:
         if self._holds(message):
             self._drop_incoming()
             engine.commit(message.index)
-            engine.flushing.sync_now()
+            engine.journal_sync.sync_now()
             self._answer(peer, message, message.size, installed=True)
             return
         try:
@@ -172,7 +172,7 @@ class Following:
         if received < message.size:
             self._answer(peer, message, engine.storage.snapshots.incoming_size)
             return
-        if self._installation is None and not engine.snapshotting.publishing:
+        if self._installation is None and not engine.snapshotter.publishing:
             self._installation = engine.create_task(self._install(peer, message))
         # The leader keeps asking, with empty chunks, until it has an answer.
 
@@ -192,13 +192,13 @@ class Following:
             return 0
         if identity != self._incoming:
             self.abandon()
-            with finding_room():
+            with raising_disk_full():
                 store.incoming_start()
             self._incoming = identity
         if message.offset == store.incoming_size and message.offset + len(message.data) <= (
             message.size
         ):
-            with finding_room():
+            with raising_disk_full():
                 store.incoming_append(message.data)
         return store.incoming_size
 
@@ -206,18 +206,18 @@ class Following:
         """Load what was received, while the node goes on as it was, then change over."""
         engine, storage = self._engine, self._engine.storage
         remains: Iterable[None] = ()
-        with engine.turn():
+        with engine.guard():
             try:
-                with finding_room():
-                    await storage.aside(storage.snapshots.incoming_sync)
-                self._must_live()
+                with raising_disk_full():
+                    await storage.run_in_thread(storage.snapshots.incoming_sync)
+                self._raise_if_halted()
                 snapshot = storage.snapshots.incoming_snapshot()
-                if snapshot.position != Position(message.index, message.last_term):
-                    raise Damaged(snapshot.path, f"it is for {snapshot.position}")
+                if snapshot.position != SnapshotPosition(message.index, message.last_term):
+                    raise Corrupted(snapshot.path, f"it is for {snapshot.position}")
                 loading = engine.machine.loading()
                 for chunk in snapshot.chunks():
                     loading.add(chunk)
-                    await self._let_others()
+                    await self._yield_to_loop()
                 if self._holds(message) or engine.leadership is not None:
                     self._end_installation()  # it has come about otherwise
                     return
@@ -226,10 +226,10 @@ class Following:
             except NotImplementedError as error:
                 raise Halted(f"the leader's snapshot cannot be loaded: {error}") from error
             except DiskFull:
-                self._must_live()
+                self._raise_if_halted()
                 self._end_installation()
                 raise
-            except (Damaged, ValueError) as error:
+            except (Corrupted, ValueError) as error:
                 _logger.error("%s: a received snapshot is refused: %s", engine.name, error)
                 self._end_installation()
                 self._answer(peer, message, 0)
@@ -238,13 +238,13 @@ class Following:
             self._end_installation()
             self._answer(peer, message, message.size, installed=True)
         for _ in remains:
-            await self._let_others()
+            await self._yield_to_loop()
 
-    async def _let_others(self) -> None:
+    async def _yield_to_loop(self) -> None:
         await asyncio.sleep(0)
-        self._must_live()
+        self._raise_if_halted()
 
-    def _must_live(self) -> None:
+    def _raise_if_halted(self) -> None:
         """A node that has stopped itself touches nothing any more."""
         if self._engine.halted is not None:
             raise asyncio.CancelledError

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from timeball.cluster.raft.core.engine import Engine
 
 
-class Flushing:
+class JournalSync:
     """The part of an engine that keeps its disk at work."""
 
     def __init__(self, engine: Engine) -> None:
@@ -30,7 +30,7 @@ class Flushing:
 
     @property
     def busy(self) -> bool:
-        """Whether something is under way or about to be; `Engine.vouch` follows it."""
+        """Whether something is under way or about to be; `Engine.acknowledge_durable` follows it."""
         return self._scheduled or self._began_at is not None
 
     def sync_soon(self) -> None:
@@ -51,7 +51,7 @@ class Flushing:
             began_at = self._engine.clock()
             size = self._storage.sync()
             self._synced(size, self._engine.clock() - began_at)
-        self._engine.vouch()
+        self._engine.acknowledge_durable()
 
     def tick(self, now: float) -> None:
         """Hold up the loop once the disk has hung for long: what waits for it must not grow
@@ -68,10 +68,10 @@ class Flushing:
     def _turn(self) -> None:
         self._scheduled = False
         if self._engine.halted is None:
-            with self._engine.turn():
+            with self._engine.guard():
                 self._begin_next()
                 if not self.busy:
-                    self._engine.vouch()
+                    self._engine.acknowledge_durable()
 
     def _begin_next(self) -> None:
         storage = self._storage
@@ -100,7 +100,7 @@ class Flushing:
         self._began_at = None
         engine, storage = self._engine, self._storage
         if engine.halted is None:
-            with engine.turn():
+            with engine.guard():
                 if error is not None:
                     raise error
                 if size:
@@ -109,12 +109,12 @@ class Flushing:
                 if self._sync_wanted or self._mark_wanted or storage.journal.wants_zeros:
                     self._schedule()
         if engine.halted is None:  # also on a full disk: what is committed waits to be applied
-            with engine.turn():
-                engine.vouch()
+            with engine.guard():
+                engine.acknowledge_durable()
 
     def _synced(self, size: int, took_s: float) -> None:
         engine = self._engine
         engine.stats.journal_bytes += size
-        engine.disk_watch.wrote(engine.clock())
+        engine.disk_monitor.wrote(engine.clock())
         for observe in engine.fsync_observers:
             observe(took_s)

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING
 
 from timeball.cluster.raft.core.election import quorum
 from timeball.cluster.raft.core.flow_control import SendWindow
-from timeball.cluster.raft.core.progress import INSTALLING, REPLICATING, Progress
-from timeball.cluster.raft.core.read_index import Rounds
-from timeball.cluster.raft.core.syncing import Syncing
-from timeball.cluster.raft.errors import Damaged, Halted
+from timeball.cluster.raft.core.progress import INSTALLING, REPLICATING, FollowerProgress
+from timeball.cluster.raft.core.read_index import ReadIndex
+from timeball.cluster.raft.core.syncing import LeaderSyncPolicy
+from timeball.cluster.raft.errors import Corrupted, Halted
 from timeball.cluster.raft.storage.memory_log import Entry
 from timeball.cluster.raft.transport.messages import (
     Admission,
@@ -44,14 +44,14 @@ class Leadership:
         self._quorum = quorum(len(engine.members))
         limits = engine.settings.min_inflight_bytes, engine.settings.max_inflight_bytes
         self._progress = {
-            peer: Progress(engine.last_index + 1, now, SendWindow(*limits))
+            peer: FollowerProgress(engine.last_index + 1, now, SendWindow(*limits))
             for peer in engine.others
         }
         self.barrier_index = engine.last_index + 1
         self.announced = False
         """Whether the barrier is applied and observers were told."""
-        self.rounds = Rounds(engine, self, engine.others)
-        self._syncing = Syncing(engine)
+        self.read_index = ReadIndex(engine, self, engine.others)
+        self._sync_policy = LeaderSyncPolicy(engine)
         self._place: tuple[int, int, int, int] | None = None
         self._message: tuple[Append, int]
         self._notice: asyncio.TimerHandle | None = None
@@ -65,7 +65,7 @@ class Leadership:
             progress.close()
         if self._notice is not None:
             self._notice.cancel()
-        self._syncing.catch_up()
+        self._sync_policy.catch_up()
 
     def append(self, data: bytes) -> int:
         return self._write(data)
@@ -74,20 +74,20 @@ class Leadership:
         engine = self._engine
         index = engine.last_index + 1
         engine.storage.append(Entry(data, index, engine.term))
-        self._syncing.written(len(data), followers_suffice=self._followers_suffice())
+        self._sync_policy.written(len(data), followers_suffice=self._followers_suffice())
         self.broadcast()
         self._cancel_needless_notice()
         return index
 
     def _followers_suffice(self) -> bool:
         """Whether voters who hold all that is committed make a majority without this node."""
-        engine, abreast = self._engine, 0
+        engine, caught_up = self._engine, 0
         for peer, progress in self._progress.items():
             answers = progress.state is REPLICATING and engine.connected(peer)
-            abreast += answers and progress.votes and progress.match >= engine.commit_index
-        return abreast >= self._quorum
+            caught_up += answers and progress.votes and progress.match >= engine.commit_index
+        return caught_up >= self._quorum
 
-    def progress(self, peer: str) -> Progress:
+    def progress(self, peer: str) -> FollowerProgress:
         return self._progress[peer]
 
     # Sending.
@@ -112,14 +112,14 @@ class Leadership:
         elif progress.may_probe:
             self._send_empty(peer, progress)
 
-    def _replicate(self, peer: str, progress: Progress) -> None:
+    def _replicate(self, peer: str, progress: FollowerProgress) -> None:
         engine = self._engine
         while progress.next <= engine.last_index and progress.may_replicate:
             in_memory = progress.next > engine.log.held_index
             try:
                 message, size = self._entries_from(progress.next, progress.window.message_bytes)
-            except Damaged as damage:
-                self._do_without(progress.next, damage)
+            except Corrupted as corruption:
+                self._replace_with_snapshot(progress.next, corruption)
                 self._advance(peer)
                 return
             engine.send(peer, message)
@@ -128,7 +128,7 @@ class Leadership:
             if not in_memory:
                 return  # one read of the disk in a turn: the answer, or new entries, bring the next
 
-    def _do_without(self, index: int, damage: Damaged) -> None:
+    def _replace_with_snapshot(self, index: int, corruption: Corrupted) -> None:
         """The journal cannot give back an entry: who needs it gets a snapshot in its place.
 
         The state in memory holds what the entry did, and is sound. A snapshot of it also rids the
@@ -136,10 +136,10 @@ class Leadership:
         """
         engine = self._engine
         if index > engine.applied_index:
-            raise Halted(str(damage)) from damage
-        _logger.error("%s: %s; a snapshot is to take its place", engine.name, damage)
+            raise Halted(str(corruption)) from corruption
+        _logger.error("%s: %s; a snapshot is to take its place", engine.name, corruption)
         engine.log.forget_to(index)
-        engine.snapshotting.begin(again=True)
+        engine.snapshotter.begin(again=True)
 
     def _entries_from(self, start: int, max_bytes: int) -> tuple[Append, int]:
         """The message with the entries from `start` on, and their bytes; at least one entry.
@@ -148,7 +148,7 @@ class Leadership:
         is safe because the log of a leader only grows.
         """
         engine = self._engine
-        place = (start, engine.last_index, engine.commit_index, self.rounds.number)
+        place = (start, engine.last_index, engine.commit_index, self.read_index.number)
         if place != self._place or self._exceeds(max_bytes):
             settings = engine.settings
             entries = engine.storage.entries_from(
@@ -163,13 +163,13 @@ class Leadership:
         message, size = self._message
         return size > max_bytes and len(message.entries) > 1
 
-    def _lacks_entries_for(self, progress: Progress) -> bool:
+    def _lacks_entries_for(self, progress: FollowerProgress) -> bool:
         """Whether the log no longer has what the follower needs, and no snapshot is on its way."""
         if progress.state is INSTALLING:
             return False
         return progress.next - 1 < self._engine.log.base_index
 
-    def _send_empty(self, peer: str, progress: Progress) -> None:
+    def _send_empty(self, peer: str, progress: FollowerProgress) -> None:
         engine = self._engine
         prev = progress.next - 1
         engine.send(peer, self._append_message(prev, []))
@@ -185,10 +185,10 @@ class Leadership:
             prev_term,
             engine.commit_index,
             [(entry.term, entry.data) for entry in entries],
-            self.rounds.number,
+            self.read_index.number,
         )
 
-    def _heartbeat(self, peer: str, progress: Progress, now: float) -> None:
+    def _heartbeat(self, peer: str, progress: FollowerProgress, now: float) -> None:
         """An empty message: it keeps followers calm, and repeats a probe.
 
         It follows the last entry that was sent. So its answer also tells of entries that were
@@ -210,7 +210,7 @@ class Leadership:
             self._call_successor()
             engine.step_down(engine.term)
             return
-        self._syncing.tick(now)
+        self._sync_policy.tick(now)
         for peer, progress in self._progress.items():
             if now - progress.sent_at >= settings.heartbeat_s:
                 self._beat(peer, progress, now)
@@ -221,7 +221,7 @@ class Leadership:
         for peer, progress in self._progress.items():
             self._beat(peer, progress, now)
 
-    def _beat(self, peer: str, progress: Progress, now: float) -> None:
+    def _beat(self, peer: str, progress: FollowerProgress, now: float) -> None:
         if not self._engine.connected(peer):
             return
         if self._lacks_entries_for(progress):
@@ -281,7 +281,7 @@ class Leadership:
             return
         progress.last_response = engine.clock()
         progress.level = reply.level
-        self.rounds.heard(peer, reply.round)
+        self.read_index.heard(peer, reply.round)
         if not reply.accepted:
             if progress.refused(reply, self._next_try(reply)):
                 self._advance(peer)
@@ -296,7 +296,7 @@ class Leadership:
             self._admit(peer, progress)
             self._advance(peer)
 
-    def _recognise(self, progress: Progress, reply: AppendReply | SnapshotReply) -> bool:
+    def _recognise(self, progress: FollowerProgress, reply: AppendReply | SnapshotReply) -> bool:
         """Whether the answer is of the disk in use; a joining one gets an entry to catch up to.
 
         That entry is written after all that the name's former disk can have taken part in. Once
@@ -309,7 +309,7 @@ class Leadership:
             progress.join_index = self._write(b"")
         return True
 
-    def _admit(self, peer: str, progress: Progress) -> None:
+    def _admit(self, peer: str, progress: FollowerProgress) -> None:
         """Give a joining disk its vote when it holds what it must, and that is committed."""
         engine, index = self._engine, progress.join_index
         if progress.admissible and index is not None and engine.commit_index >= index:
@@ -331,7 +331,7 @@ class Leadership:
         held = [progress.match if progress.votes else 0 for progress in self._progress.values()]
         index = sorted([*held, engine.storage.durable_index])[-self._quorum]
         once_synced = sorted([*held, engine.last_index])[-self._quorum]
-        self._syncing.counted(decisive=once_synced > index)
+        self._sync_policy.counted(decisive=once_synced > index)
         if index > engine.commit_index and engine.log.term_at(index) == engine.term:
             self._expect_notice(index)
             engine.commit(index)
@@ -355,7 +355,7 @@ class Leadership:
         engine = self._engine
         if engine.leadership is not self or engine.halted is not None:
             return
-        with engine.turn():
+        with engine.guard():
             for peer, progress in self._progress.items():
                 told = progress.commit_sent >= index
                 ready = progress.state is REPLICATING and engine.connected(peer)
@@ -384,24 +384,24 @@ class Leadership:
             default=None,
         )
 
-    def _start_install(self, progress: Progress) -> None:
+    def _start_install(self, progress: FollowerProgress) -> None:
         engine = self._engine
         try:
             snapshot = engine.storage.snapshots.newest()
-        except Damaged as damage:
-            _logger.error("%s: %s", engine.name, damage)
-            engine.storage.snapshots.set_aside(damage.path)
+        except Corrupted as corruption:
+            _logger.error("%s: %s", engine.name, corruption)
+            engine.storage.snapshots.quarantine(corruption.path)
             snapshot = None
         if snapshot is not None and snapshot.position.index < engine.log.base_index:
             snapshot.close()  # the log does not go on from there
             snapshot = None
         if snapshot is None:
             # The state in memory is sound: a later turn finds what is made of it.
-            engine.snapshotting.begin(again=True)
+            engine.snapshotter.begin(again=True)
         else:
             progress.become_installing(snapshot, engine.clock())
 
-    def _send_chunks(self, peer: str, progress: Progress) -> None:
+    def _send_chunks(self, peer: str, progress: FollowerProgress) -> None:
         engine, snapshot, window = self._engine, progress.snapshot, progress.window
         assert snapshot is not None
         most = engine.settings.snapshot_chunk_bytes
@@ -411,9 +411,9 @@ class Leadership:
         while progress.snapshot_sent < end and window.has_room:
             try:
                 data = snapshot.read(progress.snapshot_sent, min(most, window.message_bytes))
-            except Damaged as damage:
-                _logger.error("%s: %s", engine.name, damage)
-                engine.snapshotting.replace_newest(damage)
+            except Corrupted as corruption:
+                _logger.error("%s: %s", engine.name, corruption)
+                engine.snapshotter.replace_newest(corruption)
                 progress.become_probing(engine.last_index + 1)
                 return
             self._send_chunk(peer, progress, data)
@@ -421,7 +421,7 @@ class Leadership:
             progress.snapshot_moved_at = progress.sent_at = engine.clock()
             window.sent(progress.snapshot_sent, len(data), progress.sent_at)
 
-    def _query_snapshot(self, peer: str, progress: Progress, now: float) -> None:
+    def _query_snapshot(self, peer: str, progress: FollowerProgress, now: float) -> None:
         """Ask how much of the snapshot has arrived, with an empty chunk.
 
         Silence does not distinguish a slow link from a loss, so nothing is sent again yet. The
@@ -431,7 +431,7 @@ class Leadership:
         progress.snapshot_queried = True
         progress.snapshot_moved_at = now
 
-    def _send_chunk(self, peer: str, progress: Progress, data: bytes) -> None:
+    def _send_chunk(self, peer: str, progress: FollowerProgress, data: bytes) -> None:
         engine, snapshot = self._engine, progress.snapshot
         assert snapshot is not None
         at, offset = snapshot.position, progress.snapshot_sent
@@ -452,7 +452,7 @@ class Leadership:
             progress.installed(reply.index)
             self.count()
         elif reply.received == 0 and progress.snapshot_sent == snapshot.size:
-            engine.snapshotting.doubt()  # the whole was refused
+            engine.snapshotter.recheck_newest()  # the whole was refused
             progress.become_probing(engine.last_index + 1)
             return
         elif reply.received > progress.snapshot_acked:

@@ -29,7 +29,7 @@ PROBING, REPLICATING, INSTALLING = State
 """By names of this module, which are read in a tenth of the time of an enum's members."""
 
 
-class Progress:
+class FollowerProgress:
     """One follower, as its leader sees it."""
 
     def __init__(self, next_index: int, now: float, window: SendWindow) -> None:

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from timeball.cluster.raft.core.leader import Leadership
 
 
-class Rounds:
+class ReadIndex:
     """The rounds of one leadership."""
 
     def __init__(self, engine: Engine, leadership: Leadership, peers: Iterable[str]) -> None:
@@ -38,20 +38,20 @@ class Rounds:
         """The latest number that each peer has repeated."""
         self._waiting: dict[str, int] = {}
         """Which member waits for the next round, by the number that it asked by last."""
-        self._under_way: dict[str, int] = {}
+        self._in_flight: dict[str, int] = {}
         self._index = 0
 
     def join(self, member: str, number: int) -> None:
         """Answer what a member asks by this number, once a round that begins from now is over."""
-        if self._under_way.get(member) != number:  # else a repetition: the answer is on its way
+        if self._in_flight.get(member) != number:  # else a repetition: the answer is on its way
             self._waiting[member] = number
             self.begin()
 
     def begin(self) -> None:
         """Begin a round for those who wait, unless one is under way or it is too early."""
-        if self._under_way or not self._waiting or not self._leadership.announced:
+        if self._in_flight or not self._waiting or not self._leadership.announced:
             return
-        self._under_way, self._waiting = self._waiting, {}
+        self._in_flight, self._waiting = self._waiting, {}
         self.number += 1
         self._engine.stats.read_rounds += 1
         self._index = self._engine.commit_index
@@ -67,11 +67,11 @@ class Rounds:
 
     def _conclude(self) -> None:
         """Tell the index to those whose round a majority has answered, and begin the next."""
-        if not self._under_way or not self._leadership.majority(self._has_answered):
+        if not self._in_flight or not self._leadership.majority(self._has_answered):
             return
-        answered, self._under_way = self._under_way, {}
+        answered, self._in_flight = self._in_flight, {}
         for member, number in answered.items():
-            self._engine.reading.tell(member, number, self._index)
+            self._engine.read_waiters.respond(member, number, self._index)
         self.begin()
 
     def _has_answered(self, peer: str) -> bool:

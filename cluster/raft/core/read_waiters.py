@@ -1,7 +1,7 @@
 """Reads that wait until this node has applied enough, and what is enough.
 
 A read that names an index waits for that. A strong read waits for all that was committed when it
-came: its node asks the leader for the index (see `rounds`), and answers from its own state once
+came: its node asks the leader for the index (see `read_index`), and answers from its own state once
 that is applied there. Reads that come together share a question, and one question is under way at
 a time.
 
@@ -36,7 +36,7 @@ class _Read(msgspec.Struct, eq=False):
     timer: asyncio.TimerHandle | None = None
 
 
-class Reading:
+class ReadWaiters:
     """The part of an engine that lets reads wait."""
 
     def __init__(self, engine: Engine, first_number: int) -> None:
@@ -117,7 +117,7 @@ class Reading:
             return
         self._asked, self._gathered = self._gathered, {}
         self._number += 1
-        with self._engine.turn():
+        with self._engine.guard():
             self._send()
 
     def _send(self) -> None:
@@ -125,7 +125,7 @@ class Reading:
         engine = self._engine
         self._asked_at = engine.clock()
         if engine.leadership is not None:
-            engine.leadership.rounds.join(engine.name, self._number)
+            engine.leadership.read_index.join(engine.name, self._number)
         elif engine.leader is None:
             self.lost("no leader is known")
         elif not self.leader_answers:
@@ -152,14 +152,14 @@ class Reading:
             case ReadRequest():
                 leadership = self._engine.leadership
                 if leadership is not None:  # else the asker will find who leads now
-                    leadership.rounds.join(peer, message.number)
+                    leadership.read_index.join(peer, message.number)
             case ReadReply():
                 self._on_answer(message.number, message.index)
             case _:
                 return False
         return True
 
-    def tell(self, member: str, number: int, index: int) -> None:
+    def respond(self, member: str, number: int, index: int) -> None:
         """Answer a member, maybe this one: by its question's round, all up to `index` counts."""
         if member == self._engine.name:
             self._on_answer(number, index)

@@ -15,9 +15,9 @@ import logging
 from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any
 
-from timeball.cluster.raft.errors import Damaged, DiskFull, SnapshotUnderWay
+from timeball.cluster.raft.errors import Corrupted, DiskFull, SnapshotInProgress
 from timeball.cluster.raft.interface import Dump
-from timeball.cluster.raft.storage.snapshots import Position, Writing
+from timeball.cluster.raft.storage.snapshots import SnapshotFileWriter, SnapshotPosition
 
 if TYPE_CHECKING:
     from timeball.cluster.raft.core.engine import Engine
@@ -30,7 +30,7 @@ MAX_SLICE_S = 0.001
 MAX_SLICE_CHUNKS = 4
 
 
-class Snapshotting:
+class Snapshotter:
     """The part of an engine that takes snapshots."""
 
     def __init__(self, engine: Engine) -> None:
@@ -77,11 +77,11 @@ class Snapshotting:
         Raises SnapshotUnderWay when one is being taken already.
         """
         if self._task is not None:
-            raise SnapshotUnderWay(self._position.index)
+            raise SnapshotInProgress(self._position.index)
         self.begin()
         return self._engine.applied_index
 
-    def doubt(self) -> None:
+    def recheck_newest(self) -> None:
         """Somebody has refused our newest snapshot: put it aside if it is damaged."""
         if self._task is None:
             self._run(self._verify_newest())
@@ -91,9 +91,9 @@ class Snapshotting:
         if self._failed:
             self.begin()
 
-    def replace_newest(self, damage: Damaged) -> None:
+    def replace_newest(self, corruption: Corrupted) -> None:
         """Put our newest snapshot aside, which is damaged, and take another."""
-        self._engine.storage.snapshots.set_aside(damage.path)
+        self._engine.storage.snapshots.quarantine(corruption.path)
         self.begin(again=True)
 
     def abandon(self) -> None:
@@ -118,16 +118,16 @@ class Snapshotting:
             self._dump.close()
             self._dump = None
 
-    def _dump_now(self) -> tuple[Position, Dump]:
+    def _dump_now(self) -> tuple[SnapshotPosition, Dump]:
         engine = self._engine
         term = engine.log.term_at(engine.applied_index)
         assert term is not None
-        self._position = Position(engine.applied_index, term)
+        self._position = SnapshotPosition(engine.applied_index, term)
         self._dump = dump = engine.machine.dump()
         engine.stats.snapshot_under_way = True
         return self._position, dump
 
-    async def _take(self, position: Position, dump: Dump) -> None:
+    async def _take(self, position: SnapshotPosition, dump: Dump) -> None:
         engine, stats = self._engine, self._engine.stats
         began, bytes_before = engine.clock(), self.grown_bytes
         try:
@@ -140,7 +140,7 @@ class Snapshotting:
             stats.last_snapshot_bytes = size
             stats.last_snapshot_s = engine.clock() - began
             stats.last_snapshot_index = position.index
-            await engine.storage.aside(lambda: engine.storage.remove_old(segments))
+            await engine.storage.run_in_thread(lambda: engine.storage.remove_old(segments))
             while engine.storage.forget_some(retained):
                 await self._pause()
         except (OSError, DiskFull) as error:
@@ -153,7 +153,7 @@ class Snapshotting:
             engine.halt(f"{type(error).__name__}: {error}")
             raise
 
-    async def _write(self, position: Position, dump: Dump) -> int:
+    async def _write(self, position: SnapshotPosition, dump: Dump) -> int:
         """Make the dump a durable snapshot; its size."""
         engine = self._engine
         snapshots = engine.storage.snapshots
@@ -162,8 +162,8 @@ class Snapshotting:
             await self._fill(writing, dump)
             self._sync_journal_to(position.index)
             self.publishing = True
-            await engine.storage.aside(lambda: snapshots.publish(writing))
-            self._must_live()
+            await engine.storage.run_in_thread(lambda: snapshots.publish(writing))
+            self._raise_if_halted()
             return writing.size
         except BaseException:
             if engine.halted is None:
@@ -177,13 +177,13 @@ class Snapshotting:
         applied what its followers alone hold durably. Raises DiskFull."""
         engine = self._engine
         if engine.storage.journal.durable_index < index:
-            with engine.turn():
-                engine.flushing.sync_now()
-            self._must_live()
+            with engine.guard():
+                engine.journal_sync.sync_now()
+            self._raise_if_halted()
         if engine.storage.journal.durable_index < index:
             raise DiskFull("the journal has no room for what the snapshot covers")
 
-    async def _fill(self, writing: Writing, dump: Dump) -> None:
+    async def _fill(self, writing: SnapshotFileWriter, dump: Dump) -> None:
         """Write the chunks of the dump, and pause after each slice of them."""
         engine = self._engine
         writing.open()
@@ -203,16 +203,16 @@ class Snapshotting:
                     break
             ended = engine.clock()
             if writing.unsynced >= SYNC_BYTES:
-                await engine.storage.aside(writing.sync)
+                await engine.storage.run_in_thread(writing.sync)
             await self._pause((ended - began) * rests_per_work)
             paused = engine.clock() - ended
 
     async def _pause(self, pause_s: float = 0.0) -> None:
         """Leave the loop to others."""
         await asyncio.sleep(max(MIN_PAUSE_S, pause_s))
-        self._must_live()
+        self._raise_if_halted()
 
-    def _must_live(self) -> None:
+    def _raise_if_halted(self) -> None:
         """A node that has stopped itself touches nothing any more."""
         if self._engine.halted is not None:
             raise asyncio.CancelledError
@@ -228,6 +228,6 @@ class Snapshotting:
                     await self._pause()
             finally:
                 newest.close()
-        except Damaged as damage:
-            _logger.error("%s", damage)
-            snapshots.set_aside(damage.path)
+        except Corrupted as corruption:
+            _logger.error("%s", corruption)
+            snapshots.quarantine(corruption.path)

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from timeball.cluster.raft.core.engine import Engine
 
 
-class Syncing:
+class LeaderSyncPolicy:
     """The syncs of one leadership."""
 
     def __init__(self, engine: Engine) -> None:
@@ -24,7 +24,7 @@ class Syncing:
         self._written_at = float("-inf")
         self._synced_at = float("-inf")
         self._unsynced_bytes = 0
-        self._patience: asyncio.TimerHandle | None = None
+        self._fallback_timer: asyncio.TimerHandle | None = None
 
     def written(self, size: int, *, followers_suffice: bool) -> None:
         """An entry of so many bytes is in the log; `followers_suffice`: a majority keeps up
@@ -45,18 +45,18 @@ class Syncing:
         """Copies were counted; `decisive`: with that of this node more would be committed."""
         if not decisive:
             self._stop_waiting()
-        elif self._patience is None:
+        elif self._fallback_timer is None:
             engine = self._engine
-            self._patience = engine.call_later(engine.settings.sync_patience_s, self.catch_up)
+            self._fallback_timer = engine.call_later(engine.settings.sync_patience_s, self.catch_up)
 
     def catch_up(self) -> None:
         """Have all that is written durable soon."""
         self._stop_waiting()
         self._synced_at, self._unsynced_bytes = self._engine.clock(), 0
         if self._engine.storage.unsynced:
-            self._engine.flushing.sync_soon()
+            self._engine.journal_sync.sync_soon()
 
     def _stop_waiting(self) -> None:
-        if self._patience is not None:
-            self._patience.cancel()
-            self._patience = None
+        if self._fallback_timer is not None:
+            self._fallback_timer.cancel()
+            self._fallback_timer = None

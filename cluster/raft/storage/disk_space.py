@@ -15,14 +15,14 @@ from typing import Literal
 
 from timeball.cluster.raft.config import RaftSettings
 
-Room = Literal["plenty", "low", "full"]
+DiskState = Literal["plenty", "low", "full"]
 
 _FULL_SHARE = 0.25
 _RETURN_SHARE = 1.25
 """How far above a mark the room must be to come back."""
 
 
-class Space:
+class DiskSpace:
     """What is known of the room on one node's disk."""
 
     def __init__(self, settings: RaftSettings) -> None:
@@ -30,7 +30,7 @@ class Space:
         self._every_s = settings.disk_check_s
         self._next_look = float("-inf")
         self.free_bytes = 0
-        self.room: Room = "plenty"
+        self.room: DiskState = "plenty"
         self.refused = False
         """Whether a write has found no room, and none has since."""
 
@@ -55,12 +55,12 @@ class Space:
         self.free_bytes = free_bytes
         self._judge()
 
-    def found_none(self) -> None:
+    def write_failed(self) -> None:
         """A write has met a full disk."""
         self.refused = True
         self._judge()
 
-    def found_some(self) -> None:
+    def write_succeeded(self) -> None:
         """A write has found room."""
         self.refused = False
         self._judge()

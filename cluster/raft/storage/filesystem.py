@@ -4,7 +4,7 @@ A simulated disk keeps apart what is written and what is synced, and forgets the
 Every method raises OSError, which names the file; whoever vouches for data stops the node then, and
 never tries again: after a failed sync the kernel may have dropped the very pages that were to be
 kept. Only a lack of space can be waited out, and only where it is met before anything relies on
-the write (see `finding_room`).
+the write (see `raising_disk_full`).
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from pathlib import Path
 from typing import Protocol
 
 from timeball.cluster.raft.errors import DiskFull, Misconfigured
-from timeball.cluster.raft.storage.io_thread import ThreadWriter, Writer
+from timeball.cluster.raft.storage.io_thread import IoThread, Writer
 
-_NO_ROOM = (errno.ENOSPC, errno.EDQUOT)
+_DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 _UNSUPPORTED = (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL)
 """How file systems on macOS reject F_FULLFSYNC, depending on their driver."""
 SPARE_FILES = 16
@@ -29,12 +29,12 @@ SPARE_FILES = 16
 
 
 @contextmanager
-def finding_room() -> Iterator[None]:
+def raising_disk_full() -> Iterator[None]:
     """Tell a lack of space as DiskFull: what is done inside must leave nothing half done."""
     try:
         yield
     except OSError as error:
-        if error.errno in _NO_ROOM:
+        if error.errno in _DISK_FULL_ERRNOS:
             raise DiskFull(str(error)) from error
         raise
 
@@ -60,7 +60,7 @@ def make_durable(fd: int, *, directory: bool = False) -> None:
         os.fsync(fd)
 
 
-class _Naming:
+class _AddFilename:
     """Calls on open files tell no name in their errors: within this, it is added."""
 
     def __init__(self, path: Path) -> None:
@@ -130,7 +130,7 @@ class Disk(Protocol):
     def writer(self) -> Writer:
         """A new one, for the journal."""
 
-    async def aside(self, work: Callable[[], None]) -> None:
+    async def run_in_thread(self, work: Callable[[], None]) -> None:
         """Let bulky `work` on this disk be done without holding up the event loop.
 
         It has ended on return, also when the caller is cancelled meanwhile: until then nobody
@@ -142,7 +142,7 @@ class RealFile:
     """A `DiskFile` on the operating system's disk."""
 
     def __init__(self, path: Path, flags: int) -> None:
-        self._naming = _Naming(path)
+        self._naming = _AddFilename(path)
         self._fd = os.open(path, flags | os.O_RDWR | os.O_CLOEXEC, 0o640)
         self._size = os.fstat(self._fd).st_size
 
@@ -226,7 +226,7 @@ class RealDisk:
     def sync_directory(self, directory: Path) -> None:
         fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            with _Naming(directory):
+            with _AddFilename(directory):
                 make_durable(fd, directory=True)
         finally:
             os.close(fd)
@@ -238,9 +238,9 @@ class RealDisk:
         return found.f_bavail * found.f_frsize
 
     def writer(self) -> Writer:
-        return ThreadWriter()
+        return IoThread()
 
-    async def aside(self, work: Callable[[], None]) -> None:
+    async def run_in_thread(self, work: Callable[[], None]) -> None:
         done = asyncio.get_running_loop().run_in_executor(None, work)
         try:
             await asyncio.shield(done)

@@ -26,12 +26,12 @@ class Writer(Protocol):
         """Wait for what is under way; nothing is begun or told any more."""
 
 
-class ThreadWriter:
+class IoThread:
     """A `Writer` with a thread of its own, from its first work on."""
 
     def __init__(self) -> None:
         self._queue: SimpleQueue[tuple[Work, Ended] | None] = SimpleQueue()
-        self._under_way = threading.Lock()
+        self._in_flight = threading.Lock()
         """Taken by the loop, and given back by the thread."""
         self._error: Exception | None = None
         self._thread: threading.Thread | None = None
@@ -45,11 +45,11 @@ class ThreadWriter:
             thread = threading.Thread(target=self._run, args=(loop,), name="journal", daemon=True)
             thread.start()
             self._thread = thread
-        self._under_way.acquire()
+        self._in_flight.acquire()
         self._queue.put((work, ended))
 
     def wait(self) -> Exception | None:
-        with self._under_way:
+        with self._in_flight:
             return self._error
 
     def close(self) -> None:
@@ -65,9 +65,9 @@ class ThreadWriter:
                 work()
             except Exception as error:  # noqa: BLE001 — handed to the loop
                 self._error = error
-            self._under_way.release()
-            loop.call_soon_threadsafe(self._tell, ended)
+            self._in_flight.release()
+            loop.call_soon_threadsafe(self._report, ended)
 
-    def _tell(self, ended: Ended) -> None:
+    def _report(self, ended: Ended) -> None:
         if not self._closed:
             ended(self._error)

@@ -39,10 +39,10 @@ from pathlib import Path
 from typing import NamedTuple
 from zlib import crc32
 
-from timeball.cluster.raft.errors import Damaged, DiskFull
-from timeball.cluster.raft.storage.filesystem import Disk, finding_room
+from timeball.cluster.raft.errors import Corrupted, DiskFull
+from timeball.cluster.raft.storage.filesystem import Disk, raising_disk_full
 from timeball.cluster.raft.storage.memory_log import Entry, MemoryLog
-from timeball.cluster.raft.storage.preallocated_file import MARGIN, PaddedFile, ends_in_zeros
+from timeball.cluster.raft.storage.preallocated_file import MARGIN, PreallocatedFile, ends_in_zeros
 
 MAGIC = b"TBJRNL02"
 BATCH_START = 1
@@ -81,14 +81,16 @@ class Batch(NamedTuple):
 class _Segment:
     """One segment file and what is known of it."""
 
-    def __init__(self, path: Path, file: PaddedFile, first_index: int, previous_term: int) -> None:
+    def __init__(
+        self, path: Path, file: PreallocatedFile, first_index: int, previous_term: int
+    ) -> None:
         self.path = path
         self.file = file
         self.first_index = first_index
         self.previous_term = previous_term
         self.offsets = array("Q")
         """Where each of its durable records begins."""
-        self.damaged = False
+        self.corrupted = False
         """Whether it failed to give back a record."""
 
     @property
@@ -120,8 +122,8 @@ class _Segment:
         try:
             raw = self.file.read(start, end - start)
         except OSError as error:
-            self.damaged = True
-            raise Damaged(
+            self.corrupted = True
+            raise Corrupted(
                 self.path, f"the record at byte {start} cannot be read: {error}"
             ) from error
         for offset in self.offsets[first:last]:
@@ -130,8 +132,8 @@ class _Segment:
                 break
             entries.append(record[0])
         if not entries:
-            self.damaged = True
-            raise Damaged(self.path, f"the record at byte {start}, of entry {index}, is bad")
+            self.corrupted = True
+            raise Corrupted(self.path, f"the record at byte {start}, of entry {index}, is bad")
         return entries
 
 
@@ -148,7 +150,7 @@ def _read_record(raw: bytes, offset: int, index: int, min_term: int) -> tuple[En
     return Entry(raw[offset + _RECORD.size : end], index, term), flags
 
 
-def _size_told(raw: bytes, offset: int) -> int:
+def _claimed_size(raw: bytes, offset: int) -> int:
     """What the record at `offset` says to take; that of its head if that is not whole."""
     if offset + _RECORD.size > len(raw):
         return _RECORD.size
@@ -156,15 +158,15 @@ def _size_told(raw: bytes, offset: int) -> int:
     return _RECORD.size + length
 
 
-def _sound_records(file: PaddedFile, index: int, min_term: int) -> Iterator[Entry]:
+def _valid_records(file: PreallocatedFile, index: int, min_term: int) -> Iterator[Entry]:
     """The entries of a segment, the first one `index`, up to its end or the first bad record."""
     offset, size = _SEGMENT.size, file.size
     window, at = b"", 0
     while offset < size:
-        if at + _size_told(window, at) > len(window):
+        if at + _claimed_size(window, at) > len(window):
             window, at = file.read(offset, _WINDOW), 0
-            if _size_told(window, at) > len(window):
-                window = file.read(offset, _size_told(window, at))
+            if _claimed_size(window, at) > len(window):
+                window = file.read(offset, _claimed_size(window, at))
         record = _read_record(window, at, index, min_term)
         if record is None:
             return
@@ -187,7 +189,7 @@ def _is_cut_short(rest: bytes) -> bool:
     return claimed + MARGIN > len(rest) or not ends_in_zeros(rest)
 
 
-def _only_zeros(file: PaddedFile, offset: int) -> bool:
+def _only_zeros(file: PreallocatedFile, offset: int) -> bool:
     """Whether nothing but zeros follows, read in pieces."""
     while piece := file.read(offset, _WINDOW):
         if piece.count(0) < len(piece):
@@ -253,10 +255,10 @@ class Journal:
         """The first index of the last segment."""
         return self._segments[-1].first_index
 
-    def open(self, log: MemoryLog, vouched: int = 0, cutting: int = 0) -> None:
+    def open(self, log: MemoryLog, acked_index: int = 0, truncating_from: int = 0) -> None:
         """Read all segments into `log`; Damaged when any of it cannot be trusted.
 
-        All entries up to `vouched` must be there. The entries from `cutting` on, unless it is 0,
+        All entries up to `acked_index` must be there. The entries from `truncating_from` on, unless it is 0,
         were being cut: the last segment may lack the zeros behind the entries before it.
 
         On a directory without a journal the log stays as it is, and `reset` must come before
@@ -266,12 +268,12 @@ class Journal:
         for name in names[:-1]:
             self._read_segment(self._directory / name, log)
         if names:
-            self._read_last(self._directory / names[-1], log, vouched, cutting)
-        self._secure()
+            self._read_last(self._directory / names[-1], log, acked_index, truncating_from)
+        self._sync_loaded()
         self._last_index = self._durable_index = log.last_index
         self._last_term = self._durable_term = log.last_term
 
-    def _secure(self) -> None:
+    def _sync_loaded(self) -> None:
         """Make durable what was read: a process that died between writing and syncing has left
         its last batch, or the name of a segment, in the kernel's memory alone."""
         if self._segments:
@@ -287,35 +289,39 @@ class Journal:
         segment = self._open_segment(path)
         self._take_records(segment, log)
         if not _only_zeros(segment.file, segment.end):
-            raise Damaged(path, f"the record at byte {segment.end} is bad")
+            raise Corrupted(path, f"the record at byte {segment.end} is bad")
 
-    def _read_last(self, path: Path, log: MemoryLog, vouched: int, cutting: int) -> None:
+    def _read_last(
+        self, path: Path, log: MemoryLog, acked_index: int, truncating_from: int
+    ) -> None:
         """Read the last segment, and cut what nobody relies on."""
         segment = self._open_segment(path)
         file = segment.file
         if not _is_head(file.read(0, _SEGMENT.size)) and _only_zeros(file, _SEGMENT.size):
-            self._drop_unborn(segment, vouched)
+            self._drop_incomplete(segment, acked_index)
             return
         self._take_records(segment, log)
         torn = not _only_zeros(file, segment.end)
         rest = file.read(segment.end, file.size if torn else MARGIN)
-        being_cut = cutting > 0 and log.last_index < cutting
+        being_cut = truncating_from > 0 and log.last_index < truncating_from
         if _is_cut_short(rest) and not being_cut:
-            raise Damaged(path, f"it has been cut short: it ends at byte {file.size}")
-        if log.last_index < vouched:
-            reason = f"the log ends at entry {log.last_index}, though it held more, up to {vouched}"
-            raise Damaged(path, f"at byte {segment.end} {reason}")
+            raise Corrupted(path, f"it has been cut short: it ends at byte {file.size}")
+        if log.last_index < acked_index:
+            reason = (
+                f"the log ends at entry {log.last_index}, though it held more, up to {acked_index}"
+            )
+            raise Corrupted(path, f"at byte {segment.end} {reason}")
         if not torn:
             return
         if _later_batch(rest, 0, log.last_index + 1) is not None:
-            raise Damaged(path, f"the record at byte {segment.end} is bad, and others follow it")
+            raise Corrupted(path, f"the record at byte {segment.end} is bad, and others follow it")
         _logger.warning("%s: cut a torn tail at byte %d", path, segment.end)
         self.cut_bytes += len(rest.rstrip(b"\0"))
         file.blank(segment.end)
 
     def _open_segment(self, path: Path) -> _Segment:
         """A segment that knows nothing of its content yet."""
-        file = PaddedFile(self._disk.open(path), self._step_bytes)
+        file = PreallocatedFile(self._disk.open(path), self._step_bytes)
         segment = _Segment(path, file, 0, 0)
         self._segments.append(segment)
         return segment
@@ -325,26 +331,28 @@ class Journal:
         path, file = segment.path, segment.file
         head = file.read(0, _SEGMENT.size)
         if not _is_head(head):
-            raise Damaged(path, "its head is not that of a journal segment")
+            raise Corrupted(path, "its head is not that of a journal segment")
         _, first_index, previous_term, _ = _SEGMENT.unpack(head)
         if path.name != segment_name(first_index):
-            raise Damaged(path, f"its name does not match its first index, {first_index}")
+            raise Corrupted(path, f"its name does not match its first index, {first_index}")
         if len(self._segments) == 1:
             log.reset(first_index - 1, previous_term)
         elif (log.last_index, log.last_term) != (first_index - 1, previous_term):
-            raise Damaged(path, f"it does not follow entry {log.last_index} of the one before")
+            raise Corrupted(path, f"it does not follow entry {log.last_index} of the one before")
         segment.first_index, segment.previous_term = first_index, previous_term
         file.end = _SEGMENT.size
-        for entry in _sound_records(file, first_index, previous_term):
+        for entry in _valid_records(file, first_index, previous_term):
             segment.offsets.append(file.end)
             file.end += _RECORD.size + len(entry.data)
             log.append(entry)
             log.shed(entry.index)
 
-    def _drop_unborn(self, segment: _Segment, vouched: int) -> None:
+    def _drop_incomplete(self, segment: _Segment, acked_index: int) -> None:
         """A last segment without a whole head: its creation was cut short, nothing was in it."""
-        if segment.path.name <= segment_name(vouched):
-            raise Damaged(segment.path, f"it is empty, though it held entries up to {vouched}")
+        if segment.path.name <= segment_name(acked_index):
+            raise Corrupted(
+                segment.path, f"it is empty, though it held entries up to {acked_index}"
+            )
         _logger.warning("%s: removed, it was never completed", segment.path)
         self.cut_bytes += segment.file.size
         self._segments.pop()
@@ -376,7 +384,7 @@ class Journal:
             return
         assert entries[0].index == self._durable_index + 1, "the latest batch, and once"
         segment = self._segments[-1]
-        if segment.offsets and (segment.damaged or segment.end >= self._segment_bytes):
+        if segment.offsets and (segment.corrupted or segment.end >= self._segment_bytes):
             segment = self._start_segment(entries[0].index, self._durable_term)
         offset = segment.end
         segment.file.append(data)
@@ -390,9 +398,9 @@ class Journal:
         self._ahead_bytes = min(len(data), 2 * self._step_bytes) + self._step_bytes // 2
 
     @property
-    def damaged(self) -> bool:
+    def corrupted(self) -> bool:
         """Whether a segment failed to give back what it holds."""
-        return any(segment.damaged for segment in self._segments)
+        return any(segment.corrupted for segment in self._segments)
 
     def read(self, index: int, max_entries: int, max_bytes: int) -> list[Entry]:
         """Durable entries from `index` on, up to both limits, but at least one.
@@ -406,8 +414,8 @@ class Journal:
 
     def _start_segment(self, first_index: int, previous_term: int) -> _Segment:
         path = self._directory / segment_name(first_index)
-        with finding_room():
-            file = PaddedFile(self._disk.create(path), self._step_bytes)
+        with raising_disk_full():
+            file = PreallocatedFile(self._disk.create(path), self._step_bytes)
         try:
             file.append(encode_segment_header(first_index, previous_term))
             file.sync()

@@ -14,8 +14,8 @@ from zlib import crc32
 
 import msgspec
 
-from timeball.cluster.raft.errors import Damaged, Misconfigured
-from timeball.cluster.raft.storage.filesystem import Disk, finding_room
+from timeball.cluster.raft.errors import Corrupted, Misconfigured
+from timeball.cluster.raft.storage.filesystem import Disk, raising_disk_full
 
 MAGIC = b"TBMETA02"
 _FILE = "metadata"
@@ -23,16 +23,16 @@ _MAX_BYTES = 4096
 MAX_INCARNATION = 2**48
 """Incarnations are drawn below this: any JSON reader can hold them."""
 
-Standing = Literal["blank", "joining", "voter"]
+MemberStatus = Literal["blank", "joining", "voter"]
 """What a disk counts for (decision 0014):
 
     blank    it holds nothing, and knows of no cluster: it may help to found one
     joining  it takes entries and snapshots, but has no vote and its answers count for nothing
     voter    it holds all that its name has ever vouched for
 """
-BLANK: Standing = "blank"
-JOINING: Standing = "joining"
-VOTER: Standing = "voter"
+BLANK: MemberStatus = "blank"
+JOINING: MemberStatus = "joining"
+VOTER: MemberStatus = "voter"
 
 
 def cluster_id(cluster: str, members: Iterable[str]) -> str:
@@ -61,14 +61,14 @@ class Metadata(msgspec.Struct, frozen=True, array_like=True):
     node: str
     term: int = 0
     vote: str | None = None
-    standing: Standing = BLANK
+    standing: MemberStatus = BLANK
     incarnation: int = 0
     """A random number that tells this disk from any other that had or will have the same name."""
     founders: dict[str, int] = {}
     """The members' disks when the cluster was founded, by incarnation; empty while not known."""
-    vouched: int = 0
+    acked_index: int = 0
     """Entries up to here were durable when this was written: a log without them has lost them."""
-    cutting: int = 0
+    truncating_from: int = 0
     """The entries from here on are being cut, or were, and none has taken their place yet."""
 
 
@@ -89,7 +89,7 @@ class MetadataStore:
         names = self._disk.names(self._directory)
         if _FILE not in names:
             if any(name.startswith(("journal-", "snapshot-")) for name in names):
-                raise Damaged(self._path, "it is missing, but journal or snapshots are there")
+                raise Corrupted(self._path, "it is missing, but journal or snapshots are there")
             fresh = Metadata(cluster, node)
             self.save(fresh)
             return fresh
@@ -113,19 +113,19 @@ class MetadataStore:
     def _decode(self, raw: bytes) -> Metadata:
         head = len(MAGIC) + 4
         if raw[: len(MAGIC)] != MAGIC:
-            raise Damaged(self._path, "it does not begin like a metadata file")
+            raise Corrupted(self._path, "it does not begin like a metadata file")
         if crc32(raw[head:]) != int.from_bytes(raw[len(MAGIC) : head], "big"):
-            raise Damaged(self._path, "its checksum does not match")
+            raise Corrupted(self._path, "its checksum does not match")
         try:
             return msgspec.msgpack.decode(raw[head:], type=Metadata)
         except msgspec.MsgspecError as error:
-            raise Damaged(self._path, str(error)) from error
+            raise Corrupted(self._path, str(error)) from error
 
     def save(self, metadata: Metadata) -> None:
         """Replace the file durably; OSError stops the node, DiskFull changes nothing."""
         body = msgspec.msgpack.encode(metadata)
         fresh = self._path.with_suffix(".tmp")
-        with finding_room():
+        with raising_disk_full():
             file = self._disk.create(fresh)
             try:
                 file.append(MAGIC + crc32(body).to_bytes(4, "big") + body)

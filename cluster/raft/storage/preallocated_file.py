@@ -11,7 +11,7 @@ cut, even between two records, it is seen.
 from __future__ import annotations
 
 from timeball.cluster.raft.errors import DiskFull
-from timeball.cluster.raft.storage.filesystem import DiskFile, finding_room
+from timeball.cluster.raft.storage.filesystem import DiskFile, raising_disk_full
 
 MARGIN = 64
 """The least number of zeros behind the data; no record has a head of so many."""
@@ -22,14 +22,14 @@ def ends_in_zeros(raw: bytes) -> bool:
     return raw.endswith(bytes(MARGIN))
 
 
-class PaddedFile:
+class PreallocatedFile:
     """The data of a file up to `end`, and zeros behind it."""
 
     def __init__(self, file: DiskFile, step: int, end: int = 0) -> None:
         self._file = file
         self._step = step
         self.end = end
-        self._spoiled_to = 0
+        self._dirty_end = 0
         """How far a write that failed may have come."""
 
     def reserve(self, length: int) -> None:
@@ -43,7 +43,7 @@ class PaddedFile:
         size = self._file.size()
         target = -(-(self.end + length + MARGIN) // self._step) * self._step
         try:
-            with finding_room():
+            with raising_disk_full():
                 self._file.append(bytes(target - size))
                 self._file.sync()
         except DiskFull:
@@ -67,10 +67,10 @@ class PaddedFile:
         """
         self.reserve(len(data))
         end = self.end + len(data)
-        self._spoiled_to = max(self._spoiled_to, end)
-        with finding_room():
-            self._file.write(self.end, data + bytes(self._spoiled_to - end))
-        self.end, self._spoiled_to = end, 0
+        self._dirty_end = max(self._dirty_end, end)
+        with raising_disk_full():
+            self._file.write(self.end, data + bytes(self._dirty_end - end))
+        self.end, self._dirty_end = end, 0
 
     def blank(self, end: int) -> None:
         """Make zeros of all that follows `end`, durably; a crash may leave a part of it."""

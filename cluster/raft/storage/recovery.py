@@ -23,7 +23,7 @@ _COPIED = ("journal-", "snapshot-")
 _PIECE_BYTES = 1024 * 1024
 
 
-def found_anew(
+def recover_from_survivor(
     disk: Disk,
     survivor: str,
     directories: Mapping[str, Path],

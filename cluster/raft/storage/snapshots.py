@@ -22,7 +22,7 @@ from zlib import crc32
 
 import msgspec
 
-from timeball.cluster.raft.errors import Damaged
+from timeball.cluster.raft.errors import Corrupted
 from timeball.cluster.raft.interface import MAX_CHUNK_BYTES
 from timeball.cluster.raft.storage.filesystem import Disk, DiskFile
 
@@ -39,7 +39,7 @@ _KEPT = 2
 _logger = logging.getLogger(__name__)
 
 
-class Position(msgspec.Struct, frozen=True):
+class SnapshotPosition(msgspec.Struct, frozen=True):
     """The last entry that a snapshot covers."""
 
     index: int
@@ -56,17 +56,17 @@ def _read(path: Path, file: DiskFile, offset: int, length: int) -> bytes:
     try:
         return file.read(offset, length)
     except OSError as error:
-        raise Damaged(path, f"it cannot be read at byte {offset}: {error}") from error
+        raise Corrupted(path, f"it cannot be read at byte {offset}: {error}") from error
 
 
-def _read_head(path: Path, file: DiskFile) -> Position:
+def _read_head(path: Path, file: DiskFile) -> SnapshotPosition:
     head = _read(path, file, 0, _HEAD.size)
     if len(head) < _HEAD.size or head[:8] != MAGIC:
-        raise Damaged(path, "it does not begin like a snapshot")
+        raise Corrupted(path, "it does not begin like a snapshot")
     _, index, term, crc = _HEAD.unpack(head)
     if crc32(head[:-4]) != crc:
-        raise Damaged(path, "the checksum of its head does not match")
-    return Position(index, term)
+        raise Corrupted(path, "the checksum of its head does not match")
+    return SnapshotPosition(index, term)
 
 
 def _read_chunks(path: Path, file: DiskFile) -> Iterator[bytes]:
@@ -77,27 +77,27 @@ def _read_chunks(path: Path, file: DiskFile) -> Iterator[bytes]:
     while True:
         head = _read(path, file, offset, _CHUNK.size)
         if len(head) < _CHUNK.size:
-            raise Damaged(path, f"it ends at byte {offset}, without a trailer")
+            raise Corrupted(path, f"it ends at byte {offset}, without a trailer")
         length, crc = _CHUNK.unpack(head)
         if length == _END:
             break
         if length > MAX_CHUNK_BYTES:
-            raise Damaged(path, f"the chunk at byte {offset} has an impossible length")
+            raise Corrupted(path, f"the chunk at byte {offset} has an impossible length")
         data = _read(path, file, offset + _CHUNK.size, length)
         if len(data) < length or crc32(data, crc32(head[:4])) != crc:
-            raise Damaged(path, f"the chunk at byte {offset} does not match its checksum")
+            raise Corrupted(path, f"the chunk at byte {offset} does not match its checksum")
         total = crc32(data, total)
         chunks += 1
         offset += _CHUNK.size + length
         yield data
     trailer = _read(path, file, offset, _TRAILER.size)
     if len(trailer) < _TRAILER.size:
-        raise Damaged(path, "its trailer is cut short")
+        raise Corrupted(path, "its trailer is cut short")
     _, crc, told_chunks, told_total = _TRAILER.unpack(trailer)
     if crc32(trailer[8:]) != crc or (told_chunks, told_total) != (chunks, total):
-        raise Damaged(path, "its trailer does not match its content")
+        raise Corrupted(path, "its trailer does not match its content")
     if file.size() != offset + _TRAILER.size:
-        raise Damaged(path, "something follows its trailer")
+        raise Corrupted(path, "something follows its trailer")
 
 
 class Snapshot:
@@ -127,10 +127,10 @@ class Snapshot:
         self._file.close()
 
 
-class Writing:
+class SnapshotFileWriter:
     """A snapshot that is being written, under another name, beside those that are there."""
 
-    def __init__(self, path: Path, file: DiskFile, position: Position) -> None:
+    def __init__(self, path: Path, file: DiskFile, position: SnapshotPosition) -> None:
         self.path = path
         self.position = position
         self.unsynced = 0
@@ -196,7 +196,7 @@ class SnapshotStore:
         for name in sorted(leftovers):
             self._disk.remove(self._directory / name)
 
-    def candidates(self) -> Iterator[Snapshot | Damaged]:
+    def candidates(self) -> Iterator[Snapshot | Corrupted]:
         """The stored snapshots, newest first, each verified or the reason why not."""
         for index in self._indexes():
             path = self._path(index)
@@ -206,18 +206,18 @@ class SnapshotStore:
                 snapshot = Snapshot(path, file)
                 snapshot.verify()
                 if snapshot.position.index != index:
-                    raise Damaged(path, "its name does not match its index")
+                    raise Corrupted(path, "its name does not match its index")
             except OSError as error:
-                yield Damaged(path, f"it cannot be read: {error}")
+                yield Corrupted(path, f"it cannot be read: {error}")
                 continue
-            except Damaged as damage:
+            except Corrupted as corruption:
                 if file is not None:
                     file.close()
-                yield damage
+                yield corruption
                 continue
             yield snapshot
 
-    def set_aside(self, path: Path) -> None:
+    def quarantine(self, path: Path) -> None:
         """Rename a damaged snapshot, so that it is neither used nor lost to an examination."""
         self._disk.replace(path, path.with_name(path.name + _SUFFIX_DAMAGED))
         self._disk.sync_directory(self._directory)
@@ -233,10 +233,10 @@ class SnapshotStore:
             try:
                 file = self._disk.open(path)
             except OSError as error:
-                raise Damaged(path, f"it cannot be opened: {error}") from error
+                raise Corrupted(path, f"it cannot be opened: {error}") from error
             try:
                 return Snapshot(path, file)
-            except Damaged:
+            except Corrupted:
                 file.close()
                 raise
         return None
@@ -246,17 +246,17 @@ class SnapshotStore:
         indexes = self._indexes()
         return indexes[_KEPT - 1] if len(indexes) >= _KEPT else 0
 
-    def begin(self, position: Position) -> Writing:
+    def begin(self, position: SnapshotPosition) -> SnapshotFileWriter:
         """Begin to write a snapshot; `publish` or `abandon` must follow, and `close`."""
         path = self._directory / _WRITING
-        return Writing(path, self._disk.create(path), position)
+        return SnapshotFileWriter(path, self._disk.create(path), position)
 
-    def abandon(self, writing: Writing) -> None:
+    def abandon(self, writing: SnapshotFileWriter) -> None:
         """Drop what was written, as far as the disk lets us: a start drops what is left."""
         with suppress(OSError):
             self._disk.remove(writing.path)
 
-    def publish(self, writing: Writing) -> None:
+    def publish(self, writing: SnapshotFileWriter) -> None:
         """Make a sealed snapshot the newest one, durably."""
         writing.sync()
         self._publish(writing.path, writing.position.index)

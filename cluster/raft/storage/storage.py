@@ -17,7 +17,7 @@ from pathlib import Path
 import msgspec
 
 from timeball.cluster.raft.config import RaftSettings
-from timeball.cluster.raft.errors import Damaged, DiskFull, Halted
+from timeball.cluster.raft.errors import Corrupted, DiskFull, Halted
 from timeball.cluster.raft.interface import StateMachine
 from timeball.cluster.raft.storage.filesystem import Disk, Lock
 from timeball.cluster.raft.storage.journal import Batch, Journal, segment_name
@@ -26,15 +26,15 @@ from timeball.cluster.raft.storage.metadata import (
     BLANK,
     JOINING,
     VOTER,
+    MemberStatus,
     Metadata,
     MetadataStore,
-    Standing,
 )
-from timeball.cluster.raft.storage.snapshots import Position, Snapshot, SnapshotStore
+from timeball.cluster.raft.storage.snapshots import Snapshot, SnapshotPosition, SnapshotStore
 
 _logger = logging.getLogger(__name__)
-NOTHING = Position(0, 0)
-_FORGOTTEN_AT_ONCE = 1_000
+NOTHING = SnapshotPosition(0, 0)
+_FORGET_BATCH = 1_000
 """Entries dropped from memory in one turn: to free 50,000 in one go takes many milliseconds."""
 
 _READ_BYTES = 256 * 1024
@@ -46,7 +46,7 @@ class Storage:
 
     def __init__(self, disk: Disk, directory: Path, settings: RaftSettings) -> None:
         self._disk = disk
-        self.aside = disk.aside
+        self.run_in_thread = disk.run_in_thread
         self.writer = disk.writer()
         self._directory = directory
         self._settings = settings
@@ -72,57 +72,57 @@ class Storage:
         self._lock = self._disk.lock(self._directory)
         self.snapshots.clean()
         self.metadata = self._metadata_store.load(cluster_id, node)
-        self.journal.open(self.log, self.metadata.vouched, self.metadata.cutting)
-        damages = self._load_snapshot(machine)
-        self._check_fallback(damages)
+        self.journal.open(self.log, self.metadata.acked_index, self.metadata.truncating_from)
+        corruptions = self._load_snapshot(machine)
+        self._check_fallback(corruptions)
         self._join_journal_to_snapshot()
-        if self.log.base_index < self.metadata.cutting <= self.log.last_index:
-            self._cut_from(self.metadata.cutting)
+        if self.log.base_index < self.metadata.truncating_from <= self.log.last_index:
+            self._cut_from(self.metadata.truncating_from)
         self.durable_index = self.journal.durable_index
         if self.log.last_term > self.metadata.term:
-            raise Damaged(self._directory / "metadata", "it is older than the journal")
-        for damage in damages:
-            _logger.error("%s; using an older snapshot and the journal", damage)
-            self.snapshots.set_aside(damage.path)
+            raise Corrupted(self._directory / "metadata", "it is older than the journal")
+        for corruption in corruptions:
+            _logger.error("%s; using an older snapshot and the journal", corruption)
+            self.snapshots.quarantine(corruption.path)
 
-    def _load_snapshot(self, machine: StateMachine) -> list[Damaged]:
+    def _load_snapshot(self, machine: StateMachine) -> list[Corrupted]:
         """Load the newest sound snapshot; the damaged ones that are newer."""
-        damages: list[Damaged] = []
+        corruptions: list[Corrupted] = []
         for found in self.snapshots.candidates():
-            if isinstance(found, Damaged):
-                damages.append(found)
+            if isinstance(found, Corrupted):
+                corruptions.append(found)
                 continue
             try:
                 machine.load(found.chunks())
             except NotImplementedError as error:
                 raise Halted(f"{found.path} cannot be loaded: {error}") from error
             except ValueError as error:
-                damages.append(Damaged(found.path, f"the state machine refused it: {error}"))
+                corruptions.append(Corrupted(found.path, f"the state machine refused it: {error}"))
                 continue
             finally:
                 found.close()
             self.position = found.position
             break
-        return damages
+        return corruptions
 
-    def _check_fallback(self, damages: list[Damaged]) -> None:
+    def _check_fallback(self, corruptions: list[Corrupted]) -> None:
         """A damaged snapshot is bearable only if journal and older snapshot hold all it held."""
-        if not damages:
+        if not corruptions:
             return
-        newest = int(damages[0].path.name.rpartition("-")[2])
+        newest = int(corruptions[0].path.name.rpartition("-")[2])
         covered = not self.journal.empty and self.log.base_index <= self.position.index
         if not covered or self.log.last_index < newest:
-            raise damages[0]
+            raise corruptions[0]
 
     def _join_journal_to_snapshot(self) -> None:
         position, log = self.position, self.log
         if self.journal.empty:
             nothing = position == NOTHING and self.metadata.standing == VOTER
-            if nothing or position.index < self.metadata.vouched:
-                raise Damaged(self._directory / segment_name(1), "the journal is missing")
+            if nothing or position.index < self.metadata.acked_index:
+                raise Corrupted(self._directory / segment_name(1), "the journal is missing")
             self._restart_log_after(position)
         elif log.base_index > position.index:
-            raise Damaged(
+            raise Corrupted(
                 self._directory / segment_name(log.base_index + 1),
                 f"the journal begins here, but the snapshot ends at {position.index}",
             )
@@ -133,7 +133,7 @@ class Storage:
         else:
             log.forget_to(position.index - self._settings.trailing_entries)
 
-    def _restart_log_after(self, position: Position) -> None:
+    def _restart_log_after(self, position: SnapshotPosition) -> None:
         self.journal.reset(position.index, position.term)
         self.log.reset(position.index, position.term)
         self.durable_index = position.index
@@ -163,10 +163,10 @@ class Storage:
         if self.metadata.incarnation == 0:
             self._save(msgspec.structs.replace(self.metadata, incarnation=incarnation))
 
-    def save_standing(self, standing: Standing, founders: Mapping[str, int]) -> None:
+    def save_status(self, standing: MemberStatus, founders: Mapping[str, int]) -> None:
         """Make the standing durable, with the founders as far as they are known.
 
-        Nobody becomes blank again, and a vote is given up by `disown` alone.
+        Nobody becomes blank again, and a vote is given up by `give_up_vote` alone.
         """
         self.wait()
         before = self.metadata
@@ -175,7 +175,7 @@ class Storage:
         known = dict(founders) or before.founders
         self._save(msgspec.structs.replace(before, standing=standing, founders=known))
 
-    def disown(self, incarnation: int) -> None:
+    def give_up_vote(self, incarnation: int) -> None:
         """Give up the vote: this disk may hold less than its name has vouched for.
 
         It counts as another disk from now on, `incarnation`, and joins as an emptied one does.
@@ -190,7 +190,7 @@ class Storage:
     @property
     def unmarked(self) -> bool:
         """Whether `mark` has something to do."""
-        return self.metadata.vouched < self.journal.durable_index
+        return self.metadata.acked_index < self.journal.durable_index
 
     def mark(self) -> None:
         """Remember how far the log goes: should its end get lost, the next start will tell."""
@@ -205,8 +205,8 @@ class Storage:
     def lower_mark(self, index: int) -> None:
         """What is behind `index` may go: a snapshot takes its place. DiskFull changes nothing."""
         self.wait()
-        if self.metadata.vouched > index:
-            self._replace(msgspec.structs.replace(self.metadata, vouched=index))
+        if self.metadata.acked_index > index:
+            self._replace(msgspec.structs.replace(self.metadata, acked_index=index))
 
     def probe(self) -> None:
         """Try whether there is room again, by writing; DiskFull when there is none."""
@@ -216,7 +216,7 @@ class Storage:
 
     def _save(self, metadata: Metadata) -> None:
         """Save it with the mark of now; DiskFull changes nothing."""
-        self._replace(msgspec.structs.replace(metadata, vouched=self.journal.durable_index))
+        self._replace(msgspec.structs.replace(metadata, acked_index=self.journal.durable_index))
 
     def _replace(self, metadata: Metadata) -> None:
         self._metadata_store.save(metadata)
@@ -247,11 +247,11 @@ class Storage:
         """The disk's part of `sync`."""
         self.journal.write(batch)
         durable, metadata = self.journal.durable_index, self.metadata
-        cut_is_over = 0 < metadata.cutting <= durable
-        if cut_is_over or metadata.vouched < self.journal.newest_segment <= durable:
+        cut_is_over = 0 < metadata.truncating_from <= durable
+        if cut_is_over or metadata.acked_index < self.journal.newest_segment <= durable:
             # A segment that goes missing must be missed, and a cut that is over not be repeated.
-            cutting = 0 if cut_is_over else metadata.cutting
-            self._save(msgspec.structs.replace(metadata, cutting=cutting))
+            truncating_from = 0 if cut_is_over else metadata.truncating_from
+            self._save(msgspec.structs.replace(metadata, truncating_from=truncating_from))
         self.durable_index = durable
 
     def entries_from(self, start: int, max_entries: int, max_bytes: int) -> list[Entry]:
@@ -276,8 +276,8 @@ class Storage:
             self.wait()
             try:
                 self._ahead = self.journal.read(index, log.held_index - index + 1, _READ_BYTES)
-            except Damaged as damage:
-                raise Halted(str(damage)) from damage
+            except Corrupted as corruption:
+                raise Halted(str(corruption)) from corruption
             self._ahead.reverse()
         return self._ahead.pop()
 
@@ -285,9 +285,13 @@ class Storage:
         """Remove the entries from `index` on; DiskFull changes nothing."""
         self.wait()
         if index <= self.journal.durable_index:
-            mark = min(self.metadata.vouched, index - 1)
-            cutting = min(index, self.metadata.cutting or index)
-            self._replace(msgspec.structs.replace(self.metadata, vouched=mark, cutting=cutting))
+            mark = min(self.metadata.acked_index, index - 1)
+            truncating_from = min(index, self.metadata.truncating_from or index)
+            self._replace(
+                msgspec.structs.replace(
+                    self.metadata, acked_index=mark, truncating_from=truncating_from
+                )
+            )
         self._cut_from(index)
 
     def _cut_from(self, index: int) -> None:
@@ -298,7 +302,7 @@ class Storage:
         self.durable_index = min(self.durable_index, index - 1)
         self._ahead.clear()  # what takes their place may have the same index
 
-    def adopt(self, position: Position, retained: int | None = None) -> list[Path]:
+    def adopt(self, position: SnapshotPosition, retained: int | None = None) -> list[Path]:
         """A snapshot of our own is durable at `position`; the journal's files to remove now.
 
         Memory lets go of the entries behind it in steps (see `forget_some`). The entries
@@ -308,8 +312,8 @@ class Storage:
         self.wait()
         self.position = position
         # Damage makes the snapshot before worthless: it was to be used with all of the journal.
-        kept = position.index if self.journal.damaged else self.snapshots.previous_index()
-        if retained is not None and not self.journal.damaged:
+        kept = position.index if self.journal.corrupted else self.snapshots.previous_index()
+        if retained is not None and not self.journal.corrupted:
             kept = min(kept, retained)
         segments = self.journal.forget_to(kept)
         self.log.forget_to(min(self.journal.first_index - 1, self.log.held_index))
@@ -326,7 +330,7 @@ class Storage:
         log, target = self.log, self.position.index - self._settings.trailing_entries
         if retained is not None:
             target = min(target, retained)
-        log.forget_to(min(target, max(log.base_index, log.held_index) + _FORGOTTEN_AT_ONCE))
+        log.forget_to(min(target, max(log.base_index, log.held_index) + _FORGET_BATCH))
         return log.base_index < target
 
     def install(self, snapshot: Snapshot) -> None:

@@ -52,7 +52,7 @@ class Proof(msgspec.Struct, frozen=True, array_like=True):
     mac: bytes
 
 
-class Refused(Exception):
+class PeerRejected(Exception):
     """The other side is not who it must be; the message says why."""
 
 
@@ -61,7 +61,7 @@ class Transcript:
 
     def __init__(self, secret: bytes, hello: Hello, listener_nonce: bytes) -> None:
         if len(hello.nonce) != NONCE_BYTES or len(listener_nonce) != NONCE_BYTES:
-            raise Refused("a nonce has the wrong length")
+            raise PeerRejected("a nonce has the wrong length")
         self._secret = secret
         said = [
             str(hello.version).encode(),
@@ -84,7 +84,7 @@ class Transcript:
     def check(self, role: str, proof: Proof) -> None:
         """Raises Refused unless the proof is that of `role`."""
         if not hmac.compare_digest(self.proof(role).mac, proof.mac):
-            raise Refused("it does not know the secret")
+            raise PeerRejected("it does not know the secret")
 
     def key(self, role: str) -> bytes:
         """The key of the frames that `role` sends."""

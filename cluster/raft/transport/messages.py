@@ -9,7 +9,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from timeball.cluster.raft.storage.metadata import Standing
+from timeball.cluster.raft.storage.metadata import MemberStatus
 
 
 class PreVoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -54,7 +54,7 @@ class Append(msgspec.Struct, frozen=True, array_like=True, tag=5):
     entries: list[tuple[int, bytes]]
     """Term and data of each."""
     round: int = 0
-    """The leader's latest round (see `rounds`); 0 comes from a release without them."""
+    """The leader's latest round (see `read_index`); 0 comes from a release without them."""
 
 
 class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=6):
@@ -131,7 +131,7 @@ class Introduction(msgspec.Struct, frozen=True, array_like=True, tag=12):
 
     term: int
     incarnation: int
-    standing: Standing
+    standing: MemberStatus
     founders: dict[str, int]
     answers_clock_probes: bool = False
     """False from release 0.1.0, which closes the connection on a message that it does not know."""

@@ -30,8 +30,8 @@ from timeball.cluster.raft.transport.handshake import (
     Challenge,
     FrameMac,
     Hello,
+    PeerRejected,
     Proof,
-    Refused,
     Transcript,
     digest_of,
 )
@@ -53,7 +53,7 @@ def _decode(raw: bytes | memoryview, kind: type[_T]) -> _T:
     try:
         return msgspec.msgpack.decode(raw, type=kind)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise Refused(f"not a handshake: {error}") from error
+        raise PeerRejected(f"not a handshake: {error}") from error
 
 
 class Connection(asyncio.Protocol):
@@ -89,7 +89,7 @@ class Connection(asyncio.Protocol):
             self.abort()
         elif self._dialled is not None:
             self._hello = self._network.hello(self._dialled)
-            self._say(self._hello)
+            self._send_handshake(self._hello)
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
         self.closed = True
@@ -100,7 +100,7 @@ class Connection(asyncio.Protocol):
         if self._transport is not None:
             self._transport.abort()
 
-    def _say(self, message: Hello | Challenge | Proof) -> None:
+    def _send_handshake(self, message: Hello | Challenge | Proof) -> None:
         assert self._transport is not None
         self._transport.write(_frame(_encoder.encode(message)))
 
@@ -109,7 +109,7 @@ class Connection(asyncio.Protocol):
         self._buffer += data
         try:
             self._take_frames()
-        except Refused as refused:
+        except PeerRejected as refused:
             self._network.refused(self, str(refused))
             self.abort()
         if self._buffer and self.peer is not None and not self.closed:
@@ -122,7 +122,7 @@ class Connection(asyncio.Protocol):
             length = int.from_bytes(buffer[start : start + 4], "big")
             limit = self._network.settings.max_frame_bytes
             if length > (limit if self.peer is not None else MAX_HANDSHAKE_FRAME):
-                raise Refused(f"a frame of {length} bytes is over the limit")
+                raise PeerRejected(f"a frame of {length} bytes is over the limit")
             if len(buffer) - start - 4 < length:
                 break
             content = bytes(memoryview(buffer)[start + 4 : start + 4 + length])
@@ -139,13 +139,13 @@ class Connection(asyncio.Protocol):
         view = memoryview(content)
         body = view[MAC_BYTES:]
         if not secrets.compare_digest(self._receive_mac.next(body), content[:MAC_BYTES]):
-            raise Refused("a frame's MAC does not match")
+            raise PeerRejected("a frame's MAC does not match")
         if not body:
             return
         try:
             message = _decoder.decode(body)
         except msgspec.MsgspecError as error:
-            raise Refused(f"not a message: {error}") from error
+            raise PeerRejected(f"not a message: {error}") from error
         self._network.receive(peer, message)
 
     def _on_handshake(self, content: bytes) -> None:
@@ -154,17 +154,17 @@ class Connection(asyncio.Protocol):
             challenge = Challenge(secrets.token_bytes(NONCE_BYTES))
             self._hello = hello
             self._transcript = self._network.transcript(hello, challenge)
-            self._say(challenge)
+            self._send_handshake(challenge)
         elif self._dialled is None:
             assert self._transcript is not None
             assert self._hello is not None
             self._transcript.check("dialler", _decode(content, Proof))
-            self._say(self._transcript.proof("listener"))
+            self._send_handshake(self._transcript.proof("listener"))
             self._authenticated(self._hello.sender, "listener", "dialler")
         elif self._transcript is None:
             assert self._hello is not None
             self._transcript = self._network.transcript(self._hello, _decode(content, Challenge))
-            self._say(self._transcript.proof("dialler"))
+            self._send_handshake(self._transcript.proof("dialler"))
         else:
             self._transcript.check("listener", _decode(content, Proof))
             self._authenticated(self._dialled, "dialler", "listener")
@@ -195,7 +195,7 @@ class Connection(asyncio.Protocol):
             self.send(b"", _NOTHING)
 
 
-_REFUSALS_TOLD_EVERY_S = 10.0
+_REJECTION_LOG_INTERVAL_S = 10.0
 
 
 class TcpNetwork:
@@ -224,7 +224,7 @@ class TcpNetwork:
         self._rng = rng
         self._receiver: Receiver | None = None
         self._server: asyncio.Server | None = None
-        self._strangers: dict[Connection, None] = {}
+        self._unauthenticated: dict[Connection, None] = {}
         """Connections that have not proved themselves yet, the oldest first."""
         self._connections: dict[str, dict[str, Connection]] = {}
         """By peer, then by who dialled."""
@@ -238,8 +238,8 @@ class TcpNetwork:
         """Messages not sent, for want of a connection or of room in its buffer."""
         self.refusals = 0
         """Connections closed because the other side did not prove itself or broke the rules."""
-        self._refusals_told = 0
-        self._tell_refusals_at = float("-inf")
+        self._refusals_logged = 0
+        self._next_log_at = float("-inf")
 
     async def start(self, receiver: Receiver) -> None:
         self._receiver = receiver
@@ -265,7 +265,7 @@ class TcpNetwork:
 
     def _all(self) -> list[Connection]:
         standing = [c for by_dialler in self._connections.values() for c in by_dialler.values()]
-        return [*self._strangers, *standing]
+        return [*self._unauthenticated, *standing]
 
     def send(self, peer: str, message: Message) -> bool:
         connection = self._preferred(peer)
@@ -296,12 +296,12 @@ class TcpNetwork:
             self.refusals += 1
             return False
         if not connection.dials:
-            waiting = [stranger for stranger in self._strangers if not stranger.dials]
-            if len(waiting) >= self.settings.max_strangers:
+            waiting = [stranger for stranger in self._unauthenticated if not stranger.dials]
+            if len(waiting) >= self.settings.max_unauthenticated:
                 self.refused(waiting[0], "too many try to prove themselves")
                 waiting[0].abort()
-                del self._strangers[waiting[0]]
-        self._strangers[connection] = None
+                del self._unauthenticated[waiting[0]]
+        self._unauthenticated[connection] = None
         return True
 
     def hello(self, peer: str) -> Hello:
@@ -310,24 +310,24 @@ class TcpNetwork:
 
     def check_hello(self, hello: Hello) -> Hello:
         if hello.version != VERSION:
-            raise Refused(f"it speaks version {hello.version}, this node speaks {VERSION}")
+            raise PeerRejected(f"it speaks version {hello.version}, this node speaks {VERSION}")
         if hello.cluster_id != self._cluster_id:
-            raise Refused("it belongs to another cluster or another list of members")
+            raise PeerRejected("it belongs to another cluster or another list of members")
         own = self._founding()
         if own and hello.founding and hello.founding != own:
-            raise Refused(
+            raise PeerRejected(
                 f"the disk of {hello.sender!r} is of a cluster of the same name that was founded "
                 "at another time: empty one of the two disks"
             )
         if hello.receiver != self.name or hello.sender not in self._connections:
-            raise Refused("it is no member, or looks for another node")
+            raise PeerRejected("it is no member, or looks for another node")
         return hello
 
     def transcript(self, hello: Hello, challenge: Challenge) -> Transcript:
         return Transcript(self._secret, hello, challenge.nonce)
 
     def authenticated(self, connection: Connection, peer: str) -> None:
-        self._strangers.pop(connection, None)
+        self._unauthenticated.pop(connection, None)
         by_dialler = self._connections[peer]
         dialler = connection.dialler
         assert dialler is not None
@@ -355,11 +355,11 @@ class TcpNetwork:
     def refused(self, connection: Connection, reason: str) -> None:
         self.refusals += 1
         now = self.clock()
-        if now < self._tell_refusals_at:
+        if now < self._next_log_at:
             return  # a peer with another secret dials several times a second, for ever
-        others = self.refusals - self._refusals_told - 1
-        self._refusals_told = self.refusals
-        self._tell_refusals_at = now + _REFUSALS_TOLD_EVERY_S
+        others = self.refusals - self._refusals_logged - 1
+        self._refusals_logged = self.refusals
+        self._next_log_at = now + _REJECTION_LOG_INTERVAL_S
         _logger.warning(
             "%s: closed the connection with %s: %s%s",
             self.name,
@@ -369,7 +369,7 @@ class TcpNetwork:
         )
 
     def lost(self, connection: Connection) -> None:
-        self._strangers.pop(connection, None)
+        self._unauthenticated.pop(connection, None)
         peer, dialler = connection.peer, connection.dialler
         if peer is None or dialler is None:
             return

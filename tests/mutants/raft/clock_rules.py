@@ -109,7 +109,7 @@ RULES = (
     Mutant(
         "node-without-a-time-stands",
         "A node that has compared no clock does not stand for election.",
-        f"{MONITOR}::ClockMonitor.may_stand",
+        f"{MONITOR}::ClockMonitor.may_campaign",
         "if not self._has_time:",
         "if False:",
         ["test_a_node_that_has_compared_no_clock_does_not_stand"],
@@ -117,7 +117,7 @@ RULES = (
     Mutant(
         "skewed-node-stands",
         "A node with a wrong clock lets the others win elections.",
-        f"{MONITOR}::ClockMonitor.may_stand",
+        f"{MONITOR}::ClockMonitor.may_campaign",
         "if self.fit or",
         "if True or",
         ["test_a_node_with_a_wrong_clock_is_not_elected"],
@@ -125,7 +125,7 @@ RULES = (
     Mutant(
         "skewed-node-never-stands",
         "A node with a wrong clock stands if nobody else wins.",
-        f"{MONITOR}::ClockMonitor.may_stand",
+        f"{MONITOR}::ClockMonitor.may_campaign",
         "return now - self._leaderless_since >=",
         "return False and now >=",
         ["test_a_wrong_clock_with_the_only_complete_log_leads_by_its_peers_time"],

@@ -12,7 +12,7 @@ LOG = (
     Mutant(
         "matching-entries-are-cut",
         "A follower leaves entries alone that it holds with the same term (F7).",
-        f"{FOLLOWING}::Following._take",
+        f"{FOLLOWING}::Follower._take",
         "if held == term or index <= log.base_index:",
         "if index <= log.base_index:",
         ["test_f7_a_late_shorter_append_cuts_nothing"],
@@ -20,7 +20,7 @@ LOG = (
     Mutant(
         "conflicting-entries-stay",
         "A follower cuts its log at the first entry that differs from the leader's (F7).",
-        f"{FOLLOWING}::Following._take",
+        f"{FOLLOWING}::Follower._take",
         "if held == term or index <= log.base_index:",
         "if held is not None or index <= log.base_index:",
         ["test_f7_a_conflict_is_cut_at_its_first_entry_and_durably"],
@@ -28,7 +28,7 @@ LOG = (
     Mutant(
         "committed-entries-are-cut",
         "An entry that differs from a committed one stops the node (F7).",
-        f"{FOLLOWING}::Following._take",
+        f"{FOLLOWING}::Follower._take",
         "if index <= engine.commit_index:",
         "if False:",
         ["test_f7_a_conflict_with_what_is_committed_stops_the_node"],
@@ -36,7 +36,7 @@ LOG = (
     Mutant(
         "committed-entries-are-refused-quietly",
         "A place before that differs from a committed one stops the node (F7).",
-        f"{FOLLOWING}::Following._refusal",
+        f"{FOLLOWING}::Follower._refusal",
         "if prev <= engine.commit_index:",
         "if False:",
         ["test_f7_a_conflict_with_what_is_committed_stops_the_node"],
@@ -44,7 +44,7 @@ LOG = (
     Mutant(
         "place-before-is-not-compared",
         "Entries are taken only behind an entry that both hold with one term (F7).",
-        f"{FOLLOWING}::Following._refusal",
+        f"{FOLLOWING}::Follower._refusal",
         "if held is None or held == message.prev_term:",
         "if True:",
         ["test_l1_a_long_divergent_tail_takes_one_step_for_each_term_not_each_entry"],
@@ -52,7 +52,7 @@ LOG = (
     Mutant(
         "success-moves-next-back",
         "A successful answer never makes the leader send again what was sent (F7).",
-        f"{PROGRESS}::Progress.accepted",
+        f"{PROGRESS}::FollowerProgress.accepted",
         "self.next = max(self.next, self.match + 1)",
         "self.next = self.match + 1",
         ["test_a_success_never_moves_next_back"],
@@ -60,7 +60,7 @@ LOG = (
     Mutant(
         "match-falls",
         "What a follower has acknowledged in a term stays acknowledged (F7).",
-        f"{PROGRESS}::Progress.accepted",
+        f"{PROGRESS}::FollowerProgress.accepted",
         "self.match = max(self.match, index)",
         "self.match = index",
         ["test_a_success_never_moves_next_back"],
@@ -84,7 +84,7 @@ LOG = (
     Mutant(
         "follower-commits-what-was-not-matched",
         "A follower commits no further than its log was matched with this leader's (F11a).",
-        f"{FOLLOWING}::Following._on_append",
+        f"{FOLLOWING}::Follower._on_append",
         "engine.commit(min(message.commit_index, matched))",
         "engine.commit(min(message.commit_index, engine.last_index))",
         ["test_f11a_the_commit_index_never_passes_what_was_matched_with_this_leader"],
@@ -103,7 +103,7 @@ LOG = (
     Mutant(
         "several-probes-in-flight",
         "While the place where logs agree is looked for, one message is in flight (L1).",
-        f"{PROGRESS}::Progress.may_probe",
+        f"{PROGRESS}::FollowerProgress.may_probe",
         "and not self._awaiting",
         "",
         ["test_l1_while_probing_one_message_is_in_flight"],
@@ -111,7 +111,7 @@ LOG = (
     Mutant(
         "old-refusals-move-the-probe",
         "Only the answer to the probe that is out moves the next one (L1).",
-        f"{PROGRESS}::Progress.refused",
+        f"{PROGRESS}::FollowerProgress.refused",
         "if self.state is PROBING and reply.index != self.next - 1:",
         "if False:",
         ["test_only_the_refusal_of_the_outstanding_probe_counts"],
@@ -119,7 +119,7 @@ LOG = (
     Mutant(
         "probe-walks-entry-by-entry",
         "A refusal names the first entry of the term that it found (L1).",
-        f"{FOLLOWING}::Following._refusal",
+        f"{FOLLOWING}::Follower._refusal",
         "first = log.first_index_of_term(prev, floor=engine.commit_index)",
         "first = prev",
         ["test_l1_a_long_divergent_tail_takes_one_step_for_each_term_not_each_entry"],
@@ -127,7 +127,7 @@ LOG = (
     Mutant(
         "new-connection-keeps-what-was-sent",
         "On a new connection nothing counts as sent (F7).",
-        f"{PROGRESS}::Progress.restart",
+        f"{PROGRESS}::FollowerProgress.restart",
         "self.become_probing(next_index)",
         "pass",
         ["test_a_new_connection_forgets_what_was_matched"],
@@ -138,7 +138,7 @@ SNAPSHOTS = (
     Mutant(
         "older-snapshot-is-installed",
         "A snapshot that is not ahead of the state is never installed (F11c).",
-        f"{FOLLOWING}::Following._holds",
+        f"{FOLLOWING}::Follower._holds",
         "if message.index <= engine.applied_index:",
         "if False:",
         [
@@ -149,7 +149,7 @@ SNAPSHOTS = (
     Mutant(
         "snapshot-cuts-what-the-log-holds",
         "A snapshot of an entry that the log holds cuts nothing behind it (F11c).",
-        f"{FOLLOWING}::Following._holds",
+        f"{FOLLOWING}::Follower._holds",
         "return engine.log.term_at(message.index) == message.last_term",
         "return False",
         ["test_f11c_a_snapshot_that_the_log_covers_cuts_no_acknowledged_entry"],
@@ -157,7 +157,7 @@ SNAPSHOTS = (
     Mutant(
         "log-overtakes-a-snapshot-and-is-undone",
         "What the log brought while a snapshot was loaded is not undone by it (F11c).",
-        f"{FOLLOWING}::Following._install",
+        f"{FOLLOWING}::Follower._install",
         "if self._holds(message) or engine.leadership is not None:",
         "if False:",
         ["test_what_the_log_brings_while_a_snapshot_is_loaded_is_not_undone"],
@@ -165,7 +165,7 @@ SNAPSHOTS = (
     Mutant(
         "refused-snapshot-is-acknowledged",
         "A snapshot that does not verify is not acknowledged (F11b).",
-        f"{FOLLOWING}::Following._install",
+        f"{FOLLOWING}::Follower._install",
         "self._answer(peer, message, 0)",
         "self._answer(peer, message, message.size, installed=True)",
         ["test_f11b_raft04_a_damaged_snapshot_is_refused_and_not_acknowledged"],
@@ -173,8 +173,8 @@ SNAPSHOTS = (
     Mutant(
         "snapshot-of-another-place-is-installed",
         "A snapshot is installed only at the place that was told of it (F11b).",
-        f"{FOLLOWING}::Following._install",
-        "if snapshot.position != Position(message.index, message.last_term):",
+        f"{FOLLOWING}::Follower._install",
+        "if snapshot.position != SnapshotPosition(message.index, message.last_term):",
         "if False:",
         ["test_a_snapshot_of_another_position_than_was_told_is_refused"],
     ),
@@ -207,11 +207,11 @@ APPLICATION = (
         "Application advances before anyone hears of it, so nothing is applied twice (F10).",
         f"{ENGINE}::Engine._apply",
         "            self._SyncObj__raftLastApplied = entry.index\n"
-        "            self.snapshotting.grown_bytes += len(entry.data)\n"
+        "            self.snapshotter.grown_bytes += len(entry.data)\n"
         "            self.stats.entries_applied += 1\n"
         "            for observer in self._observers:\n"
         "                observer.on_applied(entry.index, entry.term, entry.data, applied)\n",
-        "            self.snapshotting.grown_bytes += len(entry.data)\n"
+        "            self.snapshotter.grown_bytes += len(entry.data)\n"
         "            self.stats.entries_applied += 1\n"
         "            for observer in self._observers:\n"
         "                observer.on_applied(entry.index, entry.term, entry.data, applied)\n"
@@ -262,15 +262,15 @@ APPLICATION = (
         "expired-proposals-are-written",
         "What waited for too long is never written: its caller may have gone on (F12, RAFT-17).",
         f"{COMMIT}::GroupCommit._take",
-        "if proposal.verdict.done():",
+        "if proposal.waiter.done():",
         "if False:",
         ["test_raft09_cancelled_futures_break_nothing"],
     ),
     Mutant(
         "heavy-operations-leave-sources-nothing",
         "However heavy what waits, every other entry has room for what sources bind.",
-        f"{COMMIT}::GroupCommit._kept",
-        "self._beyond_share = rest_goes_beyond or new_kept > new_share or new_bytes > bytes_share",
+        f"{COMMIT}::GroupCommit._reserve",
+        "self._share_exceeded = in_progress_exceeds or new_slots > new_share or new_bytes > bytes_share",
         "pass",
         ["test_heavy_operations_that_keep_coming_leave_sources_their_turn"],
     ),

@@ -104,7 +104,7 @@ VOTES = (
     Mutant(
         "no-pre-vote",
         "Who hears no leader asks whether it could win before it raises the term (F8).",
-        f"{CANDIDACY}::Candidacy._stand",
+        f"{CANDIDACY}::Candidacy._start_pre_vote",
         "        self._count()\n        self._ask()",
         "        self._campaign()",
         ["test_f8_a_node_that_was_cut_off_raises_no_term_and_unseats_nobody"],
@@ -112,7 +112,7 @@ VOTES = (
     Mutant(
         "leader-may-be-disturbed",
         "Who hears a leader helps nobody to replace it (F8, RAFT-14).",
-        f"{ENGINE}::Engine.must_not_be_disturbed",
+        f"{ENGINE}::Engine.has_live_leader",
         "return self.timer.hears_leader(now)",
         "return False",
         [

@@ -70,7 +70,7 @@ RULES = (
     Mutant(
         "majority-founds",
         "A cluster is founded by all its members, not by a majority (RAFT-16).",
-        f"{MEMBERSHIP}::Membership._found",
+        f"{MEMBERSHIP}::Membership._try_bootstrap",
         "agreed = all(\n"
         "            peer in self._seen and self._seen[peer].founders == founders\n"
         "            for peer in self._engine.others\n"
@@ -83,7 +83,7 @@ RULES = (
     Mutant(
         "founders-need-not-agree",
         "Who founds a cluster has heard from all that they see the same disks (RAFT-16).",
-        f"{MEMBERSHIP}::Membership._found",
+        f"{MEMBERSHIP}::Membership._try_bootstrap",
         "self._seen[peer].founders == founders",
         "True",
         ["test_all_must_say_that_they_see_the_very_same"],
@@ -99,7 +99,7 @@ RULES = (
     Mutant(
         "joining-disk-founds",
         "A disk that has met a leader founds no cluster (RAFT-16).",
-        f"{MEMBERSHIP}::Membership._found",
+        f"{MEMBERSHIP}::Membership._try_bootstrap",
         "own.standing == BLANK and len",
         "len",
         ["test_two_emptied_disks_of_three_elect_nobody_and_say_so"],
@@ -140,7 +140,7 @@ RULES = (
         "disk-that-met-a-voter-is-blank",
         "A blank disk that meets a voter, and is no founder, is blank no more (RAFT-16).",
         f"{MEMBERSHIP}::Membership._learn",
-        "self._storage.save_standing(JOINING, founders)",
+        "self._storage.save_status(JOINING, founders)",
         "pass",
         ["test_who_is_not_among_the_founders_joins"],
     ),
@@ -148,7 +148,7 @@ RULES = (
         "disk-that-met-a-leader-is-blank",
         "A disk that has met a leader is blank no more (RAFT-16).",
         f"{MEMBERSHIP}::Membership.follow",
-        "self._storage.save_standing(JOINING, {})",
+        "self._storage.save_status(JOINING, {})",
         "pass",
         ["test_a_disk_that_has_met_a_leader_is_blank_no_more"],
     ),
@@ -203,7 +203,7 @@ RULES = (
     Mutant(
         "admitted-before-it-holds-its-entry",
         "A joining disk is admitted only once it holds its entry (RAFT-16).",
-        f"{PROGRESS}::Progress.admissible",
+        f"{PROGRESS}::FollowerProgress.admissible",
         " and self.match >= self.join_index",
         "",
         ["test_no_vote_before_the_entry_is_held_however_much_is_committed"],
@@ -211,7 +211,7 @@ RULES = (
     Mutant(
         "next-disk-inherits-the-entry",
         "Each new disk has an entry of its own to catch up to (RAFT-16).",
-        f"{PROGRESS}::Progress.recognise",
+        f"{PROGRESS}::FollowerProgress.recognise",
         "self.incarnation, self.votes, self.join_index = incarnation, votes, None",
         "self.incarnation, self.votes = incarnation, votes",
         ["test_each_new_disk_has_an_entry_of_its_own_to_catch_up_to"],
@@ -219,7 +219,7 @@ RULES = (
     Mutant(
         "former-disk-is-heard",
         "Late answers of a former disk count for nothing (RAFT-16).",
-        f"{PROGRESS}::Progress.recognise",
+        f"{PROGRESS}::FollowerProgress.recognise",
         "        if incarnation in self._gone:\n            return False\n",
         "",
         ["test_late_answers_of_a_former_disk_count_for_nothing"],
@@ -227,7 +227,7 @@ RULES = (
     Mutant(
         "new-disk-inherits-acknowledgements",
         "What its former disk acknowledged does not count for a new one (RAFT-16).",
-        f"{PROGRESS}::Progress.recognise",
+        f"{PROGRESS}::FollowerProgress.recognise",
         "self.restart(next_index)",
         "pass",
         ["test_late_answers_of_a_former_disk_count_for_nothing"],
@@ -235,7 +235,7 @@ RULES = (
     Mutant(
         "former-disk-votes-again",
         "A former disk does not come back with its vote after its successor got one (RAFT-16).",
-        f"{PROGRESS}::Progress.returned",
+        f"{PROGRESS}::FollowerProgress.returned",
         "if not (votes and self.votes):",
         "if True:",
         ["test_a_former_disk_may_come_back_while_its_successor_has_no_vote"],
@@ -243,7 +243,7 @@ RULES = (
     Mutant(
         "vote-is-given-up-under-the-old-number",
         "A disk that gives up its vote counts as another disk from then on (RAFT-16).",
-        f"{STORAGE}::Storage.disown",
+        f"{STORAGE}::Storage.give_up_vote",
         "standing=JOINING, incarnation=incarnation, vote=None",
         "standing=JOINING, vote=None",
         ["test_a_disk_that_lost_what_it_vouched_for_can_give_up_its_vote"],
@@ -251,7 +251,7 @@ RULES = (
     Mutant(
         "disown-allows-the-old-number",
         "A vote is given up only with a new number of the disk (RAFT-16).",
-        f"{STORAGE}::Storage.disown",
+        f"{STORAGE}::Storage.give_up_vote",
         "assert incarnation != self.metadata.incarnation",
         "pass",
         ["test_raft16_a_vote_is_given_up_with_a_new_number_only"],
@@ -267,7 +267,7 @@ RULES = (
     Mutant(
         "recovery-from-a-disk-without-a-vote",
         "A cluster is not founded anew from a disk that had no vote (RAFT-16).",
-        f"{RECOVERY}::found_anew",
+        f"{RECOVERY}::recover_from_survivor",
         "if before.standing != VOTER:",
         "if False:",
         ["test_nothing_is_founded_over_what_is_there"],
@@ -283,7 +283,7 @@ RULES = (
     Mutant(
         "recovery-keeps-the-founding",
         "A cluster founded anew has new disks for all members (RAFT-16).",
-        f"{RECOVERY}::found_anew",
+        f"{RECOVERY}::recover_from_survivor",
         "incarnation=founders[name], founders=founders,",
         "incarnation=before.incarnation, founders=before.founders,",
         ["test_a_cluster_can_be_founded_anew_from_one_disk"],
@@ -291,7 +291,7 @@ RULES = (
     Mutant(
         "recovery-keeps-the-term",
         "A cluster founded anew begins in a later term (RAFT-16).",
-        f"{RECOVERY}::found_anew",
+        f"{RECOVERY}::recover_from_survivor",
         "term=before.term + 1",
         "term=before.term",
         ["test_a_cluster_can_be_founded_anew_from_one_disk"],
@@ -299,7 +299,7 @@ RULES = (
     Mutant(
         "recovery-changes-the-survivor-first",
         "The survivor is changed last: until then a recovery can be repeated (RAFT-16).",
-        f"{RECOVERY}::found_anew",
+        f"{RECOVERY}::recover_from_survivor",
         "        for name in directories:\n"
         "            if name != survivor:\n"
         "                _copy(",

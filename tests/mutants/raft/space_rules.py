@@ -17,7 +17,7 @@ RULES = (
     Mutant(
         "zeros-without-room-stay",
         "Zeros that are not durable are taken away again (RAFT-07).",
-        f"{PADDED}::PaddedFile.reserve",
+        f"{PADDED}::PreallocatedFile.reserve",
         "self._file.truncate(size)",
         "pass",
         ["test_raft07_zeros_that_are_not_durable_are_taken_away_again"],
@@ -25,17 +25,17 @@ RULES = (
     Mutant(
         "part-of-a-batch-stays",
         "A batch that was written in part is written over, all of it (RAFT-07).",
-        f"{PADDED}::PaddedFile.append",
-        "data + bytes(self._spoiled_to - end)",
+        f"{PADDED}::PreallocatedFile.append",
+        "data + bytes(self._dirty_end - end)",
         "data",
         ["test_raft07_a_record_written_in_part_is_written_over"],
     ),
     Mutant(
         "failed-sync-of-data-is-no-room",
         "A sync of data that fails stops the node, whatever the reason: ENOSPC too (RAFT-07).",
-        f"{PADDED}::PaddedFile.sync",
+        f"{PADDED}::PreallocatedFile.sync",
         "self._file.sync()",
-        "with finding_room():\n            self._file.sync()",
+        "with raising_disk_full():\n            self._file.sync()",
         ["test_raft07_a_batch_whose_sync_fails_is_never_tried_again"],
     ),
     Mutant(
@@ -50,7 +50,7 @@ RULES = (
         "vote-without-room-stops-the-node",
         "A vote that finds no room is not given, and nobody stops (RAFT-07).",
         f"{METADATA}::MetadataStore.save",
-        "with finding_room():",
+        "with raising_disk_full():",
         "if True:",
         [
             "test_raft07_a_vote_that_finds_no_room_is_not_given",
@@ -70,7 +70,7 @@ RULES = (
     Mutant(
         "full-disk-stops-the-node",
         "A write that meets a full disk changes nothing, and nobody stops (RAFT-07).",
-        f"{ENGINE}::_Turn.__exit__",
+        f"{ENGINE}::_FailStopGuard.__exit__",
         "if isinstance(error, DiskFull):",
         "if False:",
         ["test_raft07_a_vote_that_can_not_be_saved_is_not_given_and_nobody_halts"],
@@ -94,7 +94,7 @@ RULES = (
     Mutant(
         "full-follower-acknowledges",
         "A full follower takes no entries and acknowledges nothing (RAFT-07).",
-        f"{FOLLOWING}::Following._on_append",
+        f"{FOLLOWING}::Follower._on_append",
         "if engine.space.full:",
         "if False:",
         ["test_raft07_a_full_follower_acknowledges_nothing_but_says_that_it_is_alive"],
@@ -102,7 +102,7 @@ RULES = (
     Mutant(
         "full-follower-is-silent",
         "A full follower says that it is alive: its leader stays (RAFT-07).",
-        f"{FOLLOWING}::Following._on_append",
+        f"{FOLLOWING}::Follower._on_append",
         "engine.send(peer, engine.membership.append_reply(False, 0, 0, 0, message.round))",
         "pass",
         [
@@ -113,7 +113,7 @@ RULES = (
     Mutant(
         "full-follower-takes-a-snapshot",
         "A full follower takes no piece of a snapshot (RAFT-07).",
-        f"{FOLLOWING}::Following._on_chunk",
+        f"{FOLLOWING}::Follower._on_chunk",
         "        if engine.space.full:\n            self._drop_incoming()\n            return\n",
         "",
         ["test_raft07_a_full_follower_takes_no_piece_though_it_would_fit_into_its_reserve"],
@@ -121,7 +121,7 @@ RULES = (
     Mutant(
         "pieces-without-room-stay",
         "Pieces of a snapshot that found no room are dropped: they take what is sought (RAFT-07).",
-        f"{FOLLOWING}::Following._on_chunk",
+        f"{FOLLOWING}::Follower._on_chunk",
         "        except DiskFull:\n            self._drop_incoming()\n",
         "        except DiskFull:\n",
         ["test_raft07_pieces_of_a_snapshot_without_room_are_dropped_and_sent_again"],
@@ -137,7 +137,7 @@ RULES = (
     Mutant(
         "low-node-stands",
         "A node under the mark does not stand for election (RAFT-07).",
-        f"{CANDIDACY}::Candidacy._stand",
+        f"{CANDIDACY}::Candidacy._start_pre_vote",
         "if engine.space.low:",
         "if False:",
         ["test_raft07_a_node_under_the_mark_does_not_stand_and_returns_by_itself"],
@@ -161,7 +161,7 @@ RULES = (
     Mutant(
         "low-leader-stays",
         "A leader under the mark gives its leadership away (RAFT-07).",
-        f"{DISKWATCH}::DiskWatch.tick",
+        f"{DISKWATCH}::DiskMonitor.tick",
         "if space.low and engine.leadership is not None:",
         "if False:",
         [
@@ -172,7 +172,7 @@ RULES = (
     Mutant(
         "low-leader-hands-nothing-over",
         "A leader under the mark hands over to a follower that holds everything (RAFT-07).",
-        f"{DISKWATCH}::DiskWatch._give_leadership_away",
+        f"{DISKWATCH}::DiskMonitor._hand_over_leadership",
         "engine.leadership.hand_over()",
         "pass",
         ["test_raft07_a_leader_under_the_mark_hands_over_and_refuses_writes_meanwhile"],
@@ -180,7 +180,7 @@ RULES = (
     Mutant(
         "low-leader-waits-for-ever",
         "A leader under the mark that can hand over to nobody steps down in time (RAFT-07).",
-        f"{DISKWATCH}::DiskWatch._give_leadership_away",
+        f"{DISKWATCH}::DiskMonitor._hand_over_leadership",
         "if self.space.full or now >= self._lead_until:",
         "if self.space.full:",
         ["test_raft07_a_leader_under_the_mark_refuses_writes"],
@@ -188,7 +188,7 @@ RULES = (
     Mutant(
         "full-leader-hands-over-first",
         "A full leader steps down at once (RAFT-07).",
-        f"{DISKWATCH}::DiskWatch._give_leadership_away",
+        f"{DISKWATCH}::DiskMonitor._hand_over_leadership",
         "if self.space.full or now",
         "if now",
         ["test_raft07_a_leader_that_finds_no_room_does_not_count_itself"],
@@ -196,7 +196,7 @@ RULES = (
     Mutant(
         "told-room-ends-full",
         "After a write that found no room only one that does ends it (RAFT-07).",
-        f"{SPACE}::Space._judge",
+        f"{SPACE}::DiskSpace._judge",
         "if self.refused or self._under",
         "if self._under",
         [
@@ -207,7 +207,7 @@ RULES = (
     Mutant(
         "nothing-is-tried",
         "A node whose write found no room tries whether there is some (RAFT-07).",
-        f"{DISKWATCH}::DiskWatch.tick",
+        f"{DISKWATCH}::DiskMonitor.tick",
         "self._probe()",
         "pass",
         ["test_raft07_a_vote_that_can_not_be_saved_is_not_given_and_nobody_halts"],
@@ -215,7 +215,7 @@ RULES = (
     Mutant(
         "trial-writes-nothing",
         "The trial whether there is room is a write (RAFT-07).",
-        f"{DISKWATCH}::DiskWatch._probe",
+        f"{DISKWATCH}::DiskMonitor._probe",
         "self._engine.storage.probe()",
         "pass",
         ["test_raft07_a_vote_that_can_not_be_saved_is_not_given_and_nobody_halts"],
@@ -223,7 +223,7 @@ RULES = (
     Mutant(
         "room-wavers",
         "The marks to come back lie above those to go (RAFT-07).",
-        f"{SPACE}::Space._under",
+        f"{SPACE}::DiskSpace._under",
         "(_RETURN_SHARE if already else 1)",
         "1",
         ["test_raft07_the_room_has_marks_to_go_and_higher_ones_to_come_back"],
@@ -231,16 +231,16 @@ RULES = (
     Mutant(
         "batch-is-not-tried-again",
         "What found no room is written once there is some (RAFT-07).",
-        f"{DISKWATCH}::DiskWatch._tell",
-        "engine.flushing.sync_soon()",
+        f"{DISKWATCH}::DiskMonitor._log_change",
+        "engine.journal_sync.sync_soon()",
         "pass",
         ["test_raft07_a_batch_that_finds_no_room_is_acknowledged_once_there_is_some"],
     ),
     Mutant(
         "snapshot-is-not-tried-again",
         "A snapshot that found no room is made up for (RAFT-07).",
-        f"{DISKWATCH}::DiskWatch._tell",
-        "engine.snapshotting.try_again()",
+        f"{DISKWATCH}::DiskMonitor._log_change",
+        "engine.snapshotter.try_again()",
         "pass",
         ["test_raft07_a_snapshot_without_room_is_made_up_for_when_there_is_some"],
     ),

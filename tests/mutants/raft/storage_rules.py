@@ -11,7 +11,7 @@ RULES = (
     Mutant(
         "follower-acks-before-fsync",
         "A follower acknowledges only what its journal has synced (F1).",
-        "cluster/raft/core/follower.py::Following.durable",
+        "cluster/raft/core/follower.py::Follower.durable",
         "min(pending.index, engine.storage.durable_index)",
         "pending.index",
         ["test_what_comes_during_a_sync_is_acknowledged_after_the_next"],
@@ -59,7 +59,7 @@ RULES = (
     Mutant(
         "cut-of-the-journal-is-not-synced",
         "What was cut from the journal does not come back after a loss of power (F7).",
-        f"{PADDED}::PaddedFile.cut",
+        f"{PADDED}::PreallocatedFile.cut",
         "self._file.sync()",
         "pass",
         ["test_what_was_cut_stays_away_though_no_batch_follows"],
@@ -67,7 +67,7 @@ RULES = (
     Mutant(
         "failed-disk-goes-on",
         "An error in a turn stops the node: nothing is acknowledged after a failed sync (F1).",
-        "cluster/raft/core/engine.py::_Turn.__exit__",
+        "cluster/raft/core/engine.py::_FailStopGuard.__exit__",
         'self._engine.halt(f"{type(error).__name__}: {error}")',
         "pass",
         [
@@ -129,7 +129,7 @@ RULES = (
     Mutant(
         "journal-goes-before-the-snapshot",
         "Segments are removed only after the snapshot that covers them is durable (F2, F3).",
-        "cluster/raft/core/snapshotter.py::Snapshotting._take",
+        "cluster/raft/core/snapshotter.py::Snapshotter._take",
         "            size = await self._write(position, dump)\n",
         "            engine.storage.remove_old(engine.storage.journal.forget_to(position.index))\n"
         "            size = await self._write(position, dump)\n",

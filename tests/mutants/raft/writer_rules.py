@@ -8,7 +8,7 @@ DURABLE = "cluster/raft/core/follower.py::Following.durable"
 AFTER_THE_NEXT = "test_what_comes_during_a_sync_is_acknowledged_after_the_next"
 ANY_STEP = "test_nothing_is_acknowledged_at_any_step_within_the_writers_work"
 USES = (
-    *("save_vote", "save_standing", "mark", "lower_mark", "probe", "sync"),
+    *("save_vote", "save_status", "mark", "lower_mark", "probe", "sync"),
     *("entries_from", "entry", "truncate_from", "adopt"),
 )
 

@@ -30,10 +30,10 @@ from raft.storage.test_raft_storage import (
 )
 from support.raft_harness import ListMachine, SimDisk
 from timeball.cluster.raft.config import RaftSettings
-from timeball.cluster.raft.errors import Damaged, DiskFull
+from timeball.cluster.raft.errors import Corrupted, DiskFull
 from timeball.cluster.raft.storage.filesystem import RealDisk
 from timeball.cluster.raft.storage.memory_log import Entry
-from timeball.cluster.raft.storage.metadata import BLANK, Standing
+from timeball.cluster.raft.storage.metadata import BLANK, MemberStatus
 from timeball.cluster.raft.storage.preallocated_file import MARGIN
 from timeball.cluster.raft.storage.storage import Storage
 
@@ -74,7 +74,7 @@ def test_raft03_any_damage_to_a_segment_that_is_needed_is_refused_by_name(damage
     assert len(files) > 3
     path = files[{"first": 0, "middle": len(files) // 2, "last": -1}[which]]
     damage(disk, path)
-    with pytest.raises(Damaged, match="journal-"):
+    with pytest.raises(Corrupted, match="journal-"):
         opened(disk)
 
 
@@ -82,7 +82,7 @@ def test_raft03_any_damage_to_a_segment_that_is_needed_is_refused_by_name(damage
 def test_raft03_any_damage_to_the_metadata_is_refused_by_name(damage):
     disk = rested(10, 20)
     damage(disk, DIR / "metadata")
-    with pytest.raises(Damaged, match="metadata"):
+    with pytest.raises(Corrupted, match="metadata"):
         opened(disk)
 
 
@@ -98,7 +98,7 @@ def test_raft04_a_damaged_snapshot_that_nothing_stands_in_for_is_refused(damage)
     disk = rested(10, 20, 30)
     for path in [p for p in disk.files if p.name.startswith("snapshot-")]:
         damage(disk, path)
-    with pytest.raises(Damaged, match=r"(snapshot|journal)-"):
+    with pytest.raises(Corrupted, match=r"(snapshot|journal)-"):
         opened(disk)
 
 
@@ -169,7 +169,7 @@ def test_raft03_a_last_segment_that_goes_missing_is_missed_under_load_too():
     disk = SimDisk()
     filled(disk)
     del disk.files[segments(disk)[-1]]
-    with pytest.raises(Damaged, match="the log ends at entry"):
+    with pytest.raises(Corrupted, match="the log ends at entry"):
         opened(disk)
 
 
@@ -177,21 +177,21 @@ def test_raft03_a_missing_journal_is_missed_though_a_snapshot_is_there():
     disk = rested(10, 20)
     for path in segments(disk):
         del disk.files[path]
-    with pytest.raises(Damaged, match="the journal is missing"):
+    with pytest.raises(Corrupted, match="the journal is missing"):
         opened(disk)
 
 
 @pytest.mark.parametrize("standing", ["voter", "joining", "blank"])
-def test_raft03_a_disk_with_a_vote_has_a_journal_though_nothing_is_in_it(standing: Standing):
+def test_raft03_a_disk_with_a_vote_has_a_journal_though_nothing_is_in_it(standing: MemberStatus):
     disk = SimDisk()
     storage, _ = opened(disk)
     if standing != BLANK:
-        storage.save_standing(standing, {"a": 1})
+        storage.save_status(standing, {"a": 1})
     storage.close()
     for path in segments(disk):
         del disk.files[path]
     if standing == "voter":
-        with pytest.raises(Damaged, match="the journal is missing"):
+        with pytest.raises(Corrupted, match="the journal is missing"):
             opened(disk)
     else:
         opened(disk)
@@ -201,12 +201,12 @@ def test_raft06_the_mark_is_made_with_every_vote_and_when_asked_for():
     disk = SimDisk()
     storage, _ = filled(disk, last=3)
     storage.save_vote(2, None)
-    assert storage.metadata.vouched == 3
+    assert storage.metadata.acked_index == 3
     storage.append(Entry(b"4", 4, 2))
     storage.sync()
-    assert storage.metadata.vouched == 3
+    assert storage.metadata.acked_index == 3
     storage.mark()
-    assert storage.metadata.vouched == 4
+    assert storage.metadata.acked_index == 4
     syncs = disk.syncs
     storage.mark()
     assert disk.syncs == syncs, "there is nothing new to remember"
@@ -216,7 +216,7 @@ def test_raft06_what_is_not_durable_yet_is_not_marked():
     storage, _ = filled(SimDisk(), last=3)
     storage.append(Entry(b"4", 4, 1))
     storage.save_vote(2, None)
-    assert storage.metadata.vouched == 3
+    assert storage.metadata.acked_index == 3
 
 
 def cut_and_go_on(storage: Storage, first: int) -> Callable[[], object]:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 import pytest
 
 from support.raft_harness import Puppet, virtual
-from timeball.cluster.raft.storage.io_thread import ThreadWriter
+from timeball.cluster.raft.storage.io_thread import IoThread
 from timeball.cluster.raft.storage.metadata import VOTER
 from timeball.cluster.raft.storage.storage import Storage
 from timeball.cluster.raft.transport.messages import AppendReply
@@ -77,7 +77,7 @@ async def test_nothing_is_acknowledged_at_any_step_within_the_writers_work(segme
         steps.append(action)
         puppet.follow(prev=(2, 1))
         puppet.follow((1, b"three"), prev=(2, 1))
-        puppet.node.engine.vouch()
+        puppet.node.engine.acknowledge_durable()
 
     storage.writer.slow = True
     puppet.follow((1, b"two"), prev=(1, 1))
@@ -115,7 +115,7 @@ def from_the_journal(storage: Storage) -> Storage:
 
 USES: dict[str, Callable[[Storage], object]] = {
     "save_vote": lambda storage: storage.save_vote(2, "c"),
-    "save_standing": lambda storage: storage.save_standing(VOTER, {}),
+    "save_status": lambda storage: storage.save_status(VOTER, {}),
     "mark": Storage.mark,
     "lower_mark": lambda storage: storage.lower_mark(0),
     "probe": Storage.probe,
@@ -174,7 +174,7 @@ async def test_a_leader_commits_by_its_followers_while_its_own_disk_is_slow():
 
 
 async def test_a_thread_works_while_the_loop_goes_on_and_tells_how_it_ended():
-    writer, free, failure = ThreadWriter(), threading.Event(), OSError("the disk failed")
+    writer, free, failure = IoThread(), threading.Event(), OSError("the disk failed")
     told: asyncio.Queue[Exception | None] = asyncio.Queue()
 
     def fail() -> None:
@@ -192,7 +192,7 @@ async def test_a_thread_works_while_the_loop_goes_on_and_tells_how_it_ended():
 
 
 async def test_a_closed_writer_has_ended_its_work_and_tells_nobody():
-    writer, done, told = ThreadWriter(), [], []
+    writer, done, told = IoThread(), [], []
     writer.begin(lambda: done.append(threading.current_thread()), told.append)
     writer.close()
     writer.begin(done.clear, told.append)

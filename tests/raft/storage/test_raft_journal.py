@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from support.raft_harness import SimDisk
-from timeball.cluster.raft.errors import Damaged, Misconfigured
+from timeball.cluster.raft.errors import Corrupted, Misconfigured
 from timeball.cluster.raft.storage.filesystem import RealDisk
 from timeball.cluster.raft.storage.journal import (
     Journal,
@@ -34,9 +34,9 @@ def opened(disk: SimDisk, segment_bytes: int = 10**6) -> tuple[Journal, list[Ent
     return journal, [log.get(i) for i in range(log.base_index + 1, log.last_index + 1)]
 
 
-def read_again(disk: SimDisk, segment_bytes: int = 10**6, vouched: int = 0) -> MemoryLog:
+def read_again(disk: SimDisk, segment_bytes: int = 10**6, acked_index: int = 0) -> MemoryLog:
     log = MemoryLog()
-    Journal(disk, DIR, segment_bytes, STEP).open(log, vouched)
+    Journal(disk, DIR, segment_bytes, STEP).open(log, acked_index)
     return log
 
 
@@ -138,7 +138,7 @@ def test_raft03_damage_near_the_end_is_cut_or_refused_never_replayed(
         raw[end : end + len(garbage)] = garbage
     try:
         _, read = opened(disk)
-    except Damaged as damage:
+    except Corrupted as damage:
         refused = damage.path
     else:
         refused = None
@@ -158,7 +158,7 @@ def test_raft03_a_bad_record_that_a_later_batch_follows_is_refused(batches: list
     for at in range(28, data_end(entries) - last_batch):
         disk, _ = written(batches)
         disk.files[DIR / segment_name(1)].written[at] ^= 0x10
-        with pytest.raises(Damaged, match="journal-"):
+        with pytest.raises(Corrupted, match="journal-"):
             opened(disk)
 
 
@@ -184,10 +184,10 @@ def test_raft03_a_journal_cut_short_is_refused_wherever_it_is_cut(batches: list[
     for size in range(data_end(entries) + MARGIN):
         disk, _ = written(batches)
         del disk.files[DIR / segment_name(1)].written[size:]
-        with pytest.raises(Damaged, match="journal-"):
-            read_again(disk, vouched=len(entries))
+        with pytest.raises(Corrupted, match="journal-"):
+            read_again(disk, acked_index=len(entries))
         if size >= len(encode_segment_header(1, 0)):  # the zeros tell, without any mark
-            with pytest.raises(Damaged, match="cut short"):
+            with pytest.raises(Corrupted, match="cut short"):
                 read_again(disk)
 
 
@@ -200,7 +200,7 @@ def test_raft03_a_journal_cut_within_zeros_of_its_own_data_is_refused():
         for size in range(first, second + 1):
             disk, _ = written(batches)
             del disk.files[DIR / segment_name(1)].written[size:]
-            with pytest.raises(Damaged, match="cut short"):
+            with pytest.raises(Corrupted, match="cut short"):
                 read_again(disk)
 
 
@@ -215,7 +215,7 @@ def test_raft03_zeros_that_were_cut_from_the_end_are_no_loss():
 
 
 @pytest.mark.parametrize("vouched", [0, 1, 2, 3])
-def test_raft03_a_journal_that_ends_before_the_mark_is_refused(vouched: int):
+def test_raft03_a_journal_that_ends_before_the_mark_is_refused(acked_index: int):
     """Its last batch is zeroed, or flipped: only the mark tells that it had been vouched for."""
     for spoil in (lambda raw, at: bytes(len(raw) - at), lambda raw, at: b"\xff" + raw[at + 1 :]):
         disk, entries = written([[b"x"], [b"y"], [b"z"]])
@@ -223,11 +223,11 @@ def test_raft03_a_journal_that_ends_before_the_mark_is_refused(vouched: int):
         at = data_end(entries[:2])
         raw[at:] = spoil(raw, at)
         before = bytes(raw)
-        if vouched <= 2:
-            assert read_again(disk, vouched=vouched).last_index == 2
+        if acked_index <= 2:
+            assert read_again(disk, acked_index=acked_index).last_index == 2
         else:
-            with pytest.raises(Damaged, match="the log ends at entry 2, though it held more"):
-                read_again(disk, vouched=vouched)
+            with pytest.raises(Corrupted, match="the log ends at entry 2, though it held more"):
+                read_again(disk, acked_index=acked_index)
             assert bytes(raw) == before, "what there is to examine is left alone"
 
 
@@ -236,7 +236,7 @@ def test_raft03_an_emptied_last_segment_is_refused_when_it_held_what_was_vouched
     last = DIR / disk.names(DIR)[-1]
     disk.files[last].written.clear()
     first = int(last.name.removeprefix("journal-"))
-    with pytest.raises(Damaged, match="it is empty, though it held entries"):
+    with pytest.raises(Corrupted, match="it is empty, though it held entries"):
         read_again(disk, 60, first)
     assert last.name in disk.names(DIR)
     assert read_again(disk, 60, first - 1).last_index == first - 1
@@ -318,7 +318,7 @@ def test_damage_in_an_older_segment_is_refused():
     for name in names[:-1]:
         for at in range(len(disk.files[DIR / name].written)):
             disk.files[DIR / name].written[at] ^= 1
-            with pytest.raises(Damaged, match=r"journal-"):
+            with pytest.raises(Corrupted, match=r"journal-"):
                 opened(disk)
             disk.files[DIR / name].written[at] ^= 1
     opened(disk)
@@ -327,7 +327,7 @@ def test_damage_in_an_older_segment_is_refused():
 def test_a_missing_segment_is_refused():
     disk, _ = written([[b"x" * 50]] * 6, segment_bytes=60)
     del disk.files[DIR / disk.names(DIR)[1]]
-    with pytest.raises(Damaged, match="does not follow"):
+    with pytest.raises(Corrupted, match="does not follow"):
         opened(disk)
 
 
@@ -371,7 +371,7 @@ def test_what_was_cut_stays_away_though_no_batch_follows():
         opened(disk)[0].truncate_from(2, 1)
         disk.crash(random.Random(seed))
         log = MemoryLog()
-        Journal(disk, DIR, 10**6, STEP).open(log, cutting=2)
+        Journal(disk, DIR, 10**6, STEP).open(log, truncating_from=2)
         assert log.last_index == 1
 
 
@@ -406,7 +406,7 @@ def test_f4_every_flipped_bit_of_what_was_vouched_for_is_found():
     last = len(raw.rstrip(b"\0")) - len(encode_record(Entry(b"four", 4, 3), 1))
     for bit in range(last * 8):
         raw[bit // 8] ^= 1 << bit % 8
-        with pytest.raises(Damaged, match=r"journal-"):
+        with pytest.raises(Corrupted, match=r"journal-"):
             opened(disk)
         raw[bit // 8] ^= 1 << bit % 8
     opened(disk)
@@ -429,7 +429,7 @@ def test_the_real_disk_does_what_the_simulated_one_does(tmp_path: Path):
     journal.close()
     again = Journal(disk, tmp_path / "data", 300, STEP)
     log = MemoryLog()
-    again.open(log, cutting=20)
+    again.open(log, truncating_from=20)
     assert [log.get(i) for i in range(first, 20)] == entries[first - 1 : 19]
     again.close()
     with pytest.raises(Misconfigured, match="in use by another process"):

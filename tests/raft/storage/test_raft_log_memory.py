@@ -17,11 +17,11 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from raft.storage.test_raft_storage import CLUSTER, DIR, write_snapshot
 from support.raft_harness import Cluster, ListMachine, Member, Puppet, SimDisk, SimFile, virtual
 from timeball.cluster.raft.config import RaftSettings
-from timeball.cluster.raft.errors import Damaged
+from timeball.cluster.raft.errors import Corrupted
 from timeball.cluster.raft.storage import storage as storage_module
 from timeball.cluster.raft.storage.journal import BATCH_START, encode_record, segment_name
 from timeball.cluster.raft.storage.memory_log import Entry
-from timeball.cluster.raft.storage.snapshots import Position
+from timeball.cluster.raft.storage.snapshots import SnapshotPosition
 from timeball.cluster.raft.storage.storage import Storage
 from timeball.cluster.raft.transport.messages import Append, AppendReply
 
@@ -96,7 +96,7 @@ class AgainstTheFullLog(RuleBasedStateMachine):
     def snapshot(self) -> None:
         if self.applied == self.storage.position.index:
             return
-        position = Position(self.applied, self.terms[self.applied])
+        position = SnapshotPosition(self.applied, self.terms[self.applied])
         write_snapshot(self.storage.snapshots, position, self.machine.dump())
         paths = self.storage.adopt(position)
         self.everything_is_there()
@@ -108,7 +108,7 @@ class AgainstTheFullLog(RuleBasedStateMachine):
     def install(self, ahead: int) -> None:
         index, term = self.last + ahead, self.terms[self.last] + 1
         donor = storage_module.SnapshotStore(SimDisk(), DIR)
-        write_snapshot(donor, Position(index, term), ListMachine().dump())
+        write_snapshot(donor, SnapshotPosition(index, term), ListMachine().dump())
         newest = donor.newest()
         assert newest is not None
         snapshots = self.storage.snapshots
@@ -238,8 +238,8 @@ def test_a_record_larger_than_the_window_is_read_whole(monkeypatch):
 def test_the_log_ends_where_neither_memory_nor_journal_goes_on():
     storage = filled(SimDisk(), 50, segment_bytes=300, trailing_entries=40)
     for index in (20, 50):
-        write_snapshot(storage.snapshots, Position(index, 1), ListMachine().dump())
-        storage.remove_old(storage.adopt(Position(index, 1)))
+        write_snapshot(storage.snapshots, SnapshotPosition(index, 1), ListMachine().dump())
+        storage.remove_old(storage.adopt(SnapshotPosition(index, 1)))
     base = storage.log.base_index
     assert base == storage.journal.first_index - 1 > 10
     assert storage.entries_from(base + 1, 1, 1) == [entry(base + 1)]
@@ -250,11 +250,11 @@ def test_damage_is_never_read_as_an_entry():
     storage = filled(disk, 50)
     path = spoil(disk, 10)
     assert storage.entries_from(7, 100, 10_000) == [entry(7), entry(8), entry(9)]
-    assert not storage.journal.damaged
-    with pytest.raises(Damaged, match="of entry 10") as caught:
+    assert not storage.journal.corrupted
+    with pytest.raises(Corrupted, match="of entry 10") as caught:
         storage.entries_from(10, 100, 10_000)
     assert caught.value.path == path
-    assert storage.journal.damaged
+    assert storage.journal.corrupted
     assert storage.entries_from(11, 1, 1) == [entry(11)]
 
 
@@ -266,10 +266,10 @@ def test_a_record_of_another_place_is_not_read_in_its_place():
     raw = next(data.written for data in disk.files.values() if ninth in data.written)
     at = raw.index(ninth)
     raw[at : at + len(ninth)] = tenth
-    with pytest.raises(Damaged, match="of entry 9"):
+    with pytest.raises(Corrupted, match="of entry 9"):
         storage.entries_from(9, 100, 10_000)
     storage.close()
-    with pytest.raises(Damaged):
+    with pytest.raises(Corrupted):
         filled(disk, 0)
 
 
@@ -305,18 +305,18 @@ def test_a_damaged_segment_gets_no_further_entry_and_goes_with_the_next_snapshot
     disk = SimDisk()
     storage = filled(disk, 50)
     for index in (20, 40):
-        write_snapshot(storage.snapshots, Position(index, 1), ListMachine().dump())
-        storage.remove_old(storage.adopt(Position(index, 1)))
+        write_snapshot(storage.snapshots, SnapshotPosition(index, 1), ListMachine().dump())
+        storage.remove_old(storage.adopt(SnapshotPosition(index, 1)))
     path = spoil(disk, 45)
-    with pytest.raises(Damaged):
+    with pytest.raises(Corrupted):
         storage.entries_from(45, 1, 1)
     storage.append(entry(51))
     storage.sync()
     assert segment_name(51) in disk.names(DIR)
-    write_snapshot(storage.snapshots, Position(51, 1), ListMachine().dump())
-    storage.remove_old(storage.adopt(Position(51, 1)))
+    write_snapshot(storage.snapshots, SnapshotPosition(51, 1), ListMachine().dump())
+    storage.remove_old(storage.adopt(SnapshotPosition(51, 1)))
     assert path not in disk.files
-    assert not storage.journal.damaged
+    assert not storage.journal.corrupted
     again = filled(disk, 0)
     assert (again.position.index, again.log.last_index) == (51, 51)
 

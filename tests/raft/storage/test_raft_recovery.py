@@ -17,7 +17,7 @@ from raft.storage.test_raft_storage import (
 )
 from support.raft_harness import ListMachine, SimDisk
 from timeball.cluster.raft.storage.metadata import MetadataStore
-from timeball.cluster.raft.storage.recovery import found_anew
+from timeball.cluster.raft.storage.recovery import recover_from_survivor
 from timeball.cluster.raft.storage.storage import Storage
 
 FOLDERS = {"a": DIR, "b": Path("/of-b"), "c": Path("/of-c")}
@@ -28,7 +28,7 @@ def recover(disk: SimDisk) -> int:
     """Found the cluster anew from the disk of `a`; its last index."""
     disk.locked = False
     numbers = iter((100, 101, 102))
-    return found_anew(
+    return recover_from_survivor(
         disk, "a", FOLDERS, CLUSTER, ListMachine(), SETTINGS, lambda: next(numbers)
     )  # fmt: skip
 
@@ -71,5 +71,5 @@ def test_raft16_a_vote_is_given_up_with_a_new_number_only():
     assert storage.metadata.incarnation == 7, "a disk keeps its number"
     before = storage.metadata
     with pytest.raises(AssertionError):
-        storage.disown(7)
+        storage.give_up_vote(7)
     assert storage.metadata == before

@@ -16,12 +16,12 @@ import pytest
 
 from support.raft_harness import Cluster, ListMachine, Member, Puppet, SimDisk, virtual
 from timeball.cluster.raft.config import RaftSettings
-from timeball.cluster.raft.errors import Halted, SnapshotUnderWay
+from timeball.cluster.raft.errors import Halted, SnapshotInProgress
 from timeball.cluster.raft.storage import storage as storage_module
 from timeball.cluster.raft.storage.filesystem import RealDisk
 from timeball.cluster.raft.storage.memory_log import Entry
 from timeball.cluster.raft.storage.metadata import cluster_id
-from timeball.cluster.raft.storage.snapshots import Position
+from timeball.cluster.raft.storage.snapshots import SnapshotPosition
 from timeball.cluster.raft.transport.messages import AppendReply, SnapshotChunk, SnapshotReply
 
 NEVER = 10**9
@@ -105,7 +105,7 @@ async def test_what_is_applied_meanwhile_is_not_in_the_snapshot():
     assert under_way(member)
     await cluster.wait(lambda: not under_way(member))
     newest = member.engine.storage.snapshots.newest()
-    assert newest.position == member.engine.storage.position == Position(index, 1)
+    assert newest.position == member.engine.storage.position == SnapshotPosition(index, 1)
     loaded = ListMachine()
     loaded.load(newest.chunks())
     assert loaded.entries() == [b"%d" % n for n in range(200)]
@@ -122,7 +122,7 @@ async def test_one_snapshot_at_a_time_and_none_of_the_same_position_twice():
     cluster = Cluster(snapshot_entries=NEVER)
     member = await filled(cluster)
     index = await begun(cluster, member)
-    with pytest.raises(SnapshotUnderWay, match=str(index)):
+    with pytest.raises(SnapshotInProgress, match=str(index)):
         member.consensus.take_snapshot()
     await cluster.wait(lambda: not under_way(member))
     assert member.consensus.take_snapshot() == index
@@ -206,7 +206,7 @@ def test_memory_lets_go_of_entries_in_small_steps(monkeypatch):
     storage.open(cluster_id("timeball", "a"), "a", ListMachine())
     for index in range(1, 41):
         storage.append(Entry(b"", index, 0))
-    storage.position = Position(30, 0)
+    storage.position = SnapshotPosition(30, 0)
     steps = []
     while True:
         more = storage.forget_some()
@@ -235,7 +235,7 @@ async def test_a_snapshot_that_the_log_in_memory_does_not_follow_is_not_sent():
     assert newest.with_name(newest.name + ".damaged") in leader.disk.files
 
 
-async def donated(entries: int = 300) -> tuple[bytes, Position]:
+async def donated(entries: int = 300) -> tuple[bytes, SnapshotPosition]:
     """The file of a snapshot, and its position."""
     donor = Cluster("a", snapshot_entries=NEVER)
     node = await filled(donor, entries)
@@ -374,12 +374,12 @@ async def test_nothing_is_installed_while_files_are_renamed_and_removed_beside_t
     await puppet.settle()
     slow, waiting = asyncio.Event(), []
 
-    async def aside(work: Callable[[], None]) -> None:
+    async def run_in_thread(work: Callable[[], None]) -> None:
         waiting.append(work)
         await slow.wait()
         work()
 
-    puppet.node.engine.storage.aside = aside
+    puppet.node.engine.storage.run_in_thread = run_in_thread
     puppet.consensus.take_snapshot()
     await puppet.cluster.wait(lambda: waiting)
     puppet.heard()
@@ -551,7 +551,7 @@ def test_bulky_work_has_ended_when_a_cancelled_caller_goes_on():
 
         async def caller() -> None:
             try:
-                await RealDisk().aside(work)
+                await RealDisk().run_in_thread(work)
             finally:
                 told.append("caller")
 

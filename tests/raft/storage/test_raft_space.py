@@ -16,7 +16,7 @@ import pytest
 from support.raft_harness import Cluster, Member, Puppet, virtual
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.errors import DiskFull, NotLeader
-from timeball.cluster.raft.storage.disk_space import Space
+from timeball.cluster.raft.storage.disk_space import DiskSpace
 from timeball.cluster.raft.transport.messages import (
     Append,
     AppendReply,
@@ -51,7 +51,7 @@ async def seen(cluster: Cluster) -> None:
 
 
 def test_raft07_the_room_has_marks_to_go_and_higher_ones_to_come_back():
-    space = Space(RaftSettings(min_free_bytes=1000))
+    space = DiskSpace(RaftSettings(min_free_bytes=1000))
     rooms = []
     for free in (1000, 999, 1249, 1250, 250, 249, 312, 313, 1249, 1250, 10**6):
         space.found(free)
@@ -62,14 +62,14 @@ def test_raft07_the_room_has_marks_to_go_and_higher_ones_to_come_back():
 
 
 def test_raft07_after_a_write_without_room_only_a_write_that_finds_some_counts():
-    space = Space(RaftSettings(min_free_bytes=1000))
+    space = DiskSpace(RaftSettings(min_free_bytes=1000))
     space.found(10**6)
-    space.found_none()
+    space.write_failed()
     assert space.full
     assert space.low
     space.found(10**6)
     assert space.full
-    space.found_some()
+    space.write_succeeded()
     assert space.room == "plenty"
 
 
@@ -515,11 +515,11 @@ async def test_raft06_a_node_that_rests_remembers_how_far_its_log_goes():
     puppet.follow((1, b"two"), prev=(1, 1))
     await puppet.settle()
     storage = puppet.node.engine.storage
-    assert storage.metadata.vouched < 2
+    assert storage.metadata.acked_index < 2
     await asyncio.sleep(0.9)
-    assert storage.metadata.vouched < 2
+    assert storage.metadata.acked_index < 2
     await asyncio.sleep(0.2)
-    assert storage.metadata.vouched == 2
+    assert storage.metadata.acked_index == 2
 
 
 @virtual
@@ -529,7 +529,7 @@ async def test_raft06_a_node_that_never_rests_remembers_how_far_its_log_goes_now
     for index in range(1, 80):
         puppet.follow((1, b"x"), prev=(index - 1, min(index - 1, 1)), commit=1)
         await asyncio.sleep(0.1)
-        marks.add(puppet.node.engine.storage.metadata.vouched)
+        marks.add(puppet.node.engine.storage.metadata.acked_index)
     assert 3 <= len(marks) <= 5
     assert max(marks) > 40
 
@@ -542,7 +542,7 @@ async def test_raft06_a_node_that_stops_remembers_how_far_its_log_goes():
     puppet.follow((1, b"two"), prev=(1, 1))
     await puppet.settle()
     await puppet.consensus.stop()
-    assert puppet.node.engine.storage.metadata.vouched == 2
+    assert puppet.node.engine.storage.metadata.acked_index == 2
 
 
 @virtual

@@ -10,10 +10,10 @@ import pytest
 
 from support.raft_harness import ListMachine, SimDisk
 from timeball.cluster.raft.config import RaftSettings
-from timeball.cluster.raft.errors import Damaged, Misconfigured
+from timeball.cluster.raft.errors import Corrupted, Misconfigured
 from timeball.cluster.raft.storage.memory_log import Entry
 from timeball.cluster.raft.storage.metadata import cluster_id
-from timeball.cluster.raft.storage.snapshots import Position, SnapshotStore
+from timeball.cluster.raft.storage.snapshots import SnapshotPosition, SnapshotStore
 from timeball.cluster.raft.storage.storage import Storage
 
 DIR = Path("/data")
@@ -54,7 +54,7 @@ def filled(disk: SimDisk, *snapshots_at: int, last: int = 30) -> tuple[Storage, 
     """Entries 1 to `last`, applied, with snapshots on the way."""
     storage, machine = opened(disk)
     storage.save_vote(1, "a")
-    storage.save_standing("voter", {"a": 1})
+    storage.save_status("voter", {"a": 1})
     for index in range(1, last + 1):
         storage.append(Entry(b"%d" % index, index, 1))
         storage.sync()
@@ -64,7 +64,9 @@ def filled(disk: SimDisk, *snapshots_at: int, last: int = 30) -> tuple[Storage, 
     return storage, machine
 
 
-def write_snapshot(snapshots: SnapshotStore, position: Position, chunks: Iterable[bytes]) -> None:
+def write_snapshot(
+    snapshots: SnapshotStore, position: SnapshotPosition, chunks: Iterable[bytes]
+) -> None:
     """Store a snapshot in one go."""
     writing = snapshots.begin(position)
     writing.open()
@@ -77,7 +79,7 @@ def write_snapshot(snapshots: SnapshotStore, position: Position, chunks: Iterabl
 
 def take_snapshot(storage: Storage, index: int, chunks: Iterable[bytes]) -> None:
     """The steps of a node that takes a snapshot, in one go."""
-    position = Position(index, 1)
+    position = SnapshotPosition(index, 1)
     write_snapshot(storage.snapshots, position, chunks)
     storage.remove_old(storage.adopt(position))
     while storage.forget_some():
@@ -176,11 +178,11 @@ def test_no_crash_while_a_new_directory_is_made_prevents_the_next_start():
 def test_a_stored_or_received_snapshot_is_durable_on_return(seed: int):
     disk = SimDisk()
     store = SnapshotStore(disk, DIR)
-    write_snapshot(store, Position(7, 1), [b"state"])
+    write_snapshot(store, SnapshotPosition(7, 1), [b"state"])
     raw = bytes(disk.files[newest_snapshot(disk)].written)
     disk.crash(random.Random(seed))
     assert store.newest() is not None
-    assert store.newest().position == Position(7, 1)
+    assert store.newest().position == SnapshotPosition(7, 1)
     disk = SimDisk()
     store = SnapshotStore(disk, DIR)
     store.incoming_start()
@@ -254,7 +256,7 @@ def test_raft04_with_both_snapshots_damaged_the_node_refuses_to_start(damage):
     filled(disk, 10, 20, 30)
     for path in [p for p in disk.files if p.name.startswith("snapshot-")]:
         damage(disk, path)
-    with pytest.raises(Damaged, match="snapshot-00000000000000000030"):
+    with pytest.raises(Corrupted, match="snapshot-00000000000000000030"):
         opened(disk)
 
 
@@ -284,7 +286,7 @@ def test_a_journal_that_begins_behind_the_snapshot_is_refused():
     filled(disk, 10, 20, 30)
     for path in [p for p in disk.files if p.name.startswith("snapshot-")]:
         del disk.files[path]
-    with pytest.raises(Damaged, match="the journal begins here, but the snapshot ends at 0"):
+    with pytest.raises(Corrupted, match="the journal begins here, but the snapshot ends at 0"):
         opened(disk)
 
 
@@ -293,7 +295,7 @@ def test_a_missing_journal_is_refused():
     filled(disk)
     for path in [p for p in disk.files if p.name.startswith("journal-")]:
         del disk.files[path]
-    with pytest.raises(Damaged, match="the journal is missing"):
+    with pytest.raises(Corrupted, match="the journal is missing"):
         opened(disk)
 
 
@@ -301,7 +303,7 @@ def test_missing_metadata_are_refused_when_there_is_a_journal():
     disk = SimDisk()
     filled(disk)
     del disk.files[DIR / "metadata"]
-    with pytest.raises(Damaged, match="metadata"):
+    with pytest.raises(Corrupted, match="metadata"):
         opened(disk)
 
 
@@ -313,7 +315,7 @@ def test_metadata_older_than_the_journal_are_refused():
     storage.append(Entry(b"1", 1, 7))
     storage.journal.write(storage.journal.batch())
     disk.files[DIR / "metadata"] = old
-    with pytest.raises(Damaged, match="older than the journal"):
+    with pytest.raises(Corrupted, match="older than the journal"):
         opened(disk)
 
 
@@ -323,7 +325,7 @@ def test_every_flipped_bit_of_the_metadata_is_found():
     raw = disk.files[DIR / "metadata"].written
     for at in range(len(raw)):
         raw[at] ^= 1 << at % 8
-        with pytest.raises(Damaged, match="metadata"):
+        with pytest.raises(Corrupted, match="metadata"):
             opened(disk)
         raw[at] ^= 1 << at % 8
     opened(disk)
@@ -336,7 +338,7 @@ def test_raft05_no_crash_while_voting_forgets_an_earlier_vote():
 
         def vote_twice() -> None:
             storage.save_vote(4, "c")
-            storage.save_standing("voter", {"a": 1})
+            storage.save_status("voter", {"a": 1})
 
         return vote_twice
 

@@ -110,8 +110,8 @@ async def test_raft07_a_leader_whose_late_sync_finds_no_room_follows_and_makes_u
 async def test_a_snapshot_is_not_ahead_of_its_journal():
     leader = await Busy.start(sync_every_s=60.0)
     index = await leader.write(held_by="bc")
-    leader.engine.snapshotting.ask()
-    await leader.engine.snapshotting.ended()
+    leader.engine.snapshotter.ask()
+    await leader.engine.snapshotter.ended()
     assert leader.engine.storage.position.index == leader.durable == index
 
 
@@ -122,8 +122,8 @@ async def test_there_is_no_snapshot_of_what_the_journal_has_no_room_for():
     leader.engine.machine.applied.clear()  # so that the snapshot itself finds room
     disk = leader.puppet.node.disk
     disk.capacity = disk.used + 10_000
-    leader.engine.snapshotting.ask()
-    await leader.engine.snapshotting.ended()
+    leader.engine.snapshotter.ask()
+    await leader.engine.snapshotter.ended()
     assert leader.engine.storage.position.index < index
     assert (leader.engine.stats.snapshot_failures, leader.engine.halted) == (1, None)
 

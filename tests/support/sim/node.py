@@ -23,7 +23,7 @@ from timeball.cluster.config import Address, Limits, NodeSettings, Settings
 from timeball.cluster.config import Process as ProcessSettings
 from timeball.cluster.node import Node
 from timeball.cluster.raft.config import RaftSettings
-from timeball.cluster.raft.errors import Damaged, DiskFull
+from timeball.cluster.raft.errors import Corrupted, DiskFull
 from timeball.cluster.raft.observer import Observer
 
 EPOCH_MS = 1_800_000_000_000
@@ -140,7 +140,7 @@ class Place:
     async def _start(self, node: SimNode, process: Process) -> None:
         try:
             await node.start()
-        except Damaged as damage:
+        except Corrupted as damage:
             self._log("damaged", self.name, str(damage.reason))
             self._loop.call_at_for(None, self._loop.time(), self._end_damaged, process)
             return

@@ -31,7 +31,7 @@ from support.sim.timekeeper import Closing, Timekeeper
 from timeball.bench.verify.history import AnyEvent, FinalAnswers
 from timeball.client import messages
 from timeball.cluster.raft.config import RaftSettings
-from timeball.cluster.raft.errors import Halted, SnapshotUnderWay
+from timeball.cluster.raft.errors import Halted, SnapshotInProgress
 from timeball.cluster.raft.observer import Applied, Observer
 
 SETTLE_S = 90.0
@@ -334,7 +334,7 @@ class Simulation:
     def ask_snapshot(self, place: Place) -> None:
         def ask() -> None:
             if place.joined is not None:
-                with contextlib.suppress(SnapshotUnderWay, Halted):
+                with contextlib.suppress(SnapshotInProgress, Halted):
                     place.joined.consensus.take_snapshot()
 
         if place.up:

@@ -56,7 +56,7 @@ def _acks_before_sync() -> list[Patch]:
 
 def _start_without_sync() -> list[Patch]:
     """What a process left unsynced in the kernel's memory is vouched for by the next."""
-    return [(Journal, "_secure", lambda _journal: None)]
+    return [(Journal, "_sync_loaded", lambda _journal: None)]
 
 
 def _votes_not_durable() -> list[Patch]:
@@ -83,14 +83,14 @@ def _terms_ignored_on_acks() -> list[Patch]:
 
 def _rewind_and_truncate() -> list[Patch]:
     """F7: an ack moves `next` back, and a follower cuts whatever follows the entry before."""
-    accepted = progress.Progress.accepted
+    accepted = progress.FollowerProgress.accepted
 
-    def rewinding(self: progress.Progress, index: int) -> bool:
+    def rewinding(self: progress.FollowerProgress, index: int) -> bool:
         news = accepted(self, index)
         self.next = index + 1
         return news
 
-    def take(self: following.Following, message: Any) -> None:
+    def take(self: following.Follower, message: Any) -> None:
         engine, log = self._engine, self._engine.log
         index = message.prev_index
         if not message.entries or index < log.base_index:
@@ -101,7 +101,7 @@ def _rewind_and_truncate() -> list[Patch]:
             index += 1
             engine.write(Entry(data, index, term))
 
-    return [(progress.Progress, "accepted", rewinding), (following.Following, "_take", take)]
+    return [(progress.FollowerProgress, "accepted", rewinding), (following.Follower, "_take", take)]
 
 
 def _any_log_may_lead() -> list[Patch]:
