@@ -14,7 +14,7 @@ from timeball.cluster.raft.interface import Proposer
 class Proposal:
     """A proposed operation and the waiter for its verdict."""
 
-    __slots__ = ("begins", "deadline", "op", "room", "size", "verdict")
+    __slots__ = ("deadline", "is_new_work", "op", "size", "slots", "waiter")
 
     def __init__(
         self, op: Any, slots: int, size: int, waiter: Proposer, deadline: float, is_new_work: bool
@@ -32,7 +32,7 @@ class Proposal:
 class ProposalQueue:
     """Proposals that wait, first come first served."""
 
-    __slots__ = ("bytes", "proposals", "room")
+    __slots__ = ("bytes", "proposals", "slots")
 
     def __init__(self) -> None:
         self.proposals: deque[Proposal] = deque()
@@ -74,7 +74,7 @@ class ProposalQueue:
 class WrittenEntry:
     """An entry in flight."""
 
-    __slots__ = ("crowded", "index", "oldest", "proposals", "room", "term", "weight")
+    __slots__ = ("backlogged", "index", "oldest", "proposals", "slots", "term", "weight")
 
     def __init__(
         self, index: int, term: int, proposals: list[Proposal], slots: int, backlogged: bool

@@ -2,9 +2,9 @@
 
 from mutants.mutant import Mutant
 
-FOLLOWING = "cluster/raft/core/follower.py::Following"
+FOLLOWING = "cluster/raft/core/follower.py::Follower"
 LEADING = "cluster/raft/core/leader.py::Leadership"
-PROGRESS = "cluster/raft/core/progress.py::Progress"
+PROGRESS = "cluster/raft/core/progress.py::FollowerProgress"
 WINDOW = "cluster/raft/core/flow_control.py::SendWindow"
 BACKLOG = "test_a_backlog_of_entries_does_not_flood_a_slow_link"
 LARGE_ENTRY = "test_an_entry_that_takes_seconds_to_send_causes_no_election"

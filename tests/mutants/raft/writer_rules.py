@@ -2,9 +2,9 @@
 
 from mutants.mutant import Mutant
 
-FLUSHING = "cluster/raft/core/journal_sync.py::Flushing"
+FLUSHING = "cluster/raft/core/journal_sync.py::JournalSync"
 STORAGE = "cluster/raft/storage/storage.py::Storage"
-DURABLE = "cluster/raft/core/follower.py::Following.durable"
+DURABLE = "cluster/raft/core/follower.py::Follower.durable"
 AFTER_THE_NEXT = "test_what_comes_during_a_sync_is_acknowledged_after_the_next"
 ANY_STEP = "test_nothing_is_acknowledged_at_any_step_within_the_writers_work"
 USES = (
