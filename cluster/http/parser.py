@@ -90,11 +90,11 @@ class RequestParser:
         "_made_progress",
         "_request",
         "_target",
-        "arrivals",
         "awaits_continue",
         "closed",
         "in_body",
         "in_head",
+        "parsed",
     )
 
     def __init__(self, heads: HeadCache) -> None:
