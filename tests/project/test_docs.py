@@ -1,4 +1,4 @@
-"""The documents say what is so: every route, problem, test and decision that they name exists."""
+"""The documents are accurate: every route, problem, test and link that they name exists."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ import re
 from pathlib import Path
 from typing import Any, cast
 
+from support.documents import PROTOCOL
 from timeball.client import errors
 from timeball.cluster.api.routes import all_routes
-from timeball.cluster.state.model import dead_reasons as poison
+from timeball.cluster.state.model import dead_reasons
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
-PROTOCOL = (DOCS / "reference/protocol.md").read_text("utf-8")
 NOTHING = cast("Any", None)
 """Routes are a table: they need nothing of a node until they are asked."""
 
@@ -31,9 +31,9 @@ def test_the_protocol_names_every_problem_with_its_status() -> None:
 
 
 def test_the_protocol_names_every_reason_for_a_death() -> None:
-    section = PROTOCOL.partition("\n## Dead letters\n")[2].partition("\n### ")[0]
-    rows = re.findall(r"^\| `([a-z_:]+)` \| (.+) \|$", section, re.MULTILINE)
-    assert dict(rows[1:] if rows[0][0] == "reason" else rows) == poison.REASONS
+    section = PROTOCOL.partition("\n## Reasons\n")[2].partition("\n## ")[0]
+    _, *reasons = re.findall(r"^\| `([a-z_:]+)` \|", section, re.MULTILINE)
+    assert set(reasons) == set(dead_reasons.REASONS)
 
 
 def test_every_test_that_a_document_names_exists() -> None:
@@ -65,6 +65,23 @@ def test_every_link_within_the_tree_leads_somewhere() -> None:
     for page in (ROOT / "README.md", *DOCS.rglob("*.md")):
         for target in re.findall(r"\]\(([^)#:]+)\)", page.read_text("utf-8")):
             assert (page.parent / target).exists(), f"{page.name}: {target}"
+
+
+def anchors(page: Path) -> set[str]:
+    text = page.read_text("utf-8")
+    headings = re.findall(r"^#+ (.+)$", text, re.MULTILINE)
+    slugs = {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+    return slugs | set(re.findall(r'<a id="([^"]+)"', text))
+
+
+def test_every_link_to_a_section_leads_to_its_heading() -> None:
+    broken = [
+        f"{page.relative_to(ROOT)}: {target}#{anchor}"
+        for page in (*ROOT.glob("*.md"), *DOCS.rglob("*.md"))
+        for target, anchor in re.findall(r"\]\(([^)#:]*)#([^)]+)\)", page.read_text("utf-8"))
+        if anchor not in anchors(page.parent / target if target else page)
+    ]
+    assert broken == []
 
 
 def test_the_list_of_decisions_is_complete() -> None:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import json
 import re
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
 from click.testing import CliRunner
 
+from support.documents import PROTOCOL
 from timeball.client.cli.app import main
 from timeball.client.errors import InvalidRequest, MethodNotAllowed
 from timeball.cluster.api import idempotency
@@ -24,9 +24,6 @@ from timeball.cluster.api.spec import OF_A_KIND, Operation
 from timeball.cluster.http.messages import Request
 from timeball.cluster.state.machine import StateMachine
 
-PROTOCOL = (Path(__file__).resolve().parents[4] / "docs" / "reference/protocol.md").read_text(
-    "utf-8"
-)
 DESCRIBED: dict[str, Operation] = {
     route: operation for table in OPERATIONS.values() for route, operation in table.items()
 }
@@ -151,8 +148,6 @@ def told(operation: Operation) -> set[tuple[int, str]]:
 @pytest.mark.parametrize("name", sections())
 def test_the_protocol_tells_the_same_replies(name: str) -> None:
     text = sections()[name]
-    if "as for pause" in text:
-        text += sections()["POST /v1/jobs/{job_id}/pause"].partition("409")[0]
     rows = re.findall(r"^\| (\d{3}[^|]*) \|", text, re.MULTILINE)
     written = {reply for row in rows for reply in replies(row)}
     general = {(refusal.status, refusal.kind.code) for refusal in DESCRIBED[name].all_problems()}
