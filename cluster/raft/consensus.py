@@ -123,7 +123,7 @@ class Consensus:
         self._engine.fsync_observers = self.observe_fsync
         self._engine.level = self._level
         try:
-            await self._network.start(self._engine.link)
+            await self._network.start(self._engine.receiver)
         except BaseException:
             self._storage.close()
             raise
@@ -132,7 +132,7 @@ class Consensus:
 
     def _tick(self) -> None:
         engine = self._running
-        engine.doTick()
+        engine.tick()
         if engine.halted is None:
             loop = asyncio.get_running_loop()
             self._ticker = loop.call_later(self._settings.tick_s, self._tick)
@@ -155,7 +155,7 @@ class Consensus:
         engine.read_waiters.end()
         await engine.end_tasks()
         await self._network.stop()
-        engine.destroy()
+        engine.close()
 
     async def _hand_over(self, engine: Engine) -> None:
         """Let the follower that is furthest lead before this leader goes."""

@@ -63,7 +63,7 @@ def test_clocks_and_chance_are_handed_in(path: Path) -> None:
 
 def test_private_names_of_the_engine_are_touched_in_one_module() -> None:
     touching = {str(p.relative_to(ROOT)) for p in SOURCES if "_SyncObj__" in p.read_text()}
-    assert touching == {"cluster/raft/core/engine.py"}
+    assert touching == {"cluster/raft/core/pysyncobj_adapter.py"}
 
 
 def test_test_files_have_unique_names() -> None:

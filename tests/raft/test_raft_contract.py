@@ -17,8 +17,8 @@ import pysyncobj
 import pysyncobj.syncobj
 import pysyncobj.transport
 
-import timeball.cluster.raft as raft
-from timeball.cluster.raft.core.engine import Engine, _Link, _Log
+from timeball.cluster import raft
+from timeball.cluster.raft.core.pysyncobj_adapter import PySyncObjAdapter, _Link, _Log
 
 VERSION = "0.3.17"
 SHA256 = "e8bdf06797085d734df86e24ab4802fe87893dff77268565ec036f7ad4a1cfe4"
@@ -38,13 +38,11 @@ OVERRIDDEN = {
     "onMessageReceived": ["node", "message"],
     "onNodeConnected": ["node"],
     "onNodeDisconnected": ["node"],
-    "sendAppendEntries": [],
-    "applyLogEntries": [],
-    "tryLogCompaction": [],
-    "loadDumpFile": ["clearJournal"],
 }
+DISABLED = {"sendAppendEntries", "applyLogEntries", "tryLogCompaction", "loadDumpFile"}
 OVERRIDDEN_PLAIN = {"_onTick", "_checkCommandsToApply", "_applyCommand"}
 FOLDER = Path(raft.__file__).parent
+ADAPTER = FOLDER / "core" / "pysyncobj_adapter.py"
 
 
 def library_source() -> str:
@@ -57,33 +55,33 @@ def test_the_library_is_the_one_that_was_read():
 
 
 def test_exactly_the_pinned_private_names_are_used():
-    used = set(re.findall(r"_SyncObj__(\w+)", (FOLDER / "core/engine.py").read_text()))
-    assert used == READ_OR_SET | CALLED | set(OVERRIDDEN)
+    used = set(re.findall(r"_SyncObj__(\w+)", ADAPTER.read_text()))
+    assert used == READ_OR_SET | CALLED | DISABLED | set(OVERRIDDEN)
 
 
 def test_each_private_name_still_exists_in_the_library():
     source = library_source()
     for name in READ_OR_SET:
         assert f"self.__{name} = " in source
-    for name in CALLED | set(OVERRIDDEN):
+    for name in CALLED | DISABLED | set(OVERRIDDEN):
         assert f"def __{name}(self" in source
         assert hasattr(pysyncobj.SyncObj, f"_SyncObj__{name}")
     for name in OVERRIDDEN_PLAIN:
         assert name in vars(pysyncobj.SyncObj)
-        assert name in vars(Engine)
+        assert name in vars(PySyncObjAdapter)
 
 
 def test_each_override_takes_what_the_library_passes():
     for name, arguments in OVERRIDDEN.items():
         private = f"_SyncObj__{name}"
-        for owner in (pysyncobj.SyncObj, Engine):
+        for owner in (pysyncobj.SyncObj, PySyncObjAdapter):
             signature = inspect.signature(vars(owner)[private])
             assert list(signature.parameters)[1:] == arguments
 
 
 def test_no_other_module_touches_the_library():
     for path in FOLDER.rglob("*.py"):
-        if path.name != "engine.py":
+        if path != ADAPTER:
             text = path.read_text()
             assert "import pysyncobj" not in text
             assert "from pysyncobj" not in text

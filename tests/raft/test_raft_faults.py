@@ -872,7 +872,7 @@ async def test_t1_ticks_that_always_come_late_still_end_in_an_election():
     puppet.consensus._ticker.cancel()
     for _ in range(40):
         await asyncio.sleep(0.1)
-        puppet.node.engine.doTick()
+        puppet.node.engine.tick()
     assert puppet.heard(PreVoteRequest)
 
 

@@ -17,14 +17,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
-
-from pysyncobj import SyncObj, SyncObjConf
-from pysyncobj.journal import Journal as LibraryJournal
-from pysyncobj.node import Node
-from pysyncobj.transport import Transport as LibraryTransport
+from typing import Any
 
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.core.bootstrap import Membership
@@ -35,10 +30,11 @@ from timeball.cluster.raft.core.election import ElectionTimer
 from timeball.cluster.raft.core.follower import Follower
 from timeball.cluster.raft.core.journal_sync import JournalSync
 from timeball.cluster.raft.core.leader import Leadership
+from timeball.cluster.raft.core.pysyncobj_adapter import PySyncObjAdapter
 from timeball.cluster.raft.core.read_waiters import ReadWaiters
 from timeball.cluster.raft.core.snapshotter import Snapshotter
 from timeball.cluster.raft.errors import DiskFull, Halted, NotLeader, OutcomeUnknown
-from timeball.cluster.raft.interface import Role, StateMachine
+from timeball.cluster.raft.interface import StateMachine
 from timeball.cluster.raft.observer import Observer
 from timeball.cluster.raft.stats import Stats
 from timeball.cluster.raft.storage.memory_log import Entry, MemoryLog
@@ -47,66 +43,7 @@ from timeball.cluster.raft.storage.storage import Storage
 from timeball.cluster.raft.transport.interface import Network
 from timeball.cluster.raft.transport.messages import Message
 
-if TYPE_CHECKING:
-    LibraryObject = Any
-else:
-    LibraryObject = SyncObj
-
 _logger = logging.getLogger(__name__)
-_ROLES: tuple[Role, Role, Role] = ("follower", "candidate", "leader")
-_FOLLOWER, _CANDIDATE, _LEADER = range(3)
-
-
-class _Link(LibraryTransport):  # type: ignore[misc]
-    """The library's transport, over our network."""
-
-    def __init__(self, network: Network, nodes: Mapping[str, Node], following: Follower) -> None:
-        super().__init__(None, None, [])
-        self.on_receiving = following.receiving
-        self._network = network
-        self._nodes = nodes
-
-    def send(self, node: Node, message: Message) -> bool:
-        return self._network.send(node.id, message)
-
-    def on_message(self, peer: str, message: Message) -> None:
-        self._onMessageReceived(self._nodes[peer], message)
-
-    def on_connected(self, peer: str) -> None:
-        self._onNodeConnected(self._nodes[peer])
-
-    def on_disconnected(self, peer: str) -> None:
-        self._onNodeDisconnected(self._nodes[peer])
-
-
-class _Log(LibraryJournal):  # type: ignore[misc]
-    """The library's journal, over our storage; the library itself only reads, and saves votes."""
-
-    def __init__(self, storage: Storage) -> None:
-        self._storage = storage
-
-    def __getitem__(self, position: int) -> tuple[bytes, int, int]:
-        log = self._storage.log
-        index = range(log.base_index, log.last_index + 1)[position]
-        term = log.term_at(index)
-        assert term is not None
-        return b"", index, term  # the library asks for the last index and term alone
-
-    def __len__(self) -> int:
-        return len(self._storage.log)
-
-    def setCurrentTerm(self, term: int, vote: str | None) -> None:  # noqa: N802
-        self._storage.save_vote(term, vote)
-
-    def _destroy(self) -> None:
-        self._storage.close()
-
-
-class _NoPoller:
-    """The library's poller has nothing to poll: sockets belong to the event loop."""
-
-    def poll(self, _timeout: float) -> None:
-        return
 
 
 class _FailStopGuard:
@@ -134,7 +71,7 @@ class _FailStopGuard:
         return isinstance(error, OSError | Halted)
 
 
-class Engine(LibraryObject):  # type: ignore[misc]
+class Engine(PySyncObjAdapter):
     """One member's Raft state, and the turns in which it changes.
 
     `storage` is open and loaded into `machine`; `network` is not started yet.
@@ -155,7 +92,6 @@ class Engine(LibraryObject):  # type: ignore[misc]
         stats: Stats,
         clocks: Clocks | None = None,
     ) -> None:
-        # The library looks at every attribute while it is being built: ours come first.
         self.name = name
         self.members = sorted(members)
         self.others = [member for member in self.members if member != name]
@@ -176,7 +112,6 @@ class Engine(LibraryObject):  # type: ignore[misc]
         self.fsync_observers: list[Callable[[float], None]] = []
         self._loop = loop
         self._observers = observers
-        self._nodes = {member: Node(member) for member in self.members}
         self._connected: set[str] = set()
         self._guard = _FailStopGuard(self)
         self._applying = False
@@ -191,58 +126,11 @@ class Engine(LibraryObject):  # type: ignore[misc]
         self.clocks = ClockMonitor(self, clocks)
         self.read_waiters = ReadWaiters(self, rng.getrandbits(48))
         self.snapshotter = Snapshotter(self)
-        self.link = _Link(network, self._nodes, self._follower)
-        super().__init__(
-            self._nodes[name],
-            [self._nodes[other] for other in self.others],
-            conf=SyncObjConf(
-                autoTick=False,
-                dynamicMembershipChange=False,  # M1
-                fullDumpFile=None,
-                journalFile=None,
-            ),
-            transport=self.link,
-        )
-        self._poller = _NoPoller()
-        self._SyncObj__needLoadDumpFile = False
-        self._SyncObj__raftLog = _Log(storage)
-        self._SyncObj__raftCurrentTerm = storage.metadata.term
-        self._SyncObj__votedForNodeId = storage.metadata.vote
-        # C1: what is committed beyond the snapshot is learnt anew from the next leader.
-        self._SyncObj__raftCommitIndex = storage.position.index
-        self._SyncObj__raftLastApplied = storage.position.index
+        super().__init__(name, self.others, storage, network, self._follower.receiving)
+        # The commit index is volatile: beyond the snapshot, it is learned from the next leader.
+        self._set_commit_index(storage.position.index)
+        self._set_applied_index(storage.position.index)
         self.timer.reset(clock())
-
-    # The library's state, under our names.
-
-    @property
-    def role(self) -> Role:
-        return _ROLES[self._SyncObj__raftState]
-
-    @property
-    def term(self) -> int:
-        term: int = self._SyncObj__raftCurrentTerm
-        return term
-
-    @property
-    def vote(self) -> str | None:
-        vote: str | None = self._SyncObj__votedForNodeId
-        return vote
-
-    @property
-    def leader(self) -> str | None:
-        node = self._SyncObj__raftLeader
-        return None if node is None else str(node.id)
-
-    @property
-    def commit_index(self) -> int:
-        index: int = self._SyncObj__raftCommitIndex
-        return index
-
-    @property
-    def applied_index(self) -> int:
-        index: int = self._SyncObj__raftLastApplied
-        return index
 
     @property
     def last_index(self) -> int:
@@ -259,30 +147,24 @@ class Engine(LibraryObject):  # type: ignore[misc]
     def connected(self, peer: str) -> bool:
         return peer in self._connected
 
-    def send(self, peer: str, message: Message) -> None:
-        """Send, or lose: every message may be lost, and is repeated by its rules."""
-        self.link.send(self._nodes[peer], message)
-
     # Changes of role.
 
     def save_term(self, term: int, vote: str | None) -> None:
         """Take a term and a vote; they are durable on return. DiskFull: neither is taken."""
         self.storage.save_vote(term, vote)
-        self._SyncObj__setCurrentTerm(term, vote)
+        self._set_term(term, vote)
 
     def become_candidate(self) -> None:
         assert self.leadership is None
         self.save_term(self.term + 1, self.name)
-        self._SyncObj__setState(_CANDIDATE)
-        self._SyncObj__raftLeader = None
+        self._set_role("candidate", leader=None)
         self.stats.elections += 1
 
     def become_leader(self) -> None:
         assert self.role == "candidate"
         assert self.vote == self.name
         assert self.membership.votes
-        self._SyncObj__setState(_LEADER)
-        self._SyncObj__raftLeader = self._nodes[self.name]
+        self._set_role("leader", leader=self.name)
         self.stats.leaderships += 1
         _logger.info("%s leads term %d", self.name, self.term)
         self.leadership = Leadership(self)
@@ -293,8 +175,7 @@ class Engine(LibraryObject):  # type: ignore[misc]
         if term > self.term:
             self.save_term(term, None)
         self._candidacy.abandon()
-        self._SyncObj__setState(_FOLLOWER)
-        self._SyncObj__raftLeader = None
+        self._set_role("follower", leader=None)
         self.timer.reset(self.clock())
         self.disk_monitor.lost_leadership()
         leadership, self.leadership = self.leadership, None
@@ -309,16 +190,14 @@ class Engine(LibraryObject):  # type: ignore[misc]
         """A message of this term's leader has come."""
         if self.leadership is not None:
             raise Halted(f"{leader} and {self.name} both lead term {self.term}")
-        node = self._nodes[leader]
-        if self._SyncObj__raftLeader is not node:  # who stands for election knows no leader
+        if self.leader != leader:  # who stands for election knows no leader
             self._candidacy.abandon()
-            self._SyncObj__setState(_FOLLOWER)
-            self._SyncObj__raftLeader = node
+            self._set_role("follower", leader=leader)
             self.membership.follow()
         self.timer.heard_leader(self.clock())
 
     def forget_leader(self) -> None:
-        self._SyncObj__raftLeader = None
+        self._set_leader(None)
         self.timer.forget_leader()
 
     def has_live_leader(self) -> bool:
@@ -334,7 +213,7 @@ class Engine(LibraryObject):  # type: ignore[misc]
         """What changes the state is done within one of these; see there."""
         return self._guard
 
-    def _onTick(self, timeToWait: float = 0.0) -> None:  # noqa: ARG002, N802, N803
+    def _on_tick(self) -> None:
         if self.halted is not None:
             return
         with self.guard():
@@ -349,41 +228,41 @@ class Engine(LibraryObject):  # type: ignore[misc]
             self.read_waiters.tick(now)
             self.journal_sync.tick(now)
 
-    def _SyncObj__onMessageReceived(self, node: Node, message: Message) -> None:  # noqa: N802
+    def _on_message(self, peer: str, message: Message) -> None:
         if self.halted is not None:
             return
         with self.guard():
-            if self.clocks.receive(node.id, message):
+            if self.clocks.receive(peer, message):
                 return
-            if self.membership.introduced(node.id, message):
+            if self.membership.introduced(peer, message):
                 return
-            if not self._candidacy.agree_on_term(node.id, message):
+            if not self._candidacy.agree_on_term(peer, message):
                 return
-            if self.leadership is not None and self.leadership.receive(node.id, message):
+            if self.leadership is not None and self.leadership.receive(peer, message):
                 return
-            if self._follower.receive(node.id, message):
+            if self._follower.receive(peer, message):
                 return
-            if self.membership.admitted(node.id, message):
+            if self.membership.admitted(peer, message):
                 return
-            if self.read_waiters.receive(node.id, message):
+            if self.read_waiters.receive(peer, message):
                 return
-            self._candidacy.receive(node.id, message)
+            self._candidacy.receive(peer, message)
 
-    def _SyncObj__onNodeConnected(self, node: Node) -> None:  # noqa: N802
-        self._connected.add(node.id)
+    def _on_connected(self, peer: str) -> None:
+        self._connected.add(peer)
         if self.halted is not None:
             return
         with self.guard():
-            self.membership.connected(node.id)
+            self.membership.connected(peer)
             if self.leadership is not None:
-                self.leadership.connected(node.id)
+                self.leadership.connected(peer)
 
-    def _SyncObj__onNodeDisconnected(self, node: Node) -> None:  # noqa: N802
-        self._connected.discard(node.id)
-        self.membership.disconnected(node.id)
-        self.clocks.disconnected(node.id)
-        if self.leader == node.id:
-            self._SyncObj__raftLeader = None
+    def _on_disconnected(self, peer: str) -> None:
+        self._connected.discard(peer)
+        self.membership.disconnected(peer)
+        self.clocks.disconnected(peer)
+        if self.leader == peer:
+            self._set_leader(None)
             self.timer.lost_link_to_leader(self.clock())
 
     def append(self, data: bytes) -> int:
@@ -424,14 +303,14 @@ class Engine(LibraryObject):  # type: ignore[misc]
         """
         if index > self.commit_index:
             assert index <= self.last_index
-            self._SyncObj__raftCommitIndex = index
+            self._set_commit_index(index)
             if self.leadership is not None or not self.journal_sync.busy:
-                self._SyncObj__applyLogEntries()
+                self._apply_committed()
 
-    def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802
+    def _apply_committed(self) -> None:
         """Apply what is committed, each entry once, for a bounded part of one turn."""
         if self._applying:
-            return False  # an observer proposed: the loop below goes on with what it committed
+            return  # an observer proposed: the loop below goes on with what it committed
         self._applying = True
         try:
             limit = self.applied_index + self.settings.max_apply_per_turn
@@ -440,12 +319,11 @@ class Engine(LibraryObject):  # type: ignore[misc]
                 if self.clock() >= ends:
                     break
                 self._apply(self.storage.entry(self.applied_index + 1))
-            self._SyncObj__tryLogCompaction()
+            self.snapshotter.consider()
         finally:
             self._applying = False
         self.read_waiters.applied()
         self._apply_soon()
-        return False
 
     def _apply_deadline(self) -> float:
         """When applying is over for this turn of the loop, whatever it is called by."""
@@ -467,18 +345,18 @@ class Engine(LibraryObject):  # type: ignore[misc]
         self._apply_scheduled = False
         if self.halted is None:
             with self.guard():
-                self._SyncObj__applyLogEntries()
+                self._apply_committed()
 
     def _apply(self, entry: Entry) -> None:
         if not entry.data:
-            self._SyncObj__raftLastApplied = entry.index
+            self._set_applied_index(entry.index)
         else:
             began = self.clock()
             applied = self.machine.apply(entry.index, entry.data)
             self.apply_s = self.clock() - began
             if applied.halt is not None:
                 raise Halted(f"the entry {entry.index} cannot be applied: {applied.halt}")
-            self._SyncObj__raftLastApplied = entry.index
+            self._set_applied_index(entry.index)
             self.snapshotter.grown_bytes += len(entry.data)
             self.stats.entries_applied += 1
             for observer in self._observers:
@@ -494,17 +372,14 @@ class Engine(LibraryObject):  # type: ignore[misc]
         for observer in self._observers:
             call(observer)
 
-    def _SyncObj__tryLogCompaction(self) -> None:  # noqa: N802
-        self.snapshotter.consider()
-
     def install(self, snapshot: Snapshot) -> None:
         """Go on from a received snapshot, which is verified and loaded into the state machine."""
         index = snapshot.position.index
         assert index > self.applied_index
         self.snapshotter.abandon()
         self.storage.install(snapshot)
-        self._SyncObj__raftCommitIndex = index
-        self._SyncObj__raftLastApplied = index
+        self._set_commit_index(index)
+        self._set_applied_index(index)
         self.snapshotter.grown_bytes = 0
         self.stats.last_snapshot_index = index
         self.stats.snapshots_installed += 1
@@ -531,8 +406,7 @@ class Engine(LibraryObject):  # type: ignore[misc]
         _logger.critical("%s has stopped itself: %s", self.name, reason)
         leadership, self.leadership = self.leadership, None
         self._candidacy.abandon()
-        self._SyncObj__setState(_FOLLOWER)
-        self._SyncObj__raftLeader = None
+        self._set_role("follower", leader=None)
         if leadership is not None:
             leadership.close()
             if leadership.announced:
@@ -551,18 +425,3 @@ class Engine(LibraryObject):  # type: ignore[misc]
 
     def call_later(self, delay_s: float, callback: Callable[[], None]) -> asyncio.TimerHandle:
         return self._loop.call_later(delay_s, callback)
-
-    # The library's own ways in, closed.
-
-    def _SyncObj__sendAppendEntries(self) -> None:  # noqa: N802
-        if self.leadership is not None:
-            self.leadership.broadcast()
-
-    def _SyncObj__loadDumpFile(self, clearJournal: bool) -> None:  # noqa: ARG002, N802, N803
-        raise AssertionError("snapshots are loaded by our storage")
-
-    def _checkCommandsToApply(self) -> None:  # noqa: N802
-        raise AssertionError("proposals come through append")
-
-    def _applyCommand(self, *_command: object) -> None:  # noqa: N802
-        raise AssertionError("proposals come through append")

@@ -93,8 +93,8 @@ LOG = (
         "commit-index-is-restored",
         "After a restart the commit index is learnt anew from the next leader (C1).",
         f"{ENGINE}::Engine.__init__",
-        "self._SyncObj__raftCommitIndex = storage.position.index",
-        "self._SyncObj__raftCommitIndex = storage.log.last_index",
+        "self._set_commit_index(storage.position.index)",
+        "self._set_commit_index(storage.log.last_index)",
         [
             "test_c1_the_commit_index_is_learnt_anew_after_a_restart",
             "test_c1_what_nobody_else_holds_is_not_committed_after_a_restart",
@@ -206,7 +206,7 @@ APPLICATION = (
         "applied-after-the-observers",
         "Application advances before anyone hears of it, so nothing is applied twice (F10).",
         f"{ENGINE}::Engine._apply",
-        "            self._SyncObj__raftLastApplied = entry.index\n"
+        "            self._set_applied_index(entry.index)\n"
         "            self.snapshotter.grown_bytes += len(entry.data)\n"
         "            self.stats.entries_applied += 1\n"
         "            for observer in self._observers:\n"
@@ -215,7 +215,7 @@ APPLICATION = (
         "            self.stats.entries_applied += 1\n"
         "            for observer in self._observers:\n"
         "                observer.on_applied(entry.index, entry.term, entry.data, applied)\n"
-        "            self._SyncObj__raftLastApplied = entry.index\n",
+        "            self._set_applied_index(entry.index)\n",
         ["test_f10_raft09_an_exception_in_an_observer_applies_nothing_twice"],
     ),
     Mutant(

@@ -61,10 +61,8 @@ RULES = (
         "vote-is-taken-before-it-is-durable",
         "Without room neither term nor vote is taken (RAFT-07).",
         f"{ENGINE}::Engine.save_term",
-        "        self.storage.save_vote(term, vote)\n"
-        "        self._SyncObj__setCurrentTerm(term, vote)",
-        "        self._SyncObj__setCurrentTerm(term, vote)\n"
-        "        self.storage.save_vote(term, vote)",
+        "        self.storage.save_vote(term, vote)\n        self._set_term(term, vote)",
+        "        self._set_term(term, vote)\n        self.storage.save_vote(term, vote)",
         ["test_raft07_a_vote_that_can_not_be_saved_is_not_given_and_nobody_halts"],
     ),
     Mutant(
