@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING
 
 from timeball.cluster.raft.core.election import quorum
 from timeball.cluster.raft.core.flow_control import SendWindow
+from timeball.cluster.raft.core.journal_sync import LeaderSyncPolicy
 from timeball.cluster.raft.core.progress import INSTALLING, REPLICATING, FollowerProgress
 from timeball.cluster.raft.core.read_index import ReadIndex
-from timeball.cluster.raft.core.syncing import LeaderSyncPolicy
 from timeball.cluster.raft.errors import Corrupted, Halted
 from timeball.cluster.raft.storage.memory_log import Entry
 from timeball.cluster.raft.transport.messages import (

@@ -2,7 +2,7 @@
 
 from mutants.mutant import Mutant
 
-SYNCING = "cluster/raft/core/syncing.py::LeaderSyncPolicy"
+SYNCING = "cluster/raft/core/journal_sync.py::LeaderSyncPolicy"
 LEADING = "cluster/raft/core/leader.py::Leadership"
 SNAPSHOT = "cluster/raft/core/snapshotter.py::Snapshotter._sync_journal_to"
 TIMERS = "cluster/runtime/aligned_timers.py::PunctualTimers"
