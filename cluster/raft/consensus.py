@@ -12,17 +12,11 @@ from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.core.clock_monitor import Clocks
 from timeball.cluster.raft.core.engine import Engine
 from timeball.cluster.raft.errors import Corrupted, Halted, NotLeader
-from timeball.cluster.raft.interface import PeerStatus, Role, StateMachine
+from timeball.cluster.raft.interface import DiskState, MemberStatus, PeerStatus, Role, StateMachine
 from timeball.cluster.raft.observer import Observer
 from timeball.cluster.raft.stats import Stats
-from timeball.cluster.raft.storage.disk_space import DiskState
 from timeball.cluster.raft.storage.filesystem import Disk, RealDisk
-from timeball.cluster.raft.storage.metadata import (
-    MAX_INCARNATION,
-    MemberStatus,
-    cluster_id,
-    founding_id,
-)
+from timeball.cluster.raft.storage.metadata import MAX_INCARNATION, cluster_id, founding_id
 from timeball.cluster.raft.storage.storage import Storage
 from timeball.cluster.raft.transport.interface import Network
 from timeball.cluster.raft.transport.tcp import TcpNetwork

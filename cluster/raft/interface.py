@@ -15,10 +15,19 @@ import msgspec
 
 from timeball.cluster.raft.observer import Applied, Observer
 from timeball.cluster.raft.stats import Stats
-from timeball.cluster.raft.storage.disk_space import DiskState
-from timeball.cluster.raft.storage.metadata import MemberStatus
 
 Role = Literal["leader", "follower", "candidate"]
+
+MemberStatus = Literal["blank", "joining", "voter"]
+"""What a member's disk counts for (decision 0014). The protocol calls it `standing`.
+
+    blank    it is empty and knows no cluster; it may help to bootstrap one
+    joining  it receives entries and snapshots, but does not vote or count towards a commit
+    voter    it holds everything that this node has ever acknowledged
+"""
+
+DiskState = Literal["plenty", "low", "full"]
+"""How much disk space a member has; see `storage.disk_space`."""
 
 
 class Dump(Protocol):

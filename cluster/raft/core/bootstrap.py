@@ -23,7 +23,8 @@ import logging
 from typing import TYPE_CHECKING
 
 from timeball.cluster.raft.core.election import quorum
-from timeball.cluster.raft.storage.metadata import BLANK, JOINING, VOTER, MemberStatus
+from timeball.cluster.raft.interface import MemberStatus
+from timeball.cluster.raft.storage.metadata import BLANK, JOINING, VOTER
 from timeball.cluster.raft.transport.messages import (
     Admission,
     AppendReply,

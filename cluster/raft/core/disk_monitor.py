@@ -10,7 +10,8 @@ import logging
 from typing import TYPE_CHECKING
 
 from timeball.cluster.raft.errors import DiskFull
-from timeball.cluster.raft.storage.disk_space import DiskSpace, DiskState
+from timeball.cluster.raft.interface import DiskState
+from timeball.cluster.raft.storage.disk_space import DiskSpace
 
 if TYPE_CHECKING:
     from timeball.cluster.raft.core.engine import Engine

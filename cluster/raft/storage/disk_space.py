@@ -11,11 +11,8 @@ process (a quota, a reserve): after a write that found no room, only a write tha
 
 from __future__ import annotations
 
-from typing import Literal
-
 from timeball.cluster.raft.config import RaftSettings
-
-DiskState = Literal["plenty", "low", "full"]
+from timeball.cluster.raft.interface import DiskState
 
 _FULL_SHARE = 0.25
 _RETURN_SHARE = 1.25

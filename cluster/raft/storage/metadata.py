@@ -9,12 +9,12 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Literal
 from zlib import crc32
 
 import msgspec
 
 from timeball.cluster.raft.errors import Corrupted, Misconfigured
+from timeball.cluster.raft.interface import MemberStatus
 from timeball.cluster.raft.storage.filesystem import Disk, raising_disk_full
 
 MAGIC = b"TBMETA02"
@@ -23,13 +23,6 @@ _MAX_BYTES = 4096
 MAX_INCARNATION = 2**48
 """Incarnations are drawn below this: any JSON reader can hold them."""
 
-MemberStatus = Literal["blank", "joining", "voter"]
-"""What a disk counts for (decision 0014):
-
-    blank    it holds nothing, and knows of no cluster: it may help to found one
-    joining  it takes entries and snapshots, but has no vote and its answers count for nothing
-    voter    it holds all that its name has ever vouched for
-"""
 BLANK: MemberStatus = "blank"
 JOINING: MemberStatus = "joining"
 VOTER: MemberStatus = "voter"

@@ -18,18 +18,11 @@ import msgspec
 
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.errors import Corrupted, DiskFull, Halted
-from timeball.cluster.raft.interface import StateMachine
+from timeball.cluster.raft.interface import MemberStatus, StateMachine
 from timeball.cluster.raft.storage.filesystem import Disk, Lock
 from timeball.cluster.raft.storage.journal import Batch, Journal, segment_name
 from timeball.cluster.raft.storage.memory_log import Entry, MemoryLog
-from timeball.cluster.raft.storage.metadata import (
-    BLANK,
-    JOINING,
-    VOTER,
-    MemberStatus,
-    Metadata,
-    MetadataStore,
-)
+from timeball.cluster.raft.storage.metadata import BLANK, JOINING, VOTER, Metadata, MetadataStore
 from timeball.cluster.raft.storage.snapshots import Snapshot, SnapshotPosition, SnapshotStore
 
 _logger = logging.getLogger(__name__)

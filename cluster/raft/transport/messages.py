@@ -9,7 +9,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from timeball.cluster.raft.storage.metadata import MemberStatus
+from timeball.cluster.raft.interface import MemberStatus
 
 
 class PreVoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=1):

@@ -31,9 +31,10 @@ from raft.storage.test_raft_storage import (
 from support.raft_harness import ListMachine, SimDisk
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.errors import Corrupted, DiskFull
+from timeball.cluster.raft.interface import MemberStatus
 from timeball.cluster.raft.storage.filesystem import RealDisk
 from timeball.cluster.raft.storage.memory_log import Entry
-from timeball.cluster.raft.storage.metadata import BLANK, MemberStatus
+from timeball.cluster.raft.storage.metadata import BLANK
 from timeball.cluster.raft.storage.preallocated_file import MARGIN
 from timeball.cluster.raft.storage.storage import Storage
 
