@@ -29,6 +29,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, TypeAlias
 
+from timeball.cluster.raft.backpressure import DrainRate, EntrySizer
 from timeball.cluster.raft.config import MAX_ENTRY_WEIGHT, CommitSettings
 from timeball.cluster.raft.errors import (
     ConsensusError,
@@ -59,12 +60,6 @@ _MIN_SPACING_SHARE = 0.4
 """Of the spacing: what an entry keeps from one that held next to nothing, or was full."""
 _BUSY_ITEMS = 30
 """From an entry of so many items, or more, the next one keeps the whole spacing."""
-
-_PACE_SHARE = 0.3
-"""What the latest entry counts in the pace at which the queue is drained."""
-
-_COST_SHARE = 0.2
-"""What the latest entry counts in the price of an item."""
 
 _LOAD_SHARE = 0.2
 """What the latest entry counts in the load."""
@@ -118,18 +113,9 @@ class GroupCommit(Observer):
         self._in_progress_work = ProposalQueue()
         self._in_flight: deque[WrittenEntry] = deque()
         self._in_flight_slots = 0
-        self._entry_slots = settings.entry_weight
-        """Items of the next entry."""
-        self._item_s = 0.0
-        """What applying one item of a full entry takes."""
-        self._pace = 0.0
-        """Room that entries take out of the queue of new work while it is crowded, per second."""
-        self._paced_at = float("-inf")
-        self._drained = 0
-        """Room taken out since `_applied_at`, when the last entry was applied."""
-        self._applied_at = float("-inf")
-        self._backlogged = False
-        """Whether the entry applied last left something in the queue of new work."""
+        """Slots of new work in the entries in flight."""
+        self._sizer = EntrySizer(settings)
+        self._drain_rate = DrainRate(settings)
         self._share_exceeded = False
         """Whether something in the latest entry took more than its share."""
         self._in_progress_exceeded_share = False
@@ -166,9 +152,7 @@ class GroupCommit(Observer):
             return True
         now = self._clock()
         waiting = self._new_work.slots + self._in_flight_slots
-        if waiting > self._pace * settings.max_wait_s and now - self._paced_at < (
-            settings.deadline_s
-        ):
+        if self._drain_rate.too_slow_for(waiting, now):
             return True
         oldest = min(self._new_work.oldest, self._in_progress_work.oldest)
         if self._in_flight:
@@ -243,9 +227,9 @@ class GroupCommit(Observer):
         else:
             deadline = self._clock() + settings.deadline_s
             self._log_time_ms = max(self._log_time_ms, as_of_ms)
-            reserved = op if encoded is None else encoded
+            queued = op if encoded is None else encoded
             self._queue_of(is_new_work).join(
-                Proposal(reserved, slots, size, waiter, deadline, is_new_work)
+                Proposal(queued, slots, size, waiter, deadline, is_new_work)
             )
             self._watch_deadlines()
             if (
@@ -314,7 +298,7 @@ class GroupCommit(Observer):
 
     def _gather(self) -> list[Proposal]:
         """The next entry's operations: what brings work to its end, new work, those of sources."""
-        slots, free_bytes = self._entry_slots, self._settings.max_entry_bytes
+        slots, free_bytes = self._sizer.slots, self._settings.max_entry_bytes
         in_progress_slots, new_slots, new_bytes = self._reserve(slots, free_bytes)
         found: list[Proposal] = []
         if in_progress_slots + new_slots < slots and new_bytes < free_bytes:
@@ -357,9 +341,8 @@ class GroupCommit(Observer):
             new_bytes = 0
         if whole:
             self._in_progress_exceeded_share = in_progress_exceeds
-        self._share_exceeded = (
-            in_progress_exceeds or new_slots > new_share or new_bytes > bytes_share
-        )
+        new_exceeds = new_slots > new_share or new_bytes > bytes_share
+        self._share_exceeded = in_progress_exceeds or new_exceeds
         return in_progress_slots, new_slots, new_bytes
 
     def _take(
@@ -445,14 +428,14 @@ class GroupCommit(Observer):
         self._not_before = self._clock() + self._spacing_s(written.weight)
         single = slots == 1 if slots else self._single_submit
         self._single_submit = single and written.weight < _BUSY_ITEMS
-        self.load += (min(1.0, written.weight / self._entry_slots) - self.load) * _LOAD_SHARE
+        self.load += (min(1.0, written.weight / self._sizer.slots) - self.load) * _LOAD_SHARE
         self.entries += 1
         self.operations += len(proposals)
         self._watch_deadlines()
 
     def _spacing_s(self, weight: int) -> float:
         """How far the next entry keeps from one of so many items."""
-        full = bool(self.pending) or weight > _FULL_SHARE * self._entry_slots
+        full = bool(self.pending) or weight > _FULL_SHARE * self._sizer.slots
         busy = 0.0 if full else min(1.0, weight / _BUSY_ITEMS)
         return self._settings.spacing_s * (_MIN_SPACING_SHARE + (1 - _MIN_SPACING_SHARE) * busy)
 
@@ -469,8 +452,7 @@ class GroupCommit(Observer):
         if not self._in_flight or self._in_flight[0].index != index:
             return
         written = self._in_flight.popleft()
-        self._measure_pace(written)
-        self._measure_cost(written)
+        self._measure(written)
         assert written.term == term, "another leader's entry has taken the place of ours"
         verdicts = applied.verdicts
         assert len(verdicts) == len(written.proposals), "one verdict for each operation"
@@ -479,37 +461,11 @@ class GroupCommit(Observer):
                 proposal.waiter.set_result(waiter)
         self._schedule()
 
-    def _measure_pace(self, written: WrittenEntry) -> None:
-        """One more entry is applied; the time since the last one counts if new work was crowded
-        all that time. What the last of a crowd holds is what was left, not what it could hold."""
+    def _measure(self, written: WrittenEntry) -> None:
         self._in_flight_slots -= written.slots
-        now = self._clock()
-        if self._backlogged:
-            self._drained += written.slots
-            took = now - self._applied_at
-            if took > 0 and written.backlogged:
-                pace = self._drained / took
-                known = now - self._paced_at < self._settings.deadline_s
-                if not known and self._drained < self._entry_slots * _NEW_SHARE:
-                    # A large operation waits for its turn: measure over the next entry too.
-                    return
-                self._pace += (pace - self._pace) * (_PACE_SHARE if known else 1)
-                self._paced_at = now
-        if now > self._applied_at:
-            self._applied_at, self._drained = now, 0
-        self._backlogged = written.backlogged
-
-    def _measure_cost(self, written: WrittenEntry) -> None:
-        """The next entries hold what is applied in time, by what this one and those before took."""
-        settings = self._settings
-        least = min(settings.min_entry_weight, settings.entry_weight)
-        if written.weight >= least:  # else the price of an entry as such counts for too much
-            item_s = self._replica.apply_s / written.weight
-            self._item_s += (item_s - self._item_s) * (_COST_SHARE if self._item_s else 1)
-            most = settings.entry_weight
-            if self._item_s * most > settings.entry_apply_s:
-                most = max(least, int(settings.entry_apply_s / self._item_s))
-            self._entry_slots = most
+        share = self._sizer.slots * _NEW_SHARE
+        self._drain_rate.entry_applied(written.slots, written.backlogged, share, self._clock())
+        self._sizer.entry_applied(written.weight, self._replica.apply_s)
 
     def on_leadership(self, term: int | None) -> None:
         self._leading = term
@@ -530,7 +486,7 @@ class GroupCommit(Observer):
             self._fail(written.proposals, OutcomeUnknown(reason))
         self._in_flight.clear()
         self._in_flight_slots = 0
-        self._backlogged = False
+        self._drain_rate.interrupt()
         for queue in (self._in_progress_work, self._new_work):
             self._fail(queue.proposals, NotLeader(self._leader_elsewhere()))
         self._in_progress_work, self._new_work = ProposalQueue(), ProposalQueue()

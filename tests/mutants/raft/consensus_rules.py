@@ -270,7 +270,7 @@ APPLICATION = (
         "heavy-operations-leave-sources-nothing",
         "However heavy what waits, every other entry has room for what sources bind.",
         f"{COMMIT}::GroupCommit._reserve",
-        "self._share_exceeded = in_progress_exceeds or new_slots > new_share or new_bytes > bytes_share",
+        "self._share_exceeded = in_progress_exceeds or new_exceeds",
         "pass",
         ["test_heavy_operations_that_keep_coming_leave_sources_their_turn"],
     ),

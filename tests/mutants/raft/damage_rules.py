@@ -39,8 +39,8 @@ RULES = (
         "cut-under-way-is-not-noted",
         "That a conflict is being cut is on disk before the cut (F7).",
         f"{STORAGE}::Storage.truncate_from",
-        "acked_index=mark, truncating_from=truncating_from)",
-        "acked_index=mark)",
+        ", truncating_from=truncating_from",
+        "",
         ["test_f7_no_crash_while_a_conflict_is_cut_looks_like_damage"],
     ),
     Mutant(
