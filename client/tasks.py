@@ -23,7 +23,13 @@ from timeball.client.api.client import Client
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.context import ExecutionContext
-from timeball.client.handlers.executors import Handling, RunIn, check_importable, handling, is_async
+from timeball.client.handlers.executors import (
+    HandlerSpec,
+    RunIn,
+    check_importable,
+    handling,
+    is_async,
+)
 from timeball.client.messages import Idempotency, JobCreated, NewJob, Retry, Schedule
 from timeball.client.messages.validation import explain, suggestion
 from timeball.client.task_arguments import InvalidArguments as InvalidArguments
@@ -33,7 +39,7 @@ from timeball.client.times import Duration, Time
 P = ParamSpec("P")
 R = TypeVar("R")
 
-Call = Mapping[str, Any] | tuple[Any, ...]
+CallArguments = Mapping[str, Any] | tuple[Any, ...]
 """The arguments of one call: a dict of keyword arguments, or a tuple of positional ones."""
 
 
@@ -142,13 +148,15 @@ class Task(Generic[P, R]):
 
     @overload
     def submit_many(
-        self, client: Client, calls: Iterable[Call], /
+        self, client: Client, calls: Iterable[CallArguments], /
     ) -> Coroutine[Any, Any, list[JobCreated]]: ...
 
     @overload
-    def submit_many(self, client: SyncClient, calls: Iterable[Call], /) -> list[JobCreated]: ...
+    def submit_many(
+        self, client: SyncClient, calls: Iterable[CallArguments], /
+    ) -> list[JobCreated]: ...
 
-    def submit_many(self, client: Client | SyncClient, calls: Iterable[Call], /) -> Any:
+    def submit_many(self, client: Client | SyncClient, calls: Iterable[CallArguments], /) -> Any:
         """Create one job per call, up to 1,000 per request; to be awaited or not, as `submit`.
 
         Each call is a dict of keyword arguments or a tuple of positional ones. All calls are
@@ -179,7 +187,7 @@ class Task(Generic[P, R]):
         """Decode an envelope's `args` and `types` for the function. Raises `InvalidArguments`."""
         return self._parameters.decode(args, types)
 
-    def _envelope_of_call(self, call: Call) -> Envelope:
+    def _envelope_of_call(self, call: CallArguments) -> Envelope:
         envelope: Callable[..., Envelope] = self.envelope
         if isinstance(call, tuple):
             return envelope(*call)
@@ -258,7 +266,7 @@ class TaskRoute:
             named[each.name] = each
         return {queue: cls(queue, list(named.values())) for queue, named in queues.items()}
 
-    def __call__(self, context: ExecutionContext) -> Handling:
+    def __call__(self, context: ExecutionContext) -> HandlerSpec:
         payload = context.payload
         name = payload.get("task") if isinstance(payload, dict) else None
         if not isinstance(name, str):

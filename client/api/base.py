@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 from yarl import URL
 
-from timeball.client.api.environment import Surroundings
+from timeball.client.api.environment import Environment
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import Consistency
 from timeball.client.times import Duration, Time, duration_ms, query_value
@@ -30,7 +30,7 @@ from timeball.client.transport.flow import (
 )
 from timeball.client.transport.scopes import running_loop
 from timeball.client.transport.seen_index import SeenIndex
-from timeball.client.transport.sse import Opened
+from timeball.client.transport.sse import ResponseStream
 
 T = TypeVar("T")
 
@@ -48,7 +48,7 @@ class Transport(Protocol):
         """Take a flow to its end: its value or its exception."""
         ...
 
-    async def open(self, send: Send) -> Opened | Reply | NoReply:
+    async def open(self, send: Send) -> ResponseStream | Reply | NoReply:
         """Send a request for a stream; anything but a success is read whole."""
         ...
 
@@ -69,7 +69,7 @@ def as_tags(field: str, given: Sequence[str]) -> tuple[str, ...]:
     return tuple(given)
 
 
-class Calls:
+class BaseClient:
     """What the requests of all nouns share; `Client` documents it for users."""
 
     def __init__(
@@ -84,7 +84,7 @@ class Calls:
         rng: Random | None = None,
         now_ms: Callable[[], int] = loop_ms,
         transport: Transport | None = None,
-        surroundings: Surroundings | None = None,
+        surroundings: Environment | None = None,
     ) -> None:
         self.timeout_ms = duration_ms(timeout_ms, "timeout_ms")
         self.attempt_timeout_ms = duration_ms(attempt_timeout_ms, "attempt_timeout_ms")
@@ -92,7 +92,7 @@ class Calls:
             raise ValueError("timeout_ms, attempt_timeout_ms and connections are at least 1")
         self.rng = rng or SystemRandom()
         self.read_your_writes = read_your_writes
-        self.surroundings = surroundings or Surroundings()
+        self.surroundings = surroundings or Environment()
         self._pid = os.getpid()
         nodes = Nodes(parse_urls(urls))
         self.direct_urls = nodes.urls if transport is None else ()
@@ -142,7 +142,7 @@ class Calls:
             self._policy = self._policy._replace(rng=self.rng)
             self._pid = os.getpid()
 
-    def _fresh(self, consistency: Consistency, min_index: int) -> dict[str, str | int | None]:
+    def _freshness(self, consistency: Consistency, min_index: int) -> dict[str, str | int | None]:
         """Return the arguments of `_get` for a read that must be this fresh."""
         return {
             "consistency": None if consistency == "applied" else consistency,
@@ -150,8 +150,8 @@ class Calls:
             "seen_index": self.seen_index if self.read_your_writes else None,
         }
 
-    async def _get(self, path: str, answer: type[T], **query: Time | None) -> T:
-        return await self._call(read_call(path, answer, query))
+    async def _get(self, path: str, response_type: type[T], **query: Time | None) -> T:
+        return await self._call(read_call(path, response_type, query))
 
     async def _call(self, call: Call[T], timeout_ms: Duration | None = None) -> T:
         self._check_fork()
@@ -168,7 +168,7 @@ class Calls:
         return await self._transport.drive(steps)
 
 
-def read_call(path: str, answer: type[T], query: Mapping[str, Time | None]) -> Call[T]:
+def read_call(path: str, response_type: type[T], query: Mapping[str, Time | None]) -> Call[T]:
     """Make a GET. `seen_index` in the query is a position that the client has seen itself.
 
     A strong read is always at least that fresh, so it may stand in. It cannot stand in for the
@@ -180,7 +180,7 @@ def read_call(path: str, answer: type[T], query: Mapping[str, Time | None]) -> C
     if isinstance(seen_index, int) and isinstance(min_index, int) and seen_index > min_index:
         strong_path = target(path, given | {"consistency": "strong"})
         given["min_index"] = seen_index
-    return Call("GET", target(path, given), answer, writes=False, strong_path=strong_path)
+    return Call("GET", target(path, given), response_type, writes=False, strong_path=strong_path)
 
 
 def parse_urls(urls: Sequence[str] | str) -> list[str]:

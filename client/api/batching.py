@@ -19,16 +19,16 @@ from timeball.client.transport.flow import encode_request
 
 MAX_WAITING = 10_000
 """Creates that wait to be sent or answered; further callers wait for their turn."""
-UNDER_WAY = 4
+MAX_IN_FLIGHT = 4
 """Batches under way at a time: what comes meanwhile makes larger ones."""
-_ROOM_BYTES = MAX_BODY_BYTES - 4 * 1024
+_MAX_BATCH_BYTES = MAX_BODY_BYTES - 4 * 1024
 _INTERRUPTED = "the request for this job was interrupted; the job may have been created"
 
 
-class _Waiting(NamedTuple):
+class _PendingJob(NamedTuple):
     encoded: msgspec.Raw
     size: int
-    answered: asyncio.Future[JobCreated]
+    future: asyncio.Future[JobCreated]
 
 
 class CreateBatcher:
@@ -41,21 +41,21 @@ class CreateBatcher:
     ) -> None:
         self._send = send
         self._gather_ms = gather_ms
-        self._waiting: list[_Waiting] = []
-        self._places = asyncio.Semaphore(MAX_WAITING)
-        self._under_way = asyncio.Semaphore(UNDER_WAY)
+        self._waiting: list[_PendingJob] = []
+        self._capacity = asyncio.Semaphore(MAX_WAITING)
+        self._in_flight = asyncio.Semaphore(MAX_IN_FLIGHT)
         self._gathering: asyncio.Task[None] | None = None
         self._sending: set[asyncio.Task[None]] = set()
 
     async def create(self, job: NewJob) -> JobCreated:
         """Create a job. Raises what `Client.create` raises."""
         encoded = encode_request(job)
-        async with self._places:
-            answered: asyncio.Future[JobCreated] = asyncio.get_running_loop().create_future()
-            self._waiting.append(_Waiting(msgspec.Raw(encoded), len(encoded), answered))
+        async with self._capacity:
+            future: asyncio.Future[JobCreated] = asyncio.get_running_loop().create_future()
+            self._waiting.append(_PendingJob(msgspec.Raw(encoded), len(encoded), future))
             if self._gathering is None:
                 self._gathering = asyncio.create_task(self._gather())
-            return await answered
+            return await future
 
     async def close(self) -> None:
         """Have all that waits sent and answered."""
@@ -66,65 +66,65 @@ class CreateBatcher:
     async def _gather(self) -> None:
         await asyncio.sleep(self._gather_ms / 1_000)
         while self._waiting:
-            await self._under_way.acquire()
-            batch = self._cut()
+            await self._in_flight.acquire()
+            batch = self._next_batch()
             sending = asyncio.create_task(self._deliver(batch))
             self._sending.add(sending)
             sending.add_done_callback(self._sent)
         self._gathering = None
 
-    def _cut(self) -> list[_Waiting]:
+    def _next_batch(self) -> list[_PendingJob]:
         size = 0
         for count, job in enumerate(self._waiting):
             size += job.size
-            if count == MAX_BATCH or (count and size > _ROOM_BYTES):
+            if count == MAX_BATCH or (count and size > _MAX_BATCH_BYTES):
                 break
         else:
             count = len(self._waiting)
         batch, self._waiting = self._waiting[:count], self._waiting[count:]
-        return [job for job in batch if not job.answered.cancelled()]
+        return [job for job in batch if not job.future.cancelled()]
 
     def _sent(self, sending: asyncio.Task[None]) -> None:
         self._sending.discard(sending)
-        self._under_way.release()
+        self._in_flight.release()
 
-    async def _deliver(self, batch: list[_Waiting]) -> None:
+    async def _deliver(self, batch: list[_PendingJob]) -> None:
         if not batch:
             return
         try:
-            answers = await self._send([job.encoded for job in batch])
+            results = await self._send([job.encoded for job in batch])
         except (errors.InvalidRequest, errors.NotFound) as error:
             if len(batch) == 1:
-                _refuse(batch, error)
+                _reject(batch, error)
             else:
                 half = len(batch) // 2
                 await asyncio.gather(self._deliver(batch[:half]), self._deliver(batch[half:]))
         except errors.TimeballError as error:
-            _refuse(batch, error)
+            _reject(batch, error)
         except RuntimeError as error:  # the client is closed
             for job in batch:
-                if not job.answered.done():
-                    job.answered.set_exception(error)
+                if not job.future.done():
+                    job.future.set_exception(error)
         except BaseException:  # a defect, or the loop's end: nobody waits for ever
             for job in batch:
-                if not job.answered.done():
-                    job.answered.set_exception(errors.OutcomeUnknown(_INTERRUPTED))
+                if not job.future.done():
+                    job.future.set_exception(errors.OutcomeUnknown(_INTERRUPTED))
             raise
         else:
-            for job, answer in zip(batch, answers, strict=True):
-                _answer(job, answer)
+            for job, result in zip(batch, results, strict=True):
+                _resolve(job, result)
 
 
-def _answer(job: _Waiting, answer: JobCreated) -> None:
-    if job.answered.done():
+def _resolve(job: _PendingJob, result: JobCreated) -> None:
+    if job.future.done():
         return
-    if answer.problem is not None:
-        job.answered.set_exception(errors.from_problem(answer.problem))
+    if result.problem is not None:
+        job.future.set_exception(errors.from_problem(result.problem))
     else:
-        job.answered.set_result(answer)
+        job.future.set_result(result)
 
 
-def _refuse(batch: list[_Waiting], error: errors.TimeballError) -> None:
+def _reject(batch: list[_PendingJob], error: errors.TimeballError) -> None:
     for job in batch:
-        if not job.answered.done():
-            job.answered.set_exception(errors.from_problem(error.problem()))
+        if not job.future.done():
+            job.future.set_exception(errors.from_problem(error.problem()))

@@ -13,7 +13,7 @@ from timeball.client import messages
 from timeball.client.api.base import DEFAULT_URLS, Transport, as_tags, loop_ms, read_call, segment
 from timeball.client.api.batching import CreateBatcher
 from timeball.client.api.dead_letters import DeadLetterCalls
-from timeball.client.api.environment import Surroundings
+from timeball.client.api.environment import Environment
 from timeball.client.api.queues import QueueCalls
 from timeball.client.api.timetables import TimetableCalls
 from timeball.client.api.workers import WorkerCalls
@@ -25,9 +25,9 @@ from timeball.client.transport.failover import Backoff
 from timeball.client.transport.flow import Call, Lane, Repeat, encode_request, in_batches, pausing
 from timeball.client.transport.long_polls import LongPolls
 from timeball.client.transport.scopes import PerLoop, PerProcess
-from timeball.client.transport.sse import Following, query_of
+from timeball.client.transport.sse import EventFollower, stream_query
 
-LONGEST_WAIT_S = 20
+MAX_WAIT_S = 20
 """Of one request: what a node may be silent for before another is asked."""
 
 
@@ -72,7 +72,7 @@ class Client(DeadLetterCalls, QueueCalls, TimetableCalls, WorkerCalls):
         rng: Random | None = None,
         now_ms: Callable[[], int] = loop_ms,
         transport: Transport | None = None,
-        surroundings: Surroundings | None = None,
+        surroundings: Environment | None = None,
     ) -> None:
         super().__init__(
             urls,
@@ -189,7 +189,7 @@ class Client(DeadLetterCalls, QueueCalls, TimetableCalls, WorkerCalls):
         self, job_id: str, *, consistency: Consistency = "applied", min_index: int = 0
     ) -> messages.JobView:
         """Read a job. Raises `NotFound`."""
-        fresh = self._fresh(consistency, min_index)
+        fresh = self._freshness(consistency, min_index)
         return await self._get(f"/v1/jobs/{segment(job_id)}", messages.JobView, **fresh)
 
     async def jobs(
@@ -219,7 +219,7 @@ class Client(DeadLetterCalls, QueueCalls, TimetableCalls, WorkerCalls):
         }
         cursor: str | None = None
         while True:
-            fresh = self._fresh(consistency, min_index)
+            fresh = self._freshness(consistency, min_index)
             page = await self._get("/v1/jobs", messages.JobList, **query, **fresh, cursor=cursor)
             for job in page.jobs:
                 yield job
@@ -242,7 +242,7 @@ class Client(DeadLetterCalls, QueueCalls, TimetableCalls, WorkerCalls):
     ) -> messages.ExecutionView:
         """Read an execution with its attempts. Raises `NotFound`."""
         path = f"/v1/executions/{segment(execution_id)}"
-        fresh = self._fresh(consistency, min_index)
+        fresh = self._freshness(consistency, min_index)
         return await self._get(path, messages.ExecutionView, **fresh)
 
     async def wait(
@@ -262,7 +262,7 @@ class Client(DeadLetterCalls, QueueCalls, TimetableCalls, WorkerCalls):
             began_ms = self._policy.now_ms()
             call = read_call(path, messages.ExecutionView, {"seen_index": self.seen_index})
             with polls.reserve() as may_wait:
-                wait_s = min(-(-(by_ms - began_ms) // 1_000), LONGEST_WAIT_S) if may_wait else 0
+                wait_s = min(-(-(by_ms - began_ms) // 1_000), MAX_WAIT_S) if may_wait else 0
                 if wait_s > 0:
                     call = call._replace(wait_ms=wait_s * 1_000, prefer=f"wait={wait_s}")
                 view = await self._call(call)
@@ -435,8 +435,8 @@ class Client(DeadLetterCalls, QueueCalls, TimetableCalls, WorkerCalls):
         interruption too: read the state anew. Raises `Unavailable` or `Overloaded` when no node
         could be found. Close it when you leave it early (`contextlib.aclosing`).
         """
-        query = query_of(after, queue, job, tuple(types), tuple(states), follow)
-        following = Following(self._transport, self._policy, query, self.timeout_ms)
+        query = stream_query(after, queue, job, tuple(types), tuple(states), follow)
+        following = EventFollower(self._transport, self._policy, query, self.timeout_ms)
         async with aclosing(following.events(follow)) as events:
             async for event in events:
                 yield event
@@ -447,7 +447,7 @@ class Client(DeadLetterCalls, QueueCalls, TimetableCalls, WorkerCalls):
         self, *, digest: bool = False, consistency: Consistency = "applied", min_index: int = 0
     ) -> messages.ClusterView:
         """Read the cluster as the answering node sees it; `digest` adds the state's hash."""
-        query = {"digest": "true" if digest else None, **self._fresh(consistency, min_index)}
+        query = {"digest": "true" if digest else None, **self._freshness(consistency, min_index)}
         return await self._get("/v1/cluster", messages.ClusterView, **query)
 
     async def replacement(self, node: str) -> messages.Replacement:
@@ -495,8 +495,8 @@ class Client(DeadLetterCalls, QueueCalls, TimetableCalls, WorkerCalls):
                 lane=Lane.LEASES,
                 repeat=Repeat.ALWAYS_SAFE,
             )
-            told = (await self._call(call, timeout_ms)).results
-            results += _made_whole(told, items[len(results) :][: len(batch)])
+            reported = (await self._call(call, timeout_ms)).results
+            results += _expand_minimal(reported, items[len(results) :][: len(batch)])
         return results
 
 
@@ -504,14 +504,16 @@ _Held = messages.Hold | messages.Success | messages.Failure
 """What a report is made of."""
 
 
-def _made_whole(told: list[messages.Report], items: Sequence[_Held]) -> list[messages.Report]:
+def _expand_minimal(
+    reported: list[messages.Report], items: Sequence[_Held]
+) -> list[messages.Report]:
     """The reports on all items of a batch, from a minimal answer: it leaves out what was accepted.
 
     A node of an earlier release answers in full.
     """
-    if told and told[0].place is None:
-        return told
-    others = {report.place: msgspec.structs.replace(report, place=None) for report in told}
+    if reported and reported[0].place is None:
+        return reported
+    others = {report.place: msgspec.structs.replace(report, place=None) for report in reported}
     return [
         others.get(place) or messages.Report(item.execution_id, "accepted", 200)
         for place, item in enumerate(items)

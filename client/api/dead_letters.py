@@ -6,14 +6,14 @@ from collections.abc import AsyncIterator, Sequence
 from datetime import datetime, timedelta
 
 from timeball.client import messages
-from timeball.client.api.base import Calls
+from timeball.client.api.base import BaseClient
 from timeball.client.errors import TimeballError
 from timeball.client.messages import MAX_BATCH, Consistency, DeadReason, DeadSelection
 from timeball.client.times import Time, instant
 from timeball.client.transport.flow import Call, Repeat, encode_request, in_batches
 
 
-class DeadLetterCalls(Calls):
+class DeadLetterCalls(BaseClient):
     """What can be asked of dead letters; part of `Client`.
 
     They are chosen by `queue`, `job`, `error_type` (of the last attempt, exactly; "" for none),
@@ -177,7 +177,7 @@ class DeadLetterCalls(Calls):
     ) -> AsyncIterator[messages.ExecutionView]:
         cursor: str | None = None
         while True:
-            fresh = self._fresh(consistency, min_index)
+            fresh = self._freshness(consistency, min_index)
             page = await self._get(path, messages.ExecutionList, **query, **fresh, cursor=cursor)
             for execution in page.executions:
                 yield execution

@@ -16,7 +16,7 @@ def wall_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-class Surroundings(NamedTuple):
+class Environment(NamedTuple):
     """What a worker takes from its client unless told otherwise; a test hands in its own.
 
     `elsewhere` is entered around each handler that runs in a thread or a process, since the

@@ -7,12 +7,12 @@ from collections.abc import AsyncIterator
 from msgspec import UNSET, UnsetType
 
 from timeball.client import messages
-from timeball.client.api.base import Calls, segment
+from timeball.client.api.base import BaseClient, segment
 from timeball.client.messages import Consistency, QueueState, RateLimit
 from timeball.client.transport.flow import Call, encode_request
 
 
-class QueueCalls(Calls):
+class QueueCalls(BaseClient):
     """What can be asked of queues; part of `Client`.
 
     A change says how the settings are to be, so it is safe to repeat, and is repeated on another
@@ -28,7 +28,7 @@ class QueueCalls(Calls):
         self, name: str, *, consistency: Consistency = "applied", min_index: int = 0
     ) -> messages.QueueDetails:
         """Read a queue. One that no job has used yet is empty and has default settings."""
-        fresh = self._fresh(consistency, min_index)
+        fresh = self._freshness(consistency, min_index)
         return await self._get(f"/v1/queues/{segment(name)}", messages.QueueDetails, **fresh)
 
     async def queues(
@@ -41,7 +41,7 @@ class QueueCalls(Calls):
         """Iterate over the queues that hold jobs, have settings or are configured, by name."""
         cursor: str | None = None
         while True:
-            fresh = self._fresh(consistency, min_index)
+            fresh = self._freshness(consistency, min_index)
             page = await self._get(
                 "/v1/queues", messages.QueueList, limit=page_size, **fresh, cursor=cursor
             )

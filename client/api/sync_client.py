@@ -19,7 +19,7 @@ from timeball.client.api.client import Client
 from timeball.client.middleware import CreateMiddleware
 from timeball.client.times import Duration
 from timeball.client.transport.failover import Backoff
-from timeball.client.transport.sync_http import BlockingTransport
+from timeball.client.transport.sync_http import SyncTransport
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -42,7 +42,7 @@ class blocking(Generic[P, T]):  # noqa: N801 - used as a decorator is
         stepped = client.stepped
 
         def call(*args: P.args, **kwargs: P.kwargs) -> T:
-            return _to_its_end(self.method(stepped, *args, **kwargs))
+            return _run_sync(self.method(stepped, *args, **kwargs))
 
         call.__doc__ = self.__doc__
         return call
@@ -71,12 +71,12 @@ class iterating(Generic[P, T]):  # noqa: N801 - used as a decorator is
             try:
                 while True:
                     try:
-                        item = _to_its_end(_next(items))
+                        item = _run_sync(_next(items))
                     except StopAsyncIteration:
                         return
                     yield item
             finally:
-                _to_its_end(_close(items))
+                _run_sync(_close(items))
 
         call.__doc__ = self.__doc__
         return call
@@ -118,7 +118,7 @@ class SyncClient:
             backoff=backoff,
             rng=rng,
             now_ms=monotonic_ms,
-            transport=transport or BlockingTransport(connections, monotonic_ms, pause),
+            transport=transport or SyncTransport(connections, monotonic_ms, pause),
         )
 
     def __enter__(self) -> Self:
@@ -213,7 +213,7 @@ async def _next(items: AsyncIterator[T]) -> T:
     return await anext(items)
 
 
-def _to_its_end(coroutine: Coroutine[Any, Any, T]) -> T:
+def _run_sync(coroutine: Coroutine[Any, Any, T]) -> T:
     try:
         coroutine.send(None)
     except StopIteration as stop:

@@ -8,13 +8,13 @@ from typing import Any
 from msgspec import UNSET, UnsetType
 
 from timeball.client import messages
-from timeball.client.api.base import Calls, as_tags, segment
+from timeball.client.api.base import BaseClient, as_tags, segment
 from timeball.client.messages import Consistency, Retry, Schedule, Timetable
 from timeball.client.times import Duration, Time, duration_ms, instant
 from timeball.client.transport.flow import Call, Repeat, encode_request
 
 
-class TimetableCalls(Calls):
+class TimetableCalls(BaseClient):
     """What can be asked of jobs that have a timetable; part of `Client`.
 
     Every write carries a request id, and is retried on another node when its response is lost.
@@ -126,7 +126,7 @@ class TimetableCalls(Calls):
         self, name: str, *, consistency: Consistency = "applied", min_index: int = 0
     ) -> messages.JobView:
         """Read the recurring job of this name. Raises `NotFound`."""
-        fresh = self._fresh(consistency, min_index)
+        fresh = self._freshness(consistency, min_index)
         return await self._get(f"/v1/jobs/by-name/{segment(name)}", messages.JobView, **fresh)
 
     async def pause_job(self, job_id: str, *, reason: str = "") -> messages.JobChanged:
@@ -196,7 +196,7 @@ class TimetableCalls(Calls):
         `Conflict` (it does not recur).
         """
         path = f"/v1/jobs/{segment(job_id)}/explain"
-        fresh = self._fresh(consistency, min_index)
+        fresh = self._freshness(consistency, min_index)
         return await self._get(path, messages.JobExplained, limit=limit, fires=fires, **fresh)
 
     async def preview_schedule(

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from timeball.client import messages
-from timeball.client.api.base import Calls, segment
+from timeball.client.api.base import BaseClient, segment
 from timeball.client.messages import Consistency
 from timeball.client.transport.flow import Call
 
 
-class WorkerCalls(Calls):
+class WorkerCalls(BaseClient):
     """What workers can be told; part of `Client`.
 
     A worker is known by the name that it claims under; nobody checks that there is one. What it
@@ -23,7 +23,7 @@ class WorkerCalls(Calls):
         self, name: str, *, consistency: Consistency = "applied", min_index: int = 0
     ) -> messages.WorkerDetails:
         """Read what a worker is told."""
-        fresh = self._fresh(consistency, min_index)
+        fresh = self._freshness(consistency, min_index)
         return await self._get(f"/v1/workers/{segment(name)}", messages.WorkerDetails, **fresh)
 
     async def quiet_worker(self, name: str) -> messages.WorkerDetails:

@@ -20,14 +20,14 @@ Handler = Callable[[ExecutionContext], Any]
 """A function of one `ExecutionContext`, async or plain. What it returns is kept as the result."""
 
 
-class Handling(NamedTuple):
+class HandlerSpec(NamedTuple):
     """A handler and where it runs."""
 
     function: Handler
     run_in: RunIn
 
 
-def handling(function: Handler, run_in: RunIn | None, what: str = "the handler") -> Handling:
+def handling(function: Handler, run_in: RunIn | None, what: str = "the handler") -> HandlerSpec:
     """Decide where a handler runs; raises TypeError or ValueError when it can not run there."""
     if not callable(function):
         raise TypeError(f"{what} is a function of one ExecutionContext, got {function!r}")
@@ -42,7 +42,7 @@ def handling(function: Handler, run_in: RunIn | None, what: str = "the handler")
                         "'thread' or a 'process', or make it an async function")  # fmt: skip
     if run_in != "loop" and is_async(function):
         raise TypeError(f"{what} is an async function: it runs in the 'loop', not in a {run_in!r}")
-    return Handling(function, run_in)
+    return HandlerSpec(function, run_in)
 
 
 def is_async(function: Callable[..., object]) -> bool:
@@ -51,7 +51,7 @@ def is_async(function: Callable[..., object]) -> bool:
     return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(call)
 
 
-def check_importable(chosen: Handling, what: str = "the handler") -> Handling:
+def check_importable(chosen: HandlerSpec, what: str = "the handler") -> HandlerSpec:
     """Give a handler back; raises TypeError if its process could not import it."""
     if chosen.run_in == "process":
         try:

@@ -15,7 +15,7 @@ from timeball.client.errors import InvalidRequest
 from timeball.client.messages import MAX_PROGRESS_BYTES
 from timeball.client.transport.flow import encode_request
 
-_DEEPEST = 16
+_MAX_DEPTH = 16
 _PLAIN = (type(None), bool, int, float, str, bytes, datetime)
 
 
@@ -33,7 +33,7 @@ def pack_progress(value: object) -> bytes:
         raise ValueError(
             f"the progress takes {len(packed)} bytes as MessagePack, at most {MAX_PROGRESS_BYTES}"
         )
-    _check(msgspec.msgpack.decode(packed), _DEEPEST)
+    _check(msgspec.msgpack.decode(packed), _MAX_DEPTH)
     return packed
 
 
@@ -42,7 +42,7 @@ def _check(value: Any, depth: int) -> None:
         raise ValueError(f"the progress holds {value}, which is not a number")
     if isinstance(value, dict | list):
         if not depth:
-            raise ValueError(f"the progress is nested more than {_DEEPEST} deep")
+            raise ValueError(f"the progress is nested more than {_MAX_DEPTH} deep")
         if isinstance(value, dict) and not all(isinstance(key, str) for key in value):
             raise TypeError("the keys of a map in the progress must be text")
         for inner in value.values() if isinstance(value, dict) else value:

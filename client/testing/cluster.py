@@ -12,9 +12,9 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
 from timeball.client.api.client import Client
-from timeball.client.api.environment import Surroundings
+from timeball.client.api.environment import Environment
 from timeball.client.middleware import CreateMiddleware
-from timeball.client.testing.transport import DirectTransport, Way
+from timeball.client.testing.transport import DirectTransport, VirtualNetwork
 from timeball.client.testing.virtual_time import VirtualTime
 from timeball.client.times import Duration
 from timeball.cluster.api.encoding.ids import encode_execution_id
@@ -72,7 +72,7 @@ class VirtualCluster:
         self._changed = asyncio.Event()
         self._time: VirtualTime | None = None
         self._node: EmbeddedNode | None = None
-        self._way: Way | None = None
+        self._network: VirtualNetwork | None = None
 
     async def __aenter__(self) -> Self:
         if self._time is not None:
@@ -83,7 +83,7 @@ class VirtualCluster:
             self._node = node = EmbeddedNode(
                 lambda: time.now_ms, self._changed.set, self._queues, seed
             )
-            self._way = Way(node.application.handle)
+            self._network = VirtualNetwork(node.application.handle)
             await node.start()
             await time.rest()
             assert node.serving, "what is to be done at an instant is done in it"
@@ -129,11 +129,11 @@ class VirtualCluster:
             middleware=middleware,
             rng=Random(self._rng.getrandbits(64)),
             transport=DirectTransport(way),
-            surroundings=Surroundings(lambda: time.now_ms, 0, time.elsewhere),
+            surroundings=Environment(lambda: time.now_ms, 0, time.elsewhere),
         )
 
     @property
-    def way(self) -> Way:
+    def way(self) -> VirtualNetwork:
         """How clients reach this cluster, for transports of other kinds."""
         return self._parts()[2]
 
@@ -221,7 +221,7 @@ class VirtualCluster:
             await time.rest()
             while executions := left():
                 if time.now_ms >= by_ms:
-                    raise NotIdle(_tell(executions, time.now_ms, within))
+                    raise NotIdle(_describe_unfinished(executions, time.now_ms, within))
                 self._changed.clear()
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout((by_ms - time.now_ms) / 1_000):
@@ -229,10 +229,10 @@ class VirtualCluster:
                 await time.rest()
         return (time.now_ms - began_ms) * _MS
 
-    def _parts(self) -> tuple[VirtualTime, EmbeddedNode, Way]:
-        if self._time is None or self._node is None or self._way is None:
+    def _parts(self) -> tuple[VirtualTime, EmbeddedNode, VirtualNetwork]:
+        if self._time is None or self._node is None or self._network is None:
             raise RuntimeError("the cluster has not begun: use it with `async with`")
-        return self._time, self._node, self._way
+        return self._time, self._node, self._network
 
 
 def instant_ms(instant: Instant, field: str) -> int:
@@ -242,7 +242,7 @@ def instant_ms(instant: Instant, field: str) -> int:
     return parse_timestamp(instant, field)
 
 
-def _tell(executions: list[Execution], now_ms: int, within: timedelta) -> str:
+def _describe_unfinished(executions: list[Execution], now_ms: int, within: timedelta) -> str:
     lines = [f"after {within}, {len(executions)} executions are left:"]
     for execution in executions[:_SHOWN]:
         if execution.state is not ExecutionState.SCHEDULED:

@@ -11,27 +11,27 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from typing import Any, Protocol, TypeVar
 
 from timeball.client.transport.async_http import drive
-from timeball.client.transport.failover import Trouble
+from timeball.client.transport.failover import FailureKind
 from timeball.client.transport.flow import NoReply, Reply, Send, Steps
 from timeball.cluster.http.messages import Request, Response, Stream, StreamBroken
 
 T = TypeVar("T")
 
 
-class Way:
+class VirtualNetwork:
     """The way to one node, shared by all its clients: open, cut for a while, or gone."""
 
     def __init__(self, handle: Callable[[Request], Awaitable[Response]]) -> None:
         self._handle = handle
         self._cut = False
         self._gone = False
-        self._under_way: set[asyncio.Timeout] = set()
+        self._in_flight: set[asyncio.Timeout] = set()
 
     def cut(self) -> None:
         """Lose what is under way, and let nothing through until `mend`."""
         self._cut = True
         now_s = asyncio.get_running_loop().time()
-        for limit in self._under_way:
+        for limit in self._in_flight:
             limit.reschedule(now_s)
 
     def mend(self) -> None:
@@ -58,23 +58,23 @@ class Way:
     async def next_part(self, parts: AsyncGenerator[bytes, None]) -> bytes | NoReply:
         """Wait for the next part of a stream: empty at its end."""
         if self._cut:
-            return NoReply(Trouble.BROKEN, "the network is cut")
+            return NoReply(FailureKind.BROKEN, "the network is cut")
         try:
             async with asyncio.timeout(None) as limit:
-                self._under_way.add(limit)
+                self._in_flight.add(limit)
                 try:
                     return await anext(parts, b"")
                 finally:
-                    self._under_way.discard(limit)
+                    self._in_flight.discard(limit)
         except StreamBroken:
-            return NoReply(Trouble.BROKEN, "the node ended the stream")
+            return NoReply(FailureKind.BROKEN, "the node ended the stream")
         except TimeoutError:
-            return NoReply(Trouble.BROKEN, "the network is cut")
+            return NoReply(FailureKind.BROKEN, "the network is cut")
 
     async def _ask(self, send: Send) -> Response | NoReply:
         self._check()
         if self._cut:
-            return NoReply(Trouble.UNREACHABLE, "the network is cut")
+            return NoReply(FailureKind.UNREACHABLE, "the network is cut")
         path, _, query = send.path.partition("?")
         request = Request(
             method=send.method,
@@ -85,16 +85,16 @@ class Way:
         )
         try:
             async with asyncio.timeout(send.timeout_ms / 1_000) as limit:
-                self._under_way.add(limit)
+                self._in_flight.add(limit)
                 try:
                     return await self._handle(request)
                 finally:
-                    self._under_way.discard(limit)
+                    self._in_flight.discard(limit)
         except TimeoutError:
             self._check()
             if self._cut:
-                return NoReply(Trouble.BROKEN, "the network is cut")
-            return NoReply(Trouble.TIMED_OUT, f"{send.timeout_ms} ms passed")
+                return NoReply(FailureKind.BROKEN, "the network is cut")
+            return NoReply(FailureKind.TIMED_OUT, f"{send.timeout_ms} ms passed")
 
     def _check(self) -> None:
         if self._gone:
@@ -115,13 +115,13 @@ def _reply(response: Response) -> Reply:
 class DirectStream:
     """An answer of the node that comes in parts."""
 
-    def __init__(self, way: Way, stream: Stream) -> None:
-        self._way = way
+    def __init__(self, way: VirtualNetwork, stream: Stream) -> None:
+        self._network = way
         self._parts = stream.parts
 
     async def read(self) -> bytes | NoReply:
         """Wait for the next part: empty at the end, NoReply when it broke before."""
-        return await self._way.next_part(self._parts)
+        return await self._network.next_part(self._parts)
 
     async def close(self) -> None:
         """Read no more."""
@@ -131,28 +131,28 @@ class DirectStream:
 class DirectTransport:
     """The transport of one `Client`."""
 
-    def __init__(self, way: Way) -> None:
-        self._way = way
+    def __init__(self, way: VirtualNetwork) -> None:
+        self._network = way
         self._closed = False
 
     async def drive(self, steps: Steps[T]) -> T:
         """Take a flow to its end: its value or its exception."""
         if self._closed:
             raise RuntimeError("the client is closed")
-        return await drive(steps, self._way.send)
+        return await drive(steps, self._network.send)
 
     async def open(self, send: Send) -> DirectStream | Reply | NoReply:
         """Send a request for a stream; anything but a success is read whole."""
         if self._closed:
             raise RuntimeError("the client is closed")
-        return await self._way.open(send)
+        return await self._network.open(send)
 
     async def close(self) -> None:
         """Refuse further requests."""
         self._closed = True
 
 
-class Runs(Protocol):
+class CoroutineRunner(Protocol):
     """What runs a coroutine of the cluster's loop to its end, from any thread."""
 
     def __call__(self, work: Coroutine[Any, Any, T], /) -> T: ...
@@ -161,7 +161,7 @@ class Runs(Protocol):
 class SteppedStream:
     """A stream of one `SyncClient`: the cluster's loop runs until there is more."""
 
-    def __init__(self, stream: DirectStream, run: Runs) -> None:
+    def __init__(self, stream: DirectStream, run: CoroutineRunner) -> None:
         self._stream = stream
         self._run = run
 
@@ -177,7 +177,7 @@ class SteppedStream:
 class SteppedTransport:
     """The transport of one `SyncClient`: the cluster's loop runs until a request is answered."""
 
-    def __init__(self, way: Way, run: Runs) -> None:
+    def __init__(self, way: VirtualNetwork, run: CoroutineRunner) -> None:
         self._direct = DirectTransport(way)
         self._run = run
 

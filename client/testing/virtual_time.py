@@ -24,7 +24,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-LONGEST_MS = 24 * 3_600_000
+MAX_WAIT_MS = 24 * 3_600_000
 """So much virtual time passes in vain at most while a test waits for something."""
 _NUDGE_S = 1e-6
 """Instants lie so far behind whole milliseconds: who truncates the time must read what is meant."""
@@ -54,7 +54,7 @@ class VirtualTime:
             raise RuntimeError("this event loop has virtual time already: one cluster at a time")
         self._loop: Any = loop
         self._selector = selector
-        self._wait_really: Callable[[float | None], list[Any]] = selector.select
+        self._real_select: Callable[[float | None], list[Any]] = selector.select
         self._begin_s = math.ceil(loop.time()) + _NUDGE_S
         self._now_s = self._begin_s
         self._start_ms = start_ms
@@ -63,7 +63,7 @@ class VirtualTime:
         """Work that is waited for, and the real instant up to which."""
         self._at_rest: list[asyncio.Future[None]] = []
         self._asked = 0
-        self._in_vain_s = 0.0
+        self._waited_s = 0.0
         self._take_over()
 
     def _take_over(self) -> None:
@@ -121,7 +121,7 @@ class VirtualTime:
             yield
         finally:
             self._asked -= 1
-            self._in_vain_s = 0.0
+            self._waited_s = 0.0
 
     @contextmanager
     def elsewhere(self) -> Iterator[None]:
@@ -150,12 +150,12 @@ class VirtualTime:
 
     def _select(self, timeout: float | None = None) -> list[Any]:
         """Wait as a selector does; `timeout` is how far the next timer is away."""
-        events = self._wait_really(0)
+        events = self._real_select(0)
         if events or (timeout is not None and timeout <= 0):
             return events
         while self._elsewhere:
             left_s = min(self._elsewhere.values()) - time.monotonic()
-            events = self._wait_really(max(left_s, 0))
+            events = self._real_select(max(left_s, 0))
             if events:
                 return events
             now = time.monotonic()
@@ -163,7 +163,7 @@ class VirtualTime:
         if self._come_to_rest():
             return []
         if timeout is None:
-            return self._wait_really(None)
+            return self._real_select(None)
         self._move(timeout)
         return []
 
@@ -175,11 +175,11 @@ class VirtualTime:
 
     def _move(self, by_s: float) -> None:
         if not self._asked:
-            self._in_vain_s += by_s
-            if self._in_vain_s * 1_000 > LONGEST_MS:
-                self._in_vain_s = 0.0
+            self._waited_s += by_s
+            if self._waited_s * 1_000 > MAX_WAIT_MS:
+                self._waited_s = 0.0
                 raise TimeStood(
-                    f"the test waits, and {LONGEST_MS // 3_600_000} hours of virtual time have "
+                    f"the test waits, and {MAX_WAIT_MS // 3_600_000} hours of virtual time have "
                     "passed: what it waits for does not come (to let more time pass, "
                     "advance the cluster)"
                 )

@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from timeball.client.transport.async_connection import Connection, OpenedStream
 from timeball.client.transport.async_pool import Pool
-from timeball.client.transport.failover import Trouble
+from timeball.client.transport.failover import FailureKind
 from timeball.client.transport.flow import NoReply, Pause, Reply, Send, Steps
 from timeball.client.transport.http1 import Endpoints, closed_error, interrupted, unreachable
 from timeball.client.transport.scopes import PerLoop
@@ -63,7 +63,7 @@ class AsyncTransport:
                     await slots.acquire()
             except TimeoutError:
                 busy = f"all {self._connections} connections were busy; raise `connections`"
-                return NoReply(Trouble.UNREACHABLE, busy)
+                return NoReply(FailureKind.UNREACHABLE, busy)
             left_ms = max(1, int((deadline_s - pool.loop.time()) * 1_000))
             send = send._replace(timeout_ms=min(send.timeout_ms, left_ms))
         else:

@@ -29,13 +29,13 @@ from typing import NamedTuple
 
 MAX_ATTEMPTS = 100
 """Most attempts of one call, whatever its deadline allows."""
-LEAST_ATTEMPT_MS = 10
+MIN_ATTEMPT_MS = 10
 """With less time than this before the deadline no further attempt is made."""
 AVOID_LEADER_MS = 30_000
 """After a leader has failed a direct write, writes go to it through other nodes for this long."""
 
 
-class Trouble(enum.Enum):
+class FailureKind(enum.Enum):
     """How an attempt can end that is worth another."""
 
     UNREACHABLE = "could not be reached"
@@ -49,7 +49,7 @@ class Trouble(enum.Enum):
     STORAGE_FULL = "has no room on its disk"
 
 
-class Rule(NamedTuple):
+class RetryRule(NamedTuple):
     """What a trouble means for the next attempt and for the truth about this one."""
 
     at_once: bool
@@ -57,15 +57,15 @@ class Rule(NamedTuple):
 
 
 RULES = {
-    Trouble.UNREACHABLE: Rule(at_once=True, maybe_applied=False),
-    Trouble.NO_LEADER: Rule(at_once=True, maybe_applied=False),
-    Trouble.BROKEN: Rule(at_once=True, maybe_applied=True),
-    Trouble.TIMED_OUT: Rule(at_once=True, maybe_applied=True),
-    Trouble.OUTCOME_UNKNOWN: Rule(at_once=False, maybe_applied=True),
-    Trouble.INTERNAL: Rule(at_once=False, maybe_applied=True),
-    Trouble.OVERLOADED: Rule(at_once=False, maybe_applied=False),
-    Trouble.BEHIND: Rule(at_once=True, maybe_applied=False),
-    Trouble.STORAGE_FULL: Rule(at_once=True, maybe_applied=False),
+    FailureKind.UNREACHABLE: RetryRule(at_once=True, maybe_applied=False),
+    FailureKind.NO_LEADER: RetryRule(at_once=True, maybe_applied=False),
+    FailureKind.BROKEN: RetryRule(at_once=True, maybe_applied=True),
+    FailureKind.TIMED_OUT: RetryRule(at_once=True, maybe_applied=True),
+    FailureKind.OUTCOME_UNKNOWN: RetryRule(at_once=False, maybe_applied=True),
+    FailureKind.INTERNAL: RetryRule(at_once=False, maybe_applied=True),
+    FailureKind.OVERLOADED: RetryRule(at_once=False, maybe_applied=False),
+    FailureKind.BEHIND: RetryRule(at_once=True, maybe_applied=False),
+    FailureKind.STORAGE_FULL: RetryRule(at_once=True, maybe_applied=False),
 }
 
 
@@ -133,7 +133,7 @@ class Nodes:
             self.preferred = self.after(url)
 
 
-class Next(NamedTuple):
+class NextAttempt(NamedTuple):
     """The next attempt: ask `url` after `pause_ms`."""
 
     url: str
@@ -156,45 +156,45 @@ class Attempts:
         self._rng = rng
         self._deadline_ms = deadline_ms
         self._pauses = 0
-        self._asked = {self.url}
-        self._asked_to_wait_ms: list[int] = []
+        self._tried = {self.url}
+        self._retry_afters_ms: list[int] = []
 
     def after(
-        self, trouble: Trouble, now_ms: int, *, retry_after_ms: int = 0, leader: str = ""
-    ) -> Next | None:
+        self, failure: FailureKind, now_ms: int, *, retry_after_ms: int = 0, leader: str = ""
+    ) -> NextAttempt | None:
         """Choose the next attempt after a trouble at `now_ms`; None: the call has failed."""
-        rule = RULES[trouble]
+        rule = RULES[failure]
         self.maybe_applied |= rule.maybe_applied
-        self._asked_to_wait_ms.append(max(0, retry_after_ms))
+        self._retry_afters_ms.append(max(0, retry_after_ms))
         self._nodes.failed(self.url, leader)
-        if self._direct and trouble is not Trouble.OVERLOADED:
+        if self._direct and failure is not FailureKind.OVERLOADED:
             self._nodes.avoid(self._direct, now_ms)
         self._direct = ""
         pause_ms = 0
-        fresh = self._unasked()
+        fresh = self._untried()
         if rule.at_once and fresh:
             self.url = fresh
         else:
-            wanted_ms = 0 if rule.at_once else self._asked_to_wait_ms[-1]
-            pause_ms = self._pause_ms(now_ms, max(wanted_ms, min(self._asked_to_wait_ms)))
-            self._asked.clear()
-            self._asked_to_wait_ms.clear()
+            wanted_ms = 0 if rule.at_once else self._retry_afters_ms[-1]
+            pause_ms = self._pause_ms(now_ms, max(wanted_ms, min(self._retry_afters_ms)))
+            self._tried.clear()
+            self._retry_afters_ms.clear()
             self.url = self._nodes.preferred
-        if self.count >= MAX_ATTEMPTS or now_ms + pause_ms > self._deadline_ms - LEAST_ATTEMPT_MS:
+        if self.count >= MAX_ATTEMPTS or now_ms + pause_ms > self._deadline_ms - MIN_ATTEMPT_MS:
             return None
-        self._asked.add(self.url)
+        self._tried.add(self.url)
         self.count += 1
-        return Next(self.url, pause_ms)
+        return NextAttempt(self.url, pause_ms)
 
     def succeeded(self) -> None:
         """Remember the node that answered."""
         if not self._direct:
             self._nodes.answered(self.url)
 
-    def _unasked(self) -> str | None:
+    def _untried(self) -> str | None:
         candidate = self._nodes.preferred
         for _ in self._nodes.urls:
-            if candidate not in self._asked:
+            if candidate not in self._tried:
                 return candidate
             candidate = self._nodes.after(candidate)
         return None

@@ -21,7 +21,7 @@ from timeball.client import errors
 from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, MAX_INDEX, Problem
 from timeball.client.messages.validation import explain_encoding
 from timeball.client.times import encode_time, normalized
-from timeball.client.transport.failover import Attempts, Backoff, Nodes, Trouble
+from timeball.client.transport.failover import Attempts, Backoff, FailureKind, Nodes
 from timeball.client.transport.seen_index import SeenIndex
 
 T = TypeVar("T")
@@ -62,7 +62,7 @@ class Call(NamedTuple, Generic[T]):
 
     method: str
     path: str
-    answer: type[T]
+    response_type: type[T]
     body: bytes | None = None
     request_id: str = ""
     writes: bool = True
@@ -119,7 +119,7 @@ class Reply(NamedTuple):
 class NoReply(NamedTuple):
     """Why a node did not answer: UNREACHABLE, BROKEN or TIMED_OUT, with the cause."""
 
-    trouble: Trouble
+    failure: FailureKind
     cause: str
 
 
@@ -151,7 +151,7 @@ def flow(call: Call[T], policy: Policy, timeout_ms: int, attempt_timeout_ms: int
     """
     now_ms = policy.now_ms()
     deadline_ms = now_ms + call.wait_ms + timeout_ms
-    patience_ms = call.wait_ms + min(attempt_timeout_ms, max(1, timeout_ms // 2))
+    attempt_limit_ms = call.wait_ms + min(attempt_timeout_ms, max(1, timeout_ms // 2))
     lane = Lane.POLLS if call.wait_ms else call.lane
     direct = call.writes and lane is Lane.CALLS
     attempts = Attempts(policy.nodes, policy.backoff, policy.rng, deadline_ms, direct=direct)
@@ -159,7 +159,7 @@ def flow(call: Call[T], policy: Policy, timeout_ms: int, attempt_timeout_ms: int
     error: errors.TimeballError | None = None
     while True:
         left_ms, seen_before = max(1, deadline_ms - now_ms), policy.seen.value
-        attempt_ms = min(patience_ms, left_ms)
+        attempt_ms = min(attempt_limit_ms, left_ms)
         reply = yield Send(
             attempts.url, call.method, path, headers, call.body, attempt_ms, lane, left_ms
         )
@@ -173,25 +173,34 @@ def flow(call: Call[T], policy: Policy, timeout_ms: int, attempt_timeout_ms: int
                 except errors.InternalError:
                     if not reply.until_close:
                         raise
-                    reply = NoReply(Trouble.BROKEN, "the response is incomplete")
+                    reply = NoReply(FailureKind.BROKEN, "the response is incomplete")
         earlier = error
-        trouble, error = judge(reply, attempts.url)
-        if trouble is None:
+        failure, error = classify(reply, attempts.url)
+        if failure is None:
             assert isinstance(reply, Reply)
-            raise _final(error, reply, attempts, call)
+            raise _rejection_error(error, reply, attempts, call)
         now_ms = policy.now_ms()
         if earlier and isinstance(reply, NoReply) and now_ms >= deadline_ms - 1:
             error = earlier  # the deadline cut this attempt short: the earlier one knows the cause
-        if trouble is Trouble.BEHIND and call.strong_path and not strong and now_ms < deadline_ms:
+        if (
+            failure is FailureKind.BEHIND
+            and call.strong_path
+            and not strong
+            and now_ms < deadline_ms
+        ):
             path = call.strong_path
             continue
         # The attempt may have ended before the node could say that it is behind.
-        path = call.path if strong or trouble is not Trouble.TIMED_OUT else call.strong_path or path
+        path = (
+            call.path
+            if strong or failure is not FailureKind.TIMED_OUT
+            else call.strong_path or path
+        )
         following = attempts.after(
-            trouble, now_ms, retry_after_ms=error.retry_after_ms, leader=error.leader
+            failure, now_ms, retry_after_ms=error.retry_after_ms, leader=error.leader
         )
         if following is None:
-            raise _last_word(error, attempts, call)
+            raise _exhausted_error(error, attempts, call)
         if following.pause_ms:
             yield Pause(following.pause_ms)
             now_ms = policy.now_ms()
@@ -209,7 +218,7 @@ def _learn(reply: Reply, policy: Policy, now_ms: int, seen_before_strong_read: i
 
 def _accept(reply: Reply, attempts: Attempts, call: Call[T]) -> T:
     """Return the value of a successful response, unless it may be that of a second effect."""
-    value = _decode(reply, call.answer, attempts.url)
+    value = _decode(reply, call.response_type, attempts.url)
     attempts.succeeded()
     if attempts.maybe_applied and call.repeat is Repeat.NEW_EFFECT and not reply.idempotent:
         raise errors.OutcomeUnknown(
@@ -237,21 +246,21 @@ def _headers(call: Call[Any]) -> dict[str, str]:
     return headers
 
 
-def judge(reply: Reply | NoReply, url: str) -> tuple[Trouble | None, errors.TimeballError]:
+def classify(reply: Reply | NoReply, url: str) -> tuple[FailureKind | None, errors.TimeballError]:
     """Return a failed attempt's error, and its trouble if it is worth another attempt."""
     if isinstance(reply, NoReply):
-        return reply.trouble, errors.Unavailable(f"{url} {reply.trouble.value}: {reply.cause}")
+        return reply.failure, errors.Unavailable(f"{url} {reply.failure.value}: {reply.cause}")
     error = _error(reply, url)
-    return _TROUBLES.get(type(error)), error
+    return _FAILURE_KINDS.get(type(error)), error
 
 
-_TROUBLES: dict[type[errors.TimeballError], Trouble] = {
-    errors.Unavailable: Trouble.NO_LEADER,
-    errors.Overloaded: Trouble.OVERLOADED,
-    errors.NotCaughtUp: Trouble.BEHIND,
-    errors.StorageFull: Trouble.STORAGE_FULL,
-    errors.OutcomeUnknown: Trouble.OUTCOME_UNKNOWN,
-    errors.InternalError: Trouble.INTERNAL,
+_FAILURE_KINDS: dict[type[errors.TimeballError], FailureKind] = {
+    errors.Unavailable: FailureKind.NO_LEADER,
+    errors.Overloaded: FailureKind.OVERLOADED,
+    errors.NotCaughtUp: FailureKind.BEHIND,
+    errors.StorageFull: FailureKind.STORAGE_FULL,
+    errors.OutcomeUnknown: FailureKind.OUTCOME_UNKNOWN,
+    errors.InternalError: FailureKind.INTERNAL,
 }
 
 
@@ -286,12 +295,12 @@ def _seconds_ms(text: str) -> int:
     return _number(text, 7) * 1_000
 
 
-def _number(text: str, most_digits: int) -> int:
+def _number(text: str, max_digits: int) -> int:
     """Read a number of a header; 0 when it is none."""
-    return int(text) if text.isascii() and text.isdigit() and len(text) <= most_digits else 0
+    return int(text) if text.isascii() and text.isdigit() and len(text) <= max_digits else 0
 
 
-def _final(
+def _rejection_error(
     error: errors.TimeballError, reply: Reply, attempts: Attempts, call: Call[Any]
 ) -> errors.TimeballError:
     """Return a refusal, or `OutcomeUnknown` if an earlier attempt may have succeeded despite it."""
@@ -309,17 +318,17 @@ def _final(
     return unknown
 
 
-def _last_word(
+def _exhausted_error(
     error: errors.TimeballError, attempts: Attempts, call: Call[Any]
 ) -> errors.TimeballError:
     """Say what is known when no attempt is left: an early unknown outcome stays unknown."""
-    told = f"{error.detail} ({call.method} {call.path}, {attempts.count} attempts)"
+    message = f"{error.detail} ({call.method} {call.path}, {attempts.count} attempts)"
     kind = type(error)
     if call.writes and attempts.maybe_applied:
         kind = errors.OutcomeUnknown
     elif kind is errors.OutcomeUnknown:
         kind = errors.Unavailable
-    last = kind(told, retry_after_ms=error.retry_after_ms, leader=error.leader)
+    last = kind(message, retry_after_ms=error.retry_after_ms, leader=error.leader)
     last.__cause__ = error
     return last
 

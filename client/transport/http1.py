@@ -11,7 +11,7 @@ from typing import NamedTuple
 import httptools
 from yarl import URL
 
-from timeball.client.transport.failover import Trouble
+from timeball.client.transport.failover import FailureKind
 from timeball.client.transport.flow import NoReply, Reply, Send
 
 MAX_RESPONSE_BYTES = 128 * 1024 * 1024
@@ -216,14 +216,14 @@ def unreachable(error: OSError) -> NoReply:
         cause = f"the TLS handshake failed ({error.reason}); check that this port serves https"
     else:
         cause = error.strerror or str(error) or "the connection was closed"
-    return NoReply(Trouble.UNREACHABLE, cause)
+    return NoReply(FailureKind.UNREACHABLE, cause)
 
 
 def interrupted(error: OSError, timeout_ms: int) -> NoReply:
     """Describe a failure after the request may have been sent."""
     if isinstance(error, TimeoutError):
-        return NoReply(Trouble.TIMED_OUT, f"{timeout_ms} ms passed")
-    return NoReply(Trouble.BROKEN, error.strerror or str(error) or "the connection was lost")
+        return NoReply(FailureKind.TIMED_OUT, f"{timeout_ms} ms passed")
+    return NoReply(FailureKind.BROKEN, error.strerror or str(error) or "the connection was lost")
 
 
 def closed_error() -> RuntimeError:

@@ -13,14 +13,14 @@ import msgspec
 
 from timeball.client import errors
 from timeball.client.messages import OLDEST, Event
-from timeball.client.transport.failover import Attempts, Trouble
+from timeball.client.transport.failover import Attempts, FailureKind
 from timeball.client.transport.flow import (
     NoReply,
     Policy,
     Reply,
     Send,
     Steps,
-    judge,
+    classify,
     pausing,
     target,
 )
@@ -31,7 +31,7 @@ MAX_FRAME_BYTES = 1024 * 1024
 EVENT_STREAM = "text/event-stream"
 
 
-class Opened(Protocol):
+class ResponseStream(Protocol):
     """An answer that comes in parts."""
 
     async def read(self) -> bytes | NoReply:
@@ -43,19 +43,19 @@ class Opened(Protocol):
         ...
 
 
-class Opening(Protocol):
+class StreamTransport(Protocol):
     """What a transport does for streams, besides flows."""
 
     async def drive(self, steps: Steps[None]) -> None:
         """Take a flow to its end."""
         ...
 
-    async def open(self, send: Send) -> Opened | Reply | NoReply:
+    async def open(self, send: Send) -> ResponseStream | Reply | NoReply:
         """Send a request for a stream; anything but a success is read whole."""
         ...
 
 
-class Frames:
+class FrameParser:
     """Takes the bytes of a stream apart."""
 
     def __init__(self) -> None:
@@ -64,7 +64,7 @@ class Frames:
         """Of the latest frame: everything up to there has been told."""
 
     @property
-    def is_cut(self) -> bool:
+    def is_partial(self) -> bool:
         """Whether the bytes so far end in the middle of a frame."""
         return bool(self._rest.strip())
 
@@ -90,45 +90,45 @@ class Frames:
             ) from error
 
 
-class Following:
+class EventFollower:
     """One reader of the stream, wherever it is connected."""
 
     def __init__(
-        self, transport: Opening, policy: Policy, query: dict[str, str], timeout_ms: int
+        self, transport: StreamTransport, policy: Policy, query: dict[str, str], timeout_ms: int
     ) -> None:
         """`timeout_ms` bounds the search for a node, each time."""
         self._transport = transport
         self._policy = policy
         self._query = query
         self._timeout_ms = timeout_ms
-        self._fruitless = 0
+        self._empty_streams = 0
 
     async def events(self, follow: bool) -> AsyncGenerator[Event, None]:
         """Yield what happens; unless it is to `follow`, until everything has been told."""
         while True:
             opened = await self._connect()
             url = self._policy.nodes.preferred
-            frames = Frames()
+            frames = FrameParser()
             try:
                 while not isinstance(part := await opened.read(), NoReply):
-                    if not part and not follow and not frames.is_cut:
+                    if not part and not follow and not frames.is_partial:
                         return
                     if not part:
                         break
                     for event in frames.feed(part):
                         self._query["after"] = event.id
-                        self._fruitless = 0
+                        self._empty_streams = 0
                         yield event
                     self._query["after"] = frames.last_id or self._query.get("after", "")
             finally:
                 await opened.close()
             self._policy.nodes.failed(url, "")
-            self._fruitless += 1
-            if self._fruitless > 1:  # or a node that breaks each stream would be asked for ever
+            self._empty_streams += 1
+            if self._empty_streams > 1:  # or a node that breaks each stream would be asked for ever
                 backoff = self._policy.backoff
-                await self._pause(backoff.draw_ms(self._fruitless, self._policy.rng))
+                await self._pause(backoff.draw_ms(self._empty_streams, self._policy.rng))
 
-    async def _connect(self) -> Opened:
+    async def _connect(self) -> ResponseStream:
         """Find a node that goes on from here; raises EventsGone when no node does."""
         nodes, now_ms = self._policy.nodes, self._policy.now_ms
         deadline_ms = now_ms() + self._timeout_ms
@@ -137,27 +137,27 @@ class Following:
         while True:
             query = {name: value for name, value in self._query.items() if value}
             path = target("/v1/events", query)
-            patience_ms = max(1, min(SILENCE_MS, deadline_ms - now_ms()))
+            attempt_limit_ms = max(1, min(SILENCE_MS, deadline_ms - now_ms()))
             headers = {"Accept": f"{EVENT_STREAM}, application/problem+json"}
             found = await self._transport.open(
-                Send(attempts.url, "GET", path, headers, None, patience_ms)
+                Send(attempts.url, "GET", path, headers, None, attempt_limit_ms)
             )
             if not isinstance(found, Reply | NoReply):
                 attempts.succeeded()
                 return found
-            trouble, error = judge(found, attempts.url)
+            failure, error = classify(found, attempts.url)
             if isinstance(error, errors.EventsGone):
                 gone[attempts.url] = error
                 if len(gone) == len(nodes.urls):
-                    raise _the_least(gone)
-                trouble = Trouble.BEHIND
-            if trouble is None:
+                    raise _longest_history(gone)
+                failure = FailureKind.BEHIND
+            if failure is None:
                 raise error
             following = attempts.after(
-                trouble, now_ms(), retry_after_ms=error.retry_after_ms, leader=error.leader
+                failure, now_ms(), retry_after_ms=error.retry_after_ms, leader=error.leader
             )
             if following is None:
-                raise _the_least(gone) if gone else error
+                raise _longest_history(gone) if gone else error
             if following.pause_ms:
                 await self._pause(following.pause_ms)
 
@@ -165,12 +165,12 @@ class Following:
         await self._transport.drive(pausing(pause_ms))
 
 
-def _the_least(gone: dict[str, errors.EventsGone]) -> errors.EventsGone:
+def _longest_history(gone: dict[str, errors.EventsGone]) -> errors.EventsGone:
     """The refusal of the node that keeps the most."""
     return min(gone.values(), key=lambda error: error.oldest_index or 0)
 
 
-def query_of(
+def stream_query(
     after: str | int | None,
     queue: str | None,
     job: str | None,

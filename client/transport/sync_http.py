@@ -57,7 +57,7 @@ class _Pool:
         return None
 
 
-class BlockingTransport:
+class SyncTransport:
     """Sends requests and keeps at most `connections` idle connections.
 
     Its coroutines never suspend, so one step finishes them: see `timeball.client.api.sync_client`.

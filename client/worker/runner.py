@@ -23,7 +23,7 @@ from typing import NamedTuple
 import msgspec
 
 from timeball.client.handlers.context import CURRENT, ExecutionCancelled, ExecutionContext
-from timeball.client.handlers.executors import Handling, call_plain
+from timeball.client.handlers.executors import HandlerSpec, call_plain
 from timeball.client.handlers.exits import HandlerExited
 from timeball.client.handlers.outcomes import encode_result
 from timeball.client.handlers.process_pool import ProcessPool
@@ -34,7 +34,7 @@ from timeball.client.worker.lease import Lease, clock_of
 from timeball.client.worker.prefetch import PrefetchEstimator
 from timeball.client.worker.reporter import Reporter
 
-Route = Callable[[ExecutionContext], Handling]
+Route = Callable[[ExecutionContext], HandlerSpec]
 """Chooses the handler of a delivery; raises if there is none."""
 
 _Outcome = msgspec.Raw | BaseException | None
@@ -53,7 +53,7 @@ class RunnerEnvironment(NamedTuple):
     middleware: Sequence[HandlerMiddleware]
     wall_clock_ms: Callable[[], int]
     outside_loop: Callable[[], AbstractContextManager[None]]
-    """Entered around work in threads and processes; see `Surroundings`."""
+    """Entered around work in threads and processes; see `Environment`."""
 
 
 class HandlerRunner:
@@ -181,7 +181,7 @@ class HandlerRunner:
             run = self._run_in_task(lease, chosen)
             lease.task = asyncio.Task(run, loop=self._loop, context=self._variables.copy())
 
-    def _choose(self, lease: Lease) -> Handling | None:
+    def _choose(self, lease: Lease) -> HandlerSpec | None:
         """Route a lease now, unless middleware must see it, or the routing error, first."""
         if self._middleware:
             return None
@@ -236,7 +236,7 @@ class HandlerRunner:
 
     # --- handlers in tasks -------------------------------------------------------------------
 
-    async def _run_in_task(self, lease: Lease, chosen: Handling | None) -> None:
+    async def _run_in_task(self, lease: Lease, chosen: HandlerSpec | None) -> None:
         context = lease.context
         outcome: _Outcome
         try:
@@ -275,7 +275,7 @@ class HandlerRunner:
             lease.cancellable = True
 
     def _call_for_task(
-        self, chosen: Handling, context: ExecutionContext, ended: asyncio.Future[object]
+        self, chosen: HandlerSpec, context: ExecutionContext, ended: asyncio.Future[object]
     ) -> None:
         try:
             settle = partial(ended.set_result, self._call_blocking(chosen, context))
@@ -291,12 +291,12 @@ class HandlerRunner:
 
     # --- handlers in threads and processes ---------------------------------------------------
 
-    def _call_blocking(self, chosen: Handling, context: ExecutionContext) -> object:
+    def _call_blocking(self, chosen: HandlerSpec, context: ExecutionContext) -> object:
         if chosen.run_in == "process":
             return self._processes.run(chosen.function, context)
         return call_plain(chosen.function, context)
 
-    def _run_in_thread(self, lease: Lease, chosen: Handling) -> None:
+    def _run_in_thread(self, lease: Lease, chosen: HandlerSpec) -> None:
         """Run a lease, then buffered ones in the same slot until one needs the event loop."""
         while True:
             outcome: _Outcome

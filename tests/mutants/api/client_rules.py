@@ -18,7 +18,7 @@ RULES = (
     Mutant(
         "children-share-request-ids",
         "A forked child does not repeat its parent's request ids.",
-        "client/api/base.py::Calls._check_fork",
+        "client/api/base.py::BaseClient._check_fork",
         "self.rng = SystemRandom()",
         "pass",
         ["test_forked_children_get_their_own_responses"],
@@ -34,7 +34,7 @@ RULES = (
     Mutant(
         "writes-without-a-request-id",
         "Every write that the client may repeat carries a request id.",
-        "client/api/base.py::Calls._call",
+        "client/api/base.py::BaseClient._call",
         "call = call._replace(request_id=self.new_request_id())",
         "pass",
         ["test_every_write_is_repeated_under_one_request_id"],

@@ -14,7 +14,7 @@ import asyncio
 import random
 from typing import Any
 
-from support.sim.clients import ADMINISTERED, Client, Surroundings
+from support.sim.clients import ADMINISTERED, Client, Environment
 from timeball.client import messages
 
 DAY_MS = 86_400_000
@@ -29,7 +29,7 @@ class Contradiction(Exception):
 class Administrator(Client):
     """Runs one scenario after the other until the run's end."""
 
-    def __init__(self, around: Surroundings, name: str, rng: random.Random) -> None:
+    def __init__(self, around: Environment, name: str, rng: random.Random) -> None:
         super().__init__(around, name, rng)
         self.ended = asyncio.Event()
         self.repeated = 0

@@ -38,7 +38,7 @@ _ASK_AGAIN = (429, 503, 507)
 """Statuses that say: not now."""
 
 
-class Surroundings(msgspec.Struct, eq=False):
+class Environment(msgspec.Struct, eq=False):
     """What every client of a run shares."""
 
     loop: SimLoop
@@ -65,7 +65,7 @@ class Surroundings(msgspec.Struct, eq=False):
 class Client:
     """Asks one node after the other until one answers."""
 
-    def __init__(self, around: Surroundings, name: str, rng: random.Random) -> None:
+    def __init__(self, around: Environment, name: str, rng: random.Random) -> None:
         self.around = around
         self.name = name
         self.rng = rng
@@ -135,7 +135,7 @@ def _problem(answer: Answer) -> messages.Problem:
 class Submitter(Client):
     """Creates, cancels and replays until the run's end."""
 
-    def __init__(self, around: Surroundings, name: str, rng: random.Random, pause_s: float) -> None:
+    def __init__(self, around: Environment, name: str, rng: random.Random, pause_s: float) -> None:
         super().__init__(around, name, rng)
         self._pause_s = pause_s
         self._jobs: list[str] = []
@@ -303,7 +303,7 @@ class Worker(Client):
 
     def __init__(
         self,
-        around: Surroundings,
+        around: Environment,
         name: str,
         rng: random.Random,
         mischief: float,

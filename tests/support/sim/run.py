@@ -20,7 +20,7 @@ from support.sim.checks.run import JudgesClock, Ledger, judge
 from support.sim.checks.states import complaints
 from support.sim.checks.timetable_events import QUEUE
 from support.sim.checks.timetables import judge_timetables
-from support.sim.clients import ADMINISTERED, Client, Submitter, Surroundings, Worker
+from support.sim.clients import ADMINISTERED, Client, Environment, Submitter, Worker
 from support.sim.faults import CLOCK_JUMP, MOST_SKEW_MS, Plan, node_names
 from support.sim.http import Web
 from support.sim.injector import Injector
@@ -90,7 +90,7 @@ class Simulation:
         self._skewed = any(plan.skews_ms) or any(f.kind == "clock" for f in plan.faults)
         jumps = any(fault.kind == CLOCK_JUMP for fault in plan.faults)
         self._most_skew_ms = MOST_SKEW_MS if self._skewed else 0
-        self._around = Surroundings(
+        self._around = Environment(
             loop=self.loop,
             web=self.web,
             nodes=list(self.places),

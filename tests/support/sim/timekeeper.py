@@ -12,7 +12,7 @@ import random
 from typing import Any
 
 from support.sim.checks.timetable_events import QUEUE, Asked, Explained, Told
-from support.sim.clients import Client, Surroundings
+from support.sim.clients import Client, Environment
 from support.sim.schedules import new_schedule
 from timeball.bench.verify.history import CancelAcknowledged
 from timeball.bench.verify.run import instant_ms
@@ -29,7 +29,7 @@ MOST_S = 45.0
 class Timekeeper(Client):
     """Keeps one timetable after the other until the run's end."""
 
-    def __init__(self, around: Surroundings, name: str, rng: random.Random, place: int) -> None:
+    def __init__(self, around: Environment, name: str, rng: random.Random, place: int) -> None:
         super().__init__(around, name, rng)
         self.ended = asyncio.Event()
         """Whether it will ask for nothing any more."""

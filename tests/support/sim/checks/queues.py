@@ -10,7 +10,7 @@ import random
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 
-from support.sim.clients import Client, Surroundings
+from support.sim.clients import Client, Environment
 from timeball.client import messages
 from timeball.cluster.state.machine import Applied, StateMachine
 from timeball.cluster.state.model.records import Execution
@@ -23,7 +23,7 @@ MEAN_PAUSE_S = 1.2
 class Operator(Client):
     """Pauses queues and bounds them until the run's end, and then lets them go."""
 
-    def __init__(self, around: Surroundings, name: str, rng: random.Random) -> None:
+    def __init__(self, around: Environment, name: str, rng: random.Random) -> None:
         super().__init__(around, name, rng)
         self.ended = asyncio.Event()
         """Whether nothing is held back any more."""

@@ -10,7 +10,7 @@ import pytest
 
 from timeball.client import Client, EventsGone, InternalError, InvalidRequest, SyncClient
 from timeball.client.errors import PROBLEM_PREFIX, TimeballError, Unavailable
-from timeball.client.transport.sse import Frames
+from timeball.client.transport.sse import FrameParser
 
 STREAM = "text/event-stream"
 
@@ -37,7 +37,7 @@ def behind(kit):
 def test_frames_are_taken_apart_wherever_they_are_cut() -> None:
     whole = event("7-0") + b": a comment\n\n" + b"id: 9\n\n" + event("9-1")
     for size in range(1, len(whole)):
-        frames, ids, lasts = Frames(), [], []
+        frames, ids, lasts = FrameParser(), [], []
         for start in range(0, len(whole), size):
             ids += [one.id for one in frames.feed(whole[start : start + size])]
             lasts.append(frames.last_id)
@@ -47,9 +47,9 @@ def test_frames_are_taken_apart_wherever_they_are_cut() -> None:
 
 def test_what_is_no_event_is_refused() -> None:
     with pytest.raises(InternalError, match="not an event"):
-        list(Frames().feed(b"data: {}\n\n"))
+        list(FrameParser().feed(b"data: {}\n\n"))
     with pytest.raises(InternalError, match="more than"):
-        list(Frames().feed(b"data: " + b"x" * 2**20))
+        list(FrameParser().feed(b"data: " + b"x" * 2**20))
 
 
 def test_another_node_goes_on_where_the_first_broke(kit) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from timeball.client import errors
 from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, JobCancelled, JobView
-from timeball.client.transport.failover import Backoff, Nodes, Trouble
+from timeball.client.transport.failover import Backoff, FailureKind, Nodes
 from timeball.client.transport.flow import (
     Call,
     NoReply,
@@ -63,16 +63,16 @@ class Drive:
                     continue
                 self.sent.append(step)
                 answer = waiting.pop(0) if len(waiting) > 1 else waiting[0]
-                if isinstance(answer, NoReply) and answer.trouble is Trouble.TIMED_OUT:
+                if isinstance(answer, NoReply) and answer.trouble is FailureKind.TIMED_OUT:
                     self.now_ms += step.timeout_ms
                 step = steps.send(answer)
         except StopIteration as stop:
             self.value = stop.value
 
 
-BROKEN = NoReply(Trouble.BROKEN, "reset")
-REFUSED = NoReply(Trouble.UNREACHABLE, "refused")
-SILENT = NoReply(Trouble.TIMED_OUT, "late")
+BROKEN = NoReply(FailureKind.BROKEN, "reset")
+REFUSED = NoReply(FailureKind.UNREACHABLE, "refused")
+SILENT = NoReply(FailureKind.TIMED_OUT, "late")
 
 
 def test_a_repeat_keeps_method_body_and_request_id() -> None:
