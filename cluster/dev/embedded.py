@@ -57,10 +57,10 @@ class EmbeddedNode(Node):
             member=lambda machine: SingleNodeConsensus(NAME, machine),
             dispatch=replace(
                 DISPATCH,
-                lead_ms=0,
-                lead_span_ms=0,
-                lead_span_most_ms=0,
-                longest_wait_ms=_LOOK_MS,
+                lookahead_ms=0,
+                lookahead_span_ms=0,
+                lookahead_span_max_ms=0,
+                max_sleep_ms=_LOOK_MS,
                 horizon_ms=2 * _LOOK_MS,
             ),
         )

@@ -19,7 +19,7 @@ from timeball.cluster.dispatch.interfaces import (
 )
 from timeball.cluster.dispatch.leases.heartbeat import Heartbeat
 from timeball.cluster.dispatch.leases.tracker import Lease
-from timeball.cluster.dispatch.scheduler import Duty
+from timeball.cluster.dispatch.scheduler import Scheduler
 from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.runtime.timers import LoopTimers
 from timeball.cluster.state.machine import Applied, StateMachine
@@ -54,7 +54,7 @@ class Dispatcher:
         self._settings = settings or DispatchSettings()
         self._settings.validate()
         self._instruments = instruments or Instruments()
-        self._duty: Duty | None = None
+        self._scheduler: Scheduler | None = None
         self.term: int | None = None
         """The term served; None while this node dispatches nothing."""
         commit.add_source(self._source)
@@ -63,7 +63,7 @@ class Dispatcher:
         """Take up the duties of a leader: rebuild everything from the applied state."""
         self.stop()
         self.term = term
-        self._duty = Duty(
+        self._scheduler = Scheduler(
             self._state,
             self._commit,
             self._wall_clock_ms,
@@ -71,20 +71,20 @@ class Dispatcher:
             self._settings,
             self._instruments,
         )
-        self._duty.start()
+        self._scheduler.start()
 
     def stop(self) -> None:
         """Lay them down: forget what was derived; claims that wait end with NotServing."""
-        duty, self._duty, self.term = self._duty, None, None
-        if duty is not None:
-            duty.close()
+        scheduler, self._scheduler, self.term = self._scheduler, None, None
+        if scheduler is not None:
+            scheduler.close()
 
     def applied(self, applied: Applied) -> None:
         """Follow an applied entry; nothing to do on a node that does not serve."""
-        if self._duty is not None:
-            self._duty.applied(applied.touched, applied.queues)
+        if self._scheduler is not None:
+            self._scheduler.applied(applied.touched, applied.queues)
             if applied.workers:
-                self._duty.claims.dismiss(applied.workers)
+                self._scheduler.claims.dismiss(applied.workers)
 
     def claim(self, request: ClaimRequest) -> Promise[list[Lease]]:
         """Lease due executions, waiting up to `wait_ms` for the first; empty when none came.
@@ -96,8 +96,8 @@ class Dispatcher:
 
     def release_unused(self, leases: Sequence[Lease]) -> None:
         """The answer that carried these leases could not be delivered: give them back."""
-        if self._duty is not None:
-            self._duty.claims.give_back(leases)
+        if self._scheduler is not None:
+            self._scheduler.claims.release_undelivered(leases)
 
     def heartbeat(
         self,
@@ -109,11 +109,11 @@ class Dispatcher:
     ) -> Heartbeat:
         """Extend a lease by its own length from now; `progress` is in MessagePack. Raises
         NotServing."""
-        duty = self._serving()
-        beat = duty.leases.heartbeat(job, nominal_ms, token, progress, buffered)
+        scheduler = self._serving()
+        beat = scheduler.leases.heartbeat(job, nominal_ms, token, progress, buffered)
         if buffered and beat.verdict == "extended":
             execution = self._state.execution(job, nominal_ms)
-            if execution is not None and duty.claims.wants(execution):
+            if execution is not None and scheduler.claims.wants(execution):
                 return Heartbeat(beat.verdict, beat.lease_remaining_ms, beat.instruction, True)
         return beat
 
@@ -123,32 +123,32 @@ class Dispatcher:
 
     def ready_depth(self, queue: str) -> int:
         """Due executions of a queue that no claim has taken."""
-        return 0 if self._duty is None else self._duty.ready.depth(queue)
+        return 0 if self._scheduler is None else self._scheduler.ready.depth(queue)
 
     def held_back_by(self, queue: str) -> list[str]:
         """Which settings of a queue keep its due executions from claims at the moment."""
-        return [] if self._duty is None else self._duty.admission.reasons(queue)
+        return [] if self._scheduler is None else self._scheduler.limits.reasons(queue)
 
     def oldest_due_ms(self, queue: str) -> int | None:
         """The earliest due time of these; None when there is none."""
-        return None if self._duty is None else self._duty.ready.oldest_due_ms(queue)
+        return None if self._scheduler is None else self._scheduler.ready.oldest_due_ms(queue)
 
     def waiting_claims(self, queue: str | None = None) -> int:
         """Claims that wait, for a queue or for all."""
-        if self._duty is None:
+        if self._scheduler is None:
             return 0
-        claims = self._duty.claims
+        claims = self._scheduler.claims
         return claims.count if queue is None else claims.depth(queue)
 
     @property
     def live_leases(self) -> int:
         """Leases with a timer on this leader."""
-        return 0 if self._duty is None else len(self._duty.leases)
+        return 0 if self._scheduler is None else len(self._scheduler.leases)
 
-    def _serving(self) -> Duty:
-        if self._duty is None:
+    def _serving(self) -> Scheduler:
+        if self._scheduler is None:
             raise NotServing("this node does not lead")
-        return self._duty
+        return self._scheduler
 
     def _source(self, log_time_ms: int, room: int) -> Iterable[tuple[Any, int, Any]]:
-        return () if self._duty is None else self._duty.source(log_time_ms, room)
+        return () if self._scheduler is None else self._scheduler.source(log_time_ms, room)

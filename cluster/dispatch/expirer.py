@@ -19,7 +19,7 @@ from timeball.cluster.state.schema.operations import SkipExpired
 from timeball.wheel import Timer, TimingWheel
 
 
-class Expiries:
+class Expirer:
     """The timers of due executions that expire, on the clock of due times."""
 
     def __init__(
@@ -30,13 +30,13 @@ class Expiries:
         instruments: Instruments,
         *,
         now_ms: int,
-        take_out: Callable[[Execution], bool],
-        derive: Callable[[Sequence[Execution]], None],
+        remove: Callable[[Execution], bool],
+        reschedule: Callable[[Sequence[Execution]], None],
     ) -> None:
-        """`take_out` has an execution no more be ready; False if a claim has it. `derive` places
+        """`remove` has an execution no more be ready; False if a claim has it. `reschedule` places
         anew what was not skipped after all, since the clock was set back."""
-        self._take_out = take_out
-        self._derive = derive
+        self._remove = remove
+        self._reschedule = reschedule
         self._wheel: TimingWheel[Execution] = TimingWheel(now_ms)
         self._watched: dict[Execution, Timer] = {}
         self._skips: Outbox[Execution] = Outbox(
@@ -75,7 +75,7 @@ class Expiries:
         fired = self._wheel.advance(now_ms, limit)
         for execution in fired:
             del self._watched[execution]
-            if self._take_out(execution):
+            if self._remove(execution):
                 self._skips.put(execution)
         return len(fired) >= limit
 
@@ -91,7 +91,7 @@ class Expiries:
     def _settled(self, executions: Sequence[Execution], _verdicts: Sequence[object]) -> None:
         left = [execution for execution in executions if _is_scheduled(execution)]
         if left:
-            self._derive(left)
+            self._reschedule(left)
 
 
 def _is_scheduled(execution: Execution) -> bool:

@@ -61,10 +61,10 @@ class DispatchSettings(msgspec.Struct, frozen=True, kw_only=True):
     """How far ahead of their due time executions are taken from the buckets into the wheel."""
     step: int = 1_000
     """Records looked at in one turn of the loop before other work goes first."""
-    plans_per_turn: int = 100
+    plans_per_tick: int = 100
     """Timetables planned in one turn, of those with one rule, at some thirty microseconds each;
     others count for more (see `catchup.weight`)."""
-    longest_wait_ms: int = 1_000
+    max_sleep_ms: int = 1_000
     """No wait is longer, so that what a step of the wall clock makes due is noticed."""
     partitions: int = 16
     """Of each ready queue."""
@@ -76,18 +76,18 @@ class DispatchSettings(msgspec.Struct, frozen=True, kw_only=True):
     executions_per_entry: int = 1_000
     """Claims are bound for one entry until these are bound; the rest goes into the next ones,
     so that applying a mass of grants gives way to other work."""
-    lead_ms: int = 20
+    lookahead_ms: int = 20
     """How long before its due time an execution may be leased to a claim that waits, so that
     the lease is committed by then; 0: not before. It should cover a commit."""
-    lead_growth: int = 2
+    lookahead_growth: int = 2
     """A busy node adds up to so many times that, as far as the state grants it. Its commits take
     longer, and what misses its lead takes the dearer way through the ready queue."""
-    lead_span_ms: int = 1
+    lookahead_span_ms: int = 1
     """Executions leased ahead go to one claim if their due times lie no further apart: it is
     answered at the last of them. So far on a node with little to do …"""
-    lead_span_most_ms: int = 5
+    lookahead_span_max_ms: int = 5
     """… and so far on a busy one, where a claim is dear."""
-    at_once_ms: int = 100
+    no_wait_timeout_ms: int = 100
     """How long a claim that does not want to wait has for its entry, when there is work."""
     catch_up_grace_ms: int = 10_000
     """An outage is dealt with by the catch-up rule if a nominal time came to be later than this;
@@ -105,14 +105,14 @@ class DispatchSettings(msgspec.Struct, frozen=True, kw_only=True):
     def validate(self) -> None:
         """Raise ValueError unless every bound is positive and they fit each other."""
         for name in self.__struct_fields__:
-            least = 0 if name.startswith("lead_") else 1
+            least = 0 if name.startswith("lookahead_") else 1
             if getattr(self, name) < least:
                 raise ValueError(f"{name} must be at least {least}")
-        if self.lead_span_most_ms < self.lead_span_ms:
+        if self.lookahead_span_max_ms < self.lookahead_span_ms:
             raise ValueError("lead_span_most_ms must be at least lead_span_ms")
-        if self.lead_ms > MAX_LEAD_MS:
+        if self.lookahead_ms > MAX_LEAD_MS:
             raise ValueError(f"lead_ms must be at most {MAX_LEAD_MS}, or leases are refused")
-        if self.horizon_ms <= self.longest_wait_ms:
+        if self.horizon_ms <= self.max_sleep_ms:
             raise ValueError("horizon_ms must exceed longest_wait_ms, or executions come late")
         if self.catch_up_step > self.items_per_operation:
             raise ValueError("catch_up_step must not exceed items_per_operation")

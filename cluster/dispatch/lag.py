@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 
-def runs(lags_ms: list[int]) -> Iterator[tuple[int, int]]:
+def count_by_lag(lags_ms: list[int]) -> Iterator[tuple[int, int]]:
     """Each lag once, as (lag, how many): what goes together is due at nearly one time."""
     lag_ms = count = 0
     for each_ms in sorted(lags_ms):  # partitions take turns, so equal ones need not be neighbours

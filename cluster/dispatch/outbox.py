@@ -16,7 +16,7 @@ from timeball.cluster.dispatch.interfaces import Commit, DispatchSettings, Instr
 
 T = TypeVar("T")
 
-BYTES_AN_ITEM: Final = 32
+BYTES_PER_ITEM: Final = 32
 """Of the log; items that take more weigh more."""
 
 
@@ -89,10 +89,10 @@ class Outbox(Generic[T]):
             verdict = self._commit.propose(
                 self._build(batch),
                 weight=weight,
-                size=64 + BYTES_AN_ITEM * weight,
+                size=64 + BYTES_PER_ITEM * weight,
                 as_of_ms=self._as_of(),
             )
-            verdict.add_done_callback(partial(self._on_verdict, batch))
+            verdict.add_done_callback(partial(self._on_result, batch))
 
     def _next_batch(self) -> tuple[list[T], int]:
         batch: list[T] = []
@@ -109,7 +109,7 @@ class Outbox(Generic[T]):
             total += weight
         return batch, total
 
-    def _on_verdict(self, batch: list[T], verdict: asyncio.Future[object]) -> None:
+    def _on_result(self, batch: list[T], verdict: asyncio.Future[object]) -> None:
         error = verdict.exception()
         if self._closed:
             return
@@ -123,9 +123,9 @@ class Outbox(Generic[T]):
                 self._settled(batch, answers)
             return
         self._instruments.proposal_failed(self._kind, len(batch))
-        self._timers.call_later(self._settings.retry_ms, partial(self._again, batch))
+        self._timers.call_later(self._settings.retry_ms, partial(self._retry, batch))
 
-    def _again(self, batch: list[T]) -> None:
+    def _retry(self, batch: list[T]) -> None:
         if self._closed:
             return
         for item in batch:

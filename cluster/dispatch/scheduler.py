@@ -14,10 +14,10 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Any, Final, TypeAlias
 
-from timeball.cluster.dispatch.claims.matcher import WaitingClaims
-from timeball.cluster.dispatch.claims.queue_limits import Admission
+from timeball.cluster.dispatch.claims.matcher import ClaimMatcher
+from timeball.cluster.dispatch.claims.queue_limits import QueueLimits
 from timeball.cluster.dispatch.claims.ready import ReadyWork
-from timeball.cluster.dispatch.expirer import Expiries
+from timeball.cluster.dispatch.expirer import Expirer
 from timeball.cluster.dispatch.interfaces import (
     Commit,
     DispatchSettings,
@@ -25,8 +25,8 @@ from timeball.cluster.dispatch.interfaces import (
     Instruments,
     Timers,
 )
-from timeball.cluster.dispatch.lag import runs
-from timeball.cluster.dispatch.leases.tracker import HELD, Leases
+from timeball.cluster.dispatch.lag import count_by_lag
+from timeball.cluster.dispatch.leases.tracker import HELD, LeaseTracker
 from timeball.cluster.dispatch.recurring.catchup import is_undecided
 from timeball.cluster.dispatch.recurring.planner import Planner
 from timeball.cluster.state.machine import StateMachine
@@ -44,7 +44,7 @@ _RUNNING: Final = ExecutionState.RUNNING
 _FEW_RECORDS: Final = 4
 
 
-class Duty:
+class Scheduler:
     """The dispatch of one leadership, from `start` to `close`."""
 
     def __init__(
@@ -68,7 +68,7 @@ class Duty:
         live timer in the wheel, or None: it is ready, or bound to a claim under way."""
         self._loaded_to_ms = 0
         """Due times before this are in the wheel or on their way; later ones in the buckets."""
-        self._led_to_ms = 0
+        self._looked_ahead_to_ms = 0
         """The log has asked for what comes due until then, to lease it ahead of time."""
         self._ended_at_ms = 0
         """When an entry last ended an execution, if it was small; a busy node needs its lead."""
@@ -81,23 +81,23 @@ class Duty:
         self._wake_at_ms = 0
         self._closed = False
         self.ready = ReadyWork(settings.partitions)
-        self.leases = Leases(state, commit, timers, settings, instruments)
-        self.admission = Admission(
+        self.leases = LeaseTracker(state, commit, timers, settings, instruments)
+        self.limits = QueueLimits(
             state, self.ready, step=settings.step, now_ms=self.now_ms,
-            work_came=self._work_came, earlier=self._wake_at, wake=self._wake_now,
+            on_work_ready=self._on_work_ready, earlier=self._wake_at, wake=self._wake_now,
         )  # fmt: skip
-        self.claims = WaitingClaims(
-            state, self.ready, self.admission, self.leases, commit, timers, settings, instruments,
+        self.claims = ClaimMatcher(
+            state, self.ready, self.limits, self.leases, commit, timers, settings, instruments,
             now_ms=self.now_ms, foresee=self._bind_ahead, let_go=self._let_go,
-            derive=self.applied, earlier=self._wake_by, look_ahead=self._claim_came,
+            reschedule=self.applied, earlier=self._wake_by, look_ahead=self._claim_came,
         )  # fmt: skip
-        self.expiries = Expiries(
+        self.expirer = Expirer(
             commit, timers, settings, instruments,
-            now_ms=max(self.now_ms(), 0), take_out=self._take_out_expired, derive=self.applied,
+            now_ms=max(self.now_ms(), 0), remove=self._remove_expired, reschedule=self.applied,
         )  # fmt: skip
         self.planner = Planner(
             state, commit, timers, settings, instruments,
-            derive=self._derive_job, wake=self._wake_now,
+            reschedule=self._schedule_timetable, wake=self._wake_now,
         )  # fmt: skip
 
     def now_ms(self) -> int:
@@ -116,9 +116,9 @@ class Duty:
             self._wakeup.cancel()
             self._wakeup = None
         self.claims.close()
-        self.admission.close()
+        self.limits.close()
         self.planner.close()
-        self.expiries.close()
+        self.expirer.close()
         self.leases.close()
         self._to_load.clear()
         self._places.clear()
@@ -131,34 +131,34 @@ class Duty:
         now_ms, monotonic_ms = self.now_ms(), self._timers.monotonic_ms()
         log_time_ms, leases, places = self._state.log_time_ms, self.leases, self._places
         scheduled: dict[Execution, None] = {}  # an entry may touch one more than once
-        expiries = self.expiries if self.expiries else None  # few jobs expire: ask once
+        expirer = self.expirer if self.expirer else None  # few jobs expire: ask once
         for record in touched:
             if type(record) is not Execution:
                 assert isinstance(record, Job)
                 self.planner.moved(record)
-                self._derive_job(record)
+                self._schedule_timetable(record)
                 undecided = self._undecided.pop(record, None)
                 if undecided is not None and undecided.state is _SCHEDULED:
                     scheduled[undecided] = None
                 continue
             state = record.state
-            if expiries is not None:
-                expiries.forget(record)
+            if expirer is not None:
+                expirer.forget(record)
             if state is _SCHEDULED:
                 if record.token:  # else it was never leased
                     leases.drop(record)
                 scheduled[record] = None
             elif state is _LEASED or state is _RUNNING:
                 if record in places:
-                    self._take_out(record)
+                    self._remove(record)
                 leases.hold(record, monotonic_ms, log_time_ms)
             elif leases.drop(record):
                 self._ended_at_ms = now_ms if len(touched) <= _FEW_RECORDS else 0
             else:
                 self._withdraw(record)
         self._place(scheduled, now_ms)
-        self.admission.applied(touched, queues)
-        self.claims.hand_over(now_ms)
+        self.limits.applied(touched, queues)
+        self.claims.deliver_due(now_ms)
         self._arm(now_ms, monotonic_ms)
 
     def source(self, log_time_ms: int, room: int) -> Iterator[tuple[Any, int, Any]]:
@@ -167,47 +167,47 @@ class Duty:
         if not self._closed:
             wall_ms = self._wall_clock_ms()
             now_ms = min(max(self._state.log_time_ms, wall_ms), log_time_ms)
-            self.claims.hand_over(now_ms)
+            self.claims.deliver_due(now_ms)
             if self._firing_to_ms is None:
                 self._fire(now_ms)
             if self.planner.has_due:
                 self._wake_now()
-            if not self._all_is_in(now_ms):
+            if not self._all_due_are_ready(now_ms):
                 self._wake_now()
                 return
             self._firing_to_ms = None
-            if self.expiries:
-                self.expiries.advance(log_time_ms, self._settings.step)
+            if self.expirer:
+                self.expirer.advance(log_time_ms, self._settings.step)
             room = min(room, self._settings.executions_per_entry)
             for bound in self.claims.bind(now_ms, room):
                 room -= bound[1]
                 yield bound
             # While log-time is ahead of the clock, nobody can say when the next is due.
             if wall_ms >= log_time_ms and self.claims.count:
-                until_ms = now_ms + self._lead_ms()
+                until_ms = now_ms + self._lookahead_ms()
                 span_ms = self._span_ms()
-                self._led_to_ms = until_ms - span_ms
-                coming = self._coming(now_ms, until_ms)
-                yield from self.claims.bind_ahead(coming, now_ms, until_ms, span_ms, room)
+                self._looked_ahead_to_ms = until_ms - span_ms
+                upcoming = self._upcoming(now_ms, until_ms)
+                yield from self.claims.bind_ahead(upcoming, now_ms, until_ms, span_ms, room)
 
     def _busy(self) -> float:
         """0 while entries are up to a quarter full, 1 from three quarters on."""
         return min(max(2 * self._commit.load - 0.5, 0.0), 1.0)
 
-    def _lead_ms(self) -> int:
+    def _lookahead_ms(self) -> int:
         """How long before its due time an execution may be leased."""
-        growth = self._settings.lead_growth * self._busy()
-        return min(round(self._settings.lead_ms * (1 + growth)), MAX_LEAD_MS)
+        growth = self._settings.lookahead_growth * self._busy()
+        return min(round(self._settings.lookahead_ms * (1 + growth)), MAX_LEAD_MS)
 
     def _span_ms(self) -> int:
         """How far apart the due times of what is leased to one claim ahead of time may lie.
 
         The first waits for the last, so it is no further than need be unless the node is busy.
         """
-        least, most = self._settings.lead_span_ms, self._settings.lead_span_most_ms
+        least, most = self._settings.lookahead_span_ms, self._settings.lookahead_span_max_ms
         return least + round((most - least) * self._busy())
 
-    def _coming(self, now_ms: int, until_ms: int) -> Iterator[list[Execution]]:
+    def _upcoming(self, now_ms: int, until_ms: int) -> Iterator[list[Execution]]:
         """What comes due by then, instant by instant; nothing while more is due now."""
         first_ms = self._wheel.next_expiry()
         if first_ms is not None and first_ms > now_ms:
@@ -233,7 +233,7 @@ class Duty:
         places, wheel, loaded_to_ms = self._places, self._wheel, self._loaded_to_ms
         due: list[Execution] = []
         for execution in executions:
-            if execution in places and not self._take_out(execution):
+            if execution in places and not self._remove(execution):
                 continue
             due_ms = execution.due_ms
             if due_ms <= now_ms:
@@ -248,7 +248,7 @@ class Duty:
 
     def _has_expired(self, execution: Execution, now_ms: int) -> bool:
         """Whether a due execution is only to be skipped; else that is seen to for later."""
-        return execution.job.options is not NO_OPTIONS and self.expiries.watch(execution, now_ms)
+        return execution.job.options is not NO_OPTIONS and self.expirer.watch(execution, now_ms)
 
     def _is_held_back(self, execution: Execution, now_ms: int) -> bool:
         """Whether a due occurrence of a timetable is not to be ready yet.
@@ -266,14 +266,14 @@ class Duty:
     def _make_ready(self, executions: Sequence[Execution]) -> None:
         self._places.update(dict.fromkeys(executions))
         for queue in self.ready.push(executions):
-            self.claims.work_came(queue)
+            self.claims.on_work_ready(queue)
 
     def _withdraw(self, item: Item) -> None:
         """Neither ready nor to become so."""
         if item in self._places:
-            self._take_out(item)
+            self._remove(item)
 
-    def _take_out(self, item: Item) -> bool:
+    def _remove(self, item: Item) -> bool:
         """Take an item out of its place; False if a claim has it, whose verdict decides."""
         timer = self._places[item]
         if timer is not None:
@@ -282,13 +282,13 @@ class Duty:
             assert type(item) is Execution, "timetables have timers"
             if not self.ready.discard(item):
                 return False
-            self.admission.left(item)
+            self.limits.left(item)
         del self._places[item]
         return True
 
-    def _take_out_expired(self, execution: Execution) -> bool:
+    def _remove_expired(self, execution: Execution) -> bool:
         """Have what has expired no more be ready; False if a claim has it."""
-        return execution not in self._places or self._take_out(execution)
+        return execution not in self._places or self._remove(execution)
 
     def _let_go(self, executions: Sequence[Execution]) -> None:
         """A claim under way has them no more."""
@@ -296,9 +296,9 @@ class Duty:
             for execution in executions:
                 del self._places[execution]
 
-    def _derive_job(self, job: Job) -> None:
+    def _schedule_timetable(self, job: Job) -> None:
         self._withdraw(job)
-        if not job.timetable_moves or self.planner.is_under_way(job):
+        if not job.timetable_moves or self.planner.is_pending(job):
             return
         moves_at_ms = job.moves_at_ms
         if moves_at_ms <= self.now_ms():
@@ -332,16 +332,16 @@ class Duty:
                 self.planner.due(item)
         if due:
             self._make_ready(due)
-            for lag_ms, count in runs([now_ms - execution.due_ms for execution in due]):
+            for lag_ms, count in count_by_lag([now_ms - execution.due_ms for execution in due]):
                 self._instruments.observe_wheel(lag_ms, count)
         more = len(fired) >= self._settings.step
         if self._firing_to_ms is None:
             self._firing_to_ms = now_ms if more else None
-        elif self._all_is_in(now_ms):
+        elif self._all_due_are_ready(now_ms):
             self._commit.wake()
         return more
 
-    def _all_is_in(self, now_ms: int) -> bool:
+    def _all_due_are_ready(self, now_ms: int) -> bool:
         """Whether all is ready among which a choice is to be made."""
         if self._firing_to_ms is None:
             return True
@@ -356,18 +356,18 @@ class Duty:
             return
         now_ms, monotonic_ms = self.now_ms(), self._timers.monotonic_ms()
         step = self._settings.step
-        self._look_ahead(now_ms)
+        self._enqueue_near_buckets(now_ms)
         self._load(now_ms, monotonic_ms)
-        self.claims.hand_over(now_ms)
+        self.claims.deliver_due(now_ms)
         more = self._fire(now_ms)
-        more |= self.admission.advance(now_ms)
+        more |= self.limits.advance(now_ms)
         self.planner.step(now_ms)
-        more |= self.expiries.advance(now_ms, step)
+        more |= self.expirer.advance(now_ms, step)
         more |= self.leases.advance(monotonic_ms, step)
         more |= self.claims.expire(monotonic_ms, step)
         self._arm(now_ms, monotonic_ms, soon=more)
 
-    def _look_ahead(self, now_ms: int) -> None:
+    def _enqueue_near_buckets(self, now_ms: int) -> None:
         """Put the buckets that come up within the horizon on the list to load."""
         if now_ms + self._settings.horizon_ms < self._loaded_to_ms:
             return
@@ -388,16 +388,16 @@ class Duty:
             if not records:
                 self._to_load.popleft()
             room -= len(records)
-            self._take_up(records, now_ms, monotonic_ms)
+            self._adopt(records, now_ms, monotonic_ms)
 
-    def _take_up(self, records: Iterable[Item], now_ms: int, monotonic_ms: int) -> None:
+    def _adopt(self, records: Iterable[Item], now_ms: int, monotonic_ms: int) -> None:
         """Derive what an earlier leader, or a far bucket, left to be done with records."""
         scheduled: list[Execution] = []
         log_time_ms, taken_over = self._state.log_time_ms, 0
         for record in records:
             if type(record) is not Execution:
                 assert isinstance(record, Job)
-                self._derive_job(record)
+                self._schedule_timetable(record)
             elif record.state in HELD:
                 self.leases.hold(record, monotonic_ms, log_time_ms, now_ms=now_ms)
                 taken_over += 1
@@ -414,12 +414,12 @@ class Duty:
             return
         if self._wakeup is not None and self._wake_at_ms <= monotonic_ms + 1:
             return  # nothing that lies ahead can be sooner
-        at_ms = monotonic_ms + self._settings.longest_wait_ms
+        at_ms = monotonic_ms + self._settings.max_sleep_ms
         for due_ms in (
             self._next_due_ms(now_ms),
             self.claims.next_due_ms(),
-            self.admission.next_due_ms(),
-            self.expiries.next_ms(),
+            self.limits.next_due_ms(),
+            self.expirer.next_ms(),
         ):
             if due_ms is not None:
                 at_ms = min(at_ms, monotonic_ms + due_ms - now_ms)
@@ -431,13 +431,13 @@ class Duty:
     def _next_due_ms(self, now_ms: int) -> int | None:
         """When the wheel has something, be it to lease ahead; the log is woken for that."""
         due_ms = self._wheel.next_expiry()
-        if due_ms is None or due_ms <= self._led_to_ms:
+        if due_ms is None or due_ms <= self._looked_ahead_to_ms:
             return due_ms
         # What the span lets wait is leased together with what comes next.
-        lead_ms = max(self._lead_ms() - self._span_ms(), 0)
-        look_ms = due_ms - lead_ms
-        if look_ms < self._ended_at_ms + lead_ms:
-            look_ms += lead_ms // 2  # the next report probably comes by then: share its entry
+        lookahead_ms = max(self._lookahead_ms() - self._span_ms(), 0)
+        look_ms = due_ms - lookahead_ms
+        if look_ms < self._ended_at_ms + lookahead_ms:
+            look_ms += lookahead_ms // 2  # the next report probably comes by then: share its entry
         if look_ms > now_ms:
             return look_ms
         if self.claims.count:
@@ -446,13 +446,13 @@ class Duty:
 
     def _claim_came(self) -> None:
         """What was passed over for want of a claim may be leased ahead now."""
-        self._led_to_ms = 0
+        self._looked_ahead_to_ms = 0
         due_ms = self._next_due_ms(self.now_ms())
         if due_ms is not None:
             self._wake_at(due_ms)
 
-    def _work_came(self, queue: str) -> None:
-        self.claims.work_came(queue)
+    def _on_work_ready(self, queue: str) -> None:
+        self.claims.on_work_ready(queue)
 
     def _wake_at(self, due_ms: int) -> None:
         """Have a tick at an instant of the clock of due times."""

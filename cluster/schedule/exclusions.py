@@ -14,7 +14,7 @@ from timeball.cluster.schedule.cron import expression as cron
 from timeball.cluster.schedule.zones import zone
 from timeball.cluster.state.schema.operations import Dates, Window
 
-MOST_DATES: Final = 366
+MAX_DATES: Final = 366
 """How many ranges of days one exclusion may have."""
 
 _DAY_S: Final = 86_400
@@ -24,7 +24,7 @@ _LAST_DAY: Final = cron.EPOCH + 2_932_896
 _FOREVER_WALL: Final = (_LAST_DAY + 1 - cron.EPOCH) * _DAY_S
 
 
-class Look(NamedTuple):
+class Coverage(NamedTuple):
     """Whether an exclusion covers an instant, and before which second that does not change."""
 
     covers: bool
@@ -38,8 +38,8 @@ def validate_exclusion(exclusion: Dates | Window) -> None:
         if cron.parse(exclusion.expression, window=True).first_not_from(0) is None:
             raise TimetableError("expression", "excludes everything; no time would be left")
         return
-    if not 1 <= len(exclusion.days) <= MOST_DATES:
-        raise TimetableError("dates", f"expected 1 to {MOST_DATES} dates or ranges of dates")
+    if not 1 <= len(exclusion.days) <= MAX_DATES:
+        raise TimetableError("dates", f"expected 1 to {MAX_DATES} dates or ranges of dates")
     before = _FIRST_DAY - 1
     for position, (first, last) in enumerate(exclusion.days):
         field = f"dates[{position}]"
@@ -52,15 +52,15 @@ def validate_exclusion(exclusion: Dates | Window) -> None:
         before = last
 
 
-def look(exclusion: Dates | Window, instant_s: int) -> Look:
+def coverage_at(exclusion: Dates | Window, instant_s: int) -> Coverage:
     """Whether the exclusion covers an instant (epoch seconds), and until when."""
-    stretch = zone(exclusion.time_zone).stretch(instant_s)
-    wall = instant_s + stretch.offset_s
+    period = zone(exclusion.time_zone).period(instant_s)
+    wall = instant_s + period.offset_s
     if isinstance(exclusion, Window):
         covers, until = _window(exclusion, wall)
     else:
         covers, until = _dates(exclusion, wall)
-    return Look(covers, stretch.until(instant_s, until))
+    return Coverage(covers, period.until(instant_s, until))
 
 
 def _dates(dates: Dates, wall_s: int) -> tuple[bool, int]:

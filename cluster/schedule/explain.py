@@ -13,14 +13,14 @@ from typing import Final, NamedTuple
 from timeball.cluster.schedule import rules
 from timeball.cluster.schedule.cron import expression as cron
 from timeball.cluster.schedule.cron import fire_times as cron_times
-from timeball.cluster.schedule.exclusions import look
+from timeball.cluster.schedule.exclusions import coverage_at
 from timeball.cluster.schedule.timetable import LAST_INSTANT_MS, bounds, union_times, walk
-from timeball.cluster.schedule.zones import Stretch, Zone, zone
+from timeball.cluster.schedule.zones import OffsetPeriod, Zone, zone
 from timeball.cluster.state.schema.operations import Cron, Dates, Timetable, Window
 
 EXCLUDED_SHOWN: Final = 3
 """Excluded times listed between two fires."""
-MADE_UP_SHOWN: Final = 3
+GAP_TIMES_SHOWN: Final = 3
 """Skipped times of day named where one fire makes up for them."""
 
 
@@ -88,7 +88,7 @@ def _explain(timetable: Timetable, at_ms: int, before_ms: int, offset_ms: int) -
         rule = timetable.rules[position]
         if isinstance(rule, Cron):
             time_zone = time_zone or rule.time_zone
-            why.extend(_clocks(rule, at_ms // 1000, before_ms // 1000))
+            why.extend(_explain_offsets(rule, at_ms // 1000, before_ms // 1000))
     if offset_ms:
         why.append(f"jitter makes it due {offset_ms} ms later")
     time_zone = time_zone or "UTC"
@@ -102,41 +102,41 @@ def _explain(timetable: Timetable, at_ms: int, before_ms: int, offset_ms: int) -
     )
 
 
-def _clocks(rule: Cron, at_s: int, before_s: int) -> Iterator[str]:
+def _explain_offsets(rule: Cron, at_s: int, before_s: int) -> Iterator[str]:
     """What the clocks of the rule's zone have to do with a fire; `before_s` is the one before."""
-    expression, place = cron.parse(rule.expression), zone(rule.time_zone)
-    stretch = place.stretch(at_s)
-    if rule.time_zone.startswith(("Etc/GMT+", "Etc/GMT-")) and stretch.offset_s:
-        offset = _offset(stretch.offset_s)
+    expression, tz = cron.parse(rule.expression), zone(rule.time_zone)
+    period = tz.period(at_s)
+    if rule.time_zone.startswith(("Etc/GMT+", "Etc/GMT-")) and period.offset_s:
+        offset = _offset(period.offset_s)
         yield f"{rule.time_zone} means UTC{offset}: such names count westwards"
-    before = place.offset(max(before_s, 0))
-    if before != stretch.offset_s:
+    before = tz.offset(max(before_s, 0))
+    if before != period.offset_s:
         yield (
             f"clocks in {rule.time_zone} have gone from UTC{_offset(before)} "
-            f"to UTC{_offset(stretch.offset_s)} since the time before"
+            f"to UTC{_offset(period.offset_s)} since the time before"
         )
-    if at_s == stretch.start_s and cron_times.makes_up(expression, stretch):
-        yield _made_up(expression, stretch)
-    wall = at_s + stretch.offset_s
-    if cron_times.repeats(stretch) and wall < stretch.start_s + stretch.before_s:
+    if at_s == period.start_s and cron_times.fires_after_gap(expression, period):
+        yield _explain_gap(expression, period)
+    wall = at_s + period.offset_s
+    if cron_times.repeats(period) and wall < period.start_s + period.before_s:
         yield (
             f"clocks show {_clock(wall)} twice on this day; "
             "an expression that follows the clock fires both times, and this is the second"
         )
-    following = place.stretch(stretch.end_s)
+    following = tz.period(period.end_s)
     if cron_times.repeats(following) and wall >= following.start_s + following.offset_s:
         yield f"clocks show {_clock(wall)} twice on this day; " + (
             "an expression that follows the clock fires both times, and this is the first"
-            if expression.follows_clock
+            if expression.is_wildcard
             else "a fixed time of day fires the first time only"
         )
 
 
-def _made_up(expression: cron.CronExpression, stretch: Stretch) -> str:
-    wall, end = stretch.start_s + stretch.before_s, stretch.start_s + stretch.offset_s
-    skipped = [_clock(at) for at in islice(expression.matches(wall, end), MADE_UP_SHOWN + 1)]
-    if len(skipped) > MADE_UP_SHOWN:
-        skipped[MADE_UP_SHOWN] = "others"
+def _explain_gap(expression: cron.CronExpression, period: OffsetPeriod) -> str:
+    wall, end = period.start_s + period.before_s, period.start_s + period.offset_s
+    skipped = [_clock(at) for at in islice(expression.matches(wall, end), GAP_TIMES_SHOWN + 1)]
+    if len(skipped) > GAP_TIMES_SHOWN:
+        skipped[GAP_TIMES_SHOWN] = "others"
     times = " and ".join(skipped)
     return (
         f"clocks go from {_clock(wall)} to {_clock(end)} here and never show {times}; "
@@ -146,7 +146,7 @@ def _made_up(expression: cron.CronExpression, stretch: Stretch) -> str:
 
 def _exclusions_at(timetable: Timetable, at_ms: int) -> Iterator[str]:
     for position, exclusion in enumerate(timetable.exclusions):
-        if look(exclusion, at_ms // 1000).covers:
+        if coverage_at(exclusion, at_ms // 1000).covers:
             local = _local(at_ms, zone(exclusion.time_zone))
             yield f"excluded by exclusions[{position}]: " + _covered(exclusion, local)
 
@@ -157,9 +157,9 @@ def _covered(exclusion: Dates | Window, local: str) -> str:
     return f"the date {local[:10]} in {exclusion.time_zone}"
 
 
-def _local(at_ms: int, place: Zone) -> str:
+def _local(at_ms: int, tz: Zone) -> str:
     """What the clocks show, with milliseconds where there are any."""
-    offset_s = place.offset(at_ms // 1000)
+    offset_s = tz.offset(at_ms // 1000)
     wall = datetime.datetime.fromtimestamp(at_ms // 1000 + offset_s, _UTC).replace(tzinfo=None)
     fraction = f".{at_ms % 1000:03}" if at_ms % 1000 else ""
     return wall.isoformat() + fraction + _offset(offset_s)

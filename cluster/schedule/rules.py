@@ -13,9 +13,9 @@ from timeball.cluster.schedule.cron import fire_times as cron_times
 from timeball.cluster.schedule.zones import zone
 from timeball.cluster.state.schema.operations import At, Cron, Every
 
-SHORTEST_INTERVAL_MS: Final = 100
-LONGEST_INTERVAL_MS: Final = 100 * 366 * 86_400_000
-MOST_AT_TIMES: Final = 1_000
+MIN_INTERVAL_MS: Final = 100
+MAX_INTERVAL_MS: Final = 100 * 366 * 86_400_000
+MAX_AT_TIMES: Final = 1_000
 LAST_INSTANT_MS: Final = cron_times.LAST_INSTANT_S * 1000 + 999
 """The end of the year 9990: no rule reaches further."""
 
@@ -29,7 +29,7 @@ def validate_rule(rule: Every | Cron | At) -> None:
         cron.parse(rule.expression)
         zone(rule.time_zone)
     elif isinstance(rule, Every):
-        _within("interval_ms", rule.interval_ms, SHORTEST_INTERVAL_MS, LONGEST_INTERVAL_MS)
+        _within("interval_ms", rule.interval_ms, MIN_INTERVAL_MS, MAX_INTERVAL_MS)
         if not 0 <= rule.anchor_ms <= LAST_INSTANT_MS:
             raise TimetableError("anchor", f"expected an instant {_RANGE}")
     else:
@@ -73,8 +73,8 @@ def count_between(rule: Every | Cron | At, after_ms: int, to_ms: int) -> int:
     if to_ms <= after_ms:
         return 0
     if isinstance(rule, Cron):
-        expression, place = cron.parse(rule.expression), zone(rule.time_zone)
-        return cron_times.count(expression, place, _second_after(after_ms), to_ms // 1000 + 1)
+        expression, tz = cron.parse(rule.expression), zone(rule.time_zone)
+        return cron_times.count(expression, tz, _second_after(after_ms), to_ms // 1000 + 1)
     if isinstance(rule, Every):
         first = _first_of_every(rule, after_ms)
         return 0 if first > to_ms else (to_ms - first) // rule.interval_ms + 1
@@ -90,8 +90,8 @@ def _within(field: str, value: int, low: int, high: int) -> None:
 
 
 def _validate_times(times_ms: tuple[int, ...]) -> None:
-    if not 1 <= len(times_ms) <= MOST_AT_TIMES:
-        raise TimetableError("times", f"expected 1 to {MOST_AT_TIMES} instants")
+    if not 1 <= len(times_ms) <= MAX_AT_TIMES:
+        raise TimetableError("times", f"expected 1 to {MAX_AT_TIMES} instants")
     for position, at_ms in enumerate(times_ms):
         if not 0 <= at_ms <= LAST_INSTANT_MS:
             raise TimetableError(f"times[{position}]", f"expected an instant {_RANGE}")

@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 from timeball.cluster.dispatch.errors import TimetableError
 from timeball.cluster.schedule import rules
 from timeball.cluster.schedule.cron import expression as cron
-from timeball.cluster.schedule.exclusions import Look, look
+from timeball.cluster.schedule.exclusions import Coverage, coverage_at
 from timeball.cluster.schedule.rules import LAST_INSTANT_MS
 from timeball.cluster.schedule.validation import validate
 from timeball.cluster.state.schema.operations import At, Cron, Dates, Every, Timetable, Window
@@ -37,15 +37,15 @@ __all__ = [
     "walk_far",
 ]
 
-MOST_LOOKS: Final = 2_000
+MAX_WALK_COST: Final = 2_000
 """In a walk: excluded times read, exclusions asked, and rules started (four each)."""
 
 HORIZON_MS: Final = cron.HORIZON_YEARS * 366 * 86_400_000
 """Exclusions that cover all times for longer are taken to cover all."""
 
 _FOREVER_MS: Final = 1 << 62
-_START_LOOKS: Final = 4
-_READ_ON: Final = 8
+_RULE_START_COST: Final = 4
+_MAX_EXCLUDED_STEPS: Final = 8
 """Excluded times read one by one before it is cheaper to start the rules anew after them."""
 
 
@@ -64,7 +64,7 @@ def first_after(timetable: Timetable, after_ms: int) -> int | None:
     if after_ms >= last_ms:
         return None
     if not is_simple(timetable):
-        return next(_times(timetable, after_ms, last_ms, _Looks()), None)
+        return next(_times(timetable, after_ms, last_ms, _WalkCost()), None)
     found = rules.first_after(timetable.rules[0], after_ms)
     if found is None or found > last_ms:
         return None
@@ -104,10 +104,10 @@ def walk_far(timetable: Timetable, after_ms: int, to_ms: int, limit: int) -> Wal
     `first_after` does.
     """
     from_ms, last_ms = bounds(timetable, after_ms, to_ms)
-    looks = _Looks()
-    times = list(islice(_times(timetable, from_ms, last_ms, looks), limit))
-    if looks.spent_at_ms is not None:
-        return Walk(times, looks.spent_at_ms)
+    cost = _WalkCost()
+    times = list(islice(_times(timetable, from_ms, last_ms, cost), limit))
+    if cost.spent_at_ms is not None:
+        return Walk(times, cost.spent_at_ms)
     return Walk(times, times[-1] if times and len(times) == limit else to_ms)
 
 
@@ -146,10 +146,10 @@ def union_times(named: Sequence[Every | Cron | At], after_ms: int) -> Iterator[i
     """The times that any of the rules names after `after_ms`, each once, in order."""
     if len(named) == 1:
         return rules.times_after(named[0], after_ms)
-    return _each_once(heapq.merge(*(rules.times_after(rule, after_ms) for rule in named)))
+    return _deduplicated(heapq.merge(*(rules.times_after(rule, after_ms) for rule in named)))
 
 
-def _each_once(times: Iterator[int]) -> Iterator[int]:
+def _deduplicated(times: Iterator[int]) -> Iterator[int]:
     latest = -1
     for at_ms in times:
         if at_ms != latest:
@@ -163,7 +163,7 @@ def bounds(timetable: Timetable, after_ms: int, to_ms: int) -> tuple[int, int]:
     return max(after_ms, timetable.start_ms - 1, -1), min(to_ms, last_ms)
 
 
-class _Looks:
+class _WalkCost:
     """What a walk has cost; and where it gave up, if it did."""
 
     __slots__ = ("count", "spent_at_ms")
@@ -173,10 +173,10 @@ class _Looks:
         self.spent_at_ms: int | None = None
 
 
-def _times(timetable: Timetable, after_ms: int, to_ms: int, looks: _Looks) -> Iterator[int]:
+def _times(timetable: Timetable, after_ms: int, to_ms: int, cost: _WalkCost) -> Iterator[int]:
     """The nominal times in `after_ms` < t <= `to_ms`, which lies within the bounds.
 
-    Ends early, at an excluded time, when `looks` are spent and it has found one at least.
+    Ends early, at an excluded time, when `cost` are spent and it has found one at least.
     """
     exclusions = _Exclusions(timetable.exclusions)
     covered, until_ms, found = False, after_ms, False
@@ -190,7 +190,7 @@ def _times(timetable: Timetable, after_ms: int, to_ms: int, looks: _Looks) -> It
             if at_ms > to_ms:
                 return
             if at_ms >= until_ms:
-                looks.count += len(timetable.exclusions)
+                cost.count += len(timetable.exclusions)
                 covered, until_ms = exclusions.ask(at_ms)
             latest_ms = at_ms
             if not covered:
@@ -200,18 +200,18 @@ def _times(timetable: Timetable, after_ms: int, to_ms: int, looks: _Looks) -> It
                 continue
             if first_covered_ms is None:
                 first_covered_ms = at_ms
-            looks.count += 1
+            cost.count += 1
             read_on += 1
-            if looks.count > MOST_LOOKS and found:
-                looks.spent_at_ms = at_ms
+            if cost.count > MAX_WALK_COST and found:
+                cost.spent_at_ms = at_ms
                 return
-            if looks.count > MOST_LOOKS or at_ms - first_covered_ms > HORIZON_MS:
+            if cost.count > MAX_WALK_COST or at_ms - first_covered_ms > HORIZON_MS:
                 raise TimetableError("exclusions", _TOO_MUCH)
-            if read_on > _READ_ON:
+            if read_on > _MAX_EXCLUDED_STEPS:
                 break
         else:
             return
-        looks.count += _START_LOOKS * len(timetable.rules)
+        cost.count += _RULE_START_COST * len(timetable.rules)
         read_on = 0
         after_ms = until_ms - 1
 
@@ -224,22 +224,22 @@ _TOO_MUCH: Final = (
 class _Exclusions:
     """All exclusions of a timetable together, asked at rising times."""
 
-    __slots__ = ("_exclusions", "_looks")
+    __slots__ = ("_coverage", "_exclusions")
 
     def __init__(self, exclusions: Sequence[Dates | Window]) -> None:
         self._exclusions = exclusions
-        self._looks = [Look(covers=False, until_s=0)] * len(exclusions)
+        self._coverage = [Coverage(covers=False, until_s=0)] * len(exclusions)
 
     def ask(self, at_ms: int) -> tuple[bool, int]:
         """Whether one of them covers a time, and before which time that surely stays so."""
         at_s = at_ms // 1000
-        for position, known in enumerate(self._looks):
+        for position, known in enumerate(self._coverage):
             if known.until_s <= at_s:
-                self._looks[position] = look(self._exclusions[position], at_s)
-        covering = [known.until_s for known in self._looks if known.covers]
+                self._coverage[position] = coverage_at(self._exclusions[position], at_s)
+        covering = [known.until_s for known in self._coverage if known.covers]
         if covering:
             return True, max(covering) * 1000
-        return False, min((known.until_s * 1000 for known in self._looks), default=_FOREVER_MS)
+        return False, min((known.until_s * 1000 for known in self._coverage), default=_FOREVER_MS)
 
 
 def _not_later(found_ms: int, after_ms: int) -> TimetableError:

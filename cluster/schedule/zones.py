@@ -18,16 +18,16 @@ from timeball.cluster.dispatch.errors import TimetableError
 
 _NOT_PLACES: Final = frozenset({"localtime", "posixrules", "Factory"})
 _UTC: Final = datetime.timezone.utc  # noqa: UP017
-_LONGEST_NAME: Final = 64
+_MAX_NAME_LENGTH: Final = 64
 
-_FARTHEST_SHIFT_S: Final = 2 * 86_400
+_MAX_SHIFT_S: Final = 2 * 86_400
 """More than two clocks anywhere, or one clock at two times, can differ in offset from UTC."""
 
 _SAMPLE_S: Final = 3 * 86_400
 """No zone of the data has changed its offset and back within six days since 1970."""
 
 
-class Stretch(NamedTuple):
+class OffsetPeriod(NamedTuple):
     """A stretch of instants, `start_s` <= t < `end_s`, with one offset from UTC.
 
     `before_s` is the offset in force before `start_s`; equal to `offset_s` when nothing
@@ -48,9 +48,9 @@ class Stretch(NamedTuple):
         shown_s = wall_s - self.offset_s
         if shown_s <= self.end_s:
             return shown_s
-        if self.end_s - instant_s < _FARTHEST_SHIFT_S:
+        if self.end_s - instant_s < _MAX_SHIFT_S:
             return self.end_s  # right after it, clocks may show again what they showed before
-        return max(self.end_s, shown_s - _FARTHEST_SHIFT_S)
+        return max(self.end_s, shown_s - _MAX_SHIFT_S)
 
 
 @lru_cache(maxsize=1)
@@ -80,27 +80,27 @@ class Zone:
         if name not in zone_names():
             raise TimetableError(
                 "time_zone",
-                f"{name[:_LONGEST_NAME]!r} is not a known IANA time zone name, "
+                f"{name[:_MAX_NAME_LENGTH]!r} is not a known IANA time zone name, "
                 "such as 'Europe/Berlin' or 'UTC'",
             )
         self.name: Final = name
         with resources.files("tzdata").joinpath("zoneinfo", *name.split("/")).open("rb") as data:
             self._info = ZoneInfo.from_file(data, key=name)
         self._changes: dict[int, list[tuple[int, int, int]]] = {}
-        self._latest = Stretch(0, 0, 0, 0)
+        self._latest = OffsetPeriod(0, 0, 0, 0)
         """The stretch asked for last: the next question is most often about the same one."""
 
     def offset(self, instant_s: int) -> int:
         """Seconds to add to UTC to get wall time."""
         return _seconds(self._offset(instant_s))
 
-    def stretch(self, instant_s: int) -> Stretch:
+    def period(self, instant_s: int) -> OffsetPeriod:
         """The stretch around an instant; cut to the years about it where it is longer."""
         if not self._latest.start_s <= instant_s < self._latest.end_s:
-            self._latest = self._stretch(instant_s)
+            self._latest = self._period(instant_s)
         return self._latest
 
-    def _stretch(self, instant_s: int) -> Stretch:
+    def _period(self, instant_s: int) -> OffsetPeriod:
         year = datetime.datetime.fromtimestamp(instant_s, _UTC).year
         changes = self._of_year(year - 1) + self._of_year(year) + self._of_year(year + 1)
         start, end = _year_start(year - 1), _year_start(year + 2)
@@ -110,7 +110,7 @@ class Zone:
                 end = at
                 break
             start, before = at, was
-        return Stretch(start, end, offset, before)
+        return OffsetPeriod(start, end, offset, before)
 
     def _of_year(self, year: int) -> list[tuple[int, int, int]]:
         """The changes of one year: (first instant, offset before, offset from then on)."""

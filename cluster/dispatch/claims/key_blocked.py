@@ -71,7 +71,7 @@ class _DueTimes:
         return self._heap[0]
 
 
-class Aside:
+class KeyBlockedSet:
     """The executions of all queues that stand aside."""
 
     def __init__(self) -> None:
@@ -125,7 +125,7 @@ class Aside:
         if found is None:
             return False
         lane, _ = found
-        self._gone(lane, execution)
+        self._remove_entry(lane, execution)
         # Its entry stays behind: who meets it sees that it is stale.
         if lane.entries > 2 * lane.waiting + _STALE_ALLOWED:
             self._sweep(lane)
@@ -159,12 +159,12 @@ class Aside:
             if heap:
                 execution = heappop(heap)[3]
                 lane.entries -= 1
-                self._gone(lane, execution)
+                self._remove_entry(lane, execution)
                 return execution
             del lane.heaps[priority]
         raise AssertionError("a lane counts more than it holds")
 
-    def _gone(self, lane: _Lane, execution: Execution) -> None:
+    def _remove_entry(self, lane: _Lane, execution: Execution) -> None:
         _, place = self._places.pop(execution)
         lane.waiting -= 1
         queue = lane.kind[0]

@@ -17,12 +17,12 @@ from timeball.cluster.dispatch.leases.tracker import Lease
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 
-_PATIENCE_MS: Final = 100
+_CLOCK_STEP_TOLERANCE_MS: Final = 100
 """How much later than by the monotonic clock an answer may be due by the wall clock: one that is
 set back by less is waited for."""
 
 
-def by_queue(coming: Iterable[list[Execution]], most: int) -> dict[str, list[Execution]]:
+def group_by_queue(upcoming: Iterable[list[Execution]], most: int) -> dict[str, list[Execution]]:
     """What comes due, given by instant in that order, for each queue; whole instants, with no
     more than `most` executions together.
 
@@ -32,7 +32,7 @@ def by_queue(coming: Iterable[list[Execution]], most: int) -> dict[str, list[Exe
     queues: dict[str, list[Execution]] = {}
     decided_ms: dict[str, int] = {}
     room = most
-    for instant in coming:
+    for instant in upcoming:
         room -= len(instant)
         if room < 0:
             break
@@ -48,12 +48,12 @@ def by_queue(coming: Iterable[list[Execution]], most: int) -> dict[str, list[Exe
     return queues
 
 
-def shares(
+def assign_to_claims(
     waiters: Iterable[Waiter],
     executions: list[Execution],
     until_ms: int,
     span_ms: int,
-    most_per_claim: int,
+    max_per_claim: int,
 ) -> list[tuple[Waiter, list[Execution]]]:
     """Which claim gets what of all that comes due up to `until_ms`, up to the first instant of
     which there is more than the claims can take: what lies within `span_ms` goes to one, and a
@@ -63,7 +63,7 @@ def shares(
     for waiter in waiters:
         if at == len(executions):
             return given
-        most = min(waiter.request.max_executions, most_per_claim)
+        most = min(waiter.request.max_executions, max_per_claim)
         last_ms = executions[at].due_ms + span_ms
         taken = [one for one in executions[at : at + most] if one.due_ms <= last_ms]
         if last_ms > until_ms and len(taken) < most:
@@ -80,7 +80,7 @@ def shares(
     return given
 
 
-class _Instant:
+class _DueGroup:
     """The claims whose last execution comes due at one instant, in the order of answering."""
 
     __slots__ = ("answers", "by_ms")
@@ -91,23 +91,23 @@ class _Instant:
         self.answers: list[tuple[Waiter, list[Lease]]] = []
 
 
-class EarlyAnswers:
+class HeldResponses:
     """Claims with their leases, until the executions of each are due."""
 
     def __init__(self) -> None:
-        self._instants: dict[int, _Instant] = {}
+        self._groups: dict[int, _DueGroup] = {}
         self._dues_ms: list[int] = []
         """Of these, as a heap."""
 
     def __len__(self) -> int:
-        return sum(len(instant.answers) for instant in self._instants.values())
+        return sum(len(instant.answers) for instant in self._groups.values())
 
     def put(self, due_ms: int, by_ms: int, waiter: Waiter, leases: list[Lease]) -> None:
         """To be answered at `due_ms` of the wall clock, which should be at `by_ms` of the
         monotonic one."""
-        instant = self._instants.get(due_ms)
+        instant = self._groups.get(due_ms)
         if instant is None:
-            instant = self._instants[due_ms] = _Instant(by_ms)
+            instant = self._groups[due_ms] = _DueGroup(by_ms)
             heappush(self._dues_ms, due_ms)
         instant.answers.append((waiter, leases))
 
@@ -119,14 +119,14 @@ class EarlyAnswers:
         """Take out what is due by now, in order."""
         answers: list[tuple[Waiter, list[Lease]]] = []
         while self._dues_ms and self._dues_ms[0] <= now_ms:
-            answers += self._instants.pop(heappop(self._dues_ms)).answers
+            answers += self._groups.pop(heappop(self._dues_ms)).answers
         return answers
 
     def overdue(self, monotonic_ms: int) -> list[tuple[Waiter, list[Lease]]]:
         """Take out what the wall clock, set back who knows how far, keeps from being due."""
         answers: list[tuple[Waiter, list[Lease]]] = []
         dues_ms = self._dues_ms
-        while dues_ms and self._instants[dues_ms[0]].by_ms + _PATIENCE_MS < monotonic_ms:
+        while dues_ms and self._groups[dues_ms[0]].by_ms + _CLOCK_STEP_TOLERANCE_MS < monotonic_ms:
             answers += self.due(dues_ms[0])
         return answers
 

@@ -20,15 +20,19 @@ from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Final
 
-from timeball.cluster.dispatch.claims.lease_ahead import EarlyAnswers, by_queue, shares
+from timeball.cluster.dispatch.claims.lease_ahead import (
+    HeldResponses,
+    assign_to_claims,
+    group_by_queue,
+)
 from timeball.cluster.dispatch.claims.lone_claims import LoneClaims
-from timeball.cluster.dispatch.claims.queue_limits import Admission, Gate
+from timeball.cluster.dispatch.claims.queue_limits import QueueLimiter, QueueLimits
 from timeball.cluster.dispatch.claims.ready import ReadyWork
-from timeball.cluster.dispatch.claims.waiters import ClaimRequest, Listener, Waiter, WaitingLine
+from timeball.cluster.dispatch.claims.waiters import ClaimRequest, Listener, Waiter, WaiterQueue
 from timeball.cluster.dispatch.errors import NotServing, TooManyClaims
 from timeball.cluster.dispatch.interfaces import Commit, DispatchSettings, Instruments, Timers
-from timeball.cluster.dispatch.lag import runs
-from timeball.cluster.dispatch.leases.tracker import HELD, Lease, Leases
+from timeball.cluster.dispatch.lag import count_by_lag
+from timeball.cluster.dispatch.leases.tracker import HELD, Lease, LeaseTracker
 from timeball.cluster.raft.errors import Expired, NotLeader, OutcomeUnknown, Overloaded
 from timeball.cluster.raft.interface import Proposer
 from timeball.cluster.runtime.promise import Promise
@@ -41,7 +45,7 @@ _LOOKUPS_PER_ENTRY: Final = 50_000
 """Matching tags for one entry ends after so many lookups, a few milliseconds."""
 
 
-class _Bound:
+class _BoundClaim:
     """A waiting claim bound to executions, on its way into the log and to its verdict.
 
     It takes the place of a future, whose callbacks would run a turn of the loop later.
@@ -50,13 +54,17 @@ class _Bound:
     __slots__ = ("_claims", "_settled", "gate", "taken", "waiter")
 
     def __init__(
-        self, claims: WaitingClaims, waiter: Waiter, taken: list[Execution], gate: Gate | None
+        self,
+        claims: ClaimMatcher,
+        waiter: Waiter,
+        taken: list[Execution],
+        limiter: QueueLimiter | None,
     ) -> None:
         self._claims = claims
         self._settled = False
         self.waiter = waiter
         self.taken = taken
-        self.gate = gate
+        self.limiter = limiter
         """Where they are counted as bound, if their queue has settings."""
 
     def done(self) -> bool:
@@ -65,12 +73,12 @@ class _Bound:
     def set_result(self, tokens: object) -> None:
         assert isinstance(tokens, list)
         self._settle()
-        self._claims.let_go(self.taken, self.gate)
+        self._claims.let_go(self.taken, self.limiter)
         self._claims.granted(self.waiter, self.taken, tokens)
 
     def set_exception(self, error: BaseException) -> None:
         self._settle()
-        self._claims.let_go(self.taken, self.gate)
+        self._claims.let_go(self.taken, self.limiter)
         self._claims.not_granted(self.waiter, self.taken, error)
 
     def _settle(self) -> None:
@@ -83,7 +91,7 @@ class _Caller(Listener):
 
     __slots__ = ("_claims", "_waiter")
 
-    def __init__(self, claims: WaitingClaims, waiter: Waiter, deadline_ms: int) -> None:
+    def __init__(self, claims: ClaimMatcher, waiter: Waiter, deadline_ms: int) -> None:
         super().__init__(deadline_ms)
         self._claims = claims
         self._waiter = waiter
@@ -93,18 +101,18 @@ class _Caller(Listener):
         if not self._done:
             self._claims.leave(self._waiter, self)
         elif self._result is not None:
-            self._claims.give_back(self._result)
+            self._claims.release_undelivered(self._result)
 
 
-class WaitingClaims:
+class ClaimMatcher:
     """The claims that wait on this leader, first come first served in each queue."""
 
     def __init__(
         self,
         state: StateMachine,
         ready: ReadyWork,
-        admission: Admission,
-        leases: Leases,
+        limits: QueueLimits,
+        leases: LeaseTracker,
         commit: Commit,
         timers: Timers,
         settings: DispatchSettings,
@@ -123,7 +131,7 @@ class WaitingClaims:
         deadline on the monotonic clock, `look_ahead` of a lone claim that may be leased ahead."""
         self._state = state
         self._ready = ready
-        self._admission = admission
+        self._limits = limits
         self._leases = leases
         self._commit = commit
         self._timers = timers
@@ -136,12 +144,12 @@ class WaitingClaims:
         self._earlier = earlier
         self._look_ahead = look_ahead
         self._lone = LoneClaims()
-        self._line = WaitingLine(timers.monotonic_ms(), earlier)
+        self._waiters = WaiterQueue(timers.monotonic_ms(), earlier)
         self._by_request: dict[str, Waiter] = {}
         """Claims that are not answered yet, in line or not, which repeats join."""
         self._matched: OrderedDict[str, None] = OrderedDict()
         """Queues with work that a claim in line may take, the one whose turn it is first."""
-        self._early = EarlyAnswers()
+        self._held = HeldResponses()
         self._lags_ms: list[int] = []
         """Of what was due when it was granted in this turn; told together in the next."""
         self._closed = False
@@ -149,68 +157,70 @@ class WaitingClaims:
     @property
     def count(self) -> int:
         """Claims that wait, over all queues."""
-        return self._line.count
+        return self._waiters.count
 
     def depth(self, queue: str) -> int:
         """Claims that wait for work of a queue."""
-        return self._line.depth(queue)
+        return self._waiters.depth(queue)
 
     def wants(self, execution: Execution) -> bool:
         """Whether another worker waits for work that this leased execution would be."""
         job = execution.job
-        return self._line.wants(job.queue, job.options.requires, execution.latest.worker)
+        return self._waiters.wants(job.queue, job.options.requires, execution.latest.worker)
 
     def claim(self, request: ClaimRequest) -> Promise[list[Lease]]:
         """Wait for executions; see `Dispatcher.claim`."""
         waiter = self._by_request.get(request.request_id)
-        recalled = self._recall(request.request_id) if waiter is None else None
-        if recalled is None and (waiter is None or waiter.in_line):
+        recovered = self._recover_grant(request.request_id) if waiter is None else None
+        if recovered is None and (waiter is None or waiter.in_line):
             if self._is_instructed(request):
-                return _nothing()
+                return _empty_result()
             if not request.wait_ms and not self._has_work(request):
-                return _nothing()
-            if (listening := self._line.listening) >= self._settings.max_waiting_claims:
+                return _empty_result()
+            if (listening := self._waiters.listening) >= self._settings.max_waiting_claims:
                 raise TooManyClaims(
                     f"{listening} claims wait already, which is the cluster's limit: try again"
                     " later, or poll with fewer claims and a higher max_executions"
                 )
-            offers = self._line.offers(request.queue)
+            offers = self._waiters.offers(request.queue)
             if request.offered not in offers and len(offers) >= self._settings.max_offers:
                 raise TooManyClaims(
                     f"claims wait in queue {request.queue!r} with {len(offers)} different sets of"
                     " tags already, which is its limit: offer only tags that jobs require, or"
                     " spread the workers over several queues"
                 )
-        deadline_ms = self._timers.monotonic_ms() + (request.wait_ms or self._settings.at_once_ms)
+        deadline_ms = self._timers.monotonic_ms() + (
+            request.wait_ms or self._settings.no_wait_timeout_ms
+        )
         if waiter is not None:
             return self._listen(waiter, deadline_ms)
         waiter = self._remember(request)
         listener = self._listen(waiter, deadline_ms)
-        if recalled is None:
+        if recovered is None:
             self._wait(waiter)
         else:
-            self._hand_over(waiter, recalled)
+            self._deliver(waiter, recovered)
         return listener
 
     def _listen(self, waiter: Waiter, deadline_ms: int) -> Listener:
         listener = _Caller(self, waiter, deadline_ms)
-        self._line.listen(waiter, listener)
+        self._waiters.listen(waiter, listener)
         return listener
 
     def leave(self, waiter: Waiter, listener: Listener) -> None:
         """One listens no more; the claim goes on for the others."""
-        if self._line.unlisten(waiter, listener):
+        if self._waiters.unlisten(waiter, listener):
             self._finish(waiter)
 
-    def give_back(self, leases: Sequence[Lease]) -> None:
+    def release_undelivered(self, leases: Sequence[Lease]) -> None:
         """An answer with these leases has reached nobody."""
         if not self._closed:
             for lease in leases:
-                self._leases.give_back(lease.execution, lease.token)
+                self._leases.release_undelivered(lease.execution, lease.token)
 
-    def work_came(self, queue: str) -> None:
+    def on_work_ready(self, queue: str) -> None:
         """There is more ready work in a queue: wake the log if a claim waits that may take it."""
-        if self._line.first(queue, self._ready.sets_of(queue)) is not None:
+        if self._waiters.first(queue, self._ready.sets_of(queue)) is not None:
             self._match(queue)
         elif queue in self._lone.bound:
             self._yield_to_ready(self._lone.bound[queue])
@@ -223,18 +233,18 @@ class WaitingClaims:
             return
         if self._ready.has(request.queue, request.offered):
             self._lone.keep_last(request.queue, self._timers.monotonic_ms())
-            self.give_back(leases)
-            leases.clear()  # the same list waits in `_early`
-            self._answer(waiter, [])
+            self.release_undelivered(leases)
+            leases.clear()  # the same list waits in `_held`
+            self._respond(waiter, [])
 
     def dismiss(self, workers: Collection[str]) -> None:
         """Answer the waiting claims of those of these workers that are told something: they get
         no work, and their answers say why. What is bound already goes to them yet."""
         for name in workers:
             if name in self._state.instructions:
-                for waiter in self._line.of_worker(name):
-                    self._line.leave(waiter)
-                    self._answer(waiter, [])
+                for waiter in self._waiters.of_worker(name):
+                    self._waiters.leave(waiter)
+                    self._respond(waiter, [])
 
     def _is_instructed(self, request: ClaimRequest) -> bool:
         """Whether its worker is told to claim no more."""
@@ -245,8 +255,8 @@ class WaitingClaims:
         """Whether a claim can have something at once."""
         if not self._ready.has(request.queue, request.offered):
             return False
-        gate = self._admission.gate(request.queue)
-        return gate is None or gate.room(self._now_ms()) > 0
+        limiter = self._limits.limiter(request.queue)
+        return limiter is None or limiter.room(self._now_ms()) > 0
 
     def bind(self, now_ms: int, room: int) -> Iterator[tuple[Claim, int, Proposer]]:
         """Bind waiting claims to ready work for one entry, one operation each, at most `room`
@@ -255,12 +265,12 @@ class WaitingClaims:
         left, lookups = room, 0
         while self._matched and not self._closed:
             queue = next(iter(self._matched))
-            gate = self._admission.gate(queue)
+            limiter = self._limits.limiter(queue)
             sets = self._ready.sets_of(queue)
-            waiter = self._line.first(queue, sets)
+            waiter = self._waiters.first(queue, sets)
             allowed = self._settings.max_executions_per_claim
-            if gate is not None and waiter is not None:
-                allowed = min(allowed, self._admission.room(gate, now_ms))
+            if limiter is not None and waiter is not None:
+                allowed = min(allowed, self._limits.room(limiter, now_ms))
             if sets is None or waiter is None or not allowed:
                 del self._matched[queue]
                 continue
@@ -273,20 +283,20 @@ class WaitingClaims:
                 # In the next turn: what is bound now is not written yet.
                 self._timers.call_soon(self._commit.wake)
                 break
-            if gate is None:
+            if limiter is None:
                 taken = self._ready.take(queue, min(most, left), request.offered)
                 left -= len(taken)
             else:
-                taken, looked = self._admission.take(gate, min(most, left), left, request.offered)
+                taken, looked = self._limits.take(limiter, min(most, left), left, request.offered)
                 left -= looked
                 if not taken:
                     continue
             self._matched.move_to_end(queue)
-            yield self._bound(waiter, taken, gate)
+            yield self._bind_claim(waiter, taken, limiter)
 
     def bind_ahead(
         self,
-        coming: Iterable[list[Execution]],
+        upcoming: Iterable[list[Execution]],
         now_ms: int,
         until_ms: int,
         span_ms: int,
@@ -296,35 +306,35 @@ class WaitingClaims:
         instant in that order, those of `span_ms` to one; one of each queue's claims is left
         waiting, unless `LoneClaims` allows otherwise."""
         monotonic_ms = self._timers.monotonic_ms()
-        for queue, executions in by_queue(coming, room).items():
-            depth = self._line.depth(queue)
+        for queue, executions in group_by_queue(upcoming, room).items():
+            depth = self._waiters.depth(queue)
             if depth > 1:
                 self._lone.keep_last(queue, monotonic_ms)
             lone = depth == 1 and self._may_bind_lone(queue)
             if (lone or depth > 1) and queue not in self._matched:  # else what is ready goes first
-                gate = self._admission.gate(queue)
-                if gate is not None:
-                    executions = self._admission.ahead(gate, executions, now_ms)
-                waiters = self._line.foremost(queue, 1 if lone else depth - 1)
+                limiter = self._limits.limiter(queue)
+                if limiter is not None:
+                    executions = self._limits.ahead(limiter, executions, now_ms)
+                waiters = self._waiters.first_n(queue, 1 if lone else depth - 1)
                 most = self._settings.max_executions_per_claim
-                for waiter, taken in shares(waiters, executions, until_ms, span_ms, most):
+                for waiter, taken in assign_to_claims(waiters, executions, until_ms, span_ms, most):
                     self._foresee(taken)
-                    if gate is not None:
-                        gate.bind(taken)
+                    if limiter is not None:
+                        limiter.bind(taken)
                     if lone:
                         self._lone.bound[queue] = waiter
-                    yield self._bound(waiter, taken, gate)
+                    yield self._bind_claim(waiter, taken, limiter)
 
     def _may_bind_lone(self, queue: str) -> bool:
         """Not in a queue with settings: a lease that is given back has used up its rate limit."""
         allowed = self._lone.allows(queue, self._timers.monotonic_ms())
-        return allowed and self._admission.gate(queue) is None
+        return allowed and self._limits.limiter(queue) is None
 
-    def _bound(
-        self, waiter: Waiter, taken: list[Execution], gate: Gate | None
+    def _bind_claim(
+        self, waiter: Waiter, taken: list[Execution], limiter: QueueLimiter | None
     ) -> tuple[Claim, int, Proposer]:
         """The operation that leases these executions to this claim."""
-        self._line.leave(waiter)
+        self._waiters.leave(waiter)
         request = waiter.request
         operation = Claim(
             request.worker,
@@ -334,13 +344,13 @@ class WaitingClaims:
             tuple(sorted(request.offered)) if request.offered else (),
             request.prefetch and self._state.level >= SECOND_LEVEL,
         )
-        return operation, len(taken), _Bound(self, waiter, taken, gate)
+        return operation, len(taken), _BoundClaim(self, waiter, taken, limiter)
 
-    def let_go(self, taken: list[Execution], gate: Gate | None) -> None:
+    def let_go(self, taken: list[Execution], limiter: QueueLimiter | None) -> None:
         """A bound claim has its verdict."""
         self._let_go(taken)
-        if gate is not None:
-            self._admission.let_go(gate, taken)
+        if limiter is not None:
+            self._limits.let_go(limiter, taken)
 
     def granted(self, waiter: Waiter, taken: list[Execution], tokens: list[int]) -> None:
         """The verdict on a bound claim: hand out the leases, put back what came to nothing."""
@@ -355,18 +365,18 @@ class WaitingClaims:
                 leases.append(held.hold(execution, monotonic_ms, log_time_ms))
             else:
                 refused.append(execution)
-        self._put_back(refused)
+        self._requeue(refused)
         if refused:
             self._instruments.leases_refused(len(refused))
-        recalled = leases or self._recall(waiter.request.request_id)
-        if recalled is None:
+        recovered = leases or self._recover_grant(waiter.request.request_id)
+        if recovered is None:
             self._try_again(waiter)
         else:
-            self._hand_over(waiter, recalled)
+            self._deliver(waiter, recovered)
 
     def not_granted(self, waiter: Waiter, taken: list[Execution], error: BaseException) -> None:
         """There is no verdict on a bound claim; unless the outcome is open, it waits on."""
-        self._put_back(taken)
+        self._requeue(taken)
         if isinstance(error, Overloaded | Expired) and not self._closed:
             self._try_again(waiter)
         elif isinstance(error, NotLeader):
@@ -374,23 +384,23 @@ class WaitingClaims:
         else:
             self._fail(waiter, error)
 
-    def hand_over(self, now_ms: int) -> None:
+    def deliver_due(self, now_ms: int) -> None:
         """Answer the claims whose executions, leased ahead of time, are due by now."""
         lags_ms: list[int] = []
-        for waiter, granted in self._early.due(now_ms):
+        for waiter, granted in self._held.due(now_ms):
             leases = self._still_wanted(granted)
             lags_ms += [now_ms - one.execution.due_ms for one in leases]
-            self._answer(waiter, leases)
+            self._respond(waiter, leases)
         if lags_ms:
-            for lag_ms, count in runs(lags_ms):
+            for lag_ms, count in count_by_lag(lags_ms):
                 self._instruments.observe_wheel(lag_ms, count)
                 self._instruments.observe_claim(lag_ms, count)
 
     def next_due_ms(self) -> int | None:
-        """When to call `hand_over` next."""
-        return self._early.next_due_ms()
+        """When to call `deliver_due` next."""
+        return self._held.next_due_ms()
 
-    def _hand_over(self, waiter: Waiter, leases: list[Lease]) -> None:
+    def _deliver(self, waiter: Waiter, leases: list[Lease]) -> None:
         """Answer a claim with its leases, as soon as all of their executions are due."""
         # What an answer has carried was due by then, wherever the clock stands now.
         due_ms = 0
@@ -400,21 +410,21 @@ class WaitingClaims:
         now_ms = self._now_ms()
         if due_ms <= now_ms:
             if not self._lags_ms:
-                self._timers.call_soon(self._tell_lags)
+                self._timers.call_soon(self._report_lags)
             self._lags_ms += [now_ms - one.execution.due_ms for one in leases]
-            self._answer(waiter, leases)
+            self._respond(waiter, leases)
         elif self._closed:
-            self._fail(waiter, _led_no_more())
+            self._fail(waiter, _undelivered_grant_error())
         else:
             by_ms = self._timers.monotonic_ms() + due_ms - now_ms
-            self._early.put(due_ms, by_ms, waiter, leases)
+            self._held.put(due_ms, by_ms, waiter, leases)
             self._earlier(by_ms)
             if self._lone.bound.get(waiter.request.queue) is waiter:
                 waiter.early = leases
                 self._yield_to_ready(waiter)
 
-    def _tell_lags(self) -> None:
-        for lag_ms, count in runs(self._lags_ms):
+    def _report_lags(self) -> None:
+        for lag_ms, count in count_by_lag(self._lags_ms):
             self._instruments.observe_claim(lag_ms, count)
         self._lags_ms.clear()
 
@@ -426,36 +436,36 @@ class WaitingClaims:
             if execution.token != lease.token or execution.state not in HELD:
                 continue
             if execution.cancel_requested:
-                self._leases.give_back(execution, lease.token)
+                self._leases.release_undelivered(execution, lease.token)
             else:
                 wanted.append(lease)
         return wanted
 
     def expire(self, now_ms: int, limit: int) -> bool:
         """Answer those whose time is over by the monotonic clock, with nothing; True when more
-        may be over. To be called after `hand_over`."""
-        for waiter, leases in self._early.overdue(now_ms):
-            self.give_back(leases)
-            self._answer(waiter, [])
-        over = self._line.over(now_ms, limit)
-        for waiter, listener in over:
-            self._dismiss(waiter, listener)
-        return len(over) >= limit
+        may be over. To be called after `deliver_due`."""
+        for waiter, leases in self._held.overdue(now_ms):
+            self.release_undelivered(leases)
+            self._respond(waiter, [])
+        timed_out = self._waiters.timed_out(now_ms, limit)
+        for waiter, listener in timed_out:
+            self._time_out(waiter, listener)
+        return len(timed_out) >= limit
 
     def next_deadline_ms(self) -> int | None:
         """When to call `expire` next."""
-        return self._line.next_deadline_ms()
+        return self._waiters.next_deadline_ms()
 
     def close(self) -> None:
         """End of the leadership: who waits is told, and who has leases before they are due to
         ask for them again; who is bound learns its verdict yet."""
         self._closed = True
-        for waiter in list(self._line):
-            self._line.leave(waiter)
+        for waiter in list(self._waiters):
+            self._waiters.leave(waiter)
             self._fail(waiter, NotServing("this node leads no more"))
         self._matched.clear()
-        for waiter in self._early.take_all():
-            self._fail(waiter, _led_no_more())
+        for waiter in self._held.take_all():
+            self._fail(waiter, _undelivered_grant_error())
 
     def _remember(self, request: ClaimRequest) -> Waiter:
         """A new claim, which repeats can join."""
@@ -468,21 +478,21 @@ class WaitingClaims:
         """A claim has no work, or none any more, and gets in line for it."""
         queue = waiter.request.queue
         self._lone.forget(waiter)
-        self._line.join(waiter, first=first)
+        self._waiters.join(waiter, first=first)
         if self._ready.has(queue, waiter.request.offered):
             self._match(queue)
         elif self._may_bind_lone(queue):
             self._look_ahead()
 
     def _match(self, queue: str) -> None:
-        gate = self._admission.gate(queue)
-        if gate is not None and gate.held:
+        limiter = self._limits.limiter(queue)
+        if limiter is not None and limiter.held:
             return
         if queue not in self._matched:
             self._matched[queue] = None
         self._commit.wake()
 
-    def _recall(self, request_id: str) -> list[Lease] | None:
+    def _recover_grant(self, request_id: str) -> list[Lease] | None:
         """What the claim of this id was granted before and still holds, but for what is about to
         end, as when it is being given back; None if unknown."""
         remembered = self._state.remembered_claim(request_id) if request_id else None
@@ -495,7 +505,7 @@ class WaitingClaims:
         ]
         return [lease for lease in leases if not lease.ending]
 
-    def _put_back(self, executions: Sequence[Execution]) -> None:
+    def _requeue(self, executions: Sequence[Execution]) -> None:
         if executions and not self._closed:
             self._derive(executions)
 
@@ -507,25 +517,25 @@ class WaitingClaims:
         now_ms = self._timers.monotonic_ms()
         for listener in list(waiter.listeners):
             if listener.deadline_ms <= now_ms:
-                self._dismiss(waiter, listener)
+                self._time_out(waiter, listener)
         if waiter.listeners and self._is_instructed(waiter.request):
-            self._answer(waiter, [])
+            self._respond(waiter, [])
         elif waiter.listeners:
             self._wait(waiter, first=True)
         else:
             self._finish(waiter)
 
-    def _dismiss(self, waiter: Waiter, listener: Listener) -> None:
+    def _time_out(self, waiter: Waiter, listener: Listener) -> None:
         """The time of one listener is over."""
         self.leave(waiter, listener)
         listener.set_result([])
 
-    def _answer(self, waiter: Waiter, leases: list[Lease]) -> None:
+    def _respond(self, waiter: Waiter, leases: list[Lease]) -> None:
         listeners = self._finish(waiter)
         for lease in leases:
             lease.answers += len(listeners)
         if not listeners:
-            self.give_back(leases)
+            self.release_undelivered(leases)
         for listener in listeners:
             listener.set_result(leases)
 
@@ -543,11 +553,11 @@ class WaitingClaims:
         return listeners
 
 
-def _nothing() -> Promise[list[Lease]]:
+def _empty_result() -> Promise[list[Lease]]:
     nothing: Promise[list[Lease]] = Promise()
     nothing.set_result([])
     return nothing
 
 
-def _led_no_more() -> OutcomeUnknown:
+def _undelivered_grant_error() -> OutcomeUnknown:
     return OutcomeUnknown("this node leads no more; leases were granted, and not handed over")

@@ -30,7 +30,7 @@ HELD_BACK_BY: Final = ("paused", "max_concurrency", "rate_limit", "max_concurren
 _UNBOUNDED: Final = 1 << 40
 
 
-class Gate:
+class QueueLimiter:
     """One queue with settings: what of it is bound to claims, and whether it is looked at."""
 
     __slots__ = ("_state", "bound", "bound_by_key", "held", "queue", "timer")
@@ -59,7 +59,7 @@ class Gate:
             room = min(room, rate_room(configured, now_ms) - self.bound)
         return max(room, 0)
 
-    def room_of_key(self, key: str) -> int:
+    def key_capacity(self, key: str) -> int:
         """How many executions of a key may be bound now."""
         configured = self._state.configured.get(self.queue)
         most = 0 if configured is None else configured.settings.max_concurrency_per_key
@@ -70,7 +70,7 @@ class Gate:
         return max(most - leased - self.bound_by_key.get(key, 0), 0)
 
     @property
-    def bounds_keys(self) -> bool:
+    def limits_keys(self) -> bool:
         """Whether some executions may have to stand aside."""
         configured = self._state.configured.get(self.queue)
         return configured is not None and configured.settings.max_concurrency_per_key > 0
@@ -133,7 +133,7 @@ class Taken(NamedTuple):
     """How many executions were looked at for it."""
 
 
-class Admission:
+class QueueLimits:
     """The queues with settings, as a leader foresees what they allow."""
 
     def __init__(
@@ -143,110 +143,116 @@ class Admission:
         *,
         step: int,
         now_ms: Callable[[], int],
-        work_came: Callable[[str], None],
+        on_work_ready: Callable[[str], None],
         earlier: Callable[[int], None],
         wake: Callable[[], None],
     ) -> None:
-        """`work_came` is told of queues whose claims may have something now, `earlier` of an
+        """`on_work_ready` is told of queues whose claims may have something now, `earlier` of an
         instant on the clock of due times at which to `advance`, and `wake` asks for it soon."""
         self._state = state
         self._ready = ready
         self._step = step
         self._now_ms = now_ms
-        self._work_came = work_came
+        self._on_work_ready = on_work_ready
         self._earlier = earlier
         self._wake = wake
-        self._gates: dict[str, Gate] = {name: Gate(state, name) for name in state.configured}
-        self._refills: TimingWheel[Gate] = TimingWheel(max(now_ms(), 0))
-        self._looks: OrderedDict[tuple[str, str], None] = OrderedDict()
+        self._limiters: dict[str, QueueLimiter] = {
+            name: QueueLimiter(state, name) for name in state.configured
+        }
+        self._refills: TimingWheel[QueueLimiter] = TimingWheel(max(now_ms(), 0))
+        self._keys_to_check: OrderedDict[tuple[str, str], None] = OrderedDict()
         """Keys of which some may go back to the ready queue."""
         self._unreviewed: OrderedDict[str, list[str]] = OrderedDict()
         """By queue, the keys still to look at since its settings changed, the next one last."""
 
-    def gate(self, queue: str) -> Gate | None:
+    def limiter(self, queue: str) -> QueueLimiter | None:
         """What bounds a queue; None for most."""
-        return self._gates.get(queue)
+        return self._limiters.get(queue)
 
-    def room(self, gate: Gate, now_ms: int) -> int:
+    def room(self, limiter: QueueLimiter, now_ms: int) -> int:
         """How many executions claims may have now, whatever their keys. If none, its claims are
         not looked at again until that may have changed."""
-        room = gate.room(now_ms)
+        room = limiter.room(now_ms)
         if not room:
-            self._hold(gate, now_ms)
+            self._hold(limiter, now_ms)
         return room
 
-    def take(self, gate: Gate, limit: int, looks: int, offered: frozenset[str]) -> Taken:
+    def take(self, limiter: QueueLimiter, limit: int, looks: int, offered: frozenset[str]) -> Taken:
         """The next executions for a claim that offers these tags, where there is room for
         `limit`; what may not go since its key is full stands aside. At most `looks` are looked
         at."""
-        if not gate.bounds_keys:
-            executions = self._ready.take(gate.queue, limit, offered)
-            gate.bind(executions)
+        if not limiter.limits_keys:
+            executions = self._ready.take(limiter.queue, limit, offered)
+            limiter.bind(executions)
             return Taken(executions, len(executions))
         taken: list[Execution] = []
         looked = 0
         while len(taken) < limit:
-            found = self._ready.take(gate.queue, min(limit - len(taken), looks - looked), offered)
+            found = self._ready.take(
+                limiter.queue, min(limit - len(taken), looks - looked), offered
+            )
             if not found:
                 break
             looked += len(found)
             for execution in found:
-                if gate.room_of_key(execution.job.options.concurrency_key):
-                    gate.bind((execution,))
+                if limiter.key_capacity(execution.job.options.concurrency_key):
+                    limiter.bind((execution,))
                     taken.append(execution)
                 else:
-                    self._ready.aside.put(execution)
+                    self._ready.blocked.put(execution)
         return Taken(taken, looked)
 
-    def ahead(self, gate: Gate, executions: Sequence[Execution], now_ms: int) -> list[Execution]:
+    def ahead(
+        self, limiter: QueueLimiter, executions: Sequence[Execution], now_ms: int
+    ) -> list[Execution]:
         """Which of those that come due next may go ahead of time: of each instant all or none."""
-        if self._looks or self._unreviewed:
+        if self._keys_to_check or self._unreviewed:
             return []  # who stands aside goes first
-        room = gate.room(now_ms)
+        room = limiter.room(now_ms)
         of_key: dict[str, int] = {}
         for at, execution in enumerate(executions):
             key = execution.job.options.concurrency_key
             of_key[key] = of_key.get(key, 0) + 1
-            if at == room or of_key[key] > gate.room_of_key(key):
+            if at == room or of_key[key] > limiter.key_capacity(key):
                 return [one for one in executions[:at] if one.due_ms < execution.due_ms]
         return list(executions)
 
-    def let_go(self, gate: Gate, executions: Sequence[Execution]) -> None:
+    def let_go(self, limiter: QueueLimiter, executions: Sequence[Execution]) -> None:
         """A claim under way has its verdict: what it was refused may go to others."""
-        gate.let_go(executions)
-        if self._gates.get(gate.queue) is gate:
-            self._look(gate, executions)
+        limiter.let_go(executions)
+        if self._limiters.get(limiter.queue) is limiter:
+            self._recheck(limiter, executions)
 
     def applied(self, touched: Iterable[Execution | Job], queues: Iterable[str]) -> None:
         """The log changed these records, and the settings of these queues."""
         for queue in queues:
             self._reconfigured(queue)
-        if not self._gates:
+        if not self._limiters:
             return
-        ended: dict[Gate, list[Execution]] = {}
+        ended: dict[QueueLimiter, list[Execution]] = {}
         for record in touched:
             if type(record) is Execution and record.state not in HELD:
-                gate = self._gates.get(record.job.queue)
-                if gate is not None:
-                    ended.setdefault(gate, []).append(record)
-        for gate, executions in ended.items():
-            self._look(gate, executions)
+                limiter = self._limiters.get(record.job.queue)
+                if limiter is not None:
+                    ended.setdefault(limiter, []).append(record)
+        for limiter, executions in ended.items():
+            self._recheck(limiter, executions)
 
     def left(self, execution: Execution) -> None:
         """An execution is not ready any more, without a claim: others of its key may go."""
-        self._ready.aside.left((execution,))
-        gate = self._gates.get(execution.job.queue)
-        if gate is not None:
-            self._look(gate, (execution,))
+        self._ready.blocked.left((execution,))
+        limiter = self._limiters.get(execution.job.queue)
+        if limiter is not None:
+            self._recheck(limiter, (execution,))
 
     def advance(self, now_ms: int) -> bool:
         """Look at what has room by now; True when there is more to look at."""
-        for gate in self._refills.advance(now_ms, self._step):
-            gate.timer = None
-            self._release(gate, now_ms)
+        for limiter in self._refills.advance(now_ms, self._step):
+            limiter.timer = None
+            self._release(limiter, now_ms)
         self._review()
-        self._bring_back()
-        return bool(self._looks) or bool(self._unreviewed)
+        self._unblock()
+        return bool(self._keys_to_check) or bool(self._unreviewed)
 
     def next_due_ms(self) -> int | None:
         """When to call `advance` next."""
@@ -254,92 +260,92 @@ class Admission:
 
     def reasons(self, queue: str) -> list[str]:
         """Which settings of a queue keep due executions from claims."""
-        gate = self._gates.get(queue)
-        found = gate.reasons(self._now_ms()) if gate is not None else []
-        if not self._ready.at_hand(queue):
+        limiter = self._limiters.get(queue)
+        found = limiter.reasons(self._now_ms()) if limiter is not None else []
+        if not self._ready.unblocked_depth(queue):
             found = []
-        if self._ready.aside.depth(queue):
+        if self._ready.blocked.depth(queue):
             found.append(HELD_BACK_BY[3])
         return found
 
     def close(self) -> None:
         """End of the leadership."""
-        self._looks.clear()
+        self._keys_to_check.clear()
         self._unreviewed.clear()
-        self._gates.clear()
+        self._limiters.clear()
 
-    def _look(self, gate: Gate, executions: Iterable[Execution]) -> None:
+    def _recheck(self, limiter: QueueLimiter, executions: Iterable[Execution]) -> None:
         """Something of a queue is held, or was bound, no more."""
-        queue = gate.queue
-        if self._ready.aside.depth(queue):
+        queue = limiter.queue
+        if self._ready.blocked.depth(queue):
             for execution in executions:
                 key = execution.job.options.concurrency_key
                 if key:
-                    self._looks[queue, key] = None
-            self._bring_back()
-        if gate.held:
-            self._release(gate, self._now_ms())
+                    self._keys_to_check[queue, key] = None
+            self._unblock()
+        if limiter.held:
+            self._release(limiter, self._now_ms())
 
-    def _bring_back(self) -> None:
+    def _unblock(self) -> None:
         """Let as many as there is room for go back to the ready queue, a bounded number a turn."""
         left = self._step
-        while self._looks and left > 0:
-            (queue, key), _ = self._looks.popitem(last=False)
-            gate = self._gates.get(queue)
-            room = _UNBOUNDED if gate is None else gate.room_of_key(key)
-            back = self._ready.aside.take(queue, key, room, left)
+        while self._keys_to_check and left > 0:
+            (queue, key), _ = self._keys_to_check.popitem(last=False)
+            limiter = self._limiters.get(queue)
+            room = _UNBOUNDED if limiter is None else limiter.key_capacity(key)
+            back = self._ready.blocked.take(queue, key, room, left)
             left -= 1 + len(back)
             if left <= 0:
-                self._looks[queue, key] = None  # there may be more of it
+                self._keys_to_check[queue, key] = None  # there may be more of it
             for name in self._ready.push(back):
-                self._work_came(name)
-        if self._looks:
+                self._on_work_ready(name)
+        if self._keys_to_check:
             self._wake()
 
     def _reconfigured(self, queue: str) -> None:
-        gate = self._gates.get(queue)
+        limiter = self._limiters.get(queue)
         if queue not in self._state.configured:
-            gate = self._gates.pop(queue, None)
-        elif gate is None:
-            gate = self._gates[queue] = Gate(self._state, queue)
-        if keys := self._ready.aside.keys_of(queue):
+            limiter = self._limiters.pop(queue, None)
+        elif limiter is None:
+            limiter = self._limiters[queue] = QueueLimiter(self._state, queue)
+        if keys := self._ready.blocked.keys_of(queue):
             self._unreviewed[queue] = keys[::-1]
             self._review()
-            self._bring_back()
-        if gate is not None:
-            self._release(gate, self._now_ms())
+            self._unblock()
+        if limiter is not None:
+            self._release(limiter, self._now_ms())
 
     def _review(self) -> None:
         """Look at the next keys of queues whose settings changed, a bounded number a turn."""
-        while self._unreviewed and len(self._looks) < self._step:
+        while self._unreviewed and len(self._keys_to_check) < self._step:
             queue = next(iter(self._unreviewed))
             keys = self._unreviewed[queue]
-            self._looks[queue, keys.pop()] = None
+            self._keys_to_check[queue, keys.pop()] = None
             if not keys:
                 del self._unreviewed[queue]
         if self._unreviewed:
             self._wake()
 
-    def _hold(self, gate: Gate, now_ms: int) -> None:
+    def _hold(self, limiter: QueueLimiter, now_ms: int) -> None:
         """Nothing of a queue may go: see that it is looked at when that changes."""
-        gate.held = True
-        if gate.timer is not None:
-            self._refills.cancel(gate.timer)
-            gate.timer = None
-        at_ms = gate.refill_ms(now_ms)
+        limiter.held = True
+        if limiter.timer is not None:
+            self._refills.cancel(limiter.timer)
+            limiter.timer = None
+        at_ms = limiter.refill_ms(now_ms)
         if at_ms is not None:
-            gate.timer = self._refills.insert(at_ms, gate)
+            limiter.timer = self._refills.insert(at_ms, limiter)
             self._earlier(at_ms)
 
-    def _release(self, gate: Gate, now_ms: int) -> None:
+    def _release(self, limiter: QueueLimiter, now_ms: int) -> None:
         """Let claims have what there is room for now, if there is any."""
-        if not gate.held:
+        if not limiter.held:
             return
-        if not gate.room(now_ms):
-            self._hold(gate, now_ms)
+        if not limiter.room(now_ms):
+            self._hold(limiter, now_ms)
             return
-        gate.held = False
-        if gate.timer is not None:
-            self._refills.cancel(gate.timer)
-            gate.timer = None
-        self._work_came(gate.queue)
+        limiter.held = False
+        if limiter.timer is not None:
+            self._refills.cancel(limiter.timer)
+            limiter.timer = None
+        self._on_work_ready(limiter.queue)

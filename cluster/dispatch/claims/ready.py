@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from timeball.cluster.dispatch.claims.key_blocked import Aside
+from timeball.cluster.dispatch.claims.key_blocked import KeyBlockedSet
 from timeball.cluster.state.model.records import Execution, definition_of
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.wheel import (
@@ -28,7 +28,7 @@ class ReadyWork:
     def __init__(self, partitions: int) -> None:
         self._partitions = partitions
         self._queues: dict[str, ReadySets[Execution]] = {}
-        self.aside = Aside()
+        self.blocked = KeyBlockedSet()
         """Those that a claim may not have yet, and that are not in its way."""
 
     def push(self, executions: Iterable[Execution]) -> Iterable[str]:
@@ -64,7 +64,7 @@ class ReadyWork:
 
     def discard(self, execution: Execution) -> bool:
         """It is not to be handed out; False if it was not ready."""
-        if self.aside.discard(execution):
+        if self.blocked.discard(execution):
             return True
         job = execution.job
         ready = self._queues.get(job.queue)
@@ -79,7 +79,7 @@ class ReadyWork:
         if ready is None:
             return []
         taken = ready.take(limit, offered)
-        self.aside.left(taken)  # whatever bounds their keys by now, if anything does
+        self.blocked.left(taken)  # whatever bounds their keys by now, if anything does
         self._drop_if_idle(queue, ready)
         return taken
 
@@ -90,7 +90,7 @@ class ReadyWork:
     def clear(self) -> None:
         """Drop everything. The collector would not: it rarely looks at old reference cycles."""
         self._queues.clear()
-        self.aside = Aside()
+        self.blocked = KeyBlockedSet()
 
     def has(self, queue: str, offered: frozenset[str] = NOTHING) -> bool:
         """Whether there is an execution in a queue that requires nothing else."""
@@ -99,9 +99,9 @@ class ReadyWork:
 
     def depth(self, queue: str) -> int:
         """Due executions that wait for a claim."""
-        return self.at_hand(queue) + self.aside.depth(queue)
+        return self.unblocked_depth(queue) + self.blocked.depth(queue)
 
-    def at_hand(self, queue: str) -> int:
+    def unblocked_depth(self, queue: str) -> int:
         """Of these, the ones that do not stand aside."""
         ready = self._queues.get(queue)
         return 0 if ready is None else len(ready)
@@ -110,10 +110,10 @@ class ReadyWork:
         """The earliest due time of all that wait; None when nothing does."""
         ready = self._queues.get(queue)
         first_ms = None if ready is None else ready.oldest_due_ms()
-        aside_ms = self.aside.oldest_due_ms(queue)
-        if first_ms is None or aside_ms is None:
-            return aside_ms if first_ms is None else first_ms
-        return min(first_ms, aside_ms)
+        blocked_ms = self.blocked.oldest_due_ms(queue)
+        if first_ms is None or blocked_ms is None:
+            return blocked_ms if first_ms is None else first_ms
+        return min(first_ms, blocked_ms)
 
     def _queue_named(self, name: str) -> ReadySets[Execution]:
         queue = self._queues.get(name)

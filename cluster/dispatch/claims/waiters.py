@@ -82,13 +82,13 @@ _Group: TypeAlias = OrderedDict[Waiter, None]
 """Claims of one queue that offer the same, in line."""
 
 
-_NOBODY: Final[dict[frozenset[str], _Group]] = {}
+_NO_GROUPS: Final[dict[frozenset[str], _Group]] = {}
 
 OFFERS_SCANNED = 16
 """With more different offers than this, a queue's claims are indexed until none waits."""
 
 
-class WaitingLine:
+class WaiterQueue:
     """Claims without work, first come first served in each queue, among those that may take what
     there is: so those that offer the same stand together."""
 
@@ -120,7 +120,7 @@ class WaitingLine:
         """Claims that wait for work of a queue."""
         if queue in self._indexes:
             return len(self._indexes[queue].line)
-        return sum(map(len, self._queues.get(queue, _NOBODY).values()))
+        return sum(map(len, self._queues.get(queue, _NO_GROUPS).values()))
 
     def wants(self, queue: str, requires: Collection[str], holder: str) -> bool:
         """Whether a worker other than `holder` waits for work with these requirements."""
@@ -129,7 +129,7 @@ class WaitingLine:
                 one.request.worker != holder and one.request.offered.issuperset(requires)
                 for one in self._indexes[queue].candidates(requires)
             )
-        for offered, waiters in self._queues.get(queue, _NOBODY).items():
+        for offered, waiters in self._queues.get(queue, _NO_GROUPS).items():
             if offered.issuperset(requires):
                 for waiter in waiters:
                     if waiter.request.worker != holder:
@@ -142,7 +142,7 @@ class WaitingLine:
 
     def offers(self, queue: str) -> Collection[frozenset[str]]:
         """What the claims that wait for work of a queue offer."""
-        return self._queues.get(queue, _NOBODY).keys()
+        return self._queues.get(queue, _NO_GROUPS).keys()
 
     def first(self, queue: str, ready: ReadySets[Execution] | None) -> Waiter | None:
         """Whose turn it is among the claims that offer enough for some of the queue's `ready`."""
@@ -151,20 +151,20 @@ class WaitingLine:
         if queue in self._indexes:
             return self._indexes[queue].first(ready)
         first: Waiter | None = None
-        for offered, waiters in self._queues.get(queue, _NOBODY).items():
+        for offered, waiters in self._queues.get(queue, _NO_GROUPS).items():
             waiter = next(iter(waiters))
             if (first is None or waiter.place < first.place) and ready.has(offered):
                 first = waiter
         return first
 
-    def foremost(self, queue: str, count: int) -> Iterator[Waiter]:
+    def first_n(self, queue: str, count: int) -> Iterator[Waiter]:
         """The first `count` claims of a queue, in the order of their turns."""
         return islice(self._in_order(queue), count)
 
     def _in_order(self, queue: str) -> Iterable[Waiter]:
         if queue in self._indexes:
             return self._indexes[queue].line
-        groups = list(self._queues.get(queue, _NOBODY).values())
+        groups = list(self._queues.get(queue, _NO_GROUPS).values())
         return groups[0] if len(groups) == 1 else merge(*groups, key=attrgetter("place"))
 
     def join(self, waiter: Waiter, *, first: bool = False) -> None:
@@ -213,7 +213,7 @@ class WaitingLine:
         waiter.in_line = False
         self.count -= 1
         for listener in waiter.listeners:
-            self._lift_timer(listener)
+            self._cancel_timer(listener)
 
     def listen(self, waiter: Waiter, listener: Listener) -> None:
         """One more awaits the answer of a claim, wherever that stands."""
@@ -225,13 +225,13 @@ class WaitingLine:
         """One does not any more; True when it was the last one of a claim in line, which has
         left the line then."""
         waiter.listeners.remove(listener)
-        self._lift_timer(listener)
+        self._cancel_timer(listener)
         if waiter.listeners or not waiter.in_line:
             return False
         self.leave(waiter)
         return True
 
-    def over(self, now_ms: int, limit: int) -> Sequence[tuple[Waiter, Listener]]:
+    def timed_out(self, now_ms: int, limit: int) -> Sequence[tuple[Waiter, Listener]]:
         """Listeners whose time is over, each told once, `limit` at most."""
         fired = self._deadlines.advance(now_ms, limit)
         for _, listener in fired:
@@ -239,14 +239,14 @@ class WaitingLine:
         return fired
 
     def next_deadline_ms(self) -> int | None:
-        """When to ask `over` next."""
+        """When to ask `timed_out` next."""
         return self._deadlines.next_expiry()
 
     def _set_timer(self, waiter: Waiter, listener: Listener) -> None:
         listener.timer = self._deadlines.insert(listener.deadline_ms, (waiter, listener))
         self._earlier(listener.deadline_ms)
 
-    def _lift_timer(self, listener: Listener) -> None:
+    def _cancel_timer(self, listener: Listener) -> None:
         if listener.timer is not None:
             self._deadlines.cancel(listener.timer)
             listener.timer = None

@@ -17,11 +17,11 @@ from timeball.cluster.dispatch.interfaces import (
     Instruments,
     Timers,
 )
-from timeball.cluster.dispatch.outbox import BYTES_AN_ITEM, Outbox
+from timeball.cluster.dispatch.outbox import BYTES_PER_ITEM, Outbox
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.schema.operations import ReportProgress
 
-Name = tuple[int, int, int]
+LeaseId = tuple[int, int, int]
 """Job, nominal time and token: a lease as operations call it."""
 
 
@@ -35,34 +35,34 @@ class ProgressReports:
         settings: DispatchSettings,
         instruments: Instruments,
         *,
-        holder: Callable[[Name], Execution | None],
+        holder: Callable[[LeaseId], Execution | None],
     ) -> None:
         """`holder` tells the execution that a lease holds, None when it has ended."""
         self._timers = timers
         self._every_ms = settings.progress_ms
         self._holder = holder
-        self._latest: dict[Name, bytes] = {}
+        self._latest: dict[LeaseId, bytes] = {}
         """What is not known to be in the state."""
-        self._told: dict[Name, None] = {}
+        self._reported: dict[LeaseId, None] = {}
         """What came since the last writing, in order of coming."""
-        self._under_way: Counter[Name] = Counter()
+        self._in_flight: Counter[LeaseId] = Counter()
         """Writings that may still change what the state has."""
         self._next_ms = timers.monotonic_ms()
         self._timer: Handle | None = None
         self._closed = False
-        self._outbox: Outbox[Name] = Outbox(
+        self._outbox: Outbox[LeaseId] = Outbox(
             "progress", commit, timers, settings, instruments,
-            build=self._operation, wanted=self._is_news, ended=self._ended,
+            build=self._operation, wanted=self._needs_write, ended=self._ended,
             settled=self._settled, weigh=self._weigh,
         )  # fmt: skip
 
     def __len__(self) -> int:
         return len(self._latest)
 
-    def tell(self, name: Name, progress: bytes) -> None:
+    def report(self, name: LeaseId, progress: bytes) -> None:
         """A live lease has come so far."""
         self._latest[name] = progress
-        self._told[name] = None
+        self._reported[name] = None
         if self._timer is None:
             wait_ms = max(self._next_ms - self._timers.monotonic_ms(), 0)
             self._timer = self._timers.call_later(wait_ms, self._write)
@@ -74,45 +74,45 @@ class ProgressReports:
             self._timer.cancel()
         self._outbox.close()
         self._latest.clear()
-        self._told.clear()
-        self._under_way.clear()
+        self._reported.clear()
+        self._in_flight.clear()
 
     def _write(self) -> None:
         self._timer = None
         self._next_ms = self._timers.monotonic_ms() + self._every_ms
-        told, self._told = self._told, {}
-        for name in told:
-            if self._is_news(name):
+        reported, self._reported = self._reported, {}
+        for name in reported:
+            if self._needs_write(name):
                 self._outbox.put(name)
 
-    def _is_news(self, name: Name) -> bool:
+    def _needs_write(self, name: LeaseId) -> bool:
         """Whether it is to be written; what is not is forgotten."""
         progress = self._latest.get(name)
         if progress is None:
             return False
         execution = self._holder(name)
         if execution is not None and (
-            execution.latest.progress != progress or name in self._under_way
+            execution.latest.progress != progress or name in self._in_flight
         ):
             return True
         del self._latest[name]
         return False
 
-    def _operation(self, names: Sequence[Name]) -> ReportProgress:
-        self._under_way.update(names)
+    def _operation(self, names: Sequence[LeaseId]) -> ReportProgress:
+        self._in_flight.update(names)
         return ReportProgress([(*name, self._latest[name]) for name in names])
 
-    def _ended(self, names: Sequence[Name]) -> None:
+    def _ended(self, names: Sequence[LeaseId]) -> None:
         for name in names:
-            self._under_way[name] -= 1
-            if not self._under_way[name]:
-                del self._under_way[name]
+            self._in_flight[name] -= 1
+            if not self._in_flight[name]:
+                del self._in_flight[name]
 
-    def _settled(self, names: Sequence[Name], _verdicts: Sequence[object]) -> None:
+    def _settled(self, names: Sequence[LeaseId], _verdicts: Sequence[object]) -> None:
         """What is in the state now, or was refused with its lease, is forgotten."""
         for name in names:
-            self._is_news(name)
+            self._needs_write(name)
 
-    def _weigh(self, name: Name) -> int:
+    def _weigh(self, name: LeaseId) -> int:
         """In items of the usual size."""
-        return 1 + len(self._latest[name]) // BYTES_AN_ITEM
+        return 1 + len(self._latest[name]) // BYTES_PER_ITEM

@@ -19,7 +19,7 @@ from mypy_extensions import mypyc_attr
 
 from timeball.cluster.dispatch.interfaces import Commit, DispatchSettings, Instruments, Timers
 from timeball.cluster.dispatch.leases.heartbeat import Heartbeat
-from timeball.cluster.dispatch.leases.progress import Name, ProgressReports
+from timeball.cluster.dispatch.leases.progress import LeaseId, ProgressReports
 from timeball.cluster.dispatch.outbox import Outbox
 from timeball.cluster.state.apply.leases import is_unstarted_reservation
 from timeball.cluster.state.machine import StateMachine
@@ -31,14 +31,14 @@ from timeball.wheel import Timer, TimingWheel
 HELD: Final = frozenset({ExecutionState.LEASED, ExecutionState.RUNNING})
 
 _RUNNING: Final = ExecutionState.RUNNING
-_NOT_TOLD: Final[tuple[None, int]] = (None, 0)
+_NO_INSTRUCTION: Final[tuple[None, int]] = (None, 0)
 
 
 @mypyc_attr(acyclic=True)
 class Lease:
     """One execution leased to a claim's worker, under its fencing token.
 
-    Only `Leases` changes it, and what it says of the grant never changes. Instants are of
+    Only `LeaseTracker` changes it, and what it says of the grant never changes. Instants are of
     the monotonic clock, in milliseconds.
     """
 
@@ -46,12 +46,12 @@ class Lease:
         "answers",
         "attempt",
         "awaits_start",
+        "check_ms",
         "deadline_ms",
         "ending",
         "execution",
         "lease_ms",
         "limit_ms",
-        "look_ms",
         "place",
         "start_proposed",
         "token",
@@ -74,7 +74,7 @@ class Lease:
         self.limit_ms = limit_ms
         """Where the attempt's timeout ends it, whatever heartbeats say."""
         self.deadline_ms = deadline_ms
-        self.look_ms: int | None = None
+        self.check_ms: int | None = None
         """When it is looked at next, if at all: its deadline, as it was when that was decided."""
         self.place = 0
         """Where it stands among those that are looked at then."""
@@ -95,7 +95,7 @@ class Lease:
         return (self.execution.job.id, self.execution.nominal_ms, self.token)
 
 
-class _Look:
+class _DeadlineGroup:
     """The leases to look at at one instant, in order of coming; None where one has gone."""
 
     __slots__ = ("held", "leases", "timer")
@@ -106,7 +106,7 @@ class _Look:
         self.held = 0
 
 
-class Leases:
+class LeaseTracker:
     """The live leases of the cluster, as their leader sees them."""
 
     def __init__(
@@ -121,7 +121,7 @@ class Leases:
         self._timers = timers
         self._instruments = instruments
         self._live: dict[Execution, Lease] = {}
-        self._looks: dict[int, _Look] = {}
+        self._groups: dict[int, _DeadlineGroup] = {}
         """Leases by the instant at which to look at them."""
         self._wheel: TimingWheel[int] = TimingWheel(timers.monotonic_ms())
         """These instants."""
@@ -188,7 +188,7 @@ class Leases:
             execution, token, execution.attempts_used, lease_ms, limit_ms, deadline_ms
         )
         lease.awaits_start = awaits_start
-        self._look_at_end(lease)
+        self._schedule_check(lease)
         return lease
 
     def drop(self, execution: Execution) -> bool:
@@ -198,13 +198,13 @@ class Leases:
         if lease is None:
             return False
         del live[execution]  # for each execution, so not by `pop`: compiled, that is a slow call
-        if (look_ms := lease.look_ms) is not None:
-            look = self._looks[look_ms]
-            look.leases[lease.place] = None
-            look.held -= 1
-            if not look.held:
-                del self._looks[look_ms]
-                self._wheel.cancel(look.timer)
+        if (check_ms := lease.check_ms) is not None:
+            group = self._groups[check_ms]
+            group.leases[lease.place] = None
+            group.held -= 1
+            if not group.held:
+                del self._groups[check_ms]
+                self._wheel.cancel(group.timer)
         return True
 
     def heartbeat(
@@ -237,16 +237,16 @@ class Leases:
             lease.start_proposed = True
             self._starts.put(lease)
         if progress is not None:
-            self.progress.tell(lease.name(), progress)
+            self.progress.report(lease.name(), progress)
         remaining_ms = lease.deadline_ms - now_ms
         instruction: str | None = None
         if instructions := self._state.instructions:
-            instruction, _ = instructions.get(execution.latest.worker, _NOT_TOLD)
+            instruction, _ = instructions.get(execution.latest.worker, _NO_INSTRUCTION)
         if execution.cancel_requested:
             return Heartbeat("cancel_requested", remaining_ms, instruction)
         return Heartbeat("extended", remaining_ms, instruction)
 
-    def give_back(self, execution: Execution, token: int) -> None:
+    def release_undelivered(self, execution: Execution, token: int) -> None:
         """An answer that carried the lease did not arrive: release it, unless another may."""
         if execution.state not in HELD or execution.token != token:
             return
@@ -267,13 +267,13 @@ class Leases:
             fired = self._wheel.advance(now_ms, 1)
             if not fired:
                 break
-            (look_ms,) = fired
-            together = [one for one in self._looks.pop(look_ms).leases if one is not None]
+            (check_ms,) = fired
+            together = [one for one in self._groups.pop(check_ms).leases if one is not None]
             looked += len(together)
             for lease in together:
-                lease.look_ms = None
+                lease.check_ms = None
                 if lease.deadline_ms > now_ms:
-                    self._look_at_end(lease)
+                    self._schedule_check(lease)
                 elif not lease.ending:
                     lease.ending = True
                     expired += 1
@@ -292,19 +292,19 @@ class Leases:
             outbox.close()
         self.progress.close()
         self._live.clear()
-        self._looks.clear()
+        self._groups.clear()
 
-    def _look_at_end(self, lease: Lease) -> None:
+    def _schedule_check(self, lease: Lease) -> None:
         """Look at a lease when it ends by what is known now."""
         at_ms = lease.deadline_ms
-        look = self._looks.get(at_ms)
-        if look is None:
-            look = self._looks[at_ms] = _Look(self._wheel.insert(at_ms, at_ms))
-        lease.look_ms, lease.place = at_ms, len(look.leases)
-        look.leases.append(lease)
-        look.held += 1
+        group = self._groups.get(at_ms)
+        if group is None:
+            group = self._groups[at_ms] = _DeadlineGroup(self._wheel.insert(at_ms, at_ms))
+        lease.check_ms, lease.place = at_ms, len(group.leases)
+        group.leases.append(lease)
+        group.held += 1
 
-    def _holder(self, name: Name) -> Execution | None:
+    def _holder(self, name: LeaseId) -> Execution | None:
         """The execution that a lease of this name holds."""
         job, nominal_ms, token = name
         execution = self._state.execution(job, nominal_ms)

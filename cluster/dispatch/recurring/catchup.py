@@ -22,7 +22,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from timeball.cluster.dispatch.recurring.missed_times import Counted, Walked
+from timeball.cluster.dispatch.recurring.missed_times import CountedTimes, WalkedTimes
 from timeball.cluster.schedule.timetable import Walk, first_after, is_simple, walk, walk_far
 from timeball.cluster.state.model.jitter import jitter_offset
 from timeball.cluster.state.model.records import (
@@ -45,11 +45,11 @@ LIMIT: Final = "limit"
 WINDOW: Final = "window"
 """Missed: longer ago than `catch_up_window_ms`."""
 
-WALKED: Final = 1_000
+MAX_WALKED: Final = 1_000
 """Of a timetable whose times cannot be counted without looking at each, a step deals with so
 many; and at most so many of them are caught up."""
 
-_MOST_AT_ONCE: Final = 4 * WALKED
+_MAX_TIMES_PER_STEP: Final = 4 * MAX_WALKED
 _UNBOUNDED: Final = 1 << 60
 
 
@@ -58,7 +58,7 @@ def plan(job: Job, now_ms: int, *, grace_ms: int, limit: int, room: int) -> Adva
 
     A step makes at most `limit` occurrences, and at most `room` runs of the past. A job that
     is still behind afterwards goes on with the next step. Work is bounded by `limit` and
-    `WALKED`, not by how much was missed. Raises `TimetableError`.
+    `MAX_WALKED`, not by how much was missed. Raises `TimetableError`.
     """
     recurrence = job.recurrence
     if recurrence is None or not recurrence.moves:
@@ -173,10 +173,12 @@ class _Step:
         """Leave out what fell into a pause; None if nothing did."""
         timetable, at_ms, to_ms = self._timetable, self._at_ms, self._recurrence.skip_to_ms
         if is_simple(timetable):
-            fate = Counted(timetable, at_ms, to_ms).fate(at_ms, to_ms, FateKind.SKIPPED, PAUSED)
+            fate = CountedTimes(timetable, at_ms, to_ms).fate(
+                at_ms, to_ms, FateKind.SKIPPED, PAUSED
+            )
         else:
-            walked = walk(timetable, at_ms, to_ms, WALKED)
-            fate = Walked(at_ms, walked).fate(at_ms, to_ms, FateKind.SKIPPED, PAUSED)
+            walked = walk(timetable, at_ms, to_ms, MAX_WALKED)
+            fate = WalkedTimes(at_ms, walked).fate(at_ms, to_ms, FateKind.SKIPPED, PAUSED)
         return None if fate is None else self._advance(_Made((), fate.last_ms), [fate])
 
     def each(self, following_ms: int) -> Advance:
@@ -200,8 +202,8 @@ class _Step:
         if room < kept:
             return None
         left = self.left() + (withdrawn is not None)
-        stand_ms = max([self._at_ms, *(fate.last_ms for fate in fates)])
-        made = self._make(decision.cut_ms, stand_ms, left, room - kept)
+        position_ms = max([self._at_ms, *(fate.last_ms for fate in fates)])
+        made = self._make(decision.cut_ms, position_ms, left, room - kept)
         if not made.ended and (made.planned_ms <= self._at_ms or not (made.nominals or kept)):
             return None
         past = sum(1 for nominal_ms in made.nominals if nominal_ms <= self._present_ms)
@@ -215,21 +217,21 @@ class _Step:
         since_ms = at_ms  # what is earlier is not caught up
         if keep and timetable.catch_up_window_ms:
             since_ms = max(at_ms, present_ms - timetable.catch_up_window_ms)
-        times: Counted | Walked
+        times: CountedTimes | WalkedTimes
         whole = True
         if is_simple(timetable):
-            times = Counted(timetable, at_ms, present_ms)
+            times = CountedTimes(timetable, at_ms, present_ms)
         else:
-            keep = min(keep, WALKED)
-            old, reached_ms = walk_far(timetable, at_ms, old_ms - 1, WALKED + keep + 1)
+            keep = min(keep, MAX_WALKED)
+            old, reached_ms = walk_far(timetable, at_ms, old_ms - 1, MAX_WALKED + keep + 1)
             if reached_ms >= old_ms - 1:
-                old = walk(timetable, at_ms, present_ms, _MOST_AT_ONCE)
+                old = walk(timetable, at_ms, present_ms, _MAX_TIMES_PER_STEP)
             elif len(old) > keep:
                 # The first are sure to be beyond what is kept, and the others are old enough
                 # for the rule to go on with the next step.
-                old, whole = old[: min(len(old) - keep, WALKED)], False
+                old, whole = old[: min(len(old) - keep, MAX_WALKED)], False
             # Else it is so dear to walk that each that was found is kept: none is lost.
-            times = Walked(at_ms, old)
+            times = WalkedTimes(at_ms, old)
         cut_ms = max(times.cut(keep), since_ms - 1, at_ms) if whole else times.cut(0)
         out_ms = max(min(since_ms - 1, cut_ms), at_ms)
         kind = FateKind.COALESCED if rule == "one" else FateKind.MISSED
@@ -245,11 +247,11 @@ class _Step:
             fate = Fate(at_ms, at_ms, 1, kind, reason)
         return _Decision(cut_ms, [one for one in fates if one is not None], fate, whole)
 
-    def _make(self, after_ms: int, stand_ms: int, left: int, room: int) -> _Made:
+    def _make(self, after_ms: int, position_ms: int, left: int, room: int) -> _Made:
         """An occurrence for each time after an instant, up to the present, and the next one.
 
         As far as the timetable has any `left`, and there is `room` for what is past. Where it
-        makes none, the timetable stands at `stand_ms`, or has ended.
+        makes none, the timetable stands at `position_ms`, or has ended.
         """
         most = min(self._limit, left, room)
         present_ms = self._present_ms
@@ -268,10 +270,10 @@ class _Step:
                 if following_ms is not None and len(nominals) < self._limit:
                     return _Made((*nominals, following_ms), following_ms)
         if not nominals and following_ms is None:
-            return _Made((), stand_ms, ended=True)
+            return _Made((), position_ms, ended=True)
         # What is made is decided: the timetable stands a moment after it, where nothing pends.
-        stand_ms = nominals[-1] if nominals else stand_ms
-        return _Made(nominals, stand_ms if following_ms == stand_ms + 1 else stand_ms + 1)
+        position_ms = nominals[-1] if nominals else position_ms
+        return _Made(nominals, position_ms if following_ms == position_ms + 1 else position_ms + 1)
 
     def _advance(
         self,

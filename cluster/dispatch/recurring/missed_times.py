@@ -14,7 +14,7 @@ from timeball.cluster.state.model.records import FateKind
 from timeball.cluster.state.schema.operations import Fate, Timetable
 
 
-class Counted:
+class CountedTimes:
     """The times of a simple timetable, at a cost that hardly depends on their number."""
 
     def __init__(self, timetable: Timetable, after_ms: int, to_ms: int) -> None:
@@ -53,7 +53,7 @@ class Counted:
         return Fate(first_ms, last_ms, count, kind, reason)
 
 
-class Walked:
+class WalkedTimes:
     """The given times, which are all that there are from `after_ms` to the last of them."""
 
     def __init__(self, after_ms: int, times: Sequence[int]) -> None:

@@ -42,20 +42,20 @@ class Planner:
         settings: DispatchSettings,
         instruments: Instruments,
         *,
-        derive: Callable[[Job], None],
+        reschedule: Callable[[Job], None],
         wake: Callable[[], None],
     ) -> None:
-        """`derive` is told of jobs that are to be looked at anew; `wake` asks for a `step`."""
+        """`reschedule` is told of jobs that are to be looked at anew; `wake` asks for a `step`."""
         self._state = state
         self._timers = timers
         self._settings = settings
         self._instruments = instruments
-        self._derive = derive
+        self._reschedule = reschedule
         self._wake = wake
         self._due: OrderedDict[Job, None] = OrderedDict()
         self._waiting: OrderedDict[Job, None] = OrderedDict()
         """Jobs for whose runs of the past the budget has no room yet."""
-        self._look_again: Handle | None = None
+        self._budget_timer: Handle | None = None
         self._more = False
         """Some of those that wait have room, and were left to the next turn."""
         self._steps: dict[Job, Advance | _Parking] = {}
@@ -78,7 +78,7 @@ class Planner:
 
     def due(self, job: Job) -> None:
         """The instant at which the job stands has come."""
-        assert not self.is_under_way(job), "one step at a time"
+        assert not self.is_pending(job), "one step at a time"
         self._due[job] = None
 
     @property
@@ -86,7 +86,7 @@ class Planner:
         """Whether `step` has something to do."""
         return bool(self._due) or self._more
 
-    def is_under_way(self, job: Job) -> bool:
+    def is_pending(self, job: Job) -> bool:
         """Whether the job's next step is to be planned, or is proposed."""
         return job in self._steps or job in self._due or job in self._waiting
 
@@ -101,8 +101,8 @@ class Planner:
 
     def step(self, now_ms: int) -> None:
         """Plan for some of the due jobs, and of those that wait as far as there is room."""
-        turn = left = self._settings.plans_per_turn
-        room = self._room(now_ms) if self._due or self._waiting else 0
+        turn = left = self._settings.plans_per_tick
+        room = self._free_budget(now_ms) if self._due or self._waiting else 0
         early: list[Job] = []
         while queue := self._due or (self._waiting if room > 0 else None):
             job = next(iter(queue))
@@ -113,31 +113,31 @@ class Planner:
             del queue[job]
             room = self._plan(job, now_ms, room, early)
         for job in early:
-            self._derive(job)
+            self._reschedule(job)
         self._more = bool(self._waiting) and room > 0
         if self._waiting and not self._more:
-            self._wait_for_room()
+            self._wait_for_budget()
 
     def close(self) -> None:
         """End of the leadership."""
-        if self._look_again is not None:
-            self._look_again.cancel()
+        if self._budget_timer is not None:
+            self._budget_timer.cancel()
         self._advances.close()
         self._parkings.close()
         self._due.clear()
         self._waiting.clear()
         self._steps.clear()
 
-    def _room(self, now_ms: int) -> int:
+    def _free_budget(self, now_ms: int) -> int:
         """How many runs of the past may be proposed beyond those that are."""
         return max(self._state.catch_up_room(now_ms) - self._reserved, 0)
 
-    def _wait_for_room(self) -> None:
-        if self._look_again is None:
-            self._look_again = self._timers.call_later(self._settings.retry_ms, self._wake_up)
+    def _wait_for_budget(self) -> None:
+        if self._budget_timer is None:
+            self._budget_timer = self._timers.call_later(self._settings.retry_ms, self._wake_up)
 
     def _wake_up(self) -> None:
-        self._look_again = None
+        self._budget_timer = None
         self._wake()
 
     def _plan(self, job: Job, now_ms: int, room: int, early: list[Job]) -> int:
@@ -196,13 +196,13 @@ class Planner:
                 self._park(job, f"the step to {advance.planned_ms} was refused")
             elif verdict is Moved.NO_BUDGET:
                 self._waiting[job] = None
-                self._wait_for_room()
+                self._wait_for_budget()
             else:
-                self._derive(job)
+                self._reschedule(job)
 
     def _parked(self, parkings: Sequence[_Parking], verdicts: Sequence[object]) -> None:
         for parking, _refused in zip(parkings, verdicts, strict=True):
             job = self._state.job(parking[0])
             if job is not None and self._steps.get(job) is parking:
                 self.moved(job)
-                self._derive(job)
+                self._reschedule(job)

@@ -49,9 +49,16 @@ from itertools import product
 from typing import Final
 
 from timeball.cluster.schedule.cron.days import EPOCH, LAST_YEAR, CronDays
-from timeball.cluster.schedule.cron.parser import LONGEST_EXPRESSION, read, refuse
+from timeball.cluster.schedule.cron.parser import MAX_EXPRESSION_LENGTH, expression_error, read
 
-__all__ = ["EPOCH", "HORIZON_YEARS", "LAST_YEAR", "LONGEST_EXPRESSION", "CronExpression", "parse"]
+__all__ = [
+    "EPOCH",
+    "HORIZON_YEARS",
+    "LAST_YEAR",
+    "MAX_EXPRESSION_LENGTH",
+    "CronExpression",
+    "parse",
+]
 
 HORIZON_YEARS: Final = 50
 """Longer than any expression is silent. The rarest date that a calendar offers, 29 February
@@ -64,25 +71,25 @@ _END_S: Final = (datetime.date(LAST_YEAR + 1, 1, 1).toordinal() - EPOCH) * _DAY_
 class CronExpression:
     """A parsed expression: the set of wall-clock seconds that it names, up to `LAST_YEAR`.
 
-    `follows_clock` tells a wildcard expression, one whose second, minute or hour begins
+    `is_wildcard` tells a wildcard expression, one whose second, minute or hour begins
     with `*`: it means "whenever the clock shows this", while the others mean fixed times
     of day, which are neither dropped nor repeated when the clocks change.
     """
 
-    __slots__ = ("_days", "_times", "follows_clock")
+    __slots__ = ("_days", "_times", "is_wildcard")
 
     def __init__(self, text: str, *, window: bool = False) -> None:
         """Parse; raises `TimetableError` naming the field of the expression."""
-        said = read(text, second="*" if window else "0")
-        self.follows_clock: Final = said.follows_clock
-        self._times: Final = _Times(said.hours, said.minutes, said.seconds)
+        fields = read(text, second="*" if window else "0")
+        self.is_wildcard: Final = fields.is_wildcard
+        self._times: Final = _Times(fields.hours, fields.minutes, fields.seconds)
         self._days: Final = CronDays(
-            said.months, said.days_of_month, said.days_of_week, both=said.both_days
+            fields.months, fields.days_of_month, fields.days_of_week, both=fields.both_days
         )
         if self._days.is_empty():
-            raise refuse(
+            raise expression_error(
                 "day of month: never matches: no month named has such a day"
-                + (" that is also a day of week named" if said.both_days else "")
+                + (" that is also a day of week named" if fields.both_days else "")
             )
 
     def includes(self, wall_s: int) -> bool:

@@ -21,7 +21,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from timeball.cluster.schedule.cron.expression import HORIZON_YEARS, LAST_YEAR, CronExpression
-from timeball.cluster.schedule.zones import Stretch, Zone
+from timeball.cluster.schedule.zones import OffsetPeriod, Zone
 
 LAST_INSTANT_S: Final = int(
     datetime.datetime(LAST_YEAR + 1, 1, 1, tzinfo=datetime.timezone.utc).timestamp() - 1  # noqa: UP017
@@ -29,78 +29,78 @@ LAST_INSTANT_S: Final = int(
 """No expression fires later."""
 
 _HORIZON_S: Final = HORIZON_YEARS * 366 * 86_400
-_LONGEST_CHANGE_S: Final = 3 * 3600
+_MAX_DST_SHIFT_S: Final = 3 * 3600
 
 
-def first_from(expression: CronExpression, place: Zone, instant_s: int) -> int | None:
+def first_from(expression: CronExpression, tz: Zone, instant_s: int) -> int | None:
     """The first fire at or after an instant; None within the horizon of cron expressions.
 
     Costs a step for each date that the zone skips, not for each change of its clocks.
     """
     horizon = min(instant_s + _HORIZON_S, LAST_INSTANT_S + 1)
     while instant_s < horizon:
-        stretch = place.stretch(instant_s)
-        if instant_s == stretch.start_s and makes_up(expression, stretch):
+        period = tz.period(instant_s)
+        if instant_s == period.start_s and fires_after_gap(expression, period):
             return instant_s
-        wall = expression.first_from(wall_from(expression, stretch, instant_s))
+        wall = expression.first_from(wall_from(expression, period, instant_s))
         if wall is None:
             return None
-        following = stretch.until(instant_s, wall)
-        if following < stretch.end_s:
+        following = period.until(instant_s, wall)
+        if following < period.end_s:
             return following
         instant_s = following
     return None
 
 
-def times_from(expression: CronExpression, place: Zone, instant_s: int) -> Iterator[int]:
+def times_from(expression: CronExpression, tz: Zone, instant_s: int) -> Iterator[int]:
     """All fires at or after an instant, in order; far cheaper than asking for each."""
-    first = first_from(expression, place, instant_s)
+    first = first_from(expression, tz, instant_s)
     while first is not None:
         yield first
-        stretch = place.stretch(first)
-        offset = stretch.offset_s
-        wall = wall_from(expression, stretch, first + 1)
-        for match in expression.matches(wall, stretch.end_s + offset):
+        period = tz.period(first)
+        offset = period.offset_s
+        wall = wall_from(expression, period, first + 1)
+        for match in expression.matches(wall, period.end_s + offset):
             yield match - offset
-        first = first_from(expression, place, stretch.end_s)
+        first = first_from(expression, tz, period.end_s)
 
 
-def count(expression: CronExpression, place: Zone, from_s: int, to_s: int) -> int:
+def count(expression: CronExpression, tz: Zone, from_s: int, to_s: int) -> int:
     """How many fires lie in `from_s` <= t < `to_s`. Costs a step a month in between."""
     total, instant = 0, from_s
     while instant < to_s:
-        stretch = place.stretch(instant)
-        end = min(stretch.end_s, to_s)
-        wall = wall_from(expression, stretch, instant)
-        if instant == stretch.start_s and makes_up(expression, stretch):
+        period = tz.period(instant)
+        end = min(period.end_s, to_s)
+        wall = wall_from(expression, period, instant)
+        if instant == period.start_s and fires_after_gap(expression, period):
             total += 1
-            wall = max(wall, instant + 1 + stretch.offset_s)
-        total += expression.count(wall, end + stretch.offset_s)
+            wall = max(wall, instant + 1 + period.offset_s)
+        total += expression.count(wall, end + period.offset_s)
         instant = end
     return total
 
 
-def wall_from(expression: CronExpression, stretch: Stretch, instant_s: int) -> int:
+def wall_from(expression: CronExpression, period: OffsetPeriod, instant_s: int) -> int:
     """From which wall time on the stretch counts: fixed times skip what it shows again."""
-    wall = instant_s + stretch.offset_s
-    if not expression.follows_clock and repeats(stretch):
-        wall = max(wall, stretch.start_s + stretch.before_s)
+    wall = instant_s + period.offset_s
+    if not expression.is_wildcard and repeats(period):
+        wall = max(wall, period.start_s + period.before_s)
     return wall
 
 
-def makes_up(expression: CronExpression, stretch: Stretch) -> bool:
+def fires_after_gap(expression: CronExpression, period: OffsetPeriod) -> bool:
     """Whether a fixed time of the expression was skipped where the stretch begins."""
-    if expression.follows_clock or not skips(stretch):
+    if expression.is_wildcard or not skips(period):
         return False
-    missing = expression.first_from(stretch.start_s + stretch.before_s)
-    return missing is not None and missing < stretch.start_s + stretch.offset_s
+    missing = expression.first_from(period.start_s + period.before_s)
+    return missing is not None and missing < period.start_s + period.offset_s
 
 
-def skips(stretch: Stretch) -> bool:
+def skips(period: OffsetPeriod) -> bool:
     """Whether the clocks went forward, for a season, where the stretch begins."""
-    return 0 < stretch.offset_s - stretch.before_s <= _LONGEST_CHANGE_S
+    return 0 < period.offset_s - period.before_s <= _MAX_DST_SHIFT_S
 
 
-def repeats(stretch: Stretch) -> bool:
+def repeats(period: OffsetPeriod) -> bool:
     """Whether the clocks went back, for a season, where the stretch begins."""
-    return 0 < stretch.before_s - stretch.offset_s <= _LONGEST_CHANGE_S
+    return 0 < period.before_s - period.offset_s <= _MAX_DST_SHIFT_S

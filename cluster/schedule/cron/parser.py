@@ -12,8 +12,8 @@ from typing import Final, NamedTuple
 from timeball.cluster.dispatch.errors import TimetableError
 from timeball.cluster.schedule.cron.days import DaysOfMonth, DaysOfWeek
 
-LONGEST_EXPRESSION: Final = 256
-_LONGEST_SHOWN: Final = 20
+MAX_EXPRESSION_LENGTH: Final = 256
+_MAX_QUOTED: Final = 20
 
 _NUMBERS: Final = "* n a-b */n a/n a-b/n and lists of them"
 
@@ -37,7 +37,7 @@ class _Field(NamedTuple):
     low: int
     high: int
     names: tuple[str, ...] = ()
-    language: str = _NUMBERS
+    syntax: str = _NUMBERS
 
 
 # fmt: off
@@ -51,7 +51,7 @@ _SECOND: Final = _Field("second", 0, 59)
 _MINUTE: Final = _Field("minute", 0, 59)
 _HOUR: Final = _Field("hour", 0, 23)
 _DAY_OF_MONTH: Final = _Field(
-    "day of month", 1, 31, language=f"? or {_NUMBERS}, of L, LW, L-n and nW"
+    "day of month", 1, 31, syntax=f"? or {_NUMBERS}, of L, LW, L-n and nW"
 )
 _MONTH: Final = _Field("month", 1, 12, _MONTHS, f"{_NUMBERS}, with names such as jan")
 _DAY_OF_WEEK: Final = _Field(
@@ -59,7 +59,7 @@ _DAY_OF_WEEK: Final = _Field(
 )
 
 
-class CronText(NamedTuple):
+class CronFields(NamedTuple):
     """What an expression says, field by field; sorted tuples of numbers."""
 
     seconds: tuple[int, ...]
@@ -70,32 +70,32 @@ class CronText(NamedTuple):
     days_of_week: DaysOfWeek
     both_days: bool
     """Whether a day must be in both day fields: one of them begins with `*`, or is `?`."""
-    follows_clock: bool
+    is_wildcard: bool
     """Whether second, minute or hour begins with `*`."""
 
 
-def refuse(detail: str) -> TimetableError:
+def expression_error(detail: str) -> TimetableError:
     """The error to raise for an expression, which says what was wrong and would be right."""
     return TimetableError("expression", detail)
 
 
-def read(text: str, *, second: str) -> CronText:
+def read(text: str, *, second: str) -> CronFields:
     """Read an expression; `second` is what five fields leave unsaid. Raises `TimetableError`."""
-    if len(text) > LONGEST_EXPRESSION:
-        raise refuse(f"longer than {LONGEST_EXPRESSION} characters")
+    if len(text) > MAX_EXPRESSION_LENGTH:
+        raise expression_error(f"longer than {MAX_EXPRESSION_LENGTH} characters")
     if not text.isascii() or not text.replace("\t", " ").isprintable():
-        raise refuse("only printable ASCII characters are allowed")
+        raise expression_error("only printable ASCII characters are allowed")
     fields = text.split()
     if fields and fields[0].startswith("@"):
         fields = _nickname(fields[0].lower(), alone=len(fields) == 1).split()
     if len(fields) not in (5, 6):
-        raise refuse(
+        raise expression_error(
             f"has {len(fields)} fields; expected five (minute hour day-of-month month "
             "day-of-week), or six with the seconds first"
         )
     if len(fields) == 5:
         fields.insert(0, second)
-    return CronText(
+    return CronFields(
         seconds=_numbers(_SECOND, fields[0]),
         minutes=_numbers(_MINUTE, fields[1]),
         hours=_numbers(_HOUR, fields[2]),
@@ -103,17 +103,17 @@ def read(text: str, *, second: str) -> CronText:
         months=_numbers(_MONTH, fields[4]),
         days_of_week=_days_of_week(fields[5]),
         both_days=any(field.startswith(("*", "?")) for field in (fields[3], fields[5])),
-        follows_clock=any(field.startswith("*") for field in fields[:3]),
+        is_wildcard=any(field.startswith("*") for field in fields[:3]),
     )
 
 
 def _nickname(name: str, *, alone: bool) -> str:
     if name in _NOT_NICKNAMES:
-        raise refuse(f"{name}: {_NOT_NICKNAMES[name]}")
+        raise expression_error(f"{name}: {_NOT_NICKNAMES[name]}")
     if name not in NICKNAMES:
-        raise refuse(f"{_shown(name)} is not one of {' '.join(NICKNAMES)}")
+        raise expression_error(f"{_quoted(name)} is not one of {' '.join(NICKNAMES)}")
     if not alone:
-        raise refuse(f"{name} stands alone, without further fields")
+        raise expression_error(f"{name} stands alone, without further fields")
     return NICKNAMES[name]
 
 
@@ -158,7 +158,7 @@ def _days_of_week(text: str) -> DaysOfWeek:
             hint = "n#k is the k-th such weekday of a month, with k from 1 to 5; the last is nL"
             nth.add((_value(field, day) % 7, _digits(field, item, place, 1, 5, hint)))
         elif item[:1] in ("L", "l"):
-            raise _refuse_item(field, item, "the last such weekday of a month is nL, as in 5L")
+            raise _item_error(field, item, "the last such weekday of a month is nL, as in 5L")
         elif item[-1:] in ("L", "l"):
             last.add(_value(field, item[:-1]) % 7)
         else:
@@ -174,7 +174,7 @@ def _all_if_any(text: str) -> str:
 def _span(field: _Field, item: str) -> range:
     """`*`, a value or a range, with or without a step."""
     if not item:
-        raise refuse(f"{field.name}: an empty item; write single commas between values")
+        raise expression_error(f"{field.name}: an empty item; write single commas between values")
     span, slash, step_text = item.partition("/")
     if span == "*":
         low, high = field.low, field.high
@@ -183,7 +183,7 @@ def _span(field: _Field, item: str) -> range:
         low = _value(field, first)
         high = _value(field, last) if dash else (field.high if slash else low)
         if low > high:
-            raise refuse(
+            raise expression_error(
                 f"{field.name}: the range {span} runs backwards; write it as two, "
                 f"{first}-{field.high} and {field.low}-{last}"
             )
@@ -191,7 +191,7 @@ def _span(field: _Field, item: str) -> range:
         return range(low, high + 1)
     step = _number(field, step_text)
     if not 1 <= step <= max(1, high - low):
-        raise refuse(
+        raise expression_error(
             f"{field.name}: the step of {item} leaves no second value; "
             f"it must be 1 to {max(1, high - low)}; for longer ones use a schedule of type every"
         )
@@ -204,7 +204,7 @@ def _value(field: _Field, text: str) -> int:
         return field.names.index(name) + field.low
     value = _number(field, text)
     if not field.low <= value <= field.high:
-        raise refuse(f"{field.name}: {value} is not within {field.low}-{field.high}")
+        raise expression_error(f"{field.name}: {value} is not within {field.low}-{field.high}")
     return value
 
 
@@ -213,14 +213,16 @@ def _number(field: _Field, text: str) -> int:
         return int(text)
     if text == "?":
         hint = "? stands alone, as day of month or day of week; write * for every value"
-        raise _refuse_item(field, text, hint)
-    raise refuse(f"{field.name}: {_shown(text)} is not a number; the language is {field.language}")
+        raise _item_error(field, text, hint)
+    raise expression_error(
+        f"{field.name}: {_quoted(text)} is not a number; the language is {field.syntax}"
+    )
 
 
 def _digits(field: _Field, item: str, text: str, low: int, high: int, hint: str) -> int:
     """The number that goes with a mark, such as the 15 of 15W."""
     if not (_is_number(text) and low <= int(text) <= high):
-        raise _refuse_item(field, item, hint)
+        raise _item_error(field, item, hint)
     return int(text)
 
 
@@ -228,9 +230,9 @@ def _is_number(text: str) -> bool:
     return text.isascii() and text.isdigit() and len(text) <= 2
 
 
-def _refuse_item(field: _Field, item: str, hint: str) -> TimetableError:
-    return refuse(f"{field.name}: {_shown(item)}: {hint}")
+def _item_error(field: _Field, item: str, hint: str) -> TimetableError:
+    return expression_error(f"{field.name}: {_quoted(item)}: {hint}")
 
 
-def _shown(text: str) -> str:
-    return repr(text[:_LONGEST_SHOWN])
+def _quoted(text: str) -> str:
+    return repr(text[:_MAX_QUOTED])

@@ -181,7 +181,7 @@ RULES = (
     Mutant(
         "repeat-is-granted-what-ends",
         "What is on its way back is handed to nobody.",
-        "cluster/dispatch/claims/matcher.py::WaitingClaims._recall",
+        "cluster/dispatch/claims/matcher.py::ClaimMatcher._recover_grant",
         "if not lease.ending",
         "if True",
         ["test_a_repeat_is_not_granted_what_is_on_its_way_back"],

@@ -37,7 +37,7 @@ RULES = (
     Mutant(
         "a-buffered-heartbeat-starts",
         "A heartbeat for a buffered execution does not start its attempt.",
-        f"{LEASES}::Leases.heartbeat",
+        f"{LEASES}::LeaseTracker.heartbeat",
         "starts = not (buffered and is_unstarted_reservation(execution))",
         "starts = True",
         [KILLED],
@@ -45,7 +45,7 @@ RULES = (
     Mutant(
         "the-timeout-runs-in-the-buffer",
         "The timeout of a reserved lease runs from its start.",
-        f"{LEASES}::Leases.hold",
+        f"{LEASES}::LeaseTracker.hold",
         "if timeout_ms and not awaits_start:",
         "if timeout_ms:",
         [BUFFER_TIME],
@@ -53,7 +53,7 @@ RULES = (
     Mutant(
         "a-reserved-lease-never-times-out",
         "The leader enforces the timeout of a reserved lease once it has started.",
-        f"{LEASES}::Leases.hold",
+        f"{LEASES}::LeaseTracker.hold",
         "lease.awaits_start = awaits_start",
         "pass",
         ["test_the_timeout_still_ends_a_prefetched_attempt_long_before_its_lease"],
@@ -85,7 +85,7 @@ RULES = (
     Mutant(
         "reservations-at-level-one",
         "A leader grants reserved leases only from feature level 2 on.",
-        "cluster/dispatch/claims/matcher.py::WaitingClaims._bound",
+        "cluster/dispatch/claims/matcher.py::ClaimMatcher._bind_claim",
         "request.prefetch and self._state.level >= SECOND_LEVEL",
         "request.prefetch",
         ["test_leases_are_reserved_only_from_level_two_on"],

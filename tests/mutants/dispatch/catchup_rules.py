@@ -26,7 +26,7 @@ RULES = (
     Mutant(
         "planned-one-goes-out-undecided",
         "The planned occurrence is handed out once the catch-up rule has decided about it.",
-        f"{DUTY}::Duty._is_held_back",
+        f"{DUTY}::Scheduler._is_held_back",
         "if is_undecided(execution, now_ms, self._settings.catch_up_grace_ms):",
         "if False:",
         ["test_recu_02_the_planned_occurrence_goes_to_nobody_before_the_rule_has_decided"],
@@ -34,7 +34,7 @@ RULES = (
     Mutant(
         "undecided-for-ever",
         "What waits for a decision is looked at anew whenever its timetable changes.",
-        f"{DUTY}::Duty.applied",
+        f"{DUTY}::Scheduler.applied",
         "if undecided is not None and undecided.state is _SCHEDULED:",
         "if False:",
         ["test_an_occurrence_that_waits_for_catch_up_is_not_stuck_when_the_clock_steps_back"],
@@ -67,7 +67,7 @@ RULES = (
         "part-of-a-gap-loses-the-rule",
         "Where a step deals with a part of a gap, what remains is old enough for the rule.",
         f"{CATCHUP}::_Step._decide",
-        "min(len(old) - keep, WALKED)",
+        "min(len(old) - keep, MAX_WALKED)",
         "len(old)",
         ["test_a_long_gap_of_many_rules_is_dealt_with_in_bounded_steps"],
     ),
@@ -90,7 +90,7 @@ RULES = (
     Mutant(
         "two-at-a-time-are-ready",
         "What the overlap rule holds back is not ready.",
-        f"{DUTY}::Duty._is_held_back",
+        f"{DUTY}::Scheduler._is_held_back",
         "if waits(execution):",
         "if False:",
         ["test_recu_08_what_waits_is_not_ready"],
@@ -98,7 +98,7 @@ RULES = (
     Mutant(
         "edits-shorten-what-runs",
         "An execution that began before an edit keeps the timeout that it began with.",
-        "cluster/dispatch/leases/tracker.py::Leases.hold",
+        "cluster/dispatch/leases/tracker.py::LeaseTracker.hold",
         "timeout_ms = timeout_of(execution)",
         "timeout_ms = execution.job.timeout_ms",
         ["test_recu_06_a_lease_keeps_the_timeout_that_it_began_with"],

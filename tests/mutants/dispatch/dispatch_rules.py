@@ -11,7 +11,7 @@ RULES = (
     Mutant(
         "fires-early",
         "An execution is ready when it is due and not a millisecond before.",
-        f"{DUTY}::Duty._place",
+        f"{DUTY}::Scheduler._place",
         "if due_ms <= now_ms:",
         "if due_ms <= now_ms + 5:",
         ["test_what_is_nearly_due_is_not_ready"],
@@ -19,7 +19,7 @@ RULES = (
     Mutant(
         "wheel-runs-ahead",
         "The wheel gives up what is due by now and nothing else.",
-        f"{DUTY}::Duty._fire",
+        f"{DUTY}::Scheduler._fire",
         "self._wheel.advance(now_ms, self._settings.step)",
         "self._wheel.advance(now_ms + 5, self._settings.step)",
         ["test_random_due_times_arrive_in_order_and_each_at_its_time"],
@@ -27,7 +27,7 @@ RULES = (
     Mutant(
         "answers-early",
         "What was leased ahead of time is handed out when it is due and not before.",
-        f"{CLAIMS}::WaitingClaims._hand_over",
+        f"{CLAIMS}::ClaimMatcher._deliver",
         "if due_ms <= now_ms:",
         "if True:",
         ["test_a_claim_to_spare_is_leased_ahead_and_answered_when_its_execution_is_due"],
@@ -35,7 +35,7 @@ RULES = (
     Mutant(
         "lone-claim-overtakes",
         "A lone claim that was leased ahead gives way to a job that is due earlier.",
-        f"{CLAIMS}::WaitingClaims._yield_to_ready",
+        f"{CLAIMS}::ClaimMatcher._yield_to_ready",
         "if self._ready.has(request.queue, request.offered):",
         "if False:",
         ["test_a_lone_claim_gives_way_to_a_job_that_is_due_earlier"],
@@ -43,7 +43,7 @@ RULES = (
     Mutant(
         "follows-the-clock-back",
         "The present of due times never goes back behind what the log has seen.",
-        f"{DUTY}::Duty.now_ms",
+        f"{DUTY}::Scheduler.now_ms",
         "max(self._state.log_time_ms, self._wall_clock_ms())",
         "self._wall_clock_ms()",
         ["test_a_clock_that_steps_back_repeats_and_stalls_nothing_that_was_due"],
@@ -51,7 +51,7 @@ RULES = (
     Mutant(
         "no-grace-after-a-change-of-leader",
         "Every live lease gets its full length anew from a new leader.",
-        f"{LEASES}::Leases.hold",
+        f"{LEASES}::LeaseTracker.hold",
         "        deadline_ms = begin_ms + lease_ms\n",
         "        deadline_ms = begin_ms + lease_ms\n"
         "        if now_ms is not None:\n"
@@ -61,7 +61,7 @@ RULES = (
     Mutant(
         "lease-ahead-runs-before-due",
         "A lease that was granted ahead of time begins when its execution is due.",
-        f"{LEASES}::Leases.hold",
+        f"{LEASES}::LeaseTracker.hold",
         "begin_ms += ahead_ms",
         "pass",
         ["test_a_lease_granted_ahead_lasts_its_length_from_the_due_time"],
@@ -77,7 +77,7 @@ RULES = (
     Mutant(
         "heartbeat-revives-what-is-ending",
         "A lease whose end is on its way into the log is not promised to its holder any more.",
-        f"{LEASES}::Leases.heartbeat",
+        f"{LEASES}::LeaseTracker.heartbeat",
         "if lease.ending or lease.deadline_ms <= now_ms:",
         "if False:",
         ["test_an_expiry_that_could_not_be_proposed_is_proposed_again"],
@@ -85,7 +85,7 @@ RULES = (
     Mutant(
         "heartbeat-by-an-old-token",
         "Only the latest token keeps a lease alive.",
-        f"{LEASES}::Leases.heartbeat",
+        f"{LEASES}::LeaseTracker.heartbeat",
         "if execution.state not in HELD or execution.token != token:",
         "if execution.state not in HELD:",
         ["test_what_a_heartbeat_says"],
@@ -93,15 +93,15 @@ RULES = (
     Mutant(
         "one-execution-for-two-claims",
         "What a claim under way has is offered to no other.",
-        f"{DUTY}::Duty._place",
-        "if execution in places and not self._take_out(execution):",
+        f"{DUTY}::Scheduler._place",
+        "if execution in places and not self._remove(execution):",
         "if False:",
         ["test_what_a_new_leader_still_loads_is_not_offered_while_a_claim_has_it"],
     ),
     Mutant(
         "cancelled-is-handed-out",
         "What is cancelled before it is due goes to nobody.",
-        f"{CLAIMS}::WaitingClaims._still_wanted",
+        f"{CLAIMS}::ClaimMatcher._still_wanted",
         "if execution.cancel_requested:",
         "if False:",
         ["test_what_is_cancelled_before_it_is_due_goes_to_nobody"],
@@ -110,14 +110,14 @@ RULES = (
         "client-gone-with-its-answer",
         "A client that goes away before it took its answer leaves no lease behind.",
         f"{CLAIMS}::_Caller.abandon",
-        "self._claims.give_back(self._result)",
+        "self._claims.release_undelivered(self._result)",
         "pass",
         ["test_http_01_a_client_that_goes_away_between_commit_and_answer_gives_it_back"],
     ),
     Mutant(
         "client-gone-before-its-answer",
         "What was granted to a client that has gone is given back at once.",
-        f"{CLAIMS}::WaitingClaims._answer",
+        f"{CLAIMS}::ClaimMatcher._respond",
         "if not listeners:",
         "if False:",
         ["test_http_01_a_client_that_goes_away_while_its_claim_is_proposed_gives_it_back"],
@@ -125,7 +125,7 @@ RULES = (
     Mutant(
         "taken-by-one-given-back-by-another",
         "A lease that another answer may still carry is not given back.",
-        f"{LEASES}::Leases.give_back",
+        f"{LEASES}::LeaseTracker.release_undelivered",
         "if lease.answers <= 0 and not lease.ending:",
         "if not lease.ending:",
         ["test_repeats_at_the_same_time_share_one_grant"],
@@ -133,7 +133,7 @@ RULES = (
     Mutant(
         "repeats-wait-for-the-first",
         "Each of those who wait for a claim has a deadline of its own.",
-        f"{WAITING}::WaitingLine.listen",
+        f"{WAITING}::WaiterQueue.listen",
         "if waiter.in_line:",
         "if False:",
         ["test_a_repeat_waits_no_longer_than_it_says_though_the_first_still_does"],
@@ -157,8 +157,8 @@ RULES = (
     Mutant(
         "returning-progress-is-no-news",
         "Progress that returns to what the state has is written while another is on its way.",
-        "cluster/dispatch/leases/progress.py::ProgressReports._is_news",
-        "execution.latest.progress != progress or name in self._under_way",
+        "cluster/dispatch/leases/progress.py::ProgressReports._needs_write",
+        "execution.latest.progress != progress or name in self._in_flight",
         "execution.latest.progress != progress",
         ["test_progress_that_returns_while_another_is_on_its_way_is_written"],
     ),
@@ -166,22 +166,22 @@ RULES = (
         "progress-is-lost-on-the-way",
         "What was told while an earlier report was on its way is written after it.",
         "cluster/dispatch/leases/progress.py::ProgressReports._settled",
-        "self._is_news(name)",
+        "self._needs_write(name)",
         "self._latest.pop(name, None)",
         ["test_what_is_told_while_the_log_is_slow_is_not_lost"],
     ),
     Mutant(
         "refused-claims-lose-their-work",
         "What a claim did not get after all is ready for the next.",
-        f"{CLAIMS}::WaitingClaims.not_granted",
-        "self._put_back(taken)",
+        f"{CLAIMS}::ClaimMatcher.not_granted",
+        "self._requeue(taken)",
         "pass",
         ["test_an_execution_whose_claim_was_certainly_not_made_is_ready_again"],
     ),
     Mutant(
         "lost-expiries-are-forgotten",
         "An operation of the leader's own that failed is proposed again.",
-        "cluster/dispatch/outbox.py::Outbox._again",
+        "cluster/dispatch/outbox.py::Outbox._retry",
         "self.put(item)",
         "pass",
         ["test_an_expiry_that_could_not_be_proposed_is_proposed_again"],
@@ -189,7 +189,7 @@ RULES = (
     Mutant(
         "old-leader-ends-leases",
         "What a leadership had still to end is not ended after it, without the grace of the next.",
-        f"{DUTY}::Duty.close",
+        f"{DUTY}::Scheduler.close",
         "self.leases.close()",
         "pass",
         ["test_what_an_earlier_leadership_had_still_to_end_gets_the_grace_of_the_next"],

@@ -41,7 +41,7 @@ RULES = (
     Mutant(
         "matching-tags-has-no-bound",
         "Matching tags for one entry takes a bounded number of lookups.",
-        "cluster/dispatch/claims/matcher.py::WaitingClaims.bind",
+        "cluster/dispatch/claims/matcher.py::ClaimMatcher.bind",
         "lookups > _LOOKUPS_PER_ENTRY",
         "False",
         ["test_claims_that_each_satisfy_many_sets_are_spread_over_entries"],

@@ -13,7 +13,7 @@ RULES = (
     Mutant(
         "a-told-worker-gets-work",
         "A worker that is told to claim no more gets nothing.",
-        f"{CLAIMS}::WaitingClaims._is_instructed",
+        f"{CLAIMS}::ClaimMatcher._is_instructed",
         "return bool(instructions) and request.worker in instructions",
         "return False",
         ["test_a_worker_that_is_told_gets_nothing_and_does_not_wait"],
@@ -21,7 +21,7 @@ RULES = (
     Mutant(
         "an-idle-worker-is-not-told",
         "A waiting claim is answered when its worker is told something.",
-        f"{CLAIMS}::WaitingClaims.dismiss",
+        f"{CLAIMS}::ClaimMatcher.dismiss",
         "name in self._state.instructions",
         "False",
         ["test_a_waiting_claim_of_a_worker_is_answered_at_once_when_it_is_told"],
@@ -29,15 +29,15 @@ RULES = (
     Mutant(
         "all-idle-workers-are-told",
         "Only the claims of the worker that is told something are answered.",
-        f"{CLAIMS}::WaitingClaims.dismiss",
-        "self._line.of_worker(name)",
-        "list(self._line)",
+        f"{CLAIMS}::ClaimMatcher.dismiss",
+        "self._waiters.of_worker(name)",
+        "list(self._waiters)",
         ["test_a_waiting_claim_of_a_worker_is_answered_at_once_when_it_is_told"],
     ),
     Mutant(
         "a-claim-waits-on-unheard",
         "A claim whose grant came to nothing waits on only if its worker is told nothing.",
-        f"{CLAIMS}::WaitingClaims._try_again",
+        f"{CLAIMS}::ClaimMatcher._try_again",
         "if waiter.listeners and self._is_instructed(waiter.request):",
         "if False:",
         ["test_a_claim_that_came_to_nothing_does_not_wait_on_once_its_worker_is_told"],
@@ -45,7 +45,7 @@ RULES = (
     Mutant(
         "a-busy-worker-is-not-told",
         "Heartbeats are answered with what the worker of their lease is told.",
-        f"{LEASES}::Leases.heartbeat",
+        f"{LEASES}::LeaseTracker.heartbeat",
         "if instructions := self._state.instructions:",
         "if False:",
         ["test_heartbeats_tell_it_and_leases_go_on"],

@@ -117,8 +117,8 @@ RULES = (
     Mutant(
         "never-watches-expiry",
         "The leader skips what is due and expires before a claim takes it.",
-        f"{DUTY}::Duty._has_expired",
-        "execution.job.options is not NO_OPTIONS and self.expiries.watch(execution, now_ms)",
+        f"{DUTY}::Scheduler._has_expired",
+        "execution.job.options is not NO_OPTIONS and self.expirer.watch(execution, now_ms)",
         "False",
         ["test_what_nobody_claims_is_skipped_at_its_expiry_and_not_before"],
     ),
@@ -133,8 +133,8 @@ RULES = (
     Mutant(
         "keeps-timers-of-what-began",
         "What is leased has no timer of its expiry left.",
-        f"{DUTY}::Duty.applied",
-        "expiries.forget(record)",
+        f"{DUTY}::Scheduler.applied",
+        "expirer.forget(record)",
         "pass",
         ["test_a_waiting_claim_gets_what_is_in_time_and_has_no_timer_left"],
     ),
@@ -149,16 +149,16 @@ RULES = (
     Mutant(
         "first-in-line-or-nobody",
         "Work that the first claim in line may not take goes to the first that may.",
-        f"{CLAIMS}::WaitingClaims.bind",
-        "self._line.first(queue, sets)",
-        "next(iter(self._line), None)",
+        f"{CLAIMS}::ClaimMatcher.bind",
+        "self._waiters.first(queue, sets)",
+        "next(iter(self._waiters), None)",
         ["test_work_goes_to_the_first_claim_in_line_that_may_take_it"],
     ),
     Mutant(
         "gives-away-ahead-what-requires-something",
         "Who gets what of an instant at which something requires what not every claim offers is"
         " decided when it is ready.",
-        f"{AHEAD}::by_queue",
+        f"{AHEAD}::group_by_queue",
         "if options is not NO_OPTIONS and options.requires:",
         "if False:",
         ["test_ahead_of_its_time_a_queue_is_not_given_away_past_what_requires_something"],

@@ -18,8 +18,8 @@ from msgspec.structs import replace
 from support.sim.disk import AgeingFile
 from support.sim.interpreted import is_interpreted
 from support.sim.mutants import BY_NAME, without_rule
-from timeball.cluster.dispatch.claims.matcher import WaitingClaims
-from timeball.cluster.dispatch.claims.queue_limits import Gate
+from timeball.cluster.dispatch.claims.matcher import ClaimMatcher
+from timeball.cluster.dispatch.claims.queue_limits import QueueLimiter
 from timeball.cluster.dispatch.leases import tracker as dispatch_leases
 from timeball.cluster.node import Node
 from timeball.cluster.raft.core import candidate as candidacy
@@ -138,15 +138,15 @@ def _stale_tokens_count() -> list[Patch]:
 def _early_answers() -> list[Patch]:
     """A claim that was leased ahead of time is answered at once."""
 
-    def hand_over(self: WaitingClaims, waiter: Any, held: list[Any]) -> None:
-        self._answer(waiter, held)
+    def hand_over(self: ClaimMatcher, waiter: Any, held: list[Any]) -> None:
+        self._respond(waiter, held)
 
-    return [(WaitingClaims, "_hand_over", hand_over)]
+    return [(ClaimMatcher, "_deliver", hand_over)]
 
 
 def _leases_never_end() -> list[Patch]:
     """No lease runs out: what a worker took with it is never delivered again."""
-    return [(dispatch_leases.Leases, "advance", lambda *_: False)]
+    return [(dispatch_leases.LeaseTracker, "advance", lambda *_: False)]
 
 
 def _followers_differ() -> list[Patch]:
@@ -170,7 +170,7 @@ def _limits_forgotten() -> list[Patch]:
     """Neither the state nor the leader knows what the settings of a queue allow."""
     return [
         (leases, "admit", lambda _store, _execution: True),
-        (Gate, "room", lambda _gate, _now_ms: 1_000),
+        (QueueLimiter, "room", lambda _gate, _now_ms: 1_000),
     ]
 
 

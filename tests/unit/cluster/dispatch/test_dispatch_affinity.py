@@ -177,7 +177,7 @@ async def test_claims_and_work_meet_as_two_plain_lists_would(
 ) -> None:
     monkeypatch.setattr("timeball.cluster.dispatch.claims.waiters.OFFERS_SCANNED", offers_scanned)
     rng = Random(seed)
-    await world.lead(2, lead_ms=0, lead_span_ms=0)
+    await world.lead(2, lookahead_ms=0, lookahead_span_ms=0)
     model = Model()
 
     def tags(most):

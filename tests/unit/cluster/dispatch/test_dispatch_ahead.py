@@ -39,13 +39,13 @@ def claims_of(entry):
 
 def at_rest(world):
     """Nothing is left of any claim."""
-    duty = world.dispatcher._duty
+    scheduler = world.dispatcher._scheduler
     return not (
         world.dispatcher.live_leases
         or world.dispatcher.waiting_claims()
-        or duty.claims._by_request
-        or duty.claims._early
-        or duty._places
+        or scheduler.claims._by_request
+        or scheduler.claims._held
+        or scheduler._places
     )
 
 
@@ -124,7 +124,7 @@ async def test_the_last_claim_of_a_queue_is_kept_for_what_comes_at_once(world):
 
 
 async def test_what_is_due_within_the_span_goes_to_one_claim_at_the_last_of_it(world):
-    await world.lead(2, lead_span_ms=2)
+    await world.lead(2, lookahead_span_ms=2)
     holds = await jobs_in(world, 15, 17, 18)
     first, second, third = await asking(world, 3, n=10)
     await world.job(queue="other")
@@ -142,7 +142,7 @@ async def test_what_is_due_within_the_span_goes_to_one_claim_at_the_last_of_it(w
     ("load", "spans"), [(0.0, [1, 1, 1]), (0.25, [1, 1, 1]), (0.5, [2, 1]), (0.75, [3])]
 )
 async def test_the_busier_the_log_the_longer_the_span_that_goes_to_one_claim(world, load, spans):
-    await world.lead(2, lead_span_ms=1, lead_span_most_ms=5)
+    await world.lead(2, lookahead_span_ms=1, lookahead_span_max_ms=5)
     world.commit.load = load
     holds = await jobs_in(world, 10, 12, 15)
     tasks = await asking(world, 4, n=10)
@@ -154,10 +154,10 @@ async def test_the_busier_the_log_the_longer_the_span_that_goes_to_one_claim(wor
 
 
 @pytest.mark.parametrize(
-    ("lead_ms", "load", "leased"), [(20, 0.25, 1), (20, 0.5, 2), (20, 1.0, 3), (90, 1.0, 4)]
+    ("lookahead_ms", "load", "leased"), [(20, 0.25, 1), (20, 0.5, 2), (20, 1.0, 3), (90, 1.0, 4)]
 )
-async def test_the_busier_the_log_the_longer_the_lead(world, lead_ms, load, leased):
-    await world.lead(2, lead_ms=lead_ms)
+async def test_the_busier_the_log_the_longer_the_lead(world, lookahead_ms, load, leased):
+    await world.lead(2, lookahead_ms=lookahead_ms)
     world.commit.load = load
     holds = await jobs_in(world, 15, 35, 55, 65, MAX_LEAD_MS + 10)
     first, *_ = await asking(world, 6, n=10)
@@ -239,7 +239,7 @@ async def test_nothing_is_leased_ahead_while_more_is_due_than_one_turn_takes(wor
     await asking(world, 10)
     world.wall_offset_ms += 505
     world.commit.stalled = True
-    assert not list(world.dispatcher._duty.source(world.wall_ms(), 1_000))
+    assert not list(world.dispatcher._scheduler.source(world.wall_ms(), 1_000))
     await world.settle()
     taken = [hold for claim in world.commit.entries[-1] for hold in claim.executions]
     assert sorted(taken[:3]) == sorted(overdue[:3])
@@ -257,7 +257,7 @@ async def test_a_claim_that_comes_before_the_look_ahead_counts(world):
 
 
 async def test_without_a_lead_nothing_is_leased_ahead_nor_late(world):
-    await world.lead(2, lead_ms=0)
+    await world.lead(2, lookahead_ms=0)
     (hold,) = await jobs_in(world, 1_000)
     first, _ = await asking(world, 2)
     await world.pass_ms(999)
@@ -267,9 +267,9 @@ async def test_without_a_lead_nothing_is_leased_ahead_nor_late(world):
 
 
 def test_no_lead_is_longer_than_the_state_machine_grants():
-    DispatchSettings(lead_ms=MAX_LEAD_MS).validate()
-    with pytest.raises(ValueError, match="lead_ms"):
-        DispatchSettings(lead_ms=MAX_LEAD_MS + 1).validate()
+    DispatchSettings(lookahead_ms=MAX_LEAD_MS).validate()
+    with pytest.raises(ValueError, match="lookahead_ms"):
+        DispatchSettings(lookahead_ms=MAX_LEAD_MS + 1).validate()
 
 
 def count_wakes(world):
@@ -423,7 +423,7 @@ async def test_a_repeat_waits_for_the_due_time_with_the_claim_that_it_repeats(wo
     await world.pass_ms(1)
     assert first.result()[0] is again.result()[0]
     await world.succeed(again.result()[0])
-    assert world.dispatcher._duty.claims._by_request == {}
+    assert world.dispatcher._scheduler.claims._by_request == {}
 
 
 async def test_a_repeat_takes_the_place_of_a_client_that_went_away(world):
@@ -469,7 +469,7 @@ async def test_what_is_cancelled_before_it_is_due_goes_to_nobody(world):
 async def test_what_is_taken_back_before_it_is_due_goes_to_the_next_claim(world):
     """As by the withdrawal of the claim that a node has forwarded."""
     hold, first, second = await leased_ahead(world)
-    (instant,) = world.dispatcher._duty.claims._early._instants.values()
+    (instant,) = world.dispatcher._scheduler.claims._held._groups.values()
     ((_, (lease,)),) = instant.answers
     await world.release(lease)
     await world.pass_ms(10)
@@ -495,20 +495,20 @@ async def test_what_the_log_does_not_ask_for_any_more_stays_where_it_is(world):
     tasks = await asking(world, 3)
     await world.pass_ms(970)
     world.wall_offset_ms += 15
-    duty = world.dispatcher._duty
-    source = duty.source(world.wall_ms(), 1_000)
+    scheduler = world.dispatcher._scheduler
+    source = scheduler.source(world.wall_ms(), 1_000)
     _, _, verdict = next(source)
     source.close()
-    assert len(duty._wheel) == 1
+    assert len(scheduler._wheel) == 1
     verdict.set_exception(Overloaded())
-    assert len(duty._wheel) == 2
+    assert len(scheduler._wheel) == 2
     await world.pass_ms(20)
     assert names(lease for task in tasks[:2] for lease in task.result()) == holds
 
 
 async def test_a_span_that_is_not_over_is_left_to_a_later_entry(world):
     """So that what is due within a span goes to one claim, however often entries are written."""
-    await world.lead(2, lead_span_ms=2)
+    await world.lead(2, lookahead_span_ms=2)
     holds = await jobs_in(world, 30, 31, 32)
     tasks = await asking(world, 4, n=10)
     await world.pass_ms(11)
@@ -643,7 +643,7 @@ async def test_a_verdict_after_the_leadership_is_not_handed_out_early(world):
 @pytest.mark.parametrize("seed", range(5))
 async def test_with_claims_to_spare_each_is_delivered_once_in_order_and_never_early(world, seed):
     rng = random.Random(seed)
-    span_ms = DispatchSettings().lead_span_ms
+    span_ms = DispatchSettings().lookahead_span_ms
     wanted: set[tuple[int, int]] = set()
     got: list[tuple[int, int]] = []
     tasks: list[asyncio.Task[object]] = []
@@ -684,4 +684,4 @@ async def test_with_claims_to_spare_each_is_delivered_once_in_order_and_never_ea
     assert sorted(got) == sorted(wanted)
     for task in tasks:
         await gone(task)
-    assert not world.dispatcher._duty._places
+    assert not world.dispatcher._scheduler._places

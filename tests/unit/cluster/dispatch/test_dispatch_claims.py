@@ -70,10 +70,10 @@ async def test_http_01_http_02_a_client_that_goes_away_while_it_waits_leaves_not
         for end in await asyncio.gather(*tasks, return_exceptions=True)
     )
     assert world.dispatcher.waiting_claims() == 0
-    duty = world.dispatcher._duty
-    assert not duty.claims._line._queues
-    assert not duty.claims._by_request
-    assert duty.claims._line.listening == 0
+    scheduler = world.dispatcher._scheduler
+    assert not scheduler.claims._waiters._queues
+    assert not scheduler.claims._by_request
+    assert scheduler.claims._waiters.listening == 0
     hold = await world.job()
     await world.pass_ms(100)
     assert given_back(world, hold)
@@ -233,7 +233,7 @@ async def test_a_repeat_keeps_waiting_for_as_long_as_it_says(world):
     assert not second.done()
     await world.pass_ms(1)
     assert second.result() == []
-    assert world.dispatcher._duty.claims._by_request == {}
+    assert world.dispatcher._scheduler.claims._by_request == {}
 
 
 @pytest.mark.parametrize("wait_ms", [0, 1_000])

@@ -63,11 +63,11 @@ async def test_a_claim_in_the_last_millisecond_gets_it_and_a_later_one_does_not(
 async def test_a_waiting_claim_gets_what_is_in_time_and_has_no_timer_left(world) -> None:
     await world.job(delay_ms=500, options=after(1_000))
     await world.pass_ms(500)
-    assert world.dispatcher._duty.expiries
+    assert world.dispatcher._scheduler.expirer
     task = world.asking()  # an earlier claim would be leased ahead, before there is a timer
     await world.settle()
     (grant,) = task.result()
-    assert not world.dispatcher._duty.expiries
+    assert not world.dispatcher._scheduler.expirer
     await world.succeed(grant)
     await world.pass_ms(5 * SECOND)
     assert skips(world) == []

@@ -14,7 +14,7 @@ def names(grants):
 
 
 async def test_a_job_is_handed_out_at_its_due_time_and_not_a_millisecond_before(world):
-    await world.lead(2, lead_ms=0)
+    await world.lead(2, lookahead_ms=0)
     due_ms = world.wall_ms() + 12_345
     hold = await world.job(first_ms=due_ms)
     task = world.asking()
@@ -54,7 +54,7 @@ async def test_what_is_due_before_the_next_tick_brings_it_forward(world):
 
 
 async def test_random_due_times_arrive_in_order_and_each_at_its_time(world):
-    await world.lead(2, lead_ms=0)
+    await world.lead(2, lookahead_ms=0)
     rng = random.Random(7)
     start_ms = world.wall_ms()
     delays = [rng.choice([rng.randrange(5_000), rng.randrange(200_000)]) for _ in range(300)]
@@ -92,9 +92,9 @@ async def test_far_jobs_stay_in_their_buckets(world):
     """TIMR-01: nothing derived is kept of what is years away, and nothing fires."""
     await world.job(first_ms=253_402_300_799_999)
     await world.pass_ms(10_000)
-    duty = world.dispatcher._duty
-    assert len(duty._wheel) == 0
-    assert not duty._places
+    scheduler = world.dispatcher._scheduler
+    assert len(scheduler._wheel) == 0
+    assert not scheduler._places
 
 
 async def test_higher_priority_first_then_due_order_within_a_partition(world):
@@ -154,7 +154,7 @@ async def test_what_comes_due_while_much_is_fired_holds_up_no_claim(world):
         world.timers.now_ms += 1
         world.timers.run_one()
     assert task.done()
-    assert world.dispatcher._duty._wheel.next_expiry() <= world.wall_ms()
+    assert world.dispatcher._scheduler._wheel.next_expiry() <= world.wall_ms()
 
 
 async def test_a_clock_that_steps_back_while_much_is_fired_holds_up_no_claim(world):
@@ -228,8 +228,8 @@ async def test_one_live_timer_for_each_execution_however_often_it_moves(world):
         (grant,) = task.result()
         assert world.execution(hold).attempts_used == starts
         await world.fail(grant, retry_after_ms=rng.choice([0, 1, 50, 1_500, 2_500]))
-        assert len(world.dispatcher._duty._places) <= 1
-        assert len(world.dispatcher._duty._wheel) <= 1
+        assert len(world.dispatcher._scheduler._places) <= 1
+        assert len(world.dispatcher._scheduler._wheel) <= 1
 
 
 async def test_a_late_failure_moves_the_one_timer_of_a_retry(world):
@@ -239,7 +239,7 @@ async def test_a_late_failure_moves_the_one_timer_of_a_retry(world):
     await world.pass_ms(10_010)
     assert world.execution(hold).due_ms > world.now_ms
     await world.fail(grant, retry_after_ms=1_900)
-    assert len(world.dispatcher._duty._wheel) == 1
+    assert len(world.dispatcher._scheduler._wheel) == 1
     due_ms = world.execution(hold).due_ms
     task = world.asking()
     await world.pass_ms(due_ms - world.wall_ms() - 1)

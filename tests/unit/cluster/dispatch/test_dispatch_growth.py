@@ -13,7 +13,7 @@ async def test_queues_that_ran_empty_are_dropped_and_those_with_work_stay(world)
     claims = [world.asking(f"q{number}") for number in range(1, 400)]
     await world.settle()
     assert all(len(claim.result()) == 1 for claim in claims)
-    assert len(world.dispatcher._duty.ready._queues) <= 256
+    assert len(world.dispatcher._scheduler.ready._queues) <= 256
     assert len(await world.claim("q0")) == 1
 
 
@@ -44,15 +44,15 @@ async def test_new_settings_release_the_held_back_keys_a_step_at_a_time(world):
     keys = [job(concurrency_key=f"k{number}") for number in range(100)]
     await world.create(*keys, *keys, job(priority=0))
     assert len(await world.claim(n=200)) == 101
-    duty = world.dispatcher._duty
-    assert duty.ready.aside.depth("q") == 100
+    scheduler = world.dispatcher._scheduler
+    assert scheduler.ready.blocked.depth("q") == 100
 
     world.commit.propose(ConfigureQueue("q", -1, QueueChange(max_concurrency_per_key=2)))
     world.commit._flush()
-    assert duty.ready.aside.depth("q") >= 90
-    assert len(duty.admission._looks) <= 10
+    assert scheduler.ready.blocked.depth("q") >= 90
+    assert len(scheduler.limits._keys_to_check) <= 10
     await world.settle()
-    assert duty.ready.aside.depth("q") == 0
+    assert scheduler.ready.blocked.depth("q") == 0
     assert len(await world.claim(n=200)) == 100
 
 
@@ -60,7 +60,7 @@ async def test_the_index_finds_another_worker_that_wants_a_leased_execution(worl
     for number in range(20):
         world.asking(worker=f"w{number}", offered=("gpu", f"host-{number}"))
     await world.settle()
-    line = world.dispatcher._duty.claims._line
+    line = world.dispatcher._scheduler.claims._waiters
     assert line.wants("q", (), "w0")
     assert line.wants("q", ("gpu", "host-7"), "w0")
     assert not line.wants("q", ("gpu", "host-7"), "w7")

@@ -59,7 +59,7 @@ async def test_heartbeats_extend_a_lease_without_writing_to_the_log(world):
         beat = world.heartbeat(grant)
         assert (beat.verdict, beat.lease_remaining_ms) == ("extended", 10_000)
     assert len(world.commit.entries) == entries
-    assert len(world.dispatcher._duty.leases._wheel) == 1
+    assert len(world.dispatcher._scheduler.leases._wheel) == 1
     await world.pass_ms(10_001)
     assert attempts(grant) == [Outcome.LEASE_EXPIRED]
 
@@ -141,7 +141,7 @@ async def test_leas_04_a_heartbeat_that_crosses_the_completion_starts_nothing(wo
     assert grant.execution.state is ExecutionState.SUCCEEDED
     assert attempts(grant) == [Outcome.SUCCEEDED]
     assert world.dispatcher.live_leases == world.seen.expired == 0
-    assert world.dispatcher._duty.leases.next_expiry_ms() is None
+    assert world.dispatcher._scheduler.leases.next_expiry_ms() is None
 
 
 async def test_a_released_or_failed_execution_has_no_lease_timer(world):
@@ -149,7 +149,7 @@ async def test_a_released_or_failed_execution_has_no_lease_timer(world):
         grant = await held(world)
         await end(grant)
         assert world.dispatcher.live_leases == 0
-        assert len(world.dispatcher._duty.leases._wheel) == 0
+        assert len(world.dispatcher._scheduler.leases._wheel) == 0
         await world.claim(n=10)
         for hold in list(world.state.leased.values()):
             await world.cancel_job(hold.job.id)
@@ -171,7 +171,7 @@ async def test_an_execution_leased_anew_has_the_new_lease_only(world):
 async def test_leases_that_end_together_share_a_timer_until_one_is_extended(world):
     await world.create(*(NewJob("q", b"") for _ in range(500)))
     grants = await world.claim(n=500)
-    timers = world.dispatcher._duty.leases._wheel
+    timers = world.dispatcher._scheduler.leases._wheel
     assert len(timers) == 1
     for grant in grants[:498]:
         await world.succeed(grant)
@@ -215,10 +215,10 @@ async def test_expiries_are_batched(world):
     for _ in range(3):
         await world.claim(n=1_000)
     await world.pass_ms(11_500)
-    expiries = [op for entry in world.commit.entries for op in entry if isinstance(op, Expire)]
-    assert sum(len(op.holds) for op in expiries) == 3_000
-    assert max(len(op.holds) for op in expiries) <= 1_000
-    assert len(expiries) <= 5
+    expirer = [op for entry in world.commit.entries for op in entry if isinstance(op, Expire)]
+    assert sum(len(op.holds) for op in expirer) == 3_000
+    assert max(len(op.holds) for op in expirer) <= 1_000
+    assert len(expirer) <= 5
     assert world.dispatcher.live_leases == 0
 
 

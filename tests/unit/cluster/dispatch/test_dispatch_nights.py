@@ -95,7 +95,7 @@ async def test_recu_09_five_hundred_schedules_through_the_nights_of_change(world
     start_ms = int(start.timestamp()) * 1000
     await world.lose_leadership()
     world.wall_offset_ms = start_ms - world.timers.now_ms
-    await world.lead(1, horizon_ms=2 * HOUR, longest_wait_ms=HOUR)
+    await world.lead(1, horizon_ms=2 * HOUR, max_sleep_ms=HOUR)
     rows, new = [], []
     for number in range(500):
         zone, (minutes, hours) = ZONES[number % 40], KINDS[number // 40 % len(KINDS)]
@@ -120,7 +120,7 @@ async def test_recu_09_five_hundred_schedules_through_the_nights_of_change(world
         await world.pass_ms(12 * HOUR - 3_000)
         await world.lose_leadership()
         world.timers.now_ms += 3_000
-        await world.lead(term, horizon_ms=2 * HOUR, longest_wait_ms=HOUR)
+        await world.lead(term, horizon_ms=2 * HOUR, max_sleep_ms=HOUR)
     assert world.seen.parked == [bad.id]
     assert "not later" in bad.recurrence.parked
     end_ms = world.now_ms

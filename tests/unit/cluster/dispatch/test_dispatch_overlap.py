@@ -230,7 +230,7 @@ async def test_a_paused_job_finishes_what_is_due_and_fires_nothing_more(world):
     await world.succeed(grant)
     await world.pass_ms(10 * MINUTE)
     assert await world.claim(n=10) == []
-    assert len(world.dispatcher._duty._wheel) == 0
+    assert len(world.dispatcher._scheduler._wheel) == 0
 
 
 async def test_a_new_priority_counts_for_what_is_ready_already(world):

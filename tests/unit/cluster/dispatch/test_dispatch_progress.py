@@ -22,7 +22,7 @@ def kept(grant):
 
 
 def waiting(world):
-    return len(world.dispatcher._duty.leases.progress)
+    return len(world.dispatcher._scheduler.leases.progress)
 
 
 async def test_progress_is_written_once_a_second_at_most_and_the_latest_wins(world):

@@ -232,10 +232,10 @@ async def test_those_that_want_other_workers_are_not_waited_for(world):
     (lease,) = await world.claim(n=1)
     assert hold_of(lease) == first
     assert await world.claim(n=9, offered=["gpu"]) == []
-    aside = world.dispatcher._duty.ready.aside
-    assert aside.depth("q") == 2
+    blocked = world.dispatcher._scheduler.ready.blocked
+    assert blocked.depth("q") == 2
     await world.succeed(lease)
-    assert aside.depth("q") == 0, "one of each kind has come back"
+    assert blocked.depth("q") == 0, "one of each kind has come back"
     assert [hold_of(one) for one in await world.claim(n=9)] == [plain]
 
 
@@ -276,8 +276,8 @@ async def test_many_that_stand_aside_are_met_a_bounded_number_at_a_time(world):
     await configure(world, max_concurrency_per_key=1)
     await world.create(*[NewJob("q", b"\xc0", partition_key="p", options=Options("a"))] * 400)
     other = await keyed(world, "b")
-    aside, depths = world.dispatcher._duty.ready.aside, []
-    put = aside.put
+    blocked, depths = world.dispatcher._scheduler.ready.blocked, []
+    put = blocked.put
     met = []
     asked = flushes(world)
 
@@ -285,7 +285,7 @@ async def test_many_that_stand_aside_are_met_a_bounded_number_at_a_time(world):
         met.append(len(asked))
         put(execution)
 
-    aside.put = counting
+    blocked.put = counting
     tasks = [world.asking() for _ in range(2)]
     await world.settle()
     assert all(task.done() for task in tasks)
@@ -299,14 +299,14 @@ async def test_a_limit_that_is_taken_away_brings_back_a_bounded_number_a_turn(wo
     await configure(world, max_concurrency_per_key=1)
     await world.create(*[NewJob("q", b"\xc0", options=Options("a"))] * 90)
     await world.claim(n=99)
-    aside = world.dispatcher._duty.ready.aside
-    assert aside.depth("q") == 89
+    blocked = world.dispatcher._scheduler.ready.blocked
+    assert blocked.depth("q") == 89
     verdict = world.commit.propose(ConfigureQueue("q", -1, QueueChange(max_concurrency_per_key=0)))
     while not verdict.done():
         world.timers.run_one()
-    assert aside.depth("q") == 69
+    assert blocked.depth("q") == 69
     await world.settle()
-    assert aside.depth("q") == 0
+    assert blocked.depth("q") == 0
 
 
 # Rates
@@ -438,7 +438,7 @@ class Fate:
         assert self.changed or world.seen.refused == self.refused
         self.changed, self.refused = False, world.seen.refused
         for name in self.QUEUES:
-            line = world.dispatcher._duty.claims._line
+            line = world.dispatcher._scheduler.claims._waiters
             offers = [one.request.offered for one in line if one.request.queue == name]
             if not offers:
                 continue

@@ -151,7 +151,7 @@ async def test_timr_10_ten_thousand_cancels_around_the_due_instant(world):
     assert counts.scheduled == 0 == len(world.state.pending)
     assert counts.leased == len(fired) == world.dispatcher.live_leases
     assert counts.leased + counts.cancelled == len(holds)
-    assert not world.dispatcher._duty._places
+    assert not world.dispatcher._scheduler._places
 
 
 # --- one live timer ----------------------------------------------------------------------------
@@ -165,7 +165,7 @@ async def test_timr_06_expiry_retry_report_and_cancel_race_for_one_timer(world, 
     policy = RetryPolicy(max_attempts=10_000, initial_ms=rng.choice([0, 1, 900]), jitter_pct=0)
     holds = await world.create(*(NewJob("q", b"", retry=policy) for _ in range(5)))
     starts: Counter[tuple[int, int]] = Counter()
-    duty = world.dispatcher._duty
+    scheduler = world.dispatcher._scheduler
     grants = []
     task = world.asking(n=3, lease_ms=500, wait_ms=60_000)
     for _ in range(400):
@@ -190,8 +190,8 @@ async def test_timr_06_expiry_retry_report_and_cancel_race_for_one_timer(world, 
         await world.settle()
         held = [hold for hold in holds if world.execution(hold).token in world.state.leased]
         assert world.dispatcher.live_leases == len(held)
-        assert len(duty._places) + len(held) <= len(holds)
-        assert len(duty._wheel) + world.dispatcher.ready_depth("q") <= len(holds) - len(held)
+        assert len(scheduler._places) + len(held) <= len(holds)
+        assert len(scheduler._wheel) + world.dispatcher.ready_depth("q") <= len(holds) - len(held)
     await world.pass_ms(3_000)
     starts.update(hold_of(grant) for grant in (task.result() if task.done() else ()))
     granted = world.state.counters.claimed - world.seen.released
@@ -199,8 +199,8 @@ async def test_timr_06_expiry_retry_report_and_cancel_race_for_one_timer(world, 
     await world.write(CancelJobs([job for job, _ in holds]))
     await world.pass_ms(5_000)
     assert world.dispatcher.live_leases == 0
-    assert not duty._places
-    assert len(duty._wheel) == 0
+    assert not scheduler._places
+    assert len(scheduler._wheel) == 0
 
 
 # --- clocks ------------------------------------------------------------------------------------
@@ -296,7 +296,7 @@ async def test_timr_01_the_edges_of_the_numbers_wait_and_cost_no_turns(world):
     entries = len(world.commit.entries)
     await world.pass_ms(60_000)
     assert world.dispatcher.ready_depth("q") == 0
-    assert len(world.dispatcher._duty._wheel) == 0
+    assert len(world.dispatcher._scheduler._wheel) == 0
     assert len(world.commit.entries) == entries
     world.wall_offset_ms += edges[0] - 60_001  # a millisecond before the nearest
     await world.pass_ms(0)
@@ -333,8 +333,8 @@ async def test_timr_02_zero_and_past_fire_once_at_once_and_leave_the_leader_idle
 
 def sizes(world):
     """How many of each thing is held, derived structures with all that hides in them."""
-    state, duty = world.state, world.dispatcher._duty
-    wheel, ready = duty._wheel, duty.ready._queues.get("q")
+    state, scheduler = world.state, world.dispatcher._scheduler
+    wheel, ready = scheduler._wheel, scheduler.ready._queues.get("q")
     return {
         "jobs": len(state._store.jobs),
         "pending": len(state.pending),
@@ -342,13 +342,13 @@ def sizes(world):
         "span numbers": len(state.pending._span_numbers),
         "keys": state.windowed_keys,
         "finished": len(state._store.finished),
-        "places": len(duty._places),
+        "places": len(scheduler._places),
         "timers": len(wheel),
         "instants": len(wheel._instants) + len(wheel._slots) + len(wheel._blocks),
         "late": len(wheel._late),
         "blocks": len(wheel._block_numbers),
         "ready": 0 if ready is None else len(ready) + ready._plain._entries,
-        "looks": len(duty.leases._looks),
+        "looks": len(scheduler.leases._groups),
     }
 
 

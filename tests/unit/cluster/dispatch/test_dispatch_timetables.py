@@ -327,7 +327,7 @@ async def test_the_end_of_a_timetable_ends_the_job(world):
         await world.succeed(grant)
     assert job.state.name == "COMPLETED"
     await world.pass_ms(10_000)
-    assert len(world.dispatcher._duty._wheel) == 0
+    assert len(world.dispatcher._scheduler._wheel) == 0
 
 
 async def test_a_cancelled_job_plans_nothing_more(world):
@@ -496,7 +496,7 @@ async def test_many_timetables_of_one_instant_move_on_in_batches(world):
 
 
 async def test_a_turn_of_the_loop_plans_a_bounded_number_of_timetables(world):
-    await world.lead(2, plans_per_turn=10)
+    await world.lead(2, plans_per_tick=10)
     at_ms = world.wall_ms() + 500
     await world.create(
         *(NewJob("q", b"", first_ms=at_ms, timetable=every(HOUR, at_ms)) for _ in range(35))
@@ -508,7 +508,7 @@ async def test_a_turn_of_the_loop_plans_a_bounded_number_of_timetables(world):
 
 async def test_a_turn_of_the_loop_plans_few_timetables_that_cost_much(world):
     """Sixteen rules count for sixteen; one that is dear goes alone."""
-    await world.lead(2, plans_per_turn=40)
+    await world.lead(2, plans_per_tick=40)
     at_ms = world.wall_ms() + 500
     rule = Timetable(tuple(Every(HOUR, at_ms + n) for n in range(16)))
     await world.create(*(NewJob("q", b"", first_ms=at_ms, timetable=rule) for _ in range(5)))
@@ -518,7 +518,7 @@ async def test_a_turn_of_the_loop_plans_few_timetables_that_cost_much(world):
     await world.lose_leadership()
     world.timers.now_ms += 2 * HOUR
     before = len(world.commit.entries)
-    await world.lead(3, plans_per_turn=40)
+    await world.lead(3, plans_per_tick=40)
     await world.pass_ms(10)
     steps = [
         len(op.items)
@@ -579,7 +579,7 @@ async def test_a_gap_whose_times_are_dear_to_find_is_dealt_with_in_bounded_steps
 async def test_far_timetables_wait_in_their_buckets(world):
     job = await recurring(world, every(HOUR, world.wall_ms()))
     await world.pass_ms(MINUTE)
-    assert len(world.dispatcher._duty._wheel) == 0
+    assert len(world.dispatcher._scheduler._wheel) == 0
     await world.pass_ms(2 * HOUR)
     assert len(due(world, job)) == 2
 

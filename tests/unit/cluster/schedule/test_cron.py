@@ -156,14 +156,14 @@ def test_the_guide_names_every_nickname() -> None:
 
 @pytest.mark.parametrize("nickname", NICKNAMES)
 def test_a_nickname_follows_the_clock_as_its_expression_does(nickname: str) -> None:
-    assert CronExpression(nickname).follows_clock == (nickname == "@hourly")
+    assert CronExpression(nickname).is_wildcard == (nickname == "@hourly")
 
 
 def test_a_star_before_the_day_follows_the_clock() -> None:
     for text in ("*/10 0 3 * * *", "0 */5 3 * * *", "0 0 * * * *", "0 * * * *", "* 3 * * *"):
-        assert CronExpression(text).follows_clock, text
+        assert CronExpression(text).is_wildcard, text
     for text in ("0 3 * * *", "0 0 3 ? * *", "0 0,*/12 3 * * *", "0 0-59 3 * * *"):
-        assert not CronExpression(text).follows_clock, text
+        assert not CronExpression(text).is_wildcard, text
 
 
 REFUSED = [

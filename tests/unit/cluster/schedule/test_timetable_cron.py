@@ -18,7 +18,7 @@ from timeball.cluster.schedule.timetable import (
     validate,
     walk,
 )
-from timeball.cluster.schedule.zones import Stretch, Zone
+from timeball.cluster.schedule.zones import OffsetPeriod, Zone
 from timeball.cluster.state.schema.operations import Cron, Timetable
 
 NEW_YORK = "America/New_York"
@@ -227,9 +227,9 @@ def test_until_is_the_last_that_counts():
 def test_the_search_for_a_rare_date_leaps(monkeypatch: pytest.MonkeyPatch) -> None:
     """Any client may send such dates, a thousand at once: no walk through every change of time."""
     looks: list[int] = []
-    look = Zone.stretch
+    look = Zone.period
 
-    def count(zone: Zone, instant_s: int) -> Stretch:
+    def count(zone: Zone, instant_s: int) -> OffsetPeriod:
         looks.append(instant_s)
         return look(zone, instant_s)
 

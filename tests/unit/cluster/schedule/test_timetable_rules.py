@@ -12,15 +12,15 @@ import pytest
 from timeball.cluster.schedule import exclusions as exclusions_module
 from timeball.cluster.schedule import rules as rules_module
 from timeball.cluster.schedule import timetable as timetable_module
-from timeball.cluster.schedule.exclusions import MOST_DATES
+from timeball.cluster.schedule.exclusions import MAX_DATES
 from timeball.cluster.schedule.rules import (
-    LONGEST_INTERVAL_MS,
-    MOST_AT_TIMES,
-    SHORTEST_INTERVAL_MS,
+    MAX_AT_TIMES,
+    MAX_INTERVAL_MS,
+    MIN_INTERVAL_MS,
 )
 from timeball.cluster.schedule.timetable import (
     LAST_INSTANT_MS,
-    MOST_LOOKS,
+    MAX_WALK_COST,
     TimetableError,
     count_between,
     first_after,
@@ -33,9 +33,9 @@ from timeball.cluster.schedule.timetable import (
 )
 from timeball.cluster.schedule.validation import (
     LAST_UNTIL_MS,
-    LONGEST_JITTER_MS,
-    MOST_EXCLUSIONS,
-    MOST_RULES,
+    MAX_EXCLUSIONS,
+    MAX_JITTER_MS,
+    MAX_RULES,
 )
 from timeball.cluster.state.schema.operations import At, Cron, Dates, Every, Timetable, Window
 
@@ -88,11 +88,11 @@ def test_an_interval_knows_no_calendar():
 
 
 def test_the_longest_interval_and_the_end_of_time():
-    every = Timetable((Every(LONGEST_INTERVAL_MS, 0),))
+    every = Timetable((Every(MAX_INTERVAL_MS, 0),))
     validate(every)
-    assert first_after(every, 0) == LONGEST_INTERVAL_MS
+    assert first_after(every, 0) == MAX_INTERVAL_MS
     assert first_after(every, LAST_INSTANT_MS - 1) is None
-    assert len(next_fires(every, 0, 1000)) == LAST_INSTANT_MS // LONGEST_INTERVAL_MS
+    assert len(next_fires(every, 0, 1000)) == LAST_INSTANT_MS // MAX_INTERVAL_MS
     at_the_end = Timetable((Every(1000, LAST_INSTANT_MS),))
     assert next_fires(at_the_end, 0, 9) == [LAST_INSTANT_MS]
     assert count_between(at_the_end, 0, 10**20) == 1
@@ -266,9 +266,9 @@ class Counted:
 
 def test_what_is_excluded_is_left_in_one_leap(monkeypatch: pytest.MonkeyPatch) -> None:
     """A year of seconds costs a few looks, and so does all of time."""
-    look = Counted(exclusions_module.look)
+    coverage_at = Counted(exclusions_module.coverage_at)
     started = Counted(rules_module.times_after)
-    monkeypatch.setattr(timetable_module, "look", look)
+    monkeypatch.setattr(timetable_module, "look", coverage_at)
     monkeypatch.setattr(rules_module, "times_after", started)
     year = days("2026-01-01/2026-12-31")
     seconds = Timetable((Every(SECOND, 0),), exclusions=(Dates(year, "America/New_York"),))
@@ -277,16 +277,16 @@ def test_what_is_excluded_is_left_in_one_leap(monkeypatch: pytest.MonkeyPatch) -
     assert first_after(never, ms("2026-01-02T00:00")) is None
     nightly = Timetable((Cron("* * * * * *"),), exclusions=(Window("* 1-23 * * *"),))
     assert shown(next_fires(nightly, ms("2026-01-01T00:59") + 59_000, 1)) == ["2026-01-02T00:00"]
-    assert look.calls < 20
+    assert coverage_at.calls < 20
     assert started.calls < 20
 
 
 def test_exclusions_that_leave_nothing_end_the_search_in_bounded_looks(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    look = Counted(exclusions_module.look)
+    coverage_at = Counted(exclusions_module.coverage_at)
     started = Counted(rules_module.times_after)
-    monkeypatch.setattr(timetable_module, "look", look)
+    monkeypatch.setattr(timetable_module, "look", coverage_at)
     monkeypatch.setattr(rules_module, "times_after", started)
     everywhere = ("UTC", "Europe/Berlin", "Asia/Kathmandu", "America/New_York")
     seconds = tuple(Cron("* * * * * *", zone) for zone in everywhere)
@@ -298,16 +298,16 @@ def test_exclusions_that_leave_nothing_end_the_search_in_bounded_looks(
         timetable = Timetable(seconds, exclusions=exclusions)
         validate(timetable)
         for ask in (first_after, lambda given, at: walk(given, at, at + 10**12, 5)):
-            look.calls = started.calls = 0
+            coverage_at.calls = started.calls = 0
             with pytest.raises(TimetableError, match="excludes everything") as caught:
                 ask(timetable, ms("2026-01-01T00:00"))
             assert caught.value.field == "exclusions"
-            assert look.calls + 4 * started.calls <= MOST_LOOKS + 200
+            assert coverage_at.calls + 4 * started.calls <= MAX_WALK_COST + 200
     # Rare dates, all of them excluded: given up by how far it looked, not by how often.
-    look.calls = 0
+    coverage_at.calls = 0
     with pytest.raises(TimetableError, match="50 years"):
         first_after(Timetable((Cron("0 0 29 2 *"),), exclusions=(Window("* * 29 2 *"),)), 0)
-    assert look.calls < 30
+    assert coverage_at.calls < 30
 
 
 def test_a_question_long_before_the_first_time_is_no_long_search():
@@ -338,14 +338,14 @@ def test_a_walk_ends_where_its_looks_are_spent_and_says_how_far_it_came():
 
 
 def test_a_walk_of_hostile_exclusions_is_bounded_as_a_whole(monkeypatch):
-    look = Counted(exclusions_module.look)
-    monkeypatch.setattr(timetable_module, "look", look)
+    coverage_at = Counted(exclusions_module.coverage_at)
+    monkeypatch.setattr(timetable_module, "look", coverage_at)
     windows = ["0-58 * * * * *", "* 0-58 * * * *", "* * 0-22 * * *", "* * * 1-30 * *"]
     hostile = Timetable((Cron("* * * * * *"),), exclusions=tuple(Window(text) for text in windows))
     times, reached = walk_far(hostile, 0, LAST_INSTANT_MS, 1_000)
     assert 0 < len(times) < 1_000
     assert times[-1] <= reached < LAST_INSTANT_MS
-    assert look.calls <= MOST_LOOKS + 200
+    assert coverage_at.calls <= MAX_WALK_COST + 200
 
 
 # --- what may not be ----------------------------------------------------------------------------
@@ -353,30 +353,30 @@ def test_a_walk_of_hostile_exclusions_is_bounded_as_a_whole(monkeypatch):
 GOOD = Every(SECOND, 0)
 REFUSED: list[tuple[str, Timetable]] = [
     ("rules", Timetable(())),
-    ("rules", Timetable((GOOD,) * (MOST_RULES + 1))),
+    ("rules", Timetable((GOOD,) * (MAX_RULES + 1))),
     ("rules[1].expression", Timetable((GOOD, Cron("0 0 30 2 *")))),
     ("rules[1].expression", Timetable((GOOD, Cron("")))),
     ("rules[0].time_zone", Timetable((Cron("0 0 * * *", "Mars/Base"),))),
-    ("rules[0].interval_ms", Timetable((Every(SHORTEST_INTERVAL_MS - 1, 0),))),
-    ("rules[0].interval_ms", Timetable((Every(LONGEST_INTERVAL_MS + 1, 0),))),
+    ("rules[0].interval_ms", Timetable((Every(MIN_INTERVAL_MS - 1, 0),))),
+    ("rules[0].interval_ms", Timetable((Every(MAX_INTERVAL_MS + 1, 0),))),
     ("rules[0].interval_ms", Timetable((Every(0, 0),))),
     ("rules[0].interval_ms", Timetable((Every(-SECOND, 0),))),
     ("rules[0].anchor", Timetable((Every(SECOND, -1),))),
     ("rules[0].anchor", Timetable((Every(SECOND, LAST_INSTANT_MS + 1),))),
     ("rules[0].times", Timetable((At(()),))),
-    ("rules[0].times", Timetable((At(tuple(range(MOST_AT_TIMES + 1))),))),
+    ("rules[0].times", Timetable((At(tuple(range(MAX_AT_TIMES + 1))),))),
     ("rules[0].times[1]", Timetable((At((5, 5)),))),
     ("rules[0].times[2]", Timetable((At((5, 6, 4)),))),
     ("rules[0].times[0]", Timetable((At((-1, 6)),))),
     ("rules[0].times[1]", Timetable((At((1, LAST_INSTANT_MS + 1)),))),
-    ("exclusions", Timetable((GOOD,), exclusions=(Window("0 0 * * *"),) * (MOST_EXCLUSIONS + 1))),
+    ("exclusions", Timetable((GOOD,), exclusions=(Window("0 0 * * *"),) * (MAX_EXCLUSIONS + 1))),
     ("exclusions[0].expression", Timetable((GOOD,), exclusions=(Window("0 0 31 2 *"),))),
     ("exclusions[0].expression", Timetable((GOOD,), exclusions=(Window("* * * * *"),))),
     ("exclusions[0].expression", Timetable((GOOD,), exclusions=(Window("0-59 0-23 1-31 * *"),))),
     ("exclusions[0].time_zone", Timetable((GOOD,), exclusions=(Dates(days("2026-01-01"), "X"),))),
     ("exclusions[0].dates", Timetable((GOOD,), exclusions=(Dates(()),))),
     ("exclusions[0].dates", Timetable((GOOD,), exclusions=(
-        Dates(tuple((n, n) for n in range(740_000, 740_000 + 2 * (MOST_DATES + 1), 2))),))),
+        Dates(tuple((n, n) for n in range(740_000, 740_000 + 2 * (MAX_DATES + 1), 2))),))),
     ("exclusions[1].dates[1]", Timetable((GOOD,), exclusions=(
         Window("0 0 * * *"), Dates(days("2026-01-02", "2026-01-01"))))),
     ("exclusions[0].dates[1]", Timetable((GOOD,), exclusions=(
@@ -393,7 +393,7 @@ REFUSED: list[tuple[str, Timetable]] = [
     ("max_runs", Timetable((GOOD,), max_runs=-1)),
     ("max_runs", Timetable((GOOD,), max_runs=10**9 + 1)),
     ("jitter_ms", Timetable((GOOD,), jitter_ms=-1)),
-    ("jitter_ms", Timetable((GOOD,), jitter_ms=LONGEST_JITTER_MS + 1)),
+    ("jitter_ms", Timetable((GOOD,), jitter_ms=MAX_JITTER_MS + 1)),
     ("catch_up", Timetable((GOOD,), catch_up="some")),
     ("catch_up_window_ms", Timetable((GOOD,), catch_up_window_ms=-1)),
     ("catch_up_limit", Timetable((GOOD,), catch_up_limit=0)),
@@ -413,13 +413,13 @@ def test_the_field_that_is_wrong_is_named(field: str, timetable: Timetable) -> N
 def test_all_limits_may_be_reached() -> None:
     validate(
         Timetable(
-            (Every(LONGEST_INTERVAL_MS, LAST_INSTANT_MS), Every(SHORTEST_INTERVAL_MS, 0),
-             At(tuple(range(MOST_AT_TIMES))), *(Cron("@daily", "Cuba"),) * (MOST_RULES - 3)),
+            (Every(MAX_INTERVAL_MS, LAST_INSTANT_MS), Every(MIN_INTERVAL_MS, 0),
+             At(tuple(range(MAX_AT_TIMES))), *(Cron("@daily", "Cuba"),) * (MAX_RULES - 3)),
             start_ms=LAST_INSTANT_MS,
             until_ms=LAST_UNTIL_MS,
             max_runs=10**9,
-            jitter_ms=LONGEST_JITTER_MS,
-            exclusions=(Dates((FOREVER,)), *(Window("* * * * 1"),) * (MOST_EXCLUSIONS - 1)),
+            jitter_ms=MAX_JITTER_MS,
+            exclusions=(Dates((FOREVER,)), *(Window("* * * * 1"),) * (MAX_EXCLUSIONS - 1)),
             catch_up="all",
             catch_up_window_ms=366 * DAY,
             catch_up_limit=10_000,

@@ -13,7 +13,7 @@ import pytest
 from timeball.cluster.dispatch.errors import TimetableError
 from timeball.cluster.schedule import rules
 from timeball.cluster.schedule.timetable import first_after, next_fires, validate
-from timeball.cluster.schedule.zones import Stretch, Zone, data_version, zone, zone_names
+from timeball.cluster.schedule.zones import OffsetPeriod, Zone, data_version, zone, zone_names
 from timeball.cluster.state.schema.operations import Cron, Dates, Every, Timetable, Window
 
 
@@ -106,23 +106,23 @@ CHANGES = [
 @pytest.mark.parametrize(("name", "at", "before", "after"), CHANGES)
 def test_a_change_is_where_the_stretches_meet(name, at, before, after):
     instant = seconds(at)
-    earlier, later = zone(name).stretch(instant - 1), zone(name).stretch(instant)
+    earlier, later = zone(name).period(instant - 1), zone(name).period(instant)
     assert earlier.end_s == later.start_s == instant
     assert (earlier.offset_s, later.offset_s) == (before * HOUR, after * HOUR)
     assert later.before_s == earlier.offset_s
 
 
 def test_until_leaps_to_what_is_far_and_not_beyond():
-    stretch = Stretch(start_s=0, end_s=100 * 86_400, offset_s=HOUR, before_s=0)
+    period = OffsetPeriod(start_s=0, end_s=100 * 86_400, offset_s=HOUR, before_s=0)
     day = 86_400
     # Within the stretch: just when the wall shows it.
-    assert stretch.until(5 * day, 50 * day) == 50 * day - HOUR
+    assert period.until(5 * day, 50 * day) == 50 * day - HOUR
     # Near its end, clocks may yet show again what they showed.
-    assert stretch.until(99 * day, 102 * day) == 100 * day
-    assert stretch.until(99 * day, 500 * day) == 100 * day
+    assert period.until(99 * day, 102 * day) == 100 * day
+    assert period.until(99 * day, 500 * day) == 100 * day
     # Far beyond: up to two days before, whatever the offsets are by then.
-    assert stretch.until(5 * day, 500 * day) == 498 * day - HOUR
-    assert stretch.until(5 * day, 101 * day) == 100 * day
+    assert period.until(5 * day, 500 * day) == 498 * day - HOUR
+    assert period.until(5 * day, 101 * day) == 100 * day
 
 
 HAVANA_2026E = """
