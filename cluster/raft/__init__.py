@@ -1,1 +1,1 @@
-"""Consensus: the hardened engine, its journal, transport and snapshots."""
+"""Raft consensus: the algorithm, its storage and transport, and group commit."""

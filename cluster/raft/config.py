@@ -1,4 +1,4 @@
-"""The settings of the consensus layer: times in seconds, sizes in bytes, each limit once."""
+"""Tuning parameters of consensus and group commit. Times are in seconds, sizes in bytes."""
 
 from __future__ import annotations
 
@@ -22,36 +22,36 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     """Peers of another cluster are refused, and so is another cluster's data directory."""
 
     tick_s: float = 0.02
-    """The coarse timer: elections, heartbeats and the quorum check look at the clock this often."""
+    """How often election timeouts, heartbeats and the quorum are checked."""
 
     heartbeat_s: float = 0.06
     election_min_s: float = 0.4
     election_max_s: float = 0.8
-    """A follower that hears nothing for a random time between the two asks for an election."""
+    """A follower starts an election after a random silence between these two."""
 
     broken_link_min_s: float = 0.08
     broken_link_max_s: float = 0.32
-    """The same, when the connection to the leader has just broken: its process is likely gone.
+    """The election timeout after the connection to the leader breaks: its process has likely died.
 
-    A leader, too, counts on a follower whose connection is broken for the longer of the two only.
+    A leader also counts a disconnected follower towards its quorum only for the longer of the two.
     """
 
     leader_fallback_s: float = 1.0
-    """A leader that a majority has not answered for this long steps down.
+    """A leader steps down when a majority has not responded for this long.
 
-    Followers that do not hear it have elected another by then; what clients have asked of it waits
-    until it steps down.
+    By then, followers that cannot hear it have elected another. Its clients' requests wait until it
+    steps down.
     """
 
     probe_retry_s: float = 0.2
-    """A probe or a vote request without an answer is repeated after this."""
+    """An unanswered probe or vote request is repeated after this."""
 
     commit_notice_s: float = 0.01
-    """Followers are told of a commit after this, or twice this at the latest, by a message of its
-    own; the next entry is mostly sooner, and then there is none.
+    """If no new entry carries a commit to the followers, a separate message does after one to two
+    times this.
 
-    To tell them apart from entries costs a message to each of them, and a wakeup there; it is also
-    how far a follower's reads lag behind when no further entry comes.
+    Each such message costs the follower a wakeup. The value is also how far reads on a follower lag
+    when no further entry arrives.
     """
 
     sync_every_s: float = 0.1
@@ -59,14 +59,15 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     """A busy leader whose followers make the majority syncs its own copy after either."""
 
     sync_patience_s: float = 0.004
-    """How long a busy leader lets a commit wait for the last follower that it needs, before it
-    syncs its own copy in that one's place (see `syncing`)."""
+    """How long a busy leader lets a commit wait for a slow follower before it syncs its own copy
+    instead (see `journal_sync`).
+    """
 
     read_deadline_s: float = 2.0
-    """How long a read waits for what it needs to be applied here, or to be known."""
+    """How long a read waits for its index to be confirmed and applied."""
 
     max_waiting_reads: int = 4_096
-    """Reads that wait on one node; more are refused."""
+    """The maximum number of waiting reads on one node."""
 
     transfer_timeout_s: float = 1.0
     """How long a stopping leader tries to hand leadership over."""
@@ -83,52 +84,55 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     max_apply_per_turn: int = 256
     max_apply_s: float = 0.002
-    """Entries applied before the event loop gets its turn: so many, and no more after this."""
+    """The most entries, and the most time, spent on applying in one loop iteration."""
 
     segment_bytes: int = 64 * 1024 * 1024
     journal_step_bytes: int = 256 * 1024
-    """Zeros are added to the journal's last segment in such steps, ahead of what is written."""
+    """The last journal segment is preallocated with zeros in steps of this size."""
 
     min_free_bytes: int = 256 * 1024 * 1024
-    """With less room than this on its disk a node neither leads nor stands for election. As a
-    follower it goes on, into this reserve, down to a quarter of it."""
+    """With less free disk space, a node neither leads nor runs for election.
+
+    It continues as a follower down to a quarter of this.
+    """
 
     disk_check_s: float = 1.0
-    """How often the room on the disk is looked at, and a full disk is tried again."""
+    """How often free disk space is checked and a full disk is retried."""
 
     mark_after_s: float = 1.0
     mark_every_s: float = 10.0
-    """When nothing was written for the one, or no mark was made for the other, the node remembers
-    durably how far its log goes."""
+    """The log's high-water mark is stored after the first of these without a write, and at least as
+    often as the second.
+    """
 
     snapshot_entries: int = 30_000
-    """Each member takes a snapshot when the log passes its mark, once in so many entries.
+    """Each member takes a snapshot every this many entries.
 
-    The marks of the members lie as far apart as they can, so they take turns: a full leader writes
-    about 500 entries a second, and a busy one 200, which leaves three members 20 to 50 s each. All
-    entries since the last snapshot are in the journal, and are applied anew at a start.
+    The members' offsets are spread evenly, so they take turns. A saturated leader writes about 500
+    entries a second and a busy one 200, which gives each of three members 20 to 50 s. At startup,
+    all entries since the last snapshot are replayed from the journal.
     """
 
     snapshot_bytes: int = 256 * 1024 * 1024
-    """Whatever the marks, a snapshot is taken when the log has grown by this since the last one."""
+    """A snapshot is also taken when the log has grown by this much since the last one."""
 
     snapshot_share: float = 0.1
-    """How much of the event loop's time a snapshot may take; a million jobs are half a minute."""
+    """The share of event loop time that a snapshot may use. A million jobs take half a minute."""
 
     trailing_entries: int = 1_000
-    """Entries known behind a snapshot, so that a slow follower needs no snapshot."""
+    """Entries kept before a snapshot's index, so that a slightly slow follower needs no snapshot.
+    """
 
     max_catch_up_bytes: int = 1024 * 1024 * 1024
     """A leader keeps up to this much journal for a follower that is receiving a snapshot, or the
     entries after it."""
 
     log_memory_bytes: int = 8 * 1024 * 1024
-    """The newest entries, kept in memory to be sent and applied, take about this; older ones are
-    read from the journal again.
+    """The approximate memory for the newest entries. Older ones are read from the journal.
 
-    A follower that lags further, and a node that starts, cost a leader or themselves reads of the
-    disk, a bounded piece in a turn. A full leader writes 4 MB a second: two seconds of a follower's
-    silence cost no read.
+    Serving a follower that lags further, or replaying at startup, reads a bounded amount per loop
+    iteration. A saturated leader writes 4 MB a second, so a follower may be silent for two seconds
+    without causing a read.
     """
 
     snapshot_chunk_bytes: int = 256 * 1024
@@ -141,15 +145,15 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     handshake_timeout_s: float = 3.0
     max_unauthenticated: int = 32
-    """Incoming connections that have not proved themselves; of more the oldest are closed."""
+    """The limit on incoming connections that are still in the handshake; the oldest are closed."""
 
     redial_min_s: float = 0.05
     redial_max_s: float = 0.5
     idle_timeout_s: float = 3.0
-    """A connection that brought nothing for this long is dead; pings keep live ones alive."""
+    """A connection that is silent for this long is closed. Pings keep live connections open."""
 
     def validate(self) -> None:
-        """Check each field and the relations between them; ValueError says what would be right."""
+        """Check the fields and the relations between them. Raises ValueError."""
         for name in self.__struct_fields__:
             value = getattr(self, name)
             _require(bool(value) and (isinstance(value, str) or value > 0), f"{name} must be > 0")
@@ -188,39 +192,42 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CommitSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """How operations are gathered into entries."""
+    """How operations are batched into entries."""
 
     spacing_s: float = 0.007
-    """The least time between two entries; two fifths of it after one that held next to nothing, or
-    was full. An idle cluster writes at once."""
+    """The minimum time between two entries, or two fifths of it after an almost empty or a full
+    entry. An idle cluster writes at once.
+    """
 
     max_in_flight: int = 3
-    """Entries written but not yet applied: one on its way, one on the disks, one to be applied."""
+    """Entries written but not yet applied: one in transit, one being synced, one being applied."""
 
     max_entry_bytes: int = 1024 * 1024
     entry_weight: int = MAX_ENTRY_WEIGHT
-    """Items of one entry, at most. An operation that weighs more has an entry of its own."""
+    """The maximum number of items in an entry. A heavier operation gets an entry of its own."""
     min_entry_weight: int = 250
-    """What an entry may always hold, where that is less."""
+    """The adaptive entry size never falls below this, unless `entry_weight` is lower."""
     entry_apply_s: float = 0.004
-    """Between the two, an entry holds what can be applied in this time, by what the latest ones
-    took: it holds up the loop of each node for so long."""
+    """Within those limits, entries are sized to apply in this time.
+
+    Applying blocks the event loop of every node.
+    """
 
     max_pending: int = 65_536
     max_pending_bytes: int = 64 * 1024 * 1024
-    """Operations that wait for an entry; more are refused as Overloaded."""
+    """Limits on the operations waiting for an entry. More are rejected with Overloaded."""
 
     max_wait_s: float = 0.5
-    """New work is refused while the oldest operation has waited longer than this for its verdict.
+    """New work is rejected while the oldest operation has waited longer than this for its result.
 
-    A burst that is committed in that time passes. What a node gets twice as much of as it can do
-    waits for a bit over twice this, since the oldest tells late of what has gathered behind it.
+    A burst that commits within this time is accepted. At twice the node's capacity the wait is a
+    little over twice this, because the oldest operation reflects the backlog behind it late.
     """
 
     deadline_s: float = 5.0
 
     def validate(self) -> None:
-        """Check each field; ValueError says what would be right."""
+        """Check the fields. Raises ValueError."""
         for name in self.__struct_fields__:
             minimum = 0 if name == "spacing_s" else 1e-9
             _require(getattr(self, name) >= minimum, f"{name} must be > 0")

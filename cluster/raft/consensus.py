@@ -1,4 +1,4 @@
-"""One node's consensus, put together: storage, engine, network, timer and observers."""
+"""Assembles one Raft member from its storage, engine, network, timer and observers."""
 
 from __future__ import annotations
 
@@ -25,11 +25,16 @@ _logger = logging.getLogger(__name__)
 
 
 class Consensus:
-    """A member of the cluster, from `start` to `stop`; see `interface.Replica` for its use.
+    """One member of a Raft cluster; see `interface.Member` for its methods.
 
-    `members` maps the name of each member, this node's too, to its host and port. `clock` is
-    monotonic, in seconds. `level` is the highest feature level that this node supports. Without
-    `network` and `disk` it uses TCP and the real disk. Without `clocks` it compares no wall clocks.
+    Args:
+        members: The Raft host and port of every member by name, including this node.
+        secret: The shared secret that peers authenticate with.
+        clock: Returns monotonic time in seconds.
+        level: The highest feature level that this node supports.
+        network: Replaces TCP, for simulation.
+        disk: Replaces the real file system, for simulation.
+        clocks: Enables the comparison of wall clocks between members.
     """
 
     def __init__(
@@ -76,7 +81,7 @@ class Consensus:
         self._ticker: asyncio.TimerHandle | None = None
         self._started = False
         self.observe_fsync: list[Callable[[float], None]] = []
-        """Each is called with the seconds that each sync of the journal took."""
+        """Callbacks that receive the duration of each journal sync in seconds."""
         self.stats = Stats()
 
     def add_observer(self, observer: Observer) -> None:
@@ -84,17 +89,19 @@ class Consensus:
         self._observers.append(observer)
 
     async def start(self) -> None:
-        """Load what is on disk and join the cluster.
+        """Load the data directory and join the cluster.
 
-        Raises Damaged or Misconfigured when this data directory must not be used, Halted when a
-        newer release is needed for it, and OSError when the address cannot be bound.
+        Raises:
+            Corrupted, Misconfigured: The data directory must not be used.
+            Halted: The data directory needs a newer release.
+            OSError: A file cannot be read, or the Raft address cannot be bound.
         """
         loop = asyncio.get_running_loop()
         try:
             self._storage.open(self._cluster_id, self._name, self._machine)
             self._storage.identify(self._rng.randrange(1, MAX_INCARNATION))
         except Corrupted as corruption:
-            _logger.critical("%s must not start: %s", self._name, corruption)
+            _logger.critical("node %s: cannot start: %s", self._name, corruption)
             self._storage.close()
             raise
         except BaseException:
@@ -132,7 +139,7 @@ class Consensus:
             self._ticker = loop.call_later(self._settings.tick_s, self._tick)
 
     async def stop(self) -> None:
-        """Hand leadership over if there is time, then leave. Safe to call twice."""
+        """Try to hand over leadership, then leave the cluster. Safe to call twice."""
         engine = self._engine
         if engine is None or not self._started:
             return
@@ -143,7 +150,7 @@ class Consensus:
         if engine.halted is None:
             with engine.guard():
                 engine.journal_sync.sync_now()
-            with engine.guard():  # also when the sync found no room
+            with engine.guard():  # separate, so that it also runs after DiskFull
                 engine.step_down(engine.term)
                 self._storage.mark()
         engine.read_waiters.end()
@@ -152,7 +159,7 @@ class Consensus:
         engine.close()
 
     async def _hand_over(self, engine: Engine) -> None:
-        """Let the follower that is furthest lead before this leader goes."""
+        """Transfer leadership to a caught-up follower, within `transfer_timeout_s`."""
         if engine.leadership is None or not engine.others:
             return
         engine.handing_over = True
@@ -163,7 +170,7 @@ class Consensus:
             await asyncio.sleep(self._settings.tick_s)
 
     def halt(self, reason: str) -> None:
-        """Stop this node for good, because going on could break a promise."""
+        """Stop this node permanently, because continuing could violate a guarantee."""
         self._running.halt(reason)
 
     @property
@@ -179,18 +186,20 @@ class Consensus:
         return self._running.append(entry)
 
     def read(self, index: int, *, strong: bool) -> asyncio.Future[None]:
-        """Wait until a read may be answered from this node's state; see `interface.Replica`."""
+        """Wait until this node's state is fresh enough for a read; see `interface.Replica`."""
         return self._running.read_waiters.wait(index, strong)
 
     @property
     def waiting_reads(self) -> int:
-        """Reads that wait for this node to apply more, or to know how much."""
+        """The number of reads waiting for a read index or for entries to be applied."""
         return self._running.read_waiters.waiting
 
     def take_snapshot(self) -> int:
-        """Begin a snapshot of all that is applied here; the position that it covers.
+        """Start a snapshot of the applied state, and return the log index that it covers.
 
-        Raises SnapshotUnderWay when one is being taken, and Halted when the node has stopped.
+        Raises:
+            SnapshotInProgress: A snapshot is already being taken.
+            Halted: The node has stopped.
         """
         if self.halted is not None or not self._started:
             raise Halted("this node has stopped")
@@ -235,17 +244,17 @@ class Consensus:
 
     @property
     def halted(self) -> str | None:
-        """Why the node has stopped itself, else None."""
+        """The reason why the node has halted, or None."""
         return self._running.halted
 
     @property
     def room(self) -> DiskState:
-        """What the room on this node's disk allows (see `space`)."""
+        """The state of this node's disk space (see `disk_space`)."""
         return self._running.space.room
 
     @property
     def free_bytes(self) -> int:
-        """The room on this node's disk, when it was looked at last."""
+        """The free space on this node's disk at the last check."""
         return self._running.space.free_bytes
 
     @property

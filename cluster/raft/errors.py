@@ -1,20 +1,20 @@
-"""The exceptions of the consensus layer, one small tree.
+"""The exceptions of the consensus layer.
 
 ConsensusError
-├── NotLeader         definite: nothing was proposed, ask the leader
-├── LevelTooLow       definite: the operation needs a feature level that not all nodes support
-├── Overloaded        definite: operations wait for too long or are too many, nothing was proposed
-├── Expired           definite: the deadline passed while the proposal still waited
-├── DiskFull          definite: this node's disk has no room for more, nothing was proposed
-├── EntryTooLarge     definite: the operation alone exceeds the size of an entry
-├── SnapshotUnderWay  definite: a snapshot is being taken already, no other was begun
-├── NotConfirmed      definite: it could not be told what is committed, nothing was read
-├── NotCaughtUp       definite: this node has not applied that far, nothing was read
-├── TooManyReads      definite: as many reads wait as this node allows
-├── OutcomeUnknown    the operation may or may not be applied; repeat it with its request id
-├── Damaged           a file refuses to be read: the node must not start
-├── Misconfigured     the data directory belongs to another node or member list
-└── Halted            the node has stopped itself (fail-stop)
+├── NotLeader           nothing was proposed; retry on the leader
+├── LevelTooLow         nothing was proposed; not all nodes support the operation yet
+├── Overloaded          nothing was proposed; too many operations wait, or for too long
+├── Expired             nothing was proposed; the deadline passed in the queue
+├── DiskFull            nothing was proposed; this node's disk is full
+├── EntryTooLarge       nothing was proposed; the operation exceeds the size of an entry
+├── SnapshotInProgress  no snapshot was started; one is already being taken
+├── NotConfirmed        nothing was read; no leader confirmed the commit index
+├── NotCaughtUp         nothing was read; this node has not applied that far
+├── TooManyReads        nothing was read; too many reads are waiting
+├── OutcomeUnknown      the operation may or may not be applied; retry with its request id
+├── Corrupted           a file is unreadable or invalid; the node must not start
+├── Misconfigured       the data directory belongs to another node or member list
+└── Halted              the node has stopped itself (fail-stop)
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class Overloaded(ConsensusError):
     """The queue of proposals is full, or moves too slowly for new work; nothing was proposed."""
 
     def __init__(self) -> None:
-        super().__init__("more operations wait to be committed than the node gets done in time")
+        super().__init__("the leader is overloaded: too many writes are waiting; retry later")
 
 
 class Expired(ConsensusError):
@@ -61,7 +61,7 @@ class Expired(ConsensusError):
 
 
 class DiskFull(ConsensusError):
-    """The disk has no room for more, or too little to lead on; nothing was written."""
+    """The disk is full, or too low on space for a leader; nothing was written."""
 
 
 class EntryTooLarge(ConsensusError):
@@ -77,7 +77,7 @@ class SnapshotInProgress(ConsensusError):
     """This node is taking a snapshot already; `index` is its position."""
 
     def __init__(self, index: int) -> None:
-        super().__init__(f"a snapshot at {index} is under way")
+        super().__init__(f"a snapshot at log index {index} is already in progress")
         self.index = index
 
 
@@ -85,7 +85,7 @@ class NotConfirmed(ConsensusError):
     """No leader has confirmed what is committed; nothing was read."""
 
     def __init__(self, reason: str) -> None:
-        super().__init__(f"it cannot be told what is committed: {reason}")
+        super().__init__(f"cannot confirm that this read is up to date: {reason}")
         self.reason = reason
 
 
@@ -93,16 +93,16 @@ class NotCaughtUp(ConsensusError):
     """This node did not apply the entry `index` in time; nothing was read."""
 
     def __init__(self, index: int, applied: int) -> None:
-        super().__init__(f"this node has applied {applied}, not yet {index}")
+        super().__init__(f"this node has applied the log up to index {applied}, not yet {index}")
         self.index = index
         self.applied = applied
 
 
 class TooManyReads(ConsensusError):
-    """As many reads wait as this node allows; nothing was read."""
+    """The limit on waiting reads is reached; nothing was read."""
 
     def __init__(self, waiting: int) -> None:
-        super().__init__(f"{waiting} reads wait already; try again later")
+        super().__init__(f"{waiting} reads are already waiting; retry later")
 
 
 class OutcomeUnknown(ConsensusError):
@@ -117,7 +117,7 @@ class Corrupted(ConsensusError):
     """A file cannot be trusted; the node must not start with it."""
 
     def __init__(self, path: Path, reason: str) -> None:
-        super().__init__(f"{path} is damaged: {reason}")
+        super().__init__(f"{path} is corrupted: {reason}")
         self.path = path
         self.reason = reason
 
@@ -127,4 +127,4 @@ class Misconfigured(ConsensusError):
 
 
 class Halted(ConsensusError):
-    """The node has stopped itself, because going on could break a promise."""
+    """The node has stopped itself, because continuing could violate a guarantee."""

@@ -1,23 +1,22 @@
-"""Group commit: many operations, one entry of the log, one verdict for each.
+"""Group commit: batches many operations into one log entry and returns a result for each.
 
-An idle node writes an entry at the end of the turn in which an operation came. Under load entries
-keep their distance and few are in flight, so what comes meanwhile gathers: the busier, the larger
-the entries. After an entry of few items the distance is shorter, for there is little to gather, and
-after a full one, for the next is full as well. Sources are asked at the very moment an entry is put
-together, so that what they bind (waiting claims to ready work) is bound to the latest state.
-A client that submits one job at a time gains nothing by the spacing, and does not wait for it.
+An idle node writes an entry at the end of the loop iteration in which an operation arrived. Under
+load, entries are spaced apart and few are in flight, so operations accumulate and entries grow. The
+spacing is shorter after a small entry (there is little to collect) and after a full one (the next
+is full too). A client that submits one job at a time gains nothing from spacing and skips it.
+*Sources* are polled at the moment an entry is assembled, so that they match waiting claims to ready
+executions against the latest state.
 
-New work stands in a queue of its own, and in a crowd goes after what brings work to its end, but
-for a part of each entry that is kept for it: what has to wait does so outside, where it costs
-nothing, and not half-done in the indexes of every node. Who brings it asks `congested` first. So a
-busy node refuses the work that it has not begun, and is left with what it has. Waiting is measured
-where it ends, at the verdict, so a saturated event loop or a disk that is slow counts as much as a
-long queue. While more waits than one entry takes, the pace at which entries drain the queue tells
-how long what comes now would have to wait: else a crowd would be let in before the first of it had
-waited for long.
+Proposals wait in two queues: new work (create, put, trigger, backfill) and operations on work in
+progress. Under load the second queue has priority, but a quarter of each entry is reserved for new
+work. This keeps the backlog in front of the log, where it is cheap, instead of in the state of
+every node. Callers check `congested` before they submit new work, so a busy node rejects work that
+it has not started and finishes what it has. Waiting time is measured up to the result, so a
+saturated event loop or a slow disk counts as much as a long queue. `backpressure` predicts the
+wait.
 
-Every proposal ends: with its verdict, or with one of the errors of `errors`. Definite errors mean
-that it was not and will not be applied; only OutcomeUnknown leaves that open.
+Every proposal ends with a result or a `ConsensusError`. Every error except OutcomeUnknown means
+that the operation was not applied and never will be.
 """
 
 # Compiled with mypyc.
@@ -51,40 +50,45 @@ Objection: TypeAlias = Callable[[Any], ConsensusError | None]
 
 _NEW_SHARE = 0.25
 _IN_PROGRESS_SHARE = 0.5
-"""What new work, and what else waits, may take of an entry that is wanted by the other or by
-sources: to these is left what remains, and to each what the others do not take."""
+"""The shares of a contended entry for new work and for work in progress.
+
+Sources get the remainder, and each of the three may use what the others leave.
+"""
 
 _FULL_SHARE = 0.75
-"""An entry that takes more than this of its room counts as full: the next is likely to be, too."""
+"""An entry above this share of its capacity counts as full; the next is likely to be full too."""
 _MIN_SPACING_SHARE = 0.4
-"""Of the spacing: what an entry keeps from one that held next to nothing, or was full."""
+"""The share of `spacing_s` that follows an almost empty or a full entry."""
 _BUSY_ITEMS = 30
-"""From an entry of so many items, or more, the next one keeps the whole spacing."""
+"""An entry with at least this many items is followed by the whole spacing."""
 
 _LOAD_SHARE = 0.2
-"""What the latest entry counts in the load."""
+"""Weight of the latest entry in the moving average `GroupCommit.load`."""
 
 _FAULT_PAUSE_S = 0.05
 _CLOCK_PAUSE_S = 0.005
 
 _SWEEPS = 20
-"""How often in the time of one deadline the queues are looked through."""
+"""How many times per `deadline_s` the queues are checked for expired proposals."""
 
 
 def _slots_for(weight: int) -> int:
-    """What an operation takes of an entry; one without items has a place too."""
+    """Return the slots that an operation takes in an entry: one per item, and at least one."""
     if not 0 <= weight <= MAX_ENTRY_WEIGHT:
         raise ValueError(f"an operation has 0 to {MAX_ENTRY_WEIGHT} items, not {weight}")
     return weight or 1
 
 
 class GroupCommit(Observer):
-    """Gathers the operations of one node while it leads.
+    """Batches the operations of one node while it is the leader.
 
-    `encode(log_time_ms, ops)` makes an entry, `wall_clock_ms` reads the wall clock, and
-    `last_log_time` tells the log time of the last entry that the state has applied. `objection`
-    tells why an operation must not be proposed, if it must not; by default nothing is refused.
-    No entry is written while `clock_settling` says that the time is in doubt.
+    Args:
+        encode: Builds an entry from a log time in milliseconds and a list of operations.
+        wall_clock_ms: Returns the time in epoch milliseconds.
+        last_log_time: Returns the log time of the last applied entry.
+        clock: Returns monotonic time in seconds.
+        objection: Returns the error for an operation that must not be proposed, or None.
+        clock_settling: Returns True while the time is in doubt. No entry is written then.
     """
 
     def __init__(
@@ -117,9 +121,12 @@ class GroupCommit(Observer):
         self._sizer = EntrySizer(settings)
         self._drain_rate = DrainRate(settings)
         self._share_exceeded = False
-        """Whether something in the latest entry took more than its share."""
+        """Whether either queue exceeded its share in the latest entry."""
         self._in_progress_exceeded_share = False
-        """Whether that was, the last time that something could, none of the new work."""
+        """True if the in-progress queue exceeded its share the last time a queue was allowed to.
+
+        The two queues take turns at this, so neither can starve the other.
+        """
         self._log_time_ms = 0
         self._leading: int | None = None
         self._woken = False
@@ -129,21 +136,19 @@ class GroupCommit(Observer):
         """Whether new work last came as a single item, and entries have been small since."""
         self._deadline_timer: asyncio.TimerHandle | None = None
         self.load = 0.0
-        """How full the latest entries of this leadership were, from 0 to 1: for whoever can do more
-        at a time on a busy node."""
+        """How full recent entries were, from 0 to 1. Callers use it to batch more under load."""
         self.entries = 0
         self.operations = 0
         replica.add_observer(self)
 
     @property
     def pending(self) -> int:
-        """Operations that wait for an entry."""
+        """The number of operations waiting for an entry."""
         return len(self._new_work) + len(self._in_progress_work)
 
     @property
     def congested(self) -> bool:
-        """Whether new work should come later: the oldest operation has waited for too long, or
-        half of the queue is taken."""
+        """Whether to reject new work: the wait is too long, or the queues are half full."""
         settings = self._settings
         if (
             2 * self.pending > settings.max_pending
@@ -164,16 +169,16 @@ class GroupCommit(Observer):
         return self._new_work.bytes + self._in_progress_work.bytes
 
     def add_source(self, source: Source) -> None:
-        """Ask `source(log_time_ms, slots)` for operations whenever an entry is put together.
+        """Call `source(log_time_ms, slots)` for operations whenever an entry is assembled.
 
-        It yields (operation, weight, who is told the verdict), and should do so lazily: what was
-        yielded is proposed, what was not asked for stays with the source. What it yields beyond
-        `slots` waits for the next entry, and may be overtaken by what it yields then.
+        A source yields (operation, weight, waiter) and should do so lazily: everything yielded is
+        proposed, and the rest stays with the source. An operation that exceeds `slots` waits for
+        the next entry, where newer operations of the source may overtake it.
         """
         self._sources.append(source)
 
     def wake(self) -> None:
-        """A source has something: put an entry together soon."""
+        """Assemble an entry soon, because a source has operations."""
         self._woken = True
         self._schedule()
 
@@ -186,8 +191,10 @@ class GroupCommit(Observer):
         as_of_ms: int = 0,
         is_new_work: bool = False,
     ) -> Verdict:
-        """Propose an operation; the future gives its verdict or raises a ConsensusError. What is
-        cancelled before it is written will not be. For the rest see `submit`."""
+        """Propose an operation and return a future for its result; see `submit`.
+
+        Cancelling the future withdraws the operation unless it is already written.
+        """
         waiter: Verdict = asyncio.get_running_loop().create_future()
         self.submit(
             op, waiter, weight=weight, size=size, as_of_ms=as_of_ms, is_new_work=is_new_work
@@ -205,13 +212,18 @@ class GroupCommit(Observer):
         is_new_work: bool = False,
         encoded: object = None,
     ) -> None:
-        """Propose an operation for somebody who is told its verdict, or a ConsensusError.
+        """Propose an operation. The waiter receives its result or a ConsensusError.
 
-        `weight` is the number of numbered items in it; `size` a guess at its bytes, for the limit
-        on what waits. `as_of_ms` is the present that the operation was decided by: its entry has no
-        earlier log-time, though the clock be set back meanwhile. If it `is_new_work` new work, what
-        brings work to its end goes first. `encoded`, if given, is kept instead of the operation
-        and handed to `encode`. Raises ValueError when no entry could hold the weight.
+        Args:
+            weight: The number of numbered items in the operation.
+            size: Its estimated size in bytes, for the limit on waiting operations.
+            as_of_ms: The time on which the operation is based. Its entry gets no earlier log time,
+                even if the clock steps back meanwhile.
+            is_new_work: Whether it yields to operations on work in progress.
+            encoded: If given, it is queued and passed to `encode` in place of the operation.
+
+        Raises:
+            ValueError: No entry can hold `weight` items.
         """
         slots = _slots_for(weight)
         settings = self._settings
@@ -241,7 +253,7 @@ class GroupCommit(Observer):
             self._schedule()
 
     def forget_log_time(self) -> None:
-        """Take log time from the state again, where it may have been set back."""
+        """Take log time from the state again, where it may have been rewound."""
         self._log_time_ms = 0
 
     def _queue_of(self, is_new_work: bool) -> ProposalQueue:
@@ -253,7 +265,7 @@ class GroupCommit(Observer):
     # When to write.
 
     def _skip_spacing(self) -> None:
-        """Write the next entry at once: its submitter sends nothing more until it is answered."""
+        """Write the next entry at once: its submitter sends nothing more until it has a result."""
         self._single_submit = False
         self._not_before = float("-inf")
         if self._flush_at is not None:
@@ -261,13 +273,13 @@ class GroupCommit(Observer):
             self._flush_at = None
 
     def _schedule(self) -> None:
-        """See that an entry is put together as soon as the rules allow."""
+        """Schedule the next entry as early as spacing and the in-flight limit allow."""
         if self._flush_at is not None or self._leading is None:
             return
         if not (self.pending or self._woken):
             return
         if len(self._in_flight) >= self._settings.max_in_flight:
-            return  # the next commit asks again
+            return  # `on_applied` schedules again
         loop = asyncio.get_running_loop()
         wait = self._not_before - self._clock()
         if wait <= 0:
@@ -291,13 +303,13 @@ class GroupCommit(Observer):
             if proposals:
                 self._write(proposals, waiting)
         except BaseException:
-            self._not_before = self._clock() + _FAULT_PAUSE_S  # a lasting fault must not spin
+            self._not_before = self._clock() + _FAULT_PAUSE_S  # do not spin on a persistent error
             raise
         finally:
             self._schedule()
 
     def _gather(self) -> list[Proposal]:
-        """The next entry's operations: what brings work to its end, new work, those of sources."""
+        """Collect the next entry's operations: work in progress, new work, then sources."""
         slots, free_bytes = self._sizer.slots, self._settings.max_entry_bytes
         in_progress_slots, new_slots, new_bytes = self._reserve(slots, free_bytes)
         found: list[Proposal] = []
@@ -317,11 +329,10 @@ class GroupCommit(Observer):
         return in_progress + new + found
 
     def _reserve(self, slots: int, free_bytes: int) -> tuple[int, int, int]:
-        """What is kept of an entry's room for what brings work to its end and for new work, and of
-        its bytes for new work.
+        """Return the slots reserved for work in progress and for new work, and new work's bytes.
 
-        What has waited longest goes now, and be it alone; then the next entry is for all again,
-        and the one behind it for the other queue.
+        A queue's oldest proposal is written even if it exceeds the queue's share. The following
+        entry then keeps to the shares, and the one after that lets the other queue exceed its own.
         """
         new_share, in_progress_share = int(slots * _NEW_SHARE), int(slots * _IN_PROGRESS_SHARE)
         bytes_share = int(free_bytes * _NEW_SHARE)
@@ -348,18 +359,20 @@ class GroupCommit(Observer):
     def _take(
         self, queue: ProposalQueue, slots: int, free_bytes: int, *, alone: bool
     ) -> tuple[list[Proposal], int]:
-        """What fits from the head of a queue, and the bytes that are to spare then; the first
-        whatever it takes, if the entry is to hold nothing else (`alone`)."""
+        """Dequeue the proposals that fit. Return them and the bytes that are still free.
+
+        If the entry holds nothing else (`alone`), the first proposal is taken whatever its size.
+        """
         chosen: list[Proposal] = []
         while queue.proposals:
             proposal = queue.proposals[0]
             if proposal.slots > slots and (chosen or not alone):
                 break
             if proposal.size > free_bytes and (chosen or not alone):
-                break  # to encode what cannot be written would only hold up the loop
+                break  # encoding what cannot be written would only block the loop
             queue.leave()
             if proposal.waiter.done():
-                continue  # its caller has gone away before anything was written
+                continue  # cancelled before it was written
             slots -= proposal.slots
             free_bytes -= proposal.size
             chosen.append(proposal)
@@ -392,9 +405,9 @@ class GroupCommit(Observer):
             self._queue_of(proposal.is_new_work).join(proposal, in_front=True)
 
     def _write(self, proposals: list[Proposal], waiting: int) -> None:
-        """Write as many of them as fit into one entry; the others wait in front.
+        """Write as many proposals as fit into one entry, and requeue the others at the front.
 
-        `waiting` is the room of the queue of new work before they were taken from it.
+        `waiting` is the number of slots in the new-work queue before the proposals were taken.
         """
         entry = self._encoded(proposals)
         limit = self._settings.max_entry_bytes
@@ -412,7 +425,7 @@ class GroupCommit(Observer):
         except (NotLeader, OutcomeUnknown) as error:
             self._fail(proposals, error)
             return
-        except DiskFull as error:  # until another leads: sources must not be asked all the time
+        except DiskFull as error:  # pause, so that sources are not polled in a busy loop
             self._not_before = self._clock() + _FAULT_PAUSE_S
             self._fail(proposals, error)
             return
@@ -420,7 +433,7 @@ class GroupCommit(Observer):
             self._fail(proposals, OutcomeUnknown("the entry was not written in full"))
             raise
         for proposal in proposals:
-            proposal.op = None  # freed while caches hold it
+            proposal.op = None  # free it while it is still in the CPU cache
         slots = max(0, waiting - self._new_work.slots)
         written = WrittenEntry(index, term, proposals, slots, len(self._new_work) > 0)
         self._in_flight.append(written)
@@ -434,7 +447,7 @@ class GroupCommit(Observer):
         self._watch_deadlines()
 
     def _spacing_s(self, weight: int) -> float:
-        """How far the next entry keeps from one of so many items."""
+        """Return the pause after an entry with `weight` items, in seconds."""
         full = bool(self.pending) or weight > _FULL_SHARE * self._sizer.slots
         busy = 0.0 if full else min(1.0, weight / _BUSY_ITEMS)
         return self._settings.spacing_s * (_MIN_SPACING_SHARE + (1 - _MIN_SPACING_SHARE) * busy)
@@ -446,7 +459,7 @@ class GroupCommit(Observer):
             self._fail(proposals, ConsensusError(f"nothing was proposed: {error}"))
             raise
 
-    # How it ends.
+    # Results.
 
     def on_applied(self, index: int, term: int, entry: bytes, applied: Applied) -> None:  # noqa: ARG002
         if not self._in_flight or self._in_flight[0].index != index:
@@ -476,7 +489,7 @@ class GroupCommit(Observer):
 
     def on_halt(self, reason: str) -> None:  # noqa: ARG002
         self._leading = None
-        self._fail_all("the node has stopped itself")
+        self._fail_all("the node has halted")
 
     def _fail_all(self, reason: str) -> None:
         if self._flush_at is not None:
@@ -503,7 +516,7 @@ class GroupCommit(Observer):
             self._deadline_timer = loop.call_later(wait, self._sweep)
 
     def _sweep(self) -> None:
-        """End what is overdue; a few sweeps in each deadline are exact enough."""
+        """Fail the proposals whose deadline has passed."""
         self._deadline_timer = None
         now = self._clock()
         for written in self._in_flight:

@@ -1,8 +1,7 @@
-"""What the rest of a node sees of consensus, and what consensus asks of the state machine.
+"""The interfaces between consensus and the rest of a node.
 
-Consensus knows only bytes. An empty entry is the engine's own (the barrier that a new leader
-writes): it is never handed to the state machine, so the indexes that `apply` sees rise but
-have gaps.
+Consensus handles only bytes. Empty entries are internal, such as the barrier that a new leader
+writes. They never reach the state machine, so the indexes passed to `apply` increase but have gaps.
 """
 
 from __future__ import annotations
@@ -31,29 +30,31 @@ DiskState = Literal["plenty", "low", "full"]
 
 
 class Dump(Protocol):
-    """A dump that is under way; each step costs a bounded time."""
+    """An iterator over the chunks of a snapshot. Each step takes bounded time."""
 
     def __iter__(self) -> Iterator[bytes]: ...
 
     def __next__(self) -> bytes: ...
 
     def close(self) -> None:
-        """End it, read or not."""
+        """Release the snapshot, whether or not it was read to the end."""
 
 
 class Loading(Protocol):
-    """A dump that is being loaded; each step costs a bounded time."""
+    """A snapshot that is being loaded. Each step takes bounded time."""
 
     def add(self, chunk: bytes) -> None:
-        """Take the next chunk; ValueError when it is damaged.
+        """Load the next chunk.
 
-        NotImplementedError when it is sound, and only a newer release can load it.
+        Raises:
+            ValueError: The chunk is corrupted.
+            NotImplementedError: The chunk is valid, but only a newer release can load it.
         """
 
     def finish(self) -> Iterable[None]:
-        """Replace the state; ValueError, and no change, when something is missing.
+        """Replace the state. Raises ValueError, and changes nothing, if chunks are missing.
 
-        To iterate over the answer lets go of the state before, in small steps.
+        Iterating over the result frees the previous state in small steps.
         """
 
 
@@ -64,17 +65,17 @@ class StateMachine(Protocol):
         """Apply one committed entry; the same bytes in the same order give the same state."""
 
     def dump(self) -> Dump:
-        """The whole state of now as chunks, each at most `MAX_CHUNK_BYTES`.
+        """Return the current state as chunks of at most `MAX_CHUNK_BYTES`.
 
-        Entries may be applied between two chunks, and the chunks still tell the state of the call.
-        There is one dump at a time.
+        The chunks describe the state at the time of this call, even if entries are applied while
+        they are read. Only one snapshot may be open at a time.
         """
 
     def load(self, chunks: Iterable[bytes]) -> None:
-        """Replace the state by a dumped one, all or nothing; raises as `Loading` does."""
+        """Replace the state with a snapshot, atomically. Raises the same errors as `Loading`."""
 
     def loading(self) -> Loading:
-        """Begin to load a dump, while the present state goes on until it is replaced."""
+        """Start loading a snapshot. The current state stays in use until it is replaced."""
 
     def digest(self) -> str:
         """A hash of the whole state, equal on nodes that applied the same entries."""
@@ -85,26 +86,26 @@ MAX_CHUNK_BYTES = 16 * 1024 * 1024
 
 
 class PeerStatus(msgspec.Struct, frozen=True):
-    """How another member looks from here."""
+    """This node's view of a peer."""
 
     name: str
     connected: bool
     match_index: int | None
-    """This and the next are known to a leader only."""
+    """Only the leader knows this field and the next."""
     last_response_age_s: float | None
     standing: MemberStatus | None = None
-    """What its disk counts for, and which disk it is; None when it has not said so."""
+    """Its member status and, in the next field, its disk's id; None until it reports them."""
     incarnation: int | None = None
     snapshot_share: float | None = None
-    """How much of a snapshot the leader has sent it and knows to have arrived, 0 to 1."""
+    """The acknowledged fraction of the snapshot being sent to it, from 0 to 1."""
     level: int | None = None
-    """The feature level that it supports, if a leader has heard it since it is connected."""
+    """The feature level that it supports, if it has reported one to this leader."""
     clock_skew_ms: int | None = None
     """How far its wall clock is ahead of this node's time; None if that is not measured."""
 
 
 class Replica(Protocol):
-    """One node's part in the cluster, as the node's other layers see it."""
+    """One Raft member, as the other layers of its node see it."""
 
     @property
     def role(self) -> Role: ...
@@ -118,21 +119,21 @@ class Replica(Protocol):
 
     @property
     def leading_term(self) -> int | None:
-        """The term that this node leads with its barrier applied, else None."""
+        """The term in which this node is leader with its barrier applied, or None."""
 
     @property
     def applied_index(self) -> int: ...
 
     @property
     def apply_s(self) -> float:
-        """How long the state machine took over the latest entry, in seconds by the clock."""
+        """How long the latest entry took to apply, in seconds."""
 
     @property
     def commit_index(self) -> int: ...
 
     @property
     def known_commit_index(self) -> int:
-        """What this node knows to be committed, though it may not hold all of it yet."""
+        """The highest commit index that this node has heard of. It may exceed the local log."""
 
     @property
     def last_index(self) -> int: ...
@@ -145,28 +146,34 @@ class Replica(Protocol):
 
     @property
     def standing(self) -> MemberStatus:
-        """What this node's own disk counts for."""
+        """This node's member status."""
 
     @property
     def incarnation(self) -> int:
-        """Which disk this is, of all that the node's name has had."""
+        """The random id of this node's data directory."""
 
     @property
     def obstacle(self) -> str | None:
-        """What keeps this node from voting, or the cluster from having a leader, in a sentence."""
+        """Why this node cannot vote or no leader can be elected; None if all is well."""
 
     def read(self, index: int, *, strong: bool) -> asyncio.Future[None]:
-        """Wait until `index` is applied here; if `strong`, also all that is committed by now.
+        """Return a future that completes when `index` is applied on this node.
 
-        The future raises TooManyReads; NotConfirmed when no leader confirmed what is committed;
-        NotCaughtUp when it was not applied here in time. It ends within `read_deadline_s`.
+        With `strong`, it also waits for everything that is committed now. It ends within
+        `read_deadline_s`, and may raise:
+
+        - TooManyReads: too many reads are waiting already.
+        - NotConfirmed: no leader confirmed the commit index in time.
+        - NotCaughtUp: this node did not apply the index in time.
         """
 
     def append(self, entry: bytes) -> int:
-        """Write one entry to the leader's log and send it; its index is returned.
+        """Append an entry to the leader's log, send it to the followers, and return its index.
 
-        Raises NotLeader or DiskFull when nothing was written; OutcomeUnknown when the node stopped
-        itself half way; ValueError when the entry is empty or too large.
+        Raises:
+            NotLeader, DiskFull: Nothing was written.
+            OutcomeUnknown: The node halted part way.
+            ValueError: The entry is empty or too large.
         """
 
     def add_observer(self, observer: Observer) -> None:
@@ -174,7 +181,7 @@ class Replica(Protocol):
 
 
 class Member(Replica, Protocol):
-    """A replica with its life and what is measured of it, as the node sees it that runs it."""
+    """A replica with its life cycle and statistics, as its owner sees it."""
 
     stats: Stats
     observe_fsync: list[Callable[[float], None]]
@@ -196,7 +203,7 @@ class Member(Replica, Protocol):
 
 
 class Proposer(Protocol):
-    """Who is told, once, how an operation ended: a future, or what acts in that very call."""
+    """Receives the outcome of one operation: a future, or an object that acts synchronously."""
 
     def done(self) -> bool: ...
 

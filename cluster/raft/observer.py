@@ -1,4 +1,4 @@
-"""Who follows what a node of the cluster does."""
+"""Callbacks through which other components follow a Raft member."""
 
 # Compiled with mypyc.
 
@@ -11,7 +11,7 @@ from mypy_extensions import mypyc_attr
 
 
 class Applied(Protocol):
-    """What one applied entry did."""
+    """The outcome of applying one entry."""
 
     @property
     def halt(self) -> str | None:
@@ -19,27 +19,27 @@ class Applied(Protocol):
 
     @property
     def verdicts(self) -> Sequence[object]:
-        """One verdict for each operation of the entry, in order."""
+        """One result for each operation of the entry, in order."""
 
 
 @mypyc_attr(allow_interpreted_subclasses=True)
 class Observer:
-    """Base of those who follow a node's progress; each method does nothing until overridden.
+    """Base class for observers. Each method does nothing unless overridden.
 
-    Methods are called inside the engine's turn: they hand over, never block, never raise.
+    The engine calls the methods in the middle of its own work, so they must not block or raise.
     """
 
     def on_applied(self, index: int, term: int, entry: bytes, applied: Applied) -> None:
         """An entry was applied here; called in log order, on every node, never for barriers."""
 
     def on_leadership(self, term: int | None) -> None:
-        """With a term: this node leads, and all entries before its own barrier are applied.
+        """Leadership has begun or, if `term` is None, ended. Leader work runs only in between.
 
-        With None: it leads no more. Duties of a leader run only between the two.
+        It begins once all entries up to the leader's own barrier are applied.
         """
 
     def on_installed(self, index: int) -> None:
         """The state was replaced by a snapshot at `index`; `on_applied` skipped what it covers."""
 
     def on_halt(self, reason: str) -> None:
-        """The node has stopped itself; nothing will be applied or accepted any more."""
+        """The node has halted. Nothing more will be applied or accepted."""

@@ -1,4 +1,4 @@
-"""What group commit holds: proposals that wait for an entry, and entries in flight."""
+"""The data structures of group commit: waiting proposals and entries in flight."""
 
 # Compiled with mypyc.
 
@@ -12,7 +12,7 @@ from timeball.cluster.raft.interface import Proposer
 
 
 class Proposal:
-    """A proposed operation and the waiter for its verdict."""
+    """A proposed operation and the waiter for its result."""
 
     __slots__ = ("deadline", "is_new_work", "op", "size", "slots", "waiter")
 
@@ -21,7 +21,7 @@ class Proposal:
     ) -> None:
         self.op = op
         self.slots = slots
-        """What it takes of an entry."""
+        """The slots that it takes in an entry."""
         self.size = size
         self.waiter = waiter
         self.deadline = deadline
@@ -30,7 +30,7 @@ class Proposal:
 
 
 class ProposalQueue:
-    """Proposals that wait, first come first served."""
+    """A FIFO queue of proposals that tracks their total slots and bytes."""
 
     __slots__ = ("bytes", "proposals", "slots")
 
@@ -44,7 +44,7 @@ class ProposalQueue:
 
     @property
     def oldest(self) -> float:
-        """The deadline of what has waited longest."""
+        """The deadline of the oldest proposal."""
         return self.proposals[0].deadline if self.proposals else math.inf
 
     def join(self, proposal: Proposal, *, in_front: bool = False) -> None:
@@ -62,8 +62,10 @@ class ProposalQueue:
         return proposal
 
     def reserved(self, slots: int, free_bytes: int, *, whole: bool) -> tuple[int, int]:
-        """What is kept for it of an entry, if its share is so much room and so many bytes;
-        `whole`: at least what has waited longest goes."""
+        """Return the slots and bytes to reserve in an entry, given this queue's share of each.
+
+        With `whole`, reserve at least enough for the oldest proposal.
+        """
         if not self.proposals:
             return 0, 0
         first = self.proposals[0]
@@ -79,14 +81,13 @@ class WrittenEntry:
     def __init__(
         self, index: int, term: int, proposals: list[Proposal], slots: int, backlogged: bool
     ) -> None:
-        """`slots` is what it took out of the queue of new work, and `backlogged` tells whether more
-        was left there: the next entry follows as soon as it can."""
+        """`slots` counts only new work; `backlogged` says whether more of it is waiting."""
         self.index = index
         self.term = term
         self.proposals = proposals
         self.weight = sum([proposal.slots for proposal in proposals])
-        """What it holds."""
+        """The slots of all its proposals."""
         self.slots = slots
         self.backlogged = backlogged
         self.oldest = min([proposal.deadline for proposal in proposals])
-        """The earliest deadline of what it holds."""
+        """The earliest deadline of its proposals."""

@@ -1,4 +1,4 @@
-"""Plain counters of one node's consensus, for metrics to read."""
+"""Counters of one Raft member, read by the metrics."""
 
 from __future__ import annotations
 
@@ -6,21 +6,21 @@ import msgspec
 
 
 class Stats(msgspec.Struct):
-    """Counters only rise; the `last_` fields tell of the latest event, 0 before the first."""
+    """Counters only increase. A `last_` field describes the latest event, and is 0 before it."""
 
     elections: int = 0
-    """Elections this node stood in."""
+    """Elections in which this node was a candidate."""
     leaderships: int = 0
     entries_applied: int = 0
     read_rounds: int = 0
-    """Rounds of messages that this node, as leader, began for strong reads."""
+    """ReadIndex rounds that this node started as leader."""
     journal_bytes: int = 0
     snapshots_taken: int = 0
     snapshots_installed: int = 0
     snapshot_failures: int = 0
     last_snapshot_bytes: int = 0
     last_snapshot_s: float = 0.0
-    """From its beginning to its being durable."""
+    """From its start until it was durable."""
     last_snapshot_index: int = 0
-    """The position of this node's newest snapshot: taken, installed or found at the start."""
+    """The log index of the newest snapshot: taken, installed or loaded at startup."""
     snapshot_under_way: bool = False

@@ -1,4 +1,4 @@
-"""Three nodes live through an ordinary life: election, replication, loss, return."""
+"""Normal operation of three nodes: election, replication, losing a node and its return."""
 
 from __future__ import annotations
 

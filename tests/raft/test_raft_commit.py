@@ -1,4 +1,4 @@
-"""Group commit: one entry for many operations, an end for each (F9, F12, RAFT-17)."""
+"""Group commit: many operations share an entry, and each gets a result or an error."""
 
 from __future__ import annotations
 

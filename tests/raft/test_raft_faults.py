@@ -1,7 +1,7 @@
-"""The faults of the stock engine that this adapter removes, one test or more for each id.
+"""The defects of unmodified pysyncobj, by the ids of decision 0002. Each test fails on it.
 
-Each test fails on the stock engine's behaviour. F4 is in the tests of the journal, F5 and H1 in
-those of the transport, F9 and F12 in those of group commit, F2 and F3 with the storage.
+F4 is covered by the journal tests, F5 and H1 by the transport tests, F9 and F12 by the group commit
+tests, and F2 and F3 by the storage tests.
 """
 
 from __future__ import annotations
@@ -730,7 +730,7 @@ async def test_f11e_no_code_version_lives_outside_of_the_state():
     engine = cluster["a"].engine
     with pytest.raises(Exception, match="wrong version, current version is 0"):
         engine.setCodeVersion(1)
-    with pytest.raises(AssertionError, match="proposals come through append"):
+    with pytest.raises(AssertionError, match="replaced by Engine"):
         engine.setCodeVersion(0)
     assert engine.getCodeVersion() == 0
 

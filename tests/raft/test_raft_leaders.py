@@ -1,4 +1,4 @@
-"""A new leader takes up its duties: whole nodes, without their HTTP side, under virtual time."""
+"""A new leader starts serving. Uses whole nodes without HTTP, in virtual time."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""OPER-03: a cluster of old and new releases, while it is upgraded node by node.
+"""Feature levels in a cluster that is upgraded node by node.
 
-Three virtual nodes with the real state machine, group commit and keeper of the level. The
-next release is played by patched tables: it knows one more operation, of level 2.
+Three virtual nodes run the real state machine, group commit and level upgrader. Patched tables
+simulate a newer release with one more operation.
 """
 
 from __future__ import annotations

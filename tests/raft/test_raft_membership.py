@@ -1,7 +1,6 @@
-"""Who counts (RAFT-16): a cluster is founded once, and an emptied disk earns its vote anew.
+"""A cluster is bootstrapped once, and an emptied disk must catch up before it votes.
 
-The first part is about founding, the second about a disk that joins, the third about what no rule
-can mend: more disks gone than a majority can spare.
+The tests cover bootstrap, then a joining disk, then the loss of a majority of the disks.
 """
 
 from __future__ import annotations
@@ -67,7 +66,7 @@ async def test_a_majority_of_blank_members_founds_nothing(names: str):
     await asyncio.sleep(60)
     assert cluster.leader is None
     assert {cluster[name].consensus.standing for name in names[:-1]} == {"blank"}
-    assert f"not seen so: {names[-1]}" in cluster["a"].consensus.obstacle
+    assert f"waiting for nodes: {names[-1]}" in cluster["a"].consensus.obstacle
     await cluster.start(names[-1])  # a minute late
     await cluster.propose(b"one")
     assert cluster["a"].consensus.obstacle is None
@@ -353,7 +352,7 @@ async def test_a_former_disk_may_come_back_while_its_successor_has_no_vote(caplo
     puppet.say("b", Introduction(term, 1, "voter", founders))
     puppet.say("b", ack(term, 1, incarnation=1, votes=True))
     assert progress.incarnation == 2
-    assert "a former disk of b is back" in caplog.text
+    assert "ignoring node b: it was started with an old data directory" in caplog.text
 
 
 @virtual
@@ -646,7 +645,7 @@ async def test_nothing_is_founded_over_what_is_there():
     folders = {name: Path("/data" if name == "a" else f"/of-{name}") for name in "abc"}
     disk.create(Path("/of-c/journal-00000000000000000001"))
     before = dict(disk.files)
-    with pytest.raises(Misconfigured, match="/of-c, of node 'c', is not empty"):
+    with pytest.raises(Misconfigured, match=r"of node 'c' is not empty .*/of-c"):
         recovered(cluster, folders)
     assert disk.files == before
     disk.remove(Path("/of-c/journal-00000000000000000001"))
@@ -654,7 +653,7 @@ async def test_nothing_is_founded_over_what_is_there():
     storage.open(cluster_id("timeball", "abc"), "a", ListMachine())
     storage.give_up_vote(5)
     storage.close()
-    with pytest.raises(Misconfigured, match="the disk of 'a' had no vote"):
+    with pytest.raises(Misconfigured, match="from node 'a': it was not a voter"):
         recovered(cluster, folders)
 
 
@@ -678,7 +677,7 @@ async def test_a_leader_and_a_follower_see_who_joins():
     await asyncio.sleep(1)
     consensus = cluster[name].consensus
     assert consensus.obstacle == (
-        "this node's disk is new to the cluster: it has no vote until it has caught up"
+        "this node has a new data directory and cannot vote until it has caught up"
     )
     for seen_by in (cluster.leader.name, other):
         status = {peer.name: peer for peer in cluster[seen_by].consensus.peers()}[name]

@@ -1,6 +1,6 @@
-"""Random schedules: crashes with loss of power, cuts, loss, repetition and reordering.
+"""Random schedules of power losses, partitions, and lost, repeated or reordered messages.
 
-What must hold is in the checker; and once all is well everything agrees again.
+The checker verifies safety throughout. Once the faults end, all nodes must converge.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Reads that ask for freshness: none is answered from the past, and each one ends (RAFT-12, 13)."""
+"""Strong and minimum-index reads never return stale state, and always end."""
 
 from __future__ import annotations
 
@@ -456,7 +456,7 @@ async def test_every_read_ends_by_its_deadline_and_says_what_was_missing():
     puppet = await serving_puppet()
     began = puppet.cluster.loop.time()
     unknown = puppet.consensus.read(5, strong=False)
-    with pytest.raises(NotCaughtUp, match="applied 1, not yet 5"):
+    with pytest.raises(NotCaughtUp, match="up to index 1, not yet 5"):
         await unknown
     took = puppet.cluster.loop.time() - began
     assert took == pytest.approx(puppet.cluster.settings.read_deadline_s)

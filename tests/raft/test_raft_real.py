@@ -1,4 +1,4 @@
-"""Three nodes on real sockets, real disks and uvloop: the parts fit where no test fakes them."""
+"""Three nodes on real sockets, real disks and uvloop, with nothing faked."""
 
 from __future__ import annotations
 

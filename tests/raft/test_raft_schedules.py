@@ -1,6 +1,6 @@
-"""Directed schedules: what random ones hardly ever meet, step by step (F2, F6, F8, F11c, L1, C1).
+"""Scripted schedules that random ones rarely reach.
 
-Each tells a way in which a cluster without one of its rules loses what it has acknowledged.
+Each shows how a cluster without one safety rule would lose an acknowledged write.
 """
 
 from __future__ import annotations

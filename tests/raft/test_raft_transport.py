@@ -1,4 +1,4 @@
-"""The transport on real sockets: strangers get nothing, members meet (F5, RAFT-20, H1)."""
+"""The transport on real sockets: members connect, and unauthenticated peers get nothing."""
 
 from __future__ import annotations
 
@@ -295,7 +295,7 @@ async def test_raft16_disks_of_two_foundings_do_not_meet(net: Net, caplog):
     await net.start("b")
     await until(lambda: net.networks["a"].refusals >= 3 and net.networks["b"].refusals >= 3)
     assert net.receivers["a"].connected == net.receivers["b"].connected == []
-    assert "founded at another time: empty one of the two disks" in caplog.text
+    assert "is from a different cluster with the same name" in caplog.text
 
 
 @pytest.mark.parametrize("foundings", [{}, {"a": "1"}, {"b": "1"}, {"a": "1", "b": "1"}], ids=str)
@@ -511,7 +511,7 @@ async def test_refusals_are_logged_now_and_then_and_counted_always(
     assert network.refusals == 51
     first, second = (record.getMessage() for record in caplog.records)
     assert first.endswith("a wrong secret")
-    assert second.endswith("(49 others since the last such line)")
+    assert second.endswith("(49 similar messages suppressed)")
 
 
 async def test_the_parts_of_a_long_message_are_announced_before_it_is_whole(net: Net):

@@ -1,20 +1,20 @@
-"""Who counts: how a cluster is founded, and how a member with another disk gets its vote.
+"""Bootstrapping a new cluster, and readmitting a member whose disk was replaced.
 
-A vote, and an acknowledgement that counts, are promises of a disk, not of a name. Each disk has a
-random number, its incarnation, and says what it counts for:
+Votes and acknowledgements are promises made by a disk, not by a node name. Each disk therefore has
+a random id, its *incarnation*, and a member status:
 
-    blank ──(all members are blank, and know it)──▶ voter        the cluster is founded
-    blank ──(a leader, or a voter, is met)──▶ joining
-    joining ──(the leader admits it)──▶ voter                    or it finds itself among founders
+    blank ──(all members are blank, and know it)──▶ voter        a new cluster is bootstrapped
+    blank ──(it meets a leader or a voter)──▶ joining
+    joining ──(the leader admits it)──▶ voter                    or it learns that it is a founder
 
-Founding: each blank member tells the others which blank disks it sees. Who sees all, and hears
-from all that they see the very same, knows a moment in which no disk of the cluster held anything
-(the earliest of those words), so nothing can be lost by beginning anew. It writes the founders
-down, is a voter, and tells them to who asks: a founder that had not heard yet has taken part in
-nothing since, and may vote whenever it learns of it.
+Bootstrap: each blank member reports which blank disks it sees. Suppose a member sees all of them,
+and every other member reports the same set. At the time of the earliest report no disk held any
+data, so starting a new cluster loses nothing. The member stores that set (the *founders*), becomes
+a voter, and sends the set to the others. A founder that learns of this late has taken part in
+nothing meanwhile, so it may become a voter at any time.
 
-Admission: see `Leadership._recognise` for what a joining disk must hold first. Decision 0014 has
-the reasons, the proof and the alternatives.
+Readmission: `Leadership._recognise` says what a joining disk must hold first. Decision 0014 has the
+proof and the alternatives.
 """
 
 from __future__ import annotations
@@ -40,28 +40,28 @@ _logger = logging.getLogger(__name__)
 
 
 class Membership:
-    """The part of an engine that knows what its own disk and the others' count for."""
+    """Tracks the member status of this node and its peers."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._storage = engine.storage
         self._seen: dict[str, Introduction] = {}
-        """The latest word of each member that is connected."""
+        """The latest introduction from each connected peer."""
         self._sent_founders: dict[str, int] = {}
         self._introduced_at = float("-inf")
         self._obstacle: str | None = None
         self._obstacle_since = 0.0
         self._obstacle_logged = False
 
-    # What is known.
+    # Status.
 
     @property
     def votes(self) -> bool:
-        """Whether this disk votes, may lead, and vouches for what it acknowledges."""
+        """Whether this node may vote and lead, and its acknowledgements count."""
         return self._storage.metadata.standing == VOTER
 
     def of(self, peer: str) -> tuple[MemberStatus | None, int | None]:
-        """What another member's disk counts for, and which it is; None when it is not known."""
+        """Return a peer's member status and incarnation, or None for each if unknown."""
         leadership, seen = self._engine.leadership, self._seen.get(peer)
         if leadership is not None:
             progress = leadership.progress(peer)
@@ -70,7 +70,7 @@ class Membership:
         return (None, None) if seen is None else (seen.standing, seen.incarnation)
 
     def obstacle(self) -> str | None:
-        """What keeps the cluster from a leader, or this node from its vote, in a sentence."""
+        """Explain why no leader can be elected or this node cannot vote; None if all is well."""
         members, standing = self._engine.members, self._storage.metadata.standing
         standings = {peer: self.of(peer)[0] for peer in self._engine.others}
         standings[self._engine.name] = standing
@@ -78,21 +78,21 @@ class Membership:
         if standing == BLANK and not any(known == VOTER for known in standings.values()):
             missing = [name for name in members if standings[name] != BLANK]
             return (
-                "this node's disk is empty: a new cluster begins once all members are seen with "
-                f"empty disks, an existing one takes it in; not seen so: {', '.join(missing)}"
+                "this node's data directory is empty; it starts a new cluster once all nodes are "
+                f"up, or joins an existing one; waiting for nodes: {', '.join(missing)}"
             )
         if len(members) - len(without) < quorum(len(members)):
             listed = ", ".join(f"{name} ({standings[name]})" for name in without)
             return (
-                f"no leader can be elected: the disks of {len(without)} of {len(members)} members "
-                f"are empty or incomplete and have no vote: {listed}; a majority must bring back "
-                "the disks it had (see docs/guides/operations.md)"
+                f"no leader can be elected: {len(without)} of {len(members)} nodes cannot vote "
+                f"because their data is empty or incomplete: {listed}; put back the data "
+                "directories of a majority (see docs/guides/operations.md)"
             )
         if standing != VOTER:
-            return "this node's disk is new to the cluster: it has no vote until it has caught up"
+            return "this node has a new data directory and cannot vote until it has caught up"
         return None
 
-    # What is said.
+    # Sending.
 
     def append_reply(
         self,
@@ -102,18 +102,18 @@ class Membership:
         hint_term: int = 0,
         round_number: int = 0,
     ) -> AppendReply:
-        """An answer to a leader, with whose it is, whether it counts, and its feature level."""
+        """Build a reply that includes this node's incarnation, vote status and feature level."""
         engine = self._engine
         who = (self._storage.metadata.incarnation, self.votes, engine.level)
         return AppendReply(engine.term, accepted, index, hint_index, hint_term, round_number, *who)
 
     def snapshot_reply(self, index: int, received: int, installed: bool) -> SnapshotReply:
-        """The same for a piece of a snapshot."""
+        """Build a reply to a snapshot chunk, with this node's incarnation and vote status."""
         who = (self._storage.metadata.incarnation, self.votes)
         return SnapshotReply(self._engine.term, index, received, installed, *who)
 
     def _founders(self) -> dict[str, int]:
-        """The cluster's founders; from a blank disk, those that it would found one with."""
+        """Return the founders or, on a blank disk, the blank disks seen so far."""
         own = self._storage.metadata
         if own.standing != BLANK:
             return own.founders
@@ -140,7 +140,7 @@ class Membership:
         self._seen.pop(peer, None)
 
     def tick(self, now: float) -> None:
-        """While this disk does not count, say so again and again: words may get lost."""
+        """Repeat the introduction until this node is a voter, since messages may be lost."""
         if not self.votes:
             self._try_bootstrap()
         if not self.votes and now - self._introduced_at >= self._engine.settings.probe_retry_s:
@@ -148,19 +148,19 @@ class Membership:
         self._log_obstacle(now)
 
     def _log_obstacle(self, now: float) -> None:
-        """Log once what has been in the way for longer than a start takes."""
+        """Log an obstacle once, after it has lasted longer than a normal start."""
         obstacle = self.obstacle()
         if obstacle != self._obstacle:
             self._obstacle, self._obstacle_since, self._obstacle_logged = obstacle, now, False
         lasts = now - self._obstacle_since >= self._engine.settings.leader_fallback_s
         if obstacle is not None and lasts and not self._obstacle_logged:
             self._obstacle_logged = True
-            _logger.warning("%s: %s", self._engine.name, obstacle)
+            _logger.warning("node %s: %s", self._engine.name, obstacle)
 
-    # What is heard.
+    # Receiving.
 
     def introduced(self, peer: str, message: Message) -> bool:
-        """Whether the message was a member's word about itself."""
+        """Handle an introduction. Return False for any other message."""
         if not isinstance(message, Introduction):
             return False
         self._seen[peer] = message
@@ -179,45 +179,45 @@ class Membership:
         return True
 
     def _try_bootstrap(self) -> None:
-        """Become a voter if all members are blank, and each has said that it sees the same."""
+        """Become a voter if all members are blank and all report the same set of disks."""
         own, founders = self._storage.metadata, self._founders()
         agreed = all(
             peer in self._seen and self._seen[peer].founders == founders
             for peer in self._engine.others
         )
         if own.standing == BLANK and len(founders) == len(self._engine.members) and agreed:
-            _logger.info("%s: the cluster is founded", own.node)
+            _logger.info("node %s: bootstrapped a new cluster", own.node)
             self._become_voter(founders)
 
     def _learn(self, founders: dict[str, int]) -> None:
-        """A voter has told who the founders are."""
+        """Adopt the founders reported by a voter."""
         own = self._storage.metadata
         if own.founders and own.founders != founders:
             return
         if founders.get(own.node) == own.incarnation:
-            _logger.info("%s is one of the cluster's founders", own.node)
+            _logger.info("node %s: joined the new cluster as a founding member", own.node)
             self._become_voter(founders)
         elif own.standing == BLANK or own.founders != founders:
             self._storage.save_status(JOINING, founders)
 
     def follow(self) -> None:
-        """A leader is met: what it sends makes this disk no blank one."""
+        """Leave the blank status before storing anything from a leader."""
         if self._storage.metadata.standing == BLANK:
             self._storage.save_status(JOINING, {})
 
     def admitted(self, peer: str, message: Message) -> bool:
-        """Whether the message was an admission; it holds for this very disk and term."""
+        """Handle an admission for this disk and term. Return False for any other message."""
         if not isinstance(message, Admission):
             return False
         engine = self._engine
         mine = message.incarnation == self._storage.metadata.incarnation
         held = message.index <= self._storage.durable_index
         if peer == engine.leader and mine and held and not self.votes:
-            _logger.info("%s has caught up with %s and votes", engine.name, peer)
+            _logger.info("node %s: caught up with leader %s, now a voter", engine.name, peer)
             self._become_voter(message.founders)
         return True
 
     def _become_voter(self, founders: dict[str, int]) -> None:
-        """Durable before anybody hears of it."""
+        """Become a voter, durably, before announcing it."""
         self._storage.save_status(VOTER, founders)
         self._introduce_to_all()

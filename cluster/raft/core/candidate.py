@@ -1,8 +1,8 @@
-"""How a node comes to lead, and how it answers those who want to.
+"""Running for election, and responding to other candidates.
 
-A node that hears no leader first asks whether it could win (pre-vote): nothing changes by asking,
-so a node that is cut off or restarted does not unseat a leader that the others hear. With a
-majority of yes it raises its term, votes for itself, and asks for votes.
+A node that hears no leader first asks whether it could win (pre-vote). A pre-vote changes no state,
+so a partitioned or restarted node cannot depose a leader that the others still hear. If a majority
+agrees, the node raises its term, votes for itself and requests votes.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 class Candidacy:
-    """The part of an engine that stands for election and votes."""
+    """The part of the engine that runs for election and votes."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -49,10 +49,10 @@ class Candidacy:
             self._ask()
 
     def _start_pre_vote(self) -> None:
-        """The deadline has passed without word from a leader: ask whether one could win.
+        """Start a pre-vote after the election timeout.
 
-        Not with too little room on the disk: whoever leads writes all that comes. And not with a
-        clock that cannot be trusted.
+        A node that is low on disk space does not run, because a leader must write everything. Nor
+        does a node whose clock cannot be trusted.
         """
         engine = self._engine
         engine.timer.reset(engine.clock())
@@ -69,7 +69,7 @@ class Candidacy:
         self._ask()
 
     def _campaign(self) -> None:
-        """Raise the term and ask for votes; the own vote is durable before anyone hears of it."""
+        """Raise the term and request votes. The node's own vote is durable before any is sent."""
         engine = self._engine
         engine.become_candidate()
         engine.timer.reset(engine.clock())
@@ -100,9 +100,9 @@ class Candidacy:
                 engine.send(peer, VoteRequest(engine.term, *log, self._transfer))
 
     def agree_on_term(self, peer: str, message: Message) -> bool:
-        """Take a higher term, answer a lower one; whether the message is of the own term now.
+        """Adopt a higher term or reject a lower one. Return whether to process the message.
 
-        A pre-vote request passes as it is: it asks about a term, it does not claim one.
+        A pre-vote request never raises the term: it only asks about one.
         """
         engine = self._engine
         if message.term == engine.term:
@@ -121,7 +121,7 @@ class Candidacy:
         return not message.transfer and self._engine.has_live_leader()
 
     def _answer_lower_term(self, peer: str, message: Message) -> None:
-        """Who asks in an older term must learn the newer one; old answers say nothing."""
+        """Reject a request from an older term with the current term. Ignore stale replies."""
         engine = self._engine
         match message:
             case Append():
@@ -160,7 +160,7 @@ class Candidacy:
             self._count()
 
     def _would_vote(self, message: PreVoteRequest | VoteRequest) -> bool:
-        """This disk may vote, and the candidate's log is as good as its own."""
+        """Return whether this node is a voter and the candidate's log is up to date."""
         engine = self._engine
         return engine.membership.votes and log_is_current(
             message.last_term, message.last_index, engine.last_term, engine.last_index
@@ -173,7 +173,7 @@ class Candidacy:
             and not engine.has_live_leader()
             and not engine.space.full  # the vote could not be made durable
         )
-        # A grant speaks in the asker's term, which may be higher, or it would count as stale.
+        # A grant carries the requester's term, which may be higher; otherwise it would look stale.
         term = message.term if granted else engine.term
         engine.send(peer, PreVoteReply(term, message.term, granted))
 

@@ -62,7 +62,7 @@ class _Round(NamedTuple):
 
 
 class ClockMonitor:
-    """The part of an engine that compares clocks. Without `clocks` it objects to nothing."""
+    """Compares the members' clocks. Without `clocks` it does nothing and allows everything."""
 
     def __init__(self, engine: Engine, clocks: Clocks | None) -> None:
         self._engine = engine
@@ -95,7 +95,7 @@ class ClockMonitor:
         offset_ms = self._clocks.guarded.offset_ms
         return min(max(offset_ms, report.wall.low_ms), report.wall.high_ms) - offset_ms
 
-    # Who may lead.
+    # Eligibility for leadership.
 
     @property
     def fit(self) -> bool:
@@ -283,10 +283,10 @@ class ClockMonitor:
         self._warned = lasts
         if lasts:
             _logger.warning(
-                "%s: the wall clock differs from the cluster's time by %+.1f s and is ignored"
+                "node %s: the wall clock differs from the cluster's time by %+.1f s and is ignored"
                 " until a majority of the nodes agrees with it",
                 self._engine.name,
                 error_ms / 1000,
             )
         else:
-            _logger.info("%s: the wall clock agrees with the cluster again", self._engine.name)
+            _logger.info("node %s: the wall clock agrees with the cluster again", self._engine.name)

@@ -1,7 +1,7 @@
-"""How a node follows the room on its disk, and what it does when that gets scarce.
+"""Monitors free disk space, and reacts when it runs low.
 
-A leader gives its leadership away, to a follower that holds everything if there is one soon. What
-found no room is tried again by its own rules once there is some: no node has to be started anew.
+A leader hands over its leadership, preferably to a follower that is fully caught up. Writes that
+failed on a full disk are retried once there is space again, so no restart is needed.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _logger = logging.getLogger(__name__)
 
 
 class DiskMonitor:
-    """The part of an engine that looks after its disk."""
+    """Checks free disk space and schedules the high-water mark."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -29,7 +29,7 @@ class DiskMonitor:
         self.space = DiskSpace(engine.settings)
 
     def wrote(self, now: float) -> None:
-        """Entries have become durable just now."""
+        """Record that a journal sync has just finished."""
         self._written_at = now
 
     def lost_leadership(self) -> None:
@@ -48,7 +48,7 @@ class DiskMonitor:
             self._mark(now)
 
     def _mark(self, now: float) -> None:
-        """Remember how far the log goes, once it rests, or now and then when it does not."""
+        """Store the high-water mark when the log is idle, and periodically when it is not."""
         settings = self._engine.settings
         rests = now - self._written_at >= settings.mark_after_s
         if rests or now - self._marked_at >= settings.mark_every_s:
@@ -56,19 +56,19 @@ class DiskMonitor:
             self._marked_at = now
 
     def on_disk_full(self, error: DiskFull) -> None:
-        """A write has met a full disk; nothing has changed by it."""
+        """Record that a write failed on a full disk and changed nothing."""
         before = self.space.room
         self.space.write_failed()
         if before != "full":
-            _logger.error("%s: %s", self._engine.name, error)
+            _logger.error("node %s: %s", self._engine.name, error)
         self._log_change(before)
 
     def _probe(self) -> None:
-        """A write that finds room ends what one that found none began."""
+        """Try a write. After a failed write, only a successful one ends the `full` state."""
         try:
             self._engine.storage.probe()
         except DiskFull as error:
-            _logger.debug("%s: still: %s", self._engine.name, error)
+            _logger.debug("node %s: the disk is still full: %s", self._engine.name, error)
         else:
             self.space.write_succeeded()
 
@@ -77,13 +77,13 @@ class DiskMonitor:
         if space.room == before:
             return
         _logger.warning(
-            "%s: the room on the disk is %s, %d bytes are free",
+            "node %s: disk space is now %s (%d bytes free)",
             engine.name,
             space.room,
             space.free_bytes,
         )
         if before == "full":
-            engine.journal_sync.sync_soon()  # what waits for its place
+            engine.journal_sync.sync_soon()  # entries that could not be written
         if space.room == "plenty":
             engine.snapshotter.try_again()
 

@@ -1,8 +1,8 @@
-"""The rules of elections that need no engine: who may vote for whom, and when to stand.
+"""Election rules that need no engine: quorum, log comparison, vote counting and the timer.
 
-Votes are counted per member, so a repeated answer counts once and a stranger's not at all. A
-member that hears from a leader refuses the wish to replace it (Raft dissertation, §4.2.3 and
-§9.6), unless the leader itself asked for the election.
+Votes are counted per member, so a repeated reply counts once and a non-member's reply never counts.
+A member that hears from a leader refuses to vote against it (Raft dissertation, §4.2.3 and §9.6),
+unless that leader requested the election.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from timeball.cluster.raft.config import RaftSettings
 
 
 def quorum(members: int) -> int:
-    """The least number of members that any two majorities share one of."""
+    """Return the size of a majority."""
     return members // 2 + 1
 
 
@@ -24,7 +24,7 @@ def log_is_current(last_term: int, last_index: int, own_term: int, own_index: in
 
 
 class Ballot:
-    """The answers to one round of questions, pre-vote or vote."""
+    """The votes granted in one pre-vote or election."""
 
     def __init__(self, term: int, voters: Collection[str], own: str, pre_vote: bool) -> None:
         assert own in voters
@@ -46,20 +46,20 @@ class Ballot:
 
 
 class ElectionTimer:
-    """When to stand for election, by the clock that is handed in."""
+    """The election timeout. The caller passes in the time."""
 
     def __init__(self, settings: RaftSettings, rng: random.Random) -> None:
         self._settings = settings
         self._rng = rng
         self._timeout_s = settings.election_max_s
-        """How long to wait for a leader. Drawn anew for each election, not for each message."""
+        """How long to wait for a leader. It is drawn per election, not per message."""
         self._last_contact = float("-inf")
         self._last_check: float | None = None
         self._excused = False
         self.deadline = float("inf")
 
     def reset(self, now: float) -> None:
-        """Wait a full random time from now on."""
+        """Draw a new random timeout, starting now."""
         low, high = self._settings.election_min_s, self._settings.election_max_s
         self._timeout_s = self._rng.uniform(low, high)
         self._wait(now)
@@ -73,7 +73,7 @@ class ElectionTimer:
         self._wait(now)
 
     def lost_link_to_leader(self, now: float) -> None:
-        """The connection broke: forget the leader, and wait only for a moment."""
+        """Forget the leader and shorten the timeout, because the connection to it broke."""
         self._last_contact = float("-inf")
         low, high = self._settings.broken_link_min_s, self._settings.broken_link_max_s
         self.deadline = min(self.deadline, now + self._rng.uniform(low, high))
@@ -82,14 +82,14 @@ class ElectionTimer:
         self._last_contact = float("-inf")
 
     def hears_leader(self, now: float) -> bool:
-        """Whether a leader was heard so lately that it must not be disturbed."""
+        """Return whether a leader was heard within the minimum election timeout."""
         return now - self._last_contact < self._settings.election_min_s
 
     def due(self, now: float) -> bool:
-        """Whether to stand for election now.
+        """Return whether to start an election now.
 
-        A check that comes late tells of a stall of this very process: heartbeats may lie unread
-        in the sockets. They get one chance to be read, two ticks, before the deadline counts.
+        A late check means that this process stalled, so heartbeats may be waiting unread in the
+        sockets. The deadline is then extended once, by two ticks, so that they can be read.
         """
         last, self._last_check = self._last_check, now
         late = last is not None and now - last > 3 * self._settings.tick_s

@@ -1,15 +1,8 @@
-"""The engine: pysyncobj with what is unsafe replaced; no other module knows its insides.
+"""The Raft engine of one member: role changes, message routing, and the apply loop.
 
-Of pysyncobj 0.3.17 there remain its object with the state of a Raft node (role, term, vote,
-leader, log, commit and applied index), its construction and status, and its
-helpers that change role and term. Replaced are persistence (never synced), transport (unpickles
-what strangers send), elections, replication, commit, application and snapshots; the audit of the
-faults is restated in the tests of this package, by fault id. A test pins the version, the hash of
-the file, and each private name used below.
-
-The engine is driven from one event loop: a message, a proposal or a coarse tick. It leaves the
-waiting for its disk to a writer (see `journal_sync`). A follower applies after its sync: the leader
-waits for its acknowledgement, nobody for its state. A busy leader syncs less often (see `syncing`).
+One event loop drives the engine with messages, proposals and a periodic tick. Disk writes run in a
+separate thread (see `journal_sync`). A follower applies entries after it has synced them, because
+the leader waits for its acknowledgement but nothing waits for its state.
 """
 
 from __future__ import annotations
@@ -47,10 +40,10 @@ _logger = logging.getLogger(__name__)
 
 
 class _FailStopGuard:
-    """Whatever goes wrong inside stops the node: half a turn must not be built upon.
+    """Halts the node on any exception, because a half-finished state change is unsafe.
 
-    But for a full disk: it is met before anything has changed, and what was to be done is lost
-    like a message; it is repeated by its rules.
+    DiskFull is the exception: it is raised before anything has changed. The interrupted action is
+    then treated like a lost message, and the protocol retries it.
     """
 
     def __init__(self, engine: Engine) -> None:
@@ -72,9 +65,9 @@ class _FailStopGuard:
 
 
 class Engine(PySyncObjAdapter):
-    """One member's Raft state, and the turns in which it changes.
+    """One member's Raft state machine.
 
-    `storage` is open and loaded into `machine`; `network` is not started yet.
+    `storage` must be open and loaded into `machine`. `network` must not be started yet.
     """
 
     def __init__(
@@ -102,10 +95,10 @@ class Engine(PySyncObjAdapter):
         self.stats = stats
         self.halted: str | None = None
         self.level = 1
-        """The highest feature level of this node's release; leaders are told."""
+        """The highest feature level that this node supports. It is reported to the leader."""
         self.leadership: Leadership | None = None
         self.known_commit_index = 0
-        """The highest position that a leader has told to be committed, here or not yet here."""
+        """The highest commit index heard from a leader. It may exceed the local log."""
         self.handing_over = False
         self.disk_monitor = DiskMonitor(self)
         self.space = self.disk_monitor.space
@@ -147,10 +140,10 @@ class Engine(PySyncObjAdapter):
     def connected(self, peer: str) -> bool:
         return peer in self._connected
 
-    # Changes of role.
+    # Role changes.
 
     def save_term(self, term: int, vote: str | None) -> None:
-        """Take a term and a vote; they are durable on return. DiskFull: neither is taken."""
+        """Store the term and vote durably. On DiskFull neither changes."""
         self.storage.save_vote(term, vote)
         self._set_term(term, vote)
 
@@ -166,12 +159,12 @@ class Engine(PySyncObjAdapter):
         assert self.membership.votes
         self._set_role("leader", leader=self.name)
         self.stats.leaderships += 1
-        _logger.info("%s leads term %d", self.name, self.term)
+        _logger.info("node %s: elected leader in term %d", self.name, self.term)
         self.leadership = Leadership(self)
         self.leadership.begin()
 
     def step_down(self, term: int) -> None:
-        """Follow in `term`, whoever leads it."""
+        """Become a follower in `term`, with no known leader."""
         if term > self.term:
             self.save_term(term, None)
         self._candidacy.abandon()
@@ -180,17 +173,17 @@ class Engine(PySyncObjAdapter):
         self.disk_monitor.lost_leadership()
         leadership, self.leadership = self.leadership, None
         if leadership is not None:
-            _logger.info("%s leads no more, term %d", self.name, self.term)
+            _logger.info("node %s: stepped down as leader in term %d", self.name, self.term)
             leadership.close()
-            self.read_waiters.lost("this node leads no more")
+            self.read_waiters.lost("this node is no longer the leader")
             if leadership.announced:
                 self._notify(lambda observer: observer.on_leadership(None))
 
     def follow(self, leader: str) -> None:
-        """A message of this term's leader has come."""
+        """Record that a message has arrived from the leader of the current term."""
         if self.leadership is not None:
-            raise Halted(f"{leader} and {self.name} both lead term {self.term}")
-        if self.leader != leader:  # who stands for election knows no leader
+            raise Halted(f"nodes {leader} and {self.name} are both leader in term {self.term}")
+        if self.leader != leader:  # a candidate has no leader
             self._candidacy.abandon()
             self._set_role("follower", leader=leader)
             self.membership.follow()
@@ -201,16 +194,16 @@ class Engine(PySyncObjAdapter):
         self.timer.forget_leader()
 
     def has_live_leader(self) -> bool:
-        """Whether a leader is alive as far as this node can tell: others must not unseat it."""
+        """Return whether a leader appears to be alive, in which case votes are refused."""
         now = self.clock()
         if self.leadership is not None:
             return self.leadership.has_quorum(now)
         return self.timer.hears_leader(now)
 
-    # Turns.
+    # Events.
 
     def guard(self) -> _FailStopGuard:
-        """What changes the state is done within one of these; see there."""
+        """Return the context manager that must enclose every state change."""
         return self._guard
 
     def _on_tick(self) -> None:
@@ -266,29 +259,30 @@ class Engine(PySyncObjAdapter):
             self.timer.lost_link_to_leader(self.clock())
 
     def append(self, data: bytes) -> int:
-        """Write an entry as leader and send it.
+        """Append an entry to the leader's log, send it to the followers, and return its index.
 
-        Raises NotLeader or DiskFull when nothing was written, and OutcomeUnknown when this node
-        stopped itself half way: a follower may hold the entry by then, and another leader commit
-        it.
+        Raises:
+            NotLeader, DiskFull: Nothing was written.
+            OutcomeUnknown: The node halted part way. A follower may already hold the entry, and
+                another leader may commit it.
         """
         if self.leadership is not None and self.space.low:
-            raise DiskFull("the disk has too little room to lead on")
+            raise DiskFull("the leader's disk is almost full")
         if self.clocks.handing_over:
             raise NotLeader(None)
         if self.leadership is None or self.handing_over or self.halted is not None:
             raise NotLeader(None if self.leader == self.name else self.leader)
         with self.guard():
             return self.leadership.append(data)
-        raise OutcomeUnknown("the node stopped itself while it wrote the entry")
+        raise OutcomeUnknown("the node halted while writing the entry")
 
     def write(self, entry: Entry) -> None:
-        """Take an entry into log and journal, and see that it becomes durable."""
+        """Append an entry to the log and the journal, and schedule a sync."""
         self.storage.append(entry)
         self.journal_sync.sync_soon()
 
     def acknowledge_durable(self) -> None:
-        """Acknowledge, or count, what is durable by now."""
+        """Act on newly durable entries: acknowledge them, or as leader count them."""
         self._follower.durable()
         if self.leadership is not None:
             self.leadership.count()
@@ -297,9 +291,10 @@ class Engine(PySyncObjAdapter):
     # Commit, application, snapshots.
 
     def commit(self, index: int) -> None:
-        """All up to `index` is committed; apply it, as a follower after what is to be vouched for.
+        """Advance the commit index to `index` and apply the entries.
 
-        `acknowledge_durable` goes on with it then, once the acknowledgement has left.
+        A follower with a sync in flight applies them later, in `acknowledge_durable`, so that its
+        acknowledgement is sent first.
         """
         if index > self.commit_index:
             assert index <= self.last_index
@@ -308,9 +303,9 @@ class Engine(PySyncObjAdapter):
                 self._apply_committed()
 
     def _apply_committed(self) -> None:
-        """Apply what is committed, each entry once, for a bounded part of one turn."""
+        """Apply committed entries, each exactly once, within the budget of one loop iteration."""
         if self._applying:
-            return  # an observer proposed: the loop below goes on with what it committed
+            return  # an observer proposed: the running loop applies that too
         self._applying = True
         try:
             limit = self.applied_index + self.settings.max_apply_per_turn
@@ -326,7 +321,7 @@ class Engine(PySyncObjAdapter):
         self._apply_soon()
 
     def _apply_deadline(self) -> float:
-        """When applying is over for this turn of the loop, whatever it is called by."""
+        """Return when applying must stop. All callers in a loop iteration share the deadline."""
         if self._apply_until is None:
             self._apply_until = self.clock() + self.settings.max_apply_s
             self._loop.call_soon(self._reset_apply_deadline)
@@ -336,7 +331,7 @@ class Engine(PySyncObjAdapter):
         self._apply_until = None
 
     def _apply_soon(self) -> None:
-        """Apply what is committed and not applied yet in the next turn."""
+        """Schedule the remaining committed entries for the next loop iteration."""
         if self.applied_index < self.commit_index and not self._apply_scheduled:
             self._apply_scheduled = True
             self._loop.call_soon(self._apply_next_batch)
@@ -355,7 +350,7 @@ class Engine(PySyncObjAdapter):
             applied = self.machine.apply(entry.index, entry.data)
             self.apply_s = self.clock() - began
             if applied.halt is not None:
-                raise Halted(f"the entry {entry.index} cannot be applied: {applied.halt}")
+                raise Halted(f"log entry {entry.index} cannot be applied: {applied.halt}")
             self._set_applied_index(entry.index)
             self.snapshotter.grown_bytes += len(entry.data)
             self.stats.entries_applied += 1
@@ -373,7 +368,7 @@ class Engine(PySyncObjAdapter):
             call(observer)
 
     def install(self, snapshot: Snapshot) -> None:
-        """Go on from a received snapshot, which is verified and loaded into the state machine."""
+        """Continue from a received snapshot that is already verified and loaded."""
         index = snapshot.position.index
         assert index > self.applied_index
         self.snapshotter.abandon()
@@ -386,24 +381,24 @@ class Engine(PySyncObjAdapter):
         self._notify(lambda observer: observer.on_installed(index))
         self.read_waiters.applied()
 
-    # The end.
+    # Shutdown and failures.
 
     async def end_tasks(self) -> None:
-        """End what is done beside the turns: a snapshot, an installation."""
+        """Cancel background work: taking or installing a snapshot."""
         self._follower.abandon()
         self.snapshotter.abandon()
         await self.snapshotter.ended()
 
     def on_disk_full(self, error: DiskFull) -> None:
-        """What was to be written found no room, and nothing has changed."""
+        """Handle a write that failed on a full disk and changed nothing."""
         self.disk_monitor.on_disk_full(error)
 
     def halt(self, reason: str) -> None:
-        """Stop for good: nothing is sent, applied, accepted or given to the disk any more."""
+        """Stop permanently: nothing more is sent, applied, accepted or written."""
         if self.halted is not None:
             return
         self.halted = reason
-        _logger.critical("%s has stopped itself: %s", self.name, reason)
+        _logger.critical("node %s: halted: %s", self.name, reason)
         leadership, self.leadership = self.leadership, None
         self._candidacy.abandon()
         self._set_role("follower", leader=None)

@@ -1,8 +1,7 @@
-"""How a follower takes entries and snapshots from its leader.
+"""The follower's side of Raft: receiving entries and snapshots from the leader.
 
-Entries that the log holds already are left alone; the log is cut only at a real conflict, and
-never at or below what is committed. An acknowledgement leaves only after the sync that makes true
-what it says.
+Entries that the log already holds are left alone. The log is truncated only at a real conflict, and
+never at or below the commit index. An entry is acknowledged only after it has been synced.
 """
 
 from __future__ import annotations
@@ -30,19 +29,19 @@ _logger = logging.getLogger(__name__)
 
 
 class _Acknowledgement:
-    """What will be true for one leader once the journal is synced."""
+    """An acknowledgement to send to a leader once the journal is synced."""
 
     def __init__(self, leader: str, term: int, durable: int) -> None:
         self.leader = leader
         self.term = term
         self.durable = durable
-        """A part that goes no further than this is no news."""
+        """A partial acknowledgement is sent only for an index above this."""
         self.index = 0
         self.round = 0
 
 
 class Follower:
-    """The part of an engine that follows."""
+    """The part of the engine that receives from a leader."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -50,10 +49,10 @@ class Follower:
         self._incoming: tuple[str, int, int, int] | None = None
         self._installation: asyncio.Task[None] | None = None
         self._reassure_at = 0.0
-        """When the leader is next told that its message is still arriving."""
+        """When to next notify the leader that its message is still arriving."""
 
     def receive(self, peer: str, message: Message) -> bool:
-        """Whether the message was for a follower."""
+        """Handle an append or a snapshot chunk. Return False for any other message."""
         match message:
             case Append():
                 self._on_append(peer, message)
@@ -97,14 +96,14 @@ class Follower:
         engine.commit(min(message.commit_index, matched))
 
     def _refusal(self, message: Append) -> AppendReply | None:
-        """The answer when the log does not hold the entry before; None when it does."""
+        """Return a rejection if the log lacks the preceding entry, otherwise None."""
         engine, log, prev = self._engine, self._engine.log, message.prev_index
         membership = engine.membership
         if prev > log.last_index:
             return membership.append_reply(False, prev, log.last_index + 1, 0, message.round)
         held = log.term_at(prev)
         if held is None or held == message.prev_term:
-            return None  # what the log knows no more is committed, and agrees
+            return None  # a compacted entry is committed, so it matches
         if prev <= engine.commit_index:
             raise Halted(f"the leader's entry {prev} differs from the committed one")
         first = log.first_index_of_term(prev, floor=engine.commit_index)
@@ -125,7 +124,7 @@ class Follower:
             engine.write(Entry(data, index, term))
 
     def _acknowledge(self, leader: str, index: int, round_number: int) -> None:
-        """Say that the log agrees up to `index`, as soon as that is durable."""
+        """Acknowledge the entries up to `index` as soon as they are durable."""
         pending, term = self._pending, self._engine.term
         if pending is None or (pending.leader, pending.term) != (leader, term):
             durable = self._engine.storage.durable_index
@@ -138,7 +137,7 @@ class Follower:
             self.durable()
 
     def durable(self) -> None:
-        """Acknowledge as much as is durable; what came during the sync waits for the next."""
+        """Acknowledge the durable entries. Those received during the sync wait for the next."""
         pending, self._pending = self._pending, None
         engine = self._engine
         if pending is None or pending.term != engine.term:
@@ -174,21 +173,21 @@ class Follower:
             return
         if self._installation is None and not engine.snapshotter.publishing:
             self._installation = engine.create_task(self._install(peer, message))
-        # The leader keeps asking, with empty chunks, until it has an answer.
+        # The leader polls with empty chunks until it gets a reply.
 
     def _holds(self, message: SnapshotChunk) -> bool:
-        """Whether the node has what the snapshot covers: it never goes backwards."""
+        """Return whether the node already has what the snapshot covers. It never goes back."""
         engine = self._engine
         if message.index <= engine.applied_index:
             return True
         return engine.log.term_at(message.index) == message.last_term
 
     def _take_chunk(self, peer: str, message: SnapshotChunk) -> int:
-        """Add a piece if it is the next one; how much is there now."""
+        """Store the chunk if it is the next one. Return the number of bytes received so far."""
         store = self._engine.storage.snapshots
         identity = (peer, message.index, message.last_term, message.size)
         if message.size > self._engine.settings.max_snapshot_bytes:
-            _logger.error("a snapshot of %d bytes is refused: over the limit", message.size)
+            _logger.error("rejected a snapshot of %d bytes: larger than the limit", message.size)
             return 0
         if identity != self._incoming:
             self.abandon()
@@ -203,7 +202,7 @@ class Follower:
         return store.incoming_size
 
     async def _install(self, peer: str, message: SnapshotChunk) -> None:
-        """Load what was received, while the node goes on as it was, then change over."""
+        """Load the received snapshot in the background, then switch to it in one step."""
         engine, storage = self._engine, self._engine.storage
         remains: Iterable[None] = ()
         with engine.guard():
@@ -219,9 +218,9 @@ class Follower:
                     loading.add(chunk)
                     await self._yield_to_loop()
                 if self._holds(message) or engine.leadership is not None:
-                    self._end_installation()  # it has come about otherwise
+                    self._end_installation()  # the snapshot is no longer needed
                     return
-                storage.lower_mark(snapshot.position.index)  # the last that may find no room
+                storage.lower_mark(snapshot.position.index)  # last step that may raise DiskFull
                 remains = loading.finish()
             except NotImplementedError as error:
                 raise Halted(f"the leader's snapshot cannot be loaded: {error}") from error
@@ -230,7 +229,9 @@ class Follower:
                 self._end_installation()
                 raise
             except (Corrupted, ValueError) as error:
-                _logger.error("%s: a received snapshot is refused: %s", engine.name, error)
+                _logger.error(
+                    "node %s: rejected the snapshot from the leader: %s", engine.name, error
+                )
                 self._end_installation()
                 self._answer(peer, message, 0)
                 return
@@ -245,12 +246,12 @@ class Follower:
         self._raise_if_halted()
 
     def _raise_if_halted(self) -> None:
-        """A node that has stopped itself touches nothing any more."""
+        """Cancel the calling task if the node has halted: it must not touch any file."""
         if self._engine.halted is not None:
             raise asyncio.CancelledError
 
     def abandon(self) -> None:
-        """Go on no more with the installation under way."""
+        """Cancel the snapshot installation in progress, if any."""
         if self._installation is not None:
             self._installation.cancel()
             self._installation = None

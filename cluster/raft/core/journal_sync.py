@@ -1,8 +1,15 @@
-"""How what a node has written becomes durable while its event loop goes on.
+"""When and how the journal is made durable, without blocking the event loop.
 
-The disk does one thing at a time: a mark, a batch of the journal, or the zeros for the next ones.
-A batch begins in the turn after it was asked for: the leader's messages have left by then, and a
-follower has gathered all that lay in its sockets. What comes meanwhile is the next batch.
+`JournalSync` gives the I/O thread one task at a time: a high-water mark, a batch of entries, or
+preallocation. A batch starts in the loop iteration after it was requested. By then a leader has
+sent its messages and a follower has read everything in its sockets. Entries that arrive during a
+sync form the next batch.
+
+`LeaderSyncPolicy` decides when a leader requests a sync. A majority must hold an entry durably, but
+the leader need not be part of it (Raft dissertation, §10.2.1). A sync costs CPU time on the busiest
+node, so a busy leader syncs only occasionally while its followers keep up, and at once when a
+commit waits for one of them. The policy does not affect safety: a leader always counts its own copy
+only up to the durable index.
 """
 
 from __future__ import annotations
@@ -18,24 +25,24 @@ if TYPE_CHECKING:
 
 
 class JournalSync:
-    """The part of an engine that keeps its disk at work."""
+    """Schedules the work of the I/O thread."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._storage = engine.storage
         self._sync_wanted = self._mark_wanted = self._scheduled = False
         self._began_at: float | None = None
-        """Of the work under way."""
+        """When the task in flight started."""
         self._took_s = 0.0
-        """The latest work, without its ways to the writer and back."""
+        """The duration of the latest task, excluding the hand-off between threads."""
 
     @property
     def busy(self) -> bool:
-        """Whether something is under way or about to be; `Engine.acknowledge_durable` follows it."""
+        """Whether a task is scheduled or in flight. `Engine.acknowledge_durable` follows it."""
         return self._scheduled or self._began_at is not None
 
     def sync_soon(self) -> None:
-        """Make durable what is written by the time that the disk is free."""
+        """Request a sync of everything that is appended by the time the I/O thread is free."""
         self._sync_wanted = True
         self._schedule()
 
@@ -46,7 +53,7 @@ class JournalSync:
             self._schedule()
 
     def sync_now(self) -> None:
-        """Make durable what is written, and hold up the loop for it. Raises like `Storage.sync`."""
+        """Sync now, blocking the event loop. Raises the same errors as `Storage.sync`."""
         self._storage.wait()
         if self._storage.unsynced:
             began_at = self._engine.clock()
@@ -55,8 +62,10 @@ class JournalSync:
         self._engine.acknowledge_durable()
 
     def tick(self, now: float) -> None:
-        """Hold up the loop once the disk has hung for long: what waits for it must not grow
-        without end, and the others are to elect a leader that can write."""
+        """Block the event loop once the disk has hung for too long.
+
+        This bounds the unsynced backlog, and lets the other nodes elect a leader that can write.
+        """
         patience_s = self._engine.settings.leader_fallback_s
         if self._began_at is not None and now - self._began_at >= patience_s:
             self._storage.wait()
@@ -88,7 +97,7 @@ class JournalSync:
             self._begin(storage.journal.prepare)
 
     def _begin(self, work: Work, size: int = 0) -> None:
-        """`size` is that of its batch, if it has one."""
+        """Start a task. `size` is the size of its batch in bytes, or 0."""
         self._began_at = self._engine.clock()
         self._storage.writer.begin(partial(self._time, work), partial(self._ended, size))
 
@@ -109,7 +118,7 @@ class JournalSync:
                     self._synced(size, self._took_s)
                 if self._sync_wanted or self._mark_wanted or storage.journal.wants_zeros:
                     self._schedule()
-        if engine.halted is None:  # also on a full disk: what is committed waits to be applied
+        if engine.halted is None:  # also on a full disk: committed entries must still be applied
             with engine.guard():
                 engine.acknowledge_durable()
 
@@ -122,7 +131,7 @@ class JournalSync:
 
 
 class LeaderSyncPolicy:
-    """The syncs of one leadership."""
+    """Decides when the leader of one term syncs its own journal."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -132,8 +141,7 @@ class LeaderSyncPolicy:
         self._fallback_timer: asyncio.TimerHandle | None = None
 
     def written(self, size: int, *, followers_suffice: bool) -> None:
-        """An entry of so many bytes is in the log; `followers_suffice`: a majority keeps up
-        without this node."""
+        """Record an appended entry. `followers_suffice`: the followers alone form a majority."""
         now, settings = self._engine.clock(), self._engine.settings
         busy = now - self._written_at < settings.tick_s
         self._written_at = now
@@ -142,12 +150,12 @@ class LeaderSyncPolicy:
             self.catch_up()
 
     def tick(self, now: float) -> None:
-        """Nothing is left to the followers alone for long."""
+        """Sync at least every `sync_every_s`."""
         if now - self._synced_at >= self._engine.settings.sync_every_s:
             self.catch_up()
 
     def counted(self, *, decisive: bool) -> None:
-        """Copies were counted; `decisive`: with that of this node more would be committed."""
+        """Record a commit count. `decisive`: the leader's own copy would commit more."""
         if not decisive:
             self._stop_waiting()
         elif self._fallback_timer is None:
@@ -155,7 +163,7 @@ class LeaderSyncPolicy:
             self._fallback_timer = engine.call_later(engine.settings.sync_patience_s, self.catch_up)
 
     def catch_up(self) -> None:
-        """Have all that is written durable soon."""
+        """Request a sync of all appended entries."""
         self._stop_waiting()
         self._synced_at, self._unsynced_bytes = self._engine.clock(), 0
         if self._engine.storage.unsynced:

@@ -1,8 +1,8 @@
-"""How a leader of one term replicates, counts, and knows when it leads no more.
+"""The leader's side of Raft: replication, commit, snapshot transfer and stepping down.
 
-An object lives for one leadership: nothing that was learnt in another term can be mistaken for
-news. The leader may send entries before its own disk has them, but counts itself only up to what
-is durable; and it counts only entries of its own term (Raft, §5.4.2).
+A `Leadership` lives for one term, so no state from another term can be mistaken for current. The
+leader may send entries before its own disk has them, but counts its own copy only up to the durable
+index. It commits by counting only entries of its own term (Raft, §5.4.2).
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _logger = logging.getLogger(__name__)
 
 
 class Leadership:
-    """The part of an engine that leads, from its election to its end."""
+    """The leader's state for one term."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -49,7 +49,7 @@ class Leadership:
         }
         self.barrier_index = engine.last_index + 1
         self.announced = False
-        """Whether the barrier is applied and observers were told."""
+        """Whether the barrier entry is applied and observers have been notified."""
         self.read_index = ReadIndex(engine, self, engine.others)
         self._sync_policy = LeaderSyncPolicy(engine)
         self._place: tuple[int, int, int, int] | None = None
@@ -57,7 +57,7 @@ class Leadership:
         self._notice: asyncio.TimerHandle | None = None
 
     def begin(self) -> None:
-        """Write the barrier: once it is applied, so is all that earlier leaders committed."""
+        """Write the barrier: an empty entry whose commit also commits all earlier entries."""
         self._write(b"")
 
     def close(self) -> None:
@@ -80,7 +80,7 @@ class Leadership:
         return index
 
     def _followers_suffice(self) -> bool:
-        """Whether voters who hold all that is committed make a majority without this node."""
+        """Return whether caught-up voters form a majority without this node."""
         engine, caught_up = self._engine, 0
         for peer, progress in self._progress.items():
             answers = progress.state is REPLICATING and engine.connected(peer)
@@ -93,7 +93,7 @@ class Leadership:
     # Sending.
 
     def broadcast(self) -> None:
-        """Send each follower what it lacks and may be sent now."""
+        """Send each follower the entries that it lacks, as far as flow control allows."""
         for peer in self._engine.others:
             self._advance(peer)
 
@@ -126,26 +126,26 @@ class Leadership:
             last = progress.next - 1 + len(message.entries)
             progress.sent(last, size, message.commit_index, engine.clock())
             if not in_memory:
-                return  # one read of the disk in a turn: the answer, or new entries, bring the next
+                return  # one disk read at a time: the reply or a new entry triggers the next
 
     def _replace_with_snapshot(self, index: int, corruption: Corrupted) -> None:
-        """The journal cannot give back an entry: who needs it gets a snapshot in its place.
+        """Handle an unreadable journal entry by sending a snapshot instead.
 
-        The state in memory holds what the entry did, and is sound. A snapshot of it also rids the
-        disk of the damaged segment, with which the node could not start again.
+        The in-memory state already includes the entry and is intact. A new snapshot also lets the
+        node delete the corrupted segment, which would prevent its next start.
         """
         engine = self._engine
         if index > engine.applied_index:
             raise Halted(str(corruption)) from corruption
-        _logger.error("%s: %s; a snapshot is to take its place", engine.name, corruption)
+        _logger.error("node %s: %s; replacing it with a snapshot", engine.name, corruption)
         engine.log.forget_to(index)
         engine.snapshotter.begin(again=True)
 
     def _entries_from(self, start: int, max_bytes: int) -> tuple[Append, int]:
-        """The message with the entries from `start` on, and their bytes; at least one entry.
+        """Return a message with at least one entry from `start` on, and its size in bytes.
 
-        It is the same object for all who are at the same place, so that it is encoded once. That
-        is safe because the log of a leader only grows.
+        Followers at the same position get the same object, so it is encoded only once. This is safe
+        because a leader's log only grows.
         """
         engine = self._engine
         place = (start, engine.last_index, engine.commit_index, self.read_index.number)
@@ -164,7 +164,7 @@ class Leadership:
         return size > max_bytes and len(message.entries) > 1
 
     def _lacks_entries_for(self, progress: FollowerProgress) -> bool:
-        """Whether the log no longer has what the follower needs, and no snapshot is on its way."""
+        """Return whether the follower needs compacted entries and gets no snapshot yet."""
         if progress.state is INSTALLING:
             return False
         return progress.next - 1 < self._engine.log.base_index
@@ -177,7 +177,7 @@ class Leadership:
 
     def _append_message(self, prev: int, entries: list[Entry]) -> Append:
         engine = self._engine
-        prev_term = engine.log.term_at(prev) if prev else 0  # every log agrees before its first
+        prev_term = engine.log.term_at(prev) if prev else 0  # all logs agree at index 0
         assert prev_term is not None
         return Append(
             engine.term,
@@ -189,10 +189,10 @@ class Leadership:
         )
 
     def _heartbeat(self, peer: str, progress: FollowerProgress, now: float) -> None:
-        """An empty message: it keeps followers calm, and repeats a probe.
+        """Send an empty append, which resets the follower's election timer and repeats a probe.
 
-        It follows the last entry that was sent. So its answer also tells of entries that were
-        lost on the way, and makes up for answers that were.
+        It refers to the last entry sent. Its reply therefore reveals lost entries and replaces lost
+        acknowledgements.
         """
         if progress.state is INSTALLING:
             # Every log agrees at index 0, so this is accepted and says nothing new.
@@ -204,7 +204,7 @@ class Leadership:
             self._send_empty(peer, progress)
 
     def tick(self, now: float) -> None:
-        """Heartbeats, retries, and the end of a leader that nobody answers."""
+        """Send heartbeats and retries, and step down if the quorum is lost."""
         engine, settings = self._engine, self._engine.settings
         if not self.has_quorum(now):
             self._call_successor()
@@ -216,7 +216,7 @@ class Leadership:
                 self._beat(peer, progress, now)
 
     def beat_all(self) -> None:
-        """Have every follower answer, whether it lacks anything or not."""
+        """Send a heartbeat to every follower, so that each replies."""
         now = self._engine.clock()
         for peer, progress in self._progress.items():
             self._beat(peer, progress, now)
@@ -230,9 +230,9 @@ class Leadership:
             self._heartbeat(peer, progress, now)
 
     def has_quorum(self, now: float) -> bool:
-        """Whether a majority has answered lately, of those who vote.
+        """Return whether a majority of voters has responded recently.
 
-        A follower whose link is broken stands for election sooner, and counts for less long.
+        A disconnected follower starts an election sooner, so it counts for a shorter time.
         """
         settings, connected = self._engine.settings, self._engine.connected
 
@@ -244,7 +244,7 @@ class Leadership:
         return self.majority(heard)
 
     def majority(self, counts: Callable[[str], bool]) -> bool:
-        """Whether this node makes a majority with the voters among the peers that count."""
+        """Return whether this node and the voters for which `counts` is true form a majority."""
         heard = sum(progress.votes and counts(peer) for peer, progress in self._progress.items())
         return heard + 1 >= self._quorum
 
@@ -255,17 +255,17 @@ class Leadership:
         self._advance(peer)
 
     def introduced(self, peer: str, incarnation: int, votes: bool) -> None:
-        """A member has said which disk it has."""
+        """Record the disk that a peer has announced on a new connection."""
         if not self._progress[peer].returned(incarnation, votes):
             _logger.error(
-                "%s: a former disk of %s is back after a newer one got its vote; it is out of date "
-                "and not listened to: empty it",
+                "node %s: ignoring node %s: it was started with an old data directory that has "
+                "since been replaced; stop it, empty that directory and start it again",
                 self._engine.name,
                 peer,
             )
 
     def receive(self, peer: str, message: Message) -> bool:
-        """Whether the message was an answer to a leader."""
+        """Handle a reply to the leader. Return False for any other message."""
         match message:
             case AppendReply():
                 self._on_append_reply(peer, message)
@@ -286,21 +286,22 @@ class Leadership:
             if progress.refused(reply, self._next_try(reply)):
                 self._advance(peer)
             return
-        assert reply.index <= engine.last_index, f"{peer} acknowledged more than there is"
+        assert reply.index <= engine.last_index, f"{peer} acknowledged beyond the end of the log"
         if progress.accepted(reply.index) and reply.index > engine.commit_index:
             self.count()
         if progress.catching_up and progress.match >= engine.commit_index:
             progress.catching_up = False
-        # The count may have ended this leadership, by a halt or by what an observer did.
+        # The count may have ended this leadership, through a halt or an observer.
         if engine.leadership is self:
             self._admit(peer, progress)
             self._advance(peer)
 
     def _recognise(self, progress: FollowerProgress, reply: AppendReply | SnapshotReply) -> bool:
-        """Whether the answer is of the disk in use; a joining one gets an entry to catch up to.
+        """Return whether the reply is from the peer's current disk.
 
-        That entry is written after all that the name's former disk can have taken part in. Once
-        a majority of the others holds it, nobody can win by a vote that the former disk gave.
+        For a joining disk, write the entry that it must reach before it may vote. That entry
+        follows everything that the node's previous disk can have taken part in. Once a majority of
+        the other nodes holds it, no candidate can win with a vote from the previous disk.
         """
         engine = self._engine
         if not progress.recognise(reply.incarnation, reply.votes, engine.last_index + 1):
@@ -310,7 +311,7 @@ class Leadership:
         return True
 
     def _admit(self, peer: str, progress: FollowerProgress) -> None:
-        """Give a joining disk its vote when it holds what it must, and that is committed."""
+        """Make a joining disk a voter once it holds its join entry and that entry is committed."""
         engine, index = self._engine, progress.join_index
         if progress.admissible and index is not None and engine.commit_index >= index:
             assert progress.incarnation is not None
@@ -318,7 +319,7 @@ class Leadership:
             engine.send(peer, Admission(engine.term, progress.incarnation, index, founders))
 
     def _next_try(self, refusal: AppendReply) -> int:
-        """Where the logs may agree, judged by the term that the follower holds (Raft, §5.3)."""
+        """Return the next index to probe, from the term that the follower reported (Raft, §5.3)."""
         log = self._engine.log
         if refusal.hint_term == 0:
             return refusal.hint_index
@@ -326,7 +327,7 @@ class Leadership:
         return index + 1 if log.term_at(index) == refusal.hint_term else refusal.hint_index
 
     def count(self) -> None:
-        """Commit what a majority of voters holds durably, if the last of it is of this term."""
+        """Commit the highest entry of this term that a majority of voters holds durably."""
         engine = self._engine
         held = [progress.match if progress.votes else 0 for progress in self._progress.values()]
         index = sorted([*held, engine.storage.durable_index])[-self._quorum]
@@ -337,20 +338,20 @@ class Leadership:
             engine.commit(index)
 
     def _expect_notice(self, index: int) -> None:
-        """See that followers learn of the commit soon, if no entry carries it to them."""
+        """Schedule a commit notice, in case no new entry carries the commit index first."""
         if self._notice is None and self._engine.others:
             delay = self._engine.settings.commit_notice_s
             self._notice = self._engine.call_later(delay, lambda: self._send_notices(index))
 
     def _cancel_needless_notice(self) -> None:
-        """An entry has carried the commit index to every follower: save the timer's wakeup."""
+        """Cancel the notice if an entry has already carried the commit index to every follower."""
         notice, index = self._notice, self._engine.commit_index
         if notice is not None and all(one.commit_sent >= index for one in self._progress.values()):
             notice.cancel()
             self._notice = None
 
     def _send_notices(self, index: int) -> None:
-        """Tell those who have not heard of this commit; later ones get their own time."""
+        """Notify followers that have not seen this commit. Later commits get their own timer."""
         self._notice = None
         engine = self._engine
         if engine.leadership is not self or engine.halted is not None:
@@ -389,14 +390,14 @@ class Leadership:
         try:
             snapshot = engine.storage.snapshots.newest()
         except Corrupted as corruption:
-            _logger.error("%s: %s", engine.name, corruption)
+            _logger.error("node %s: %s", engine.name, corruption)
             engine.storage.snapshots.quarantine(corruption.path)
             snapshot = None
         if snapshot is not None and snapshot.position.index < engine.log.base_index:
-            snapshot.close()  # the log does not go on from there
+            snapshot.close()  # the log does not continue from it
             snapshot = None
         if snapshot is None:
-            # The state in memory is sound: a later turn finds what is made of it.
+            # The in-memory state is intact: take a new snapshot, to be sent when it is ready.
             engine.snapshotter.begin(again=True)
         else:
             progress.become_installing(snapshot, engine.clock())
@@ -412,7 +413,7 @@ class Leadership:
             try:
                 data = snapshot.read(progress.snapshot_sent, min(most, window.message_bytes))
             except Corrupted as corruption:
-                _logger.error("%s: %s", engine.name, corruption)
+                _logger.error("node %s: %s", engine.name, corruption)
                 engine.snapshotter.replace_newest(corruption)
                 progress.become_probing(engine.last_index + 1)
                 return
@@ -452,7 +453,7 @@ class Leadership:
             progress.installed(reply.index)
             self.count()
         elif reply.received == 0 and progress.snapshot_sent == snapshot.size:
-            engine.snapshotter.recheck_newest()  # the whole was refused
+            engine.snapshotter.recheck_newest()  # the complete snapshot was rejected
             progress.become_probing(engine.last_index + 1)
             return
         elif reply.received > progress.snapshot_acked:
@@ -466,9 +467,10 @@ class Leadership:
     # Handing over.
 
     def _call_successor(self) -> None:
-        """Have the furthest follower stand at once, if this leader can be heard, but hears nobody.
+        """Ask the most up-to-date follower to start an election at once.
 
-        Followers that hear it would otherwise begin to wait only now.
+        This helps when the leader can send but not receive: followers that still hear it would
+        otherwise start their election timeout only now.
         """
         reached = [peer for peer in self._progress if self._engine.connected(peer)]
         if reached:
@@ -476,7 +478,7 @@ class Leadership:
             self._engine.send(furthest, TimeoutNow(self._engine.term))
 
     def hand_over(self) -> bool:
-        """Ask the follower that is furthest to stand for election; whether one holds all."""
+        """Ask a fully caught-up follower to start an election. Return whether there was one."""
         engine = self._engine
         for peer, progress in self._progress.items():
             ready = progress.votes and progress.match == engine.last_index

@@ -1,11 +1,12 @@
-"""What a leader knows about one follower's log, and what it may send next.
+"""The leader's view of one follower's log, and what it may send next.
 
-    probing      the place where the logs agree is being looked for: one empty message in flight
-    replicating  they agree up to `match`; entries go out ahead of the answers, within the window
-    installing   the follower needs a snapshot; its chunks go out within the same window
+    probing      searching for the index where the logs agree; one empty message in flight
+    replicating  the logs agree up to `match`; entries are pipelined within the send window
+    installing   the follower needs a snapshot; chunks are sent within the same window
 
 The names and the flow follow the Raft paper, §5.3 and §7; the three states are those of etcd's
-tracker. A success never moves `next` back; only a refusal, silence or a new connection does.
+tracker. An acknowledgement never moves `next` back. Only a rejection, a timeout or a new connection
+does.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from timeball.cluster.raft.transport.messages import AppendReply
 
 
 class State(enum.Enum):
-    """The three ways to treat a follower."""
+    """The replication state of a follower."""
 
     PROBING = "probing"
     REPLICATING = "replicating"
@@ -26,7 +27,7 @@ class State(enum.Enum):
 
 
 PROBING, REPLICATING, INSTALLING = State
-"""By names of this module, which are read in a tenth of the time of an enum's members."""
+"""Module-level aliases, which are ten times faster to read than enum members."""
 
 
 class FollowerProgress:
@@ -36,18 +37,18 @@ class FollowerProgress:
         self.window = window
         self.match = 0
         self.incarnation: int | None = None
-        """The disk that answers; None before it has."""
+        """The id of the follower's disk; None until it has replied."""
         self.votes = True
-        """Whether its answers count. What has not answered has acknowledged nothing either."""
+        """Whether its replies count. True at first, which is safe because `match` is 0."""
         self.join_index: int | None = None
-        """What a joining disk must hold, and a majority of the others, before it gets its vote."""
+        """The entry that a joining disk and a majority must hold before the disk may vote."""
         self.next = next_index
         self.state = PROBING
         self.last_response = now
         self.level: int | None = None
         """The feature level that the follower supports; None until it has said so."""
         self.sent_at = float("-inf")
-        """When the last message left."""
+        """When the last message was sent."""
         self.commit_sent = 0
         self.snapshot: Snapshot | None = None
         self.snapshot_acked = 0
@@ -60,13 +61,13 @@ class FollowerProgress:
         """True from the start of a snapshot transfer until the follower has caught up."""
         self._awaiting = False
         self._gone: set[int] = set()
-        """Disks that answered before the one that does now."""
+        """The ids of the follower's previous disks."""
 
     def recognise(self, incarnation: int, votes: bool, next_index: int) -> bool:
-        """Note whose answer has come; whether it is that of the disk in use.
+        """Record which disk replied. Return whether it is the follower's current disk.
 
-        Nothing of one disk counts for another: late answers of a former one are dropped, and a
-        new one is looked at from the beginning.
+        Progress never carries over between disks: late replies from a previous disk are dropped,
+        and a new disk is probed from scratch.
         """
         if incarnation == self.incarnation:
             self.votes = self.votes or votes
@@ -80,10 +81,10 @@ class FollowerProgress:
         return True
 
     def returned(self, incarnation: int, votes: bool) -> bool:
-        """A disk has come, by a new connection; whether it is to be listened to.
+        """Record a disk that has connected. Return whether to accept its replies.
 
-        A former one may take its place again, but not with a vote when its successor got one: it
-        is out of date then, since its name has vouched for more.
+        A previous disk may come back, but not as a voter if its replacement became one: it then
+        lacks entries that the node has acknowledged.
         """
         if not (votes and self.votes):
             self._gone.discard(incarnation)
@@ -91,18 +92,18 @@ class FollowerProgress:
 
     @property
     def admissible(self) -> bool:
-        """Whether a joining disk holds what it must."""
+        """Whether a joining disk holds its join entry."""
         return not self.votes and self.join_index is not None and self.match >= self.join_index
 
     @property
     def snapshot_share(self) -> float | None:
-        """How much of the snapshot under way has arrived."""
+        """The acknowledged fraction of the snapshot being sent, or None."""
         if self.snapshot is None:
             return None
         return self.snapshot_acked / max(1, self.snapshot.size)
 
     def restart(self, next_index: int) -> None:
-        """The connection is new: the follower may have lost everything, so nothing counts."""
+        """Start over on a new connection: the follower may have lost everything."""
         self.match = 0
         self.level = None
         self.catching_up = False
@@ -143,7 +144,7 @@ class FollowerProgress:
         return self.match if self.snapshot is None else self.snapshot.position.index
 
     def close(self) -> None:
-        """Let go of the snapshot that was being sent."""
+        """Close the snapshot that was being sent."""
         if self.snapshot is not None:
             self.snapshot.close()
             self.snapshot = None
@@ -154,11 +155,11 @@ class FollowerProgress:
 
     @property
     def may_replicate(self) -> bool:
-        """Whether entries may go out now."""
+        """Whether entries may be sent now."""
         return self.state is REPLICATING and self.window.has_room
 
     def sent(self, last_index: int, size: int, commit_index: int, now: float) -> None:
-        """A message with the entries from `next` to `last_index` has left."""
+        """Record that the entries from `next` to `last_index` were sent."""
         self.sent_at = now
         self.commit_sent = commit_index
         if self.state is PROBING:
@@ -168,7 +169,7 @@ class FollowerProgress:
             self.next = last_index + 1
 
     def accepted(self, index: int) -> bool:
-        """The follower's log agrees up to `index`, as of `last_response`; whether that is news."""
+        """Record an acknowledgement received at `last_response`. Return whether `match` rose."""
         news = index > self.match
         self.match = max(self.match, index)
         if self.state is PROBING:
@@ -181,7 +182,7 @@ class FollowerProgress:
         return news
 
     def refused(self, reply: AppendReply, next_index: int) -> bool:
-        """The follower does not hold `reply.index`; probe at `next_index`, if that is news."""
+        """Record a rejection and probe at `next_index`. Return False if it is stale."""
         if self.state is INSTALLING or reply.index <= self.match:
             return False
         if self.state is PROBING and reply.index != self.next - 1:

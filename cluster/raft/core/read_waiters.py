@@ -1,11 +1,11 @@
-"""Reads that wait until this node has applied enough, and what is enough.
+"""Reads that wait until this node has applied enough of the log.
 
-A read that names an index waits for that. A strong read waits for all that was committed when it
-came: its node asks the leader for the index (see `read_index`), and answers from its own state once
-that is applied there. Reads that come together share a question, and one question is under way at
-a time.
+A read with a minimum index waits for that index. A strong read waits for everything that was
+committed when it arrived: the node requests that index from the leader (see `read_index`) and
+responds from its own state once it has applied that far. Concurrent reads share one request, and
+one request is in flight at a time.
 
-Every read ends: applied, or refused by its deadline at the latest. None is answered by a guess.
+Every read succeeds or fails by its deadline. None is served from a state that may be too old.
 """
 
 from __future__ import annotations
@@ -30,44 +30,42 @@ class _Read(msgspec.Struct, eq=False):
 
     waiter: Waiter
     index: int
-    """What it needs, as far as that is known."""
+    """The index that must be applied, as far as it is known."""
     confirmed: bool
-    """Whether it is known in full."""
+    """Whether `index` is final."""
     timer: asyncio.TimerHandle | None = None
 
 
 class ReadWaiters:
-    """The part of an engine that lets reads wait."""
+    """The waiting reads of one node."""
 
     def __init__(self, engine: Engine, first_number: int) -> None:
-        """Questions are numbered from `first_number` on: another in each life of a node, so that
-        it cannot take what its former life was told for an answer."""
+        """Number the requests from `first_number`, which must differ after every restart.
+
+        Otherwise a reply to the previous process could be mistaken for a current one.
+        """
         self._engine = engine
         self._reads: dict[Waiter, _Read] = {}
         self._gathered: dict[Waiter, _Read] = {}
-        """Strong reads that no question covers yet."""
+        """Strong reads that no request covers yet."""
         self._asked: dict[Waiter, _Read] = {}
-        """Those of the question under way."""
+        """Strong reads covered by the request in flight."""
         self._number = first_number
-        """Of the question under way, or the last one."""
+        """The number of the latest request."""
         self._asked_at = float("-inf")
         self._scheduled = False
         self._lowest = float("inf")
-        """No confirmed read needs less."""
+        """A lower bound on the index that any confirmed read needs."""
         self.leader_answers = False
-        """Whether the leader is of a release that answers questions."""
+        """Whether the leader's release supports strong reads."""
 
     @property
     def waiting(self) -> int:
-        """Reads that wait."""
+        """The number of waiting reads."""
         return len(self._reads)
 
     def wait(self, index: int, strong: bool) -> Waiter:
-        """Wait until `index` is applied here; if `strong`, also all that is committed by now.
-
-        The future raises TooManyReads at once; NotConfirmed when no leader confirmed in time what
-        is committed; NotCaughtUp when that, or `index`, was not applied here in time.
-        """
+        """Return a future that completes when `index` is applied; see `Replica.read`."""
         engine = self._engine
         waiter: Waiter = engine.create_future()
         read = _Read(waiter, index, confirmed=not strong)
@@ -95,7 +93,7 @@ class ReadWaiters:
             self._ask_soon()
 
     def _leave(self, waiter: Waiter) -> None:
-        """It has ended: answered, refused, or its client has gone."""
+        """Remove a read that has completed, failed or been cancelled."""
         read = self._reads.pop(waiter)
         if read.timer is not None:
             read.timer.cancel()
@@ -103,10 +101,10 @@ class ReadWaiters:
             self._gathered.pop(waiter, None)
         self._ask_soon()
 
-    # Asking.
+    # Requests.
 
     def _ask_soon(self) -> None:
-        """Ask at the end of this turn, for all that come in it, unless an answer is awaited."""
+        """Schedule one request for all reads of this loop iteration, unless one is in flight."""
         if self._gathered and not self._asked and not self._scheduled:
             self._scheduled = True
             self._engine.call_soon(self._ask)
@@ -121,7 +119,7 @@ class ReadWaiters:
             self._send()
 
     def _send(self) -> None:
-        """Put the question to who leads now; without anybody to ask it has failed."""
+        """Send the request to the current leader. Fail the reads if there is none."""
         engine = self._engine
         self._asked_at = engine.clock()
         if engine.leadership is not None:
@@ -129,29 +127,29 @@ class ReadWaiters:
         elif engine.leader is None:
             self.lost("no leader is known")
         elif not self.leader_answers:
-            self.lost("the leader is of a release without strong reads")
+            self.lost("the leader's release does not support strong reads")
         else:
             engine.send(engine.leader, ReadRequest(engine.term, self._number))
 
     def tick(self, now: float) -> None:
-        """Repeat a question without an answer: it, or the leader, may have been lost."""
+        """Retry an unanswered request: it may have been lost, or the leader may have changed."""
         if self._asked and now - self._asked_at >= self._engine.settings.probe_retry_s:
             self._send()
 
     def lost(self, reason: str) -> None:
-        """Whoever was asked, or might have been, will not answer."""
+        """Fail all unconfirmed strong reads."""
         reads = [*self._asked.values(), *self._gathered.values()]
         self._asked, self._gathered = {}, {}
         self._refuse(reads, reason)
 
-    # Answers.
+    # Replies.
 
     def receive(self, peer: str, message: Message) -> bool:
-        """Whether the message was a question or an answer."""
+        """Handle a read request or reply. Return False for any other message."""
         match message:
             case ReadRequest():
                 leadership = self._engine.leadership
-                if leadership is not None:  # else the asker will find who leads now
+                if leadership is not None:  # else the requester retries with the new leader
                     leadership.read_index.join(peer, message.number)
             case ReadReply():
                 self._on_answer(message.number, message.index)
@@ -160,7 +158,7 @@ class ReadWaiters:
         return True
 
     def respond(self, member: str, number: int, index: int) -> None:
-        """Answer a member, maybe this one: by its question's round, all up to `index` counts."""
+        """Give a member, possibly this node, the read index for its request `number`."""
         if member == self._engine.name:
             self._on_answer(number, index)
         else:
@@ -177,10 +175,10 @@ class ReadWaiters:
         self.applied()
         self._ask_soon()
 
-    # Ends.
+    # Completion.
 
     def applied(self) -> None:
-        """The node has applied more: answer those who waited for it."""
+        """Complete the reads whose index has now been applied."""
         applied = self._engine.applied_index
         if applied < self._lowest:
             return
@@ -194,7 +192,7 @@ class ReadWaiters:
                 self._lowest = min(self._lowest, read.index)
 
     def end(self) -> None:
-        """The node goes, or has stopped itself: nobody waits for it."""
+        """Fail all waiting reads, because the node is stopping or has halted."""
         self._refuse(list(self._reads.values()))
 
     def _refuse(self, reads: Iterable[_Read], reason: str = "") -> None:
@@ -206,4 +204,4 @@ class ReadWaiters:
 def _refusal(read: _Read, applied: int, reason: str = "") -> NotCaughtUp | NotConfirmed:
     if read.confirmed:
         return NotCaughtUp(read.index, applied)
-    return NotConfirmed(reason or "no majority confirmed in time that its leader still leads")
+    return NotConfirmed(reason or "no majority confirmed the leader in time")

@@ -1,11 +1,10 @@
-"""How a node takes its snapshots while it goes on with its work.
+"""Taking snapshots in the background while the node keeps working.
 
-A dump tells the state of the moment in which it began, a chunk at a time. After a slice of at most
-a millisecond the loop is left to others for a multiple of it. Writes are synced often, and beside
-the loop: what a sync of the journal might have to wait for is little.
+The state machine yields, chunk by chunk, the state as of the snapshot's start. After at most a
+millisecond of work, the snapshotter pauses for a multiple of that time. The file is synced often,
+in another thread, so that a journal sync never waits behind much snapshot data.
 
-Members take turns. Each begins when the log passes a mark of its own, and the marks lie apart, so
-that nothing has to be agreed upon.
+Members take turns without coordination: each takes its snapshots at a different log offset.
 """
 
 from __future__ import annotations
@@ -31,14 +30,14 @@ MAX_SLICE_CHUNKS = 4
 
 
 class Snapshotter:
-    """The part of an engine that takes snapshots."""
+    """Takes the snapshots of one node, one at a time."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._task: asyncio.Task[None] | None = None
         self._dump: Dump | None = None
         self._position = engine.storage.position
-        """Of the snapshot under way, or the last one."""
+        """The position of the latest snapshot, which may be in progress."""
         self._considered = engine.storage.position.index
         self._not_before = 0
         self._failed = False
@@ -46,13 +45,13 @@ class Snapshotter:
         self.grown_bytes = 0
         """Bytes of the entries applied since the last snapshot."""
         self.publishing = False
-        """Whether names of files are being changed beside the loop: nobody else may do so."""
+        """True while another thread renames snapshot files. Nothing else may do so then."""
         place, count = engine.members.index(engine.name), len(engine.members)
         self._offset = engine.settings.snapshot_entries * place // count
         engine.stats.last_snapshot_index = engine.storage.position.index
 
     def consider(self) -> None:
-        """Entries were applied: begin a snapshot if its time has come."""
+        """Start a snapshot if one is due. Call it after applying entries."""
         engine, settings = self._engine, self._engine.settings
         index, period = engine.applied_index, engine.settings.snapshot_entries
         passed = (index + self._offset) // period > (self._considered + self._offset) // period
@@ -63,18 +62,19 @@ class Snapshotter:
             self.begin()
 
     def begin(self, again: bool = False) -> None:
-        """Begin a snapshot of all that is applied, unless there is one or one is under way.
+        """Start a snapshot of the applied state, unless one exists or is in progress.
 
-        `again`: even if there is one, because it turned out to be damaged.
+        With `again`, an existing snapshot is replaced; use it when that one is corrupted.
         """
         known = self._engine.applied_index == self._engine.storage.position.index and not again
         if not known and self._task is None and self._engine.halted is None:
             self._run(self._take(*self._dump_now()))
 
     def ask(self) -> int:
-        """Begin a snapshot because somebody wants one; the position that it covers.
+        """Start a snapshot on request, and return the log index that it covers.
 
-        Raises SnapshotUnderWay when one is being taken already.
+        Raises:
+            SnapshotInProgress: A snapshot is already being taken.
         """
         if self._task is not None:
             raise SnapshotInProgress(self._position.index)
@@ -82,27 +82,27 @@ class Snapshotter:
         return self._engine.applied_index
 
     def recheck_newest(self) -> None:
-        """Somebody has refused our newest snapshot: put it aside if it is damaged."""
+        """Verify the newest snapshot after a follower rejected it; quarantine it if corrupted."""
         if self._task is None:
             self._run(self._verify_newest())
 
     def try_again(self) -> None:
-        """There is room again: make up for a snapshot that found none."""
+        """Retry a failed snapshot, now that disk space is available."""
         if self._failed:
             self.begin()
 
     def replace_newest(self, corruption: Corrupted) -> None:
-        """Put our newest snapshot aside, which is damaged, and take another."""
+        """Quarantine the corrupted newest snapshot and take another."""
         self._engine.storage.snapshots.quarantine(corruption.path)
         self.begin(again=True)
 
     def abandon(self) -> None:
-        """Go on no more with the snapshot under way; it ends in one of the next turns."""
+        """Cancel the snapshot in progress. It ends in a later loop iteration."""
         if self._task is not None:
             self._task.cancel()
 
     async def ended(self) -> None:
-        """Wait until nothing is under way."""
+        """Wait until no snapshot is in progress."""
         if self._task is not None:
             await asyncio.wait([self._task])
 
@@ -111,7 +111,7 @@ class Snapshotter:
         self._task.add_done_callback(self._clean_up)
 
     def _clean_up(self, _task: asyncio.Task[None]) -> None:
-        """Whatever became of the task, even if it never began."""
+        """Clean up after the task, even if it was cancelled before it started."""
         self._task = None
         self.publishing = self._engine.stats.snapshot_under_way = False
         if self._dump is not None:
@@ -148,13 +148,15 @@ class Snapshotter:
             stats.snapshot_failures += 1
             wait = max(1, engine.settings.snapshot_entries // 10)
             self._not_before = engine.applied_index + wait
-            _logger.error("%s: the snapshot at %d failed: %s", engine.name, position.index, error)
+            _logger.error(
+                "node %s: snapshot at index %d failed: %s", engine.name, position.index, error
+            )
         except Exception as error:
             engine.halt(f"{type(error).__name__}: {error}")
             raise
 
     async def _write(self, position: SnapshotPosition, dump: Dump) -> int:
-        """Make the dump a durable snapshot; its size."""
+        """Write and publish the snapshot file. Return its size in bytes."""
         engine = self._engine
         snapshots = engine.storage.snapshots
         writing = snapshots.begin(position)
@@ -173,15 +175,17 @@ class Snapshotter:
             writing.close()
 
     def _sync_journal_to(self, index: int) -> None:
-        """So the journal can stand in for the snapshot, should that get damaged: a leader may have
-        applied what its followers alone hold durably. Raises DiskFull."""
+        """Sync the journal up to `index`, so that it can replace a corrupted snapshot.
+
+        A leader may have applied entries that only its followers hold durably. Raises DiskFull.
+        """
         engine = self._engine
         if engine.storage.journal.durable_index < index:
             with engine.guard():
                 engine.journal_sync.sync_now()
             self._raise_if_halted()
         if engine.storage.journal.durable_index < index:
-            raise DiskFull("the journal has no room for what the snapshot covers")
+            raise DiskFull("no disk space to sync the journal up to the snapshot")
 
     async def _fill(self, writing: SnapshotFileWriter, dump: Dump) -> None:
         """Write the chunks of the dump, and pause after each slice of them."""
@@ -191,7 +195,7 @@ class Snapshotter:
         paused = 0.0
         while True:
             began = engine.clock()
-            # The longer the others took in the pause, the more may be done to keep the share.
+            # A longer pause allows a longer slice, which keeps the share of loop time constant.
             until = began + min(MAX_SLICE_S, paused / rests_per_work)
             for _ in range(MAX_SLICE_CHUNKS):
                 chunk = next(dump, None)
@@ -208,12 +212,12 @@ class Snapshotter:
             paused = engine.clock() - ended
 
     async def _pause(self, pause_s: float = 0.0) -> None:
-        """Leave the loop to others."""
+        """Yield to the event loop for at least `pause_s`."""
         await asyncio.sleep(max(MIN_PAUSE_S, pause_s))
         self._raise_if_halted()
 
     def _raise_if_halted(self) -> None:
-        """A node that has stopped itself touches nothing any more."""
+        """Cancel the calling task if the node has halted: it must not touch any file."""
         if self._engine.halted is not None:
             raise asyncio.CancelledError
 

@@ -1,12 +1,12 @@
-"""How much room a node's disk has, and what the node may do with it.
+"""Classifies a node's free disk space.
 
-    plenty   everything
-    low      under the mark: it neither leads nor stands for election; it follows, and votes
-    full     under a quarter of the mark, or a write met a full disk: it takes no more entries
+    plenty   no restrictions
+    low      below `min_free_bytes`: the node follows and votes, but does not lead
+    full     below a quarter of that, or a write failed: the node accepts no more entries
 
-A disk that grows full is so noticed while a write still finds room. The marks to come back lie
-above those to go, so that a node does not waver. What the file system tells may be wrong for this
-process (a quota, a reserve): after a write that found no room, only a write that does ends `full`.
+The thresholds detect a filling disk while writes still succeed. Recovery needs more space than the
+threshold, so the state does not flap. The file system's figure may not apply to this process
+(quotas, reserved blocks), so after a failed write only a successful write ends `full`.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from timeball.cluster.raft.interface import DiskState
 
 _FULL_SHARE = 0.25
 _RETURN_SHARE = 1.25
-"""How far above a mark the room must be to come back."""
+"""The multiple of a threshold that free space must reach to recover."""
 
 
 class DiskSpace:
-    """What is known of the room on one node's disk."""
+    """The disk space state of one node."""
 
     def __init__(self, settings: RaftSettings) -> None:
         self._mark = settings.min_free_bytes
@@ -29,7 +29,7 @@ class DiskSpace:
         self.free_bytes = 0
         self.room: DiskState = "plenty"
         self.refused = False
-        """Whether a write has found no room, and none has since."""
+        """Whether the latest write failed for lack of space."""
 
     @property
     def low(self) -> bool:
@@ -41,24 +41,24 @@ class DiskSpace:
         return self.room == "full"
 
     def due(self, now: float) -> bool:
-        """Whether it is time to look; once for each time."""
+        """Return True once per check interval."""
         if now < self._next_look:
             return False
         self._next_look = now + self._every_s
         return True
 
     def found(self, free_bytes: int) -> None:
-        """So much room there is now."""
+        """Record a measurement of free space."""
         self.free_bytes = free_bytes
         self._judge()
 
     def write_failed(self) -> None:
-        """A write has met a full disk."""
+        """Record that a write failed for lack of space."""
         self.refused = True
         self._judge()
 
     def write_succeeded(self) -> None:
-        """A write has found room."""
+        """Record that a write succeeded."""
         self.refused = False
         self._judge()
 

@@ -1,10 +1,9 @@
-"""The few things consensus asks of a disk, as a seam, and the real disk behind it.
+"""The file system interface that consensus needs, and its real implementation.
 
-A simulated disk keeps apart what is written and what is synced, and forgets the rest in a crash.
-Every method raises OSError, which names the file; whoever vouches for data stops the node then, and
-never tries again: after a failed sync the kernel may have dropped the very pages that were to be
-kept. Only a lack of space can be waited out, and only where it is met before anything relies on
-the write (see `raising_disk_full`).
+A simulated disk implements the same interface and loses unsynced writes in a crash. Every method
+raises an OSError that names the file. A caller that writes acknowledged data must then halt the
+node and never retry: after a failed sync the kernel may have dropped the dirty pages. Only a full
+disk is recoverable, and only before anything relies on the write (see `raising_disk_full`).
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ SPARE_FILES = 16
 
 @contextmanager
 def raising_disk_full() -> Iterator[None]:
-    """Tell a lack of space as DiskFull: what is done inside must leave nothing half done."""
+    """Raise DiskFull instead of an out-of-space OSError. The block must be safe to abandon."""
     try:
         yield
     except OSError as error:
@@ -61,7 +60,7 @@ def make_durable(fd: int, *, directory: bool = False) -> None:
 
 
 class _AddFilename:
-    """Calls on open files tell no name in their errors: within this, it is added."""
+    """Adds the file name to an OSError, which calls on file descriptors leave out."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -97,7 +96,7 @@ class DiskFile(Protocol):
 
 
 class Lock(Protocol):
-    """The hold on a data directory."""
+    """An exclusive lock on a data directory."""
 
     def close(self) -> None: ...
 
@@ -106,7 +105,7 @@ class Disk(Protocol):
     """A file system, as far as consensus needs one."""
 
     def lock(self, directory: Path) -> Lock:
-        """Create the directory if need be and hold it alone; Misconfigured when another does."""
+        """Create and lock the directory. Raises Misconfigured if another process holds it."""
 
     def names(self, directory: Path) -> list[str]:
         """The file names in a directory, sorted."""
@@ -125,16 +124,16 @@ class Disk(Protocol):
         """Make creations, renames and removals in the directory durable."""
 
     def free_bytes(self, directory: Path) -> int:
-        """What may still be written there; 0 when no more files can be made."""
+        """Return the free space, or 0 if no more files can be created."""
 
     def writer(self) -> Writer:
-        """A new one, for the journal."""
+        """Return a new writer for the journal."""
 
     async def run_in_thread(self, work: Callable[[], None]) -> None:
-        """Let bulky `work` on this disk be done without holding up the event loop.
+        """Run slow disk work without blocking the event loop.
 
-        It has ended on return, also when the caller is cancelled meanwhile: until then nobody
-        else may touch the files that it touches.
+        The work has ended when this returns, even if the caller is cancelled. Until then nothing
+        else may touch its files.
         """
 
 
@@ -187,7 +186,7 @@ class RealFile:
 
 
 class RealLock:
-    """An exclusive `flock`; the kernel lets go of it when the process dies."""
+    """An exclusive `flock`, which the kernel releases when the process dies."""
 
     def __init__(self, path: Path) -> None:
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)

@@ -1,4 +1,4 @@
-"""Work on the disk beside the event loop, a piece at a time: the seam, and the thread behind it."""
+"""The thread that does journal I/O, one task at a time, and its interface."""
 
 from __future__ import annotations
 
@@ -10,29 +10,29 @@ from typing import Protocol, TypeAlias
 
 Work: TypeAlias = Callable[[], None]
 Ended: TypeAlias = Callable[[Exception | None], None]
-"""Is told what a piece of work raised; None: it is done."""
+"""Receives the exception that a task raised, or None on success."""
 
 
 class Writer(Protocol):
-    """Waits for the disk in the place of one event loop."""
+    """Runs blocking disk work on behalf of one event loop."""
 
     def begin(self, work: Work, ended: Ended) -> None:
-        """Have `work` done; `ended` is called in a later turn, and only then may the next begin."""
+        """Start `work`. `ended` is called later on the loop; only then may the next task start."""
 
     def wait(self) -> Exception | None:
-        """Hold up the loop until no work is under way; what the latest raised."""
+        """Block until no task is in flight. Return the latest task's exception, if any."""
 
     def close(self) -> None:
-        """Wait for what is under way; nothing is begun or told any more."""
+        """Wait for the task in flight. No task is started or reported afterwards."""
 
 
 class IoThread:
-    """A `Writer` with a thread of its own, from its first work on."""
+    """A `Writer` with its own thread, which starts with the first task."""
 
     def __init__(self) -> None:
         self._queue: SimpleQueue[tuple[Work, Ended] | None] = SimpleQueue()
         self._in_flight = threading.Lock()
-        """Taken by the loop, and given back by the thread."""
+        """Acquired by the event loop and released by the thread."""
         self._error: Exception | None = None
         self._thread: threading.Thread | None = None
         self._closed = False

@@ -1,30 +1,29 @@
-"""The journal: the log's entries on disk, in segment files that are only ever appended to.
+"""The journal: the Raft log on disk, in append-only segment files.
 
-A segment, `journal-<first index>`, all numbers big-endian:
+A segment is named `journal-<first index>`. All numbers are big-endian:
 
     magic "TBJRNL02" | first index u64 | term of the entry before it u64 | CRC32 of these u32
     record: CRC32 u32 | length u32 | index u64 | term u64 | flags u8 | data
     record: ...
-    zeros (see `padded`)
+    zeros (see `preallocated_file`)
 
-A record's CRC covers everything behind it. What was appended since the last sync goes out in
-one write and is made durable by one fdatasync: a batch. The flag BATCH_START marks its first
-record.
+A record's CRC covers the rest of the record. The entries appended since the last sync form a
+*batch*: one write and one fdatasync. The flag BATCH_START marks its first record.
 
-Damage. Nothing that a batch holds is vouched for (acknowledged, counted as a copy) before its
-sync has returned, and the next batch is written only after that. So a bad record with no later
-batch behind it is a torn tail: nobody relies on it, it is cut with a warning, and the leader sends
-it again. The node refuses to start and names the file when the bad record was vouched for: a later
-batch is behind it, or it is in an older segment, or the mark in the metadata tells so. It does the
-same when a file does not end in zeros, or the journal ends before the mark: it has been cut short.
+Nothing in a batch is acknowledged or counted before its sync returns, and the next batch is written
+only after that. A bad record with no later batch is therefore a torn write that nothing relies on.
+It is removed with a warning, and the leader sends it again. The node refuses to start, and names
+the file, if:
 
-Not to be told from a torn tail is damage to the very last batch, since the last mark was made, if
-it left the zeros behind. See decision 0013.
+- a bad record was acknowledged: a later batch follows it, it is in an older segment, or it is below
+  the high-water mark in the metadata;
+- the journal was truncated: a file does not end in zeros, or the log ends before the mark.
 
-Where each record lies is kept in memory, 8 bytes an entry, so that entries which memory holds no
-more are read again: `read` verifies them once more and gives back nothing that is not sound. A
-segment that has shown damage gets no further records: it goes as a whole, as soon as a snapshot
-covers it.
+Corruption of the very last batch, above the mark, looks like a torn write (decision 0013).
+
+The offset of each record is kept in memory (8 bytes an entry), so that older entries can be read
+again. `read` verifies them and never returns a bad one. A segment found to be corrupted gets no
+more records, and is deleted as soon as a snapshot covers it.
 """
 
 from __future__ import annotations
@@ -50,7 +49,7 @@ _SEGMENT = struct.Struct(">8sQQI")
 _RECORD = struct.Struct(">IIQQB")
 _PREFIX = "journal-"
 _WINDOW = 1024 * 1024
-"""Read at once when a journal is opened."""
+"""The read size when a journal is opened."""
 _logger = logging.getLogger(__name__)
 
 
@@ -61,7 +60,7 @@ def encode_record(entry: Entry, flags: int) -> bytes:
 
 
 def encode_segment_header(first_index: int, previous_term: int) -> bytes:
-    """The head of a segment file."""
+    """The header of a segment file."""
     head = MAGIC + struct.pack(">QQ", first_index, previous_term)
     return head + crc32(head).to_bytes(4, "big")
 
@@ -91,7 +90,7 @@ class _Segment:
         self.offsets = array("Q")
         """Where each of its durable records begins."""
         self.corrupted = False
-        """Whether it failed to give back a record."""
+        """Whether a record in it could not be read back."""
 
     @property
     def end(self) -> int:
@@ -138,7 +137,7 @@ class _Segment:
 
 
 def _read_record(raw: bytes, offset: int, index: int, min_term: int) -> tuple[Entry, int] | None:
-    """The record at `offset` and its flags, if it is whole, sound and the expected one."""
+    """Return the record at `offset` and its flags, if it is complete, valid and expected."""
     if offset + _RECORD.size > len(raw):
         return None
     crc, length, found_index, term, flags = _RECORD.unpack_from(raw, offset)
@@ -151,7 +150,7 @@ def _read_record(raw: bytes, offset: int, index: int, min_term: int) -> tuple[En
 
 
 def _claimed_size(raw: bytes, offset: int) -> int:
-    """What the record at `offset` says to take; that of its head if that is not whole."""
+    """Return the size that the record at `offset` claims, or the header size if it is partial."""
     if offset + _RECORD.size > len(raw):
         return _RECORD.size
     length: int = _RECORD.unpack_from(raw, offset)[1]
@@ -178,10 +177,10 @@ def _valid_records(file: PreallocatedFile, index: int, min_term: int) -> Iterato
 
 
 def _is_cut_short(rest: bytes) -> bool:
-    """Whether the end of a file is missing, by what follows its last sound record.
+    """Return whether a file was truncated, given the bytes after its last valid record.
 
-    The zeros behind the data were durable before the data was written. Of a torn record there are
-    parts, and zeros in between: its length is not told too high, so all of its place is there too.
+    The zeros after the data were durable before the data was written. A torn record is a mix of its
+    own bytes and zeros, so its length is never too high and the file extends past it.
     """
     claimed = 0
     if _RECORD.size <= len(rest) and (length := _RECORD.unpack_from(rest)[1]):
@@ -199,10 +198,10 @@ def _only_zeros(file: PreallocatedFile, offset: int) -> bool:
 
 
 def _later_batch(raw: bytes, offset: int, index: int) -> int | None:
-    """The offset of a sound record behind `offset` that starts a batch later than `index`.
+    """Return the offset of a valid record after `offset` that starts a batch above `index`.
 
-    Lengths behind a damaged record mean nothing, so each offset is tried; the cheap test of the
-    flag, the index and the length leaves few for the checksum.
+    Lengths after a bad record are meaningless, so every offset is tried. Cheap tests of the flag,
+    index and length leave few candidates for the checksum.
     """
     flag_at = offset + _RECORD.size - 1
     while (flag_at := raw.find(BATCH_START, flag_at + 1)) >= 0:
@@ -231,7 +230,7 @@ class Journal:
         self._segment_bytes = segment_bytes
         self._step_bytes = step_bytes
         self._ahead_bytes = step_bytes // 2
-        """Zeros to have ready: for a batch like the last, of two steps at most, and some more."""
+        """Space to keep preallocated: the last batch's size (at most two steps) plus a margin."""
         self._segments: list[_Segment] = []
         self._unwritten: list[Entry] = []
         self._last_index = 0
@@ -256,13 +255,12 @@ class Journal:
         return self._segments[-1].first_index
 
     def open(self, log: MemoryLog, acked_index: int = 0, truncating_from: int = 0) -> None:
-        """Read all segments into `log`; Damaged when any of it cannot be trusted.
+        """Read all segments into `log`. Raises Corrupted if any of them cannot be trusted.
 
-        All entries up to `acked_index` must be there. The entries from `truncating_from` on, unless it is 0,
-        were being cut: the last segment may lack the zeros behind the entries before it.
+        All entries up to `acked_index` must be present. A non-zero `truncating_from` means that a
+        truncation at that index was in progress, so the last segment may lack its trailing zeros.
 
-        On a directory without a journal the log stays as it is, and `reset` must come before
-        `append`.
+        If there is no journal, `log` is unchanged and `reset` must be called before `append`.
         """
         names = [n for n in self._disk.names(self._directory) if n.startswith(_PREFIX)]
         for name in names[:-1]:
@@ -274,8 +272,7 @@ class Journal:
         self._last_term = self._durable_term = log.last_term
 
     def _sync_loaded(self) -> None:
-        """Make durable what was read: a process that died between writing and syncing has left
-        its last batch, or the name of a segment, in the kernel's memory alone."""
+        """Sync what was loaded: a crashed process may have left it only in the page cache."""
         if self._segments:
             self._segments[-1].file.sync()
             self._disk.sync_directory(self._directory)
@@ -285,7 +282,7 @@ class Journal:
         return not self._segments
 
     def _read_segment(self, path: Path, log: MemoryLog) -> None:
-        """Read a segment that others follow: all of it was vouched for."""
+        """Read a segment that is not the last, so all of it may have been acknowledged."""
         segment = self._open_segment(path)
         self._take_records(segment, log)
         if not _only_zeros(segment.file, segment.end):
@@ -294,7 +291,7 @@ class Journal:
     def _read_last(
         self, path: Path, log: MemoryLog, acked_index: int, truncating_from: int
     ) -> None:
-        """Read the last segment, and cut what nobody relies on."""
+        """Read the last segment, and remove a torn tail."""
         segment = self._open_segment(path)
         file = segment.file
         if not _is_head(file.read(0, _SEGMENT.size)) and _only_zeros(file, _SEGMENT.size):
@@ -305,40 +302,43 @@ class Journal:
         rest = file.read(segment.end, file.size if torn else MARGIN)
         being_cut = truncating_from > 0 and log.last_index < truncating_from
         if _is_cut_short(rest) and not being_cut:
-            raise Corrupted(path, f"it has been cut short: it ends at byte {file.size}")
+            raise Corrupted(path, f"it was truncated at byte {file.size}")
         if log.last_index < acked_index:
-            reason = (
-                f"the log ends at entry {log.last_index}, though it held more, up to {acked_index}"
-            )
+            reason = f"the log ends at entry {log.last_index}, but it once reached {acked_index}"
             raise Corrupted(path, f"at byte {segment.end} {reason}")
         if not torn:
             return
         if _later_batch(rest, 0, log.last_index + 1) is not None:
             raise Corrupted(path, f"the record at byte {segment.end} is bad, and others follow it")
-        _logger.warning("%s: cut a torn tail at byte %d", path, segment.end)
+        _logger.warning(
+            "%s: discarded an incomplete last write (torn tail) at byte %d", path, segment.end
+        )
         self.cut_bytes += len(rest.rstrip(b"\0"))
         file.blank(segment.end)
 
     def _open_segment(self, path: Path) -> _Segment:
-        """A segment that knows nothing of its content yet."""
+        """Open a segment without reading it."""
         file = PreallocatedFile(self._disk.open(path), self._step_bytes)
         segment = _Segment(path, file, 0, 0)
         self._segments.append(segment)
         return segment
 
     def _take_records(self, segment: _Segment, log: MemoryLog) -> None:
-        """Take the sound records of a segment, up to the first that is none."""
+        """Load a segment's records up to the first invalid one."""
         path, file = segment.path, segment.file
         head = file.read(0, _SEGMENT.size)
         if not _is_head(head):
-            raise Corrupted(path, "its head is not that of a journal segment")
+            raise Corrupted(path, "it has no valid journal segment header")
         _, first_index, previous_term, _ = _SEGMENT.unpack(head)
         if path.name != segment_name(first_index):
             raise Corrupted(path, f"its name does not match its first index, {first_index}")
         if len(self._segments) == 1:
             log.reset(first_index - 1, previous_term)
         elif (log.last_index, log.last_term) != (first_index - 1, previous_term):
-            raise Corrupted(path, f"it does not follow entry {log.last_index} of the one before")
+            raise Corrupted(
+                path,
+                f"it does not continue from entry {log.last_index}",
+            )
         segment.first_index, segment.previous_term = first_index, previous_term
         file.end = _SEGMENT.size
         for entry in _valid_records(file, first_index, previous_term):
@@ -348,18 +348,18 @@ class Journal:
             log.shed(entry.index)
 
     def _drop_incomplete(self, segment: _Segment, acked_index: int) -> None:
-        """A last segment without a whole head: its creation was cut short, nothing was in it."""
+        """Delete a last segment whose creation was interrupted before its header was complete."""
         if segment.path.name <= segment_name(acked_index):
             raise Corrupted(
                 segment.path, f"it is empty, though it held entries up to {acked_index}"
             )
-        _logger.warning("%s: removed, it was never completed", segment.path)
+        _logger.warning("%s: deleted a journal segment that was never completed", segment.path)
         self.cut_bytes += segment.file.size
         self._segments.pop()
         self._remove_segment(segment)
 
     def append(self, entry: Entry) -> None:
-        """Take an entry into the next batch; the disk knows nothing of it before `write`."""
+        """Add an entry to the next batch. Nothing reaches the disk before `write`."""
         assert self._segments, "reset comes before the first append"
         assert entry.index == self._last_index + 1
         assert entry.term >= self._last_term
@@ -399,14 +399,13 @@ class Journal:
 
     @property
     def corrupted(self) -> bool:
-        """Whether a segment failed to give back what it holds."""
+        """Whether any segment has a record that could not be read back."""
         return any(segment.corrupted for segment in self._segments)
 
     def read(self, index: int, max_entries: int, max_bytes: int) -> list[Entry]:
-        """Durable entries from `index` on, up to both limits, but at least one.
+        """Return durable entries from `index` on, within both limits, but at least one.
 
-        They are verified; those before a bad record are given. Damaged when `index` itself cannot
-        be read, and then nobody must be told what is there.
+        The result stops before the first bad record. Raises Corrupted if that is `index` itself.
         """
         assert self.first_index <= index <= self._durable_index
         position = bisect_right(self._segments, index, key=lambda segment: segment.first_index)
@@ -437,12 +436,12 @@ class Journal:
         return file.end < self._segment_bytes and file.lacks(self._ahead_bytes)
 
     def prepare(self) -> None:
-        """Add the zeros that the next batches will need, before they come."""
+        """Preallocate space for the next batches."""
         if self.wants_zeros:
             self._segments[-1].file.reserve(self._ahead_bytes)
 
     def reserve(self) -> None:
-        """Try whether there is room for more; DiskFull when there is none."""
+        """Preallocate one more step. Raises DiskFull if there is no space."""
         self._segments[-1].file.reserve(self._step_bytes)
 
     def truncate_from(self, index: int, term_before: int) -> None:
@@ -478,9 +477,9 @@ class Journal:
         return total
 
     def forget_to(self, index: int) -> list[Path]:
-        """Let go of the segments that hold nothing above `index`; a durable snapshot covers them.
+        """Close the segments with no entry above `index`, which a durable snapshot must cover.
 
-        Their files remain to be removed, the first one first: what a crash leaves is a log still.
+        Return their paths. Delete them in that order, so that a crash leaves a contiguous log.
         """
         paths: list[Path] = []
         while len(self._segments) > 1 and self._segments[1].first_index <= index + 1:
@@ -499,7 +498,7 @@ class Journal:
             self._remove_segment(self._segments.pop())
         try:
             self._start_segment(base_index + 1, base_term)
-        except DiskFull as full:  # there is nothing to go back to
+        except DiskFull as full:  # the old segments are gone, so this is fatal
             raise OSError(errno.ENOSPC, str(full)) from full
         self._last_index = self._durable_index = base_index
         self._last_term = self._durable_term = base_term

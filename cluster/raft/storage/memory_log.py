@@ -1,4 +1,4 @@
-"""One entry of the log, and the part of the log that is kept in memory."""
+"""Log entries, and the part of the log that is kept in memory."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from bisect import bisect_right
 import msgspec
 
 _ENTRY_BYTES = 120
-"""What memory holds of an entry beside its data, about."""
+"""The approximate memory overhead of an entry."""
 
 _SHED_SHARE = 16
-"""Entries are shed a part of the bound at a time: to move those behind costs too."""
+"""Entries are evicted in batches of 1/16 of the limit, because each eviction shifts the list."""
 
 
 class Entry(msgspec.Struct, frozen=True, gc=False):
@@ -22,18 +22,18 @@ class Entry(msgspec.Struct, frozen=True, gc=False):
 
 
 class MemoryLog:
-    """What memory knows of the log: the term of each entry, and the newest entries themselves.
+    """The term of every entry, and the data of the newest entries.
 
         base_index        held_index               last_index
         │  term known      │  term and data known   │
         ├──────────────────┼────────────────────────┤
 
-    The entry at `base_index` stands for all before it: its index and term are known, so that each
-    entry has one before it. Index 0 and term 0 stand before the very first. Entries up to
-    `held_index` are durable and have to be read from the journal; those behind it take about
-    `max_bytes`, but for what is not durable yet.
+    The entry at `base_index` represents everything before it. Its index and term are known, so
+    every entry has a predecessor; the first entry's is index 0, term 0. Entries up to `held_index`
+    are durable and must be read from the journal. Later entries take about `max_bytes`, plus
+    whatever is not durable yet.
 
-    Terms are kept as runs, one for each term: where it begins, and which it is.
+    Terms are stored as runs: the first index and the number of each term.
     """
 
     def __init__(
@@ -59,7 +59,7 @@ class MemoryLog:
 
     @property
     def held_index(self) -> int:
-        """Memory holds the data of the entries above."""
+        """Entries above this index have their data in memory."""
         return self._held
 
     @property
@@ -122,7 +122,7 @@ class MemoryLog:
             self._run_terms.append(entry.term)
 
     def shed(self, durable_index: int) -> None:
-        """Drop the data of the oldest entries, none above `durable_index`, if all take too much."""
+        """Evict the data of the oldest durable entries if the memory limit is exceeded."""
         if self._size <= self._max_bytes:
             return
         target = self._max_bytes - self._max_bytes // _SHED_SHARE

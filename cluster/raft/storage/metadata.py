@@ -1,7 +1,7 @@
-"""The node's durable promises: its term and vote, whose data directory this is, and its standing.
+"""The metadata file: the node's term, vote and member status, and the directory's owner.
 
-One small file, replaced as a whole: written beside the old one, synced, renamed, directory
-synced. A vote must never leave the node before `save` has returned (Raft, figure 2).
+The file is replaced atomically: it is written under a temporary name, synced and renamed, and then
+the directory is synced. A vote must not be sent before `save` has returned (Raft, figure 2).
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def founding_id(founders: Mapping[str, int]) -> str:
 
 
 class Metadata(msgspec.Struct, frozen=True, array_like=True):
-    """What the file holds."""
+    """The content of the metadata file."""
 
     cluster_id: str
     node: str
@@ -56,13 +56,13 @@ class Metadata(msgspec.Struct, frozen=True, array_like=True):
     vote: str | None = None
     standing: MemberStatus = BLANK
     incarnation: int = 0
-    """A random number that tells this disk from any other that had or will have the same name."""
+    """A random id that distinguishes this disk from any other disk of the same node."""
     founders: dict[str, int] = {}
-    """The members' disks when the cluster was founded, by incarnation; empty while not known."""
+    """The incarnation of each member when the cluster was bootstrapped; empty until known."""
     acked_index: int = 0
-    """Entries up to here were durable when this was written: a log without them has lost them."""
+    """The high-water mark: the durable index when this was written. A shorter log has lost data."""
     truncating_from: int = 0
-    """The entries from here on are being cut, or were, and none has taken their place yet."""
+    """The log is being truncated from this index, and no entry has replaced it yet; or 0."""
 
 
 class MetadataStore:
@@ -74,15 +74,16 @@ class MetadataStore:
         self._path = directory / _FILE
 
     def load(self, cluster: str, node: str) -> Metadata:
-        """The stored metadata, or fresh ones, which are saved at once, on an empty directory.
+        """Return the stored metadata. In an empty directory, create and save it first.
 
-        Raises Damaged when the file cannot be trusted, and Misconfigured when the directory
-        belongs to another node or another list of members.
+        Raises:
+            Corrupted: The file is invalid, or missing although other files exist.
+            Misconfigured: The directory belongs to another node or member list.
         """
         names = self._disk.names(self._directory)
         if _FILE not in names:
             if any(name.startswith(("journal-", "snapshot-")) for name in names):
-                raise Corrupted(self._path, "it is missing, but journal or snapshots are there")
+                raise Corrupted(self._path, "it is missing, but journal or snapshot files exist")
             fresh = Metadata(cluster, node)
             self.save(fresh)
             return fresh
@@ -106,7 +107,7 @@ class MetadataStore:
     def _decode(self, raw: bytes) -> Metadata:
         head = len(MAGIC) + 4
         if raw[: len(MAGIC)] != MAGIC:
-            raise Corrupted(self._path, "it does not begin like a metadata file")
+            raise Corrupted(self._path, "it has no valid metadata header")
         if crc32(raw[head:]) != int.from_bytes(raw[len(MAGIC) : head], "big"):
             raise Corrupted(self._path, "its checksum does not match")
         try:

@@ -1,11 +1,12 @@
-"""A file that is zero-filled ahead of its data, and so always ends in zeros.
+"""A file that is filled with zeros ahead of its data, and so always ends in zeros.
 
-    data | zeros, at least MARGIN of them, up to a whole number of steps
+    data | at least MARGIN zeros, up to a multiple of the step size
 
-Data is written over zeros that are durable already. That has three uses: a full disk is met while
-zeros are added, when nothing is half written; a sync of data commits no new size and no new blocks;
-and a file that does not end in zeros has been cut short, for no crash can do that. Wherever it is
-cut, even between two records, it is seen.
+Data is written over zeros that are already durable. This has three benefits:
+
+- A full disk is detected while zeros are added, when no data is half written.
+- Syncing data does not have to commit a new file size or new blocks.
+- Truncation is detectable, even between two records: no crash leaves a file without its zeros.
 """
 
 from __future__ import annotations
@@ -14,29 +15,29 @@ from timeball.cluster.raft.errors import DiskFull
 from timeball.cluster.raft.storage.filesystem import DiskFile, raising_disk_full
 
 MARGIN = 64
-"""The least number of zeros behind the data; no record has a head of so many."""
+"""The minimum number of zeros after the data. It is longer than a record header."""
 
 
 def ends_in_zeros(raw: bytes) -> bool:
-    """Whether a file of this content has not been cut short."""
+    """Return whether the content ends with the margin of zeros."""
     return raw.endswith(bytes(MARGIN))
 
 
 class PreallocatedFile:
-    """The data of a file up to `end`, and zeros behind it."""
+    """A file with data up to `end`, followed by zeros."""
 
     def __init__(self, file: DiskFile, step: int, end: int = 0) -> None:
         self._file = file
         self._step = step
         self.end = end
         self._dirty_end = 0
-        """How far a write that failed may have come."""
+        """The end of the region that a failed write may have touched."""
 
     def reserve(self, length: int) -> None:
-        """See that `length` bytes more have their place; DiskFull changes nothing.
+        """Preallocate space for `length` more bytes. DiskFull changes nothing.
 
-        A sync that fails for lack of space is like a write that does: the zeros are taken away
-        again, nobody relied on them. Any other failure of a sync stops the node, as ever.
+        If the write or its sync runs out of space, the new zeros are removed again; nothing relied
+        on them. Any other sync failure must halt the node.
         """
         if not self.lacks(length):
             return
@@ -52,18 +53,18 @@ class PreallocatedFile:
 
     @property
     def size(self) -> int:
-        """Of data and zeros together."""
+        """The size of data and zeros together."""
         return self._file.size()
 
     def lacks(self, length: int) -> bool:
-        """Whether `length` bytes more have no place yet."""
+        """Return whether `length` more bytes need further preallocation."""
         return self._file.size() < self.end + length + MARGIN
 
     def append(self, data: bytes) -> None:
-        """Write behind the data; durable after `sync`.
+        """Append data. It is durable after `sync`.
 
-        On DiskFull, which a file system that never writes in place may raise, the data ends where
-        it did: the next append writes over what was written in part.
+        A copy-on-write file system may still raise DiskFull. `end` is then unchanged, and the next
+        append overwrites the partial write.
         """
         self.reserve(len(data))
         end = self.end + len(data)
@@ -73,15 +74,15 @@ class PreallocatedFile:
         self.end, self._dirty_end = end, 0
 
     def blank(self, end: int) -> None:
-        """Make zeros of all that follows `end`, durably; a crash may leave a part of it."""
+        """Durably overwrite everything after `end` with zeros. A crash may leave part of it."""
         self._file.write(end, bytes(self._file.size() - end))
         self._file.sync()
         self.end = end
 
     def cut(self, end: int) -> None:
-        """Take away all that follows `end`, durably and in one step.
+        """Truncate the file at `end`, durably and atomically.
 
-        No zeros follow until the next `append`: whoever cuts remembers it elsewhere.
+        No zeros follow until the next `append`, so the caller must record the truncation elsewhere.
         """
         self._file.truncate(end)
         self._file.sync()

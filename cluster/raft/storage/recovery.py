@@ -1,8 +1,8 @@
-"""The last resort when most disks of a cluster are lost: found it anew from one that is left.
+"""Disaster recovery: builds a new cluster from one surviving data directory.
 
-Every member gets a copy of what the survivor holds, and a new founding makes all of them voters
-that agree. What the survivor had not received is lost, acknowledged or not; that is why nothing
-does this by itself. The nodes must be down: their folders are locked meanwhile.
+Every member gets a copy of the survivor's data and becomes a founding voter. Writes that the
+survivor had not received are lost, even acknowledged ones, so this never happens automatically. All
+nodes must be stopped; their directories are locked during the recovery.
 """
 
 from __future__ import annotations
@@ -32,11 +32,14 @@ def recover_from_survivor(
     settings: RaftSettings,
     new_incarnation: Callable[[], int],
 ) -> int:
-    """Fill the empty `directories` of the others from the survivor's; the last position it holds.
+    """Fill the other nodes' empty `directories` from the survivor's. Return its last log index.
 
-    Raises Misconfigured when another folder holds anything or the survivor never had a vote, and
-    Damaged when its files cannot be trusted. The survivor's own folder is changed last: until
-    then everything can be repeated, once the others' folders are emptied.
+    The survivor's directory is changed last. An interrupted recovery can therefore be repeated
+    after the other directories are emptied again.
+
+    Raises:
+        Misconfigured: Another directory is not empty, or the survivor was not a voter.
+        Corrupted: The survivor's files cannot be trusted.
     """
     for name, directory in directories.items():
         if name != survivor:
@@ -46,7 +49,10 @@ def recover_from_survivor(
         storage.open(cluster_id, survivor, machine)
         before = storage.metadata
         if before.standing != VOTER:
-            raise Misconfigured(f"the disk of {survivor!r} had no vote: it may lack nearly all")
+            raise Misconfigured(
+                f"cannot recover from node {survivor!r}: it was not a voter, so its log "
+                "may be incomplete; choose another node"
+            )
         founders = {name: new_incarnation() for name in directories}
 
         def member(name: str) -> Metadata:
@@ -71,7 +77,8 @@ def _check_empty(disk: Disk, name: str, directory: Path) -> None:
         held = [found for found in disk.names(directory) if found != "lock"]
         if held:
             raise Misconfigured(
-                f"{directory}, of node {name!r}, is not empty ({held[0]}): move it aside first"
+                f"the data directory of node {name!r} is not empty ({directory} contains "
+                f"{held[0]}); move it away first"
             )
     finally:
         lock.close()

@@ -1,14 +1,15 @@
-"""Snapshots: the whole state as one checksummed file, `snapshot-<index>`.
+"""Snapshot files: the whole state in one checksummed file, `snapshot-<index>`.
 
     magic "TBSNAP01" | index u64 | term u64 | CRC32 of these u32
     chunk: length u32 | CRC32 u32 | data
     chunk: ...
     trailer: 0xFFFFFFFF | CRC32 u32 | chunks u64 | CRC32 of all data u32
 
-All numbers are big-endian. A chunk's CRC covers its length and data, the trailer's CRC the rest of
-the trailer. A snapshot is written under another name, synced, renamed, and the directory synced:
-it is there whole, or not at all. The one before is kept as a fallback; the journal keeps what lies
-between the two. A leader sends the file as it is, in pieces, and the receiver verifies the whole.
+All numbers are big-endian. A chunk's CRC covers its length and data; the trailer's CRC covers the
+rest of the trailer. A snapshot appears atomically: it is written under a temporary name, synced and
+renamed, and then the directory is synced. The previous snapshot is kept as a fallback, with the
+journal between the two. A leader sends the file unchanged, in pieces, and the receiver verifies all
+of it.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ def snapshot_name(index: int) -> str:
 
 
 def _read(path: Path, file: DiskFile, offset: int, length: int) -> bytes:
-    """A piece of a snapshot; one that cannot be read is as good as a damaged one."""
+    """Read part of a snapshot. An I/O error is raised as Corrupted."""
     try:
         return file.read(offset, length)
     except OSError as error:
@@ -62,10 +63,10 @@ def _read(path: Path, file: DiskFile, offset: int, length: int) -> bytes:
 def _read_head(path: Path, file: DiskFile) -> SnapshotPosition:
     head = _read(path, file, 0, _HEAD.size)
     if len(head) < _HEAD.size or head[:8] != MAGIC:
-        raise Corrupted(path, "it does not begin like a snapshot")
+        raise Corrupted(path, "it has no valid snapshot header")
     _, index, term, crc = _HEAD.unpack(head)
     if crc32(head[:-4]) != crc:
-        raise Corrupted(path, "the checksum of its head does not match")
+        raise Corrupted(path, "the checksum of its header does not match")
     return SnapshotPosition(index, term)
 
 
@@ -92,19 +93,19 @@ def _read_chunks(path: Path, file: DiskFile) -> Iterator[bytes]:
         yield data
     trailer = _read(path, file, offset, _TRAILER.size)
     if len(trailer) < _TRAILER.size:
-        raise Corrupted(path, "its trailer is cut short")
+        raise Corrupted(path, "its trailer is truncated")
     _, crc, told_chunks, told_total = _TRAILER.unpack(trailer)
     if crc32(trailer[8:]) != crc or (told_chunks, told_total) != (chunks, total):
         raise Corrupted(path, "its trailer does not match its content")
     if file.size() != offset + _TRAILER.size:
-        raise Corrupted(path, "something follows its trailer")
+        raise Corrupted(path, "there is extra data after its trailer")
 
 
 class Snapshot:
     """A snapshot file, open for reading."""
 
     def __init__(self, path: Path, file: DiskFile) -> None:
-        """Only the head is read; Damaged when that is not whole."""
+        """Read the header. Raises Corrupted if it is invalid."""
         self.path = path
         self._file = file
         self.position = _read_head(path, file)
@@ -128,7 +129,7 @@ class Snapshot:
 
 
 class SnapshotFileWriter:
-    """A snapshot that is being written, under another name, beside those that are there."""
+    """Writes a snapshot under a temporary name."""
 
     def __init__(self, path: Path, file: DiskFile, position: SnapshotPosition) -> None:
         self.path = path
@@ -143,7 +144,7 @@ class SnapshotFileWriter:
         self.unsynced += len(data)
 
     def open(self) -> None:
-        """Write the head: chunks may come."""
+        """Write the header. Call it before `add`."""
         head = MAGIC + struct.pack(">QQ", self.position.index, self.position.term)
         self._append(head + crc32(head).to_bytes(4, "big"))
 
@@ -156,7 +157,7 @@ class SnapshotFileWriter:
         self._count += 1
 
     def seal(self) -> None:
-        """Write the trailer: nothing is to come."""
+        """Write the trailer. No chunk may follow."""
         tail = struct.pack(">QI", self._count, self._total)
         self._append(struct.pack(">II", _END, crc32(tail)) + tail)
 
@@ -218,15 +219,14 @@ class SnapshotStore:
             yield snapshot
 
     def quarantine(self, path: Path) -> None:
-        """Rename a damaged snapshot, so that it is neither used nor lost to an examination."""
+        """Rename a corrupted snapshot, so that it is not used but can still be examined."""
         self._disk.replace(path, path.with_name(path.name + _SUFFIX_DAMAGED))
         self._disk.sync_directory(self._directory)
 
     def newest(self) -> Snapshot | None:
-        """The newest stored snapshot; Damaged when it does not even begin like one, or cannot be
-        read.
+        """Open the newest snapshot, if any. Raises Corrupted if its header is unreadable.
 
-        The rest is verified by whoever it is sent to.
+        The follower that receives the snapshot verifies the rest.
         """
         for index in self._indexes():
             path = self._path(index)
@@ -252,7 +252,7 @@ class SnapshotStore:
         return SnapshotFileWriter(path, self._disk.create(path), position)
 
     def abandon(self, writing: SnapshotFileWriter) -> None:
-        """Drop what was written, as far as the disk lets us: a start drops what is left."""
+        """Try to delete an unfinished snapshot. The next start removes any leftover."""
         with suppress(OSError):
             self._disk.remove(writing.path)
 

@@ -1,11 +1,12 @@
-"""What a node keeps on its disk, as one whole: journal, snapshots, term and vote.
+"""A node's data directory as a whole: journal, snapshots, term and vote.
 
-The parts have to agree when a node starts. Whatever a crash can leave behind is put right here;
-what no crash can leave is damage, and the node does not start.
+The parts must agree at startup. Any state that a crash can leave is repaired here. Any other
+inconsistency is corruption, and the node refuses to start.
 
-Journal and metadata have one user at a time. `write`, `write_mark` and the journal's `prepare` may
-be given to the writer; whatever else touches these files in a running node begins with `wait`.
-Meanwhile the loop may append, and read indexes: each is raised after the sync that makes it true.
+Only one thread uses the journal and the metadata at a time. `write`, `write_mark` and the journal's
+`prepare` may run in the I/O thread; all other access in a running node first calls `wait`.
+Meanwhile the event loop may append entries and read the indexes, each of which is raised only after
+the sync that makes it true.
 """
 
 from __future__ import annotations
@@ -28,10 +29,10 @@ from timeball.cluster.raft.storage.snapshots import Snapshot, SnapshotPosition, 
 _logger = logging.getLogger(__name__)
 NOTHING = SnapshotPosition(0, 0)
 _FORGET_BATCH = 1_000
-"""Entries dropped from memory in one turn: to free 50,000 in one go takes many milliseconds."""
+"""Entries dropped from memory per loop iteration: freeing 50,000 takes many milliseconds."""
 
 _READ_BYTES = 256 * 1024
-"""Read from the journal in one turn: the event loop waits for it."""
+"""The limit on one journal read, which blocks the event loop."""
 
 
 class Storage:
@@ -49,18 +50,17 @@ class Storage:
         self.snapshots = SnapshotStore(disk, directory)
         self.log = MemoryLog(max_bytes=settings.log_memory_bytes)
         self._ahead: list[Entry] = []
-        """Entries to be applied that were read from the journal together, the next one last."""
+        """Entries read ahead from the journal for applying, in reverse order."""
         self.position = NOTHING
         """The last entry that the newest snapshot covers."""
         self.metadata = Metadata("", "")
         self.durable_index = 0
-        """The last index that may be vouched for: a restart will find it, or tell that it is lost.
-        """
+        """The last index that may be acknowledged: a restart finds it or detects its loss."""
 
     def open(self, cluster_id: str, node: str, machine: StateMachine) -> None:
-        """Load what is there into the state machine and the log.
+        """Load the directory into the state machine and the log.
 
-        Raises Damaged, Misconfigured or Halted when the node must not start.
+        Raises Corrupted, Misconfigured or Halted if the node must not start.
         """
         self._lock = self._disk.lock(self._directory)
         self.snapshots.clean()
@@ -79,7 +79,7 @@ class Storage:
             self.snapshots.quarantine(corruption.path)
 
     def _load_snapshot(self, machine: StateMachine) -> list[Corrupted]:
-        """Load the newest sound snapshot; the damaged ones that are newer."""
+        """Load the newest valid snapshot. Return the errors of any newer, corrupted ones."""
         corruptions: list[Corrupted] = []
         for found in self.snapshots.candidates():
             if isinstance(found, Corrupted):
@@ -99,7 +99,7 @@ class Storage:
         return corruptions
 
     def _check_fallback(self, corruptions: list[Corrupted]) -> None:
-        """A damaged snapshot is bearable only if journal and older snapshot hold all it held."""
+        """Raise unless the older snapshot and the journal cover the corrupted snapshot."""
         if not corruptions:
             return
         newest = int(corruptions[0].path.name.rpartition("-")[2])
@@ -132,34 +132,34 @@ class Storage:
         self.durable_index = position.index
 
     def free_bytes(self) -> int:
-        """What may still be written to the disk of this directory."""
+        """Return the free space on this directory's disk."""
         return self._disk.free_bytes(self._directory)
 
     def wait(self) -> None:
-        """Hold up the loop until the writer is idle.
+        """Block until the I/O thread is idle.
 
-        Raises what its work raised, unless that changed nothing: a failed sync is never repeated.
+        Raises the error of its last task, except DiskFull. A failed sync is never retried.
         """
         error = self.writer.wait()
         if error is not None and not isinstance(error, DiskFull):
             raise error
 
     def save_vote(self, term: int, vote: str | None) -> None:
-        """Make term and vote durable; only then may either be spoken of."""
+        """Store the term and vote durably. Neither may be sent to a peer before this returns."""
         assert term >= self.metadata.term, "terms never fall"
         if (term, vote) != (self.metadata.term, self.metadata.vote):
             self.wait()
             self._save(msgspec.structs.replace(self.metadata, term=term, vote=vote))
 
     def identify(self, incarnation: int) -> None:
-        """Give the disk its number, if it has none yet; it is durable on return."""
+        """Store the disk's id durably, unless it already has one."""
         if self.metadata.incarnation == 0:
             self._save(msgspec.structs.replace(self.metadata, incarnation=incarnation))
 
     def save_status(self, standing: MemberStatus, founders: Mapping[str, int]) -> None:
-        """Make the standing durable, with the founders as far as they are known.
+        """Store the member status durably, with the founders if they are known.
 
-        Nobody becomes blank again, and a vote is given up by `give_up_vote` alone.
+        A disk never becomes blank again, and only `give_up_vote` demotes a voter.
         """
         self.wait()
         before = self.metadata
@@ -169,10 +169,10 @@ class Storage:
         self._save(msgspec.structs.replace(before, standing=standing, founders=known))
 
     def give_up_vote(self, incarnation: int) -> None:
-        """Give up the vote: this disk may hold less than its name has vouched for.
+        """Demote this disk, because it may lack entries that the node has acknowledged.
 
-        It counts as another disk from now on, `incarnation`, and joins as an emptied one does.
-        Call it before the engine starts.
+        It takes the new id `incarnation` and rejoins like an emptied disk. Call this before the
+        engine starts.
         """
         assert incarnation != self.metadata.incarnation
         fresh = msgspec.structs.replace(
@@ -186,29 +186,32 @@ class Storage:
         return self.metadata.acked_index < self.journal.durable_index
 
     def mark(self) -> None:
-        """Remember how far the log goes: should its end get lost, the next start will tell."""
+        """Store the log's high-water mark, so that the next start detects a lost tail."""
         self.wait()
         self.write_mark()
 
     def write_mark(self) -> None:
-        """The disk's part of `mark`."""
+        """Do the I/O of `mark`. May run in the I/O thread."""
         if self.unmarked:
             self._save(self.metadata)
 
     def lower_mark(self, index: int) -> None:
-        """What is behind `index` may go: a snapshot takes its place. DiskFull changes nothing."""
+        """Lower the high-water mark before a snapshot replaces the log.
+
+        DiskFull changes nothing.
+        """
         self.wait()
         if self.metadata.acked_index > index:
             self._replace(msgspec.structs.replace(self.metadata, acked_index=index))
 
     def probe(self) -> None:
-        """Try whether there is room again, by writing; DiskFull when there is none."""
+        """Test for disk space by writing. Raises DiskFull if there is none."""
         self.wait()
         self._save(self.metadata)
         self.journal.reserve()
 
     def _save(self, metadata: Metadata) -> None:
-        """Save it with the mark of now; DiskFull changes nothing."""
+        """Save the metadata with the current high-water mark. DiskFull changes nothing."""
         self._replace(msgspec.structs.replace(metadata, acked_index=self.journal.durable_index))
 
     def _replace(self, metadata: Metadata) -> None:
@@ -221,14 +224,14 @@ class Storage:
 
     @property
     def unsynced(self) -> bool:
-        """Whether `sync` has something to do before all of the log may be vouched for."""
+        """Whether the log has entries that are not durable yet."""
         return self.durable_index < self.log.last_index
 
     def sync(self) -> int:
-        """Make durable what was appended, and keep the newest of it in memory; the bytes written.
+        """Make the appended entries durable, and return the number of bytes written.
 
-        OSError stops the node. On DiskFull nothing more may be vouched for than before, and it
-        may be called again.
+        An OSError must halt the node. After DiskFull the durable index is unchanged, and the call
+        may be repeated.
         """
         self.wait()
         batch = self.journal.batch()
@@ -237,20 +240,20 @@ class Storage:
         return len(batch.data)
 
     def write(self, batch: Batch) -> None:
-        """The disk's part of `sync`."""
+        """Do the I/O of `sync`. May run in the I/O thread."""
         self.journal.write(batch)
         durable, metadata = self.journal.durable_index, self.metadata
         cut_is_over = 0 < metadata.truncating_from <= durable
         if cut_is_over or metadata.acked_index < self.journal.newest_segment <= durable:
-            # A segment that goes missing must be missed, and a cut that is over not be repeated.
+            # So that a missing segment is detected, and a finished truncation is not repeated.
             truncating_from = 0 if cut_is_over else metadata.truncating_from
             self._save(msgspec.structs.replace(metadata, truncating_from=truncating_from))
         self.durable_index = durable
 
     def entries_from(self, start: int, max_entries: int, max_bytes: int) -> list[Entry]:
-        """Entries from `start` on, up to both limits, but at least one if there is any.
+        """Return entries from `start` on, within both limits, but at least one if any exists.
 
-        From memory, or a bounded piece of the journal; Damaged when that cannot give it back.
+        They come from memory or from one bounded journal read, which may raise Corrupted.
         """
         if start > self.log.held_index:
             return self.log.slice(start, max_entries, max_bytes)
@@ -258,10 +261,7 @@ class Storage:
         return self.journal.read(start, max_entries, min(max_bytes, _READ_BYTES))
 
     def entry(self, index: int) -> Entry:
-        """The entry to apply next.
-
-        Halted when the journal cannot give it back: the state cannot go on without it.
-        """
+        """Return the entry to apply next. Raises Halted if the journal cannot return it."""
         log = self.log
         if index > log.held_index:
             return log.get(index)
@@ -293,18 +293,18 @@ class Storage:
         self.log.truncate_from(index)
         self.journal.truncate_from(index, term_before)
         self.durable_index = min(self.durable_index, index - 1)
-        self._ahead.clear()  # what takes their place may have the same index
+        self._ahead.clear()  # replacement entries reuse the indexes
 
     def adopt(self, position: SnapshotPosition, retained: int | None = None) -> list[Path]:
-        """A snapshot of our own is durable at `position`; the journal's files to remove now.
+        """Record a new local snapshot at `position`. Return the journal files to delete.
 
-        Memory lets go of the entries behind it in steps (see `forget_some`). The entries
-        after `retained` stay, for a follower that is catching up.
+        `forget_some` then drops the covered entries from memory. Entries after `retained` are kept
+        for a follower that is catching up.
         """
         assert position.index >= self.position.index
         self.wait()
         self.position = position
-        # Damage makes the snapshot before worthless: it was to be used with all of the journal.
+        # The previous snapshot is no fallback without an intact journal after it.
         kept = position.index if self.journal.corrupted else self.snapshots.previous_index()
         if retained is not None and not self.journal.corrupted:
             kept = min(kept, retained)
@@ -313,13 +313,13 @@ class Storage:
         return segments
 
     def remove_old(self, segments: Iterable[Path]) -> None:
-        """Remove what the newest snapshot made superfluous."""
+        """Delete the files that the newest snapshot has made obsolete."""
         for path in segments:
             self._disk.remove(path)
         self.snapshots.drop_old()
 
     def forget_some(self, retained: int | None = None) -> bool:
-        """Drop a bounded number of entries from memory; whether more are behind the snapshot."""
+        """Drop a batch of entries that the snapshot covers. Return whether more remain."""
         log, target = self.log, self.position.index - self._settings.trailing_entries
         if retained is not None:
             target = min(target, retained)
@@ -327,7 +327,7 @@ class Storage:
         return log.base_index < target
 
     def install(self, snapshot: Snapshot) -> None:
-        """Publish a received snapshot; the log, which holds nothing behind it, starts anew."""
+        """Publish a received snapshot and restart the log after it."""
         position = snapshot.position
         assert position.index > self.position.index
         self.lower_mark(position.index)

@@ -1,18 +1,19 @@
-"""How two members prove to each other that they know the cluster's secret.
+"""The handshake in which two members prove that they know the cluster's secret.
 
-The dialler speaks first; C and S are fresh nonces of both sides:
+C and S are fresh nonces:
 
     dialler  → listener   Hello(version, cluster id, founding, from, to, C)
     listener → dialler    Challenge(S)
     dialler  → listener   Proof(HMAC("dialler" | transcript))
     listener → dialler    Proof(HMAC("listener" | transcript))
 
-The transcript holds everything said, lengths included: a proof is good for one connection, one
-direction and these two names only, so neither a replay nor a reflection helps. A stranger learns
-no HMAC from the listener. Both sides then derive one key for each direction; every later frame
-carries a keyed BLAKE2b over its number and the SHA-256 of its content, so it cannot be forged,
-dropped, repeated or reordered unnoticed; what goes to several members is hashed once. Nothing is
-hidden from who listens: use a trusted network, or a tunnel.
+The transcript contains every field with its length. A proof is therefore valid for one connection,
+one direction and these two names only, which defeats replay and reflection. The listener sends no
+HMAC to an unauthenticated peer.
+
+Both sides then derive one key per direction. Every later frame carries a keyed BLAKE2b of its
+sequence number and the SHA-256 of its content, so forged, dropped, repeated and reordered frames
+are detected, and a broadcast is hashed only once. This protocol does not encrypt.
 """
 
 from __future__ import annotations
@@ -29,12 +30,12 @@ MAX_HANDSHAKE_FRAME = 512
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True):
-    """Who dials whom."""
+    """The dialler's first message."""
 
     version: int
     cluster_id: str
     founding: str
-    """Of which disks the sender's cluster was founded (a hash), or empty while it has none."""
+    """A hash of the disks that bootstrapped the sender's cluster; empty if it has none yet."""
     sender: str
     receiver: str
     nonce: bytes
@@ -53,11 +54,11 @@ class Proof(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PeerRejected(Exception):
-    """The other side is not who it must be; the message says why."""
+    """The peer failed authentication or broke the protocol."""
 
 
 class Transcript:
-    """What was said in one handshake, and what follows from it."""
+    """The fields of one handshake, from which proofs and keys are derived."""
 
     def __init__(self, secret: bytes, hello: Hello, listener_nonce: bytes) -> None:
         if len(hello.nonce) != NONCE_BYTES or len(listener_nonce) != NONCE_BYTES:
@@ -84,7 +85,7 @@ class Transcript:
     def check(self, role: str, proof: Proof) -> None:
         """Raises Refused unless the proof is that of `role`."""
         if not hmac.compare_digest(self.proof(role).mac, proof.mac):
-            raise PeerRejected("it does not know the secret")
+            raise PeerRejected("authentication failed: secret mismatch")
 
     def key(self, role: str) -> bytes:
         """The key of the frames that `role` sends."""
@@ -92,7 +93,7 @@ class Transcript:
 
 
 def digest_of(content: bytes | memoryview) -> bytes:
-    """What stands for a frame's content in its MAC."""
+    """Return the hash that represents a frame's content in its MAC."""
     return hashlib.sha256(content).digest()
 
 
@@ -108,7 +109,7 @@ class FrameMac:
         return self.next_of(digest_of(content))
 
     def next_of(self, digest: bytes) -> bytes:
-        """The same, by the digest of the frame's content."""
+        """The MAC of the next frame, given the digest of its content."""
         state = self._keyed.copy()
         state.update(self._number.to_bytes(8, "big") + digest)
         self._number += 1

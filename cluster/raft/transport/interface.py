@@ -1,4 +1,4 @@
-"""The seam between consensus and whatever carries its messages."""
+"""The interface between consensus and the network that carries its messages."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from timeball.cluster.raft.transport.messages import Message
 
 
 class Receiver(Protocol):
-    """What a network tells its node; all calls come from the event loop."""
+    """The callbacks of a network. All are called from the event loop."""
 
     def on_message(self, peer: str, message: Message) -> None: ...
 
@@ -16,16 +16,16 @@ class Receiver(Protocol):
         """Part of a message has arrived, and the rest is still in flight."""
 
     def on_connected(self, peer: str) -> None:
-        """A first, or a new, connection to the peer stands: it may be a new process."""
+        """A connection to the peer is established. The peer may have restarted."""
 
     def on_disconnected(self, peer: str) -> None:
         """The last connection to the peer is gone."""
 
 
 class Network(Protocol):
-    """Carries messages between members that have proved who they are.
+    """Carries messages between authenticated members.
 
-    A message arrives at most once and may be lost; on one connection order is kept.
+    A message arrives at most once and may be lost. Order is kept within one connection.
     """
 
     async def start(self, receiver: Receiver) -> None: ...
@@ -33,4 +33,4 @@ class Network(Protocol):
     async def stop(self) -> None: ...
 
     def send(self, peer: str, message: Message) -> bool:
-        """Hand a message over; whether it is on its way. False: dropped."""
+        """Send a message. Return False if it was dropped."""

@@ -1,6 +1,6 @@
-"""What members say to one another. Every message carries its sender's term.
+"""The messages between Raft members. Every message carries its sender's term.
 
-Fields are positional on the wire: append new ones at the end, with a default.
+Fields are positional on the wire: add new ones at the end, with a default.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from timeball.cluster.raft.interface import MemberStatus
 
 
 class PreVoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Would you vote for me in the next term? Asked before the term is raised."""
+    """Asks whether the peer would vote for the sender, before the sender raises its term."""
 
     term: int
     last_index: int
@@ -29,7 +29,7 @@ class PreVoteReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class VoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Vote for me in `term`. `transfer`: the leader itself asked for this election."""
+    """Requests a vote in `term`. `transfer` is set if the leader asked for this election."""
 
     term: int
     last_index: int
@@ -54,17 +54,19 @@ class Append(msgspec.Struct, frozen=True, array_like=True, tag=5):
     entries: list[tuple[int, bytes]]
     """Term and data of each."""
     round: int = 0
-    """The leader's latest round (see `read_index`); 0 comes from a release without them."""
+    """The leader's latest ReadIndex round; 0 from a release without strong reads."""
 
 
 class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """Accepted: the log agrees with the leader's up to `index`, and is durable up to there.
+    """The reply to an `Append`.
 
-    Refused: `index` repeats the request's `prev_index`, which the log does not hold with that
-    term; `hint_index` and `hint_term` tell where to try: the first entry of the term found there,
-    or, with term 0, the entry after the log's end.
+    If accepted, the follower's log matches the leader's up to `index` and is durable up to there.
 
-    `incarnation` is the answering disk's; `votes`: whether it counts (durable at its sender).
+    If rejected, `index` echoes the request's `prev_index`, which the log does not hold with that
+    term. `hint_index` and `hint_term` say where to probe next: the first entry of the term found
+    there or, with term 0, the index after the end of the log.
+
+    `incarnation` is the id of the sender's disk. `votes` says whether it is durably a voter.
     """
 
     term: int
@@ -73,7 +75,7 @@ class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=6):
     hint_index: int = 0
     hint_term: int = 0
     round: int = 0
-    """Repeats the request's, or the highest of the requests that this answers."""
+    """The highest round among the requests that this reply covers."""
     incarnation: int = 0
     votes: bool = True
     level: int = 1
@@ -81,7 +83,7 @@ class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=6):
 
 
 class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag=7):
-    """A piece of the snapshot file for the entries up to `index`, `size` bytes as a whole."""
+    """A chunk of the snapshot file that covers the log up to `index` and has `size` bytes."""
 
     term: int
     index: int
@@ -92,7 +94,7 @@ class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag=7):
 
 
 class SnapshotReply(msgspec.Struct, frozen=True, array_like=True, tag=8):
-    """`received` bytes of the snapshot are there; installed: the state is durable at `index`."""
+    """Acknowledges `received` bytes. If `installed`, the state is durable at `index`."""
 
     term: int
     index: int
@@ -103,20 +105,20 @@ class SnapshotReply(msgspec.Struct, frozen=True, array_like=True, tag=8):
 
 
 class TimeoutNow(msgspec.Struct, frozen=True, array_like=True, tag=9):
-    """The leader hands over: stand for election at once."""
+    """Transfers leadership: the receiver starts an election at once."""
 
     term: int
 
 
 class ReadRequest(msgspec.Struct, frozen=True, array_like=True, tag=10):
-    """Up to where is the log committed now? Put only to a leader that sends rounds."""
+    """Requests a read index. It is sent only to a leader whose appends carry rounds."""
 
     term: int
     number: int
 
 
 class ReadReply(msgspec.Struct, frozen=True, array_like=True, tag=11):
-    """All that was committed when the question of that number came is at or below `index`."""
+    """Everything committed when request `number` arrived is at or below `index`."""
 
     term: int
     number: int
@@ -124,9 +126,9 @@ class ReadReply(msgspec.Struct, frozen=True, array_like=True, tag=11):
 
 
 class Introduction(msgspec.Struct, frozen=True, array_like=True, tag=12):
-    """Which disk this member has, and what it counts for; it claims no term.
+    """Announces the sender's disk and member status. It is valid in any term.
 
-    `founders` are the cluster's; from a blank disk, the blank ones that it sees, its own included.
+    `founders` are the cluster's or, from a blank disk, the blank disks it sees, including itself.
     """
 
     term: int
@@ -138,7 +140,7 @@ class Introduction(msgspec.Struct, frozen=True, array_like=True, tag=12):
 
 
 class Admission(msgspec.Struct, frozen=True, array_like=True, tag=13):
-    """From a leader to a joining disk: what you hold durably up to `index` is enough, vote."""
+    """From the leader: the joining disk becomes a voter if it holds `index` durably."""
 
     term: int
     incarnation: int

@@ -1,13 +1,13 @@
-"""Messages between members over TCP: framed, authenticated, bounded; nothing is ever unpickled.
+"""Raft messages over TCP: framed, authenticated and size-limited.
 
-A frame is its length (u32, big-endian), a MAC of 16 bytes, and a msgpack message; an empty one is
-a ping. Handshake frames have no MAC and a small limit; a connection that has not proved itself in
-time is closed, and so are strangers beyond a number.
+A frame is its length (u32, big-endian), a 16-byte MAC and a MessagePack message. A frame without a
+message is a ping. Handshake frames have no MAC and a small size limit. Unauthenticated connections
+are limited in number and in time.
 
-Both sides dial while they have no connection, each with a quick, jittered backoff, so a direction
-that is blocked does not matter. A connection carries both directions. When two stand, both sides
-prefer the one that the higher name dialled; a newer one from the same dialler takes the place of
-the older, whose other end is gone.
+While two nodes have no connection, both dial with a short, jittered backoff, so one blocked
+direction does no harm. A connection carries both directions. If there are two, both nodes prefer
+the one dialled by the higher name. A new connection from the same dialler replaces the old one,
+whose other end must be gone.
 """
 
 from __future__ import annotations
@@ -53,17 +53,17 @@ def _decode(raw: bytes | memoryview, kind: type[_T]) -> _T:
     try:
         return msgspec.msgpack.decode(raw, type=kind)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise PeerRejected(f"not a handshake: {error}") from error
+        raise PeerRejected(f"invalid handshake: {error}") from error
 
 
 class Connection(asyncio.Protocol):
-    """One TCP connection, from its first byte on."""
+    """One TCP connection to a peer, including its handshake."""
 
     def __init__(self, network: TcpNetwork, dialled: str | None) -> None:
         self._network = network
         self._dialled = dialled
         self.peer: str | None = None
-        """The member at the other end, once it has proved itself."""
+        """The name of the peer, once it has authenticated."""
         self.closed = False
         self.born_at = self.heard_at = self._spoke_at = network.clock()
         self._transport: asyncio.Transport | None = None
@@ -80,11 +80,11 @@ class Connection(asyncio.Protocol):
 
     @property
     def dialler(self) -> str | None:
-        """Who dialled this connection, by name."""
+        """The name of the node that dialled."""
         return self._network.name if self._dialled is not None else self.peer
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's is none by class
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's is not a subclass
         if not self._network.admit(self):
             self.abort()
         elif self._dialled is not None:
@@ -122,7 +122,7 @@ class Connection(asyncio.Protocol):
             length = int.from_bytes(buffer[start : start + 4], "big")
             limit = self._network.settings.max_frame_bytes
             if length > (limit if self.peer is not None else MAX_HANDSHAKE_FRAME):
-                raise PeerRejected(f"a frame of {length} bytes is over the limit")
+                raise PeerRejected(f"a frame of {length} bytes exceeds the size limit")
             if len(buffer) - start - 4 < length:
                 break
             content = bytes(memoryview(buffer)[start + 4 : start + 4 + length])
@@ -139,13 +139,13 @@ class Connection(asyncio.Protocol):
         view = memoryview(content)
         body = view[MAC_BYTES:]
         if not secrets.compare_digest(self._receive_mac.next(body), content[:MAC_BYTES]):
-            raise PeerRejected("a frame's MAC does not match")
+            raise PeerRejected("a frame failed authentication")
         if not body:
             return
         try:
             message = _decoder.decode(body)
         except msgspec.MsgspecError as error:
-            raise PeerRejected(f"not a message: {error}") from error
+            raise PeerRejected(f"invalid message: {error}") from error
         self._network.receive(peer, message)
 
     def _on_handshake(self, content: bytes) -> None:
@@ -177,7 +177,7 @@ class Connection(asyncio.Protocol):
         self._network.authenticated(self, peer)
 
     def send(self, content: bytes, digest: bytes) -> bool:
-        """Send a frame; False when it was dropped, because too much is unsent already."""
+        """Send a frame. Return False if it was dropped because the send buffer is full."""
         transport, mac = self._transport, self._send_mac
         assert transport is not None
         assert mac is not None
@@ -225,19 +225,19 @@ class TcpNetwork:
         self._receiver: Receiver | None = None
         self._server: asyncio.Server | None = None
         self._unauthenticated: dict[Connection, None] = {}
-        """Connections that have not proved themselves yet, the oldest first."""
+        """Connections that are still in the handshake, oldest first."""
         self._connections: dict[str, dict[str, Connection]] = {}
-        """By peer, then by who dialled."""
+        """Authenticated connections by peer, then by dialler."""
         self._disconnected = {peer: asyncio.Event() for peer in members}
         self._message: Message | None = None
-        """The last that was sent, as such, encoded, and hashed."""
+        """The last message sent. The next two attributes cache its encoding and hash."""
         self._content = b""
         self._digest = _NOTHING
         self._tasks: list[asyncio.Task[None]] = []
         self.dropped = 0
-        """Messages not sent, for want of a connection or of room in its buffer."""
+        """Messages dropped because there was no connection or its buffer was full."""
         self.refusals = 0
-        """Connections closed because the other side did not prove itself or broke the rules."""
+        """Connections closed for failed authentication, a protocol error or a timeout."""
         self._refusals_logged = 0
         self._next_log_at = float("-inf")
 
@@ -261,7 +261,7 @@ class TcpNetwork:
             self._server.close()
         for connection in self._all():
             connection.abort()
-        await asyncio.sleep(0)  # aborted connections are closed in the loop's next turn
+        await asyncio.sleep(0)  # aborted connections are closed in the next loop iteration
 
     def _all(self) -> list[Connection]:
         standing = [c for by_dialler in self._connections.values() for c in by_dialler.values()]
@@ -269,7 +269,7 @@ class TcpNetwork:
 
     def send(self, peer: str, message: Message) -> bool:
         connection = self._preferred(peer)
-        if message is not self._message:  # one that goes to several is encoded once
+        if message is not self._message:  # encode a broadcast only once
             self._message, self._content = message, _encoder.encode(message)
             self._digest = digest_of(self._content)
         if connection is None or not connection.send(self._content, self._digest):
@@ -283,14 +283,13 @@ class TcpNetwork:
             return None
         return by_dialler[max(by_dialler)]
 
-    # What connections ask and tell.
+    # Callbacks from connections.
 
     def admit(self, connection: Connection) -> bool:
-        """Whether a new connection may try to prove itself.
+        """Return whether a new connection may start its handshake.
 
-        Whom this node has dialled always may. Of those who dial it the one that has tried for
-        longest makes room: a member proves itself in a moment, so it is not kept out by a crowd
-        that says nothing.
+        Outgoing connections always may. At the limit of incoming ones, the oldest is closed: a real
+        peer authenticates quickly, so idle connections cannot lock it out.
         """
         if self._receiver is None:
             self.refusals += 1
@@ -298,7 +297,7 @@ class TcpNetwork:
         if not connection.dials:
             waiting = [stranger for stranger in self._unauthenticated if not stranger.dials]
             if len(waiting) >= self.settings.max_unauthenticated:
-                self.refused(waiting[0], "too many try to prove themselves")
+                self.refused(waiting[0], "too many unauthenticated connections")
                 waiting[0].abort()
                 del self._unauthenticated[waiting[0]]
         self._unauthenticated[connection] = None
@@ -310,17 +309,17 @@ class TcpNetwork:
 
     def check_hello(self, hello: Hello) -> Hello:
         if hello.version != VERSION:
-            raise PeerRejected(f"it speaks version {hello.version}, this node speaks {VERSION}")
+            raise PeerRejected(f"it uses protocol version {hello.version}, not {VERSION}")
         if hello.cluster_id != self._cluster_id:
-            raise PeerRejected("it belongs to another cluster or another list of members")
+            raise PeerRejected("its cluster name or node names differ from this configuration")
         own = self._founding()
         if own and hello.founding and hello.founding != own:
             raise PeerRejected(
-                f"the disk of {hello.sender!r} is of a cluster of the same name that was founded "
-                "at another time: empty one of the two disks"
+                f"the data of node {hello.sender!r} is from a different cluster with the same "
+                "name; empty the data directory that does not belong to this cluster"
             )
         if hello.receiver != self.name or hello.sender not in self._connections:
-            raise PeerRejected("it is no member, or looks for another node")
+            raise PeerRejected("it is not a member, or it dialled the address of another node")
         return hello
 
     def transcript(self, hello: Hello, challenge: Challenge) -> Transcript:
@@ -356,16 +355,16 @@ class TcpNetwork:
         self.refusals += 1
         now = self.clock()
         if now < self._next_log_at:
-            return  # a peer with another secret dials several times a second, for ever
+            return  # a misconfigured peer redials several times a second
         others = self.refusals - self._refusals_logged - 1
         self._refusals_logged = self.refusals
         self._next_log_at = now + _REJECTION_LOG_INTERVAL_S
         _logger.warning(
-            "%s: closed the connection with %s: %s%s",
+            "node %s: closed the Raft connection with %s: %s%s",
             self.name,
-            connection.peer or "a stranger",
+            connection.peer or "an unauthenticated peer",
             reason,
-            f" ({others} others since the last such line)" if others else "",
+            f" ({others} similar messages suppressed)" if others else "",
         )
 
     def lost(self, connection: Connection) -> None:
@@ -383,7 +382,7 @@ class TcpNetwork:
     # Keeping connections.
 
     async def _keep_dialling(self, peer: str) -> None:
-        """Dial while there is no connection; names are resolved anew each time."""
+        """Dial the peer whenever there is no connection, resolving its host name each time."""
         low, high = self.settings.redial_min_s, self.settings.redial_max_s
         wait = low
         loop = asyncio.get_running_loop()
@@ -399,14 +398,14 @@ class TcpNetwork:
                     async with asyncio.timeout(self.settings.handshake_timeout_s):
                         await loop.create_connection(lambda: Connection(self, peer), host, port)
                 except (OSError, TimeoutError) as error:
-                    _logger.debug("%s: dialling %s failed: %s", self.name, peer, error)
+                    _logger.debug("node %s: cannot connect to node %s: %s", self.name, peer, error)
                 else:
                     await asyncio.sleep(low)
                 wait = min(high, wait * 2)
             await asyncio.sleep(wait * self._rng.uniform(0.5, 1.0))
 
     async def _keep_alive(self) -> None:
-        """Ping quiet connections; close dead ones, and strangers that take too long."""
+        """Ping idle connections; close dead ones and handshakes that take too long."""
         quiet = self.settings.idle_timeout_s / 4
         while True:
             await asyncio.sleep(min(quiet, self.settings.handshake_timeout_s / 4))
@@ -418,5 +417,5 @@ class TcpNetwork:
                 else:
                     overdue = now - connection.born_at > self.settings.handshake_timeout_s
                 if overdue:
-                    self.refused(connection, "nothing was heard in time")
+                    self.refused(connection, "timed out")
                     connection.abort()

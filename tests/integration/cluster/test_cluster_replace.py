@@ -152,8 +152,8 @@ async def test_two_empty_disks_of_three_found_no_cluster_and_lose_nothing(
             while words not in (await readiness(cluster, name))[1]:  # noqa: ASYNC110 — see above
                 await asyncio.sleep(0.05)
 
-    await says(mislaid, f"not seen so: {survivor}")
-    await says(lost, f"not seen so: {survivor}")
+    await says(mislaid, f"waiting for nodes: {survivor}")
+    await says(lost, f"waiting for nodes: {survivor}")
     await cluster.start_node(survivor)
     for name in cluster.names:
         await says(name, "no leader can be elected")

@@ -173,7 +173,7 @@ RULES = (
         "deposed-leader-lets-reads-wait",
         "With a leadership end the reads that it was to confirm (RAFT-12).",
         f"{ENGINE}::Engine.step_down",
-        'self.read_waiters.lost("this node leads no more")',
+        'self.read_waiters.lost("this node is no longer the leader")',
         "pass",
         ["test_raft12_a_read_of_a_leader_that_is_deposed_meanwhile_is_refused_at_once"],
     ),

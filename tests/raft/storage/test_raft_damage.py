@@ -1,7 +1,7 @@
-"""Each file of a data directory, damaged in each way: the documented outcome, never silent loss.
+"""Every kind of corruption of every file in a data directory has its documented outcome.
 
-RAFT-03, RAFT-04, RAFT-05 and RAFT-06: what a crash can leave is put right; whatever else is found
-is told by the file's name, and the node does not start.
+Whatever a crash can leave is repaired. Anything else is reported with the file name, and the node
+refuses to start.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The loop goes on while the disk works, and vouches for nothing that the disk has not done."""
+"""The event loop keeps running during a sync, and acknowledges only durable entries."""
 
 from __future__ import annotations
 

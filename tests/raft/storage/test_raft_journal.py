@@ -1,4 +1,4 @@
-"""The journal gives back what was synced, cuts a torn tail, and refuses any other damage (F4)."""
+"""The journal returns what was synced, removes a torn tail, and rejects other corruption."""
 
 from __future__ import annotations
 
@@ -187,7 +187,7 @@ def test_raft03_a_journal_cut_short_is_refused_wherever_it_is_cut(batches: list[
         with pytest.raises(Corrupted, match="journal-"):
             read_again(disk, acked_index=len(entries))
         if size >= len(encode_segment_header(1, 0)):  # the zeros tell, without any mark
-            with pytest.raises(Corrupted, match="cut short"):
+            with pytest.raises(Corrupted, match="was truncated"):
                 read_again(disk)
 
 
@@ -200,7 +200,7 @@ def test_raft03_a_journal_cut_within_zeros_of_its_own_data_is_refused():
         for size in range(first, second + 1):
             disk, _ = written(batches)
             del disk.files[DIR / segment_name(1)].written[size:]
-            with pytest.raises(Corrupted, match="cut short"):
+            with pytest.raises(Corrupted, match="was truncated"):
                 read_again(disk)
 
 
@@ -214,7 +214,7 @@ def test_raft03_zeros_that_were_cut_from_the_end_are_no_loss():
     assert len(opened(disk)[1]) == 4
 
 
-@pytest.mark.parametrize("vouched", [0, 1, 2, 3])
+@pytest.mark.parametrize("acked_index", [0, 1, 2, 3])
 def test_raft03_a_journal_that_ends_before_the_mark_is_refused(acked_index: int):
     """Its last batch is zeroed, or flipped: only the mark tells that it had been vouched for."""
     for spoil in (lambda raw, at: bytes(len(raw) - at), lambda raw, at: b"\xff" + raw[at + 1 :]):
@@ -226,7 +226,7 @@ def test_raft03_a_journal_that_ends_before_the_mark_is_refused(acked_index: int)
         if acked_index <= 2:
             assert read_again(disk, acked_index=acked_index).last_index == 2
         else:
-            with pytest.raises(Corrupted, match="the log ends at entry 2, though it held more"):
+            with pytest.raises(Corrupted, match="the log ends at entry 2, but it once reached"):
                 read_again(disk, acked_index=acked_index)
             assert bytes(raw) == before, "what there is to examine is left alone"
 
@@ -327,7 +327,7 @@ def test_damage_in_an_older_segment_is_refused():
 def test_a_missing_segment_is_refused():
     disk, _ = written([[b"x" * 50]] * 6, segment_bytes=60)
     del disk.files[DIR / disk.names(DIR)[1]]
-    with pytest.raises(Corrupted, match="does not follow"):
+    with pytest.raises(Corrupted, match="does not continue from"):
         opened(disk)
 
 

@@ -1,6 +1,6 @@
-"""Memory holds the newest entries alone; whatever else is needed of the log comes from the journal.
+"""Only the newest entries are in memory; older ones are read from the journal.
 
-The log of a node behaves as one that keeps everything in memory, and takes a bounded part of it.
+The log behaves as if it were all in memory, but uses a bounded amount.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A recovery that loses its power can be begun anew: it leaves no half of a cluster (RAFT-16)."""
+"""A recovery interrupted by a power loss leaves no partial cluster and can be repeated."""
 
 from __future__ import annotations
 

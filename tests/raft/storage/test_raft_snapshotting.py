@@ -1,4 +1,4 @@
-"""How a node takes snapshots beside its work: turns, pace, failures, and what may come between."""
+"""Background snapshots: staggering, pacing, failures and concurrent events."""
 
 from __future__ import annotations
 
@@ -201,7 +201,7 @@ async def test_what_a_snapshot_makes_superfluous_goes():
 
 
 def test_memory_lets_go_of_entries_in_small_steps(monkeypatch):
-    monkeypatch.setattr(storage_module, "_FORGOTTEN_AT_ONCE", 10)
+    monkeypatch.setattr(storage_module, "_FORGET_BATCH", 10)
     storage = storage_module.Storage(SimDisk(), Path("/data"), RaftSettings(trailing_entries=5))
     storage.open(cluster_id("timeball", "a"), "a", ListMachine())
     for index in range(1, 41):

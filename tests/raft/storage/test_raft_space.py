@@ -1,7 +1,4 @@
-"""RAFT-07: a disk fills up. Nobody halts, nothing acknowledged is lost, all return by themselves.
-
-The rules are those of `space`, `padded` and decision 0013.
-"""
+"""A disk fills up: no node halts, no acknowledged write is lost, and all recover unaided."""
 
 from __future__ import annotations
 
@@ -88,7 +85,7 @@ async def test_raft07_a_leader_under_the_mark_hands_over_and_refuses_writes_mean
     leave(old, MARK - 1)
     await cluster.wait(lambda: old.consensus.room == "low", limit_s=0.2)
     if old.leads:
-        with pytest.raises(DiskFull, match="too little room to lead on"):
+        with pytest.raises(DiskFull, match="disk is almost full"):
             old.consensus.append(b"no")
     await cluster.wait(lambda: cluster.leader not in (None, old), limit_s=0.2)
     assert cluster.leader.consensus.term == term + 1, "one election, at once: it was asked for"

@@ -1,4 +1,4 @@
-"""Journal, snapshots and metadata agree after any crash, and damage is told by name."""
+"""Journal, snapshots and metadata agree after any crash; corruption names the file."""
 
 from __future__ import annotations
 

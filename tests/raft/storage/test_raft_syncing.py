@@ -1,4 +1,4 @@
-"""A busy leader leaves the majority to followers that keep up, and steps in when one does not."""
+"""A busy leader defers its own sync while followers keep up, and syncs when one does not."""
 
 from __future__ import annotations
 
