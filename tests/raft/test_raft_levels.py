@@ -29,7 +29,7 @@ from timeball.cluster.state.schema.operations import (
     Operation,
     encode_entry,
 )
-from timeball.cluster.upgrade import LOOK_S, FeatureLevelUpgrader, level_check
+from timeball.cluster.upgrade import CHECK_INTERVAL_S, FeatureLevelUpgrader, level_check
 
 
 class Tally(Operation, frozen=True, tag=200):
@@ -106,7 +106,7 @@ class Fleet(Cluster):
 
     async def caught_up(self) -> None:
         await self.settled()
-        await asyncio.sleep(3 * LOOK_S)
+        await asyncio.sleep(3 * CHECK_INTERVAL_S)
         await self.settled()
 
     async def ask(self, operation: Operation) -> Any:
