@@ -12,6 +12,7 @@ MOVED = {
         "context": "handlers.context",
         "failover": "transport.failover",
         "processes": "handlers.process_pool",
+        "surroundings": "api.environment",
     },
     "timeball.client.messages": {
         "changes": "job_updates",

@@ -14,12 +14,12 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from typing import Any, Generic, ParamSpec, TypedDict, TypeVar, Unpack, overload
+from typing import Any, Generic, ParamSpec, TypeVar, Unpack, cast, overload
 
 import msgspec
 
-from timeball.client.api.base import as_tags
 from timeball.client.api.client import Client
+from timeball.client.api.job_keywords import CreateKeywords, job_fields
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.context import ExecutionContext
@@ -30,11 +30,10 @@ from timeball.client.handlers.executors import (
     handling,
     is_async,
 )
-from timeball.client.messages import Idempotency, JobCreated, NewJob, Retry, Schedule
-from timeball.client.messages.validation import explain, suggestion
+from timeball.client.messages import JobCreated, NewJob
+from timeball.client.messages.validation import explain
 from timeball.client.task_arguments import InvalidArguments as InvalidArguments
 from timeball.client.task_arguments import Parameters, TypeHint
-from timeball.client.times import Duration, Time
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -63,22 +62,8 @@ class UnknownTask(Exception):
     """
 
 
-class Options(TypedDict, total=False):
-    """How a task's jobs are created: the fields of `NewJob` but for the payload."""
-
-    queue: str
-    schedule: Schedule | None
-    priority: int
-    partition_key: str
-    retry: Retry | None
-    timeout_ms: Duration | None
-    idempotency_key: str | None
-    idempotency: Idempotency | None
-    concurrency_key: str
-    requires: Sequence[str]
-    tags: Sequence[str]
-    expires_at: Time | None
-    expires_after_ms: Duration | None
+Options = CreateKeywords
+"""The options of a task's jobs: the arguments of `Client.create`, except the payload."""
 
 
 class Task(Generic[P, R]):
@@ -292,15 +277,5 @@ def envelope_of(payload: object) -> Envelope:
 
 def _checked(options: Options, task: str) -> Options:
     """Return options with their tags as tuples. Raises TypeError for an unknown option."""
-    known = Options.__annotations__
-    for name in options.keys() - known.keys() - {"request_id"}:
-        raise TypeError(
-            f"task {task!r}: unknown option {name!r}{suggestion(name, known)}; "
-            f"allowed: {', '.join(known)}"
-        )
-    checked = options.copy()
-    if "requires" in options:
-        checked["requires"] = as_tags("requires", options["requires"])
-    if "tags" in options:
-        checked["tags"] = as_tags("tags", options["tags"])
-    return checked
+    allowed = [*Options.__annotations__, *(options.keys() & {"request_id"})]
+    return cast("Options", {**options, **job_fields(options, allowed, f"task {task!r}")})

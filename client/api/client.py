@@ -5,20 +5,21 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing
 from random import Random
-from typing import Any
+from typing import Any, Unpack
 
 import msgspec
 
 from timeball.client import messages
-from timeball.client.api.base import DEFAULT_URLS, Transport, as_tags, loop_ms, read_call, segment
+from timeball.client.api.base import DEFAULT_URLS, Transport, loop_ms, read_call, segment
 from timeball.client.api.batching import CreateBatcher
 from timeball.client.api.dead_letters import DeadLetterCalls
 from timeball.client.api.environment import Environment
+from timeball.client.api.job_keywords import CreateKeywords, as_tags, job_fields, shows_keywords
 from timeball.client.api.queues import QueueCalls
 from timeball.client.api.timetables import TimetableCalls
 from timeball.client.api.workers import WorkerCalls
 from timeball.client.errors import TimeballError
-from timeball.client.messages import Consistency, Idempotency, NewJob, Retry, Schedule
+from timeball.client.messages import Consistency, NewJob
 from timeball.client.middleware import CreateMiddleware, around_create_many, chain
 from timeball.client.times import Duration, Time, duration_ms
 from timeball.client.transport.failover import Backoff
@@ -103,24 +104,13 @@ class Client(DeadLetterCalls, QueueCalls, TimetableCalls, WorkerCalls):
 
     # --- jobs --------------------------------------------------------------------------------
 
+    @shows_keywords(CreateKeywords)
     async def create(
         self,
         *,
-        queue: str = "default",
         payload: Any = None,
-        schedule: Schedule | None = None,
-        priority: int = 5,
-        partition_key: str = "",
-        retry: Retry | None = None,
-        timeout_ms: Duration | None = None,
-        idempotency_key: str | None = None,
-        idempotency: Idempotency | None = None,
-        concurrency_key: str = "",
-        requires: Sequence[str] = (),
-        tags: Sequence[str] = (),
-        expires_at: Time | None = None,
-        expires_after_ms: Duration | None = None,
         request_id: str | None = None,
+        **options: Unpack[CreateKeywords],
     ) -> messages.JobCreated:
         """Create one job; the fields are those of `NewJob` (`timeout_ms` bounds an attempt).
 
@@ -131,22 +121,8 @@ class Client(DeadLetterCalls, QueueCalls, TimetableCalls, WorkerCalls):
         Raises `InvalidRequest` (naming the fields), `KeyReused`, `DuplicateJob` (only where
         `idempotency` asks for it), `Overloaded`.
         """
-        job = NewJob(
-            queue=queue,
-            payload=payload,
-            schedule=schedule,
-            priority=priority,
-            partition_key=partition_key,
-            retry=retry or Retry(),
-            timeout_ms=timeout_ms,
-            idempotency_key=idempotency_key,
-            idempotency=idempotency,
-            concurrency_key=concurrency_key,
-            requires=as_tags("requires", requires),
-            tags=as_tags("tags", tags),
-            expires_at=expires_at,
-            expires_after_ms=expires_after_ms,
-        )
+        fields = job_fields(options, CreateKeywords.__annotations__, "create()")
+        job = NewJob(payload=payload, **fields)
 
         async def last(job: NewJob) -> messages.JobCreated:
             if self._batchers is not None and request_id is None:

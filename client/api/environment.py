@@ -26,3 +26,7 @@ class Environment(NamedTuple):
     wall_clock_ms: Callable[[], int] = wall_ms
     gather_ms: int = GATHER_MS
     elsewhere: Callable[[], AbstractContextManager[None]] = nullcontext
+
+
+Surroundings = Environment
+"""The released name, which matches the `surroundings` argument of `Client`."""

@@ -8,6 +8,8 @@ for people and for type checkers. A test sees to it that no method is missing.
 
 from __future__ import annotations
 
+import functools
+import inspect
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from random import Random
@@ -44,8 +46,7 @@ class blocking(Generic[P, T]):  # noqa: N801 - used as a decorator is
         def call(*args: P.args, **kwargs: P.kwargs) -> T:
             return _run_sync(self.method(stepped, *args, **kwargs))
 
-        call.__doc__ = self.__doc__
-        return call
+        return _described(call, self.method)
 
 
 class iterating(Generic[P, T]):  # noqa: N801 - used as a decorator is
@@ -78,8 +79,7 @@ class iterating(Generic[P, T]):  # noqa: N801 - used as a decorator is
             finally:
                 _run_sync(_close(items))
 
-        call.__doc__ = self.__doc__
-        return call
+        return _described(call, self.method)
 
 
 class SyncClient:
@@ -201,6 +201,19 @@ class SyncClient:
     replacement = blocking(Client.replacement)
     repair_time = blocking(Client.repair_time)
     take_snapshot = blocking(Client.take_snapshot)
+
+
+def _described(call: Callable[P, T], method: Callable[..., object]) -> Callable[P, T]:
+    """Give a wrapper the name, docstring and signature of a `Client` method, for `help()`."""
+    call.__name__, call.__doc__ = method.__name__, method.__doc__
+    vars(call)["__signature__"] = _bound_signature(method)
+    return call
+
+
+@functools.cache
+def _bound_signature(method: Callable[..., object]) -> inspect.Signature:
+    signature = inspect.signature(method)
+    return signature.replace(parameters=list(signature.parameters.values())[1:])
 
 
 async def _close(items: AsyncIterator[Any]) -> None:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Unpack
 
 from msgspec import UNSET, UnsetType
 
 from timeball.client import messages
-from timeball.client.api.base import BaseClient, as_tags, segment
+from timeball.client.api.base import BaseClient, segment
+from timeball.client.api.job_keywords import JobKeywords, as_tags, job_fields, shows_keywords
 from timeball.client.messages import Consistency, Retry, Schedule, Timetable
 from timeball.client.times import Duration, Time, duration_ms, instant
 from timeball.client.transport.flow import Call, Repeat, encode_request
@@ -70,22 +71,15 @@ class TimetableCalls(BaseClient):
             )
         )
 
+    @shows_keywords(JobKeywords)
     async def put_job(
         self,
         name: str,
         *,
         schedule: Timetable,
-        queue: str = "default",
         payload: Any = None,
-        priority: int = 5,
-        partition_key: str = "",
-        retry: Retry | None = None,
-        timeout_ms: Duration | None = None,
-        concurrency_key: str = "",
-        requires: Sequence[str] = (),
-        tags: Sequence[str] = (),
-        expires_after_ms: Duration | None = None,
         if_version: int | None = None,
+        **options: Unpack[JobKeywords],
     ) -> messages.JobChanged:
         """Have the recurring job of this name be so: create it, or change it to this.
 
@@ -97,21 +91,11 @@ class TimetableCalls(BaseClient):
         (another queue or key), `PreconditionFailed` and `OutcomeUnknown` as
         `update_job`, `Overloaded`.
         """
-        put = messages.JobPut(
-            queue=queue,
-            payload=payload,
-            schedule=schedule,
-            priority=priority,
-            partition_key=partition_key,
-            retry=retry or Retry(),
-            timeout_ms=None if timeout_ms is None else duration_ms(timeout_ms, "timeout_ms"),
-            concurrency_key=concurrency_key,
-            requires=as_tags("requires", requires),
-            tags=as_tags("tags", tags),
-            expires_after_ms=None
-            if expires_after_ms is None
-            else duration_ms(expires_after_ms, "expires_after_ms"),
-        )
+        fields = job_fields(options, JobKeywords.__annotations__, "put_job()")
+        for field, value in fields.items():
+            if field.endswith("_ms") and value is not None:
+                fields[field] = duration_ms(value, field)
+        put = messages.JobPut(schedule=schedule, payload=payload, **fields)
         return await self._call(
             Call(
                 "PUT",

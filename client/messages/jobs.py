@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Unpack
 
 import msgspec
 from msgspec import Meta
@@ -23,7 +23,7 @@ from timeball.client.messages.base import (
     RequestId,
     Time,
 )
-from timeball.client.messages.options import JobOptions
+from timeball.client.messages.options import JobOptionKeywords, JobOptions
 from timeball.client.messages.schedules import Retry, Schedule
 
 
@@ -85,11 +85,7 @@ class NewJob(JobOptions, frozen=True, omit_defaults=True):
             idempotency_key: str | None = ...,
             idempotency: Idempotency | None = ...,
             expires_at: Time | None = ...,
-            *,
-            concurrency_key: str = ...,
-            requires: tuple[str, ...] = ...,
-            tags: tuple[str, ...] = ...,
-            expires_after_ms: Duration | None = ...,
+            **options: Unpack[JobOptionKeywords],
         ) -> None: ...
 
 

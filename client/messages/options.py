@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from collections.abc import Sequence
+from typing import Annotated, TypedDict
 
 from msgspec import Meta
 
-from timeball.client.messages.base import MAX_DELAY_MS, Request
+from timeball.client.messages.base import MAX_DELAY_MS, Duration, Request
 
 MAX_TAG = 64
 MAX_TAGS = 16
@@ -33,3 +34,12 @@ class JobOptions(Request, frozen=True, kw_only=True):
     requires: Tags = ()
     tags: Tags = ()
     expires_after_ms: ExpiresAfter | None = None
+
+
+class JobOptionKeywords(TypedDict, total=False):
+    """The fields of `JobOptions` as keyword arguments, with the types that the client accepts."""
+
+    concurrency_key: str
+    requires: Sequence[str]
+    tags: Sequence[str]
+    expires_after_ms: Duration | None

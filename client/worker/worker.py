@@ -17,8 +17,8 @@ from collections.abc import Callable, Mapping, Sequence
 from types import TracebackType
 from typing import Any, NoReturn, Self
 
-from timeball.client.api.base import as_tags
 from timeball.client.api.client import Client
+from timeball.client.api.job_keywords import as_tags
 from timeball.client.handlers.context import ExecutionContext, post
 from timeball.client.handlers.executors import Handler, RunIn, check_importable, handling
 from timeball.client.middleware import HandlerMiddleware

@@ -1,0 +1,89 @@
+"""The keyword arguments that define a job, declared once for `create`, `put_job` and tasks.
+
+To add an optional job field, add it to `JobOptions` and `JobOptionKeywords` in `messages/options`.
+Every method that takes these keywords then accepts it, in both clients.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any, TypeVar
+
+import msgspec
+
+from timeball.client.messages import Duration, Idempotency, NewJob, Retry, Schedule, Time
+from timeball.client.messages.options import JobOptionKeywords
+from timeball.client.messages.validation import suggestion
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+class JobKeywords(JobOptionKeywords, total=False):
+    """The settings of any job, as taken by `Client.put_job`."""
+
+    queue: str
+    priority: int
+    partition_key: str
+    retry: Retry | None
+    timeout_ms: Duration | None
+
+
+class CreateKeywords(JobKeywords, total=False):
+    """The settings of a new job, as taken by `Client.create` and by tasks."""
+
+    schedule: Schedule | None
+    idempotency_key: str | None
+    idempotency: Idempotency | None
+    expires_at: Time | None
+
+
+_DEFAULTS = {field.name: field.default for field in msgspec.structs.fields(NewJob)}
+_TAG_FIELDS = frozenset(name for name, default in _DEFAULTS.items() if default == ())
+
+
+def as_tags(field: str, given: Sequence[str]) -> tuple[str, ...]:
+    """Return tags as a tuple. Raises TypeError, naming `field`, for a single string."""
+    if isinstance(given, str):
+        raise TypeError(f"{field} takes a sequence of tags, such as [{given!r}], not one text")
+    return tuple(given)
+
+
+def job_fields(given: Mapping[str, Any], allowed: Collection[str], caller: str) -> dict[str, Any]:
+    """Convert job keywords to the fields of a request message.
+
+    Raises TypeError, naming `caller`, for a keyword that is not allowed.
+    """
+    fields = {}
+    for name, value in given.items():
+        if name not in allowed:
+            raise TypeError(
+                f"{caller}: unknown option {name!r}{suggestion(name, allowed)}; "
+                f"allowed: {', '.join(allowed)}"
+            )
+        if name in _TAG_FIELDS:
+            fields[name] = as_tags(name, value)
+        elif value is not None or name != "retry":
+            fields[name] = value
+    return fields
+
+
+def shows_keywords(keywords: type) -> Callable[[F], F]:
+    """Make `help()` and `inspect.signature` list a function's `**options` one by one."""
+
+    def decorate(function: F) -> F:
+        signature = inspect.signature(function)
+        *named, _options = signature.parameters.values()
+        named += [
+            inspect.Parameter(
+                name,
+                inspect.Parameter.KEYWORD_ONLY,
+                default=None if name == "retry" else _DEFAULTS[name],
+                annotation=getattr(annotation, "__forward_arg__", annotation),
+            )
+            for name, annotation in keywords.__annotations__.items()
+        ]
+        vars(function)["__signature__"] = signature.replace(parameters=named)
+        return function
+
+    return decorate

@@ -1,0 +1,31 @@
+"""The job keywords match the request messages, and appear in the signatures that users see."""
+
+import inspect
+import pydoc
+
+import pytest
+
+from timeball.client import Client, Every, NewJob, SyncClient
+from timeball.client.api.job_keywords import CreateKeywords, JobKeywords
+from timeball.client.messages import JobPut
+
+
+def test_every_field_of_a_request_is_a_keyword():
+    assert {*CreateKeywords.__annotations__, "payload"} == set(NewJob.__struct_fields__)
+    assert {*JobKeywords.__annotations__, "payload", "schedule"} == set(JobPut.__struct_fields__)
+
+
+@pytest.mark.parametrize("kind", [Client, SyncClient])
+def test_help_lists_each_keyword_with_its_default(kind):
+    client = kind("http://127.0.0.1:1")
+    for method in (client.create, client.put_job):
+        assert "priority: 'int' = 5" in pydoc.render_doc(method, renderer=pydoc.plaintext)
+        assert not {"self", "options"} & set(inspect.signature(method).parameters)
+
+
+def test_an_unknown_keyword_is_rejected_before_anything_is_sent():
+    client = SyncClient("http://127.0.0.1:1")
+    with pytest.raises(TypeError, match=r"create\(\): unknown option 'priorty' .*'priority'"):
+        client.create(priorty=1)
+    with pytest.raises(TypeError, match=r"put_job\(\): unknown option 'idempotency_key'"):
+        client.put_job("a", schedule=Every(1_000), idempotency_key="k")
