@@ -17,8 +17,8 @@ from timeball.bench.demo.report import render
 from timeball.bench.demo.run import Outcome, run_demo
 from timeball.bench.growth.commands import growth
 from timeball.bench.hangups.commands import hangups
-from timeball.bench.harness.console import leaves, telling, until_signalled
-from timeball.bench.harness.polling import NotSeen
+from timeball.bench.harness.console import leaf_exceptions, progress_printer, until_signalled
+from timeball.bench.harness.polling import WaitTimedOut
 from timeball.bench.load.commands import bench
 from timeball.bench.timetables.commands import timetables
 from timeball.client.errors import TimeballError
@@ -36,7 +36,7 @@ LIMIT_S = 60.0
 EXIT_BROKEN = 1
 EXIT_INTERRUPTED = 130
 
-_FORESEEN = (NotSeen, NodeFailed, TimeballError)
+_FORESEEN = (WaitTimedOut, NodeFailed, TimeballError)
 """What ends a demo without a defect of the demo itself."""
 
 
@@ -56,7 +56,7 @@ def demo(as_json: bool, keep: Path | None) -> None:
         keep.mkdir(parents=True, exist_ok=True)
         if any(keep.iterdir()):
             raise click.BadParameter(f"{keep} is not empty", param_hint="--keep")
-    with _folder(keep) as folder, telling() as tell:
+    with _folder(keep) as folder, progress_printer() as tell:
         outcome = _run(folder, tell)
     if as_json:
         click.echo(outcome.as_json())
@@ -72,7 +72,7 @@ def _run(folder: Path, tell: Callable[[str], None]) -> Outcome:
         click.echo("Interrupted; every process is ended.", err=True)
         sys.exit(EXIT_INTERRUPTED)
     except (ExceptionGroup, *_FORESEEN) as error:
-        foreseen = list(leaves(error))
+        foreseen = list(leaf_exceptions(error))
         if not all(isinstance(leaf, _FORESEEN) for leaf in foreseen):
             raise
         for leaf in foreseen:
@@ -87,7 +87,7 @@ async def _in_time(folder: Path, tell: Callable[[str], None]) -> Outcome:
             return await run_demo(folder, tell)
     except TimeoutError as error:
         what = f"the end of the demo within {LIMIT_S:g} s" if limit.expired() else "a ready cluster"
-        raise NotSeen(f"not seen in time: {what}") from error
+        raise WaitTimedOut(f"not seen in time: {what}") from error
 
 
 @contextmanager

@@ -32,8 +32,8 @@ from timeball.cluster.event_log import EventLog
 from timeball.cluster.http.server import HttpServer
 from timeball.cluster.log_time import LogTime
 from timeball.cluster.monitoring import build_info
-from timeball.cluster.monitoring.clock_steps import ClockWatch
-from timeball.cluster.monitoring.loop_lag import StallWatch
+from timeball.cluster.monitoring.clock_steps import ClockStepMonitor
+from timeball.cluster.monitoring.loop_lag import LoopLagMonitor
 from timeball.cluster.monitoring.metrics import Metrics
 from timeball.cluster.raft.config import CommitSettings, RaftSettings
 from timeball.cluster.raft.consensus import Consensus
@@ -157,9 +157,9 @@ class Node(Observer):
             suspend=self._stop_serving,
             resume=self._take_office,
         )
-        self.stalls = StallWatch()
+        self.stalls = LoopLagMonitor()
         self.metrics = Metrics(self)
-        self.clocks = ClockWatch(wall_clock_ms, self.metrics.clock_stepped)
+        self.clocks = ClockStepMonitor(wall_clock_ms, self.metrics.clock_stepped)
         self.dispatcher = Dispatcher(
             self.state,
             self.commit,

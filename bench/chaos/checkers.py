@@ -19,7 +19,7 @@ FINAL_STATES = frozenset(("succeeded", "cancelled", "skipped"))
 """States of a one-shot job's execution that nothing leads out of."""
 
 
-def check_overcome(run: Run) -> Finding:
+def check_recovery(run: Run) -> Finding:
     """After every fault all nodes become ready again, and one leads and serves."""
     case = Case("overcome")
     overcome = {event.number for event in run.of(FaultOvercome)}
@@ -46,7 +46,7 @@ def check_ended(run: Run) -> Finding:
     return case.finding()
 
 
-def check_complaints(run: Run) -> Finding:
+def check_logged_errors(run: Run) -> Finding:
     """No node logs an error: faults from outside are no errors of its own."""
     case = Case("complaints")
     case.examined = len(run.final.nodes)
@@ -94,9 +94,9 @@ def _compare(case: Case, before: StatusRead, read: StatusRead) -> None:
 
 
 RULES: dict[str, Checker] = {
-    "overcome": check_overcome,
+    "overcome": check_recovery,
     "ended": check_ended,
-    "complaints": check_complaints,
+    "complaints": check_logged_errors,
     "reads": check_reads,
 }
 """Every checker by the rule that it guards."""

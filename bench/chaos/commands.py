@@ -14,11 +14,11 @@ import click
 import msgspec
 from rich.console import Console
 
-from timeball.bench.chaos.mixed_trial import MixtureTrial
+from timeball.bench.chaos.mixed_trial import MixedTrial
 from timeball.bench.chaos.plan import KINDS, schedule
 from timeball.bench.chaos.report import render, summarise
-from timeball.bench.chaos.round import Round, Storm
-from timeball.bench.harness.console import telling, until_signalled
+from timeball.bench.chaos.round import RoundResult, RoundRunner
+from timeball.bench.harness.console import progress_printer, until_signalled
 from timeball.cluster.dev.local_cluster import NodeFailed
 
 ROUND_S = 180.0
@@ -78,7 +78,7 @@ def chaos(
             raise click.BadParameter(f"{keep} is not empty", param_hint="--keep")
     chosen = random.SystemRandom().randrange(10**6) if seed is None else seed
     click.echo(f"seed {chosen}", err=True)
-    with telling() as tell:
+    with progress_printer() as tell:
         rounds = _run(minutes * 60, chosen, rate, kinds, keep, tell)
     report = summarise(chosen, rounds)
     if as_json:
@@ -95,7 +95,7 @@ def _run(
     kinds: list[str],
     keep: Path | None,
     tell: Callable[[str], None],
-) -> list[Round]:
+) -> list[RoundResult]:
     try:
         return asyncio.run(until_signalled(_rounds(seconds, seed, rate, kinds, keep, tell)))
     except (asyncio.CancelledError, KeyboardInterrupt):
@@ -113,12 +113,12 @@ async def _rounds(
     kinds: list[str],
     keep: Path | None,
     tell: Callable[[str], None],
-) -> list[Round]:
+) -> list[RoundResult]:
     """Run one round after another until the time is up or a promise was broken."""
     faults = schedule(seed, kinds)
     rng = random.Random(seed)
     base = Path(tempfile.mkdtemp(prefix="timeball-chaos-")) if keep is None else keep
-    rounds: list[Round] = []
+    rounds: list[RoundResult] = []
     left = seconds
     try:
         while left > 0 and not any(done.violations for done in rounds):
@@ -127,8 +127,8 @@ async def _rounds(
             folder.mkdir()
             length = min(left, ROUND_S)
             tell(f"round {number}: {length:g} s of faults")
-            trial = MixtureTrial(random.Random(rng.random()), rate, faults, length)
-            rounds.append(await Storm(folder, trial, tell).blow(number))
+            trial = MixedTrial(random.Random(rng.random()), rate, faults, length)
+            rounds.append(await RoundRunner(folder, trial, tell).execute(number))
             if keep is None and not rounds[-1].violations:
                 await asyncio.to_thread(shutil.rmtree, folder)
             left -= length

@@ -217,7 +217,7 @@ async def sidecars(
     return parts
 
 
-class Crew:
+class WorkerPool:
     """Worker processes, of which one after another is killed or frozen past its lease."""
 
     def __init__(
@@ -249,7 +249,7 @@ class Crew:
         urls = self._urls[first:] + self._urls[:first]
         await worker.start(urls, self._folder / "cured", LEASE_MS)
 
-    async def suffer(self, stop: asyncio.Event) -> None:
+    async def inject_faults(self, stop: asyncio.Event) -> None:
         """Kill or freeze one worker after another until `stop`."""
         rng = self._rng
         while not stop.is_set():

@@ -21,7 +21,7 @@ from timeball.bench.verify.history import Recorder
 from timeball.bench.verify.run import Run
 
 
-class Mixture:
+class MixedLoad:
     """Submitters, workers that suffer too, zombies, sidecars and status readers."""
 
     def __init__(
@@ -37,7 +37,7 @@ class Mixture:
         self._recorder = recorder
         self._rng = rng
         self._rate = rate
-        self._crew = load.Crew(self._urls, folder, recorder, self._child())
+        self._crew = load.WorkerPool(self._urls, folder, recorder, self._child())
 
     @property
     def histories(self) -> list[Path]:
@@ -54,7 +54,7 @@ class Mixture:
         """Everybody, each to run as a task of its own until `stop`."""
         urls, recorder = self._urls, self._recorder
         remembered: deque[str] = deque(maxlen=load.REMEMBERED)
-        parts: list[Coroutine[Any, Any, None]] = [self._crew.suffer(stop)]
+        parts: list[Coroutine[Any, Any, None]] = [self._crew.inject_faults(stop)]
         for place in range(load.SUBMITTERS):
             client = RecordingClient(
                 urls[place % 3 :] + urls[: place % 3],
@@ -84,7 +84,7 @@ class Mixture:
         return random.Random(self._rng.random())
 
 
-class MixtureTrial:
+class MixedTrial:
     """Lets faults strike the mixture for some seconds, one after another."""
 
     def __init__(
@@ -96,13 +96,13 @@ class MixtureTrial:
         self._faults = faults
         self._seconds = seconds
 
-    def load(self, cluster: ProxiedCluster, folder: Path, recorder: Recorder) -> Mixture:
+    def load(self, cluster: ProxiedCluster, folder: Path, recorder: Recorder) -> MixedLoad:
         """The mixture, drawn from the trial's seed."""
-        return Mixture(cluster, folder, recorder, self._rng, self._rate)
+        return MixedLoad(cluster, folder, recorder, self._rng, self._rate)
 
     async def strike(self, nemesis: Nemesis) -> None:
         """One fault after another; raises NotOvercome."""
-        await nemesis.rage(self._faults, asyncio.get_running_loop().time() + self._seconds)
+        await nemesis.run_faults(self._faults, asyncio.get_running_loop().time() + self._seconds)
 
     def judge(self, run: Run) -> dict[str, Finding]:
         """What must hold of every run, and of every run under faults."""

@@ -39,10 +39,10 @@ OVERCOME_S = 30.0
 SLOW = Rule(delay_ms=20, jitter_ms=40)
 LOSSY = Rule(delay_ms=1, jitter_ms=4, lost=0.03, repeat_ms=200, broken=0.001)
 
-Way = tuple[str, str]
+Direction = tuple[str, str]
 
 
-class NotOvercome(Exception):
+class NotRecovered(Exception):
     """The cluster did not come round after a fault was healed; there is nothing left to try."""
 
 
@@ -67,7 +67,7 @@ class Nemesis:
         self._whole = asyncio.Event()
         """Set while no fault stands."""
 
-    async def rage(self, faults: Iterator[Fault], until_s: float) -> None:
+    async def run_faults(self, faults: Iterator[Fault], until_s: float) -> None:
         """Carry out faults until the loop's clock says `until_s`; raises NotOvercome."""
         clock = asyncio.get_running_loop().time
         while clock() < until_s:
@@ -191,7 +191,7 @@ class Nemesis:
             async with asyncio.timeout(OVERCOME_S):
                 code = await self._cluster.wait(name)
         except TimeoutError:
-            raise NotOvercome(f"{name} does not end by SIGTERM") from None
+            raise NotRecovered(f"{name} does not end by SIGTERM") from None
         self._recorder.record(
             NodeEnded(**self._recorder.stamp(), node=name, code=code, asked=asked)
         )
@@ -203,9 +203,9 @@ class Nemesis:
     # --- links ---------------------------------------------------------------------------------
 
     async def _govern(
-        self, fault: Fault, leader: str, targets: list[str], ways: Iterable[Way], rule: Rule
+        self, fault: Fault, leader: str, targets: list[str], ways: Iterable[Direction], rule: Rule
     ) -> None:
-        self._cluster.links.govern(ways, rule)
+        self._cluster.links.set_rule(ways, rule)
         self._struck(fault, targets, leader)
         await asyncio.sleep(fault.hold_s)
         self._cluster.links.clear()
@@ -242,13 +242,13 @@ class Nemesis:
             await self._cluster.wait_ready(timeout_s=OVERCOME_S)
         except TimeoutError:
             text = f"not all nodes are ready {OVERCOME_S:g} s after: {since}"
-            raise NotOvercome(text) from None
+            raise NotRecovered(text) from None
         except NodeFailed as failure:
             code = -1 if failure.code is None else failure.code
             self._recorder.record(
                 NodeEnded(**self._recorder.stamp(), node=failure.name, code=code, asked=None)
             )
-            raise NotOvercome(str(failure)) from failure
+            raise NotRecovered(str(failure)) from failure
 
 
 _NUMBERS = {
@@ -259,15 +259,15 @@ _NUMBERS = {
 }
 
 
-def _among(names: Iterable[str]) -> list[Way]:
+def _among(names: Iterable[str]) -> list[Direction]:
     return list(itertools.permutations(names, 2))
 
 
-def _between(one: str, others: Iterable[str]) -> list[Way]:
+def _between(one: str, others: Iterable[str]) -> list[Direction]:
     return [way for other in others for way in ((one, other), (other, one))]
 
 
-def _cut_by(fault: Fault, leader: str, followers: list[str]) -> tuple[list[str], list[Way]]:
+def _cut_by(fault: Fault, leader: str, followers: list[str]) -> tuple[list[str], list[Direction]]:
     """The nodes that a cut is about, and the ways that it closes."""
     chosen = followers[fault.pick % 2]
     match fault.kind:

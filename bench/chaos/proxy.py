@@ -50,7 +50,7 @@ SILENT = Rule(passing=False)
 REFUSED = Rule(passing=False, refusing=True)
 
 
-class Way:
+class Direction:
     """One direction between two parties, whoever dialled."""
 
     def __init__(self, rng: random.Random) -> None:
@@ -59,7 +59,7 @@ class Way:
         self._open = asyncio.Event()
         self._open.set()
 
-    def govern(self, rule: Rule) -> None:
+    def set_rule(self, rule: Rule) -> None:
         """Put a rule in force, for what comes and for what is held."""
         self.rule = rule
         if rule.passing:
@@ -87,7 +87,7 @@ class Way:
 class Proxy:
     """Listens where `source` dials `target`, and dials on."""
 
-    def __init__(self, port: int, target_port: int, forth: Way, back: Way) -> None:
+    def __init__(self, port: int, target_port: int, forth: Direction, back: Direction) -> None:
         self.port = port
         self._target_port = target_port
         self._forth = forth
@@ -147,7 +147,7 @@ class Proxy:
             onward_writer.transport.abort()
 
 
-async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, way: Way) -> None:
+async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, way: Direction) -> None:
     """Carry one direction to its end."""
     held: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(HELD_CHUNKS)
     reading = asyncio.create_task(_read(reader, held, way))
@@ -163,7 +163,7 @@ async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, way:
 
 
 async def _read(
-    reader: asyncio.StreamReader, held: asyncio.Queue[tuple[float, bytes]], way: Way
+    reader: asyncio.StreamReader, held: asyncio.Queue[tuple[float, bytes]], way: Direction
 ) -> None:
     """Take what comes, each with the instant at which it may go on; nothing overtakes."""
     clock = asyncio.get_running_loop().time
@@ -177,7 +177,7 @@ async def _read(
 
 
 async def _write(
-    writer: asyncio.StreamWriter, held: asyncio.Queue[tuple[float, bytes]], way: Way
+    writer: asyncio.StreamWriter, held: asyncio.Queue[tuple[float, bytes]], way: Direction
 ) -> None:
     clock = asyncio.get_running_loop().time
     while True:
@@ -196,7 +196,7 @@ class Links:
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
-        self._ways: dict[tuple[str, str], Way] = {}
+        self._ways: dict[tuple[str, str], Direction] = {}
         self._proxies: list[tuple[str, str, Proxy]] = []
 
     def add(self, source: str, target: str, port: int, target_port: int) -> None:
@@ -204,9 +204,9 @@ class Links:
         forth, back = self._way(source, target), self._way(target, source)
         self._proxies.append((source, target, Proxy(port, target_port, forth, back)))
 
-    def _way(self, source: str, target: str) -> Way:
+    def _way(self, source: str, target: str) -> Direction:
         if (source, target) not in self._ways:
-            self._ways[source, target] = Way(random.Random(self._rng.random()))
+            self._ways[source, target] = Direction(random.Random(self._rng.random()))
         return self._ways[source, target]
 
     async def start(self) -> None:
@@ -218,11 +218,11 @@ class Links:
         """End every proxy."""
         await asyncio.gather(*(proxy.close() for _, _, proxy in self._proxies))
 
-    def govern(self, ways: Iterable[tuple[str, str]], rule: Rule) -> None:
+    def set_rule(self, ways: Iterable[tuple[str, str]], rule: Rule) -> None:
         """Put a rule in force on ways, given as (from, to)."""
         governed = set(ways)
         for way in governed:
-            self._ways[way].govern(rule)
+            self._ways[way].set_rule(rule)
         if rule.refusing:
             for source, target, proxy in self._proxies:
                 if (source, target) in governed or (target, source) in governed:
@@ -231,4 +231,4 @@ class Links:
     def clear(self) -> None:
         """Let everything pass everywhere."""
         for way in self._ways.values():
-            way.govern(CLEAR)
+            way.set_rule(CLEAR)

@@ -12,7 +12,7 @@ from rich.table import Table
 
 from timeball.bench.chaos.gaps import Gap
 from timeball.bench.chaos.plan import KINDS
-from timeball.bench.chaos.round import Round
+from timeball.bench.chaos.round import RoundResult
 from timeball.bench.verify.metrics import rank
 
 GOAL_MS = 1_500
@@ -56,7 +56,7 @@ def spread(values: Sequence[float]) -> Spread | None:
     return Spread(len(ordered), rank(ordered, 50), rank(ordered, 99), ordered[-1])
 
 
-def summarise(seed: int, rounds: Sequence[Round]) -> Report:
+def summarise(seed: int, rounds: Sequence[RoundResult]) -> Report:
     """Sum up the rounds of a run."""
     all_gaps = [gap for each in rounds for gap in each.gaps]
     broken: Counter[str] = Counter()
@@ -96,7 +96,7 @@ def _by_kind(found: Sequence[Gap]) -> dict[str, list[Gap]]:
     return {kind: by_kind[kind] for kind in KINDS if kind in by_kind}
 
 
-def render(report: Report, rounds: Sequence[Round], console: Console) -> None:
+def render(report: Report, rounds: Sequence[RoundResult], console: Console) -> None:
     """Print the report; the number of violations is its last line."""
     console.print(_faults_table([gap for each in rounds for gap in each.gaps]))
     console.print(rules_table(report.examined, report.broken))

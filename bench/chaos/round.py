@@ -16,9 +16,9 @@ import msgspec
 
 from timeball.bench.chaos.checkers import check_conduct
 from timeball.bench.chaos.gaps import Gap, gaps
-from timeball.bench.chaos.nemesis import Nemesis, NotOvercome
+from timeball.bench.chaos.nemesis import Nemesis, NotRecovered
 from timeball.bench.chaos.proxied_cluster import ProxiedCluster
-from timeball.bench.harness.polling import Nodes, NotSeen, asking, final_answers
+from timeball.bench.harness.polling import Nodes, WaitTimedOut, final_answers, node_observer
 from timeball.bench.harness.recording_client import RecordingClient
 from timeball.bench.verify.checkers import Finding, Violation
 from timeball.bench.verify.history import (
@@ -41,10 +41,10 @@ LIMITS = {
     "keep_dead": 1_000_000,
 }
 """Nothing is trimmed: checkers ask for all of it at the end."""
-COMPLAINTS = (" ERROR ", " CRITICAL ", "Traceback")
+LOGGED_ERRORS = (" ERROR ", " CRITICAL ", "Traceback")
 
 
-class Round(msgspec.Struct, frozen=True, kw_only=True):
+class RoundResult(msgspec.Struct, frozen=True, kw_only=True):
     """What came of a round."""
 
     number: int
@@ -93,7 +93,7 @@ class Trial(Protocol):
         """Check what everybody saw and what the cluster says in the end; findings by rule."""
 
 
-class Storm:
+class RoundRunner:
     """A round under way."""
 
     def __init__(self, folder: Path, trial: Trial, tell: Callable[[str], None]) -> None:
@@ -104,7 +104,7 @@ class Storm:
         self.run: Run | None = None
         """What was seen, once the round is over, for who measures more than its rules do."""
 
-    async def blow(self, number: int) -> Round:
+    async def execute(self, number: int) -> RoundResult:
         """Run the round; no process outlives it. Raises what processes raise that can't start."""
         began = wall_clock_us()
         stuck: str | None = None
@@ -114,7 +114,7 @@ class Storm:
             cluster = ProxiedCluster.in_directory(self._folder, cluster="chaos", limits=LIMITS)
             await stack.enter_async_context(cluster)
             urls = {name: cluster.url(name) for name in cluster.names}
-            nodes = await stack.enter_async_context(asking(urls, recorder))
+            nodes = await stack.enter_async_context(node_observer(urls, recorder))
             client = await stack.enter_async_context(RecordingClient(cluster.urls, recorder))
             load = self._trial.load(cluster, self._folder, recorder)
             stack.push_async_callback(load.end)
@@ -125,7 +125,7 @@ class Storm:
                 await self._settle(nodes)
                 await load.end()
                 final = await final_answers(client, nodes, len(urls), recorder.clock_us(), AGREE_S)
-            except (NotOvercome, NotSeen) as error:
+            except (NotRecovered, WaitTimedOut) as error:
                 stuck = str(error)
         return self._judge(number, load.histories, final, stuck, wall_clock_us() - began)
 
@@ -153,13 +153,13 @@ class Storm:
             async with asyncio.timeout(END_S):
                 await asyncio.gather(*tasks)
         except TimeoutError as error:
-            raise NotOvercome("the load does not end: a request is never answered") from error
+            raise NotRecovered("the load does not end: a request is never answered") from error
 
     async def _settle(self, nodes: Nodes) -> None:
         self._tell("waiting for the last executions")
         try:
             await nodes.idle(IDLE_S)
-        except NotSeen as error:
+        except WaitTimedOut as error:
             self._tell(str(error))  # the checkers name what is left, and why it should not be
 
     def _judge(
@@ -169,14 +169,14 @@ class Storm:
         final: FinalAnswers,
         stuck: str | None,
         took_us: int,
-    ) -> Round:
+    ) -> RoundResult:
         self._tell("checking the recorded history")
         events = read_history([self._history, *workers])
         events += [
             NodeComplained(at_us=0, source=CLIENT, node=path.stem, line=line)
             for path in sorted(self._folder.glob("[abc].log"))
             for line in path.read_text("utf-8", "replace").splitlines()
-            if any(mark in line for mark in COMPLAINTS)
+            if any(mark in line for mark in LOGGED_ERRORS)
         ]
         run = self.run = Run(events, final)
         if stuck is None:
@@ -190,7 +190,7 @@ class Storm:
             )
         counts = Counter(type(event).__name__ for event in events)
         counts["executions"] = len(final.executions)
-        return Round(
+        return RoundResult(
             number=number,
             folder=self._folder,
             seconds=round(took_us / 1e6, 1),

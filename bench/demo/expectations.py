@@ -27,7 +27,7 @@ LOAD_OVER_FAILOVER = 10
 """Fewer executions due while there was no leader would not be a fail-over under load."""
 
 
-class Planned(msgspec.Struct, frozen=True):
+class Expectation(msgspec.Struct, frozen=True):
     """One planned failure: did it happen, was it survived, and what shows it."""
 
     name: str
@@ -36,12 +36,12 @@ class Planned(msgspec.Struct, frozen=True):
     seen: str
 
 
-def judge(run: Run) -> list[Planned]:
+def judge(run: Run) -> list[Expectation]:
     """Judge every planned failure."""
     planned = []
     for name, (what, judgement) in _PLAN.items():
         survived, seen = judgement(run)
-        planned.append(Planned(name, what, survived, seen))
+        planned.append(Expectation(name, what, survived, seen))
     return planned
 
 

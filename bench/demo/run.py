@@ -16,9 +16,9 @@ from pathlib import Path
 
 import msgspec
 
-from timeball.bench.demo.expectations import Planned, judge
+from timeball.bench.demo.expectations import Expectation, judge
 from timeball.bench.demo.scenario import Scenario
-from timeball.bench.harness.polling import asking, final_answers
+from timeball.bench.harness.polling import final_answers, node_observer
 from timeball.bench.harness.recording_client import RecordingClient
 from timeball.bench.verify.checkers import Finding, check
 from timeball.bench.verify.history import Recorder, read_history
@@ -27,7 +27,7 @@ from timeball.bench.verify.run import Run
 from timeball.cluster.dev.local_cluster import LocalCluster
 from timeball.cluster.monitoring import build_info
 
-LEAST_EXECUTIONS = 500
+MIN_EXECUTIONS = 500
 FAILOVER_LIMIT_MS = 1_500
 AGREE_S = 5.0
 CLIENT = "client"
@@ -37,7 +37,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     """What came of a demo: the findings of the checkers, the planned failures, the figures."""
 
     findings: dict[str, Finding]
-    planned: list[Planned]
+    planned: list[Expectation]
     figures: Figures
     run: Run
     seconds: float
@@ -57,8 +57,8 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
         ]
         reasons += [f"{p.name}: {p.what}: {p.seen}" for p in self.planned if not p.survived]
         figures = self.figures
-        if figures.executions < LEAST_EXECUTIONS:
-            reasons.append(f"only {figures.executions} executions, not {LEAST_EXECUTIONS}")
+        if figures.executions < MIN_EXECUTIONS:
+            reasons.append(f"only {figures.executions} executions, not {MIN_EXECUTIONS}")
         if figures.failover_gap_ms is None or figures.failover_gap_ms > FAILOVER_LIMIT_MS:
             reasons.append(
                 f"the fail-over took {figures.failover_gap_ms} ms, not at most {FAILOVER_LIMIT_MS}"
@@ -88,7 +88,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
 async def run_demo(folder: Path, tell: Callable[[str], None]) -> Outcome:
     """Run the demo with all its files in `folder`.
 
-    Raises `NotSeen` when a step of the story had not the consequence that it must have, and
+    Raises `WaitTimedOut` when a step of the story had not the consequence that it must have, and
     what the cluster's processes raise when they can't start. No process outlives the call.
     """
     began = time.monotonic()
@@ -98,7 +98,7 @@ async def run_demo(folder: Path, tell: Callable[[str], None]) -> Outcome:
         tell("Starting three nodes")
         cluster = await stack.enter_async_context(LocalCluster.in_directory(folder, cluster="demo"))
         urls = {name: cluster.url(name) for name in cluster.names}
-        nodes = await stack.enter_async_context(asking(urls, recorder))
+        nodes = await stack.enter_async_context(node_observer(urls, recorder))
         client = await stack.enter_async_context(RecordingClient(cluster.urls, recorder))
         scenario = Scenario(cluster, nodes, client, folder, tell)
         stack.push_async_callback(scenario.end)

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from timeball.bench.harness import workload
-from timeball.bench.harness.polling import GLANCE_S, Nodes, NotSeen, Watch, in_time
+from timeball.bench.harness.polling import POLL_S, Nodes, WaitTimedOut, Watch, in_time
 from timeball.bench.harness.recording_client import RecordingClient
 from timeball.bench.harness.worker_process import WorkerProcess
 from timeball.bench.verify.history import (
@@ -140,7 +140,7 @@ class Scenario:
         self._cure.touch()
         (answer,) = await self._client.replay([dead.execution_id])
         if answer.status != "replayed":
-            raise NotSeen(f"the replay of {dead.execution_id}: {answer.status}")
+            raise WaitTimedOut(f"the replay of {dead.execution_id}: {answer.status}")
         await self._succeeded(dead.execution_id)
 
     async def _kill_leader(self) -> None:
@@ -207,7 +207,7 @@ class Scenario:
             while True:
                 async for execution in self._client.dead():
                     return execution
-                await asyncio.sleep(GLANCE_S)
+                await asyncio.sleep(POLL_S)
 
         return await in_time("a dead letter", look(), STEP_S)
 

@@ -14,7 +14,7 @@ from rich.table import Table
 from timeball.bench.growth.dimensions import DIMENSIONS
 from timeball.bench.growth.session import WorkloadFailed
 from timeball.bench.growth.trial import FACTOR, Growth, measure
-from timeball.bench.harness.console import run_or_exit, telling
+from timeball.bench.harness.console import progress_printer, run_or_exit
 from timeball.cluster.dev.local_cluster import NodeFailed
 from timeball.cluster.runtime.open_files import raise_open_files_limit
 
@@ -41,7 +41,7 @@ def growth(dimensions: Sequence[str], count: int | None, as_json: bool) -> None:
     than 15 times as much, a leader was elected, or a create failed meanwhile.
     """
     raise_open_files_limit()
-    with telling() as tell:
+    with progress_printer() as tell:
         measuring = _measure_all(dimensions or list(DIMENSIONS), count, tell)
         results = run_or_exit(measuring, (WorkloadFailed, NodeFailed, TimeoutError), tell)
     violations = [line for result in results for line in result.violations]

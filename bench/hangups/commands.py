@@ -10,7 +10,7 @@ import click
 import msgspec
 
 from timeball.bench.hangups.trial import Trial
-from timeball.bench.harness.console import EXIT_BROKEN, run_or_exit, telling
+from timeball.bench.harness.console import EXIT_BROKEN, progress_printer, run_or_exit
 from timeball.client.errors import TimeballError
 from timeball.cluster.dev.local_cluster import NodeFailed
 
@@ -45,7 +45,10 @@ def hangups(pollers: int, seconds: int, jobs: int) -> None:
     Ends with 1 when a lease outlived its poller by a second, an attempt was used up, a claim waits
     at the end, a job was not done, or a node's memory grew.
     """
-    with tempfile.TemporaryDirectory(prefix="timeball-hangups-") as folder, telling() as tell:
+    with (
+        tempfile.TemporaryDirectory(prefix="timeball-hangups-") as folder,
+        progress_printer() as tell,
+    ):
         report = run_or_exit(Trial(pollers, seconds, jobs, tell).run(Path(folder)), _FORESEEN, tell)
     violations = report.violations
     click.echo(msgspec.json.encode({**msgspec.structs.asdict(report), "violations": violations}))

@@ -19,11 +19,11 @@ import msgspec
 
 from timeball.cluster.config import Address
 
-Manner = Literal["reset", "close", "half"]
+HangupMode = Literal["reset", "close", "half"]
 """How one hangs up: the connection is reset; it is closed, whatever has come of an answer by then;
 or it is closed after the first bytes of an answer, if there is one."""
 
-MANNERS: tuple[Manner, ...] = get_args(Manner)
+MANNERS: tuple[HangupMode, ...] = get_args(HangupMode)
 QUEUE = "hangups"
 WAIT_MS = 30_000
 LEASE_MS = 600_000
@@ -42,13 +42,13 @@ FIRST_BYTES = 40
 _RESET = struct.pack("ii", 1, 0)
 
 
-class Ghosts:
+class HangupPollers:
     """Waves of pollers, spread over the nodes and over the manners of hanging up."""
 
     def __init__(self, addresses: Sequence[Address], seed: int) -> None:
         self._addresses = addresses
         self._random = random.Random(seed)
-        self.hung_up: Counter[Manner] = Counter()
+        self.hung_up: Counter[HangupMode] = Counter()
         self.overslept: set[str] = set()
         """Those that did not hang up in time, by their worker's name."""
         self.refused = 0

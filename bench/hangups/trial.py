@@ -16,7 +16,7 @@ from statistics import median
 import aiohttp
 import msgspec
 
-from timeball.bench.hangups.pollers import QUEUE, Ghosts, Manner
+from timeball.bench.hangups.pollers import QUEUE, HangupMode, HangupPollers
 from timeball.bench.harness.probes import Samples, read_usage, scrape
 from timeball.client.api.client import Client
 from timeball.client.messages import Hold, NewJob, Success
@@ -58,7 +58,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
 
     pollers: int
     waves: int
-    hung_up: dict[Manner, int]
+    hung_up: dict[HangupMode, int]
     refused: int
     """Pollers whose connection no node took."""
     overslept: int
@@ -126,7 +126,7 @@ class Trial:
             )
             client = await stack.enter_async_context(Client(cluster.urls))
             session = await stack.enter_async_context(aiohttp.ClientSession())
-            ghosts = Ghosts([node.http for node in cluster.settings.nodes], seed=0)
+            ghosts = HangupPollers([node.http for node in cluster.settings.nodes], seed=0)
             leader = cluster.url(await cluster.leader())
             before = await scrape(session, leader)
             await self._haunt(cluster, client, ghosts)
@@ -150,7 +150,7 @@ class Trial:
             rss_mb={name: self._memory(samples) for name, samples in self._rss.items()},
         )
 
-    async def _haunt(self, cluster: LocalCluster, client: Client, ghosts: Ghosts) -> None:
+    async def _haunt(self, cluster: LocalCluster, client: Client, ghosts: HangupPollers) -> None:
         """All waves, with their jobs and their workers, to the end of the last job."""
         stop = asyncio.Event()
         async with asyncio.TaskGroup() as group:
@@ -168,7 +168,7 @@ class Trial:
             held = await _held_by(client, "ghost-")  # what was granted to them after their wave
             await client.release([hold for worker, hold in held if worker in ghosts.overslept])
 
-    async def _wave(self, client: Client, ghosts: Ghosts, name: str) -> None:
+    async def _wave(self, client: Client, ghosts: HangupPollers, name: str) -> None:
         await ghosts.wave(name, self._pollers)
         await asyncio.sleep(AFTER_S)
         held = await _held_by(client, f"{name}-")

@@ -20,7 +20,7 @@ EXIT_INTERRUPTED = 130
 
 
 @contextmanager
-def telling() -> Iterator[Callable[[str], None]]:
+def progress_printer() -> Iterator[Callable[[str], None]]:
     """Show on stderr what happens: a live line at a terminal, a line for each step elsewhere."""
     console = Console(stderr=True)
     if not console.is_terminal:
@@ -58,7 +58,7 @@ def run_or_exit(
         tell("Interrupted; every process is ended.")
         sys.exit(EXIT_INTERRUPTED)
     except Exception as error:
-        errors = list(leaves(error))
+        errors = list(leaf_exceptions(error))
         if not all(isinstance(leaf, foreseen) for leaf in errors):
             raise
         for line in dict.fromkeys(f"FAILED: {type(leaf).__name__}: {leaf}" for leaf in errors):
@@ -66,10 +66,10 @@ def run_or_exit(
         sys.exit(EXIT_BROKEN)
 
 
-def leaves(error: BaseException) -> Iterator[BaseException]:
+def leaf_exceptions(error: BaseException) -> Iterator[BaseException]:
     """The exceptions that a group is made of, or the one that is none."""
     if isinstance(error, BaseExceptionGroup):
         for inner in error.exceptions:
-            yield from leaves(inner)
+            yield from leaf_exceptions(inner)
     else:
         yield error

@@ -21,9 +21,9 @@ from timeball.client.api.client import Client
 from timeball.client.errors import TimeballError
 from timeball.client.messages import ClusterView
 
-GLANCE_S = 0.02
+POLL_S = 0.02
 """How often a condition is looked at."""
-IDLE_GLANCE_S = 0.1
+IDLE_POLL_S = 0.1
 PAGE_SIZE = 500
 """Of the lists of final answers."""
 ANSWER_MS = 600
@@ -33,19 +33,19 @@ E = TypeVar("E", bound=Event)
 T = TypeVar("T")
 
 
-class NotSeen(Exception):
+class WaitTimedOut(Exception):
     """Something that the run depends on did not happen in time."""
 
 
-async def until_seen(what: str, look: Callable[[], T | None], timeout_s: float) -> T:
+async def poll_until(what: str, look: Callable[[], T | None], timeout_s: float) -> T:
     """Look until there is something; raises NotSeen, naming `what`, after `timeout_s`."""
     try:
         async with asyncio.timeout(timeout_s):
             while (seen := look()) is None:  # noqa: ASYNC110 - a file wakes nobody
-                await asyncio.sleep(GLANCE_S)
+                await asyncio.sleep(POLL_S)
             return seen
     except TimeoutError:
-        raise NotSeen(f"not seen within {timeout_s:g} s: {what}") from None
+        raise WaitTimedOut(f"not seen within {timeout_s:g} s: {what}") from None
 
 
 async def in_time(what: str, seeing: Awaitable[T], timeout_s: float) -> T:
@@ -54,7 +54,7 @@ async def in_time(what: str, seeing: Awaitable[T], timeout_s: float) -> T:
         async with asyncio.timeout(timeout_s):
             return await seeing
     except TimeoutError:
-        raise NotSeen(f"not seen within {timeout_s:g} s: {what}") from None
+        raise WaitTimedOut(f"not seen within {timeout_s:g} s: {what}") from None
 
 
 class Watch:
@@ -85,7 +85,7 @@ class Watch:
             fresh, checked = self.events[checked:], len(self.events)
             return next((e for e in fresh if isinstance(e, kind) and matches(e)), None)
 
-        return await until_seen(what, look, timeout_s)
+        return await poll_until(what, look, timeout_s)
 
 
 class Nodes:
@@ -117,9 +117,9 @@ class Nodes:
         try:
             async with asyncio.timeout(timeout_s):
                 while (view := await self._first_leader(above_term)) is None:  # noqa: ASYNC110
-                    await asyncio.sleep(GLANCE_S)
+                    await asyncio.sleep(POLL_S)
         except TimeoutError:
-            raise NotSeen(f"no node leads within {timeout_s:g} s") from None
+            raise WaitTimedOut(f"no node leads within {timeout_s:g} s") from None
         self._observed(view)
         return view
 
@@ -146,7 +146,7 @@ class Nodes:
                     standing = {view.applied_index for view in views}
                     if len(views) == len(self._clients) and len(standing) == 1:
                         return views
-                    await asyncio.sleep(GLANCE_S)
+                    await asyncio.sleep(POLL_S)
         except TimeoutError:
             return views
 
@@ -159,7 +159,7 @@ class Nodes:
                 highest = max((view.commit_index for view in views.values()), default=0)
                 if name in views and len(views) > 1 and views[name].applied_index >= highest:
                     return
-                await asyncio.sleep(GLANCE_S)
+                await asyncio.sleep(POLL_S)
 
         await in_time(f"{name} with all that was committed", look(), timeout_s)
 
@@ -171,7 +171,7 @@ class Nodes:
                 leader = await self.leader()
                 if not any(queue.scheduled + queue.leased for queue in leader.queues):
                     return
-                await asyncio.sleep(IDLE_GLANCE_S)
+                await asyncio.sleep(IDLE_POLL_S)
 
         await in_time("the end of all executions", look(), timeout_s)
 
@@ -187,7 +187,7 @@ class Nodes:
 
 
 @asynccontextmanager
-async def asking(urls: Mapping[str, str], recorder: Recorder) -> AsyncIterator[Nodes]:
+async def node_observer(urls: Mapping[str, str], recorder: Recorder) -> AsyncIterator[Nodes]:
     """Open a client for each node, given by name."""
     async with AsyncExitStack() as stack:
         clients = {

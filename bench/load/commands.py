@@ -17,7 +17,7 @@ from timeball.bench.load import scenarios as benches
 from timeball.bench.load.driver import Observed, RunFailed, Show
 from timeball.bench.load.generator_process import GeneratorFailed
 from timeball.bench.load.plot import PlotUnavailable, plot
-from timeball.bench.load.progress import showing
+from timeball.bench.load.progress import progress_display
 from timeball.bench.load.render import failures, render
 from timeball.bench.load.results import Figures
 from timeball.bench.load.scale import scale as measure_scale
@@ -255,7 +255,7 @@ def failover(json_path: Path | None, plot_path: Path | None, **given: Any) -> No
 @_options()
 def wheel(json_path: Path | None, entries: tuple[int, ...]) -> None:
     """The timing wheel against a heap and a sorted list, in this process alone."""
-    with showing() as show:
+    with progress_display() as show:
         figures = compare_wheels(entries, show)
     _finish("Wheel", figures, json_path)
 
@@ -286,7 +286,10 @@ def _run(
     if options.client == "raw" and options.concurrency is not None:
         raise click.UsageError("--concurrency requires --client library")
     try:
-        with tempfile.TemporaryDirectory(prefix="timeball-bench-") as folder, showing() as show:
+        with (
+            tempfile.TemporaryDirectory(prefix="timeball-bench-") as folder,
+            progress_display() as show,
+        ):
             return asyncio.run(until_signalled(measure(Path(folder), options, show)))
     except (asyncio.CancelledError, KeyboardInterrupt):
         click.echo("Interrupted; every process is ended.", err=True)

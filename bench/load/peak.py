@@ -17,7 +17,7 @@ GROWTH = 1.5
 """From one rising rate to the next."""
 RESOLUTION = 0.03
 """Halving ends when the gap is this share of the rate."""
-LEAST_ACHIEVED = 0.995
+MIN_ACHIEVED = 0.995
 
 NONE_OF = ("refused", "unanswered", *MUST_NOT_BE)
 """A rate at which any of these happened is not held."""
@@ -55,7 +55,7 @@ def shortfalls(figures: Figures, p99_ms: float) -> list[str]:
     """Why a rate was not held, one line each; empty: it was."""
     found = [f"{figures[name]} {name}" for name in NONE_OF if figures[name]]
     share = figures["rate_achieved"] / figures["rate_requested"]
-    if share < LEAST_ACHIEVED:
+    if share < MIN_ACHIEVED:
         found.append(f"{share:.1%} of the rate achieved")
     if figures["fire_lag_ms"]["p99"] > p99_ms:
         found.append(f"p99 {figures['fire_lag_ms']['p99']:.1f} ms")

@@ -11,7 +11,7 @@ from timeball.bench.load.records import NEVER
 from timeball.bench.load.results import Figures, fire_lags, measured
 
 SPANS_MS = (100, 200, 500, 1_000, 2_000, 5_000, 10_000, 30_000, 60_000, 300_000, 600_000)
-MOST_POINTS = 150
+MAX_POINTS = 150
 """Points of a line over time; what a point stands for grows with the run."""
 CURVE = (0, 10, 25, 50, 75, 90, 95, 97.5, 99, 99.5, 99.75, 99.9, 99.95, 99.99, 99.999)
 MARKED = (50, 90, 99, 99.9, 99.99, 99.999)
@@ -99,7 +99,7 @@ def _by_due_time(observed: Observed) -> tuple[list[float], list[list[int]], int]
     """Middles of the spans of due time in seconds, the lags of each in order, and their length."""
     plan, (first_ms, last_ms) = observed.plan, observed.window_ms
     length_ms = last_ms - first_ms
-    span_ms = next((s for s in SPANS_MS if length_ms <= s * MOST_POINTS), SPANS_MS[-1])
+    span_ms = next((s for s in SPANS_MS if length_ms <= s * MAX_POINTS), SPANS_MS[-1])
     chosen = measured(observed)
     times: list[float] = []
     ordered: list[list[int]] = []

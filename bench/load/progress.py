@@ -13,7 +13,7 @@ from timeball.bench.load.driver import Show
 
 
 @contextmanager
-def showing() -> Iterator[Show]:
+def progress_display() -> Iterator[Show]:
     """Show steps and the share of each that is done."""
     console = Console(stderr=True)
     if not console.is_terminal:

@@ -43,7 +43,7 @@ DELIVERED_PER_S = 20_000
 """What is due on one instant is watched as if it were delivered at this rate, or for a second."""
 HEADROOM = 1_000_000
 GATHERED_S = 0.01
-LEAST_GATHERED = 100
+MIN_GATHERED = 100
 
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):
@@ -76,7 +76,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     def jobs_per_post(self) -> int:
         """A submitter that can gather does so for a time, so it sends what comes in 10 ms; but 100
         jobs at least."""
-        gathered = max(LEAST_GATHERED, int(self.rate * GATHERED_S))
+        gathered = max(MIN_GATHERED, int(self.rate * GATHERED_S))
         return self.batch or min(gathered, MAX_BATCH)
 
     @property

@@ -28,7 +28,7 @@ SORTED_LIST_LIMIT = 100_000
 """Beyond, a sorted list takes minutes: each insert moves half of it."""
 
 
-class Contestant(Protocol):
+class TimerStore(Protocol):
     """What is compared."""
 
     def insert(self, due_ms: int, item: int) -> object: ...
@@ -132,14 +132,14 @@ def compare_wheels(sizes: Sequence[int], show: Show) -> Figures:
     }
 
 
-def _contestants(size: int) -> Iterator[tuple[str, Contestant]]:
+def _contestants(size: int) -> Iterator[tuple[str, TimerStore]]:
     yield "wheel", _Wheel()
     yield "heapq", _Heap()
     if size <= SORTED_LIST_LIMIT:
         yield "sorted_list", _SortedList()
 
 
-def _race(contestant: Contestant, size: int) -> tuple[dict[str, int], list[int]]:
+def _race(contestant: TimerStore, size: int) -> tuple[dict[str, int], list[int]]:
     rng = random.Random(size)
     dues = [rng.randrange(SPAN_MS) for _ in range(size)]
     began = time.perf_counter_ns()

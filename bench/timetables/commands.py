@@ -14,8 +14,8 @@ import click
 import msgspec
 from rich.console import Console
 
-from timeball.bench.chaos.round import Round, Storm
-from timeball.bench.harness.console import telling, until_signalled
+from timeball.bench.chaos.round import RoundResult, RoundRunner
+from timeball.bench.harness.console import progress_printer, until_signalled
 from timeball.bench.timetables.fault_plan import PAUSE_S, SPACING_S
 from timeball.bench.timetables.report import render, summarise
 from timeball.bench.timetables.trial import TimetablesTrial
@@ -96,7 +96,7 @@ def timetables(
     folder = Path(tempfile.mkdtemp(prefix="timeball-timetables-")) if keep is None else keep
     counts = {"each-second": each_second, "each-minute": each_minute}
     trial = TimetablesTrial(chosen, minutes * 60, counts, int(spacing), pause)
-    with telling() as tell:
+    with progress_printer() as tell:
         done, run = _run(folder, trial, tell)
     report = summarise(chosen, done, run)
     if as_json:
@@ -108,10 +108,12 @@ def timetables(
     sys.exit(EXIT_BROKEN if report.violations else 0)
 
 
-def _run(folder: Path, trial: TimetablesTrial, tell: Callable[[str], None]) -> tuple[Round, Run]:
-    storm = Storm(folder, trial, tell)
+def _run(
+    folder: Path, trial: TimetablesTrial, tell: Callable[[str], None]
+) -> tuple[RoundResult, Run]:
+    storm = RoundRunner(folder, trial, tell)
     try:
-        done = asyncio.run(until_signalled(storm.blow(1)))
+        done = asyncio.run(until_signalled(storm.execute(1)))
     except (asyncio.CancelledError, KeyboardInterrupt):
         click.echo("Interrupted; every process is ended.", err=True)
         sys.exit(EXIT_INTERRUPTED)

@@ -13,7 +13,7 @@ from rich.table import Table
 
 from timeball.bench.chaos.plan import KINDS
 from timeball.bench.chaos.report import SHOWN, Spread, rules_table, spread
-from timeball.bench.chaos.round import Round
+from timeball.bench.chaos.round import RoundResult
 from timeball.bench.timetables.lags import QUIET, lags_ms
 from timeball.bench.timetables.reference import ledgers
 from timeball.bench.verify.history import Delivered, FaultStruck
@@ -60,7 +60,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     """Recorded events by kind, and executions."""
 
 
-def summarise(seed: int, done: Round, run: Run) -> Report:
+def summarise(seed: int, done: RoundResult, run: Run) -> Report:
     """Sum up a run."""
     struck = run.of(FaultStruck)
     lags = lags_ms(run)
@@ -88,7 +88,7 @@ def summarise(seed: int, done: Round, run: Run) -> Report:
 
 
 def _by_kind(
-    done: Round, struck: Sequence[FaultStruck], lags: Mapping[str, list[float]]
+    done: RoundResult, struck: Sequence[FaultStruck], lags: Mapping[str, list[float]]
 ) -> dict[str, Lag]:
     counts = Counter(event.kind for event in struck)
     silences: dict[str, float] = {}
@@ -106,7 +106,7 @@ def _by_kind(
     }
 
 
-def render(report: Report, done: Round, console: Console) -> None:
+def render(report: Report, done: RoundResult, console: Console) -> None:
     """Print the report; the number of violations is its last line."""
     console.print(_lags_table(report))
     console.print(rules_table(report.examined, report.broken))

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from timeball.bench.chaos import load
-from timeball.bench.chaos.checkers import check_complaints, check_ended, check_overcome
+from timeball.bench.chaos.checkers import check_ended, check_logged_errors, check_recovery
 from timeball.bench.chaos.nemesis import Nemesis
 from timeball.bench.chaos.proxied_cluster import ProxiedCluster
 from timeball.bench.harness import workload
@@ -44,7 +44,7 @@ class Timetables:
         self._recorder = recorder
         self._counts = counts
         self._seconds = seconds
-        self._crew = load.Crew(self._urls, folder, recorder, random.Random(0))
+        self._crew = load.WorkerPool(self._urls, folder, recorder, random.Random(0))
 
     @property
     def histories(self) -> list[Path]:
@@ -115,8 +115,8 @@ class TimetablesTrial:
     def judge(self, run: Run) -> dict[str, Finding]:
         """What must hold of every run, of every node under faults, and of these timetables."""
         conduct = {
-            "overcome": check_overcome(run),
+            "overcome": check_recovery(run),
             "ended": check_ended(run),
-            "complaints": check_complaints(run),
+            "complaints": check_logged_errors(run),
         }
         return check(run) | conduct | check_occurrences(run)

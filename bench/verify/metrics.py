@@ -26,7 +26,7 @@ from timeball.bench.verify.run import Run
 
 FAILOVER_SEARCH_MS = 10_000
 """The longest silence that begins this soon after a leader's death is its fail-over gap."""
-UNDER_WAY_MS = 250
+IN_FLIGHT_MS = 250
 """A fault's window opens this long before it: what was due just then was still under way."""
 SETTLING_MS = 1_000
 """A fault's window stays open this long after its end, for the backlog to drain."""
@@ -167,7 +167,7 @@ def fault_windows(run: Run) -> list[Window]:
             windows.append(
                 Window(
                     f"{signal.signal} {signal.process}",
-                    signal.at_us // 1000 - UNDER_WAY_MS,
+                    signal.at_us // 1000 - IN_FLIGHT_MS,
                     end_us // 1000 + SETTLING_MS,
                 )
             )

@@ -23,19 +23,19 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class Asker(NamedTuple):
+class CliContext(NamedTuple):
     """A cluster's address, and the form in which the answer is wanted."""
 
     urls: list[str]
     timeout_ms: int
     as_json: bool
 
-    def ask(self, question: Callable[[Client], Awaitable[T]]) -> T:
+    def call(self, request: Callable[[Client], Awaitable[T]]) -> T:
         """Ask the cluster; a refusal ends the command with one line and exit code 1."""
 
         async def run() -> T:
             async with Client(self.urls, timeout_ms=self.timeout_ms) as client:
-                return await question(client)
+                return await request(client)
 
         try:
             with warnings.catch_warnings():
@@ -43,7 +43,7 @@ class Asker(NamedTuple):
                 warnings.showwarning = _show_warning
                 return asyncio.run(run())
         except TimeballError as error:
-            raise click.ClickException(one_line(error)) from error
+            raise click.ClickException(format_error(error)) from error
 
     def collect(self, listing: Callable[[Client, int], AsyncIterator[T]], limit: int) -> list[T]:
         """Ask for the first `limit` items of a listing, which is given the size of its pages."""
@@ -58,18 +58,18 @@ class Asker(NamedTuple):
                         break
             return items
 
-        return self.ask(take)
+        return self.call(take)
 
-    def show(self, answer: object, text: Callable[[], str]) -> None:
+    def show(self, response: object, text: Callable[[], str]) -> None:
         """Print the answer: as JSON if asked for, else as text for people."""
-        click.echo(output.as_json(answer) if self.as_json else text())
+        click.echo(output.as_json(response) if self.as_json else text())
 
 
 def _show_warning(message: Warning | str, *_source: Any, **_stream: Any) -> None:
     click.echo(f"Warning: {message}", err=True)
 
 
-def one_line(error: TimeballError) -> str:
+def format_error(error: TimeballError) -> str:
     """Say in one line what went wrong, with the fields if the detail does not name them."""
     fields = [f"{item.field}: {item.detail}" for item in error.errors]
     missing = [field for field in fields if field.split(":")[0] not in error.detail]
@@ -89,7 +89,7 @@ def url_option(command: Callable[P, None]) -> Callable[P, None]:
     )(command)
 
 
-def nodes_of(urls: Sequence[str]) -> list[str]:
+def parse_node_urls(urls: Sequence[str]) -> list[str]:
     """Parse what `url_option` was given."""
     try:
         return parse_urls(",".join(urls))
@@ -97,7 +97,7 @@ def nodes_of(urls: Sequence[str]) -> list[str]:
         raise click.BadParameter(str(error), param_hint="--url") from error
 
 
-def asks(command: Callable[Concatenate[Asker, P], None]) -> Callable[P, None]:
+def with_client(command: Callable[Concatenate[CliContext, P], None]) -> Callable[P, None]:
     """Give a command the options that say where the cluster is."""
 
     @url_option
@@ -114,13 +114,13 @@ def asks(command: Callable[Concatenate[Asker, P], None]) -> Callable[P, None]:
         urls = cast("tuple[str, ...]", kwargs.pop("urls"))
         timeout_ms = cast("int", kwargs.pop("timeout_ms"))
         as_json = cast("bool", kwargs.pop("as_json"))
-        refuse_bytes(kwargs)
-        command(Asker(nodes_of(urls), timeout_ms, as_json), *args, **kwargs)
+        require_utf8(kwargs)
+        command(CliContext(parse_node_urls(urls), timeout_ms, as_json), *args, **kwargs)
 
     return wrapped
 
 
-def refuse_bytes(parameters: Mapping[str, object]) -> None:
+def require_utf8(parameters: Mapping[str, object]) -> None:
     """Refuse what the shell passed on that is no text: it reaches us as lone surrogates."""
     for name, value in parameters.items():
         for text in value if isinstance(value, tuple) else (value,):
@@ -131,7 +131,7 @@ def refuse_bytes(parameters: Mapping[str, object]) -> None:
                 raise click.BadParameter("this is not UTF-8 text", param_hint=hint) from error
 
 
-def freshness_options(command: Callable[P, None]) -> Callable[P, None]:
+def consistency_options(command: Callable[P, None]) -> Callable[P, None]:
     """Give a command the options of a read, by the names that the client's methods have."""
     consistency = click.option(
         "--consistency",

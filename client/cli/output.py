@@ -9,12 +9,12 @@ import msgspec
 
 MAX_CELL = 60
 """Longer cells are clipped in tables; JSON shows everything."""
-NOTHING = "-"
+EMPTY_CELL = "-"
 
 
-def as_json(answer: object) -> str:
+def as_json(response: object) -> str:
     """Render an answer as indented JSON."""
-    return msgspec.json.format(msgspec.json.encode(answer), indent=2).decode()
+    return msgspec.json.format(msgspec.json.encode(response), indent=2).decode()
 
 
 def table(
@@ -38,7 +38,7 @@ def table(
     return "\n".join(told)
 
 
-def facts(pairs: Iterable[tuple[str, object]]) -> str:
+def key_values(pairs: Iterable[tuple[str, object]]) -> str:
     """Align names and values, one a line; a value that is None or empty is left out."""
     shown = [(name, value) for name, value in pairs if value not in (None, "", [], {})]
     width = max((_width(name) for name, _ in shown), default=0)
@@ -62,11 +62,11 @@ def _value(value: object) -> str:
         return ", ".join(f"{name} {_value(item)}" for name, item in value.items())
     if isinstance(value, list | tuple):
         return ", ".join(_value(item) for item in value)
-    return NOTHING if value is None or value == "" else printable(str(value))
+    return EMPTY_CELL if value is None or value == "" else printable(str(value))
 
 
 def _cell(value: object) -> str:
-    text = _value(value) or NOTHING
+    text = _value(value) or EMPTY_CELL
     return text if len(text) <= MAX_CELL else text[: MAX_CELL - 1] + "…"
 
 
@@ -76,7 +76,7 @@ def printable(text: str) -> str:
 
 
 def _is_number(text: str) -> bool:
-    return text == NOTHING or text.lstrip("-").isdecimal()
+    return text == EMPTY_CELL or text.lstrip("-").isdecimal()
 
 
 def _width(text: str) -> int:

@@ -20,9 +20,9 @@ from typing import Any
 
 from timeball.client.handlers.context import ExecutionContext, NonRetryable, RetryLater
 from timeball.client.runners.execution_env import environment, payload_json
-from timeball.client.runners.output import last_words, result_of
-from timeball.client.runners.process_group import Child
-from timeball.client.runners.timeouts import Limits, limits
+from timeball.client.runners.output import result_of, tail_text
+from timeball.client.runners.process_group import ProcessGroup
+from timeball.client.runners.timeouts import Timeouts, attempt_timeouts
 from timeball.client.times import Duration, duration_ms
 
 log = logging.getLogger("timeball.runners")
@@ -33,7 +33,7 @@ FATAL_EXITS = frozenset({65})
 """sysexits.h: EX_DATAERR, the input is wrong."""
 STOP_GRACE_MS = 800
 """Of a worker that stops, the grace for commands: shorter than the worker waits for them."""
-MAX_WORDS = 1_800
+MAX_QUOTED_CHARACTERS = 1_800
 """Characters of the standard error that a message quotes."""
 
 
@@ -83,8 +83,8 @@ class CommandRunner:
     async def __call__(self, context: ExecutionContext) -> Any:
         """Run the command for an execution; its result."""
         delivery = context.delivery
-        bound = limits(delivery.timeout_ms, self._timeout_ms, self._grace_ms)
-        child = Child.start(
+        bound = attempt_timeouts(delivery.timeout_ms, self._timeout_ms, self._grace_ms)
+        child = ProcessGroup.start(
             self._command,
             {**os.environ, **environment(delivery)},
             payload_json(delivery.payload) + b"\n",
@@ -95,9 +95,9 @@ class CommandRunner:
         finally:
             child.close()
         log.info("%s, attempt %d: %s", delivery.execution_id, delivery.attempt, describe(code))
-        return self._judge(code, child)
+        return self._outcome(code, child)
 
-    async def _run(self, child: Child, context: ExecutionContext, bound: Limits) -> None:
+    async def _run(self, child: ProcessGroup, context: ExecutionContext, bound: Timeouts) -> None:
         """Wait for the end of the command, or bring it about."""
         try:
             async with asyncio.timeout(None if bound.run_ms is None else bound.run_ms / 1_000):
@@ -106,16 +106,16 @@ class CommandRunner:
             await child.end(bound.grace_ms)
             await child.collect()
             how = f"ended after {bound.run_ms} ms, its time was over"
-            raise CommandTimedOut(_told(how, child)) from None
+            raise CommandTimedOut(_with_stderr(how, child)) from None
         except asyncio.CancelledError:
             stops = not (context.lost.is_set() or context.cancelled.is_set())
             await child.end(min(self._grace_ms, STOP_GRACE_MS) if stops else self._grace_ms)
             raise
 
-    def _judge(self, code: int, child: Child) -> object:
+    def _outcome(self, code: int, child: ProcessGroup) -> object:
         if code == 0:
             return result_of(child.output.kept, child.output.dropped)
-        told = _told(describe(code), child)
+        told = _with_stderr(describe(code), child)
         if code == EX_TEMPFAIL:
             raise CommandNotNow(self._retry_after_ms, told)
         if code in self._fatal:
@@ -137,6 +137,6 @@ def _name(number: int) -> str:
     return known.get(number, f"signal {number}")
 
 
-def _told(how: str, child: Child) -> str:
-    words = last_words(child.complaint.kept, MAX_WORDS)
+def _with_stderr(how: str, child: ProcessGroup) -> str:
+    words = tail_text(child.stderr.kept, MAX_QUOTED_CHARACTERS)
     return f"{how}: {words}" if words else how

@@ -10,7 +10,7 @@ import msgspec
 from timeball.client.handlers.context import NonRetryable
 from timeball.client.messages import Delivery
 
-FACTS = (
+FIELDS = (
     "execution_id",
     "job_id",
     "queue",
@@ -36,7 +36,7 @@ class NotTold(NonRetryable):
 
 def environment(delivery: Delivery) -> dict[str, str]:
     """Tell the facts as environment variables, such as TIMEBALL_EXECUTION_ID."""
-    told = {f"TIMEBALL_{name.upper()}": str(getattr(delivery, name)) for name in FACTS}
+    told = {f"TIMEBALL_{name.upper()}": str(getattr(delivery, name)) for name in FIELDS}
     for name, value in told.items():
         if "\0" in value:
             raise NotTold(f"{name} would hold a NUL character, which no environment can")
@@ -45,7 +45,7 @@ def environment(delivery: Delivery) -> dict[str, str]:
 
 def headers(delivery: Delivery) -> dict[str, str]:
     """Tell the facts as headers, such as Timeball-Execution-Id and Idempotency-Key."""
-    return {header_name(name): in_header(str(getattr(delivery, name))) for name in FACTS}
+    return {header_name(name): encode_header_value(str(getattr(delivery, name))) for name in FIELDS}
 
 
 def header_name(fact: str) -> str:
@@ -55,7 +55,7 @@ def header_name(fact: str) -> str:
     return "Timeball-" + "-".join(word.capitalize() for word in fact.split("_"))
 
 
-def in_header(text: str) -> str:
+def encode_header_value(text: str) -> str:
     """Write a text so that any header can carry it, and no two texts alike.
 
     What is not visible ASCII becomes percent-encoded UTF-8; so does the percent sign.
@@ -74,4 +74,4 @@ def payload_json(payload: object) -> bytes:
 def reserved_headers() -> Mapping[str, str]:
     """Name the headers that a runner sets itself, in lower case."""
     own = ("Content-Type", "Content-Length", "Transfer-Encoding", "Accept-Encoding", "Host")
-    return {name.lower(): name for name in (*own, *map(header_name, FACTS))}
+    return {name.lower(): name for name in (*own, *map(header_name, FIELDS))}

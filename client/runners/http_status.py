@@ -11,7 +11,7 @@ from __future__ import annotations
 from email.utils import parsedate_to_datetime
 
 from timeball.client.handlers.context import NonRetryable, RetryLater
-from timeball.client.runners.output import last_words, result_of
+from timeball.client.runners.output import result_of, tail_text
 
 FATAL_STATUSES = frozenset({400, 405, 410, 411, 413, 414, 415, 422, 431})
 """These speak of the request, which is the same at every attempt. Others among 4xx speak of
@@ -19,7 +19,7 @@ what may change meanwhile: a secret (401, 403), a deployment (404), somebody els
 SLOW_DOWN = frozenset({429, 503})
 MAX_RETRY_AFTER_MS = 24 * 3_600_000
 """A server that asks for more is asked again after a day."""
-MAX_WORDS = 1_000
+MAX_QUOTED_CHARACTERS = 1_000
 """Characters of the body that a message quotes."""
 
 
@@ -35,7 +35,7 @@ class ServerBusy(RetryLater):
     """The server answered 429 or 503."""
 
 
-def judge(
+def outcome_of(
     status: int,
     body: bytes,
     *,
@@ -53,7 +53,7 @@ def judge(
     told = f"status {status}"
     if 300 <= status < 400:
         told += f", a redirect to {location or 'nowhere'}, which is not followed"
-    if words := last_words(body, MAX_WORDS):
+    if words := tail_text(body, MAX_QUOTED_CHARACTERS):
         told += f": {words}"
     if status in SLOW_DOWN:
         raise ServerBusy(retry_after_ms, told)
@@ -62,13 +62,13 @@ def judge(
     raise RequestFailed(told)
 
 
-def retry_after(header: str, wall_ms: int, otherwise_ms: int) -> int:
-    """Read `Retry-After`: seconds, or a date by the wall clock; without either, `otherwise_ms`."""
+def retry_after(header: str, wall_ms: int, default_ms: int) -> int:
+    """Read `Retry-After`: seconds, or a date by the wall clock; without either, `default_ms`."""
     text = header.strip()
     if text.isascii() and text.isdigit():
         return min(int(text[:9]) * 1_000, MAX_RETRY_AFTER_MS)
     try:
         until_ms = int(parsedate_to_datetime(text).timestamp() * 1_000)
     except (ValueError, OverflowError):
-        return otherwise_ms
+        return default_ms
     return min(max(0, until_ms - wall_ms), MAX_RETRY_AFTER_MS)

@@ -37,7 +37,7 @@ def _text(output: bytes, dropped: int) -> str:
     return f"[{missing} bytes left out] {kept}" if missing else kept
 
 
-def last_words(output: bytes, characters: int) -> str:
+def tail_text(output: bytes, characters: int) -> str:
     """Give the end of an output as text, for a message."""
     text = output.decode("utf-8", "replace").strip()
     return text if len(text) <= characters else "…" + text[-(characters - 1) :]

@@ -27,9 +27,9 @@ from timeball.client.runners.output import MAX_OUTPUT_BYTES, Tail
 
 log = logging.getLogger("timeball.runners")
 
-MAX_COMPLAINT_BYTES = 16 * 1024
+MAX_STDERR_BYTES = 16 * 1024
 """Of the standard error, so many bytes are kept."""
-LAST_OUTPUT_S = 1.0
+OUTPUT_DRAIN_S = 1.0
 """How long output may stay open when the group is gone: in the hands of who left the group."""
 REAP_S = 1.0
 """How long a killed process may take to be gone when there is no time to wait for it."""
@@ -39,12 +39,12 @@ _UNAVAILABLE = (errno.ENOSYS, errno.EPERM)
 """How an old kernel or a container's system call filter rejects a call that Python offers."""
 
 
-class Child:
-    """A shell command that runs. `output` and `complaint` are what it wrote last, bounded."""
+class ProcessGroup:
+    """A shell command that runs. `output` and `stderr` are what it wrote last, bounded."""
 
     def __init__(self, process: subprocess.Popen[bytes]) -> None:
         self.output = Tail(MAX_OUTPUT_BYTES)
-        self.complaint = Tail(MAX_COMPLAINT_BYTES)
+        self.stderr = Tail(MAX_STDERR_BYTES)
         self._process = process
         self._pidfd = -1
         self._ended = asyncio.Event()
@@ -81,7 +81,7 @@ class Child:
         """
         self._signal(signal.SIGKILL)
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(LAST_OUTPUT_S):
+            async with asyncio.timeout(OUTPUT_DRAIN_S):
                 for pipe in self._pipes:
                     await pipe.closed.wait()
         self.close()
@@ -114,11 +114,11 @@ class Child:
         process = self._process
         assert process.stdout is not None
         assert process.stderr is not None
-        self._pipes = [_Pipe(process.stdout, self.output), _Pipe(process.stderr, self.complaint)]
+        self._pipes = [_Pipe(process.stdout, self.output), _Pipe(process.stderr, self.stderr)]
         loop = asyncio.get_running_loop()
         self._pidfd = _linux_descriptor("pidfd_open", process.pid)
         if self._pidfd >= 0:
-            loop.add_reader(self._pidfd, self._see_the_end)
+            loop.add_reader(self._pidfd, self._on_exit)
         else:
             threading.Thread(target=self._reap, args=(loop,), daemon=True).start()
 
@@ -129,7 +129,7 @@ class Child:
         with contextlib.suppress(RuntimeError):  # the loop is closed, so nothing waits
             loop.call_soon_threadsafe(self._ended.set)
 
-    def _see_the_end(self) -> None:
+    def _on_exit(self) -> None:
         asyncio.get_running_loop().remove_reader(self._pidfd)
         self._ended.set()
 

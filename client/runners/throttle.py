@@ -13,34 +13,34 @@ MAX_PAUSE_MS = 60_000
 """Longest time without a request, whatever the server says: then it is asked again."""
 
 
-class Pace:
+class Throttle:
     """How many requests may be under way, and from which instant of the monotonic clock on."""
 
     def __init__(self, most: int) -> None:
         self.most = most
         self.window = most
-        self.under_way = 0
+        self.in_flight = 0
         self.open_ms = 0
 
     def wait_ms(self, now_ms: int) -> int | None:
         """Tell when a request may be sent: 0 now, after so long, or None when another has ended."""
         if self.open_ms > now_ms:
             return self.open_ms - now_ms
-        return 0 if self.under_way < self.window else None
+        return 0 if self.in_flight < self.window else None
 
     def sent(self) -> None:
         """Take note that a request is under way."""
-        self.under_way += 1
+        self.in_flight += 1
 
     def ended(self) -> None:
         """Take note that a request has ended, however."""
-        self.under_way -= 1
+        self.in_flight -= 1
 
-    def went_well(self) -> None:
+    def succeeded(self) -> None:
         """Take note of a success."""
         self.window = min(self.most, self.window + 1)
 
-    def too_much(self, now_ms: int, pause_ms: int) -> None:
+    def back_off(self, now_ms: int, pause_ms: int) -> None:
         """Take note that the server wants to be left alone for a while.
 
         Refusals of what was sent before the first one was seen count once.

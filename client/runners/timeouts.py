@@ -15,23 +15,23 @@ _PART = 5
 """Of a short `timeout_ms`, at most this part of it is set aside for ending and reporting."""
 
 
-class Limits(NamedTuple):
+class Timeouts(NamedTuple):
     """`run_ms`: after so long the attempt is ended (None: never). `grace_ms`: to end by itself."""
 
     run_ms: int | None
     grace_ms: int
 
 
-def limits(timeout_ms: int, own_ms: int | None, grace_ms: int) -> Limits:
+def attempt_timeouts(timeout_ms: int, own_ms: int | None, grace_ms: int) -> Timeouts:
     """Set the limits of an attempt.
 
     `timeout_ms` is the job's (0: none), `own_ms` the runner's own (None: none), `grace_ms` how
     long the runner waits between asking the attempt to end and ending it.
     """
     if timeout_ms == 0:
-        return Limits(own_ms, grace_ms)
+        return Timeouts(own_ms, grace_ms)
     run_ms = timeout_ms - min(grace_ms + REPORT_MS, timeout_ms // _PART)
     if own_ms is not None:
         run_ms = min(own_ms, run_ms)
     over_ms = timeout_ms - min(REPORT_MS, timeout_ms // (2 * _PART))
-    return Limits(run_ms, min(grace_ms, over_ms - run_ms))
+    return Timeouts(run_ms, min(grace_ms, over_ms - run_ms))

@@ -24,12 +24,12 @@ from timeball.client.runners.http_status import (
     FATAL_STATUSES,
     SLOW_DOWN,
     ServerBusy,
-    judge,
+    outcome_of,
     retry_after,
 )
 from timeball.client.runners.output import MAX_OUTPUT_BYTES
-from timeball.client.runners.throttle import Pace
-from timeball.client.runners.timeouts import limits
+from timeball.client.runners.throttle import Throttle
+from timeball.client.runners.timeouts import attempt_timeouts
 from timeball.client.times import Duration, duration_ms
 
 log = logging.getLogger("timeball.runners")
@@ -90,7 +90,7 @@ class WebhookRunner:
         self._fatal = frozenset(fatal)
         self._trust = ssl.create_default_context(cafile=ca_file)
         self._wall_clock_ms = wall_clock_ms
-        self._pace = Pace(most)
+        self._throttle = Throttle(most)
         self._freed = asyncio.Condition()
         self._session: aiohttp.ClientSession | None = None
 
@@ -98,7 +98,7 @@ class WebhookRunner:
         self._session = aiohttp.ClientSession(
             # A server may close an idle connection just as the next request leaves.
             connector=aiohttp.TCPConnector(
-                limit=self._pace.most, ssl=self._trust, force_close=True
+                limit=self._throttle.most, ssl=self._trust, force_close=True
             ),
             cookie_jar=aiohttp.DummyCookieJar(),
             trust_env=False,
@@ -120,9 +120,9 @@ class WebhookRunner:
             "Content-Type": "application/json",
             "Accept-Encoding": "identity",
         }
-        attempt_ms = limits(delivery.timeout_ms, None, 0).run_ms
+        attempt_ms = attempt_timeouts(delivery.timeout_ms, None, 0).run_ms
         by_ms = None if attempt_ms is None else _now_ms() + attempt_ms
-        await self._turn(by_ms)
+        await self._wait_for_slot(by_ms)
         run_ms = self._timeout_ms if by_ms is None else min(self._timeout_ms, by_ms - _now_ms())
         try:
             async with asyncio.timeout(run_ms / 1_000):
@@ -132,7 +132,7 @@ class WebhookRunner:
         except (aiohttp.ClientError, OSError) as error:
             raise RequestBroken(f"{type(error).__name__}: {error}") from error
         finally:
-            self._pace.ended()
+            self._throttle.ended()
             async with self._freed:
                 self._freed.notify_all()
 
@@ -157,16 +157,16 @@ class WebhookRunner:
                 response.close()
         if status in SLOW_DOWN:
             log.warning("status %d: nothing is sent for up to %d ms", status, after_ms)
-            self._pace.too_much(_now_ms(), after_ms)
+            self._throttle.back_off(_now_ms(), after_ms)
         elif 200 <= status < 300:
-            self._pace.went_well()
-        return judge(
+            self._throttle.succeeded()
+        return outcome_of(
             status, read, cut=cut, retry_after_ms=after_ms, location=location, fatal=self._fatal
         )
 
-    async def _turn(self, by_ms: int | None) -> None:
+    async def _wait_for_slot(self, by_ms: int | None) -> None:
         """Wait until a request may be sent; with `by_ms`, for no longer than the attempt lasts."""
-        while (wait_ms := self._pace.wait_ms(_now_ms())) != 0:
+        while (wait_ms := self._throttle.wait_ms(_now_ms())) != 0:
             left_ms = None if by_ms is None else by_ms - _now_ms()
             if left_ms is not None and left_ms <= (wait_ms or 0):
                 raise ServerBusy(wait_ms or self._retry_after_ms, "the server asked for less")
@@ -174,7 +174,7 @@ class WebhookRunner:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(min(bounds) / 1_000 if bounds else None), self._freed:
                     await self._freed.wait()
-        self._pace.sent()
+        self._throttle.sent()
 
 
 def parse_url(text: str) -> URL:

@@ -23,7 +23,7 @@ class Loop(Protocol):
     def call_later(self, delay: float, callback: Callable[[], object], /) -> Any: ...
 
 
-class ClockWatch:
+class ClockStepMonitor:
     """Tells `stepped(step_ms)` of each step of the wall clock; negative: back."""
 
     def __init__(self, wall_clock_ms: Callable[[], int], stepped: Callable[[int], None]) -> None:
@@ -38,7 +38,7 @@ class ClockWatch:
         """Begin to watch, by the clock of a loop that runs."""
         self._loop = loop
         self._ahead_ms = self._measure(loop)
-        self._timer = loop.call_later(PERIOD_S, self._look)
+        self._timer = loop.call_later(PERIOD_S, self._check)
 
     def stop(self) -> None:
         """Watch no more."""
@@ -46,14 +46,14 @@ class ClockWatch:
             self._timer.cancel()
             self._timer = None
 
-    def _look(self) -> None:
+    def _check(self) -> None:
         loop = self._loop
         assert loop is not None
         ahead_ms = self._measure(loop)
         step_ms, self._ahead_ms = ahead_ms - self._ahead_ms, ahead_ms
         if abs(step_ms) >= STEP_MS:
             self._stepped(step_ms)
-        self._timer = loop.call_later(PERIOD_S, self._look)
+        self._timer = loop.call_later(PERIOD_S, self._check)
 
     def _measure(self, loop: Loop) -> int:
         return self._wall_clock_ms() - int(loop.time() * 1000)

@@ -23,7 +23,7 @@ class Loop(Protocol):
     def call_later(self, delay: float, callback: Callable[[], object], /) -> Any: ...
 
 
-class StallWatch:
+class LoopLagMonitor:
     """Tells of every ring of its timer, and keeps the longest stall of each recent second."""
 
     def __init__(self) -> None:
@@ -54,9 +54,9 @@ class StallWatch:
 
     def _wait(self, loop: Loop) -> None:
         self._due_s = loop.time() + PERIOD_S
-        self._timer = loop.call_later(PERIOD_S, self._ring)
+        self._timer = loop.call_later(PERIOD_S, self._on_timer)
 
-    def _ring(self) -> None:
+    def _on_timer(self) -> None:
         loop = self._loop
         assert loop is not None
         now_s = loop.time()

@@ -21,7 +21,7 @@ from timeball.cluster.dispatch.interfaces import Instruments
 from timeball.cluster.event_log import EventLog
 from timeball.cluster.monitoring import build_info
 from timeball.cluster.monitoring.histogram import BatchHistogram
-from timeball.cluster.monitoring.loop_lag import StallWatch
+from timeball.cluster.monitoring.loop_lag import LoopLagMonitor
 from timeball.cluster.monitoring.queue_metrics import QueueMetrics
 from timeball.cluster.raft.errors import NotCaughtUp, NotConfirmed, TooManyReads
 from timeball.cluster.raft.group_commit import GroupCommit
@@ -72,7 +72,7 @@ _TOTALS = {
 }
 
 
-class Measured(Protocol):
+class MetricsSource(Protocol):
     """The node, as far as it is read when it is scraped."""
 
     @property
@@ -91,7 +91,7 @@ class Measured(Protocol):
     def history(self) -> EventLog: ...
 
     @property
-    def stalls(self) -> StallWatch: ...
+    def stalls(self) -> LoopLagMonitor: ...
 
     @property
     def serving(self) -> bool: ...
@@ -112,7 +112,7 @@ class Measured(Protocol):
 class Metrics:
     """What one node measures."""
 
-    def __init__(self, node: Measured) -> None:
+    def __init__(self, node: MetricsSource) -> None:
         self._node = node
         self._totals = _TotalsCollector(node)
         self.registry = CollectorRegistry()
@@ -236,7 +236,7 @@ class _TotalsCollector(Collector):
     only rise.
     """
 
-    def __init__(self, node: Measured) -> None:
+    def __init__(self, node: MetricsSource) -> None:
         self._node = node
         self._caught_up = False
 
@@ -266,7 +266,7 @@ class _TotalsCollector(Collector):
 class _NodeCollector(Collector):
     """Reads a node when it is scraped."""
 
-    def __init__(self, node: Measured) -> None:
+    def __init__(self, node: MetricsSource) -> None:
         self._node = node
 
     def describe(self) -> Iterable[Metric]:

@@ -1,7 +1,7 @@
 """A lean HTTP/1.1 client for load generators: one request at a time over a kept connection.
 
 A generator that spends more on a request than the server does measures itself. This one
-knows only what the load needs: POST and GET with a length-delimited body. `Line` keeps a
+knows only what the load needs: POST and GET with a length-delimited body. `LeaderConnection` keeps a
 connection to whichever node leads and repeats a request whose outcome is unknown, which the
 protocol makes safe through request ids and tokens.
 """
@@ -26,7 +26,7 @@ STUCK_S = 15.0
 INTERNAL_ERROR = 500
 UNAVAILABLE = (INTERNAL_ERROR, 503)
 BUSY = (429, 503)
-"""What `Line.post` returns when the cluster has no room for the request at present."""
+"""What `LeaderConnection.post` returns when the cluster has no room for the request at present."""
 MINIMAL = b"Prefer: return=minimal\r\n"
 """A header line: of a batch only what did not go as asked is answered, by its place."""
 
@@ -215,7 +215,7 @@ async def _ask(address: Address) -> ClusterView | None:
     return _views.decode(body) if status == 200 else None
 
 
-class Line:
+class LeaderConnection:
     """A connection to whoever leads, for one request at a time."""
 
     def __init__(self, leaders: Leaders) -> None:
@@ -303,7 +303,7 @@ class Line:
 
 
 @contextlib.asynccontextmanager
-async def watching(lines: Sequence[Line]) -> AsyncIterator[None]:
+async def watching(lines: Sequence[LeaderConnection]) -> AsyncIterator[None]:
     """Drop stuck connections of these lines meanwhile, and close all in the end."""
     loop = asyncio.get_running_loop()
 

@@ -20,9 +20,9 @@ from timeball.bench.load.records import ACKNOWLEDGED, SubmitterRecord, write_rec
 
 PRELOADING = 8
 """Requests in flight in preloaded mode."""
-LEAST_SLEEP_S = 0.001
+MIN_SLEEP_S = 0.001
 """The loop's timers have whole milliseconds: it would spin in a shorter sleep."""
-MOST_US = 0xFFFF_FFFF
+MAX_US = 0xFFFF_FFFF
 
 
 class Submissions(ABC):
@@ -65,7 +65,7 @@ class Submissions(ABC):
         for batch in range(self._number, plan.batches, plan.submitters):
             planned_ns = plan.planned_ns(self._start_ms, batch) if self._steady else 0
             while (wait_ns := planned_ns - time.time_ns()) > 0:  # noqa: ASYNC110 - wall clock
-                await asyncio.sleep(max(wait_ns / 1e9, LEAST_SLEEP_S))
+                await asyncio.sleep(max(wait_ns / 1e9, MIN_SLEEP_S))
             await self._wait_for_fewer_than(self._capacity)
             sent_ns = time.time_ns()
             if planned_ns:
@@ -119,4 +119,4 @@ class Submissions(ABC):
 
 
 def _in_us(spans_ns: Sequence[int]) -> bytes:
-    return array("I", [min(max(0, span_ns // 1000), MOST_US) for span_ns in spans_ns]).tobytes()
+    return array("I", [min(max(0, span_ns // 1000), MAX_US) for span_ns in spans_ns]).tobytes()

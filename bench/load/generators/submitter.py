@@ -13,7 +13,13 @@ from typing import Literal
 import msgspec
 
 from timeball.bench.load.generators.control import Control, run_generator
-from timeball.bench.load.generators.http_client import BUSY, MINIMAL, Leaders, Line, watching
+from timeball.bench.load.generators.http_client import (
+    BUSY,
+    MINIMAL,
+    LeaderConnection,
+    Leaders,
+    watching,
+)
 from timeball.bench.load.generators.submissions import PRELOADING, Submissions
 from timeball.bench.load.plan import NUMBER_DIGITS, Plan, write_payload
 from timeball.bench.load.records import ACKNOWLEDGED, REFUSED
@@ -95,7 +101,12 @@ class Submitter(Submissions):
     """Sends each batch on a free connection, from callback to callback."""
 
     def __init__(
-        self, plan: Plan, number: int, start_ms: int, lines: Sequence[Line], call_later: CallLater
+        self,
+        plan: Plan,
+        number: int,
+        start_ms: int,
+        lines: Sequence[LeaderConnection],
+        call_later: CallLater,
     ) -> None:
         super().__init__(plan, number, start_ms, len(lines))
         self._call_later = call_later
@@ -115,7 +126,11 @@ class Submitter(Submissions):
         self._send(self._free.pop(), numbers, (path, body, extra), sent_ns)
 
     def _send(
-        self, line: Line, numbers: range, request: tuple[bytes, bytes, bytes], sent_ns: int
+        self,
+        line: LeaderConnection,
+        numbers: range,
+        request: tuple[bytes, bytes, bytes],
+        sent_ns: int,
     ) -> None:
         def answered(status: int, answer: bytes) -> None:
             if status == UNAVAILABLE and not self._steady:  # nothing hurries, and all must exist
@@ -147,7 +162,7 @@ class Submitter(Submissions):
 async def submit(plan: Plan, number: int, control: Control) -> None:
     """Submit from the driver's word until everything is answered."""
     leaders = Leaders(plan.urls)
-    lines = [Line(leaders) for _ in range(plan.submitter_connections)]
+    lines = [LeaderConnection(leaders) for _ in range(plan.submitter_connections)]
     async with watching(lines):
         for line in lines[:PRELOADING]:
             await line.connect()

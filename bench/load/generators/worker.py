@@ -15,7 +15,13 @@ from pathlib import Path
 import msgspec
 
 from timeball.bench.load.generators.control import Control, run_generator
-from timeball.bench.load.generators.http_client import BUSY, MINIMAL, Leaders, Line, watching
+from timeball.bench.load.generators.http_client import (
+    BUSY,
+    MINIMAL,
+    LeaderConnection,
+    Leaders,
+    watching,
+)
 from timeball.bench.load.plan import NUMBER_DIGITS, Plan
 from timeball.bench.load.records import Log, write_record
 from timeball.client.messages import Claim, ReportVerdict
@@ -73,7 +79,7 @@ class LoadWorker:
         self,
         plan: Plan,
         number: int,
-        reporters: Iterable[Line],
+        reporters: Iterable[LeaderConnection],
         call_later: Callable[[float, Callable[[], None]], object],
     ) -> None:
         self._plan = plan
@@ -105,7 +111,7 @@ class LoadWorker:
         self._stopping = False
         self._finished = asyncio.Event()
 
-    def poll(self, line: Line) -> None:
+    def poll(self, line: LeaderConnection) -> None:
         """Claim on this line, again and again until `finish`."""
 
         def claim() -> None:
@@ -160,7 +166,7 @@ class LoadWorker:
             del self._numbers[:most], self._successes[:most]
         self._gathering = bool(self._successes)
 
-    def _complete(self, line: Line, numbers: list[int], body: bytes) -> None:
+    def _complete(self, line: LeaderConnection, numbers: list[int], body: bytes) -> None:
         def answered(status: int, answer: bytes) -> None:
             if status != OK:
                 assert status in BUSY, f"complete: {status} {answer[:500]!r}"
@@ -185,8 +191,8 @@ class LoadWorker:
 async def work(plan: Plan, number: int, control: Control) -> None:
     """Work from the driver's word to its word."""
     leaders = Leaders(plan.urls)
-    pollers = [Line(leaders) for _ in range(plan.pollers)]
-    reporters = [Line(leaders) for _ in range(plan.reporters)]
+    pollers = [LeaderConnection(leaders) for _ in range(plan.pollers)]
+    reporters = [LeaderConnection(leaders) for _ in range(plan.reporters)]
     lines = [*pollers, *reporters]
     async with watching(lines):
         for line in lines:

@@ -11,7 +11,7 @@ from msgspec import UNSET
 
 from timeball.client.cli import output
 from timeball.client.cli.commands import replace_node as replacing
-from timeball.client.cli.context import Asker, asks, freshness_options
+from timeball.client.cli.context import CliContext, consistency_options, with_client
 from timeball.client.messages import ClusterView, QueueDetails, QueueView
 
 COUNTS_TIMEOUT_MS = 2_000
@@ -20,9 +20,9 @@ MAX_QUEUES = 100_000
 
 @click.group(invoke_without_command=True)
 @click.option("--digest", is_flag=True, help="Add the hash of the applied state.")
-@freshness_options
-@asks
-def cluster(asker: Asker, /, digest: bool, **fresh: Any) -> None:
+@consistency_options
+@with_client
+def cluster(cli: CliContext, /, digest: bool, **read_options: Any) -> None:
     """Show the cluster's nodes and queues, as the answering node sees them."""
     context = click.get_current_context()
     if context.invoked_subcommand is not None:
@@ -30,20 +30,20 @@ def cluster(asker: Asker, /, digest: bool, **fresh: Any) -> None:
             if context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
                 raise click.UsageError(f"options come after {context.invoked_subcommand!r}")
         return
-    view = asker.ask(lambda client: client.cluster(digest=digest, **fresh))
-    asker.show(view, lambda: _text(view, _leader_counts(asker, view, fresh)))
+    view = cli.call(lambda client: client.cluster(digest=digest, **read_options))
+    cli.show(view, lambda: _text(view, _leader_counts(cli, view, read_options)))
 
 
 def _leader_counts(
-    asker: Asker, view: ClusterView, fresh: dict[str, Any]
+    cli: CliContext, view: ClusterView, read_options: dict[str, Any]
 ) -> dict[str, QueueDetails]:
     """Fetch the counts that a follower's own view lacks; none if the leader does not respond."""
     if not view.leader or all(queue.ready is not None for queue in view.queues):
         return {}
-    brief = asker._replace(timeout_ms=min(asker.timeout_ms, COUNTS_TIMEOUT_MS))
+    brief = cli._replace(timeout_ms=min(cli.timeout_ms, COUNTS_TIMEOUT_MS))
     try:
         queues = brief.collect(
-            lambda client, size: client.queues(page_size=size, **fresh), MAX_QUEUES
+            lambda client, size: client.queues(page_size=size, **read_options), MAX_QUEUES
         )
     except click.ClickException:
         return {}
@@ -51,24 +51,24 @@ def _leader_counts(
 
 
 @cluster.command()
-@asks
-def snapshot(asker: Asker) -> None:
+@with_client
+def snapshot(cli: CliContext) -> None:
     """Have the node at --url write a snapshot now. Exit code 1 if it is writing one already."""
-    begun = asker.ask(lambda client: client.take_snapshot())
-    asker.show(begun, lambda: f"{begun.node} writes a snapshot of position {begun.index}")
+    begun = cli.call(lambda client: client.take_snapshot())
+    cli.show(begun, lambda: f"{begun.node} writes a snapshot of position {begun.index}")
 
 
 @cluster.command("repair-time")
-@asks
-def repair_time(asker: Asker) -> None:
+@with_client
+def repair_time(cli: CliContext) -> None:
     """Set log time back to the present, after wrong clocks have moved it ahead.
 
     Correct the clocks first. No job is lost or run again; delays and backoffs that began while log
     time was ahead start again. The cluster pauses for about a second. Safe to repeat.
     """
-    repaired = asker.ask(lambda client: client.repair_time())
+    repaired = cli.call(lambda client: client.repair_time())
     text = f"log time was set back by {timedelta(seconds=repaired.rewound_ms // 1000)}"
-    asker.show(repaired, lambda: text if repaired.rewound_ms else "log time is not ahead")
+    cli.show(repaired, lambda: text if repaired.rewound_ms else "log time is not ahead")
 
 
 @cluster.command()
@@ -80,23 +80,23 @@ def repair_time(asker: Asker) -> None:
     show_default=True,
     help="How long to wait until the node votes.",
 )
-@asks
-def replace(asker: Asker, name: str, wait_s: int) -> None:
+@with_client
+def replace(cli: CliContext, name: str, wait_s: int) -> None:
     """Watch over node NAME while it gets an empty disk, until it votes again.
 
     Says first whether the others can spare it and what to do; changes nothing itself. Exit code
     1 if they can not, or if the node does not vote in time.
     """
-    before = asker.ask(lambda client: client.replacement(name))
+    before = cli.call(lambda client: client.replacement(name))
     refusal = replacing.refusal(before)
     if refusal is not None:
         raise click.ClickException(refusal)
     click.echo(replacing.advice(before), err=True)
     try:
-        after = asker.ask(lambda client: replacing.watch(client, before, wait_s, _tell))
+        after = cli.call(lambda client: replacing.watch(client, before, wait_s, _tell))
     except replacing.NotInTime as error:
         raise click.ClickException(str(error)) from error
-    asker.show(after, lambda: f"{name} votes")
+    cli.show(after, lambda: f"{name} votes")
 
 
 def _tell(line: str) -> None:
@@ -105,7 +105,7 @@ def _tell(line: str) -> None:
 
 def _text(view: ClusterView, counts: dict[str, QueueDetails]) -> str:
     core = f", {view.core} core" if view.core else ""
-    head = output.facts(
+    head = output.key_values(
         [
             ("cluster", view.cluster),
             ("leader", view.leader or "none"),

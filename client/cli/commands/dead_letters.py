@@ -9,9 +9,9 @@ from typing import Any, ParamSpec, get_args
 import click
 
 from timeball.client.cli import output
-from timeball.client.cli.commands.executions import many
-from timeball.client.cli.context import Asker, asks, freshness_options, limit_option
-from timeball.client.cli.options.schedule import instant
+from timeball.client.cli.commands.executions import executions_table
+from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
+from timeball.client.cli.options.schedule import parse_timestamp
 from timeball.client.messages import DeadReason, Purged, Replayed
 
 P = ParamSpec("P")
@@ -35,7 +35,7 @@ def _filter_options(command: Callable[P, None]) -> Callable[P, None]:
         for name in ("queue", "job", "error_type", "reason", "died_after", "died_before"):
             value = kwargs.pop(name)
             if value is not None:
-                chosen[name] = instant(str(value)) if name.startswith("died_") else value
+                chosen[name] = parse_timestamp(str(value)) if name.startswith("died_") else value
         kwargs["chosen"] = chosen
         command(*args, **kwargs)
 
@@ -44,7 +44,7 @@ def _filter_options(command: Callable[P, None]) -> Callable[P, None]:
     return wrapped
 
 
-def _move_options(command: Callable[P, None]) -> Callable[P, None]:
+def _selection_options(command: Callable[P, None]) -> Callable[P, None]:
     """Give a command what says which dead letters it moves, by name or by filters."""
     for option in (
         click.option("--yes", is_flag=True, help="Do not ask."),
@@ -65,21 +65,21 @@ def dead() -> None:
 @dead.command(name="list")
 @_filter_options
 @limit_option
-@freshness_options
-@asks
-def list_dead(asker: Asker, /, chosen: dict[str, Any], limit: int, **fresh: Any) -> None:
+@consistency_options
+@with_client
+def list_dead(cli: CliContext, /, chosen: dict[str, Any], limit: int, **read_options: Any) -> None:
     """List dead executions, newest first."""
-    views = asker.collect(
-        lambda client, page_size: client.dead(page_size=page_size, **chosen, **fresh), limit
+    views = cli.collect(
+        lambda client, page_size: client.dead(page_size=page_size, **chosen, **read_options), limit
     )
-    asker.show(views, lambda: many(views))
+    cli.show(views, lambda: executions_table(views))
 
 
 @dead.command()
-@_move_options
-@asks
+@_selection_options
+@with_client
 def replay(
-    asker: Asker,
+    cli: CliContext,
     /,
     execution_ids: tuple[str, ...],
     chosen: dict[str, Any],
@@ -92,19 +92,19 @@ def replay(
     Exit code 1 if one that was named was not dead.
     """
     if execution_ids:
-        _refuse_choice(chosen, everything, limit)
-        _tell(asker, asker.ask(lambda client: client.replay(execution_ids)), "replayed")
+        _reject_filters(chosen, everything, limit)
+        _show_results(cli, cli.call(lambda client: client.replay(execution_ids)), "replayed")
         return
     _confirm("Replay", chosen, everything, limit, yes)
-    count = asker.ask(lambda client: client.replay_matching(limit=limit, **chosen))
-    asker.show({"replayed": count}, lambda: f"{count} replayed")
+    count = cli.call(lambda client: client.replay_matching(limit=limit, **chosen))
+    cli.show({"replayed": count}, lambda: f"{count} replayed")
 
 
 @dead.command()
-@_move_options
-@asks
+@_selection_options
+@with_client
 def purge(
-    asker: Asker,
+    cli: CliContext,
     /,
     execution_ids: tuple[str, ...],
     chosen: dict[str, Any],
@@ -117,23 +117,23 @@ def purge(
     Exit code 1 if one that was named was not dead.
     """
     if execution_ids:
-        _refuse_choice(chosen, everything, limit)
-        _tell(asker, asker.ask(lambda client: client.purge(execution_ids)), "purged")
+        _reject_filters(chosen, everything, limit)
+        _show_results(cli, cli.call(lambda client: client.purge(execution_ids)), "purged")
         return
     _confirm("Purge", chosen, everything, limit, yes)
-    count = asker.ask(lambda client: client.purge_matching(limit=limit, **chosen))
-    asker.show({"purged": count}, lambda: f"{count} purged")
+    count = cli.call(lambda client: client.purge_matching(limit=limit, **chosen))
+    cli.show({"purged": count}, lambda: f"{count} purged")
 
 
-def _tell(asker: Asker, answers: Sequence[Replayed | Purged], done: str) -> None:
-    rows = [(answer.execution_id, answer.status) for answer in answers]
-    asker.show(answers, lambda: output.table(["execution", "status"], rows))
-    refused = sum(answer.status != done for answer in answers)
+def _show_results(cli: CliContext, responses: Sequence[Replayed | Purged], done: str) -> None:
+    rows = [(response.execution_id, response.status) for response in responses]
+    cli.show(responses, lambda: output.table(["execution", "status"], rows))
+    refused = sum(response.status != done for response in responses)
     if refused:
-        raise click.ClickException(f"{refused} of {len(answers)} were not {done}")
+        raise click.ClickException(f"{refused} of {len(responses)} were not {done}")
 
 
-def _refuse_choice(chosen: dict[str, Any], everything: bool, limit: int | None) -> None:
+def _reject_filters(chosen: dict[str, Any], everything: bool, limit: int | None) -> None:
     if chosen or everything or limit is not None:
         raise click.UsageError("name executions, or choose them by options: not both")
 

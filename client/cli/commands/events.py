@@ -10,7 +10,7 @@ import msgspec
 
 from timeball.client.api.client import Client
 from timeball.client.cli import output
-from timeball.client.cli.context import Asker, asks
+from timeball.client.cli.context import CliContext, with_client
 from timeball.client.messages import OLDEST, Event, EventType
 
 _NOUNS = ("execution", "job")
@@ -30,9 +30,9 @@ _NOUNS = ("execution", "job")
     help="Such as execution.failed, or job for all that begin so; repeat it.",
 )
 @click.option("--state", "states", multiple=True, help="That led to this state; repeat it.")
-@asks
+@with_client
 def events(
-    asker: Asker,
+    cli: CliContext,
     /,
     follow: bool,
     after: str | None,
@@ -55,9 +55,9 @@ def events(
         )
         async with aclosing(told) as events:
             async for event in events:
-                click.echo(msgspec.json.encode(event) if asker.as_json else _line(event))
+                click.echo(msgspec.json.encode(event) if cli.as_json else _line(event))
 
-    asker.ask(tell)
+    cli.call(tell)
 
 
 def _line(event: Event) -> str:

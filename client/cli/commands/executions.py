@@ -7,8 +7,8 @@ from typing import Any
 import click
 
 from timeball.client.cli import output
-from timeball.client.cli.context import Asker, asks, freshness_options, limit_option
-from timeball.client.cli.options.schedule import instant
+from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
+from timeball.client.cli.options.schedule import parse_timestamp
 from timeball.client.messages import ExecutionView
 
 
@@ -19,12 +19,12 @@ def execution() -> None:
 
 @execution.command()
 @click.argument("execution_id")
-@freshness_options
-@asks
-def get(asker: Asker, /, execution_id: str, **fresh: Any) -> None:
+@consistency_options
+@with_client
+def get(cli: CliContext, /, execution_id: str, **read_options: Any) -> None:
     """Show an execution with its attempts."""
-    view = asker.ask(lambda client: client.execution(execution_id, **fresh))
-    asker.show(view, lambda: _one(view))
+    view = cli.call(lambda client: client.execution(execution_id, **read_options))
+    cli.show(view, lambda: _format_details(view))
 
 
 @execution.command(name="list")
@@ -35,10 +35,10 @@ def get(asker: Asker, /, execution_id: str, **fresh: Any) -> None:
 @click.option("--due-after", help="Due then or later: ISO 8601 or epoch ms.")
 @click.option("--due-before", help="Due before then: ISO 8601 or epoch ms.")
 @limit_option
-@freshness_options
-@asks
+@consistency_options
+@with_client
 def list_executions(
-    asker: Asker,
+    cli: CliContext,
     /,
     queue: str | None,
     job: str | None,
@@ -47,26 +47,26 @@ def list_executions(
     due_after: str | None,
     due_before: str | None,
     limit: int,
-    **fresh: Any,
+    **read_options: Any,
 ) -> None:
     """List executions, newest first."""
-    views = asker.collect(
+    views = cli.collect(
         lambda client, page_size: client.executions(
             queue=queue,
             job=job,
             state=state,
             tag=tag,
-            due_after=due_after and instant(due_after),
-            due_before=due_before and instant(due_before),
+            due_after=due_after and parse_timestamp(due_after),
+            due_before=due_before and parse_timestamp(due_before),
             page_size=page_size,
-            **fresh,
+            **read_options,
         ),
         limit,
     )
-    asker.show(views, lambda: many(views))
+    cli.show(views, lambda: executions_table(views))
 
 
-def many(views: list[ExecutionView]) -> str:
+def executions_table(views: list[ExecutionView]) -> str:
     """Render executions as a table."""
     return output.table(
         ["execution", "queue", "state", "due", "attempts", "reason"],
@@ -84,8 +84,8 @@ def many(views: list[ExecutionView]) -> str:
     )
 
 
-def _one(view: ExecutionView) -> str:
-    head = output.facts(
+def _format_details(view: ExecutionView) -> str:
+    head = output.key_values(
         [
             ("execution", view.execution_id),
             ("job", view.job_id),

@@ -11,21 +11,26 @@ from timeball.client.api.client import Client
 from timeball.client.cli import output
 from timeball.client.cli.commands.timetables import (
     backfill,
-    changed,
+    describe_timetable,
     explain,
+    format_change,
     pause,
     resume,
-    standing,
     trigger,
 )
-from timeball.client.cli.context import Asker, asks, freshness_options, limit_option
+from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
 from timeball.client.cli.options.documents import read_json
 from timeball.client.cli.options.duration import DURATION
-from timeball.client.cli.options.idempotency import key_options, tell_key
-from timeball.client.cli.options.job import demand_options, tell_demands
-from timeball.client.cli.options.job_selector import takes_a_job
-from timeball.client.cli.options.retry import retry_options, revised, tell_retry
-from timeball.client.cli.options.schedule import describe, details, instant, schedule_options
+from timeball.client.cli.options.idempotency import describe_key, key_options
+from timeball.client.cli.options.job import describe_job_options, job_options
+from timeball.client.cli.options.job_selector import with_job_id
+from timeball.client.cli.options.retry import apply_retry_options, describe_retry, retry_options
+from timeball.client.cli.options.schedule import (
+    describe,
+    details,
+    parse_timestamp,
+    schedule_options,
+)
 from timeball.client.messages import (
     JobChanged,
     JobCreated,
@@ -64,10 +69,10 @@ def job() -> None:
     default="",
     help="Of the jobs of one key only so many run at a time, by the queue's settings.",
 )
-@demand_options
-@asks
+@job_options
+@with_client
 def create(
-    asker: Asker,
+    cli: CliContext,
     /,
     payload: str,
     schedule: Schedule | None,
@@ -81,19 +86,19 @@ def create(
     """Create a job; without a schedule it is due at once."""
     definition.update(
         payload=read_json(payload, "--payload"),
-        retry=revised(Retry(), retrying),
+        retry=apply_retry_options(Retry(), retrying),
         timeout_ms=attempt_timeout_ms,
         **demands,
     )
     if name is not None:
-        _put(asker, name, schedule, keyed, definition)
+        _put(cli, name, schedule, keyed, definition)
         return
-    created = asker.ask(lambda client: client.create(schedule=schedule, **keyed, **definition))
-    asker.show(created, lambda: _created(created))
+    created = cli.call(lambda client: client.create(schedule=schedule, **keyed, **definition))
+    cli.show(created, lambda: _created(created))
 
 
 def _put(
-    asker: Asker,
+    cli: CliContext,
     name: str,
     schedule: Schedule | None,
     keyed: dict[str, Any],
@@ -106,8 +111,8 @@ def _put(
     if "expires_at" in definition:
         raise click.UsageError("--name goes with --expires-after, not with --expires-at")
     timetable = schedule
-    answer = asker.ask(lambda client: client.put_job(name, schedule=timetable, **definition))
-    asker.show(answer, lambda: changed(answer))
+    response = cli.call(lambda client: client.put_job(name, schedule=timetable, **definition))
+    cli.show(response, lambda: format_change(response))
 
 
 @job.command()
@@ -119,7 +124,7 @@ def _put(
     "--attempt-timeout", "attempt_timeout_ms", type=DURATION, help="Longest time for one attempt."
 )
 @click.option("--no-attempt-timeout", is_flag=True, help="No bound for the time of an attempt.")
-@demand_options
+@job_options
 @click.option("--no-requires", is_flag=True, help="Any worker may get it.")
 @click.option("--no-tags", is_flag=True, help="It has no tags.")
 @click.option(
@@ -128,10 +133,10 @@ def _put(
 @click.option(
     "--if-version", type=click.IntRange(1), help="Only if nobody changed it since this version."
 )
-@asks
-@takes_a_job
+@with_client
+@with_job_id
 def update(
-    asker: Asker,
+    cli: CliContext,
     job_id: str,
     /,
     payload: str | None,
@@ -154,7 +159,7 @@ def update(
         "schedule": _or_unset(schedule),
         "priority": _or_unset(priority),
         "timeout_ms": None if no_attempt_timeout else _or_unset(attempt_timeout_ms),
-        **_demanded(demands, no_requires, no_tags, no_expiry),
+        **_updated_options(demands, no_requires, no_tags, no_expiry),
     }
     if not retrying and all(value is UNSET for value in given.values()):
         raise click.UsageError("nothing to change: give an option such as --payload or --cron")
@@ -164,8 +169,8 @@ def update(
             return await client.update_job(job_id, **given, if_version=if_version)
         return await _with_retry(client, job_id, retrying, given, if_version)
 
-    answer = asker.ask(change)
-    asker.show(answer, lambda: changed(answer))
+    response = cli.call(change)
+    cli.show(response, lambda: format_change(response))
 
 
 async def _with_retry(
@@ -177,12 +182,12 @@ async def _with_retry(
 ) -> JobChanged:
     """Change parts of a retry policy, which is changed as a whole: read it, and hold it."""
     view = await client.job(job_id, consistency="strong")
-    retry = revised(view.retry, retrying)
+    retry = apply_retry_options(view.retry, retrying)
     version = view.version if if_version is None else if_version
     return await client.update_job(job_id, **given, retry=retry, if_version=version)
 
 
-def _demanded(
+def _updated_options(
     demands: dict[str, Any], no_requires: bool, no_tags: bool, no_expiry: bool
 ) -> dict[str, Any]:
     """Take what is given, and empty what is to be taken away."""
@@ -204,13 +209,13 @@ def _or_unset(value: T | None) -> T | UnsetType:
 
 
 @job.command()
-@freshness_options
-@asks
-@takes_a_job
-def get(asker: Asker, job_id: str, /, **fresh: Any) -> None:
+@consistency_options
+@with_client
+@with_job_id
+def get(cli: CliContext, job_id: str, /, **read_options: Any) -> None:
     """Show a job."""
-    view = asker.ask(lambda client: client.job(job_id, **fresh))
-    asker.show(view, lambda: _one(view))
+    view = cli.call(lambda client: client.job(job_id, **read_options))
+    cli.show(view, lambda: _format_details(view))
 
 
 @job.command(name="list")
@@ -220,10 +225,10 @@ def get(asker: Asker, job_id: str, /, **fresh: Any) -> None:
 @click.option("--created-after", help="Created then or later: ISO 8601 or epoch ms.")
 @click.option("--created-before", help="Created before then: ISO 8601 or epoch ms.")
 @limit_option
-@freshness_options
-@asks
+@consistency_options
+@with_client
 def list_jobs(
-    asker: Asker,
+    cli: CliContext,
     /,
     queue: str | None,
     state: str | None,
@@ -231,40 +236,40 @@ def list_jobs(
     created_after: str | None,
     created_before: str | None,
     limit: int,
-    **fresh: Any,
+    **read_options: Any,
 ) -> None:
     """List jobs, newest first."""
-    views = asker.collect(
+    views = cli.collect(
         lambda client, page_size: client.jobs(
             queue=queue,
             state=state,
             tag=tag,
-            created_after=created_after and instant(created_after),
-            created_before=created_before and instant(created_before),
+            created_after=created_after and parse_timestamp(created_after),
+            created_before=created_before and parse_timestamp(created_before),
             page_size=page_size,
-            **fresh,
+            **read_options,
         ),
         limit,
     )
-    asker.show(views, lambda: _many(views))
+    cli.show(views, lambda: _jobs_table(views))
 
 
 @job.command()
-@asks
-@takes_a_job
-def cancel(asker: Asker, job_id: str) -> None:
+@with_client
+@with_job_id
+def cancel(cli: CliContext, job_id: str) -> None:
     """Cancel a job: nothing of it will start again."""
-    answer = asker.ask(lambda client: client.cancel(job_id))
+    response = cli.call(lambda client: client.cancel(job_id))
     told = {
         "cancelled": "is cancelled",
         "requested": "is being cancelled: a worker still holds an execution and will be told",
         "finished": "had ended before: nothing changed",
     }
-    asker.show(answer, lambda: f"job {answer.job_id} {told[answer.status]}")
+    cli.show(response, lambda: f"job {response.job_id} {told[response.status]}")
 
 
 def _created(created: JobCreated) -> str:
-    return output.facts(
+    return output.key_values(
         [
             ("job", created.job_id),
             ("status", created.status),
@@ -274,8 +279,8 @@ def _created(created: JobCreated) -> str:
     )
 
 
-def _one(view: JobView) -> str:
-    return output.facts(
+def _format_details(view: JobView) -> str:
+    return output.key_values(
         [
             ("job", view.job_id),
             ("queue", view.queue),
@@ -287,14 +292,14 @@ def _one(view: JobView) -> str:
             ("payload", output.compact(view.payload)),
             ("priority", view.priority),
             ("partition key", view.partition_key),
-            *tell_retry(view.retry),
+            *describe_retry(view.retry),
             ("attempt timeout", f"{view.timeout_ms} ms" if view.timeout_ms else None),
-            *tell_key(view),
-            *tell_demands(view),
+            *describe_key(view),
+            *describe_job_options(view),
             ("created", view.created_at),
             ("next fires", view.next_fires),
             ("executions", {k: n for k, n in view.execution_counts.items() if n}),
-            *(standing(view.timetable, view.execution_counts) if view.timetable else ()),
+            *(describe_timetable(view.timetable, view.execution_counts) if view.timetable else ()),
         ]
     )
 
@@ -318,7 +323,7 @@ def _outcome(view: JobView) -> str:
     return f"{view.state} ({counts['dead']} dead)" if "dead" in counts else view.state
 
 
-def _many(views: list[JobView]) -> str:
+def _jobs_table(views: list[JobView]) -> str:
     return output.table(
         ["job", "name", "queue", "state", "schedule", "created", "next fire"],
         [

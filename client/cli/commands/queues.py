@@ -9,8 +9,8 @@ import click
 from msgspec import UNSET, UnsetType
 
 from timeball.client.cli import output
-from timeball.client.cli.context import Asker, asks, freshness_options
-from timeball.client.cli.options.duration import DURATION, in_words
+from timeball.client.cli.context import CliContext, consistency_options, with_client
+from timeball.client.cli.options.duration import DURATION, format_duration
 from timeball.client.messages import QueueDetails, RateLimit
 
 NONE = "none"
@@ -22,7 +22,7 @@ def queue() -> None:
     """Look at queues; pause, drain and bound them."""
 
 
-class Bound(click.ParamType[int]):
+class LimitType(click.ParamType[int]):
     """A number of executions, or none; becomes 0 for none."""
 
     name = "number|none"
@@ -41,7 +41,7 @@ class Bound(click.ParamType[int]):
         return int(text)
 
 
-class Rate(click.ParamType[RateLimit]):
+class RateType(click.ParamType[RateLimit]):
     """So many executions in a length of time, such as 100/1s; no executions stand for none."""
 
     name = "number/length|none"
@@ -69,24 +69,24 @@ _NO_RATE = RateLimit(executions=0)
 @click.option(
     "--limit", type=click.IntRange(1, 100_000), default=100, show_default=True, help="Most lines."
 )
-@freshness_options
-@asks
-def list_queues(asker: Asker, /, limit: int, **fresh: Any) -> None:
+@consistency_options
+@with_client
+def list_queues(cli: CliContext, /, limit: int, **read_options: Any) -> None:
     """List queues by name."""
-    queues = asker.collect(
-        lambda client, page_size: client.queues(page_size=page_size, **fresh), limit
+    queues = cli.collect(
+        lambda client, page_size: client.queues(page_size=page_size, **read_options), limit
     )
-    asker.show(queues, lambda: _table(queues))
+    cli.show(queues, lambda: _table(queues))
 
 
 @queue.command()
 @click.argument("name")
-@freshness_options
-@asks
-def show(asker: Asker, /, name: str, **fresh: Any) -> None:
+@consistency_options
+@with_client
+def show(cli: CliContext, /, name: str, **read_options: Any) -> None:
     """Show a queue: its settings, and what it holds."""
-    answer = asker.ask(lambda client: client.queue(name, **fresh))
-    asker.show(answer, lambda: _facts(answer))
+    response = cli.call(lambda client: client.queue(name, **read_options))
+    cli.show(response, lambda: _format_details(response))
 
 
 def _if_version(command: Any) -> Any:
@@ -100,49 +100,49 @@ def _if_version(command: Any) -> Any:
 @queue.command()
 @click.argument("name")
 @_if_version
-@asks
-def pause(asker: Asker, name: str, if_version: int | None) -> None:
+@with_client
+def pause(cli: CliContext, name: str, if_version: int | None) -> None:
     """Hand nothing out; jobs are still taken, and what workers hold goes on."""
-    answer = asker.ask(lambda client: client.pause_queue(name, if_version=if_version))
-    asker.show(answer, lambda: _facts(answer))
+    response = cli.call(lambda client: client.pause_queue(name, if_version=if_version))
+    cli.show(response, lambda: _format_details(response))
 
 
 @queue.command()
 @click.argument("name")
 @_if_version
-@asks
-def drain(asker: Asker, name: str, if_version: int | None) -> None:
+@with_client
+def drain(cli: CliContext, name: str, if_version: int | None) -> None:
     """Take no new jobs, and work off what is there."""
-    answer = asker.ask(lambda client: client.drain_queue(name, if_version=if_version))
-    asker.show(answer, lambda: _facts(answer))
+    response = cli.call(lambda client: client.drain_queue(name, if_version=if_version))
+    cli.show(response, lambda: _format_details(response))
 
 
 @queue.command()
 @click.argument("name")
 @_if_version
-@asks
-def resume(asker: Asker, name: str, if_version: int | None) -> None:
+@with_client
+def resume(cli: CliContext, name: str, if_version: int | None) -> None:
     """Let a paused or draining queue take jobs and hand them out; its limits stay."""
-    answer = asker.ask(lambda client: client.resume_queue(name, if_version=if_version))
-    asker.show(answer, lambda: _facts(answer))
+    response = cli.call(lambda client: client.resume_queue(name, if_version=if_version))
+    cli.show(response, lambda: _format_details(response))
 
 
 @queue.command("set")
 @click.argument("name")
-@click.option("--max-concurrency", type=Bound(), help="Executions that workers hold at a time.")
+@click.option("--max-concurrency", type=LimitType(), help="Executions that workers hold at a time.")
 @click.option(
-    "--max-concurrency-per-key", type=Bound(), help="The same of jobs with one concurrency key."
+    "--max-concurrency-per-key", type=LimitType(), help="The same of jobs with one concurrency key."
 )
-@click.option("--rate", type=Rate(), help="Executions handed out in a length of time: 100/1s.")
+@click.option("--rate", type=RateType(), help="Executions handed out in a length of time: 100/1s.")
 @click.option(
     "--burst",
     type=click.IntRange(1, 1_000_000),
     help="With --rate: so many at once after a pause. Default: as many as the rate's number.",
 )
 @_if_version
-@asks
+@with_client
 def set_limits(
-    asker: Asker,
+    cli: CliContext,
     name: str,
     max_concurrency: int | None,
     max_concurrency_per_key: int | None,
@@ -160,7 +160,7 @@ def set_limits(
         limit = None
         if rate is not _NO_RATE:
             limit = RateLimit(executions=rate.executions, per_ms=rate.per_ms, burst=burst)
-    answer = asker.ask(
+    response = cli.call(
         lambda client: client.update_queue(
             name,
             max_concurrency=_bound(max_concurrency),
@@ -169,7 +169,7 @@ def set_limits(
             if_version=if_version,
         )
     )
-    asker.show(answer, lambda: _facts(answer))
+    cli.show(response, lambda: _format_details(response))
 
 
 def _bound(given: int | None) -> int | UnsetType | None:
@@ -179,11 +179,11 @@ def _bound(given: int | None) -> int | UnsetType | None:
 def _rate(limit: RateLimit | None) -> str | None:
     if limit is None:
         return None
-    return f"{limit.executions}/{in_words(limit.per_ms)}, burst {limit.burst}"
+    return f"{limit.executions}/{format_duration(limit.per_ms)}, burst {limit.burst}"
 
 
-def _facts(view: QueueDetails) -> str:
-    return output.facts(
+def _format_details(view: QueueDetails) -> str:
+    return output.key_values(
         [
             ("queue", view.name),
             ("state", view.state),

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import click
 
 from timeball.client.api.client import Client
-from timeball.client.cli.context import nodes_of, one_line, refuse_bytes, url_option
+from timeball.client.cli.context import format_error, parse_node_urls, require_utf8, url_option
 from timeball.client.cli.options.documents import read_text
 from timeball.client.cli.options.duration import DURATION
 from timeball.client.errors import TimeballError
@@ -26,7 +26,7 @@ LEASE_MS = (500, 3_600_000)
 """What the cluster grants."""
 
 
-class Ran(NamedTuple):
+class WorkerOptions(NamedTuple):
     """How a worker is to work."""
 
     urls: list[str]
@@ -134,12 +134,14 @@ def worker(
     _TIMEOUT_MS and _IDEMPOTENCY_KEY, or headers of such names, tell the rest. Exit code 0, or a
     status of 2xx, is success, and the output its result. It ends in good order at SIGTERM.
     """
-    refuse_bytes({"queue": queue, "exec": command, "http": target, "name": name, "tag": tags})
+    require_utf8({"queue": queue, "exec": command, "http": target, "name": name, "tag": tags})
     if not LEASE_MS[0] <= lease_ms <= LEASE_MS[1]:
         raise click.BadParameter("a lease is 500ms to 1h long", param_hint="--lease")
     if (command is None) == (target is None):
         raise click.UsageError("give --exec COMMAND or --http URL, and not both")
-    ran = Ran(nodes_of(urls), queue, concurrency, lease_ms, drain_ms, name, tags)
+    settings = WorkerOptions(
+        parse_node_urls(urls), queue, concurrency, lease_ms, drain_ms, name, tags
+    )
     _log(quiet)
     if command is not None:
         runner: CommandRunner | WebhookRunner = _command_runner(command, **options)
@@ -147,27 +149,27 @@ def worker(
         assert target is not None
         runner = _webhook_runner(target, concurrency, **options)
     try:
-        asyncio.run(_work(ran, runner))
+        asyncio.run(_work(settings, runner))
     except TimeballError as error:
-        raise click.ClickException(one_line(error)) from error
+        raise click.ClickException(format_error(error)) from error
 
 
-async def _work(ran: Ran, runner: CommandRunner | WebhookRunner) -> None:
+async def _work(settings: WorkerOptions, runner: CommandRunner | WebhookRunner) -> None:
     entered: AbstractAsyncContextManager[Handler] = (
         runner if isinstance(runner, WebhookRunner) else nullcontext(runner)
     )
-    async with Client(ran.urls) as client, entered as handler:
-        told = f"working on queue {ran.queue!r}, {ran.concurrency} at a time"
+    async with Client(settings.urls) as client, entered as handler:
+        told = f"working on queue {settings.queue!r}, {settings.concurrency} at a time"
         click.echo(told, err=True)
         await Worker(
             client,
-            ran.queue,
+            settings.queue,
             handler,
-            concurrency=ran.concurrency,
-            lease_ms=ran.lease_ms,
-            name=ran.name,
-            tags=ran.tags,
-        ).run(grace_ms=ran.drain_ms)
+            concurrency=settings.concurrency,
+            lease_ms=settings.lease_ms,
+            name=settings.name,
+            tags=settings.tags,
+        ).run(grace_ms=settings.drain_ms)
 
 
 def _command_runner(

@@ -6,8 +6,13 @@ import click
 
 from timeball.client.cli import output
 from timeball.client.cli.commands.timetables import fires_table
-from timeball.client.cli.context import Asker, asks
-from timeball.client.cli.options.schedule import describe, details, instant, schedule_options
+from timeball.client.cli.context import CliContext, with_client
+from timeball.client.cli.options.schedule import (
+    describe,
+    details,
+    parse_timestamp,
+    schedule_options,
+)
 from timeball.client.messages import Schedule, SchedulePreviewed
 
 
@@ -20,20 +25,24 @@ def schedule() -> None:
 @schedule_options
 @click.option("--from", "later_than", help="Fires after this: ISO 8601 or epoch ms. [default: now]")
 @click.option("--count", type=click.IntRange(1, 100), default=5, show_default=True)
-@asks
-def preview(asker: Asker, /, schedule: Schedule | None, later_than: str | None, count: int) -> None:
+@with_client
+def preview(
+    cli: CliContext, /, schedule: Schedule | None, later_than: str | None, count: int
+) -> None:
     """Show when a schedule fires: local and UTC time, and what is unusual about it."""
     if schedule is None:
         raise click.UsageError("which schedule? give --cron, --every, --at, --after or --schedule")
     asked = schedule
-    answer = asker.ask(
+    response = cli.call(
         lambda client: client.preview_schedule(
-            asked, after=None if later_than is None else instant(later_than), count=count
+            asked, after=None if later_than is None else parse_timestamp(later_than), count=count
         )
     )
-    asker.show(answer, lambda: _previewed(answer))
+    cli.show(response, lambda: _previewed(response))
 
 
-def _previewed(answer: SchedulePreviewed) -> str:
-    head = output.facts([("schedule", describe(answer.schedule)), *details(answer.schedule)])
-    return f"{head}\n\n{fires_table(answer.fires) if answer.fires else 'never fires'}"
+def _previewed(response: SchedulePreviewed) -> str:
+    head = output.key_values(
+        [("schedule", describe(response.schedule)), *details(response.schedule)]
+    )
+    return f"{head}\n\n{fires_table(response.fires) if response.fires else 'never fires'}"

@@ -8,9 +8,9 @@ from typing import Any, get_args
 import click
 
 from timeball.client.cli import output
-from timeball.client.cli.context import Asker, asks, freshness_options
-from timeball.client.cli.options.job_selector import takes_a_job
-from timeball.client.cli.options.schedule import describe, instant
+from timeball.client.cli.context import CliContext, consistency_options, with_client
+from timeball.client.cli.options.job_selector import with_job_id
+from timeball.client.cli.options.schedule import describe, parse_timestamp
 from timeball.client.messages import (
     FateView,
     FireView,
@@ -24,12 +24,12 @@ from timeball.client.messages import (
 
 @click.command()
 @click.option("--reason", default="", help="Why, for those who find it paused.")
-@asks
-@takes_a_job
-def pause(asker: Asker, job_id: str, reason: str) -> None:
+@with_client
+@with_job_id
+def pause(cli: CliContext, job_id: str, reason: str) -> None:
     """Make no further run of a recurring job; what is due or under way goes on."""
-    answer = asker.ask(lambda client: client.pause_job(job_id, reason=reason))
-    asker.show(answer, lambda: changed(answer))
+    response = cli.call(lambda client: client.pause_job(job_id, reason=reason))
+    cli.show(response, lambda: format_change(response))
 
 
 @click.command()
@@ -40,39 +40,41 @@ def pause(asker: Asker, job_id: str, reason: str) -> None:
     show_default=True,
     help="For what fell into the pause; catch_up: by the schedule's catch-up rule.",
 )
-@asks
-@takes_a_job
-def resume(asker: Asker, job_id: str, missed: MissedInPause) -> None:
+@with_client
+@with_job_id
+def resume(cli: CliContext, job_id: str, missed: MissedInPause) -> None:
     """Let a paused timetable, or one that stands still after an error, go on."""
-    answer = asker.ask(lambda client: client.resume_job(job_id, missed=missed))
-    asker.show(answer, lambda: changed(answer))
+    response = cli.call(lambda client: client.resume_job(job_id, missed=missed))
+    cli.show(response, lambda: format_change(response))
 
 
 @click.command()
-@asks
-@takes_a_job
-def trigger(asker: Asker, job_id: str) -> None:
+@with_client
+@with_job_id
+def trigger(cli: CliContext, job_id: str) -> None:
     """Run a recurring job once now; its timetable stays as it is."""
-    answer = asker.ask(lambda client: client.trigger_job(job_id))
+    response = cli.call(lambda client: client.trigger_job(job_id))
     told = {
-        "created": f"runs now: execution {answer.execution_id}",
-        "duplicate": f"runs already: execution {answer.execution_id}",
+        "created": f"runs now: execution {response.execution_id}",
+        "duplicate": f"runs already: execution {response.execution_id}",
         "skipped": "does not run: another run is active, and its overlap rule skips this one",
     }
-    asker.show(answer, lambda: f"job {answer.job_id} {told[answer.status]}")
+    cli.show(response, lambda: f"job {response.job_id} {told[response.status]}")
 
 
 @click.command()
 @click.option("--start", required=True, help="The first nominal time: ISO 8601 or epoch ms.")
 @click.option("--until", required=True, help="The last nominal time: ISO 8601 or epoch ms.")
-@asks
-@takes_a_job
-def backfill(asker: Asker, job_id: str, start: str, until: str) -> None:
+@with_client
+@with_job_id
+def backfill(cli: CliContext, job_id: str, start: str, until: str) -> None:
     """Run the nominal times of a past range that have no execution."""
-    answer = asker.ask(
-        lambda client: client.backfill_job(job_id, start=instant(start), until=instant(until))
+    response = cli.call(
+        lambda client: client.backfill_job(
+            job_id, start=parse_timestamp(start), until=parse_timestamp(until)
+        )
     )
-    asker.show(answer, lambda: _backfilled(answer))
+    cli.show(response, lambda: _backfilled(response))
 
 
 @click.command()
@@ -90,23 +92,25 @@ def backfill(asker: Asker, job_id: str, start: str, until: str) -> None:
     show_default=True,
     help="How many of the next fires.",
 )
-@freshness_options
-@asks
-@takes_a_job
-def explain(asker: Asker, job_id: str, /, limit: int, fires: int, **fresh: Any) -> None:
+@consistency_options
+@with_client
+@with_job_id
+def explain(cli: CliContext, job_id: str, /, limit: int, fires: int, **read_options: Any) -> None:
     """Show what became of a recurring job's last nominal times, and which come next, and why."""
-    answer = asker.ask(lambda client: client.explain_job(job_id, limit=limit, fires=fires, **fresh))
-    asker.show(answer, lambda: _explained(answer))
+    response = cli.call(
+        lambda client: client.explain_job(job_id, limit=limit, fires=fires, **read_options)
+    )
+    cli.show(response, lambda: _explained(response))
 
 
-def changed(answer: JobChanged) -> str:
+def format_change(response: JobChanged) -> str:
     """Render the answer to a change of a job."""
-    return output.facts(
+    return output.key_values(
         [
-            ("job", answer.job_id),
-            ("status", answer.status),
-            ("version", answer.version),
-            ("next fires", answer.next_fires),
+            ("job", response.job_id),
+            ("status", response.status),
+            ("version", response.version),
+            ("next fires", response.next_fires),
         ]
     )
 
@@ -123,7 +127,7 @@ def fires_table(fires: Sequence[FireView]) -> str:
     )
 
 
-def standing(
+def describe_timetable(
     view: TimetableView, counts: Mapping[str, int] | None = None
 ) -> list[tuple[str, object]]:
     """Say how a timetable stands, as facts; `counts` are its executions by state."""
@@ -142,30 +146,32 @@ def standing(
     ]
 
 
-def _backfilled(answer: JobBackfilled) -> str:
+def _backfilled(response: JobBackfilled) -> str:
     rows = [
-        *((execution, "created") for execution in answer.created),
-        *((execution, "existing") for execution in answer.existing),
+        *((execution, "created") for execution in response.created),
+        *((execution, "existing") for execution in response.existing),
     ]
-    head = f"job {answer.job_id}: {len(answer.created)} created, {len(answer.existing)} existing"
+    head = (
+        f"job {response.job_id}: {len(response.created)} created, {len(response.existing)} existing"
+    )
     return f"{head}\n\n{output.table(['execution', 'status'], rows)}" if rows else head
 
 
-def _explained(answer: JobExplained) -> str:
-    head = output.facts(
+def _explained(response: JobExplained) -> str:
+    head = output.key_values(
         [
-            ("job", answer.job_id),
-            ("name", answer.timetable.name),
-            ("state", answer.state),
-            ("schedule", describe(answer.schedule)),
-            ("version", answer.version),
-            *standing(answer.timetable),
+            ("job", response.job_id),
+            ("name", response.timetable.name),
+            ("state", response.state),
+            ("schedule", describe(response.schedule)),
+            ("version", response.version),
+            *describe_timetable(response.timetable),
         ]
     )
-    return f"{head}\n\n{_fates(answer.past)}\n\n{_next(answer.next)}"
+    return f"{head}\n\n{_history_table(response.past)}\n\n{_next(response.next)}"
 
 
-def _fates(past: Sequence[FateView]) -> str:
+def _history_table(past: Sequence[FateView]) -> str:
     if not past:
         return "no past yet"
     return output.table(

@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from timeball.client.cli import output
-from timeball.client.cli.context import Asker, asks, freshness_options
+from timeball.client.cli.context import CliContext, consistency_options, with_client
 from timeball.client.messages import WorkerDetails
 
 
@@ -18,42 +18,42 @@ def workers() -> None:
 
 @workers.command()
 @click.argument("name")
-@freshness_options
-@asks
-def show(asker: Asker, /, name: str, **fresh: Any) -> None:
+@consistency_options
+@with_client
+def show(cli: CliContext, /, name: str, **read_options: Any) -> None:
     """Show what a worker is told."""
-    answer = asker.ask(lambda client: client.worker(name, **fresh))
-    asker.show(answer, lambda: _facts(answer))
+    response = cli.call(lambda client: client.worker(name, **read_options))
+    cli.show(response, lambda: _format_details(response))
 
 
 @workers.command()
 @click.argument("name")
-@asks
-def quiet(asker: Asker, name: str) -> None:
+@with_client
+def quiet(cli: CliContext, name: str) -> None:
     """Claim no more, finish what it has, and stay."""
-    answer = asker.ask(lambda client: client.quiet_worker(name))
-    asker.show(answer, lambda: _facts(answer))
+    response = cli.call(lambda client: client.quiet_worker(name))
+    cli.show(response, lambda: _format_details(response))
 
 
 @workers.command()
 @click.argument("name")
-@asks
-def terminate(asker: Asker, name: str) -> None:
+@with_client
+def terminate(cli: CliContext, name: str) -> None:
     """Claim no more, finish what it has, and end, as on SIGTERM."""
-    answer = asker.ask(lambda client: client.terminate_worker(name))
-    asker.show(answer, lambda: _facts(answer))
+    response = cli.call(lambda client: client.terminate_worker(name))
+    cli.show(response, lambda: _format_details(response))
 
 
 @workers.command()
 @click.argument("name")
-@asks
-def resume(asker: Asker, name: str) -> None:
+@with_client
+def resume(cli: CliContext, name: str) -> None:
     """Take back what it is told: a quiet worker claims again."""
-    answer = asker.ask(lambda client: client.resume_worker(name))
-    asker.show(answer, lambda: _facts(answer))
+    response = cli.call(lambda client: client.resume_worker(name))
+    cli.show(response, lambda: _format_details(response))
 
 
-def _facts(view: WorkerDetails) -> str:
-    return output.facts(
+def _format_details(view: WorkerDetails) -> str:
+    return output.key_values(
         [("worker", view.name), ("instruction", view.instruction), ("since", view.instructed_at)]
     )

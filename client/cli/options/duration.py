@@ -86,7 +86,7 @@ class Milliseconds(click.IntRange):
 DURATION = Duration()
 
 
-def in_words(length_ms: int) -> str:
+def format_duration(length_ms: int) -> str:
     """Say a length in the largest unit that it is a whole number of, as it could be typed."""
     for unit, unit_ms in sorted(UNITS_MS.items(), key=lambda item: -item[1]):
         if length_ms and length_ms % unit_ms == 0:

@@ -72,7 +72,7 @@ def _keyed(key: object, rule: dict[str, Any]) -> dict[str, Any]:
     return {"idempotency_key": key} | ({"idempotency": Idempotency(**rule)} if rule else {})
 
 
-def tell_key(view: JobView) -> list[tuple[str, str | None]]:
+def describe_key(view: JobView) -> list[tuple[str, str | None]]:
     """Facts about the key of a job: itself, and how it holds."""
     held = view.idempotency
     holds = None

@@ -8,8 +8,8 @@ from typing import Any, ParamSpec
 
 import click
 
-from timeball.client.cli.options.duration import DURATION, in_words
-from timeball.client.cli.options.schedule import instant
+from timeball.client.cli.options.duration import DURATION, format_duration
+from timeball.client.cli.options.schedule import parse_timestamp
 from timeball.client.messages import JobView
 
 P = ParamSpec("P")
@@ -35,7 +35,7 @@ _OPTIONS = (
 )
 
 
-def demand_options(command: Callable[P, None]) -> Callable[P, None]:
+def job_options(command: Callable[P, None]) -> Callable[P, None]:
     """Give a command these options, as its parameter `demands`: those given."""
 
     @functools.wraps(command)
@@ -43,7 +43,7 @@ def demand_options(command: Callable[P, None]) -> Callable[P, None]:
         given: dict[str, Any] = {name: kwargs.pop(name) for name in _FIELDS}
         demands = {name: value for name, value in given.items() if value not in (None, ())}
         if "expires_at" in demands:
-            demands["expires_at"] = instant(demands["expires_at"])
+            demands["expires_at"] = parse_timestamp(demands["expires_at"])
         kwargs["demands"] = demands
         command(*args, **kwargs)
 
@@ -52,7 +52,7 @@ def demand_options(command: Callable[P, None]) -> Callable[P, None]:
     return wrapped
 
 
-def tell_demands(view: JobView) -> list[tuple[str, object]]:
+def describe_job_options(view: JobView) -> list[tuple[str, object]]:
     """Name and value of what a job asks for."""
     after_ms = view.expires_after_ms
     return [
@@ -60,5 +60,5 @@ def tell_demands(view: JobView) -> list[tuple[str, object]]:
         ("requires", list(view.requires)),
         ("tags", list(view.tags)),
         ("expires at", view.expires_at),
-        ("expires after", None if after_ms is None else in_words(after_ms)),
+        ("expires after", None if after_ms is None else format_duration(after_ms)),
     ]

@@ -9,7 +9,7 @@ from typing import Any, ParamSpec, get_args
 import click
 import msgspec
 
-from timeball.client.cli.options.duration import DURATION, in_words
+from timeball.client.cli.options.duration import DURATION, format_duration
 from timeball.client.messages import BackoffName, Retry
 
 P = ParamSpec("P")
@@ -65,7 +65,7 @@ def retry_options(command: Callable[P, None]) -> Callable[P, None]:
     return wrapped
 
 
-def revised(retry: Retry, retrying: dict[str, Any]) -> Retry:
+def apply_retry_options(retry: Retry, retrying: dict[str, Any]) -> Retry:
     """Make the policy that the options ask for out of the one that there is.
 
     Several delays are a list. One that is longer than the cap raises it, if it was not given.
@@ -85,24 +85,24 @@ def revised(retry: Retry, retrying: dict[str, Any]) -> Retry:
     return msgspec.structs.replace(retry, **fields)
 
 
-def tell_retry(retry: Retry) -> list[tuple[str, object]]:
+def describe_retry(retry: Retry) -> list[tuple[str, object]]:
     """Name and value of what people want to know of a policy."""
     match retry.backoff:
         case "exponential":
             growth = retry.multiplier_pct / 100
-            delays = f"{in_words(retry.initial_ms)}, then {growth:g} times the one before"
+            delays = f"{format_duration(retry.initial_ms)}, then {growth:g} times the one before"
         case "linear":
-            first = in_words(retry.initial_ms)
+            first = format_duration(retry.initial_ms)
             delays = f"{first}, then {first} longer than the one before"
         case "fixed":
-            delays = f"always {in_words(retry.initial_ms)}"
+            delays = f"always {format_duration(retry.initial_ms)}"
         case "list":
-            delays = ", ".join(map(in_words, retry.delays_ms))
+            delays = ", ".join(map(format_duration, retry.delays_ms))
     if retry.max_attempts == 1:
         return [("attempts", "at most 1")]
     return [
         ("attempts", f"at most {retry.max_attempts}"),
-        ("retry after", f"{delays}; at most {in_words(retry.max_ms)}"),
+        ("retry after", f"{delays}; at most {format_duration(retry.max_ms)}"),
         ("retry jitter", f"{retry.jitter_pct} %"),
         ("non-retryable", list(retry.non_retryable_errors)),
     ]

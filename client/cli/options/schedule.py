@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, ParamSpec, cast, get_args
 import click
 
 from timeball.client.cli.options.documents import read_json
-from timeball.client.cli.options.duration import DURATION, in_words
+from timeball.client.cli.options.duration import DURATION, format_duration
 from timeball.client.messages import (
     After,
     At,
@@ -105,7 +105,7 @@ _OPTIONS = (
 )
 
 
-class Given(NamedTuple):
+class ScheduleOptions(NamedTuple):
     """The options of a schedule as they were given; what was not is None, or empty."""
 
     at: tuple[str, ...]
@@ -141,8 +141,10 @@ def schedule_options(command: Callable[P, None]) -> Callable[P, None]:
 
     @functools.wraps(command)
     def wrapped(*args: P.args, **kwargs: P.kwargs) -> None:
-        given = Given(**{name: cast("Any", kwargs.pop(name)) for name in Given._fields})
-        kwargs["schedule"] = schedule_of(given)
+        given = ScheduleOptions(
+            **{name: cast("Any", kwargs.pop(name)) for name in ScheduleOptions._fields}
+        )
+        kwargs["schedule"] = build_schedule(given)
         command(*args, **kwargs)
 
     for option in reversed(_OPTIONS):
@@ -150,7 +152,7 @@ def schedule_options(command: Callable[P, None]) -> Callable[P, None]:
     return wrapped
 
 
-def schedule_of(given: Given) -> Schedule | None:
+def build_schedule(given: ScheduleOptions) -> Schedule | None:
     """Make the schedule that the options ask for; None when none of them was given.
 
     Several of --at, --every and --cron make a union. A combination that says nothing is a
@@ -164,7 +166,7 @@ def schedule_of(given: Given) -> Schedule | None:
         return After(delay_ms=given.after)
     rules = _rules(given)
     if given.at and len(given.at) == 1 and len(rules) == 1 and not _recurring(given):
-        return At(time=instant(given.at[0]))
+        return At(time=parse_timestamp(given.at[0]))
     if not rules:
         return None
     common = _common(given)
@@ -177,7 +179,7 @@ def schedule_of(given: Given) -> Schedule | None:
             return Union(schedules=rules, **common)
 
 
-def instant(text: str) -> str | int:
+def parse_timestamp(text: str) -> str | int:
     """Read an instant: epoch milliseconds, or a text that the node is to understand.
 
     A number that is plausible only as epoch seconds is a usage error.
@@ -199,7 +201,7 @@ def describe(schedule: Schedule | None) -> str:
         case At(time=time):
             return f"at {time}"
         case After(delay_ms=delay_ms):
-            return f"after {in_words(delay_ms)}"
+            return f"after {format_duration(delay_ms)}"
         case Union(schedules=rules):
             return " + ".join(_describe_rule(rule) for rule in rules)
         case _:
@@ -212,12 +214,12 @@ def details(schedule: Schedule | None) -> list[tuple[str, object]]:
         return []
     limit = f", at most {schedule.catch_up_limit}" if schedule.catch_up == "all" else ""
     window = schedule.catch_up_window_ms
-    younger = f", of the last {in_words(window)}" if window is not None else ""
+    younger = f", of the last {format_duration(window)}" if window is not None else ""
     return [
         ("from", schedule.start),
         ("until", schedule.until),
         ("at most", f"{schedule.max_runs} runs" if schedule.max_runs else None),
-        ("jitter", in_words(schedule.jitter_ms) if schedule.jitter_ms else None),
+        ("jitter", format_duration(schedule.jitter_ms) if schedule.jitter_ms else None),
         ("excluded", "; ".join(map(_describe_exclusion, schedule.exclude))),
         ("catch-up", f"{schedule.catch_up}{limit}{younger}"),
         ("overlap", schedule.overlap),
@@ -240,11 +242,11 @@ _COMMON = (
 )
 
 
-def _recurring(given: Given) -> list[str]:
+def _recurring(given: ScheduleOptions) -> list[str]:
     return given.names(*_COMMON)
 
 
-def _check(given: Given, first: list[str]) -> None:
+def _check(given: ScheduleOptions, first: list[str]) -> None:
     if given.after is not None and len(first) > 1:
         raise click.UsageError(f"{' and '.join(first)} exclude each other")
     if given.anchor is not None and not given.every:
@@ -257,9 +259,9 @@ def _check(given: Given, first: list[str]) -> None:
         raise click.UsageError(f"{' and '.join(common)} go with --every, --cron or --at")
 
 
-def _rules(given: Given) -> list[EveryRule | CronRule | AtRule]:
-    anchor = None if given.anchor is None else instant(given.anchor)
-    times = [instant(text) for text in given.at]
+def _rules(given: ScheduleOptions) -> list[EveryRule | CronRule | AtRule]:
+    anchor = None if given.anchor is None else parse_timestamp(given.anchor)
+    times = [parse_timestamp(text) for text in given.at]
     return [
         *(EveryRule(interval_ms, anchor) for interval_ms in given.every),
         *(CronRule(expression, given.time_zone or "UTC") for expression in given.cron),
@@ -267,15 +269,15 @@ def _rules(given: Given) -> list[EveryRule | CronRule | AtRule]:
     ]
 
 
-def _common(given: Given) -> dict[str, Any]:
+def _common(given: ScheduleOptions) -> dict[str, Any]:
     """Make the fields that all timetables have, of the options that were given."""
     exclude: list[DatesExcluded | WindowExcluded] = []
     if given.exclude_dates:
         exclude.append(DatesExcluded(list(given.exclude_dates), given.time_zone))
     exclude.extend(WindowExcluded(text, given.time_zone) for text in given.exclude_windows)
     fields = {
-        "start": None if given.start is None else instant(given.start),
-        "until": None if given.until is None else instant(given.until),
+        "start": None if given.start is None else parse_timestamp(given.start),
+        "until": None if given.until is None else parse_timestamp(given.until),
         "max_runs": given.max_runs,
         "jitter_ms": given.jitter_ms,
         "exclude": exclude or None,
@@ -288,9 +290,9 @@ def _common(given: Given) -> dict[str, Any]:
     return {name: value for name, value in fields.items() if value is not None}
 
 
-def _from_json(given: Given) -> Schedule:
+def _from_json(given: ScheduleOptions) -> Schedule:
     assert given.schedule_json is not None
-    others = given.names(*(field for field in Given._fields if field != "schedule_json"))
+    others = given.names(*(field for field in ScheduleOptions._fields if field != "schedule_json"))
     if others:
         raise click.UsageError(f"--schedule says it all: {' and '.join(others)} can not be added")
     return cast("Schedule", read_json(given.schedule_json, "--schedule", Schedule))
@@ -308,7 +310,7 @@ def _option(field: str) -> str:
 def _describe_rule(rule: object) -> str:
     match rule:
         case EveryRule(interval_ms=interval_ms) | Every(interval_ms=interval_ms):
-            return f"every {in_words(interval_ms)}"
+            return f"every {format_duration(interval_ms)}"
         case CronRule(expression=text, time_zone=zone) | Cron(expression=text, time_zone=zone):
             return f"{text} ({zone})"
         case AtRule(times=[time]):

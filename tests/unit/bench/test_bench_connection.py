@@ -9,7 +9,14 @@ from contextlib import asynccontextmanager
 import msgspec
 import pytest
 
-from timeball.bench.load.generators.http_client import BUSY, Answer, Connection, Leaders, Line, Lost
+from timeball.bench.load.generators.http_client import (
+    BUSY,
+    Answer,
+    Connection,
+    LeaderConnection,
+    Leaders,
+    Lost,
+)
 from timeball.client.messages import ClusterView
 
 Respond = Callable[[bytes, bytes], list[bytes]]
@@ -77,7 +84,7 @@ async def posted(connection: Connection, body: bytes = b"") -> Answer:
     return found
 
 
-async def posted_by(line: Line, body: bytes = b"") -> Answer:
+async def posted_by(line: LeaderConnection, body: bytes = b"") -> Answer:
     """The answer to a create, from whichever node gives it."""
     answered: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
     line.post(b"/v1/jobs/batch", body, lambda *answer: answered.set_result(answer))
@@ -132,7 +139,7 @@ async def test_a_line_repeats_the_same_request_until_the_leader_answers() -> Non
         return [answer(503)] if len(bodies) == 2 else [answer(200, b"done")]
 
     async with node(first) as one, node(second) as two:
-        line = Line(Leaders([one, two]))
+        line = LeaderConnection(Leaders([one, two]))
         assert await posted_by(line, b"the same") == (200, b"done")
         line.close()
     assert bodies == [b"the same"] * 3
@@ -146,7 +153,7 @@ async def test_a_cluster_without_room_is_told_to_the_caller() -> None:
         return [answer(200, view(True)) if b"/v1/cluster" in line else answer(503, full)]
 
     async with node(respond) as url:
-        line = Line(Leaders([url]))
+        line = LeaderConnection(Leaders([url]))
         status, body = await posted_by(line)
         line.close()
     assert status in BUSY
@@ -166,7 +173,7 @@ async def test_a_request_that_goes_unanswered_is_given_up_and_repeated() -> None
         return [b"HTTP/1.1 200 X\r\n"]  # and nothing more
 
     async with node(respond) as url:
-        line = Line(Leaders([url]))
+        line = LeaderConnection(Leaders([url]))
         posting = asyncio.create_task(posted_by(line))
         await asked.wait()
         line.drop_if_stuck(asyncio.get_running_loop().time() + 1.0)
@@ -194,7 +201,7 @@ async def test_a_closed_line_repeats_nothing() -> None:
         return [b"HTTP/1.1 200 X\r\n"]  # and nothing more
 
     async with node(respond) as url:
-        line = Line(Leaders([url]))
+        line = LeaderConnection(Leaders([url]))
         line.post(b"/v1/claims", b"", lambda _status, _body: None)
         await asked.wait()
         line.close()

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
-from timeball.bench.chaos.proxy import CLEAR, HOST, REFUSED, SILENT, Links, Rule, Way
+from timeball.bench.chaos.proxy import CLEAR, HOST, REFUSED, SILENT, Direction, Links, Rule
 from timeball.cluster.dev.local_cluster import free_ports
 
 
@@ -99,7 +99,7 @@ async def test_silence_holds_one_way_and_what_waited_arrives_when_it_ends(place:
     reader, writer = await place.dial()
     writer.write(b"1")
     assert await reader.readexactly(1) == b"1"
-    place.links.govern([("b", "a")], SILENT)
+    place.links.set_rule([("b", "a")], SILENT)
     place.echo.heard.clear()
     writer.write(b"2")
     await place.echo.heard.wait()  # the other way is open
@@ -117,7 +117,7 @@ async def test_a_silent_way_passes_on_neither_new_connections_nor_their_ends(
     reader, writer = await place.dial()
     writer.write(b"1")
     assert await reader.readexactly(1) == b"1"
-    place.links.govern([("a", "b")], SILENT)
+    place.links.set_rule([("a", "b")], SILENT)
     _, other = await place.dial()
     writer.close()
     await turns()
@@ -135,7 +135,7 @@ async def test_a_refusal_breaks_what_stands_and_what_comes(place: Place) -> None
     reader, writer = await place.dial()
     writer.write(b"1")
     assert await reader.readexactly(1) == b"1"
-    place.links.govern([("b", "a")], REFUSED)
+    place.links.set_rule([("b", "a")], REFUSED)
     assert await closed(reader)
     again, _ = await place.dial()
     assert await closed(again)
@@ -158,23 +158,23 @@ async def test_a_target_that_does_not_listen_is_felt_as_a_broken_connection() ->
 
 
 def test_delay_loss_and_breaks_are_drawn_as_the_rule_says() -> None:
-    way = Way(random.Random(3))
+    way = Direction(random.Random(3))
     assert way.draw_delay_s() == 0
-    way.govern(Rule(delay_ms=20, jitter_ms=40))
+    way.set_rule(Rule(delay_ms=20, jitter_ms=40))
     delays = [way.draw_delay_s() for _ in range(1_000)]
     assert 0.02 <= min(delays) < 0.021
     assert 0.059 < max(delays) <= 0.06
-    way.govern(Rule(lost=0.1, repeat_ms=200))
+    way.set_rule(Rule(lost=0.1, repeat_ms=200))
     assert 50 < sum(way.draw_delay_s() == 0.2 for _ in range(1_000)) < 150
-    way.govern(Rule(broken=1.0))
+    way.set_rule(Rule(broken=1.0))
     with pytest.raises(ConnectionResetError):
         way.draw_delay_s()
-    way.govern(CLEAR)
+    way.set_rule(CLEAR)
     assert way.draw_delay_s() == 0
 
 
 async def test_delay_keeps_the_order(place: Place) -> None:
-    place.links.govern([("a", "b")], Rule(jitter_ms=10))
+    place.links.set_rule([("a", "b")], Rule(jitter_ms=10))
     reader, writer = await place.dial()
     sent = bytes(range(100))
     for byte in sent:
@@ -188,7 +188,7 @@ async def test_a_link_that_breaks_ends_the_connection(place: Place) -> None:
     reader, writer = await place.dial()
     writer.write(b"1")
     assert await reader.readexactly(1) == b"1"
-    place.links.govern([("a", "b")], Rule(broken=1.0))
+    place.links.set_rule([("a", "b")], Rule(broken=1.0))
     writer.write(b"2")
     assert await closed(reader)
     assert bytes(place.echo.got) == b"1"

@@ -12,13 +12,13 @@ from rich.console import Console
 from timeball.bench.chaos.gaps import Gap
 from timeball.bench.chaos.proxied_cluster import ProxiedCluster
 from timeball.bench.chaos.report import render, summarise
-from timeball.bench.chaos.round import Round
+from timeball.bench.chaos.round import RoundResult
 from timeball.bench.verify.checkers import Finding, Violation
 from timeball.cluster.config import load_settings
 
 
-def round_of(number: int, gaps: list[Gap], *violations: Violation) -> Round:
-    return Round(
+def round_of(number: int, gaps: list[Gap], *violations: Violation) -> RoundResult:
+    return RoundResult(
         number=number,
         folder=Path(f"/kept/round-{number}"),
         seconds=10.0,
@@ -28,7 +28,7 @@ def round_of(number: int, gaps: list[Gap], *violations: Violation) -> Round:
     )
 
 
-def printed(rounds: list[Round]) -> list[str]:
+def printed(rounds: list[RoundResult]) -> list[str]:
     text = io.StringIO()
     render(summarise(9, rounds), rounds, Console(file=text, width=200))
     return text.getvalue().rstrip().splitlines()

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 from rich.console import Console
 
-from timeball.bench.demo.expectations import Planned, judge
+from timeball.bench.demo.expectations import Expectation, judge
 from timeball.bench.demo.report import PROMISES, render
 from timeball.bench.demo.run import Outcome
 from timeball.bench.verify.checkers import CHECKERS, Finding, Violation, check
@@ -158,7 +158,7 @@ def outcome(**changes: Any) -> Outcome:
     figures = msgspec.structs.replace(measure(run), executions=900, failover_gap_ms=700.0)
     good = Outcome(
         findings={rule: Finding(rule, 3, []) for rule in CHECKERS},
-        planned=[Planned("worker_killed", "Worker killed", True, "seen")],
+        planned=[Expectation("worker_killed", "Worker killed", True, "seen")],
         figures=figures,
         run=run,
         seconds=31.5,
@@ -189,7 +189,7 @@ def test_a_broken_rule_or_one_that_saw_nothing_fails_the_demo(rule: str) -> None
 
 
 def test_a_failure_that_did_not_happen_fails_the_demo() -> None:
-    (reason,) = outcome(planned=[Planned("x", "Worker killed", False, "nobody died")]).failures
+    (reason,) = outcome(planned=[Expectation("x", "Worker killed", False, "nobody died")]).failures
     assert "nobody died" in reason
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from rich.console import Console
 
 from timeball.bench.chaos.gaps import Gap
-from timeball.bench.chaos.round import Round
+from timeball.bench.chaos.round import RoundResult
 from timeball.bench.timetables.report import Report, render, summarise
 from timeball.bench.verify.checkers import Finding, Violation
 from timeball.bench.verify.history import Delivered, FaultOvercome, FaultStruck, FinalAnswers
@@ -32,7 +32,7 @@ def delivered(nominal: int, at: int) -> Delivered:
     )
 
 
-def summed_up(*violations: Violation) -> tuple[Report, Round]:
+def summed_up(*violations: Violation) -> tuple[Report, RoundResult]:
     stamp = {"source": "client", "number": 1}
     run = Run(
         [
@@ -46,7 +46,7 @@ def summed_up(*violations: Violation) -> tuple[Report, Round]:
         ],
         FinalAnswers(asked_us=0, jobs=[], executions=[], nodes=[], expected_nodes=3),
     )
-    done = Round(
+    done = RoundResult(
         number=1,
         folder=Path("/kept"),
         seconds=4.0,
@@ -57,7 +57,7 @@ def summed_up(*violations: Violation) -> tuple[Report, Round]:
     return summarise(9, done, run), done
 
 
-def printed(report: Report, done: Round) -> list[str]:
+def printed(report: Report, done: RoundResult) -> list[str]:
     text = io.StringIO()
     render(report, done, Console(file=text, width=200))
     return text.getvalue().rstrip().splitlines()

@@ -8,7 +8,7 @@ from typing import Any, cast
 
 import pytest
 
-from timeball.bench.chaos.nemesis import Nemesis, NotOvercome
+from timeball.bench.chaos.nemesis import Nemesis, NotRecovered
 from timeball.bench.chaos.plan import KINDS, Fault
 from timeball.bench.timetables.fault_plan import BEFORE_MS, strikes
 from timeball.bench.timetables.reference import PERIODS_MS, ZONES, beats, timetables
@@ -116,7 +116,7 @@ class Cluster:
     def signal(self, *_: object) -> None:
         pass
 
-    def govern(self, *_: object) -> None:
+    def set_rule(self, *_: object) -> None:
         pass
 
     def clear(self) -> None:
@@ -229,6 +229,6 @@ async def test_a_cluster_that_does_not_come_round_ends_the_strikes(
     monkeypatch.setattr("timeball.bench.chaos.nemesis.OVERCOME_S", 0.01)
     cluster, notes = Cluster(), Notes()
     cluster.ready.clear()
-    with pytest.raises(NotOvercome):
+    with pytest.raises(NotRecovered):
         await nemesis(cluster, Leaders(), notes, print).strike([fault(1, "isolate_leader", 0.0)])
     assert notes.faults() == [("struck", 1), ("healed", 1)]

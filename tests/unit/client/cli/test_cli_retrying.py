@@ -7,7 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 from timeball.client.cli import main
-from timeball.client.cli.options.retry import retry_options, revised, tell_retry
+from timeball.client.cli.options.retry import apply_retry_options, describe_retry, retry_options
 from timeball.client.messages import Retry
 
 
@@ -18,7 +18,7 @@ def policy_of(words, former=None):
     @click.command()
     @retry_options
     def command(retrying):
-        made.append(revised(former or Retry(), retrying))
+        made.append(apply_retry_options(former or Retry(), retrying))
 
     result = CliRunner().invoke(command, words)
     return (made[0] if made else None), result
@@ -81,10 +81,10 @@ def test_several_delays_are_no_other_backoff() -> None:
     ],
 )
 def test_a_policy_is_told_in_words(retry, told) -> None:
-    facts = dict(tell_retry(retry))
-    assert facts["retry after"] == told
-    assert facts["attempts"] == "at most 5"
-    assert "retry after" not in dict(tell_retry(Retry(1)))
+    key_values = dict(describe_retry(retry))
+    assert key_values["retry after"] == told
+    assert key_values["attempts"] == "at most 5"
+    assert "retry after" not in dict(describe_retry(Retry(1)))
 
 
 def test_a_created_job_has_the_policy_that_was_asked_for(kit) -> None:

@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from timeball.client.cli import main
-from timeball.client.cli.options.duration import in_words
+from timeball.client.cli.options.duration import format_duration
 from timeball.client.cli.options.schedule import describe, details
 from timeball.client.messages import (
     After,
@@ -354,11 +354,11 @@ def test_what_a_timetable_asks_for_in_facts() -> None:
         catch_up_limit=7,
         pause_on_failure=True,
     )
-    facts = dict(details(given))
-    assert facts["at most"] == "3 runs"
-    assert facts["excluded"] == "2026-12-25, 2026-12-31 (UTC); * 0 * * *"
-    assert facts["catch-up"] == "all, at most 7, of the last 1m"
-    assert facts["on failure"] == "pause"
+    key_values = dict(details(given))
+    assert key_values["at most"] == "3 runs"
+    assert key_values["excluded"] == "2026-12-25, 2026-12-31 (UTC); * 0 * * *"
+    assert key_values["catch-up"] == "all, at most 7, of the last 1m"
+    assert key_values["on failure"] == "pause"
 
 
 @pytest.mark.parametrize(
@@ -366,4 +366,4 @@ def test_what_a_timetable_asks_for_in_facts() -> None:
     [(0, "0s"), (1, "1ms"), (1_000, "1s"), (90_000, "90s"), (7_200_000, "2h"), (864 * 10**5, "1d")],
 )
 def test_lengths_in_words(length_ms, words) -> None:
-    assert in_words(length_ms) == words
+    assert format_duration(length_ms) == words

@@ -253,7 +253,7 @@ async def test_what_a_command_leaves_in_the_background_ends_with_it(tmp_path: Pa
 
 async def test_who_leaves_the_group_holds_nothing_up(tmp_path: Path, monkeypatch) -> None:
     """It has the output in its hands, for ever; what was written before is the result."""
-    monkeypatch.setattr(child, "LAST_OUTPUT_S", 0.2)
+    monkeypatch.setattr(child, "OUTPUT_DRAIN_S", 0.2)
     leaves = (
         "import os, time; os.setsid(); "
         f"print(os.getpid(), file=open('{tmp_path}/left', 'w'), flush=True); time.sleep(600)"

@@ -8,9 +8,9 @@ import pytest
 from timeball.client.messages import MAX_PAYLOAD_BYTES, Delivery
 from timeball.client.runners import execution_env as facts
 from timeball.client.runners import http_status as replies
-from timeball.client.runners.output import MAX_OUTPUT_BYTES, Tail, last_words, result_of
-from timeball.client.runners.throttle import MAX_PAUSE_MS, Pace
-from timeball.client.runners.timeouts import Limits, limits
+from timeball.client.runners.output import MAX_OUTPUT_BYTES, Tail, result_of, tail_text
+from timeball.client.runners.throttle import MAX_PAUSE_MS, Throttle
+from timeball.client.runners.timeouts import Timeouts, attempt_timeouts
 
 
 def delivery(**fields) -> Delivery:
@@ -45,7 +45,7 @@ def test_headers_tell_every_fact() -> None:
     assert told["Idempotency-Key"] == "night%207"
     assert told["Timeball-Execution-Id"] == "7-1764480000000"
     assert told["Timeball-Token"] == "4097"
-    assert len(told) == len(facts.FACTS)
+    assert len(told) == len(facts.FIELDS)
 
 
 def test_a_fact_that_no_environment_can_hold_is_named() -> None:
@@ -55,7 +55,7 @@ def test_a_fact_that_no_environment_can_hold_is_named() -> None:
 
 def test_no_two_keys_become_one_header() -> None:
     keys = ["é", "%C3%A9", "a b", "a%20b", "a+b", "a\r\nb", "a", "A", "a\0"]
-    told = [facts.in_header(key) for key in keys]
+    told = [facts.encode_header_value(key) for key in keys]
     assert len(set(told)) == len(keys)
     assert all(text.isascii() and text.isprintable() and " " not in text for text in told)
 
@@ -121,8 +121,8 @@ def test_a_tail_is_bounded() -> None:
 
 
 def test_last_words() -> None:
-    assert last_words(b"  no such file \n", 80) == "no such file"
-    assert last_words(b"0123456789", 4) == "…789"
+    assert tail_text(b"  no such file \n", 80) == "no such file"
+    assert tail_text(b"0123456789", 4) == "…789"
 
 
 # --- limits ----------------------------------------------------------------------------------
@@ -131,23 +131,23 @@ def test_last_words() -> None:
 @pytest.mark.parametrize(
     ("timeout_ms", "own_ms", "grace_ms", "expected"),
     [
-        (0, None, 5_000, Limits(None, 5_000)),
-        (0, 30_000, 5_000, Limits(30_000, 5_000)),
-        (60_000, None, 5_000, Limits(54_000, 5_000)),
-        (60_000, 90_000, 5_000, Limits(54_000, 5_000)),
-        (60_000, 10_000, 5_000, Limits(10_000, 5_000)),
-        (2_000, None, 5_000, Limits(1_600, 200)),
+        (0, None, 5_000, Timeouts(None, 5_000)),
+        (0, 30_000, 5_000, Timeouts(30_000, 5_000)),
+        (60_000, None, 5_000, Timeouts(54_000, 5_000)),
+        (60_000, 90_000, 5_000, Timeouts(54_000, 5_000)),
+        (60_000, 10_000, 5_000, Timeouts(10_000, 5_000)),
+        (2_000, None, 5_000, Timeouts(1_600, 200)),
     ],
 )
 def test_limits(timeout_ms, own_ms, grace_ms, expected) -> None:
-    assert limits(timeout_ms, own_ms, grace_ms) == expected
+    assert attempt_timeouts(timeout_ms, own_ms, grace_ms) == expected
 
 
 @pytest.mark.parametrize("timeout_ms", [100, 1_000, 5_000, 7_000, 60_000, 3_600_000])
 @pytest.mark.parametrize("own_ms", [None, 1, 950, 5_500, 53_999, 54_001])
 @pytest.mark.parametrize("grace_ms", [0, 500, 5_000, 100_000])
 def test_an_attempt_is_over_before_the_cluster_ends_it(timeout_ms, own_ms, grace_ms) -> None:
-    bound = limits(timeout_ms, own_ms, grace_ms)
+    bound = attempt_timeouts(timeout_ms, own_ms, grace_ms)
     assert bound.run_ms is not None
     assert bound.run_ms > 0
     assert 0 <= bound.grace_ms <= grace_ms
@@ -159,29 +159,29 @@ def test_an_attempt_is_over_before_the_cluster_ends_it(timeout_ms, own_ms, grace
 
 
 def test_a_busy_server_is_left_alone_and_then_asked_less() -> None:
-    pace = Pace(8)
+    pace = Throttle(8)
     for _ in range(8):
         assert pace.wait_ms(0) == 0
         pace.sent()
     assert pace.wait_ms(0) is None, "no more than 8 at once"
-    pace.too_much(100, 2_000)
+    pace.back_off(100, 2_000)
     pace.ended()
     assert pace.wait_ms(100) == 2_000
-    pace.too_much(200, 1_000)
+    pace.back_off(200, 1_000)
     assert pace.wait_ms(1_200) == 900, "a later refusal takes nothing back"
     for _ in range(7):
         pace.ended()
     assert (pace.window, pace.wait_ms(2_100)) == (4, 0), "halved once for one burst"
-    pace.went_well()
+    pace.succeeded()
     assert pace.window == 5
     for _ in range(9):
-        pace.went_well()
+        pace.succeeded()
     assert pace.window == 8
 
 
 def test_there_is_always_one_request_and_no_pause_without_end() -> None:
-    pace = Pace(1)
-    pace.too_much(0, 10**9)
+    pace = Throttle(1)
+    pace.back_off(0, 10**9)
     assert pace.window == 1
     assert pace.wait_ms(MAX_PAUSE_MS) == 0
 
@@ -212,45 +212,45 @@ def test_retry_after(header, expected) -> None:
     assert replies.retry_after(header, WALL_MS, 777) == expected
 
 
-def judge(status, body=b"", *, cut=False, location="", fatal=replies.FATAL_STATUSES):
-    return replies.judge(
+def outcome_of(status, body=b"", *, cut=False, location="", fatal=replies.FATAL_STATUSES):
+    return replies.outcome_of(
         status, body, cut=cut, retry_after_ms=5, location=location, fatal=frozenset(fatal)
     )
 
 
 def test_a_success_gives_its_body() -> None:
-    assert judge(200, b'{"id": 3}') == {"id": 3}
-    assert judge(204) is None
-    assert judge(202, b"done") == "done"
-    assert judge(200, b"12", cut=True) == "[cut] 12"
+    assert outcome_of(200, b'{"id": 3}') == {"id": 3}
+    assert outcome_of(204) is None
+    assert outcome_of(202, b"done") == "done"
+    assert outcome_of(200, b"12", cut=True) == "[cut] 12"
 
 
 @pytest.mark.parametrize("status", [429, 503])
 def test_a_busy_server_sets_the_next_attempt(status) -> None:
     with pytest.raises(replies.ServerBusy, match=f"status {status}: no") as raised:
-        judge(status, b"no")
+        outcome_of(status, b"no")
     assert raised.value.after_ms == 5
 
 
 @pytest.mark.parametrize("status", sorted(replies.FATAL_STATUSES))
 def test_what_is_wrong_with_the_request_is_for_good(status) -> None:
     with pytest.raises(replies.RequestRefused):
-        judge(status)
+        outcome_of(status)
 
 
 @pytest.mark.parametrize("status", [401, 403, 404, 408, 409, 423, 500, 501, 502, 504])
 def test_what_may_pass_is_a_failure(status) -> None:
     with pytest.raises(replies.RequestFailed, match=f"status {status}: why"):
-        judge(status, b"why")
+        outcome_of(status, b"why")
 
 
 def test_the_user_chooses_what_is_for_good() -> None:
     with pytest.raises(replies.RequestRefused):
-        judge(404, fatal={404})
+        outcome_of(404, fatal={404})
     with pytest.raises(replies.RequestFailed):
-        judge(400, fatal={404})
+        outcome_of(400, fatal={404})
 
 
 def test_a_redirect_is_named_and_not_followed() -> None:
     with pytest.raises(replies.RequestFailed, match="redirect to /there"):
-        judge(302, location="/there")
+        outcome_of(302, location="/there")

@@ -128,14 +128,14 @@ def test_a_busy_server_is_left_alone_for_as_long_as_it_says(kit) -> None:
 
 
 def test_after_it_was_busy_fewer_requests_are_under_way(kit) -> None:
-    under_way, most = 0, []
+    in_flight, most = 0, []
 
     async def handle(request):
-        nonlocal under_way
-        under_way += 1
-        most.append(under_way)
+        nonlocal in_flight
+        in_flight += 1
+        most.append(in_flight)
         await asyncio.sleep(1)
-        under_way -= 1
+        in_flight -= 1
         return web.Response(status=503 if len(most) == 1 else 200)
 
     async def scenario() -> None:
@@ -180,7 +180,7 @@ def test_a_waiting_execution_can_be_cancelled(kit) -> None:
             waiting.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await waiting
-            assert runner._pace.under_way == 0
+            assert runner._throttle.in_flight == 0
 
     kit.run(scenario())
 
@@ -203,7 +203,7 @@ def test_a_server_that_hangs(kit, options, fields, run_ms) -> None:
             with pytest.raises(RequestTimedOut, match=f"within {run_ms} ms"):
                 await runner(context(**fields))
             assert round((now() - before) * 1_000) in range(run_ms, run_ms + 100)
-            assert runner._pace.under_way == 0
+            assert runner._throttle.in_flight == 0
 
     kit.run(scenario())
 

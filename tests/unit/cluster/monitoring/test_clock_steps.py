@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from timeball.cluster.monitoring.clock_steps import PERIOD_S, STEP_MS, ClockWatch
+from timeball.cluster.monitoring.clock_steps import PERIOD_S, STEP_MS, ClockStepMonitor
 
 
 class FakeTimer:
@@ -53,7 +53,7 @@ def clocks() -> FakeClocks:
 @pytest.fixture
 def told(clocks: FakeClocks) -> list[int]:
     told: list[int] = []
-    watch = ClockWatch(clocks.wall_clock_ms, told.append)
+    watch = ClockStepMonitor(clocks.wall_clock_ms, told.append)
     watch.start(clocks)
     return told
 
@@ -85,7 +85,7 @@ def test_a_suspended_machine_is_told_as_a_step_ahead(clocks: FakeClocks, told: l
 
 
 def test_it_stops(clocks: FakeClocks) -> None:
-    watch = ClockWatch(clocks.wall_clock_ms, lambda _: None)
+    watch = ClockStepMonitor(clocks.wall_clock_ms, lambda _: None)
     watch.start(clocks)
     watch.stop()
     assert clocks.timer.cancelled

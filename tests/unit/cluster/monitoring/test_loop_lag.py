@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from timeball.cluster.monitoring.loop_lag import PERIOD_S, WINDOW_S, StallWatch
+from timeball.cluster.monitoring.loop_lag import PERIOD_S, WINDOW_S, LoopLagMonitor
 
 
 class FakeTimer:
@@ -51,18 +51,18 @@ def loop() -> FakeLoop:
 
 
 @pytest.fixture
-def watch(loop: FakeLoop) -> StallWatch:
-    watch = StallWatch()
+def watch(loop: FakeLoop) -> LoopLagMonitor:
+    watch = LoopLagMonitor()
     watch.start(loop)
     return watch
 
 
-def test_a_loop_that_is_never_held_up_shows_nothing(loop: FakeLoop, watch: StallWatch):
+def test_a_loop_that_is_never_held_up_shows_nothing(loop: FakeLoop, watch: LoopLagMonitor):
     loop.pass_quietly(1)
     assert watch.longest_s() == pytest.approx(0, abs=1e-6)
 
 
-def test_the_longest_stall_is_kept_not_the_last(loop: FakeLoop, watch: StallWatch):
+def test_the_longest_stall_is_kept_not_the_last(loop: FakeLoop, watch: LoopLagMonitor):
     for late_s in (0.005, 0.08, 0.02):
         loop.turn(late_s)
     assert watch.longest_s() == pytest.approx(0.08)
@@ -70,7 +70,7 @@ def test_the_longest_stall_is_kept_not_the_last(loop: FakeLoop, watch: StallWatc
     assert watch.longest_s() == pytest.approx(0.08)
 
 
-def test_what_is_older_than_the_window_is_forgotten(loop: FakeLoop, watch: StallWatch):
+def test_what_is_older_than_the_window_is_forgotten(loop: FakeLoop, watch: LoopLagMonitor):
     loop.turn(0.08)
     loop.pass_quietly(WINDOW_S - 2)
     loop.turn(0.02)
@@ -79,7 +79,7 @@ def test_what_is_older_than_the_window_is_forgotten(loop: FakeLoop, watch: Stall
     assert watch.longest_s() == pytest.approx(0.02)
 
 
-def test_it_stops(loop: FakeLoop, watch: StallWatch):
+def test_it_stops(loop: FakeLoop, watch: LoopLagMonitor):
     loop.turn(0.08)
     watch.stop()
     assert loop.waiting is not None
@@ -87,7 +87,7 @@ def test_it_stops(loop: FakeLoop, watch: StallWatch):
     assert watch.longest_s() == pytest.approx(0.08)
 
 
-def test_every_ring_is_told_with_its_lateness(loop: FakeLoop, watch: StallWatch):
+def test_every_ring_is_told_with_its_lateness(loop: FakeLoop, watch: LoopLagMonitor):
     told: list[float] = []
     watch.observe_ms.append(told.append)
     for late_s in (0.0015, 0.0195, 0.08):
