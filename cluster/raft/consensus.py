@@ -20,6 +20,7 @@ from timeball.cluster.raft.storage.metadata import MAX_INCARNATION, cluster_id, 
 from timeball.cluster.raft.storage.storage import Storage
 from timeball.cluster.raft.transport.interface import Network
 from timeball.cluster.raft.transport.tcp import TcpNetwork
+from timeball.cluster.raft.transport.tls import PeerTls
 
 _logger = logging.getLogger(__name__)
 
@@ -35,6 +36,7 @@ class Consensus:
         network: Replaces TCP, for simulation.
         disk: Replaces the real file system, for simulation.
         clocks: Enables the comparison of wall clocks between members.
+        tls: Enables mutual TLS between members.
     """
 
     def __init__(
@@ -52,6 +54,7 @@ class Consensus:
         network: Network | None = None,
         disk: Disk | None = None,
         clocks: Clocks | None = None,
+        tls: PeerTls | None = None,
     ) -> None:
         settings.validate()
         if node_name not in members:
@@ -74,6 +77,7 @@ class Consensus:
             clock,
             rng,
             founding=lambda: founding_id(self._storage.metadata.founders),
+            tls=tls,
         )
         self._storage = Storage(disk or RealDisk(), data_dir, settings)
         self._observers: list[Observer] = []

@@ -13,7 +13,8 @@ HMAC to an unauthenticated peer.
 
 Both sides then derive one key per direction. Every later frame carries a keyed BLAKE2b of its
 sequence number and the SHA-256 of its content, so forged, dropped, repeated and reordered frames
-are detected, and a broadcast is hashed only once. This protocol does not encrypt.
+are detected, and a broadcast is hashed only once. This
+protocol does not encrypt; `tls` replaces it when TLS is configured.
 """
 
 from __future__ import annotations

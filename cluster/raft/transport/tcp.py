@@ -1,8 +1,9 @@
 """Raft messages over TCP: framed, authenticated and size-limited.
 
 A frame is its length (u32, big-endian), a 16-byte MAC and a MessagePack message. A frame without a
-message is a ping. Handshake frames have no MAC and a small size limit. Unauthenticated connections
-are limited in number and in time.
+message is a ping. Handshake frames and frames inside TLS have no MAC. Unauthenticated connections
+are limited in number, time and frame size. Peers authenticate with the shared secret (`handshake`)
+or with certificates (`tls`); the first byte of a connection says which.
 
 While two nodes have no connection, both dial with a short, jittered backoff, so one blocked
 direction does no harm. A connection carries both directions. If there are two, both nodes prefer
@@ -37,11 +38,11 @@ from timeball.cluster.raft.transport.handshake import (
 )
 from timeball.cluster.raft.transport.interface import Receiver
 from timeball.cluster.raft.transport.messages import Message
+from timeball.cluster.raft.transport.tls import FIRST_BYTE, PeerTls, TlsStream
 
 _logger = logging.getLogger(__name__)
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
-_NOTHING = digest_of(b"")
 _T = TypeVar("_T")
 
 
@@ -56,6 +57,21 @@ def _decode(raw: bytes | memoryview, kind: type[_T]) -> _T:
         raise PeerRejected(f"invalid handshake: {error}") from error
 
 
+class _Encoded:
+    """An encoded message. Its hash is computed at most once, and only for a MAC."""
+
+    def __init__(self, content: bytes) -> None:
+        self.content = content
+        self._digest = b""
+
+    def digest(self) -> bytes:
+        self._digest = self._digest or digest_of(self.content)
+        return self._digest
+
+
+_PING = _Encoded(b"")
+
+
 class Connection(asyncio.Protocol):
     """One TCP connection to a peer, including its handshake."""
 
@@ -67,6 +83,9 @@ class Connection(asyncio.Protocol):
         self.closed = False
         self.born_at = self.heard_at = self._spoke_at = network.clock()
         self._transport: asyncio.Transport | None = None
+        self._address = "an unknown address"
+        self._protocol_known = dialled is not None
+        self._tls: TlsStream | None = None
         self._buffer = bytearray()
         self._hello: Hello | None = None
         self._transcript: Transcript | None = None
@@ -83,13 +102,22 @@ class Connection(asyncio.Protocol):
         """The name of the node that dialled."""
         return self._network.name if self._dialled is not None else self.peer
 
+    def __str__(self) -> str:
+        name = self.peer or self._dialled
+        return f"{'an unauthenticated peer' if name is None else f'node {name}'} at {self._address}"
+
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)  # uvloop's is not a subclass
+        if address := transport.get_extra_info("peername"):
+            self._address = f"{address[0]} port {address[1]}"
+        tls = self._network.tls
         if not self._network.admit(self):
             self.abort()
+        elif self.dials and tls is not None and tls.dials_tls:
+            self._tls = TlsStream(tls, self._transport.write, server_side=False)
+            self._tls.receive(b"")
         elif self._dialled is not None:
-            self._hello = self._network.hello(self._dialled)
-            self._send_handshake(self._hello)
+            self._send_hello(self._dialled)
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
         self.closed = True
@@ -100,20 +128,58 @@ class Connection(asyncio.Protocol):
         if self._transport is not None:
             self._transport.abort()
 
+    def _send_hello(self, peer: str) -> None:
+        self._hello = self._network.hello(peer)
+        self._send_handshake(self._hello)
+
     def _send_handshake(self, message: Hello | Challenge | Proof) -> None:
         assert self._transport is not None
-        self._transport.write(_frame(_encoder.encode(message)))
+        write = self._transport.write if self._tls is None else self._tls.send
+        write(_frame(_encoder.encode(message)))
 
     def data_received(self, data: bytes) -> None:
+        if self.closed:
+            return
         self.heard_at = self._network.clock()
-        self._buffer += data
         try:
+            if not self._protocol_known:
+                self._choose_protocol(data[0])
+            plaintext = data if self._tls is None else self._decrypt(self._tls, data)
+            self._buffer += plaintext
             self._take_frames()
-        except PeerRejected as refused:
-            self._network.refused(self, str(refused))
-            self.abort()
-        if self._buffer and self.peer is not None and not self.closed:
+        except PeerRejected as rejection:
+            self._network.refused(self, str(rejection))
+            self._close_rejected()
+            return
+        # Without plaintext, a TLS record is incomplete.
+        if (self._buffer or not plaintext) and self.peer is not None and not self.closed:
             self._network.receiving(self.peer)
+
+    def _close_rejected(self) -> None:
+        if self._tls is None or self._tls.established:
+            self.abort()
+        elif self._transport is not None:
+            self.closed = True
+            self._transport.close()  # sends the TLS alert first, for the peer's log
+
+    def _choose_protocol(self, first_byte: int) -> None:
+        """Select TLS or the shared secret for an incoming connection, if this node allows it."""
+        assert self._transport is not None
+        self._protocol_known = True
+        tls = self._network.tls
+        if first_byte == FIRST_BYTE:
+            if tls is None:
+                raise PeerRejected("it uses TLS, but this node's configuration has no [tls] table")
+            self._tls = TlsStream(tls, self._transport.write, server_side=True)
+        elif tls is not None and not tls.accepts_plain:
+            raise PeerRejected('it does not use TLS, and tls.mode is "require" on this node')
+
+    def _decrypt(self, tls: TlsStream, data: bytes) -> bytes:
+        plaintext = tls.receive(data)
+        if self._dialled is not None and self._hello is None and tls.established:
+            tls.check_peer(self._dialled)
+            self._send_hello(self._dialled)
+        return plaintext
 
     def _take_frames(self) -> None:
         buffer = self._buffer
@@ -129,17 +195,20 @@ class Connection(asyncio.Protocol):
             start += 4 + length
             if self.peer is not None:
                 self._on_frame(self.peer, content)
+            elif self._tls is not None:
+                self._on_tls_hello(self._tls, content)
             else:
                 self._on_handshake(content)
         if start:
             del buffer[:start]
 
     def _on_frame(self, peer: str, content: bytes) -> None:
-        assert self._receive_mac is not None
-        view = memoryview(content)
-        body = view[MAC_BYTES:]
-        if not secrets.compare_digest(self._receive_mac.next(body), content[:MAC_BYTES]):
-            raise PeerRejected("a frame failed authentication")
+        body = memoryview(content)
+        if self._tls is None:
+            assert self._receive_mac is not None
+            body = body[MAC_BYTES:]
+            if not secrets.compare_digest(self._receive_mac.next(body), content[:MAC_BYTES]):
+                raise PeerRejected("a frame failed authentication")
         if not body:
             return
         try:
@@ -147,6 +216,14 @@ class Connection(asyncio.Protocol):
         except msgspec.MsgspecError as error:
             raise PeerRejected(f"invalid message: {error}") from error
         self._network.receive(peer, message)
+
+    def _on_tls_hello(self, tls: TlsStream, content: bytes) -> None:
+        hello = self._network.check_hello(_decode(content, Hello))
+        if self._dialled is None:
+            tls.check_peer(hello.sender)
+            self._send_hello(hello.sender)
+        self.peer = self._dialled or hello.sender
+        self._network.authenticated(self, self.peer)
 
     def _on_handshake(self, content: bytes) -> None:
         if self._dialled is None and self._hello is None:
@@ -176,26 +253,31 @@ class Connection(asyncio.Protocol):
         self.peer = peer
         self._network.authenticated(self, peer)
 
-    def send(self, content: bytes, digest: bytes) -> bool:
+    def send(self, message: _Encoded) -> bool:
         """Send a frame. Return False if it was dropped because the send buffer is full."""
-        transport, mac = self._transport, self._send_mac
+        transport, content = self._transport, message.content
         assert transport is not None
-        assert mac is not None
         if self.closed or transport.is_closing():
             return False
         unsent = transport.get_write_buffer_size()
         if unsent + len(content) > self._network.settings.max_send_buffer_bytes:
             return False
         self._spoke_at = self._network.clock()
-        transport.write(_frame(content, mac.next_of(digest)))
+        if self._tls is not None:
+            self._tls.send(_frame(content))
+        else:
+            assert self._send_mac is not None
+            transport.write(_frame(content, self._send_mac.next_of(message.digest())))
         return True
 
     def ping_if_quiet(self, now: float, quiet_s: float) -> None:
         if now - self._spoke_at >= quiet_s:
-            self.send(b"", _NOTHING)
+            self.send(_PING)
 
 
 _REJECTION_LOG_INTERVAL_S = 10.0
+_MAX_LOGGED_REASONS = 5
+"""Per interval, each reason is logged once, so that one noisy peer does not hide another."""
 
 
 class TcpNetwork:
@@ -211,12 +293,15 @@ class TcpNetwork:
         clock: Callable[[], float],
         rng: random.Random,
         founding: Callable[[], str] = lambda: "",
+        tls: PeerTls | None = None,
     ) -> None:
-        if len(secret) < MIN_SECRET_BYTES:
+        uses_secret = len(members) > 1 and (tls is None or tls.accepts_plain)
+        if uses_secret and len(secret) < MIN_SECRET_BYTES:
             raise ValueError(f"the cluster's secret must have at least {MIN_SECRET_BYTES} bytes")
         self.name = name
         self.settings = settings
         self.clock = clock
+        self.tls = tls
         self._members = dict(members)
         self._cluster_id = cluster_id
         self._secret = secret
@@ -230,9 +315,8 @@ class TcpNetwork:
         """Authenticated connections by peer, then by dialler."""
         self._disconnected = {peer: asyncio.Event() for peer in members}
         self._message: Message | None = None
-        """The last message sent. The next two attributes cache its encoding and hash."""
-        self._content = b""
-        self._digest = _NOTHING
+        """The last message sent. `_encoded` caches its encoding."""
+        self._encoded = _PING
         self._tasks: list[asyncio.Task[None]] = []
         self.dropped = 0
         """Messages dropped because there was no connection or its buffer was full."""
@@ -240,6 +324,7 @@ class TcpNetwork:
         """Connections closed for failed authentication, a protocol error or a timeout."""
         self._refusals_logged = 0
         self._next_log_at = float("-inf")
+        self._logged_reasons: set[str] = set()
 
     async def start(self, receiver: Receiver) -> None:
         self._receiver = receiver
@@ -270,9 +355,8 @@ class TcpNetwork:
     def send(self, peer: str, message: Message) -> bool:
         connection = self._preferred(peer)
         if message is not self._message:  # encode a broadcast only once
-            self._message, self._content = message, _encoder.encode(message)
-            self._digest = digest_of(self._content)
-        if connection is None or not connection.send(self._content, self._digest):
+            self._message, self._encoded = message, _Encoded(_encoder.encode(message))
+        if connection is None or not connection.send(self._encoded):
             self.dropped += 1
             return False
         return True
@@ -354,15 +438,18 @@ class TcpNetwork:
     def refused(self, connection: Connection, reason: str) -> None:
         self.refusals += 1
         now = self.clock()
-        if now < self._next_log_at:
+        if now >= self._next_log_at:
+            self._next_log_at = now + _REJECTION_LOG_INTERVAL_S
+            self._logged_reasons.clear()
+        if reason in self._logged_reasons or len(self._logged_reasons) >= _MAX_LOGGED_REASONS:
             return  # a misconfigured peer redials several times a second
+        self._logged_reasons.add(reason)
         others = self.refusals - self._refusals_logged - 1
         self._refusals_logged = self.refusals
-        self._next_log_at = now + _REJECTION_LOG_INTERVAL_S
         _logger.warning(
             "node %s: closed the Raft connection with %s: %s%s",
             self.name,
-            connection.peer or "an unauthenticated peer",
+            connection,
             reason,
             f" ({others} similar messages suppressed)" if others else "",
         )
