@@ -1,1 +1,1 @@
-"""The cluster: replicated state, consensus, dispatch and the HTTP face of a node."""
+"""The server: replicated state, consensus, dispatch and the REST API."""

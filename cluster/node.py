@@ -19,7 +19,7 @@ import random
 import socket
 from collections.abc import Callable, Mapping
 
-from timeball.cluster.api.app import Application
+from timeball.cluster.api.app import ApiApplication, GroupAccess
 from timeball.cluster.api.completion_waiters import Ends
 from timeball.cluster.api.forwarding.forwarder import Forwarder
 from timeball.cluster.api.proposals import Proposals
@@ -364,11 +364,11 @@ class Node(Observer):
     @property
     def answers(self) -> Mapping[tuple[str, str, int], int]:
         """Answers given, by method, route and status."""
-        return self.application.answers
+        return self.application.response_counts
 
     # --- parts -------------------------------------------------------------------------------
 
-    def _make_application(self, clock: Callable[[], float]) -> Application:
+    def _make_application(self, clock: Callable[[], float]) -> ApiApplication:
         services = Services(
             settings=self.settings,
             me=self.me,
@@ -385,12 +385,14 @@ class Node(Observer):
             log_time=self.log_time,
             wall_clock_ms=self.wall_clock_ms,
         )
-        return Application(
+        return ApiApplication(
             all_routes(services, self.metrics.scrape),
-            serving=lambda: self.serving,
-            has_room=lambda: self.consensus.room == "plenty",
-            applied_index=lambda: self.consensus.applied_index,
-            forwarder=self.forwarder,
+            GroupAccess(
+                serving=lambda: self.serving,
+                has_space=lambda: self.consensus.room == "plenty",
+                applied_index=lambda: self.consensus.applied_index,
+                forwarder=self.forwarder,
+            ),
         )
 
 

@@ -1,6 +1,7 @@
-"""What all requests of a node share: routes, the way to the leader, and the turn of their answers.
+"""The request pipeline: route, check, negotiate, handle or forward, render.
 
-Deferred answers whose promises were settled in one turn of the loop are given together in the next.
+Handlers raise exceptions, and this is the only place where one becomes a problem document.
+Deferred handlers whose promises settle in one loop iteration are finished together in the next.
 """
 
 # Compiled with mypyc.
@@ -8,130 +9,333 @@ Deferred answers whose promises were settled in one turn of the loop are given t
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
+from http import HTTPStatus
 from typing import Final
 
-from timeball.client.errors import NotAcceptable, TimeballError, Unavailable
-from timeball.cluster.api.encoding.codec import body_format, response_format
-from timeball.cluster.api.forwarding.forwarder import Forwarder
-from timeball.cluster.api.handling import RequestTask
-from timeball.cluster.api.problems import ELECTION_MS, as_timeball_error, problem_response
-from timeball.cluster.api.router import Route, Router
-from timeball.cluster.http.messages import (
-    APPLIED_INDEX,
-    HOPS,
-    Format,
-    Request,
-    Response,
+from timeball.client.errors import (
+    InvalidRequest,
+    NotAcceptable,
+    Overloaded,
+    TimeballError,
+    TooLarge,
+    Unavailable,
+    UnsupportedMediaType,
 )
-from timeball.cluster.raft.errors import DiskFull
+from timeball.cluster.api.encoding.codec import (
+    CONTENT_TYPES,
+    body_format,
+    encode,
+    negotiate,
+    response_format,
+)
+from timeball.cluster.api.forwarding.forwarder import Forwarder
+from timeball.cluster.api.handler import APPLIED_INDEX, HOPS, REQUEST_RULES, Deferred, HandlerResult
+from timeball.cluster.api.problems import (
+    ELECTION_MS,
+    RETRY_MS,
+    as_timeball_error,
+    problem_response,
+)
+from timeball.cluster.api.router import Route, Router
+from timeball.cluster.dispatch.errors import NotServing
+from timeball.cluster.http.interface import Application, HttpError, PendingResponse, RequestRules
+from timeball.cluster.http.messages import Format, Request, Response
+from timeball.cluster.raft.errors import DiskFull, NotLeader
+from timeball.cluster.runtime.eager_task import EagerTask
+from timeball.cluster.runtime.promise import Watcher
 
 LEADER: Final = "Timeball-Leader"
 """Names the leader in a forwarded response, so that the client can write to it directly."""
 RENDER_BATCH_BYTES: Final = 16_384
-"""Of answers, so much is rendered before any is given: to render and to write push each other out
-of the processor's caches. No more, for the first waits for the last."""
+"""How much is rendered before any of it is written. Alternating between the two evicts each from
+the CPU caches; a larger batch would delay its first response."""
 
 
-class Application:
-    """Answers requests; knows nothing of sockets."""
+class GroupAccess:
+    """One Raft group, as the pipeline sees it."""
 
     def __init__(
         self,
-        routes: Iterable[Route],
         *,
         serving: Callable[[], bool],
-        has_room: Callable[[], bool],
+        has_space: Callable[[], bool],
         applied_index: Callable[[], int],
         forwarder: Forwarder,
     ) -> None:
-        """`serving` tells whether this node is the leader and has taken up its duties; `has_room`
-        whether its disk has room to lead on."""
-        self._router = Router(routes)
-        self._serving = serving
-        self._has_room = has_room
-        self._applied_index = applied_index
-        self._forwarder = forwarder
-        self._settled: list[RequestTask] = []
-        self.answers: dict[tuple[str, str, int], int] = {}
-        """How many answers were given, by method, route pattern and status."""
-
-    async def handle(self, request: Request) -> Response:
-        """Answer one request from within this process; raises nothing but cancellation."""
-        handling = RequestTask(self, request)
-        handling.begin()
-        response = await handling.wait()
-        if response is None:
-            raise asyncio.CancelledError
-        return response
-
-    def refuse(self, request: Request, error: Exception) -> Response:
-        """The problem document for `error`, in the form that the client seems to accept."""
-        public = as_timeball_error(error, leader_url=self._forwarder.leader_url() or "")
-        response = problem_response(public, _accepted_form(request))
-        response.headers[APPLIED_INDEX] = self.position()
-        return response
-
-    # --- what handlings call -----------------------------------------------------------------
-
-    def route(self, request: Request) -> Route:
-        """Its route; raises NotFound, MethodNotAllowed or InvalidRequest."""
-        route, request.parameters = self._router.find(request.method, request.path)
-        return route
-
-    def serves(self, route: Route) -> bool:
-        """Whether it is for this node to answer."""
-        return not (route.leader or route.prefers_leader) or self._serving()
+        self.serving: Final = serving
+        """Whether this node is the group's active leader."""
+        self.has_space: Final = has_space
+        """Whether this node has enough free disk space to lead."""
+        self.applied_index: Final = applied_index
+        self.forwarder: Final = forwarder
 
     def position(self) -> str:
-        """How far the state is that this node answers from: also what it does not find may be
-        known to others by now."""
-        return str(self._applied_index())
+        """Return the value of the applied-index header.
 
-    def count(self, route: Route | None, status: int) -> None:
-        """An answer is given."""
-        counted = ("", "", status) if route is None else (route.method, route.pattern, status)
-        self.answers[counted] = self.answers.get(counted, 0) + 1
-
-    def answer_soon(self, handling: RequestTask) -> None:
-        """Not now: promises are settled in the midst of the work on an entry."""
-        if not self._settled:
-            asyncio.get_running_loop().call_soon(self._answer_settled)
-        self._settled.append(handling)
-
-    def _answer_settled(self) -> None:
-        settled, self._settled = self._settled, []
-        position = self.position()
-        given = size = 0
-        try:
-            for place, handling in enumerate(settled):
-                size += handling.resume(position)
-                if size >= RENDER_BATCH_BYTES or place + 1 == len(settled):
-                    for each in settled[given : place + 1]:
-                        each.give()
-                    given, size = place + 1, 0
-        finally:  # a defect, which the loop logs, must leave nobody waiting for ever
-            for handling in settled[given:]:
-                handling.cancel()
+        Errors carry it too: what this node does not find may exist at a later index.
+        """
+        return str(self.applied_index())
 
     async def forward(self, route: Route, request: Request) -> Response:
-        """The leader's answer; raises what is to be answered instead."""
+        """Return the leader's response, or raise the error to respond with."""
         if HOPS.lower() in request.headers:
             raise Unavailable(
-                "this node does not lead (any more)",
+                "the request was forwarded to a node that is not the leader; retry",
                 retry_after_ms=ELECTION_MS,
-                leader=self._forwarder.leader_url() or "",
+                leader=self.forwarder.leader_url() or "",
             )
-        if route.write and self._forwarder.leader_url() is None and not self._has_room():
-            raise DiskFull("the disk has too little room, and no other node leads")
-        response = await self._forwarder.forward(request, write=route.write)
-        if leader := self._forwarder.leader_url():
+        if route.write and self.forwarder.leader_url() is None and not self.has_space():
+            raise DiskFull("this node is low on disk space and no other node is the leader")
+        response = await self.forwarder.forward(request, write=route.write)
+        if leader := self.forwarder.leader_url():
             response.headers[LEADER] = leader
         return response
 
 
-def _accepted_form(request: Request) -> Format:
-    """Like negotiation, but never refuses: a problem is told in JSON if nothing else fits."""
+class ApiApplication(Application):
+    """The REST API of one node, without sockets."""
+
+    def __init__(
+        self,
+        routes: Iterable[Route],
+        group: GroupAccess,
+        *,
+        before_handler: Callable[[Route, Request], None] | None = None,
+    ) -> None:
+        """`before_handler` runs before a request is handled or forwarded.
+
+        It rejects the request by raising, and may set `request.principal`.
+        """
+        self._router = Router(routes)
+        self._group = group
+        self._before_handler = before_handler
+        self._settled: list[RequestTask] = []
+        self.response_counts: dict[tuple[str, str, int], int] = {}
+        """Responses sent, by method, route pattern and status."""
+
+    async def handle(self, request: Request) -> Response:
+        """Respond to a request from within this process. Raises only CancelledError."""
+        task = self.prepare(request)
+        task.begin()
+        response = await task.wait()
+        if response is None:
+            raise asyncio.CancelledError
+        return response
+
+    # --- called by the HTTP server -----------------------------------------------------------
+
+    def request_rules(self) -> RequestRules:
+        """Return the rules for parsing requests."""
+        return REQUEST_RULES
+
+    def prepare(self, request: Request) -> PendingResponse:
+        """Return the response to a request, not yet begun."""
+        return RequestTask(self, request)
+
+    def reject(self, request: Request, error: HttpError) -> Response:
+        """Render an error of the HTTP server as a problem document."""
+        return self.error_response(request, _from_http_error(error))
+
+    # --- called by request tasks -------------------------------------------------------------
+
+    def route(self, request: Request) -> Route:
+        """Find a request's route. Raises NotFound, MethodNotAllowed or InvalidRequest."""
+        route, request.parameters = self._router.find(request.method, request.path)
+        return route
+
+    def check(self, route: Route, request: Request) -> None:
+        """Run the step before the handler, which raises to reject the request."""
+        if self._before_handler is not None:
+            self._before_handler(route, request)
+
+    def group_for(self, request: Request) -> GroupAccess:  # noqa: ARG002
+        """Return the Raft group that serves a request. There is one for now (decision 0010)."""
+        return self._group
+
+    def error_response(self, request: Request, error: Exception) -> Response:
+        """Render the problem document for `error` in the format that the client accepts."""
+        group = self.group_for(request)
+        public = as_timeball_error(error, leader_url=group.forwarder.leader_url() or "")
+        response = problem_response(public, _error_format(request))
+        response.headers[APPLIED_INDEX] = group.position()
+        return response
+
+    def count(self, route: Route | None, status: int) -> None:
+        """Count a response."""
+        key = ("", "", status) if route is None else (route.method, route.pattern, status)
+        self.response_counts[key] = self.response_counts.get(key, 0) + 1
+
+    def finish_soon(self, task: RequestTask) -> None:
+        """Finish a task in the next loop iteration: promises settle while an entry is applied."""
+        if not self._settled:
+            asyncio.get_running_loop().call_soon(self._finish_settled)
+        self._settled.append(task)
+
+    def _finish_settled(self) -> None:
+        settled, self._settled = self._settled, []
+        position = self._group.position()
+        delivered = size = 0
+        try:
+            for place, task in enumerate(settled):
+                size += task.resume(position)
+                if size >= RENDER_BATCH_BYTES or place + 1 == len(settled):
+                    for each in settled[delivered : place + 1]:
+                        each.deliver()
+                    delivered, size = place + 1, 0
+        finally:  # a bug, which the loop logs, must not leave the other clients waiting forever
+            for task in settled[delivered:]:
+                task.cancel()
+
+
+class RequestTask(PendingResponse, Watcher):
+    """Takes one request through the pipeline."""
+
+    __slots__ = ("_application", "_deferred", "_rendered", "_route", "_running")
+
+    def __init__(self, application: ApiApplication, request: Request) -> None:
+        super().__init__(request)
+        self._application = application
+        self._route: Route | None = None
+        self._running: EagerTask | None = None
+        self._deferred: Deferred | None = None
+        self._rendered: Response | None = None
+
+    def begin(self) -> None:
+        """Run until the request has to wait or has its response."""
+        application, request = self._application, self.request
+        begun: Deferred | Awaitable[HandlerResult | Response] | None = None
+        try:
+            route = self._route = application.route(request)
+            application.check(route, request)
+            if not route.plain:
+                _negotiate(request)
+            group = application.group_for(request)
+            if not (route.leader or route.prefers_leader) or group.serving():
+                begun = route.handler(request)
+        except Exception as error:  # noqa: BLE001 — all are rendered
+            self._render_error(error)
+        if isinstance(begun, Deferred):
+            self._deferred = begun
+            begun.promise.watch(self)
+        elif self._rendered is None:
+            self._run(begun)
+        else:
+            self.deliver()
+
+    def cancel(self) -> None:
+        """Stop the handler. The task settles when the handler has ended."""
+        if self._running is not None:
+            self._running.cancel()
+        elif not self._done:
+            deferred, self._deferred = self._deferred, None
+            if deferred is not None:
+                deferred.promise.abandon()
+            rendered, self._rendered = self._rendered, None
+            _drop(rendered)
+            self.set_result(None)
+
+    def abandon(self) -> None:
+        """Cancel the task, or drop its response if it already has one."""
+        super().abandon()
+        self.cancel()
+        _drop(self._result)
+
+    def deliver(self) -> None:
+        """Settle the task with the rendered response, if there is one."""
+        response, self._rendered = self._rendered, None
+        if response is not None:
+            self._application.count(self._route, response.status)
+            self.set_result(response)
+
+    def _render(self, result: HandlerResult, position: str) -> Response:
+        form, headers = self.request.response_format, result.headers
+        headers[APPLIED_INDEX] = position
+        body = encode(result.message, form)
+        return Response(result.status, body, CONTENT_TYPES[form], headers, result.undelivered)
+
+    def _render_error(self, error: Exception) -> None:
+        """Render a handler's error, unless it means that this node is not the leader.
+
+        In that case nothing was applied, and a request without a response is forwarded.
+        """
+        if not isinstance(error, (NotLeader, NotServing)):
+            self._rendered = self._application.error_response(self.request, error)
+
+    # --- deferred handlers -------------------------------------------------------------------
+
+    def settled(self) -> None:
+        """Schedule the second half of the handler, whose promise has settled."""
+        self._application.finish_soon(self)
+
+    def resume(self, position: str) -> int:
+        """Render the response for `deliver`, unless cancelled. Returns its size in bytes."""
+        deferred, self._deferred = self._deferred, None
+        if deferred is None:
+            return 0
+        try:
+            self._rendered = self._render(deferred.finish(), position)
+        except Exception as error:  # noqa: BLE001 — all are rendered
+            self._render_error(error)
+        if self._rendered is None:
+            self._run(None)
+            return 0
+        return len(self._rendered.body)
+
+    # --- coroutine handlers and forwarding ---------------------------------------------------
+
+    def _run(self, handler: Awaitable[HandlerResult | Response] | None) -> None:
+        self._running = EagerTask(self._respond(handler), self._ran)
+        self._running.start()
+
+    async def _respond(self, handler: Awaitable[HandlerResult | Response] | None) -> None:
+        group = self._application.group_for(self.request)
+        if handler is not None:
+            try:
+                result = await handler
+                if isinstance(result, HandlerResult):
+                    result = self._render(result, group.position())
+                self._rendered = result
+            except Exception as error:  # noqa: BLE001 — all are rendered
+                self._render_error(error)
+        if self._rendered is None:
+            assert self._route is not None, "a request without a route has an error response"
+            try:
+                self._rendered = await self._forward(group, self._route)
+            except Exception as error:  # noqa: BLE001 — all are rendered
+                self._rendered = self._application.error_response(self.request, error)
+
+    async def _forward(self, group: GroupAccess, route: Route) -> Response:
+        """Return the leader's response, or this node's if there is no leader and that will do."""
+        try:
+            return await group.forward(route, self.request)
+        except Unavailable:
+            if not route.prefers_leader:
+                raise
+        handler = route.handler(self.request)
+        assert not isinstance(handler, Deferred), "such a route is a read"
+        result = await handler
+        if isinstance(result, HandlerResult):
+            return self._render(result, group.position())
+        return result
+
+    def _ran(self) -> None:
+        self._running = None
+        if self._rendered is None:
+            self.set_result(None)
+        else:
+            self.deliver()
+
+
+def _negotiate(request: Request) -> None:
+    headers = request.headers
+    request.body_format, request.response_format = negotiate(
+        headers.get("accept", ""), headers.get("content-type", "") if request.body else None
+    )
+
+
+def _error_format(request: Request) -> Format:
+    """Negotiate the format of an error. Never fails: JSON is the fallback."""
     default: Format = "json"
     try:
         if request.headers.get("content-type"):
@@ -142,3 +346,18 @@ def _accepted_form(request: Request) -> Format:
         return response_format(request.headers.get("accept", ""), default)
     except NotAcceptable:
         return default
+
+
+def _from_http_error(error: HttpError) -> TimeballError:
+    if error.status == HTTPStatus.SERVICE_UNAVAILABLE:
+        return Overloaded(error.detail, retry_after_ms=RETRY_MS)
+    if error.status == HTTPStatus.UNSUPPORTED_MEDIA_TYPE:
+        return UnsupportedMediaType(error.detail)
+    if error.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
+        return TooLarge.at(error.field, error.detail)
+    return InvalidRequest.at(error.field, error.detail)
+
+
+def _drop(response: Response | None) -> None:
+    if response is not None and response.undelivered is not None:
+        response.undelivered()

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from timeball.client.errors import InvalidRequest, NotFound
 from timeball.client.messages import MAX_INDEX
+from timeball.cluster.api.handler import Deferred, HandlerResult
 from timeball.cluster.api.query import read_choice
 from timeball.cluster.api.router import Route
-from timeball.cluster.http.messages import Deferred, HandlerResult, Request, Response
+from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.raft.interface import Replica
 
 FRESHNESS = ("consistency", "min_index")

@@ -19,17 +19,12 @@ from timeball.client.errors import (
     NotFound,
     PreconditionFailed,
 )
+from timeball.cluster.api.handler import APPLIED_INDEX, HandlerResult, parse_request_id
 from timeball.cluster.api.parsing.preconditions import IF_MATCH, IF_NONE_MATCH
 from timeball.cluster.api.problems import problem_response
 from timeball.cluster.api.router import Route
 from timeball.cluster.api.services import Services
-from timeball.cluster.http.messages import (
-    APPLIED_INDEX,
-    HandlerResult,
-    Request,
-    Response,
-    parse_request_id,
-)
+from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.state.schema.feature_levels import SECOND_LEVEL
 from timeball.cluster.state.schema.operations import AdminOperation, Idempotent
 from timeball.cluster.state.schema.results import Recorded

@@ -16,7 +16,8 @@ from typing import Final
 from urllib.parse import unquote
 
 from timeball.client.errors import InvalidRequest, MethodNotAllowed, NotFound
-from timeball.cluster.http.messages import NO_PARAMETERS, Handler
+from timeball.cluster.api.handler import Handler
+from timeball.cluster.http.messages import NO_PARAMETERS
 
 MAX_PATH = 2_000
 

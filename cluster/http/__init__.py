@@ -1,1 +1,1 @@
-"""The HTTP face of a node: parse, propose, render."""
+"""An HTTP/1.1 server that knows nothing of jobs. `interface` defines what it serves."""

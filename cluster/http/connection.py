@@ -10,31 +10,28 @@ serves all deadlines of the connection.
 from __future__ import annotations
 
 import asyncio
+import ipaddress
 import logging
 import socket
 from collections.abc import Callable
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Final, Literal, cast
+from http import HTTPStatus
+from typing import Final, Literal, cast
 
-from timeball.client.errors import InvalidRequest, Overloaded
-from timeball.cluster.api.handling import RequestTask
-from timeball.cluster.api.problems import RETRY_MS
-from timeball.cluster.http.messages import Request, Response, Stream, StreamBroken
-from timeball.cluster.http.parser import (
-    CONTINUE,
-    LAST_CHUNK,
-    ParsedRequest,
-    RequestParser,
-    render_chunk,
-    render_head,
+from mypy_extensions import trait
+
+from timeball.cluster.http.interface import (
+    Application,
+    HttpError,
+    PendingResponse,
+    bad_request,
 )
-from timeball.cluster.http.peers import peer_key
+from timeball.cluster.http.messages import Request, Response, Stream, StreamBroken
+from timeball.cluster.http.parser import ParsedRequest, RequestParser
+from timeball.cluster.http.writer import CONTINUE, LAST_CHUNK, render_chunk, render_head
 from timeball.cluster.runtime.deadline import Deadline
 from timeball.cluster.runtime.eager_task import EagerTask
 from timeball.cluster.runtime.promise import Watcher
-
-if TYPE_CHECKING:
-    from timeball.cluster.http.server import HttpServer
 
 _log = logging.getLogger(__name__)
 
@@ -54,6 +51,29 @@ COALESCE_BYTES: Final = 65_536
 """Up to this size a body is copied behind its head, into one packet if it fits."""
 
 Stage = Literal["idle", "head", "body", "answer"]
+
+
+@trait
+class ConnectionOwner:
+    """What a connection uses of its server."""
+
+    application: Application
+    draining: bool
+
+    def new_parser(self) -> RequestParser:
+        raise NotImplementedError
+
+    def admit(self, connection: Connection) -> str:
+        raise NotImplementedError
+
+    def notify_progress(self) -> None:
+        raise NotImplementedError
+
+    def forget(self, connection: Connection) -> None:
+        raise NotImplementedError
+
+    def http_date(self) -> str:
+        raise NotImplementedError
 
 
 class Connection(Watcher):
@@ -81,14 +101,14 @@ class Connection(Watcher):
         "peer",
     )
 
-    def __init__(self, server: HttpServer) -> None:
+    def __init__(self, server: ConnectionOwner) -> None:
         self._server = server
         self._loop = asyncio.get_running_loop()
-        self._parser = RequestParser(server.heads)
+        self._parser = server.new_parser()
         self._transport: asyncio.Transport
         self.peer = ""
         """Whom it counts for; see `peer_key`."""
-        self._current: RequestTask | EagerTask | None = None
+        self._current: PendingResponse | EagerTask | None = None
         """What makes the answer under way, or writes it if that takes time."""
         self._keep_alive = False
         self._dispatching = False
@@ -118,7 +138,7 @@ class Connection(Watcher):
         self._transport = cast(asyncio.Transport, transport)  # uvloop's is none by its class
         self.peer = peer_key(transport.get_extra_info("peername"))
         if reason := self._server.admit(self):
-            self._parser.reject(Overloaded(reason, retry_after_ms=RETRY_MS))
+            self._parser.reject(HttpError(HTTPStatus.SERVICE_UNAVAILABLE, reason))
             self._start_responding()
         else:
             self._wait_for_input()
@@ -142,7 +162,7 @@ class Connection(Watcher):
         current = self._current
         if current is None and (self._ending or not self._unparsed):
             self._close_half_closed()
-        elif isinstance(current, RequestTask) and current.request.long_poll:
+        elif isinstance(current, PendingResponse) and current.request.long_poll:
             current.cancel()
         elif isinstance(current, EagerTask) and self._long_poll:
             return False
@@ -167,7 +187,7 @@ class Connection(Watcher):
         self._lost = self._ending = True
         self._deadline.end()
         self._unparsed = b""
-        self._parser = RequestParser(self._server.heads)
+        self._parser = self._server.new_parser()
         if self._current is not None:
             self._current.cancel()
         else:
@@ -240,7 +260,7 @@ class Connection(Watcher):
             self._deadline.set(KEEP_ALIVE_S, self._close)
 
     def _time_out_body(self) -> None:
-        late = InvalidRequest.at("body", f"did not arrive within {BODY_DEADLINE_S:.0f} s")
+        late = bad_request("body", f"did not arrive within {BODY_DEADLINE_S:.0f} s")
         self._parser.reject(late)
         self._start_responding()
 
@@ -272,20 +292,20 @@ class Connection(Watcher):
         application = self._server.application
         self._undelivered = None  # that the client asks again proves that it has that
         self._keep_alive = item.keep_alive
-        pending = RequestTask(application, item.request)
+        pending = application.prepare(item.request)
         self._current = pending
         pending.watch(self)
-        if item.refusal is None:
+        if item.error is None:
             pending.begin()
             if self._half_closed and item.request.long_poll:
                 pending.cancel()
         else:
-            pending.set_result(application.reject(item.request, item.refusal))
+            pending.set_result(application.reject(item.request, item.error))
 
     def settled(self) -> None:
         """The handling under way has ended: send its response."""
         pending = self._current
-        assert isinstance(pending, RequestTask), "nothing else is watched"
+        assert isinstance(pending, PendingResponse), "nothing else is watched"
         response = pending.result()
         if response is None and self._half_closed and pending.request.long_poll:
             self._keep_alive = False
@@ -469,9 +489,21 @@ class Connection(Watcher):
         return raw is not None and raw.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) != 0
 
 
-def _half_close_error() -> InvalidRequest:
-    return InvalidRequest.at(
+def _half_close_error() -> HttpError:
+    return bad_request(
         "request",
         "the client closed its sending side, which cancels a claim or another request that waits;"
         " keep the connection open until the response has arrived",
     )
+
+
+def peer_key(name: object) -> str:
+    """The peer of a socket's peer name: its address; a network of 64 bits is one peer, since
+    hosts have such a one to themselves under IPv6."""
+    host = name[0] if isinstance(name, tuple) and name else ""
+    if ":" not in host:
+        return str(host)
+    address = ipaddress.IPv6Address(host.partition("%")[0])
+    if address.ipv4_mapped is not None:
+        return str(address.ipv4_mapped)
+    return str(ipaddress.IPv6Network((address, 64), strict=False))

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from timeball.cluster.http.messages import IDEMPOTENCY_KEY, REQUEST_ID, Request
+from timeball.cluster.http.messages import Request
 
 MAX_CACHED_HEADS = 512
 """Heads kept; clients that never send one twice push the others out, which costs no more."""
@@ -21,10 +21,6 @@ MAX_CACHED_BYTES: Final = 2_048
 _HEAD_END: Final = b"\r\n\r\n"
 _UNCACHEABLE = frozenset({"transfer-encoding", "expect", "upgrade"})
 """Headers by which a request is more than its head and as many bytes as that announces."""
-_OWN: Final = tuple(
-    (name, b"\r\n" + name.title().encode() + b": ") for name in (REQUEST_ID, IDEMPOTENCY_KEY)
-)
-"""Headers whose value is another in each request, written as they usually are."""
 _FIRST_VISIBLE: Final = 0x21
 _LAST_VISIBLE: Final = 0x7E
 
@@ -44,7 +40,7 @@ class CachedHead:
     )
 
     def __init__(self, request: Request, before: bytes, varying: str, after: bytes) -> None:
-        """`before` and `after` stand around the value of the header `varying`; without one, `before`
+        """`before` and `after` surround the value of the header `varying`; without one, `before`
         is all."""
         self._before = before
         self._varying = varying
@@ -76,14 +72,18 @@ class CachedHead:
 class HeadCache:
     """What heads mean that were read before, for all connections of a server."""
 
-    __slots__ = ("_heads",)
+    __slots__ = ("_heads", "_varying")
 
-    def __init__(self) -> None:
+    def __init__(self, varying_headers: tuple[str, ...]) -> None:
+        self._varying = [(name, f"\r\n{name.title()}: ".encode()) for name in varying_headers]
+        """Each varying header, and the start of its line as clients usually write it."""
         self._heads: dict[tuple[bytes, str, bytes], CachedHead] = {}
 
     def find(self, data: bytes) -> CachedHead | None:
         """The one that `data` may begin with; None where that takes a parser to tell."""
-        return self._heads.get(_split_at_varying(data[: data.find(_HEAD_END) + len(_HEAD_END)]))
+        return self._heads.get(
+            self._split_at_varying(data[: data.find(_HEAD_END) + len(_HEAD_END)])
+        )
 
     def add(self, data: bytes, request: Request) -> None:
         """Keep what the head of `data` means, which was parsed as this request, if that is all."""
@@ -94,27 +94,26 @@ class HeadCache:
         # No header stands there twice, or on two lines.
         if raw.count(b"\n") != len(headers) + 2 or not _UNCACHEABLE.isdisjoint(headers):
             return
-        if all(name in headers for name, _ in _OWN):
+        if all(name in headers for name, _ in self._varying):
             return  # such a head never comes again
         if not request.accepts_chunked:
             return
         if len(self._heads) >= MAX_CACHED_HEADS:
             self._heads.clear()
-        before, varying, after = _split_at_varying(raw)
+        before, varying, after = self._split_at_varying(raw)
         self._heads[before, varying, after] = CachedHead(request, before, varying, after)
 
-
-def _split_at_varying(raw: bytes) -> tuple[bytes, str, bytes]:
-    """What stands before the value that this head has for itself, the header's name, and what
-    stands after it; all stands before, if it has no such value, or one that takes a parser."""
-    for name, line in _OWN:
-        at = raw.find(line)
-        if at >= 0:
-            at += len(line)
-            end = raw.find(b"\r\n", at)
-            if _is_plain_value(raw[at:end]):
-                return raw[:at], name, raw[end:]
-    return raw, "", b""
+    def _split_at_varying(self, raw: bytes) -> tuple[bytes, str, bytes]:
+        """What stands before the value that this head has for itself, the header's name, and what
+        stands after it; all stands before, if it has no such value, or one that takes a parser."""
+        for name, line in self._varying:
+            at = raw.find(line)
+            if at >= 0:
+                at += len(line)
+                end = raw.find(b"\r\n", at)
+                if _is_plain_value(raw[at:end]):
+                    return raw[:at], name, raw[end:]
+        return raw, "", b""
 
 
 def _is_plain_value(value: bytes) -> bool:

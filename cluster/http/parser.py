@@ -21,17 +21,10 @@ from httptools import (
     HttpParserUpgrade,
     HttpRequestParser,
 )
-from librt.strings import StringWriter
 
-from timeball.client.errors import (
-    InvalidRequest,
-    TimeballError,
-    TooLarge,
-    UnsupportedMediaType,
-)
-from timeball.client.messages import MAX_BODY_BYTES, FieldError
 from timeball.cluster.http.head_cache import CachedHead, HeadCache
-from timeball.cluster.http.messages import IDEMPOTENCY_KEY, REQUEST_ID, Request, Response
+from timeball.cluster.http.interface import HttpError, RequestRules, bad_request
+from timeball.cluster.http.messages import Request
 
 _log = logging.getLogger(__name__)
 
@@ -41,16 +34,8 @@ MAX_HEADER_BYTES = 8_190
 MAX_HEAD_BYTES = 65_536
 """Of a whole head, and of what follows the last byte of a body, give or take one slice."""
 
-CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
-_STATUS_LINES: Final = {
-    status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n" for status in HTTPStatus
-}
-_WITHOUT_LENGTH: Final = frozenset({HTTPStatus.NO_CONTENT, HTTPStatus.NOT_MODIFIED})
-_SINGLE: Final = frozenset({"content-type", "last-event-id", IDEMPOTENCY_KEY, REQUEST_ID})
-"""Headers that a node reads and whose value is not a list."""
 _ORIGIN: Final = re.compile(r"https?://[^/?]+/?", re.IGNORECASE)
 """The start of an absolute-form target (RFC 9112, section 3.2.2)."""
-_VARY: Final = "Vary: Accept, Content-Type, Prefer\r\n"
 
 _NOT_HTTP: Final = (
     "not valid HTTP/1.1: use http://, percent-encode the path, and check the method, the header "
@@ -61,13 +46,13 @@ _NOT_HTTP: Final = (
 class ParsedRequest:
     """A request that is whole, or that is refused before the application sees it."""
 
-    __slots__ = ("keep_alive", "refusal", "request")
+    __slots__ = ("error", "keep_alive", "request")
 
     def __init__(
-        self, request: Request, refusal: TimeballError | None = None, keep_alive: bool = False
+        self, request: Request, error: HttpError | None = None, keep_alive: bool = False
     ) -> None:
         self.request = request
-        self.refusal = refusal
+        self.error = error
         self.keep_alive = keep_alive
         """Whether the client wants to ask again on this connection, and may."""
 
@@ -89,6 +74,7 @@ class RequestParser:
         "_last_head",
         "_made_progress",
         "_request",
+        "_rules",
         "_target",
         "awaits_continue",
         "closed",
@@ -97,8 +83,9 @@ class RequestParser:
         "parsed",
     )
 
-    def __init__(self, heads: HeadCache) -> None:
+    def __init__(self, rules: RequestRules, heads: HeadCache) -> None:
         """`heads` are those that any connection has read before."""
+        self._rules = rules
         self._heads = heads
         self._last_head: CachedHead | None = None
         self.parsed: deque[ParsedRequest] = deque()
@@ -160,7 +147,7 @@ class RequestParser:
         if self._bytes_without_progress > MAX_HEAD_BYTES and (self.in_head or self.in_body):
             self._reject_malformed(f"a head of more than {MAX_HEAD_BYTES} bytes")
 
-    def reject(self, error: TimeballError) -> None:
+    def reject(self, error: HttpError) -> None:
         """Give up what is under way: the answer is `error`, and nothing is parsed any more."""
         self.parsed.append(ParsedRequest(self._request or Request("", ""), error))
         self.in_head = self.in_body = self.awaits_continue = False
@@ -188,9 +175,9 @@ class RequestParser:
     def on_headers_complete(self) -> None:
         """The head is whole: what it announces may be refused before it is read."""
         if len(self._target) > MAX_HEADER_BYTES:
-            self._fail(InvalidRequest.at("request", f"a target beyond {MAX_HEADER_BYTES} bytes"))
+            self._fail(bad_request("request", f"a target beyond {MAX_HEADER_BYTES} bytes"))
         if len(self._fields) > MAX_HEADERS:
-            self._fail(InvalidRequest.at("request", f"more than {MAX_HEADERS} headers"))
+            self._fail(bad_request("request", f"more than {MAX_HEADERS} headers"))
         headers = self._headers()
         target = self._target.decode("utf-8", "surrogateescape")
         if not target.startswith("/") and (origin := _ORIGIN.match(target)) is not None:
@@ -205,12 +192,12 @@ class RequestParser:
         if not length and "transfer-encoding" not in headers:
             return
         self.in_body = True
-        if length > MAX_BODY_BYTES:
-            self._fail(_too_large())
+        if length > self._rules.max_body_bytes:
+            self._fail(self._too_large())
         encoding = headers.get("content-encoding")
         if encoding is not None and encoding.lower() != "identity":
             detail = f"Content-Encoding {encoding[:50]!r}: send the body as it is"
-            self._fail(UnsupportedMediaType(detail))
+            self._fail(HttpError(HTTPStatus.UNSUPPORTED_MEDIA_TYPE, detail))
         expectation = headers.get("expect")
         self.awaits_continue = expectation is not None and expectation.lower() == "100-continue"
 
@@ -218,8 +205,8 @@ class RequestParser:
         """A part of the body."""
         self.awaits_continue = False
         self._made_progress = True
-        if len(self._body) + len(part) > MAX_BODY_BYTES:
-            self._fail(_too_large())
+        if len(self._body) + len(part) > self._rules.max_body_bytes:
+            self._fail(self._too_large())
         if not self._body:
             self._body = part
             return
@@ -249,15 +236,15 @@ class RequestParser:
             value = raw_value.decode("utf-8", "surrogateescape").strip(" \t")
             earlier = headers.get(name)
             if earlier is not None:
-                if name == "host" or (name in _SINGLE and value != earlier):
-                    self._fail(InvalidRequest.at(name, "the header is repeated; send it once"))
+                if name == "host" or (name in self._rules.single_headers and value != earlier):
+                    self._fail(bad_request(name, "the header is repeated; send it once"))
                 if value != earlier:
                     value = f"{earlier}, {value}"
             if len(raw_name) + len(raw_value) > MAX_HEADER_BYTES or (
                 len(name) + len(value) > MAX_HEADER_BYTES
             ):
                 detail = f"a header beyond {MAX_HEADER_BYTES} bytes"
-                self._fail(InvalidRequest.at("request", detail))
+                self._fail(bad_request("request", detail))
             headers[name] = value
         return headers
 
@@ -275,7 +262,7 @@ class RequestParser:
             return b""
         fields = [field for field in self._fields if _header_name(field[0]) != "upgrade"]
         if len(fields) == len(self._fields):
-            self.reject(InvalidRequest.at("request", f"{method.decode()} is not supported"))
+            self.reject(bad_request("request", f"{method.decode()} is not supported"))
             return b""
         self.in_body = False
         lines = [b"%b %b HTTP/%b" % (method, self._target, version)]
@@ -284,63 +271,21 @@ class RequestParser:
 
     def _reject_malformed(self, detail: str) -> None:
         if self.in_body:
-            self.reject(InvalidRequest.at("body", "the transfer is malformed"))
+            self.reject(bad_request("body", "the transfer is malformed"))
         else:
-            self.reject(InvalidRequest.at("request", detail))
+            self.reject(bad_request("request", detail))
 
-    def _fail(self, error: TimeballError) -> NoReturn:
+    def _too_large(self) -> HttpError:
+        detail = f"more than {self._rules.max_body_bytes} bytes"
+        return HttpError(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, detail, "body")
+
+    def _fail(self, error: HttpError) -> NoReturn:
         """Refuse from within the parser, which then stops."""
         self.reject(error)
         raise HttpParserError("refused")
-
-
-LAST_CHUNK = b"0\r\n\r\n"
-
-
-def render_chunk(part: bytes) -> bytes:
-    """One part of a body whose length is not known beforehand; an empty one would end it."""
-    return b"%x\r\n%b\r\n" % (len(part), part)
-
-
-def render_head(response: Response, *, date: str, connection: str, chunked: bool = True) -> bytes:
-    """The head of an answer; `date` and `connection` are left out when they are empty.
-
-    A stream that is not `chunked` ends with the connection.
-    """
-    head = StringWriter()
-    head.write(_STATUS_LINES.get(response.status) or f"HTTP/1.1 {response.status} \r\n")
-    if date:
-        _write_header(head, "Date", date)
-    if response.content_type:
-        _write_header(head, "Content-Type", response.content_type)
-        head.write(_VARY)
-    if connection:
-        _write_header(head, "Connection", connection)
-    if response.stream is not None:
-        if chunked:
-            _write_header(head, "Transfer-Encoding", "chunked")
-    elif response.status not in _WITHOUT_LENGTH:
-        _write_header(head, "Content-Length", str(len(response.body)))
-    for name, value in response.headers.items():
-        assert value.isprintable(), "no header may smuggle in another one"
-        _write_header(head, name, value)
-    head.write("\r\n")
-    return head.getvalue().encode()
-
-
-def _write_header(head: StringWriter, name: str, value: str) -> None:
-    head.write(name)
-    head.write(": ")
-    head.write(value)
-    head.write("\r\n")
 
 
 @functools.lru_cache(maxsize=256)
 def _header_name(name: bytes) -> str:
     """Clients write the names of the same few headers each in their own way."""
     return name.decode("latin-1").lower()
-
-
-def _too_large() -> TooLarge:
-    detail = f"more than {MAX_BODY_BYTES} bytes"
-    return TooLarge(f"body: {detail}", errors=[FieldError(field="body", detail=detail)])

@@ -15,9 +15,10 @@ from collections.abc import Callable
 from email.utils import formatdate
 from typing import cast
 
-from timeball.cluster.api.app import Application
-from timeball.cluster.http.connection import Connection
+from timeball.cluster.http.connection import Connection, ConnectionOwner
 from timeball.cluster.http.head_cache import HeadCache
+from timeball.cluster.http.interface import Application
+from timeball.cluster.http.parser import RequestParser
 from timeball.cluster.runtime.open_files import raise_open_files_limit
 
 _log = logging.getLogger(__name__)
@@ -35,7 +36,7 @@ CLOSE_GRACE_S = 0.1
 """How long closing connections may take to write what they still hold."""
 
 
-class HttpServer:
+class HttpServer(ConnectionOwner):
     """Listens on one address and serves the application."""
 
     def __init__(
@@ -49,7 +50,8 @@ class HttpServer:
     ) -> None:
         """Without a clock, answers carry no Date (RFC 9110, section 6.6.1)."""
         self.application = application
-        self.heads = HeadCache()
+        self._rules = application.request_rules()
+        self._heads = HeadCache(self._rules.varying_headers)
         self.draining = False
         """New connections are no longer taken, and standing ones close after their answer."""
         self._host = host
@@ -120,6 +122,10 @@ class HttpServer:
                 _log.warning("%d connections did not end", len(self._connections))
 
     # --- what connections call ---------------------------------------------------------------
+
+    def new_parser(self) -> RequestParser:
+        """Return a parser for one connection."""
+        return RequestParser(self._rules, self._heads)
 
     def admit(self, connection: Connection) -> str:
         """Why there is no room for one more connection; "" if there is. It is known from now on

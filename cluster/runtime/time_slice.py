@@ -15,7 +15,7 @@ class TimeSlice:
 
     Many connections may bring a batch each in one turn of the loop, so they share one bound.
     `await turns.begin()` before the work, and look after each item of it that may take long, and
-    after a few that do not: `if turns.clock() >= turns.ends_s: await turns.share()`.
+    after a few that do not: `if turns.clock() >= turns.ends_s: await turns.yield_now()`.
     """
 
     __slots__ = ("_active", "clock", "ends_s")
@@ -30,9 +30,9 @@ class TimeSlice:
         """Take part in this turn of the loop, or in the next one if this one is over."""
         self._join()
         if self.clock() >= self.ends_s:
-            await self.share()
+            await self.yield_now()
 
-    async def share(self) -> None:
+    async def yield_now(self) -> None:
         """Let others run, and go on in a later turn."""
         await asyncio.sleep(0)
         self._join()

@@ -14,6 +14,7 @@ from timeball.cluster.api.encoding.codec import BodyDecoder
 from timeball.cluster.api.encoding.ids import encode_execution_id
 from timeball.cluster.api.endpoints.executions import answer_report, report_all
 from timeball.cluster.api.endpoints.workers import instruction_of
+from timeball.cluster.api.handler import Deferred, HandlerResult, parse_request_id
 from timeball.cluster.api.prefer import prefers_prefetch
 from timeball.cluster.api.problems import cluster_full
 from timeball.cluster.api.query import read_query
@@ -23,13 +24,7 @@ from timeball.cluster.api.views.jobs import deliveries
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest
 from timeball.cluster.dispatch.errors import TooManyClaims
 from timeball.cluster.dispatch.leases.tracker import Lease
-from timeball.cluster.http.messages import (
-    Deferred,
-    Format,
-    HandlerResult,
-    Request,
-    parse_request_id,
-)
+from timeball.cluster.http.messages import Format, Request
 from timeball.cluster.state.schema import operations
 from timeball.wheel import NOTHING
 
@@ -52,7 +47,7 @@ class _Claiming(Deferred):
         self._asked = asked
         self._form: Format = form
 
-    def answer(self) -> HandlerResult:
+    def finish(self) -> HandlerResult:
         leases: list[Lease] = self.promise.result()
         instruction = None
         if instructions := self._services.state.instructions:

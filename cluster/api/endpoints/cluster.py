@@ -14,11 +14,12 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from timeball.client import messages
 from timeball.client.errors import Conflict, NotFound, Unavailable
 from timeball.cluster.api.consistency import FRESHNESS
+from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.problems import RETRY_MS
 from timeball.cluster.api.query import read_choice, read_query
 from timeball.cluster.api.router import Route
 from timeball.cluster.api.services import Services
-from timeball.cluster.http.messages import HandlerResult, Request, Response
+from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.log_time import ClocksDisagree
 from timeball.cluster.monitoring import build_info
 from timeball.cluster.raft.core.election import quorum

@@ -13,6 +13,7 @@ from timeball.cluster.api.encoding.codec import BodyDecoder, check_queue_name
 from timeball.cluster.api.encoding.ids import decode_execution_id
 from timeball.cluster.api.encoding.timestamps import parse_timestamp
 from timeball.cluster.api.endpoints.executions import MAX_ID_SHOWN, list_answer, that_fit
+from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.idempotency import Write, idempotent_route
 from timeball.cluster.api.query import (
     Position,
@@ -29,7 +30,7 @@ from timeball.cluster.api.query import (
 )
 from timeball.cluster.api.router import Route
 from timeball.cluster.api.services import Services
-from timeball.cluster.http.messages import HandlerResult, Request
+from timeball.cluster.http.messages import Request
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.queries import DeadFilter
 from timeball.cluster.state.schema.operations import PurgeDead, Replay

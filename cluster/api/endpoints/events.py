@@ -12,6 +12,7 @@ import asyncio
 from collections.abc import AsyncGenerator
 
 from timeball.client.errors import EventsGone, NotAcceptable, Overloaded, TimeballError
+from timeball.cluster.api.handler import APPLIED_INDEX
 from timeball.cluster.api.problems import RETRY_MS, as_timeball_error
 from timeball.cluster.api.query import read_choice, read_query
 from timeball.cluster.api.router import Route
@@ -25,7 +26,7 @@ from timeball.cluster.api.views.events import (
     read_position,
 )
 from timeball.cluster.event_log import Position, Reader, behind
-from timeball.cluster.http.messages import APPLIED_INDEX, Request, Response, Stream, StreamBroken
+from timeball.cluster.http.messages import Request, Response, Stream, StreamBroken
 from timeball.cluster.raft.errors import NotCaughtUp, TooManyReads
 
 LAST_EVENT_ID = "last-event-id"

@@ -14,6 +14,7 @@ from timeball.cluster.api.consistency import FRESHNESS
 from timeball.cluster.api.encoding.codec import BodyDecoder
 from timeball.cluster.api.encoding.ids import decode_execution_id
 from timeball.cluster.api.encoding.payloads import EMPTY, pack_value
+from timeball.cluster.api.handler import Handler, HandlerResult
 from timeball.cluster.api.job_errors import MAY_BE_GONE
 from timeball.cluster.api.prefer import (
     APPLIED,
@@ -37,7 +38,7 @@ from timeball.cluster.api.query import (
 from timeball.cluster.api.router import Route
 from timeball.cluster.api.services import Propose, Services, all_verdicts
 from timeball.cluster.api.views.jobs import EXECUTION_STATES, execution_state, execution_view
-from timeball.cluster.http.messages import Handler, HandlerResult, Request
+from timeball.cluster.http.messages import Request
 from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.queries import Span

@@ -10,6 +10,7 @@ from timeball.client.messages.warnings import warnings_for
 from timeball.cluster.api.consistency import FRESHNESS
 from timeball.cluster.api.encoding.codec import BodyDecoder
 from timeball.cluster.api.encoding.timestamps import parse_timestamp, render_timestamp
+from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.job_errors import no_such_job, not_recurring
 from timeball.cluster.api.parsing.jobs import read_job_id
 from timeball.cluster.api.parsing.schedules import Plan, read_schedule
@@ -19,7 +20,7 @@ from timeball.cluster.api.services import Services
 from timeball.cluster.api.views.jobs import job_state, timetable_view
 from timeball.cluster.api.views.schedules import NEXT_FIRES, show_timetable
 from timeball.cluster.api.views.timetable_history import coming_fires, fire_view, past_fates
-from timeball.cluster.http.messages import HandlerResult, Request
+from timeball.cluster.http.messages import Request
 from timeball.cluster.schedule.explain import Fire, explain_fires
 from timeball.cluster.schedule.timetable import TimetableError
 from timeball.cluster.state.model.records import JobState

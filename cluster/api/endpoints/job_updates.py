@@ -12,6 +12,7 @@ from timeball.client.errors import InvalidRequest, PreconditionFailed
 from timeball.client.messages.warnings import warnings_for
 from timeball.cluster.api.encoding.codec import BodyDecoder
 from timeball.cluster.api.encoding.payloads import pack_value
+from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.idempotency import Write, idempotent_route
 from timeball.cluster.api.job_errors import change_refusal, other_version
 from timeball.cluster.api.parsing.job_options import read_changed_options
@@ -30,7 +31,7 @@ from timeball.cluster.api.query import read_query
 from timeball.cluster.api.router import Route
 from timeball.cluster.api.services import Services
 from timeball.cluster.api.views.schedules import show_fires
-from timeball.cluster.http.messages import HandlerResult, Request
+from timeball.cluster.http.messages import Request
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema import operations
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS

@@ -19,6 +19,12 @@ from timeball.cluster.api.consistency import FRESHNESS
 from timeball.cluster.api.encoding.codec import BodyDecoder
 from timeball.cluster.api.encoding.ids import encode_execution_id
 from timeball.cluster.api.encoding.timestamps import render_timestamp
+from timeball.cluster.api.handler import (
+    Deferred,
+    HandlerResult,
+    parse_idempotency_key,
+    parse_request_id,
+)
 from timeball.cluster.api.idempotency import Write, idempotent_route
 from timeball.cluster.api.job_errors import (
     DRAINING,
@@ -56,13 +62,7 @@ from timeball.cluster.api.router import Route
 from timeball.cluster.api.services import Services, all_verdicts
 from timeball.cluster.api.views.jobs import JOB_STATES, job_view
 from timeball.cluster.api.views.schedules import show_first_fires
-from timeball.cluster.http.messages import (
-    Deferred,
-    HandlerResult,
-    Request,
-    parse_idempotency_key,
-    parse_request_id,
-)
+from timeball.cluster.http.messages import Request
 from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.runtime.time_slice import TimeSlice
 from timeball.cluster.state.model.records import Job
@@ -113,7 +113,7 @@ class _Creating(Deferred):
         self._over = built.over
         self._warnings = built.warnings
 
-    def answer(self) -> HandlerResult:
+    def finish(self) -> HandlerResult:
         verdict: JobsCreated = self.promise.result()
         created = _matched(verdict, 1)[0]
         if created.status not in _EXISTING:
@@ -196,7 +196,7 @@ class Jobs:
                 batch.warnings[len(jobs)] = built.warnings
             jobs.append(built)
             if (built.slow or len(jobs) % _QUICK == 0) and turns.clock() >= turns.ends_s:
-                await turns.share()
+                await turns.yield_now()
         for number, part in enumerate(_split(jobs)):
             operation = operations.CreateJobs(_part_id(request_id, number), part)
             batch.proposed.append(self._services.propose(operation))
@@ -222,7 +222,7 @@ class Jobs:
                 problem = _refusal(self._services, verdict, _PREFIXES[number], over).problem()
                 results.append(_JobCreated(status="refused", problem=problem, place=place))
             if (recurs or len(results) % _QUICK == 0) and turns.clock() >= turns.ends_s:
-                await turns.share()
+                await turns.yield_now()
         return results
 
     async def get(self, request: Request) -> HandlerResult:

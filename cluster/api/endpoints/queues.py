@@ -11,6 +11,7 @@ from timeball.client import messages
 from timeball.client.errors import InvalidRequest, PreconditionFailed
 from timeball.cluster.api.consistency import FRESHNESS
 from timeball.cluster.api.encoding.codec import BodyDecoder
+from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.idempotency import Write, idempotent_route
 from timeball.cluster.api.parsing.preconditions import (
     IF_NONE_MATCH,
@@ -23,7 +24,7 @@ from timeball.cluster.api.problems import cluster_full
 from timeball.cluster.api.query import read_limit, read_query
 from timeball.cluster.api.router import Route
 from timeball.cluster.api.services import Services
-from timeball.cluster.http.messages import HandlerResult, Request
+from timeball.cluster.http.messages import Request
 from timeball.cluster.state.model.records import QueueCounts
 from timeball.cluster.state.schema.operations import ConfigureQueue
 from timeball.cluster.state.schema.queue_settings import (

@@ -11,6 +11,7 @@ from timeball.client.messages.warnings import warnings_for
 from timeball.cluster.api.encoding.codec import BodyDecoder
 from timeball.cluster.api.encoding.ids import encode_execution_id
 from timeball.cluster.api.encoding.timestamps import parse_timestamp, render_timestamp
+from timeball.cluster.api.handler import HandlerResult, parse_request_id
 from timeball.cluster.api.idempotency import Write, idempotent_route
 from timeball.cluster.api.job_errors import (
     FULL,
@@ -25,7 +26,7 @@ from timeball.cluster.api.problems import RETRY_MS, cluster_full
 from timeball.cluster.api.query import read_query
 from timeball.cluster.api.router import Route
 from timeball.cluster.api.services import Services
-from timeball.cluster.http.messages import HandlerResult, Request, parse_request_id
+from timeball.cluster.http.messages import Request
 from timeball.cluster.schedule.timetable import TimetableError, walk_far
 from timeball.cluster.state.apply.timetables import OVERLAP
 from timeball.cluster.state.model.records import Job

@@ -13,12 +13,13 @@ from timeball.client.messages.validation import explain
 from timeball.cluster.api.consistency import FRESHNESS
 from timeball.cluster.api.encoding.codec import BodyDecoder
 from timeball.cluster.api.encoding.timestamps import render_timestamp
+from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.idempotency import Write, idempotent_route
 from timeball.cluster.api.problems import cluster_full
 from timeball.cluster.api.query import read_query
 from timeball.cluster.api.router import Route
 from timeball.cluster.api.services import Services
-from timeball.cluster.http.messages import HandlerResult, Request
+from timeball.cluster.http.messages import Request
 from timeball.cluster.state.schema.operations import QUIET, TERMINATE, InstructWorker
 from timeball.cluster.state.schema.results import ChangeStatus
 

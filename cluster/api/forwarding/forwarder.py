@@ -33,16 +33,11 @@ from timeball.client.errors import (
 )
 from timeball.cluster.api.encoding.codec import BodyDecoder
 from timeball.cluster.api.forwarding.claim_release import Withdrawals
+from timeball.cluster.api.handler import HOPS, REQUEST_ID, parse_request_id
 from timeball.cluster.api.idempotency import IDEMPOTENT
 from timeball.cluster.api.prefer import APPLIED
 from timeball.cluster.api.problems import ELECTION_MS, RETRY_MS
-from timeball.cluster.http.messages import (
-    HOPS,
-    REQUEST_ID,
-    Request,
-    Response,
-    parse_request_id,
-)
+from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.runtime.eager_task import shielded
 
 _log = logging.getLogger(__name__)

@@ -18,7 +18,8 @@ import msgspec
 
 from timeball.client.errors import InvalidRequest
 from timeball.cluster.api.encoding.codec import encode
-from timeball.cluster.http.messages import HandlerResult, Request
+from timeball.cluster.api.handler import HandlerResult
+from timeball.cluster.http.messages import Request
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema.feature_levels import SECOND_LEVEL
 

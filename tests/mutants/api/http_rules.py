@@ -5,14 +5,14 @@ from mutants.mutant import Mutant
 FORWARD = "cluster/api/forwarding/forwarder.py"
 WITHDRAWALS = "cluster/api/forwarding/claim_release.py"
 FRESHNESS = "cluster/api/consistency.py"
-HANDLING = "cluster/api/handling.py"
+APP = "cluster/api/app.py"
 HEADS = "cluster/http/head_cache.py"
 
 RULES = (
     Mutant(
         "deferred-kept-for-nobody",
         "Who goes away abandons what its answer waited for.",
-        f"{HANDLING}::RequestTask.cancel",
+        f"{APP}::RequestTask.cancel",
         "deferred.promise.abandon()",
         "pass",
         ["test_http_01_who_leaves_before_its_answer_is_rendered_abandons_the_promise"],
@@ -20,7 +20,7 @@ RULES = (
     Mutant(
         "deferred-rendered-for-nobody",
         "What was rendered and is not given counts as undelivered.",
-        f"{HANDLING}::RequestTask.cancel",
+        f"{APP}::RequestTask.cancel",
         "_drop(rendered)",
         "pass",
         ["test_a_defect_in_one_answer_leaves_nobody_waiting"],
@@ -28,7 +28,7 @@ RULES = (
     Mutant(
         "deferred-given-to-nobody",
         "What a cancelled caller does not take counts as undelivered.",
-        f"{HANDLING}::RequestTask.abandon",
+        f"{APP}::RequestTask.abandon",
         "_drop(self._result)",
         "pass",
         ["test_an_answer_that_a_cancelled_caller_does_not_take_is_undelivered"],
@@ -36,7 +36,7 @@ RULES = (
     Mutant(
         "deferred-not-forwarded",
         "What a deposed leader has not done goes to the next.",
-        f"{HANDLING}::RequestTask.resume",
+        f"{APP}::RequestTask.resume",
         "self._run(None)",
         "pass",
         ["test_what_a_promise_fails_with_is_answered_or_forwarded"],
@@ -44,15 +44,15 @@ RULES = (
     Mutant(
         "deferred-stranded",
         "A defect in one answer leaves no other waiting for ever.",
-        "cluster/api/app.py::Application._answer_settled",
-        "handling.cancel()",
+        "cluster/api/app.py::ApiApplication._finish_settled",
+        "task.cancel()",
         "pass",
         ["test_a_defect_in_one_answer_leaves_nobody_waiting"],
     ),
     Mutant(
         "deferred-behind-all-others",
         "A large answer does not wait for others to be rendered.",
-        "cluster/api/app.py::Application._answer_settled",
+        "cluster/api/app.py::ApiApplication._finish_settled",
         "size >= RENDER_BATCH_BYTES or ",
         "",
         ["test_small_answers_are_rendered_together_and_large_ones_go_at_once"],

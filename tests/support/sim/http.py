@@ -20,9 +20,10 @@ from timeball.cluster.api.forwarding.forwarder import (
     CONNECT_TIMEOUT_S,
     RESPONSE_TIMEOUT_S,
 )
+from timeball.cluster.api.handler import HOPS
 from timeball.cluster.api.problems import RETRY_MS
 from timeball.cluster.http.connection import Connection
-from timeball.cluster.http.messages import HOPS, Request, Response
+from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.http.server import HttpServer
 
 

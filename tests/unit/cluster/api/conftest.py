@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import msgspec
 import pytest
 
-from timeball.cluster.api.app import Application
+from timeball.cluster.api.app import ApiApplication, GroupAccess
 from timeball.cluster.api.completion_waiters import Ends
 from timeball.cluster.api.endpoints.claims import Claims
 from timeball.cluster.api.endpoints.dead_letters import DeadLetters
@@ -103,12 +103,14 @@ class Desk:
             *(Jobs, Changes, Occurrences, Queues, Explanations, Executions, Claims, DeadLetters),
             Workers,
         )
-        self.application = Application(
+        self.application = ApiApplication(
             [route for noun in nouns for route in noun(services).routes()],
-            serving=lambda: self.leads,
-            has_room=lambda: True,
-            applied_index=lambda: 7,
-            forwarder=Forwarder(lambda: None, "http://here"),
+            GroupAccess(
+                serving=lambda: self.leads,
+                has_space=lambda: True,
+                applied_index=lambda: 7,
+                forwarder=Forwarder(lambda: None, "http://here"),
+            ),
         )
 
     def _propose(self, operation: Any) -> Promise[Any]:

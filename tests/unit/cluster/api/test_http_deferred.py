@@ -9,10 +9,11 @@ from typing import Any
 import pytest
 
 from timeball.client.errors import InvalidRequest
-from timeball.cluster.api.app import RENDER_BATCH_BYTES, Application
+from timeball.cluster.api.app import RENDER_BATCH_BYTES, ApiApplication, GroupAccess
+from timeball.cluster.api.handler import Deferred, HandlerResult
 from timeball.cluster.api.router import Route
 from timeball.cluster.http.connection import Connection
-from timeball.cluster.http.messages import Deferred, HandlerResult, Request, Response
+from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.http.server import HttpServer
 from timeball.cluster.raft.errors import NotLeader, Overloaded
 from timeball.cluster.runtime.promise import Promise
@@ -27,7 +28,7 @@ class Echo(Deferred):
         super().__init__(Promise())
         self.story = story
 
-    def answer(self) -> HandlerResult:
+    def finish(self) -> HandlerResult:
         message = self.promise.result()
         self.story.append("rendered")
         return HandlerResult(message, undelivered=lambda: self.story.append("undelivered"))
@@ -69,12 +70,14 @@ class Desk:
         self.story: list[str] = []
         self.promises: list[Promise[Any]] = []
         self.leader: Any = Leader()
-        self.application = Application(
+        self.application = ApiApplication(
             [Route(method="GET", pattern="/", handler=self._handle)],
-            serving=lambda: True,
-            has_room=lambda: True,
-            applied_index=lambda: 7,
-            forwarder=self.leader,
+            GroupAccess(
+                serving=lambda: True,
+                has_space=lambda: True,
+                applied_index=lambda: 7,
+                forwarder=self.leader,
+            ),
         )
         self.server = HttpServer(self.application, "", 0)
 
@@ -98,7 +101,7 @@ async def test_small_answers_are_rendered_together_and_large_ones_go_at_once() -
     assert desk.story == [], "not within the work of who settles"
     await asyncio.sleep(0)
     assert desk.story == ["rendered", "200", "rendered", "rendered", "200", "200"]
-    assert desk.application.answers == {("GET", "/", 200): 3}
+    assert desk.application.response_counts == {("GET", "/", 200): 3}
 
 
 async def test_what_is_sent_ahead_waits_for_a_deferred_answer() -> None:

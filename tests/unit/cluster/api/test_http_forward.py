@@ -12,12 +12,13 @@ import pytest_asyncio
 
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest, OutcomeUnknown, Overloaded, Unavailable
-from timeball.cluster.api.app import Application
+from timeball.cluster.api.app import ApiApplication, GroupAccess
 from timeball.cluster.api.forwarding import forwarder as forward
 from timeball.cluster.api.forwarding.forwarder import Forwarder
+from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.router import Route
 from timeball.cluster.dev.local_cluster import LOOPBACK, free_ports
-from timeball.cluster.http.messages import HandlerResult, Request
+from timeball.cluster.http.messages import Request
 from timeball.cluster.raft.errors import NotLeader
 from timeball.cluster.runtime.eager_task import EagerTask
 
@@ -442,12 +443,14 @@ async def test_http_09_a_forwarded_request_is_never_forwarded_again(
         raise NotLeader("b")
 
     route = Route(method="POST", pattern="/v1/jobs", handler=not_leading, leader=True)
-    application = Application(
+    application = ApiApplication(
         [route],
-        serving=lambda: serving,
-        has_room=lambda: True,
-        applied_index=lambda: 7,
-        forwarder=forwarder,
+        GroupAccess(
+            serving=lambda: serving,
+            has_space=lambda: True,
+            applied_index=lambda: 7,
+            forwarder=forwarder,
+        ),
     )
     first = request(**{"content-type": "application/json"})
     assert (await application.handle(first)).status == 200
@@ -472,12 +475,14 @@ async def test_raft07_a_write_that_nobody_can_take_names_the_full_disk(
         raise AssertionError("this node does not lead")
 
     route = Route(method="POST", pattern="/v1/jobs", handler=unreached, leader=True, write=write)
-    application = Application(
+    application = ApiApplication(
         [route],
-        serving=lambda: False,
-        has_room=lambda: room,
-        applied_index=lambda: 7,
-        forwarder=Forwarder(lambda: None, "http://here"),
+        GroupAccess(
+            serving=lambda: False,
+            has_space=lambda: room,
+            applied_index=lambda: 7,
+            forwarder=Forwarder(lambda: None, "http://here"),
+        ),
     )
     response = await application.handle(request(**{"content-type": "application/json"}))
     assert response.status == status

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from timeball.client.messages import Problem
-from timeball.cluster.api.app import Application
+from timeball.cluster.api.app import ApiApplication, GroupAccess
 from timeball.cluster.api.endpoints.claims import Claims
 from timeball.cluster.api.endpoints.executions import Executions
 from timeball.cluster.api.endpoints.jobs import Jobs
@@ -52,12 +52,14 @@ class Desk:
             wall_clock_ms=lambda: 1,
         )
         nouns = (Jobs(services), Executions(services), Claims(services))
-        self.application = Application(
+        self.application = ApiApplication(
             [route for noun in nouns for route in noun.routes()],
-            serving=lambda: True,
-            has_room=lambda: True,
-            applied_index=lambda: 7,
-            forwarder=Forwarder(lambda: None, "http://here"),
+            GroupAccess(
+                serving=lambda: True,
+                has_space=lambda: True,
+                applied_index=lambda: 7,
+                forwarder=Forwarder(lambda: None, "http://here"),
+            ),
         )
 
     def decide(self, _operation: object) -> Any:

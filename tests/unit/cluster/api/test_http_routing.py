@@ -19,9 +19,10 @@ from timeball.client.errors import (
 from timeball.client.messages import Problem
 from timeball.cluster.api import query as paging
 from timeball.cluster.api.endpoints.executions import that_fit
+from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.problems import as_timeball_error, problem_response
 from timeball.cluster.api.router import Route, Router
-from timeball.cluster.http.messages import HandlerResult, Request
+from timeball.cluster.http.messages import Request
 from timeball.cluster.raft import errors as consensus
 from timeball.cluster.state.model.records import Attempt, Execution, Job
 from timeball.cluster.state.schema.operations import RetryPolicy

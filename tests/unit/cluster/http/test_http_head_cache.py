@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from timeball.cluster.api.handler import REQUEST_RULES
 from timeball.cluster.http import head_cache as heads_module
 from timeball.cluster.http import parser as wire
 from timeball.cluster.http.head_cache import MAX_CACHED_BYTES, MAX_CACHED_HEADS, HeadCache
@@ -61,7 +62,7 @@ REQUESTS += [
 
 def told(heads: HeadCache, data: bytes, before: bytes = b"") -> list[tuple[object, ...]]:
     """All that a connection makes of these bytes, which has had the request `before`, if any."""
-    parser = RequestParser(heads)
+    parser = RequestParser(REQUEST_RULES, heads)
     parser.feed(before)
     parser.parsed.clear()
     parser.feed(data)
@@ -73,7 +74,7 @@ def told(heads: HeadCache, data: bytes, before: bytes = b"") -> list[tuple[objec
             dict(arrival.request.headers),
             arrival.request.body,
             arrival.keep_alive,
-            repr(arrival.refusal),
+            repr(arrival.error),
         )
         for arrival in parser.parsed
     ]
@@ -82,22 +83,24 @@ def told(heads: HeadCache, data: bytes, before: bytes = b"") -> list[tuple[objec
 
 @given(st.lists(st.sampled_from(REQUESTS), max_size=30))
 def test_what_is_known_means_what_a_parser_makes_of_it(sent: list[bytes]) -> None:
-    heads = HeadCache()
+    heads = HeadCache(REQUEST_RULES.varying_headers)
     for data in sent:
-        assert told(heads, data) == told(HeadCache(), data)
+        assert told(heads, data) == told(HeadCache(REQUEST_RULES.varying_headers), data)
 
 
 def test_each_sort_of_request_after_each_other() -> None:
-    heads = HeadCache()
+    heads = HeadCache(REQUEST_RULES.varying_headers)
     for data in REQUESTS + REQUESTS[::-1]:
-        assert told(heads, data) == told(HeadCache(), data)
+        assert told(heads, data) == told(HeadCache(REQUEST_RULES.varying_headers), data)
 
 
 def test_each_sort_of_request_behind_each_other_on_one_connection() -> None:
     known = [data for data in REQUESTS if read(learned(data), data) is not None]
     assert len(known) > 10
     for before, data in product(known, REQUESTS):
-        assert told(learned(before), data, before) == told(HeadCache(), data)
+        assert told(learned(before), data, before) == told(
+            HeadCache(REQUEST_RULES.varying_headers), data
+        )
 
 
 def read(heads: HeadCache, data: bytes) -> Request | None:
@@ -106,9 +109,9 @@ def read(heads: HeadCache, data: bytes) -> Request | None:
 
 
 def learned(*sent: bytes) -> HeadCache:
-    heads = HeadCache()
+    heads = HeadCache(REQUEST_RULES.varying_headers)
     for data in sent:
-        RequestParser(heads).feed(data)
+        RequestParser(REQUEST_RULES, heads).feed(data)
     return heads
 
 
@@ -156,7 +159,7 @@ def test_a_known_head_is_not_parsed() -> None:
     data = CREATE % (b"", b"abc")
     heads = learned(data)
     with patch.object(wire, "HttpRequestParser", return_value=None):
-        parser = RequestParser(heads)
+        parser = RequestParser(REQUEST_RULES, heads)
     parser.feed(data)
     assert parser.parsed[0].keep_alive
 
@@ -167,15 +170,15 @@ def test_so_many_heads_are_kept_and_no_more() -> None:
     )
     first = CREATE % (b"X: 0\r\n", b"abc")
     assert read(heads, first) is not None
-    RequestParser(heads).feed(CREATE % (b"Y: 1\r\n", b"abc"))
+    RequestParser(REQUEST_RULES, heads).feed(CREATE % (b"Y: 1\r\n", b"abc"))
     assert read(heads, first) is None
     assert len(heads._heads) == 1
     assert heads_module.MAX_CACHED_HEADS * MAX_CACHED_BYTES <= 2**20
 
 
 def test_an_empty_line_is_no_request_that_came_before_it() -> None:
-    heads = HeadCache()
-    parser = RequestParser(heads)
+    heads = HeadCache(REQUEST_RULES.varying_headers)
+    parser = RequestParser(REQUEST_RULES, heads)
     parser.feed(b"GET / HTTP/1.1\r\n\r\n")
     parser.feed(b"\r\n\r\n")
     assert read(heads, b"\r\n\r\n") is None
@@ -184,7 +187,7 @@ def test_an_empty_line_is_no_request_that_came_before_it() -> None:
 
 def test_within_a_body_there_are_no_heads() -> None:
     data = CREATE % (b"", b"abc")
-    parser = RequestParser(learned(data))
+    parser = RequestParser(REQUEST_RULES, learned(data))
     parser.feed(b"POST / HTTP/1.1\r\nContent-Length: %d\r\n\r\n" % len(data))
     parser.feed(data)
     assert [arrival.request.body for arrival in parser.parsed] == [data]

@@ -9,9 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from timeball.client.errors import InvalidRequest, TimeballError, TooLarge
 from timeball.client.messages import MAX_BODY_BYTES
+from timeball.cluster.api.handler import REQUEST_RULES
 from timeball.cluster.http.head_cache import HeadCache
+from timeball.cluster.http.interface import HttpError
 from timeball.cluster.http.messages import Response
 from timeball.cluster.http.parser import (
     MAX_HEAD_BYTES,
@@ -19,8 +20,8 @@ from timeball.cluster.http.parser import (
     MAX_HEADERS,
     ParsedRequest,
     RequestParser,
-    render_head,
 )
+from timeball.cluster.http.writer import render_head
 
 CHUNKED = b"POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n"
 STREAM = (
@@ -35,14 +36,14 @@ STREAM = (
 
 
 def parse(*pieces: bytes) -> RequestParser:
-    parser = RequestParser(HeadCache())
+    parser = RequestParser(REQUEST_RULES, HeadCache(REQUEST_RULES.varying_headers))
     for piece in pieces:
         parser.feed(piece)
     return parser
 
 
-def refusal(parser: RequestParser) -> TimeballError:
-    error = parser.parsed[-1].refusal
+def refusal(parser: RequestParser) -> HttpError:
+    error = parser.parsed[-1].error
     assert error is not None
     assert parser.closed
     assert not parser.parsed[-1].keep_alive
@@ -51,7 +52,7 @@ def refusal(parser: RequestParser) -> TimeballError:
 
 def told(arrival: ParsedRequest) -> tuple[str, str, str, bytes, bool]:
     request = arrival.request
-    assert arrival.refusal is None
+    assert arrival.error is None
     return request.method, request.path, request.query, request.body, arrival.keep_alive
 
 
@@ -104,7 +105,7 @@ def test_a_target_may_be_absolute(target: str, path: str, query: str) -> None:
 )
 def test_two_values_of_a_header_that_is_no_list_are_refused_by_name(name: str) -> None:
     parser = parse(f"GET / HTTP/1.1\r\n{name}: 1\r\n{name}: 2\r\n\r\n".encode())
-    assert refusal(parser).errors[0].field == name
+    assert refusal(parser).field == name
 
 
 @pytest.mark.parametrize(
@@ -130,8 +131,7 @@ def test_what_is_no_request_is_refused_once(raw: bytes, caplog: pytest.LogCaptur
     for pieces in ([raw], [raw[i : i + 1] for i in range(len(raw))]):
         parser = parse(*pieces)
         error = refusal(parser)
-        assert isinstance(error, InvalidRequest)
-        assert error.errors[0].field == "request"
+        assert (error.status, error.field) == (400, "request")
         assert len(parser.parsed) == 1
     assert not caplog.records
 
@@ -151,13 +151,13 @@ def test_a_body_is_refused_where_it_exceeds_the_limit() -> None:
     exact = b"x" * MAX_BODY_BYTES
     head = b"POST / HTTP/1.1\r\nContent-Length: %d\r\n\r\n"
     assert parse(head % MAX_BODY_BYTES, exact).parsed[0].request.body == exact
-    assert isinstance(refusal(parse(head % (MAX_BODY_BYTES + 1))), TooLarge)
+    assert refusal(parse(head % (MAX_BODY_BYTES + 1))).status == 413
     chunk = b"%x\r\n" % MAX_BODY_BYTES + exact + b"\r\n"
     assert parse(CHUNKED, chunk, b"0\r\n\r\n").parsed[0].request.body == exact
     parser = parse(CHUNKED, chunk)
     assert parser.in_body
     parser.feed(b"1\r\nx")
-    assert isinstance(refusal(parser), TooLarge)
+    assert refusal(parser).status == 413
     parser.feed(b"x" * 100)
     assert len(parser.parsed) == 1
 

@@ -16,14 +16,15 @@ import uvloop
 
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import Problem
-from timeball.cluster.api.app import Application
+from timeball.cluster.api.app import ApiApplication, GroupAccess
 from timeball.cluster.api.forwarding.forwarder import Forwarder
+from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.router import Route
 from timeball.cluster.dev.local_cluster import LOOPBACK, free_ports
 from timeball.cluster.http import connection as connection_module
 from timeball.cluster.http import server as server_module
-from timeball.cluster.http.messages import HandlerResult, Request, Response, Stream, StreamBroken
-from timeball.cluster.http.peers import peer_key
+from timeball.cluster.http.connection import peer_key
+from timeball.cluster.http.messages import Request, Response, Stream, StreamBroken
 from timeball.cluster.http.server import HttpServer
 
 LIMIT_S = 20.0
@@ -111,12 +112,14 @@ class Served:
         self.desk = Desk()
         (self.port,) = free_ports(1)
         forwarder = Forwarder(lambda: None, "http://here")
-        application = Application(
+        application = ApiApplication(
             self.desk.routes(),
-            serving=lambda: True,
-            has_room=lambda: True,
-            applied_index=lambda: 7,
-            forwarder=forwarder,
+            GroupAccess(
+                serving=lambda: True,
+                has_space=lambda: True,
+                applied_index=lambda: 7,
+                forwarder=forwarder,
+            ),
         )
         self.now_ms = 0
         self.server = HttpServer(

@@ -110,5 +110,5 @@ async def test_a_shared_turn_begins_anew(monkeypatch: pytest.MonkeyPatch) -> Non
     shared = turns.TimeSlice()
     await shared.begin()
     now_s += turns.SLICE_S
-    await shared.share()
+    await shared.yield_now()
     assert shared.clock() < shared.ends_s

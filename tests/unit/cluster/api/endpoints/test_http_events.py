@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from timeball.client.messages import EventType
-from timeball.cluster.api.app import Application
+from timeball.cluster.api.app import ApiApplication, GroupAccess
 from timeball.cluster.api.endpoints.events import Events
 from timeball.cluster.api.forwarding.forwarder import Forwarder
 from timeball.cluster.api.views.events import TYPES
@@ -56,12 +56,14 @@ class Stage:
             history=self.history,
             settings=SimpleNamespace(process=SimpleNamespace(event_streams=streams)),
         )
-        self.application = Application(
+        self.application = ApiApplication(
             Events(services).routes(),
-            serving=lambda: False,
-            has_room=lambda: True,
-            applied_index=lambda: log.index,
-            forwarder=Forwarder(lambda: None, "http://here"),
+            GroupAccess(
+                serving=lambda: False,
+                has_space=lambda: True,
+                applied_index=lambda: log.index,
+                forwarder=Forwarder(lambda: None, "http://here"),
+            ),
         )
 
     async def open(self, query: str = "", **headers: str) -> Response:

@@ -1,0 +1,97 @@
+"""What a handler returns, and the request and response headers that Timeball defines."""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+from mypy_extensions import mypyc_attr
+
+from timeball.client.errors import InvalidRequest
+from timeball.client.messages import MAX_BODY_BYTES
+from timeball.cluster.http.interface import RequestRules
+from timeball.cluster.http.messages import Request, Response
+from timeball.cluster.runtime.promise import Promise
+
+
+class HandlerResult:
+    """What a handler returns: a message that still has to be put into the negotiated form."""
+
+    __slots__ = ("headers", "message", "status", "undelivered")
+
+    def __init__(
+        self,
+        message: Any,
+        status: int = 200,
+        headers: dict[str, str] | None = None,
+        undelivered: Callable[[], None] | None = None,
+    ) -> None:
+        """`undelivered` as of a `Response`."""
+        self.message = message
+        self.status = status
+        self.headers = {} if headers is None else headers
+        self.undelivered = undelivered
+
+
+@mypyc_attr(allow_interpreted_subclasses=True)
+class Deferred:
+    """What a handler returns that waits for one promise and no more: it needs no coroutine."""
+
+    __slots__ = ("promise",)
+
+    def __init__(self, promise: Promise[Any]) -> None:
+        self.promise = promise
+
+    def finish(self) -> HandlerResult:
+        """The rest of the handler, once the promise is settled; raises as a handler does."""
+        raise NotImplementedError
+
+
+Handler = Callable[[Request], Deferred | Awaitable[HandlerResult | Response]]
+
+IDEMPOTENCY_KEY: Final = "idempotency-key"
+REQUEST_ID: Final = "timeball-request-id"
+MAX_REQUEST_ID: Final = 64
+APPLIED_INDEX: Final = "Timeball-Applied-Index"
+HOPS = "Timeball-Hops"
+MAX_KEY: Final = 255
+REQUEST_RULES: Final = RequestRules(
+    max_body_bytes=MAX_BODY_BYTES,
+    single_headers=frozenset({"content-type", "last-event-id", IDEMPOTENCY_KEY, REQUEST_ID}),
+    varying_headers=(REQUEST_ID, IDEMPOTENCY_KEY),
+)
+_QUOTED: Final = re.compile(r'"((?:[^"\\]|\\["\\])*)"(?:; *[a-z*].*)?')
+"""A structured field string (RFC 8941, section 3.3.3); parameters after it are ignored."""
+_ESCAPED: Final = re.compile(r"\\(.)")
+
+
+def parse_idempotency_key(request: Request) -> str:
+    """The key in the header, quoted or bare; empty if none was sent. Raises InvalidRequest."""
+    value = request.headers.get(IDEMPOTENCY_KEY)
+    if value is None:
+        return ""
+    if value.startswith('"') and (quoted := _QUOTED.fullmatch(value)) is not None:
+        value = _ESCAPED.sub(r"\1", quoted[1])
+    return _checked(IDEMPOTENCY_KEY, value, MAX_KEY)
+
+
+def _checked(name: str, value: str, longest: int) -> str:
+    if not 1 <= len(value) <= longest:
+        raise InvalidRequest.at(name, f"expected 1 to {longest} characters")
+    if not value.isprintable():  # what is not UTF-8 arrives as lone surrogates, not printable
+        raise InvalidRequest.at(name, "expected printable characters, in UTF-8")
+    return value
+
+
+def parse_request_id(request: Request, field: str | None = None) -> str:
+    """The request id, empty when none was sent; raises InvalidRequest by the header's name.
+
+    A body's `field` counts if it has one: a node that forwards a claim adds a header of its own,
+    without a look at the body. The header is checked nevertheless.
+    """
+    value = request.headers.get(REQUEST_ID)
+    header = "" if value is None else _checked(REQUEST_ID, value, MAX_REQUEST_ID)
+    return field or header

@@ -1,0 +1,81 @@
+"""The interface between the HTTP server and the application that it serves."""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from http import HTTPStatus
+from typing import Final
+
+from mypy_extensions import trait
+
+from timeball.cluster.http.messages import Request, Response
+from timeball.cluster.runtime.promise import Promise
+
+
+class HttpError(Exception):
+    """The server rejects a request before the application sees it."""
+
+    def __init__(self, status: int, detail: str, field: str = "") -> None:
+        """`field` names the part of the request that is wrong, if there is one."""
+        super().__init__(f"{field}: {detail}" if field else detail)
+        self.status = status
+        self.detail = detail
+        self.field = field
+
+
+def bad_request(field: str, detail: str) -> HttpError:
+    """Return a 400 error for one part of a request."""
+    return HttpError(HTTPStatus.BAD_REQUEST, detail, field)
+
+
+class RequestRules:
+    """What the parser must know about the application's requests. Header names are lower case."""
+
+    def __init__(
+        self,
+        *,
+        max_body_bytes: int,
+        single_headers: frozenset[str],
+        varying_headers: tuple[str, ...],
+    ) -> None:
+        self.max_body_bytes: Final = max_body_bytes
+        self.single_headers: Final = single_headers
+        """Headers whose value is not a list. Two different values are an error."""
+        self.varying_headers: Final = varying_headers
+        """Headers that have a new value in every request. The head cache ignores their values."""
+
+
+class PendingResponse(Promise[Response | None]):
+    """The response to one request. It settles with None if it is cancelled, and never fails."""
+
+    __slots__ = ("request",)
+
+    def __init__(self, request: Request) -> None:
+        super().__init__()
+        self.request = request
+
+    def begin(self) -> None:
+        """Start handling the request. The response may be settled before this returns."""
+        raise NotImplementedError
+
+    def cancel(self) -> None:
+        """Stop handling the request, because the client has disconnected."""
+        raise NotImplementedError
+
+
+@trait
+class Application:
+    """What the server calls. A trait rather than a `Protocol`, so compiled calls are direct."""
+
+    def request_rules(self) -> RequestRules:
+        """Return the rules for parsing requests."""
+        raise NotImplementedError
+
+    def prepare(self, request: Request) -> PendingResponse:
+        """Return the response to a complete request, not yet begun."""
+        raise NotImplementedError
+
+    def reject(self, request: Request, error: HttpError) -> Response:
+        """Render an error of the server. The request may be incomplete."""
+        raise NotImplementedError

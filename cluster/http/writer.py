@@ -1,0 +1,58 @@
+"""Renders the heads and chunks of HTTP/1.1 responses."""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from http import HTTPStatus
+from typing import Final
+
+from librt.strings import StringWriter
+
+from timeball.cluster.http.messages import Response
+
+_STATUS_LINES: Final = {
+    status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n" for status in HTTPStatus
+}
+_WITHOUT_LENGTH: Final = frozenset({HTTPStatus.NO_CONTENT, HTTPStatus.NOT_MODIFIED})
+_VARY: Final = "Vary: Accept, Content-Type, Prefer\r\n"
+CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
+LAST_CHUNK = b"0\r\n\r\n"
+
+
+def render_chunk(part: bytes) -> bytes:
+    """One part of a body whose length is not known beforehand; an empty one would end it."""
+    return b"%x\r\n%b\r\n" % (len(part), part)
+
+
+def render_head(response: Response, *, date: str, connection: str, chunked: bool = True) -> bytes:
+    """The head of an answer; `date` and `connection` are left out when they are empty.
+
+    A stream that is not `chunked` ends with the connection.
+    """
+    head = StringWriter()
+    head.write(_STATUS_LINES.get(response.status) or f"HTTP/1.1 {response.status} \r\n")
+    if date:
+        _write_header(head, "Date", date)
+    if response.content_type:
+        _write_header(head, "Content-Type", response.content_type)
+        head.write(_VARY)
+    if connection:
+        _write_header(head, "Connection", connection)
+    if response.stream is not None:
+        if chunked:
+            _write_header(head, "Transfer-Encoding", "chunked")
+    elif response.status not in _WITHOUT_LENGTH:
+        _write_header(head, "Content-Length", str(len(response.body)))
+    for name, value in response.headers.items():
+        assert value.isprintable(), "no header may smuggle in another one"
+        _write_header(head, name, value)
+    head.write("\r\n")
+    return head.getvalue().encode()
+
+
+def _write_header(head: StringWriter, name: str, value: str) -> None:
+    head.write(name)
+    head.write(": ")
+    head.write(value)
+    head.write("\r\n")
