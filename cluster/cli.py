@@ -21,7 +21,6 @@ import uvloop
 
 from timeball.cluster.config import ConfigError, Settings, load_settings
 from timeball.cluster.dev.local_cluster import LocalCluster, NodeFailed, write_config
-from timeball.cluster.dispatch.interfaces import Timers
 from timeball.cluster.node import EXIT_CONFIG, EXIT_DAMAGED, EXIT_HALTED, Node
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.errors import Corrupted, DiskFull, Halted, Misconfigured
@@ -30,8 +29,7 @@ from timeball.cluster.raft.storage.metadata import MAX_INCARNATION, cluster_id
 from timeball.cluster.raft.storage.recovery import recover_from_survivor
 from timeball.cluster.runtime import timerfd as alarm
 from timeball.cluster.runtime.aligned_timers import AlignedTimers
-from timeball.cluster.runtime.clock import wall_clock_ms
-from timeball.cluster.runtime.timers import LoopTimers
+from timeball.cluster.runtime.timers import LoopTimers, Timers, wall_clock_ms
 from timeball.cluster.state.machine import StateMachine
 
 _log = logging.getLogger("timeball")

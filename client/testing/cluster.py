@@ -17,13 +17,16 @@ from timeball.client.middleware import CreateMiddleware
 from timeball.client.testing.transport import DirectTransport, VirtualNetwork
 from timeball.client.testing.virtual_time import VirtualTime
 from timeball.client.times import Duration
-from timeball.cluster.api.encoding.ids import encode_execution_id
-from timeball.cluster.api.encoding.timestamps import parse_timestamp
-from timeball.cluster.dev.embedded import URL, EmbeddedNode
-from timeball.cluster.state.model.records import ExecutionState
+from timeball.cluster.dev.embedded import (
+    URL,
+    EmbeddedNode,
+    ExecutionState,
+    encode_execution_id,
+    parse_timestamp,
+)
 
 if TYPE_CHECKING:
-    from timeball.cluster.state.model.records import Execution
+    from timeball.cluster.dev.embedded import Execution
 
 Instant = str | int | datetime
 """ISO 8601 with an offset, epoch milliseconds, or a datetime with a time zone."""
@@ -86,7 +89,7 @@ class VirtualCluster:
             self._network = VirtualNetwork(node.application.handle)
             await node.start()
             await time.rest()
-            assert node.serving, "what is to be done at an instant is done in it"
+            assert node.group.serving, "what is to be done at an instant is done in it"
         except BaseException:
             time.release()
             raise

@@ -13,7 +13,7 @@ from typing import Any, Protocol, TypeVar
 from timeball.client.transport.async_http import drive
 from timeball.client.transport.failover import FailureKind
 from timeball.client.transport.flow import NoReply, Reply, Send, Steps
-from timeball.cluster.http.messages import Request, Response, Stream, StreamBroken
+from timeball.cluster.dev.embedded import Request, Response, Stream, StreamBroken
 
 T = TypeVar("T")
 

@@ -16,16 +16,40 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from timeball.client.messages import MAX_INSTANT_MS
+from timeball.cluster.api.encoding.ids import encode_execution_id
+from timeball.cluster.api.encoding.timestamps import parse_timestamp
 from timeball.cluster.config import Address, Limits, NodeSettings, Process, Settings
 from timeball.cluster.dev.single_node_consensus import SingleNodeConsensus
+from timeball.cluster.http.messages import Request, Response, Stream, StreamBroken
 from timeball.cluster.node import DISPATCH, Node
-from timeball.cluster.raft.observer import Applied
-from timeball.cluster.state.model.records import Execution
+from timeball.cluster.raft.observer import Applied, Observer
+from timeball.cluster.state.model.records import Execution, ExecutionState
+
+__all__ = [
+    "URL",
+    "EmbeddedNode",
+    "Execution",
+    "ExecutionState",
+    "Request",
+    "Response",
+    "Stream",
+    "StreamBroken",
+    "encode_execution_id",
+    "parse_timestamp",
+]
 
 NAME = "virtual"
 URL = "http://virtual:80"
 _LOOK_MS = 3_600_000
 _ADDRESS = Address("virtual", 80)
+
+
+class _ChangeObserver(Observer):
+    def __init__(self, changed: Callable[[], None]) -> None:
+        self._changed = changed
+
+    def on_applied(self, index: int, term: int, entry: bytes, applied: Applied) -> None:  # noqa: ARG002
+        self._changed()
 
 
 class EmbeddedNode(Node):
@@ -38,7 +62,6 @@ class EmbeddedNode(Node):
         queues: Sequence[str] | None,
         seed: int,
     ) -> None:
-        self._changed = changed
         settings = Settings(
             path=Path("virtual"),
             name=NAME,
@@ -64,19 +87,15 @@ class EmbeddedNode(Node):
                 horizon_ms=2 * _LOOK_MS,
             ),
         )
+        self.group.consensus.add_observer(_ChangeObserver(changed))
 
     async def start(self) -> None:
         """Lead; nothing else is opened, and nothing is watched."""
-        await self.consensus.start()
+        await self.group.consensus.start()
 
     async def stop(self) -> None:
         """Lead no more: claims that wait are refused."""
-        await self.consensus.stop()
-
-    def on_applied(self, index: int, term: int, entry: bytes, applied: Applied) -> None:
-        """Tell whoever waits for a change, too."""
-        super().on_applied(index, term, entry, applied)
-        self._changed()
+        await self.group.consensus.stop()
 
     # --- what is left to do ------------------------------------------------------------------
 
@@ -97,6 +116,6 @@ class EmbeddedNode(Node):
         )
 
     def _left(self, counts: Callable[[Execution], bool]) -> list[Execution]:
-        buckets = self.state.pending.upto(MAX_INSTANT_MS)
+        buckets = self.group.state.pending.upto(MAX_INSTANT_MS)
         scheduled = [each for _, bucket in buckets for each in bucket if counts(each)]
-        return [*self.state.leased.values(), *scheduled]
+        return [*self.group.state.leased.values(), *scheduled]

@@ -11,17 +11,12 @@ from mypy_extensions import mypyc_attr
 
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest
 from timeball.cluster.dispatch.errors import NotServing
-from timeball.cluster.dispatch.interfaces import (
-    Commit,
-    DispatchSettings,
-    Instruments,
-    Timers,
-)
+from timeball.cluster.dispatch.interfaces import Commit, DispatchSettings, Instruments
 from timeball.cluster.dispatch.leases.heartbeat import Heartbeat
 from timeball.cluster.dispatch.leases.tracker import Lease
 from timeball.cluster.dispatch.scheduler import Scheduler
 from timeball.cluster.runtime.promise import Promise
-from timeball.cluster.runtime.timers import LoopTimers
+from timeball.cluster.runtime.timers import LoopTimers, Timers
 from timeball.cluster.state.machine import Applied, StateMachine
 from timeball.cluster.state.schema.feature_levels import SECOND_LEVEL
 

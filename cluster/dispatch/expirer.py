@@ -11,8 +11,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from timeball.cluster.dispatch.interfaces import Commit, DispatchSettings, Instruments, Timers
+from timeball.cluster.dispatch.interfaces import Commit, DispatchSettings, Instruments
 from timeball.cluster.dispatch.outbox import Outbox
+from timeball.cluster.runtime.timers import Timers
 from timeball.cluster.state.model.expiry import NEVER_MS, expires_ms
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.schema.operations import SkipExpired

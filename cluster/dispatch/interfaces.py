@@ -15,26 +15,6 @@ import msgspec
 from timeball.cluster.raft.interface import Proposer
 from timeball.cluster.state.schema.limits import MAX_LEAD_MS
 
-
-class Handle(Protocol):
-    """A call that is still to come."""
-
-    def cancel(self) -> None: ...
-
-
-class Timers(Protocol):
-    """The monotonic clock and the calls to come of one event loop."""
-
-    def monotonic_ms(self) -> int:
-        """Milliseconds since some moment; never goes back, knows no wall clock."""
-
-    def call_soon(self, callback: Callable[[], None]) -> Handle:
-        """Call in the next turn of the loop."""
-
-    def call_later(self, delay_ms: int, callback: Callable[[], None]) -> Handle:
-        """Call once `delay_ms` milliseconds have passed on the monotonic clock."""
-
-
 Source = Callable[[int, int], Iterable[tuple[Any, int, Proposer]]]
 
 

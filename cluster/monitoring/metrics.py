@@ -88,19 +88,26 @@ class MetricsSource(Protocol):
     def dispatcher(self) -> Dispatcher: ...
 
     @property
-    def history(self) -> EventLog: ...
+    def event_log(self) -> EventLog: ...
+
+    @property
+    def serving(self) -> bool: ...
+
+
+class Measured(Protocol):
+    """What a scrape reads from a node."""
+
+    @property
+    def group(self) -> MeasuredGroup: ...
 
     @property
     def stalls(self) -> LoopLagMonitor: ...
 
     @property
-    def serving(self) -> bool: ...
-
-    @property
     def open_requests(self) -> int: ...
 
     @property
-    def answers(self) -> Mapping[tuple[str, str, int], int]:
+    def response_counts(self) -> Mapping[tuple[str, str, int], int]:
         """Answers given, by method, route and status."""
 
     @property
@@ -146,8 +153,8 @@ class Metrics:
         """All metrics in the Prometheus text format."""
         node = self._node
         await self._totals.confirm()
-        dispatcher = node.dispatcher if node.serving else None
-        queues = QueueMetrics(node.state, dispatcher, node.wall_clock_ms())
+        dispatcher = node.group.dispatcher if node.group.serving else None
+        queues = QueueMetrics(node.group.state, dispatcher, node.wall_clock_ms())
         await queues.read()
         return generate_latest(self.registry) + generate_latest(queues)
 
@@ -242,7 +249,7 @@ class _TotalsCollector(Collector):
 
     async def confirm(self) -> None:
         """Find out whether the node has caught up, unless it is known or evidently has not."""
-        consensus = self._node.consensus
+        consensus = self._node.group.consensus
         behind = consensus.known_commit_index - consensus.applied_index
         if self._caught_up or not consensus.quorum_seen or behind > _ENTRIES_AWAITED:
             return
@@ -258,7 +265,7 @@ class _TotalsCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         """The totals, once they cannot be lower than before a restart."""
         if self._caught_up:
-            totals = asdict(self._node.state.counters)
+            totals = asdict(self._node.group.state.counters)
             for name, text in _TOTALS.items():
                 yield CounterMetricFamily(f"timeball_{name}", text, value=float(totals[name]))
 
@@ -293,19 +300,22 @@ class _NodeCollector(Collector):
             "How far a peer's wall clock is ahead of this node's time (negative: behind)",
             labels=("peer",),
         )
-        for peer in self._node.consensus.peers():
+        for peer in self._node.group.consensus.peers():
             if peer.clock_skew_ms is not None:
                 peers.add_metric((peer.name,), peer.clock_skew_ms / 1000)
         yield peers
 
     def _consensus(self) -> Iterator[Metric]:
-        consensus, commit = self._node.consensus, self._node.commit
+        consensus, commit = self._node.group.consensus, self._node.group.commit
         stats = consensus.stats
         now_ms = self._node.wall_clock_ms()
         gauges = {
             "raft_term": ("The term", consensus.term),
             "raft_leader": ("1 while this node leads", consensus.role == "leader"),
-            "raft_serving": ("1 while this node leads and does its duties", self._node.serving),
+            "raft_serving": (
+                "1 while this node leads and does its duties",
+                self._node.group.serving,
+            ),
             "raft_voter": ("1 while this node's disk counts", consensus.standing == "voter"),
             "raft_members_without_vote": (
                 "Members, this one too, whose disks are known not to count",
@@ -344,7 +354,7 @@ class _NodeCollector(Collector):
             "proposals_pending": ("Operations that wait for an entry", commit.pending),
             "log_time_ahead_seconds": (
                 "How far log time is ahead of this node's time",
-                (self._node.state.log_time_ms - now_ms) / 1000,
+                (self._node.group.state.log_time_ms - now_ms) / 1000,
             ),
         }
         counters = {
@@ -366,7 +376,7 @@ class _NodeCollector(Collector):
 
     def _state(self) -> Iterator[Metric]:
         """Gauges of the replicated state."""
-        state = self._node.state
+        state = self._node.group.state
         yield GaugeMetricFamily(
             "timeball_pending_executions", "Executions that wait", value=float(len(state.pending))
         )
@@ -410,7 +420,7 @@ class _NodeCollector(Collector):
         answered = CounterMetricFamily(
             "timeball_http_requests", "Answers given", labels=("method", "route", "status")
         )
-        for (method, route, status), count in self._node.answers.items():
+        for (method, route, status), count in self._node.response_counts.items():
             answered.add_metric((method, route, str(status)), float(count))
         yield answered
         yield GaugeMetricFamily(
@@ -420,7 +430,7 @@ class _NodeCollector(Collector):
         )
 
     def _events(self) -> Iterator[Metric]:
-        history = self._node.history
+        history = self._node.group.event_log
         counts = history.counts
         gauges = {
             "event_streams": ("Clients that this node tells events to", counts.open),

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from heapq import heappop, heappush
 from typing import Final, Protocol
 
-from timeball.cluster.dispatch.interfaces import Handle
+from timeball.cluster.runtime.timers import Handle
 
 _MS: Final = 1_000_000
 """In nanoseconds."""

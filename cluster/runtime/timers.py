@@ -5,9 +5,28 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable
+from typing import Protocol
 
-from timeball.cluster.dispatch.interfaces import Handle
+
+class Handle(Protocol):
+    """A scheduled call."""
+
+    def cancel(self) -> None: ...
+
+
+class Timers(Protocol):
+    """The monotonic clock and the timers of one event loop."""
+
+    def monotonic_ms(self) -> int:
+        """Return milliseconds since an arbitrary start. Never decreases."""
+
+    def call_soon(self, callback: Callable[[], None]) -> Handle:
+        """Call in the next loop iteration."""
+
+    def call_later(self, delay_ms: int, callback: Callable[[], None]) -> Handle:
+        """Call once `delay_ms` milliseconds have passed on the monotonic clock."""
 
 
 class LoopTimers:
@@ -30,3 +49,8 @@ class LoopTimers:
 
     def call_later(self, delay_ms: int, callback: Callable[[], None]) -> Handle:
         return self._loop().call_later(delay_ms / 1000, callback)
+
+
+def wall_clock_ms() -> int:
+    """Return the current time in epoch milliseconds."""
+    return time.time_ns() // 1_000_000

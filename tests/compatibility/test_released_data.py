@@ -54,7 +54,9 @@ async def running(config, stopped_ms):
         for node in nodes:
             await node.start()
             runs.append(asyncio.create_task(node.run()))
-        while not all(node.ready and node.state.level == SUPPORTED_LEVEL for node in nodes):
+        while not all(
+            node.group.ready and node.group.state.level == SUPPORTED_LEVEL for node in nodes
+        ):
             assert not any(run.done() for run in runs), "a node has halted"
             await asyncio.sleep(0.02)
         async with aiohttp.ClientSession() as session:
@@ -100,12 +102,12 @@ async def finish_open_work(api, work):
 async def test_a_released_cluster_opens_with_its_records_and_metrics(
     release, tmp_path, monkeypatch
 ):
-    monkeypatch.setattr("timeball.cluster.node.tame_collector", lambda: None)
+    monkeypatch.setattr("timeball.cluster.node.configure_gc", lambda: None)
     sample_data.unpack((release / "data.zip.base64").read_text("ascii"), tmp_path)
     recorded = facts.read(release / "cluster.json")
     async with running(tmp_path / "timeball.toml", recorded["stopped_ms"]) as nodes:
         # A node that cannot read its snapshot falls back to the journal, which would hide it.
-        loaded = {node.me.name: node.consensus.stats.last_snapshot_index for node in nodes}
+        loaded = {node.me.name: node.group.consensus.stats.last_snapshot_index for node in nodes}
         assert loaded == recorded["snapshots"]
 
         for node, api in nodes.items():

@@ -63,9 +63,9 @@ def with_queues(read):
 
 
 async def take_over(_session, node):
-    node.dispatcher.start(node.consensus.term)
+    node.group.dispatcher.start(node.group.consensus.term)
     await asyncio.sleep(1)
-    assert node.dispatcher.ready_depth("q0") == 1
+    assert node.group.dispatcher.ready_depth("q0") == 1
 
 
 async def held_back_keys(session, count, _node):
@@ -116,7 +116,7 @@ WORKLOADS = {
 async def run(workload, count):
     virtual = VirtualTime(START_MS, patience_s=5.0)
     node = make_leader(lambda: virtual.now_ms)
-    await node.consensus.start()
+    await node.group.consensus.start()
     await asyncio.sleep(0.1)
 
     async def send(method, target, body):

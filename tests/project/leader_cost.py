@@ -121,9 +121,9 @@ async def run(load: Load, executions: int) -> float:
     """Put so many executions through a leader; processor time in µs for each."""
     virtual = VirtualTime(START_MS, patience_s=5.0)
     node = make_leader(lambda: virtual.now_ms)
-    await node.consensus.start()
+    await node.group.consensus.start()
     await asyncio.sleep(0.1)  # of virtual time: raising the feature level takes a second entry
-    assert node.serving
+    assert node.group.serving
     fields = {
         **{"urls": [], "folder": "", "name": "cost", "queue": "cost", "mode": "steady"},
         **{"total": executions, "rate": float(load.rate), "workers": 1},

@@ -22,7 +22,7 @@ from timeball.cluster.raft.transport.messages import (
 async def test_a_leader_whose_clock_jumps_moves_no_log_time_and_hands_over(jump_ms):
     cluster = await Nodes().start()
     old = await cluster.serving()
-    term = old.consensus.term
+    term = old.group.consensus.term
     cluster.skews[old.me.name] = jump_ms
     assert old.wall_clock_ms() == cluster.true_ms(), "ignored in the very instant"
     for _ in range(30):
@@ -30,13 +30,13 @@ async def test_a_leader_whose_clock_jumps_moves_no_log_time_and_hands_over(jump_
         await asyncio.sleep(0.02)
     new = await cluster.serving()
     assert new is not old
-    assert new.consensus.term == term + 1
+    assert new.group.consensus.term == term + 1
     assert abs(old.guarded_clock.error_ms - jump_ms) < 50
     await asyncio.sleep(0.6)
-    skews = {peer.name: peer.clock_skew_ms for peer in new.consensus.peers()}
+    skews = {peer.name: peer.clock_skew_ms for peer in new.group.consensus.peers()}
     assert abs(skews.pop(old.me.name) - jump_ms) < 50
     assert list(skews.values()) == [0]
-    assert old.ready, "it still forwards requests"
+    assert old.group.ready, "it still forwards requests"
 
 
 @virtual
@@ -70,7 +70,9 @@ async def test_leadership_is_not_handed_to_a_wrong_clock():
     wrong, right = cluster.others(leader)
     cluster.skews[wrong] = DECADE_MS
     await asyncio.sleep(1)
-    cluster[wrong].endpoint.receiver.on_message(leader.me.name, TimeoutNow(leader.consensus.term))
+    cluster[wrong].endpoint.receiver.on_message(
+        leader.me.name, TimeoutNow(leader.group.consensus.term)
+    )
     assert cluster[wrong].consensus.role == "follower"
     assert cluster[leader.me.name].engine.leadership.hand_over()
     await asyncio.sleep(0.1)
@@ -81,15 +83,15 @@ async def test_leadership_is_not_handed_to_a_wrong_clock():
 async def test_clocks_that_jump_together_are_followed_without_an_election():
     cluster = await Nodes().start()
     leader = await cluster.serving()
-    term = leader.consensus.term
+    term = leader.group.consensus.term
     asleep = await cluster.create(delay_ms=HOUR_MS)
     cluster.set_all(9 * HOUR_MS)
     woken = await cluster.create(delay_ms=HOUR_MS)
     assert abs(woken.due_ms - cluster.true_ms() - 10 * HOUR_MS) < 50, "from the new time at once"
     assert [lease.execution for lease in await claim(leader, wait_ms=2_000)] == [asleep]
     await asyncio.sleep(3)
-    assert leader.consensus.leading_term == term
-    assert all(node.ready for node in cluster.nodes.values())
+    assert leader.group.consensus.leading_term == term
+    assert all(node.group.ready for node in cluster.nodes.values())
 
 
 @virtual
@@ -137,8 +139,8 @@ async def test_a_wrong_clock_with_the_only_complete_log_leads_by_its_peers_time(
     await cluster.wait(lambda: cluster[wrong].consensus.stats.leaderships, limit_s=5)
     assert abs(cluster.nodes[wrong].wall_clock_ms() - cluster.true_ms()) < 50
     assert abs(await cluster.error_ms()) < 50
-    await cluster.wait(lambda: cluster.nodes[behind].serving, limit_s=2)
-    assert cluster.nodes[behind].state.job(kept.job.id) is not None
+    await cluster.wait(lambda: cluster.nodes[behind].group.serving, limit_s=2)
+    assert cluster.nodes[behind].group.state.job(kept.job.id) is not None
 
 
 @pytest.mark.parametrize("skew_ms", [DECADE_MS, -DECADE_MS])
@@ -205,7 +207,7 @@ async def test_a_node_among_older_releases_sends_no_probe_leads_and_ignores_a_ju
     if (leader := await cluster.serving()).me.name != "a":
         await cluster.settled()
         cluster[leader.me.name].engine.leadership.hand_over()
-        await cluster.wait(lambda: cluster.nodes["a"].serving)
+        await cluster.wait(lambda: cluster.nodes["a"].group.serving)
     cluster.skews["a"] = DECADE_MS
     for _ in range(10):
         assert abs(await cluster.error_ms()) < 50

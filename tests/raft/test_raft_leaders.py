@@ -30,18 +30,18 @@ class Witness(Recorder):
         self.told_at: list[tuple[int, int]] = []
         """Applied index, and index of the own barrier."""
         self.leases_at_start: list[int] = []
-        dispatcher = node.dispatcher
+        dispatcher = node.group.dispatcher
 
         def started(term: int) -> None:
-            self.leases_at_start.append(len(node.state.leased))
+            self.leases_at_start.append(len(node.group.state.leased))
             dispatcher.start(term)
 
-        node.dispatcher = Mock(wraps=dispatcher, start=started)
+        node.group.dispatcher = Mock(wraps=dispatcher, start=started)
 
     def on_leadership(self, term: int | None) -> None:
         super().on_leadership(term)
         if term is not None:
-            engine: Any = self._node.consensus._engine
+            engine: Any = self._node.group.consensus._engine
             self.told_at.append((engine.applied_index, engine.leadership.barrier_index))
 
 
@@ -61,7 +61,7 @@ class Nodes(Cluster):
                 network=member.endpoint,
                 disk=member.disk,
             )
-            member.consensus, member.machine = member.node.consensus, member.node.state
+            member.consensus, member.machine = member.node.group.consensus, member.node.group.state
             member.recorder = Witness(member.node)
             member.consensus.add_observer(member.recorder)
             await member.consensus.start()
@@ -70,14 +70,14 @@ class Nodes(Cluster):
     def kill(self, name: str, power_lost: bool = False) -> None:
         super().kill(name, power_lost)
         node: Any = self.members[name]
-        node.node.dispatcher.stop()
+        node.node.group.dispatcher.stop()
 
     async def serving(self) -> Node:
         """The node that has taken office."""
 
         def found() -> Node | None:
             up: list[Any] = [member for member in self.members.values() if member.up]
-            return next((member.node for member in up if member.node.serving), None)
+            return next((member.node for member in up if member.node.group.serving), None)
 
         return await self.wait(found)
 
@@ -98,8 +98,10 @@ async def test_raft13_a_leader_killed_after_500_claims_is_followed_by_one_that_k
     cluster = Nodes(seed=13)
     await cluster.start_nodes()
     old = await cluster.serving()
-    await old.commit.propose(CreateJobs("", [NewJob("q", b"\xc0")] * 600), weight=600)
-    asked = [old.dispatcher.claim(_claim(number, f"claim {number}", 1000)) for number in range(500)]
+    await old.group.commit.propose(CreateJobs("", [NewJob("q", b"\xc0")] * 600), weight=600)
+    asked = [
+        old.group.dispatcher.claim(_claim(number, f"claim {number}", 1000)) for number in range(500)
+    ]
     granted = await asyncio.gather(*asked)  # this very turn is the last of the leader
     cluster.kill(old.me.name, power_lost=True)
     tokens = [lease.token for (lease,) in granted]
@@ -110,20 +112,22 @@ async def test_raft13_a_leader_killed_after_500_claims_is_followed_by_one_that_k
     ((applied, barrier),) = witness.told_at
     assert applied >= barrier, "nothing is told before the barrier of the own term is applied"
     assert witness.leases_at_start == [500], "it begins with all that was ever granted"
-    assert set(new.state.leased) == set(tokens)
+    assert set(new.group.state.leased) == set(tokens)
 
     repeats = await asyncio.gather(
-        *(new.dispatcher.claim(_claim(n, f"claim {n}")) for n in range(500))
+        *(new.group.dispatcher.claim(_claim(n, f"claim {n}")) for n in range(500))
     )
     assert [lease.token for (lease,) in repeats] == tokens, "each gets its own again, no other"
     more = await asyncio.gather(
-        *(new.dispatcher.claim(_claim(n, f"another {n}", 500)) for n in range(150))
+        *(new.group.dispatcher.claim(_claim(n, f"another {n}", 500)) for n in range(150))
     )
     fresh = [lease.token for leases in more for lease in leases]
     assert len(fresh) == 100, "what was claimed before is not handed out again"
     assert min(fresh) > max(tokens), "tokens rise over the change of leader"
 
     await cluster.start_nodes(old.me.name)
-    assert not cluster[old.me.name].node.ready, "a node that has just started is of no use yet"
+    assert not cluster[old.me.name].node.group.ready, (
+        "a node that has just started is of no use yet"
+    )
     await cluster.settled()
-    assert not cluster[old.me.name].node.serving
+    assert not cluster[old.me.name].node.group.serving

@@ -29,17 +29,19 @@ async def test_log_time_ahead_is_reported_and_repaired(names):
     cluster = Nodes(names)
     leader = await with_log_time_ahead(cluster)
     for node in cluster.nodes.values():
-        assert not node.ready
-        assert "3650 days ahead" in node.log_time.problem
+        assert not node.group.ready
+        assert "3650 days ahead" in node.group.log_time.problem
     delayed = await cluster.create(delay_ms=1_000)
-    first, second = await asyncio.gather(leader.log_time.repair(), leader.log_time.repair())
+    first, second = await asyncio.gather(
+        leader.group.log_time.repair(), leader.group.log_time.repair()
+    )
     assert first == second > DECADE_MS - 5_000
     await cluster.serving()
     assert [lease.execution for lease in await claim(leader, wait_ms=1_100)] == [delayed]
     assert abs(await cluster.error_ms()) < 50
     await cluster.settled()
-    assert all(node.ready for node in cluster.nodes.values())
-    assert await leader.log_time.repair() == 0
+    assert all(node.group.ready for node in cluster.nodes.values())
+    assert await leader.group.log_time.repair() == 0
 
 
 @virtual
@@ -47,10 +49,10 @@ async def test_writes_during_a_repair_do_not_bring_the_wrong_log_time_back():
     cluster = Nodes()
     leader = await with_log_time_ahead(cluster)
     cluster.wire.latency_s = 0.015
-    entries = leader.commit.entries
-    repair = asyncio.ensure_future(leader.log_time.repair())
-    await cluster.wait(lambda: leader.commit.entries > entries)
-    write = leader.commit.propose(CreateJobs("", [NewJob("q", b"")]))
+    entries = leader.group.commit.entries
+    repair = asyncio.ensure_future(leader.group.log_time.repair())
+    await cluster.wait(lambda: leader.group.commit.entries > entries)
+    write = leader.group.commit.propose(CreateJobs("", [NewJob("q", b"")]))
     await asyncio.gather(repair, write, return_exceptions=True)
     cluster.wire.latency_s = 0.001
     assert abs(await cluster.error_ms()) < 50
@@ -62,7 +64,7 @@ async def test_a_former_leader_does_not_bring_the_wrong_log_time_back():
     old = await with_log_time_ahead(cluster)
     cluster[old.me.name].engine.leadership.hand_over()
     await asyncio.sleep(0.2)
-    await (await cluster.serving()).log_time.repair()
+    await (await cluster.serving()).group.log_time.repair()
     third = next(name for name in cluster.others(old) if name != cluster.leader.name)
     await cluster.settled()
     cluster.kill(third)
@@ -82,7 +84,7 @@ async def test_log_time_is_not_set_to_a_clock_that_no_majority_confirms():
     await cluster.start("a", "b")
     await asyncio.sleep(5)
     with pytest.raises(ClocksDisagree):
-        await (await cluster.serving()).log_time.repair()
+        await (await cluster.serving()).group.log_time.repair()
 
 
 @virtual
@@ -90,7 +92,7 @@ async def test_the_repair_waits_for_feature_level_2():
     cluster = Nodes("a")
     cluster.older = {"a"}
     leader = await with_log_time_ahead(cluster)
-    assert "upgrade every node" in leader.log_time.problem
+    assert "upgrade every node" in leader.group.log_time.problem
     with pytest.raises(LevelTooLow):
-        await leader.log_time.repair()
-    assert leader.serving
+        await leader.group.log_time.repair()
+    assert leader.group.serving

@@ -49,19 +49,21 @@ class Nodes(Cluster):
                 disk=member.disk,
             )
             if name in self.older:
-                node.consensus._clocks, node.consensus._level = None, 1
-                node.state.supported_level = 1
-            member.consensus, member.machine = node.consensus, node.state
+                node.group.consensus._clocks, node.group.consensus._level = None, 1
+                node.group.state.supported_level = 1
+            member.consensus, member.machine = node.group.consensus, node.group.state
             await member.consensus.start()
             member.up = True
         return self
 
     def kill(self, name, power_lost=False):
         super().kill(name, power_lost)
-        self.nodes.pop(name).on_leadership(None)
+        self.nodes.pop(name).group.on_leadership(None)
 
     async def serving(self):
-        return await self.wait(lambda: next((n for n in self.nodes.values() if n.serving), None))
+        return await self.wait(
+            lambda: next((n for n in self.nodes.values() if n.group.serving), None)
+        )
 
     def others(self, node):
         return [name for name in self.members if name != node.me.name]
@@ -71,11 +73,13 @@ class Nodes(Cluster):
         for _ in range(500):
             leader = await self.serving()
             try:
-                verdict = await leader.commit.propose(CreateJobs("", [NewJob("q", b"", **fields)]))
+                verdict = await leader.group.commit.propose(
+                    CreateJobs("", [NewJob("q", b"", **fields)])
+                )
             except NotLeader:
                 await asyncio.sleep(0.01)
             else:
-                return leader.state.job(verdict.jobs[0].job).executions
+                return leader.group.state.job(verdict.jobs[0].job).executions
         raise AssertionError("no leader accepts a write")
 
     async def error_ms(self):
@@ -87,7 +91,7 @@ class Nodes(Cluster):
 
 
 def claim(node, wait_ms):
-    return node.dispatcher.claim(
+    return node.group.dispatcher.claim(
         ClaimRequest(
             queue="q", worker="w", request_id="", max_executions=9, wait_ms=wait_ms, lease_ms=9_000
         )

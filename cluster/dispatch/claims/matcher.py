@@ -30,12 +30,13 @@ from timeball.cluster.dispatch.claims.queue_limits import QueueLimiter, QueueLim
 from timeball.cluster.dispatch.claims.ready import ReadyWork
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest, Listener, Waiter, WaiterQueue
 from timeball.cluster.dispatch.errors import NotServing, TooManyClaims
-from timeball.cluster.dispatch.interfaces import Commit, DispatchSettings, Instruments, Timers
+from timeball.cluster.dispatch.interfaces import Commit, DispatchSettings, Instruments
 from timeball.cluster.dispatch.lag import count_by_lag
 from timeball.cluster.dispatch.leases.tracker import HELD, Lease, LeaseTracker
 from timeball.cluster.raft.errors import Expired, NotLeader, OutcomeUnknown, Overloaded
 from timeball.cluster.raft.interface import Proposer
 from timeball.cluster.runtime.promise import Promise
+from timeball.cluster.runtime.timers import Timers
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.schema.feature_levels import SECOND_LEVEL

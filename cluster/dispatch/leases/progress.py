@@ -10,14 +10,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Sequence
 
-from timeball.cluster.dispatch.interfaces import (
-    Commit,
-    DispatchSettings,
-    Handle,
-    Instruments,
-    Timers,
-)
+from timeball.cluster.dispatch.interfaces import Commit, DispatchSettings, Instruments
 from timeball.cluster.dispatch.outbox import BYTES_PER_ITEM, Outbox
+from timeball.cluster.runtime.timers import Handle, Timers
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.schema.operations import ReportProgress
 

@@ -17,10 +17,11 @@ from typing import Final
 
 from mypy_extensions import mypyc_attr
 
-from timeball.cluster.dispatch.interfaces import Commit, DispatchSettings, Instruments, Timers
+from timeball.cluster.dispatch.interfaces import Commit, DispatchSettings, Instruments
 from timeball.cluster.dispatch.leases.heartbeat import Heartbeat
 from timeball.cluster.dispatch.leases.progress import LeaseId, ProgressReports
 from timeball.cluster.dispatch.outbox import Outbox
+from timeball.cluster.runtime.timers import Timers
 from timeball.cluster.state.apply.leases import is_unstarted_reservation
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Execution, ExecutionState, timeout_of

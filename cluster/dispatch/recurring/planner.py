@@ -11,15 +11,10 @@ import logging
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 
-from timeball.cluster.dispatch.interfaces import (
-    Commit,
-    DispatchSettings,
-    Handle,
-    Instruments,
-    Timers,
-)
+from timeball.cluster.dispatch.interfaces import Commit, DispatchSettings, Instruments
 from timeball.cluster.dispatch.outbox import Outbox
 from timeball.cluster.dispatch.recurring import catchup
+from timeball.cluster.runtime.timers import Handle, Timers
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema.operations import Advance, AdvanceTimetables, ParkTimetables

@@ -9,7 +9,7 @@ KEYS = "cluster/state/indexes/idempotency_keys.py"
 LEADING = "cluster/raft/core/leader.py"
 LOG_TIME = "cluster/log_time.py"
 MONITOR = "cluster/raft/core/clock_monitor.py"
-NODE = "cluster/node.py"
+GROUP = "cluster/group.py"
 REWIND = "cluster/state/apply/rewind.py"
 TIMETABLES = "cluster/state/apply/rewind_timetables.py"
 VOTE = "cluster/raft/clock_vote.py"
@@ -165,7 +165,7 @@ RULES = (
     Mutant(
         "ready-with-log-time-ahead",
         "A node is not ready while log time is ahead.",
-        f"{NODE}::Node.ready",
+        f"{GROUP}::RaftGroup.ready",
         "if self.log_time.problem is not None:",
         "if False:",
         ["test_log_time_ahead_is_reported_and_repaired"],
@@ -181,7 +181,7 @@ RULES = (
     Mutant(
         "proposals-during-a-repair",
         "Nothing stamped with the old log time follows the repair.",
-        f"{NODE}::Node._objection",
+        f"{GROUP}::RaftGroup._check_proposal",
         "if self.log_time.refuses(operation):",
         "if False:",
         ["test_writes_during_a_repair_do_not_bring_the_wrong_log_time_back"],

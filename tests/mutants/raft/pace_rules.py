@@ -5,7 +5,7 @@ from mutants.mutant import Mutant
 SYNCING = "cluster/raft/core/journal_sync.py::LeaderSyncPolicy"
 LEADING = "cluster/raft/core/leader.py::Leadership"
 SNAPSHOT = "cluster/raft/core/snapshotter.py::Snapshotter._sync_journal_to"
-TIMERS = "cluster/runtime/aligned_timers.py::PunctualTimers"
+TIMERS = "cluster/runtime/aligned_timers.py::AlignedTimers"
 KEEP_UP = "test_followers_that_keep_up_commit_without_a_sync_of_their_leader"
 STANDS_IN = "test_a_leader_stands_in_for_a_follower_until_that_has_caught_up"
 

@@ -65,7 +65,7 @@ class SimNode(Node):
         self.forwarder._claims, self.forwarder._cleanups = InOrder(), InOrder()
 
     async def start(self) -> None:
-        await self.consensus.start()
+        await self.group.consensus.start()
 
 
 class Place:
@@ -132,8 +132,8 @@ class Place:
             disk=self.disk,
             raft=self._raft,
         )
-        node.consensus.add_observer(self._witness(self))
-        node.consensus.add_observer(_Supervisor(self, process))
+        node.group.consensus.add_observer(self._witness(self))
+        node.group.consensus.add_observer(_Supervisor(self, process))
         self.node = node
         self._loop.create_task(self._start(node, process))
 
@@ -149,7 +149,7 @@ class Place:
             self._loop.call_at_for(None, self._loop.time(), self._end, process)
             return
         self.web.listen(self.name, process, node.http)
-        self._log("up", self.name, self.lives, node.consensus.applied_index)
+        self._log("up", self.name, self.lives, node.group.consensus.applied_index)
 
     def halted(self, process: Process, reason: str) -> None:
         self._log("halted", self.name, reason)
@@ -192,11 +192,11 @@ class Place:
     def joined(self) -> SimNode | None:
         """The node, once it has loaded its files and takes part."""
         node = self.node
-        return None if node is None or node.consensus._engine is None else node
+        return None if node is None or node.group.consensus._engine is None else node
 
     @property
     def leads(self) -> bool:
-        return self.joined is not None and self.joined.serving
+        return self.joined is not None and self.joined.group.serving
 
 
 class _Supervisor(Observer):

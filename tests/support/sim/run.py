@@ -246,7 +246,10 @@ class Simulation:
             if view is None or any(queue.scheduled or queue.leased for queue in view.queues):
                 continue
             nodes = [place.joined for place in self.places.values()]
-            if None not in nodes and len({node.consensus.applied_index for node in nodes}) == 1:
+            if (
+                None not in nodes
+                and len({node.group.consensus.applied_index for node in nodes}) == 1
+            ):
                 return True
         return False
 
@@ -257,10 +260,10 @@ class Simulation:
             if node is None:
                 told.append(f"{place.name} down")
                 continue
-            c, q = node.consensus, node.state.queues
+            c, q = node.group.consensus, node.group.state.queues
             depth = {name: (counts.scheduled, counts.leased) for name, counts in q.items()}
             told.append(
-                f"{place.name} {c.role} term {c.term} leader {c.leader} serving {node.serving}"
+                f"{place.name} {c.role} term {c.term} leader {c.leader} serving {place.leads}"
                 f" last {c.last_index} commit {c.commit_index} applied {c.applied_index} {depth}"
             )
         return "; ".join(told)
@@ -312,7 +315,7 @@ class Simulation:
         leaders = [place for place in self.places.values() if place.leads]
         if not leaders:
             return None
-        return max(leaders, key=lambda place: place.node.consensus.term).name
+        return max(leaders, key=lambda place: place.node.group.consensus.term).name
 
     def kill(self, place: Place, *, power: bool = False) -> None:
         self._clock.ends(place.name)
@@ -335,7 +338,7 @@ class Simulation:
         def ask() -> None:
             if place.joined is not None:
                 with contextlib.suppress(SnapshotInProgress, Halted):
-                    place.joined.consensus.take_snapshot()
+                    place.joined.group.consensus.take_snapshot()
 
         if place.up:
             place.process.call_at(self.loop.time(), ask)
@@ -343,7 +346,7 @@ class Simulation:
     def others_hold_everything(self, place: Place) -> bool:
         """Whether every other node has a past: then one node may lose its disk."""
         return all(
-            other.joined is not None and other.joined.consensus._engine.membership.votes
+            other.joined is not None and other.joined.group.consensus._engine.membership.votes
             for other in self.places.values()
             if other is not place
         )
@@ -405,8 +408,8 @@ class _Witness(Observer):
         self._follows_time = False
 
     def on_applied(self, index: int, term: int, entry: bytes, applied: Applied) -> None:
-        digest = self._place.node.state.digest() if index % DIGEST_EVERY == 0 else None
-        state, judge = self._place.node.state, self._limits
+        digest = self._place.node.group.state.digest() if index % DIGEST_EVERY == 0 else None
+        state, judge = self._place.node.group.state, self._limits
         told = list(complaints(state, index, applied.touched))
         ahead_ms = state.log_time_ms - self._run._true_ms()
         if ahead_ms > self._run._most_skew_ms:
@@ -448,7 +451,7 @@ class _Witness(Observer):
 
     def _time_of(self, node: SimNode) -> Callable[[], int]:
         """Reads a node's time in microseconds; the judge reads it before the node changes it."""
-        run, monitor = self._run, node.consensus._engine.clocks
+        run, monitor = self._run, node.group.consensus._engine.clocks
         if not self._follows_time:
             self._follows_time, follow = True, monitor._follow
 

@@ -21,7 +21,7 @@ from support.sim.mutants import BY_NAME, without_rule
 from timeball.cluster.dispatch.claims.matcher import ClaimMatcher
 from timeball.cluster.dispatch.claims.queue_limits import QueueLimiter
 from timeball.cluster.dispatch.leases import tracker as dispatch_leases
-from timeball.cluster.node import Node
+from timeball.cluster.group import RaftGroup
 from timeball.cluster.raft.core import candidate as candidacy
 from timeball.cluster.raft.core import follower as following
 from timeball.cluster.raft.core import leader as leading
@@ -151,14 +151,14 @@ def _leases_never_end() -> list[Patch]:
 
 def _followers_differ() -> list[Patch]:
     """What an entry does depends on the node that applies it."""
-    on_applied = Node.on_applied
+    on_applied = RaftGroup.on_applied
 
-    def counting(self: Node, index: int, *rest: Any) -> None:
+    def counting(self: RaftGroup, index: int, *rest: Any) -> None:
         on_applied(self, index, *rest)
         if not self.serving:
             self.state.counters.stale += 1
 
-    return [(Node, "on_applied", counting)]
+    return [(RaftGroup, "on_applied", counting)]
 
 
 def _none_waits() -> list[Patch]:

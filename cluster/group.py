@@ -1,0 +1,261 @@
+"""One Raft group on one node: state machine, consensus, group commit and dispatcher.
+
+activate   consensus reports a term → propose Lead(settings) → once that is applied in the same
+           term, and the feature level is raised if possible, the dispatcher starts
+step down  consensus ends the term → the dispatcher stops in the same loop iteration
+halt       consensus has stopped itself → the node is notified
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections.abc import Callable
+
+from timeball.cluster.api.completion_waiters import Ends
+from timeball.cluster.api.proposals import Proposals
+from timeball.cluster.api.services import Services
+from timeball.cluster.config import Settings
+from timeball.cluster.dispatch.dispatcher import Dispatcher
+from timeball.cluster.dispatch.interfaces import DispatchSettings
+from timeball.cluster.event_log import EventLog
+from timeball.cluster.log_time import LogTime
+from timeball.cluster.monitoring.metrics import Metrics
+from timeball.cluster.raft.config import CommitSettings, RaftSettings
+from timeball.cluster.raft.consensus import Consensus
+from timeball.cluster.raft.core.clock_monitor import Clocks
+from timeball.cluster.raft.errors import ConsensusError, NotLeader
+from timeball.cluster.raft.group_commit import GroupCommit
+from timeball.cluster.raft.guarded_clock import GuardedClock
+from timeball.cluster.raft.interface import Member
+from timeball.cluster.raft.observer import Applied, Observer
+from timeball.cluster.raft.storage.filesystem import Disk
+from timeball.cluster.raft.transport.interface import Network
+from timeball.cluster.runtime.timers import Timers
+from timeball.cluster.state.machine import Applied as StateApplied
+from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.schema import operations
+from timeball.cluster.upgrade import FeatureLevelUpgrader, level_check
+
+_log = logging.getLogger(__name__)
+
+READY_LAG = 100
+"""A member is ready while at most this many entries are committed but not yet applied."""
+ACTIVATION_RETRY_S = 0.05
+"""The pause before a new leader proposes its first operation again."""
+
+
+class RaftGroup(Observer):
+    """This node's member of one group."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        name: str,
+        *,
+        guarded_clock: GuardedClock,
+        clock: Callable[[], float],
+        rng: random.Random,
+        metrics: Metrics,
+        halted: Callable[[], None],
+        network: Network | None,
+        disk: Disk | None,
+        raft: RaftSettings | None,
+        member: Callable[[StateMachine], Member] | None,
+        dispatch: DispatchSettings,
+        timers: Timers | None,
+    ) -> None:
+        """`halted` is called if consensus stops itself. See `Node` for the other arguments."""
+        self._settings = settings
+        self._name = name
+        self._halted = halted
+        self.halt_reason: str | None = None
+        self.stopping = False
+        """Set when the node begins to shut down. It then names no leader and is not ready."""
+        self.serving = False
+        """Whether this node is the leader and its dispatcher is running."""
+        self.state = StateMachine()
+        self.consensus: Member
+        if member is not None:
+            self.consensus = member(self.state)
+        else:
+            self.consensus = Consensus(
+                name,
+                {node.name: (node.raft.host, node.raft.port) for node in settings.nodes},
+                settings.data_dir(name),
+                settings.secret,
+                self.state,
+                raft
+                or RaftSettings(
+                    cluster=settings.name,
+                    min_free_bytes=settings.process.min_free_mib * 1024 * 1024,
+                ),
+                clock=clock,
+                rng=rng,
+                level=self.state.supported_level,
+                network=network,
+                disk=disk,
+                clocks=Clocks(guarded_clock, self._latest_log_time_ms),
+            )
+        # Observes before the group commit does: a caller that gets a result may read its events.
+        self.event_log = EventLog(
+            self.state, settings.process.event_history, settings.process.event_history_bytes
+        )
+        self.consensus.add_observer(self.event_log)
+        self.completion_waiters = Ends()
+        self.consensus.add_observer(self.completion_waiters)
+        self._check_level = level_check(self.state)
+        self.commit = GroupCommit(
+            self.consensus,
+            operations.encode_entry,
+            guarded_clock.now_ms,
+            CommitSettings(
+                spacing_s=settings.process.commit_spacing_ms / 1000,
+                entry_weight=settings.process.commit_entry_items,
+            ),
+            last_log_time=lambda: self.state.log_time_ms,
+            clock=clock,
+            objection=self._check_proposal,
+            clock_settling=guarded_clock.settling,
+        )
+        self.upgrader = FeatureLevelUpgrader(self.state, self.consensus, self.commit.propose)
+        self.log_time = LogTime(
+            self.state,
+            guarded_clock,
+            self.consensus,
+            self.commit,
+            suspend=self._stop_serving,
+            resume=self._activate,
+        )
+        self.dispatcher = Dispatcher(
+            self.state,
+            self.commit,
+            guarded_clock.now_ms,
+            timers=timers,
+            settings=dispatch,
+            instruments=metrics.dispatch,
+        )
+        self.consensus.observe_fsync.append(metrics.journal_sync_s.observe)
+        # Observes after the group commit does, so that it can propose when it becomes the leader.
+        self.consensus.add_observer(self)
+        self.services = Services(
+            settings=settings,
+            me=settings.node(name),
+            state=self.state,
+            replica=self.consensus,
+            history=self.event_log,
+            ends=self.completion_waiters,
+            dispatcher=self.dispatcher,
+            propose=Proposals(self.commit, clock, metrics.commit.observe_ms).propose,
+            take_snapshot=self.consensus.take_snapshot,
+            congested=lambda: self.commit.congested,
+            serving=lambda: self.serving,
+            ready=lambda: self.ready,
+            log_time=self.log_time,
+            wall_clock_ms=guarded_clock.now_ms,
+        )
+        """What request handlers use of this group."""
+
+    @property
+    def ready(self) -> bool:
+        """Whether this member can serve clients (see `GET /readyz`)."""
+        if self.stopping or self.halt_reason is not None or not self.consensus.quorum_seen:
+            return False
+        if self.consensus.standing != "voter" or not self.has_space():
+            return False
+        if self.consensus.known_commit_index - self.consensus.applied_index > READY_LAG:
+            return False
+        if self.log_time.problem is not None:
+            return False
+        return self.serving if self.consensus.role == "leader" else self.leader_url() is not None
+
+    def has_space(self) -> bool:
+        """Return whether this node has enough free disk space to lead."""
+        return self.consensus.room == "plenty"
+
+    def leader_url(self) -> str | None:
+        """Return the leader's base URL, or None if no leader is known."""
+        leader = None if self.stopping else self.consensus.leader
+        return None if leader is None else self._settings.node(leader).http_url
+
+    def end_waits(self) -> None:
+        """End the event streams and the requests that wait for a completion."""
+        self.event_log.close()
+        self.completion_waiters.close()
+
+    # --- called by consensus -----------------------------------------------------------------
+
+    def on_leadership(self, term: int | None) -> None:
+        """Start or stop the leader's work."""
+        self._stop_serving()
+        if term is not None:
+            _log.info("node %s is the leader in term %d", self._name, term)
+            self._activate(term)
+
+    def on_applied(
+        self,
+        index: int,  # noqa: ARG002 — the interface of observers
+        term: int,  # noqa: ARG002
+        entry: bytes,  # noqa: ARG002
+        applied: Applied,
+    ) -> None:
+        """Let the dispatcher update its timers from what has changed."""
+        if self.serving:
+            assert isinstance(applied, StateApplied), "the group's own state machine applied it"
+            self.dispatcher.applied(applied)
+
+    def on_halt(self, reason: str) -> None:
+        """Stop serving for good, because consensus has stopped itself."""
+        _log.critical("node %s is halting: %s", self._name, reason)
+        self.halt_reason = reason
+        self._stop_serving()
+        self._halted()
+
+    # --- activating the leader ---------------------------------------------------------------
+
+    def _activate(self, term: int) -> None:
+        if self.consensus.leading_term != term:
+            return
+        lead = operations.Lead(self._name, self._settings.limits.for_state())
+        result = self.commit.propose(lead)
+        result.add_done_callback(lambda done: self._activated(term, done))
+
+    def _activated(self, term: int, result: asyncio.Future[object]) -> None:
+        error = result.exception()
+        if self.consensus.leading_term != term:
+            return
+        if error is not None:
+            _log.warning(
+                "node %s could not commit its leader settings in term %d, retrying: %s",
+                *(self._name, term, error),
+            )
+            asyncio.get_running_loop().call_later(ACTIVATION_RETRY_S, self._activate, term)
+            return
+        if result.result() is not None:
+            _log.error("the [limits] of node %s were rejected: %s", self._name, result.result())
+        raising = self.upgrader.start()
+        if raising is None:
+            self._serve(term)
+        else:  # so that the first request to a new cluster finds every feature available
+            raising.add_done_callback(lambda _: self._serve(term))
+
+    def _serve(self, term: int) -> None:
+        if self.consensus.leading_term == term:
+            self.serving = True
+            self.dispatcher.start(term)
+
+    def _stop_serving(self) -> None:
+        self.serving = False
+        self.dispatcher.stop()
+        self.upgrader.stop()
+
+    def _check_proposal(self, operation: operations.Operation) -> ConsensusError | None:
+        if self.log_time.refuses(operation):
+            return NotLeader(None)
+        return self._check_level(operation)
+
+    def _latest_log_time_ms(self, last_entry: bytes) -> int:
+        if not last_entry:
+            return self.state.log_time_ms
+        return operations.log_time_of(last_entry)
