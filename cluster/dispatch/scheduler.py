@@ -84,11 +84,11 @@ class Scheduler:
         self.claims = ClaimMatcher(
             state, self.ready, self.limits, self.leases, commit, timers, settings, instruments,
             now_ms=self.now_ms, foresee=self._bind_ahead, let_go=self._let_go,
-            reschedule=self.applied, earlier=self._wake_by, look_ahead=self._claim_came,
+            derive=self.applied, earlier=self._wake_by, look_ahead=self._claim_came,
         )  # fmt: skip
         self.expirer = Expirer(
             commit, timers, settings, instruments,
-            now_ms=max(self.now_ms(), 0), remove=self._remove_expired, reschedule=self.applied,
+            now_ms=max(self.now_ms(), 0), remove=self._remove_expired, derive=self.applied,
         )  # fmt: skip
         self.planner = Planner(
             state, commit, timers, settings, instruments,
