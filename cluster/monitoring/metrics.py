@@ -72,8 +72,8 @@ _TOTALS = {
 }
 
 
-class MetricsSource(Protocol):
-    """The node, as far as it is read when it is scraped."""
+class MeasuredGroup(Protocol):
+    """What a scrape reads from a Raft group."""
 
     @property
     def consensus(self) -> Member: ...
@@ -94,7 +94,7 @@ class MetricsSource(Protocol):
     def serving(self) -> bool: ...
 
 
-class Measured(Protocol):
+class MetricsSource(Protocol):
     """What a scrape reads from a node."""
 
     @property
