@@ -88,7 +88,7 @@ class Scheduler:
         )  # fmt: skip
         self.expirer = Expirer(
             commit, timers, settings, instruments,
-            now_ms=max(self.now_ms(), 0), remove=self._remove_expired, derive=self.applied,
+            now_ms=max(self.now_ms(), 0), remove=self._remove_expired, reschedule=self.applied,
         )  # fmt: skip
         self.planner = Planner(
             state, commit, timers, settings, instruments,
