@@ -1,8 +1,8 @@
-"""The commands `timeball server` (one node), `timeball dev` (three on this machine) and `recover`.
+"""The commands `timeball server`, `timeball dev` and `timeball recover`.
 
-Exit codes, the same for all: 0 ended as asked; 2 the configuration is wrong or a port is
-in use; 3 a file of the node cannot be read or trusted; 4 the node stopped itself because
-going on could break a promise. One line on standard error says why.
+Exit codes: 0 normal shutdown; 2 invalid configuration or a port in use; 3 a data file is unreadable
+or corrupted; 4 the node halted because continuing would be unsafe. One line on standard error gives
+the reason.
 """
 
 from __future__ import annotations
@@ -40,23 +40,23 @@ RAFT_PORT_OFFSET = 100
 
 
 class CommandFailed(click.ClickException):
-    """Ends a command with one line."""
+    """Ends a command with a one-line message."""
 
 
 class WrongConfiguration(CommandFailed):
-    """The configuration is wrong, or a port is in use."""
+    """The configuration is invalid, or a port is in use."""
 
     exit_code = EXIT_CONFIG
 
 
 class UnusableFiles(CommandFailed):
-    """A file of the node cannot be read or trusted."""
+    """A data file is unreadable or corrupted."""
 
     exit_code = EXIT_DAMAGED
 
 
 class Stopped(CommandFailed):
-    """The node has stopped itself."""
+    """The node has halted itself."""
 
     exit_code = EXIT_HALTED
 
@@ -73,9 +73,9 @@ _FAILURES: dict[int | None, type[CommandFailed]] = {
     "--config",
     required=True,
     type=click.Path(path_type=Path),
-    help="The cluster's configuration (see configs/three-nodes.toml).",
+    help="Cluster configuration file (example: configs/three-nodes.toml).",
 )
-@click.option("--node", "name", required=True, help="Which of its nodes to run.")
+@click.option("--node", "name", required=True, help="Name of the node to run.")
 def server(config: Path, name: str) -> None:
     """Run one node of a cluster."""
     try:
@@ -147,17 +147,17 @@ def _log_to_stderr(settings: Settings, name: str) -> None:
     type=click.Path(path_type=Path, file_okay=False),
     default=Path("timeball-data"),
     show_default=True,
-    help="Folder of the configuration, the logs and the nodes' data.",
+    help="Directory for the configuration, the logs and the nodes' data.",
 )
 @click.option(
     "--base-port",
     type=click.IntRange(1, 65535 - RAFT_PORT_OFFSET - len(NODES)),
     default=HTTP_PORT,
     show_default=True,
-    help=f"First of three HTTP ports; the nodes' own are {RAFT_PORT_OFFSET} higher.",
+    help=f"First of three consecutive HTTP ports. The Raft ports are {RAFT_PORT_OFFSET} higher.",
 )
 def dev(data: Path, base_port: int) -> None:
-    """Run a cluster of three nodes on this machine, until Ctrl-C."""
+    """Run a three-node development cluster on this machine, until Ctrl-C."""
     http_ports = [base_port + place for place in range(len(NODES))]
     raft_ports = [port + RAFT_PORT_OFFSET for port in http_ports]
     config = data / "timeball.toml"
@@ -170,7 +170,9 @@ def dev(data: Path, base_port: int) -> None:
     except ConfigError as error:
         raise WrongConfiguration(str(error)) from error
     if [node.http.port for node in cluster.settings.nodes] != http_ports:
-        detail = f"{config} was made with other ports; give its --base-port, or another --data"
+        detail = (
+            f"{config} was created with other ports; pass the same --base-port, or another --data"
+        )
         raise WrongConfiguration(detail)
     asyncio.run(_develop(cluster))
 
@@ -178,7 +180,7 @@ def dev(data: Path, base_port: int) -> None:
 async def _develop(cluster: LocalCluster) -> None:
     stopping = asyncio.Event()
     loop = asyncio.get_running_loop()
-    # The nodes run in sessions of their own: a terminal that closes hangs up on us alone.
+    # The nodes run in their own sessions, so a closing terminal sends SIGHUP only to this process.
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         loop.add_signal_handler(number, stopping.set)
     stopped = asyncio.ensure_future(stopping.wait())
@@ -192,10 +194,10 @@ async def _develop(cluster: LocalCluster) -> None:
         raise WrongConfiguration(str(error)) from error
     except NodeFailed as error:
         line = error.log.splitlines()[-1] if error.log else "its log is empty"
-        detail = f"node {error.name} ended: {line.removeprefix('Error: ')}"
+        detail = f"node {error.name} exited: {line.removeprefix('Error: ')}"
         raise _FAILURES.get(error.code, CommandFailed)(detail) from error
     except TimeoutError as error:
-        raise CommandFailed(f"no leader came up; see {cluster.config.parent}/*.log") from error
+        raise CommandFailed(f"no leader was elected; see {cluster.config.parent}/*.log") from error
     finally:
         running.cancel()
         stopped.cancel()
@@ -206,10 +208,10 @@ async def _develop(cluster: LocalCluster) -> None:
 
 async def _run_all(cluster: LocalCluster) -> None:
     await cluster.start()
-    click.echo(f"a cluster of {len(cluster.names)} nodes, data under {cluster.config.parent}")
+    click.echo(f"started {len(cluster.names)} nodes, with their data in {cluster.config.parent}")
     for name in cluster.names:
         click.echo(f"  {name}  {cluster.url(name)}")
-    click.echo(f"leader: {await cluster.leader()}. Ctrl-C ends it.")
+    click.echo(f"leader: {await cluster.leader()}. Press Ctrl-C to stop.")
     codes = await asyncio.gather(*(cluster.wait(name) for name in cluster.names))
     raise NodeFailed(cluster.names[0], codes[0], cluster.log_end(cluster.names[0]))
 
@@ -219,16 +221,21 @@ async def _run_all(cluster: LocalCluster) -> None:
     "--config",
     required=True,
     type=click.Path(path_type=Path),
-    help="The cluster's configuration.",
+    help="Cluster configuration file.",
 )
-@click.option("--survivor", required=True, help="The node whose disk is left, in its data folder.")
-@click.option("--force-new-cluster", is_flag=True, help="Yes, lose what that disk does not hold.")
+@click.option("--survivor", required=True, help="Name of the node whose data directory survived.")
+@click.option(
+    "--force-new-cluster",
+    is_flag=True,
+    help="Confirm that writes missing from the survivor will be lost.",
+)
 def recover(config: Path, survivor: str, force_new_cluster: bool) -> None:
-    """Found a cluster anew from ONE disk, when a majority of its disks is lost for good.
+    """Rebuild a cluster from ONE surviving node after a majority of its disks is lost for good.
 
-    All nodes must be down, and the data folders of the others empty: each is filled with a copy
-    of the survivor's, to be moved to its machine. LOSES all that the survivor had not received,
-    though it was acknowledged. The lost disks must never come back.
+    Stop all nodes first. The data directories of the other nodes must be empty: each is filled with
+    a copy of the survivor's, which you then move to its machine. Writes that the survivor had not
+    received are LOST, even if they were acknowledged. Never start a node on one of the lost disks
+    again.
     """
     try:
         settings = load_settings(config)
@@ -238,8 +245,8 @@ def recover(config: Path, survivor: str, force_new_cluster: bool) -> None:
     names = [node.name for node in settings.nodes]
     if not force_new_cluster:
         raise WrongConfiguration(
-            f"nothing was done. What the disk of {survivor} does not hold would be lost for good, "
-            "also what was acknowledged: if no majority of the disks can be brought back, say "
+            f"nothing was changed. Recovery loses every write that node {survivor} does not have, "
+            "even acknowledged ones. If a majority of the disks cannot be restored, add "
             "--force-new-cluster"
         )
     rng = random.SystemRandom()
@@ -259,7 +266,9 @@ def recover(config: Path, survivor: str, force_new_cluster: bool) -> None:
         raise Stopped(str(error)) from error
     except OSError as error:
         raise _unusable_data_dir(error, settings, survivor) from error
-    click.echo(f"the cluster is founded anew from {survivor}, up to position {last}. The folders:")
+    click.echo(
+        f"rebuilt the cluster from node {survivor}, up to log index {last}. Data directories:"
+    )
     for name in names:
         click.echo(f"  {name}  {settings.data_dir(name)}")
     click.echo("Move each to its machine, then start all nodes.")
@@ -267,7 +276,7 @@ def recover(config: Path, survivor: str, force_new_cluster: bool) -> None:
 
 @click.group()
 def main() -> None:
-    """The commands of a node, without those of a client."""
+    """The server commands, without the client commands."""
 
 
 main.add_command(server)

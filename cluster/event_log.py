@@ -1,12 +1,12 @@
-"""The latest of what happened to executions and jobs, kept in memory for whoever follows it.
+"""Recent job and execution events, kept in memory for the event stream.
 
-Every node keeps it of what it applies itself, so what one node began to tell any other can go on
-with: an event's id is its position in the log, and within the entry. Kept are the events of the
-newest entries, up to a number and up to a size; a restart begins with those after its snapshot.
+Every node records the events of the entries that it applies. An event's id is its log index and its
+place in the entry, so a stream can resume on any node. The newest events are kept, up to a count
+and a size. After a restart the log begins at the snapshot.
 
-What an entry did is kept packed, whoever listens: 50 bytes an event, and nothing that the garbage
-collector would walk. Readers come to the history at their own pace and are not known to it; one
-that is slower than the log finds that its place is gone.
+Events are stored packed, whether or not anyone listens: 50 bytes each, and nothing for the garbage
+collector to visit. Readers pull at their own rate and are not registered. One that is slower than
+the log finds that its position has been dropped.
 """
 
 from __future__ import annotations
@@ -24,23 +24,23 @@ from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.events import Happening, Happenings
 
 BATCH_BYTES = 200
-"""What a batch counts for beside its packed events."""
+"""The size charged for a batch, in addition to its packed events."""
 
 
 class Position(NamedTuple):
-    """A place in the stream: behind so many events of one entry, which has this index."""
+    """A position in the stream: after this many events of the entry with this index."""
 
     entry: int
     events: int
 
 
 def behind(index: int) -> Position:
-    """The place behind all events of an entry."""
+    """Return the position after all events of an entry."""
     return Position(index, 2**31)
 
 
 class Batch(msgspec.Struct, frozen=True, gc=False):
-    """What one entry did."""
+    """The events of one entry."""
 
     entry: int
     log_time_ms: int
@@ -50,12 +50,12 @@ class Batch(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def bytes(self) -> int:
-        """What it counts for."""
+        """The size charged for this batch."""
         return BATCH_BYTES + len(self.packed)
 
 
 class LoggedEvent(NamedTuple):
-    """An event, at its place in what its entry did."""
+    """An event, with its place among the events of its entry."""
 
     entry: int
     place: int
@@ -64,19 +64,19 @@ class LoggedEvent(NamedTuple):
 
 
 class Counts(msgspec.Struct):
-    """How the streams of a node fare that read its history."""
+    """Counters of the node's event streams."""
 
     open: int = 0
     cut_off: int = 0
-    """Ended because their client was too slow."""
+    """Streams closed because the client was too slow."""
     sent: int = 0
-    """Events told."""
+    """Events sent."""
 
 
 class EventLog(Observer):
-    """The batches kept, oldest first, each under a number that rises by one.
+    """The retained batches, oldest first, numbered consecutively.
 
-    It follows the state's progress before anybody else does who may ask it.
+    It must observe each entry before any observer that may read it.
     """
 
     def __init__(self, state: StateMachine, max_events: int, max_bytes: int) -> None:
@@ -89,12 +89,12 @@ class EventLog(Observer):
         self._oldest = 0
         self._waiting: set[asyncio.Future[None]] = set()
         self.events = 0
-        """How many events are kept."""
+        """The number of retained events."""
         self.bytes = 0
-        """What they count for."""
+        """Their size."""
         self.counts = Counts()
         self.closed = False
-        """Nothing is added any more: the node is stopping."""
+        """Set when the node is stopping."""
 
     def on_applied(
         self,
@@ -103,7 +103,7 @@ class EventLog(Observer):
         entry: bytes,  # noqa: ARG002
         applied: Applied,
     ) -> None:
-        """Keep what an entry did."""
+        """Record the events of an entry."""
         assert isinstance(applied, StateApplied), "the node's own state machine applied it"
         if applied.previous != self._index:
             self._begin(applied.previous)
@@ -120,18 +120,18 @@ class EventLog(Observer):
             self._wake()
 
     def on_installed(self, index: int) -> None:  # noqa: ARG002
-        """What a snapshot covers was not told here: who reads must notice."""
+        """Wake the readers, which must notice that a snapshot has skipped events."""
         self._wake()
 
     @property
     def index(self) -> int:
-        """The entry up to which everything is told."""
+        """The index of the last recorded entry."""
         self._follow_the_state()
         return self._index
 
     @property
     def oldest(self) -> int:
-        """The entry behind which everything is kept."""
+        """The index after which all events are retained."""
         self._follow_the_state()
         return self._oldest
 
@@ -142,18 +142,18 @@ class EventLog(Observer):
         return self._first + len(self._batches)
 
     def find(self, position: Position) -> int:
-        """The number of the first batch that may hold an event behind a position."""
+        """Return the number of the first batch that may hold an event after `position`."""
         return self._first + bisect_right(
             self._batches, position.entry - 1, key=lambda batch: batch.entry
         )
 
     def batch(self, number: int) -> Batch | None:
-        """The batch of that number, which has been; None when it is gone."""
+        """Return an existing batch by its number, or None if it has been dropped."""
         place = number - self._first
         return self._batches[place] if place >= 0 else None
 
     async def wait(self, seconds: float) -> None:
-        """Return when there is more than now, or the time is over, or no more will come."""
+        """Wait for the next entry, the timeout or `close`."""
         if self.closed:
             return
         loop = asyncio.get_running_loop()
@@ -167,7 +167,7 @@ class EventLog(Observer):
             self._waiting.discard(news)
 
     def close(self) -> None:
-        """Add no more, and let those who wait know."""
+        """Mark the log as closed and wake the readers."""
         self.closed = True
         self._wake()
 
@@ -177,14 +177,14 @@ class EventLog(Observer):
             _end(news)
 
     def _follow_the_state(self) -> None:
-        """A snapshot may have taken the state on without a word about what it covers."""
+        """Restart the log if a snapshot has advanced the state without events."""
         applied = self._state.applied_index
         if applied != self._index:
             self._begin(applied)
 
     def _begin(self, index: int) -> None:
-        """Keep only what comes after an entry; what was known before is not to be told apart."""
-        self._first += len(self._batches) + 1  # whoever stood at the end must notice
+        """Drop everything, and record from the entry after `index`."""
+        self._first += len(self._batches) + 1  # so that a reader at the end notices
         self._batches.clear()
         self.events = self.bytes = 0
         self._index = self._oldest = index
@@ -198,18 +198,18 @@ class EventLog(Observer):
 
 
 class Reader:
-    """One reader's place in a history."""
+    """One reader's position in an event log."""
 
-    def __init__(self, history: EventLog, position: Position) -> None:
-        """At a position that is not older than what is kept."""
-        assert position.entry >= history.oldest
-        self._history = history
+    def __init__(self, event_log: EventLog, position: Position) -> None:
+        """`position` must not be older than the retained events."""
+        assert position.entry >= event_log.oldest
+        self._event_log = event_log
         self._begun = position.entry
-        self._number = history.find(position)
+        self._number = event_log.find(position)
         self._place = 0
         self._unpacked: tuple[int, Happenings] | None = None
-        """What happened in the batch of that number, the last that was looked at."""
-        batch = None if self.at_end else history.batch(self._number)
+        """The number and the events of the batch that was unpacked last."""
+        batch = None if self.at_end else event_log.batch(self._number)
         if batch is not None and batch.entry == position.entry:
             self._place = position.events
             self._leave_batch_when_read(batch)
@@ -217,17 +217,17 @@ class Reader:
     @property
     def at_end(self) -> bool:
         """Whether everything has been read."""
-        return self._number >= self._history.next
+        return self._number >= self._event_log.next
 
     @property
     def told(self) -> int:
-        """Up to which entry everything has been read, while it is at the end."""
-        return max(self._history.index, self._begun)
+        """The index up to which everything has been read. Valid while `at_end`."""
+        return max(self._event_log.index, self._begun)
 
     def next(self) -> LoggedEvent | None:
-        """The next event; None when it is not kept any more."""
+        """Return the next event, or None if it has been dropped."""
         assert not self.at_end
-        batch = self._history.batch(self._number)
+        batch = self._event_log.batch(self._number)
         if batch is None:
             return None
         if self._unpacked is None or self._unpacked[0] != self._number:

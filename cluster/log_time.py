@@ -2,7 +2,7 @@
 
 An entry stamped with the old log time, or a due time computed from it, would undo the repair. So
 the leader first stops serving and refuses proposals, as in a change of leader. The repair is the
-last entry that it writes before it takes office again.
+last entry that it writes before it resumes serving.
 """
 
 from __future__ import annotations
@@ -100,9 +100,9 @@ class LogTime:
         )
 
     async def repair(self) -> int:
-        """Set log time back to the present. Returns by how many milliseconds; 0 if it was right.
+        """Set log time back to the present. Returns the correction in milliseconds, or 0.
 
-        Raises LevelTooLow, ClocksDisagree, or an error of consensus if leadership is lost.
+        Raises LevelTooLow, ClocksDisagree, or a consensus error if leadership is lost.
         """
         term = self._replica.leading_term
         if term is None:
@@ -118,7 +118,7 @@ class LogTime:
             self._suspend()
             self._repair = asyncio.get_running_loop().create_task(self._run(term))
         assert self._repair is not None
-        return await asyncio.shield(self._repair)  # it goes on if the client disconnects
+        return await asyncio.shield(self._repair)  # it continues if the client disconnects
 
     async def _run(self, term: int) -> int:
         try:
@@ -134,7 +134,7 @@ class LogTime:
         return rewound_ms
 
     async def _rewind(self, term: int) -> int:
-        """Propose until there is a verdict: an entry of unknown outcome may still be applied."""
+        """Propose until there is a result: an entry of unknown outcome may still be applied."""
         failure: ConsensusError = NotLeader(None)
         while self._replica.leading_term == term:
             if not self._commit.pending:

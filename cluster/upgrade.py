@@ -1,8 +1,7 @@
-"""The feature level of the cluster: what may be proposed at it, and when it rises.
+"""Raises the cluster's feature level, and rejects proposals that need a higher one.
 
-A level is raised for good, so the leader waits until every member of the configuration is
-connected and has said that it supports a higher one; a member that is away holds the level
-where it is. Until then each node may go back to the release before.
+The level never goes down. So the leader waits until every member is connected and reports support
+for a higher level; an absent member blocks the raise. Until then any node can be downgraded.
 """
 
 from __future__ import annotations
@@ -24,9 +23,9 @@ CHECK_INTERVAL_S = 0.1
 
 
 def common_level(own_level: int, replica: Replica) -> int | None:
-    """The highest level that all members support; None while one has not told its own.
+    """Return the highest level that all members support, or None if one has not reported it.
 
-    Known on a leader only.
+    Only the leader knows this.
     """
     levels = [peer.level for peer in replica.peers()]
     reported = [level for level in levels if level is not None]
@@ -34,7 +33,7 @@ def common_level(own_level: int, replica: Replica) -> int | None:
 
 
 class FeatureLevelUpgrader:
-    """Keeps the operations of one node to the level of its state, and raises it as leader."""
+    """Raises the feature level while this node is the leader."""
 
     def __init__(
         self,
@@ -49,16 +48,16 @@ class FeatureLevelUpgrader:
         self._proposed: asyncio.Future[object] | None = None
 
     def start(self) -> asyncio.Future[object] | None:
-        """This node leads from now on, until `stop`.
+        """Start checking the members' levels, until `stop`.
 
-        Returns the verdict of the raise if one could be proposed at once.
+        Returns the result of the raise if it could be proposed at once.
         """
         self.stop()
         self._check()
         return self._proposed
 
     def stop(self) -> None:
-        """It leads no more."""
+        """Stop checking, because this node is no longer the leader."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -77,15 +76,15 @@ class FeatureLevelUpgrader:
     def _done(self, result: asyncio.Future[object]) -> None:
         error = result.exception()
         if error is not None:
-            _log.warning("the feature level was not raised yet: %s", error)
+            _log.warning("could not raise the feature level, retrying: %s", error)
         elif result.result():
-            _log.info("the cluster is at feature level %d now", self._state.level)
+            _log.info("the cluster is now at feature level %d", self._state.level)
         if self._proposed is result:
             self._proposed = None
 
 
 def level_check(state: StateMachine) -> Callable[[Operation], LevelTooLow | None]:
-    """Tells of an operation why it must not be proposed at the state's level, if so."""
+    """Return a function that gives the error for an operation above the current level, or None."""
 
     def check(operation: Operation) -> LevelTooLow | None:
         needed, level = level_of(operation), state.level

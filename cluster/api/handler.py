@@ -18,7 +18,7 @@ from timeball.cluster.runtime.promise import Promise
 
 
 class HandlerResult:
-    """What a handler returns: a message that still has to be put into the negotiated form."""
+    """What a handler returns: a message that has yet to be encoded in the negotiated format."""
 
     __slots__ = ("headers", "message", "status", "undelivered")
 
@@ -29,7 +29,7 @@ class HandlerResult:
         headers: dict[str, str] | None = None,
         undelivered: Callable[[], None] | None = None,
     ) -> None:
-        """`undelivered` as of a `Response`."""
+        """`undelivered` is called if the response did not reach the client."""
         self.message = message
         self.status = status
         self.headers = {} if headers is None else headers
@@ -38,7 +38,7 @@ class HandlerResult:
 
 @mypyc_attr(allow_interpreted_subclasses=True)
 class Deferred:
-    """What a handler returns that waits for one promise and no more: it needs no coroutine."""
+    """What a handler returns if it waits for exactly one promise. It needs no coroutine."""
 
     __slots__ = ("promise",)
 
@@ -46,7 +46,7 @@ class Deferred:
         self.promise = promise
 
     def finish(self) -> HandlerResult:
-        """The rest of the handler, once the promise is settled; raises as a handler does."""
+        """Run the rest of the handler, once the promise has settled. Raises as a handler does."""
         raise NotImplementedError
 
 
@@ -69,7 +69,7 @@ _ESCAPED: Final = re.compile(r"\\(.)")
 
 
 def parse_idempotency_key(request: Request) -> str:
-    """The key in the header, quoted or bare; empty if none was sent. Raises InvalidRequest."""
+    """Return the Idempotency-Key header, quoted or bare, or "". Raises InvalidRequest."""
     value = request.headers.get(IDEMPOTENCY_KEY)
     if value is None:
         return ""
@@ -78,19 +78,19 @@ def parse_idempotency_key(request: Request) -> str:
     return _checked(IDEMPOTENCY_KEY, value, MAX_KEY)
 
 
-def _checked(name: str, value: str, longest: int) -> str:
-    if not 1 <= len(value) <= longest:
-        raise InvalidRequest.at(name, f"expected 1 to {longest} characters")
+def _checked(name: str, value: str, max_length: int) -> str:
+    if not 1 <= len(value) <= max_length:
+        raise InvalidRequest.at(name, f"expected 1 to {max_length} characters")
     if not value.isprintable():  # what is not UTF-8 arrives as lone surrogates, not printable
         raise InvalidRequest.at(name, "expected printable characters, in UTF-8")
     return value
 
 
 def parse_request_id(request: Request, field: str | None = None) -> str:
-    """The request id, empty when none was sent; raises InvalidRequest by the header's name.
+    """Return the request id, or "" if there is none. Raises InvalidRequest.
 
-    A body's `field` counts if it has one: a node that forwards a claim adds a header of its own,
-    without a look at the body. The header is checked nevertheless.
+    An id in the body (`field`) takes precedence, because a follower adds its own header to a claim
+    without reading the body. The header is validated anyway.
     """
     value = request.headers.get(REQUEST_ID)
     header = "" if value is None else _checked(REQUEST_ID, value, MAX_REQUEST_ID)

@@ -1,9 +1,8 @@
-"""The one node of a virtual cluster: a real one, without sockets, peers, disk and watches.
+"""The node of a virtual cluster: a real node without sockets, peers, disk or monitoring.
 
-State machine, group commit, dispatcher, HTTP routes and handlers are those of
-`timeball.cluster.node`. Entries need no spacing here, nothing is leased ahead of its due time (so
-that what a test sees is exact to the millisecond), and the dispatcher looks around once an hour
-instead of each second, since its wall clock never steps.
+This is the only server module that `timeball.client.testing` imports, so it re-exports what that
+needs. Log entries are not spaced out, and nothing is leased ahead of its due time, so tests are
+exact to the millisecond. The dispatcher checks the clock hourly, because it never steps.
 """
 
 from __future__ import annotations
@@ -90,22 +89,22 @@ class EmbeddedNode(Node):
         self.group.consensus.add_observer(_ChangeObserver(changed))
 
     async def start(self) -> None:
-        """Lead; nothing else is opened, and nothing is watched."""
+        """Become the leader, without opening any port or file."""
         await self.group.consensus.start()
 
     async def stop(self) -> None:
-        """Lead no more: claims that wait are refused."""
+        """Step down, which rejects the waiting claims."""
         await self.group.consensus.stop()
 
     # --- what is left to do ------------------------------------------------------------------
 
     def due(self) -> list[Execution]:
-        """What waits for a worker, or is in the hands of one."""
+        """Return the executions that are due or leased."""
         now_ms = self.wall_clock_ms()
         return self._left(lambda execution: execution.due_ms <= now_ms)
 
     def open(self) -> list[Execution]:
-        """What is due or will be, but for occurrences that a timetable has planned ahead."""
+        """Return all unfinished executions, except a recurring job's future occurrences."""
         now_ms = self.wall_clock_ms()
         return self._left(
             lambda execution: (

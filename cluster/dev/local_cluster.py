@@ -1,8 +1,7 @@
-"""A cluster of real processes on this machine: configured, started, signalled and ended.
+"""Runs a cluster as processes on this machine, for `timeball dev`, the demo and the tests.
 
-`timeball dev`, the demonstration and the tests all run their nodes through this. Every
-node runs in a session of its own, so that a Ctrl-C at the terminal reaches the harness
-alone, which ends the nodes in order; what a node logs goes to `<name>.log` beside its data.
+Each node runs in its own session, so Ctrl-C reaches only the parent, which stops the nodes in
+order. A node's log is written to `<name>.log` beside the configuration.
 """
 
 from __future__ import annotations
@@ -28,9 +27,9 @@ from timeball.cluster.log_time import MAX_AHEAD_MS
 
 LOOPBACK = "127.0.0.1"
 START_S = 20.0
-"""How long a cluster may take from its start to a serving leader."""
+"""How long a cluster may take to elect a serving leader."""
 STOP_S = 10.0
-"""How long a node may take to end by itself before it is killed."""
+"""How long a node may take to shut down before it is killed."""
 POLL_S = 0.02
 PORTS = range(12_000, 32_000)
 
@@ -38,20 +37,20 @@ _views = msgspec.json.Decoder(ClusterView)
 
 
 class NodeFailed(Exception):
-    """A node ended when it should run: its exit code and the end of its log."""
+    """A node exited unexpectedly. Holds its exit code and the end of its log."""
 
     def __init__(self, name: str, code: int | None, log: str) -> None:
-        super().__init__(f"node {name} ended with code {code}: {log}")
+        super().__init__(f"node {name} exited with code {code}: {log}")
         self.name = name
         self.code = code
         self.log = log
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports of the loopback that nobody listens on at the moment, each another.
+    """Return distinct loopback ports that are free at the moment.
 
-    They lie below the range from which outgoing connections take theirs: a node that is
-    dialled before it listens, or restarted, would lose such a port to any of them.
+    They are below the ephemeral range. Otherwise an outgoing connection could take the port of a
+    node that is starting or restarting.
     """
     found: list[int] = []
     for port in random.SystemRandom().sample(PORTS, len(PORTS)):
@@ -74,7 +73,7 @@ def write_config(
     limits: Mapping[str, int] | None = None,
     process: Mapping[str, str | int] | None = None,
 ) -> None:
-    """Write a configuration for nodes on the loopback, with a random secret of its own."""
+    """Write a configuration for nodes on loopback, with a random secret."""
     lines = [f'name = "{cluster}"', f'secret = "{secrets.token_urlsafe(32)}"']
     if queues is not None:
         lines.append(f"queues = {_toml(list(queues))}")
@@ -95,15 +94,15 @@ def write_config(
 
 
 def _toml(value: Any) -> str:
-    """Strings, integers and lists of them: TOML and JSON write these alike."""
+    """Format a string, an integer or a list of them, which TOML and JSON write alike."""
     return msgspec.json.encode(value).decode()
 
 
 class LocalCluster:
-    """Nodes as processes, by name."""
+    """Starts, signals and stops the node processes of one cluster."""
 
     def __init__(self, config: Path) -> None:
-        """The cluster of a configuration file, whose nodes are all on this machine."""
+        """Load a configuration whose nodes are all on this machine."""
         self.config = config
         self.settings: Settings = load_settings(config)
         self._processes: dict[str, asyncio.subprocess.Process] = {}
@@ -111,7 +110,7 @@ class LocalCluster:
 
     @classmethod
     def in_directory(cls, directory: Path, **options: Any) -> Self:
-        """Three nodes on free ports with everything under `directory`; see `write_config`."""
+        """Configure three nodes on free ports under `directory`; see `write_config`."""
         names = options.get("names", ("a", "b", "c"))
         ports = free_ports(2 * len(names))
         config = directory / "timeball.toml"
@@ -129,42 +128,42 @@ class LocalCluster:
 
     @property
     def names(self) -> list[str]:
-        """The nodes of the configuration."""
+        """The names of the nodes."""
         return [node.name for node in self.settings.nodes]
 
     @property
     def urls(self) -> list[str]:
-        """The HTTP interfaces of all nodes, running or not."""
+        """The base URLs of all nodes, running or not."""
         return [node.http_url for node in self.settings.nodes]
 
     def url(self, name: str) -> str:
-        """The HTTP interface of one node."""
+        """Return the base URL of one node."""
         return self.settings.node(name).http_url
 
-    def config_of(self, name: str) -> Path:  # noqa: ARG002 — for those whose nodes differ
-        """The configuration that a node is started with: one and the same for all."""
+    def config_of(self, name: str) -> Path:  # noqa: ARG002 — for subclasses
+        """Return the configuration file of a node. Subclasses may give each its own."""
         return self.config
 
     def log_path(self, name: str) -> Path:
-        """Where a node's log goes."""
+        """Return the path of a node's log."""
         return self.config.parent / f"{name}.log"
 
     def pid(self, name: str) -> int:
-        """The process of a node that was started."""
+        """Return the process id of a node that was started."""
         return self._processes[name].pid
 
     def running(self, name: str) -> bool:
-        """Whether the node's process exists, stopped or not."""
+        """Return whether the node's process exists, even if it is suspended."""
         process = self._processes.get(name)
         return process is not None and process.returncode is None
 
-    # --- starting and ending -----------------------------------------------------------------
+    # --- starting and stopping ---------------------------------------------------------------
 
     async def start(self) -> None:
-        """Start every node and wait until the cluster serves on all.
+        """Start every node and wait until all are ready.
 
-        Raises ConfigError when a port is in use (another cluster there would answer in place
-        of this one), NodeFailed when a node ends, and TimeoutError when no leader comes up.
+        Raises ConfigError if a port is in use (another cluster would respond in place of this one),
+        NodeFailed if a node exits, and TimeoutError if no leader is elected.
         """
         self._check_ports()
         try:
@@ -186,7 +185,7 @@ class LocalCluster:
                     ) from error
 
     async def start_node(self, name: str) -> None:
-        """Start one node; it is not waited for."""
+        """Start one node without waiting for it."""
         assert not self.running(name), f"node {name} runs already"
         with self.log_path(name).open("ab") as log:
             self._processes[name] = await asyncio.create_subprocess_exec(
@@ -203,21 +202,21 @@ class LocalCluster:
         os.kill(self._processes[name].pid, number)
 
     async def kill(self, name: str) -> None:
-        """End a node by SIGKILL."""
+        """Kill a node with SIGKILL."""
         self.signal(name, signal.SIGKILL)
         await self.wait(name)
 
     async def restart(self, name: str) -> None:
-        """Start a node that has ended, and wait until it is ready."""
+        """Start a node that has exited, and wait until it is ready."""
         await self.start_node(name)
         await self.wait_ready([name])
 
     async def wait(self, name: str) -> int:
-        """Wait for the end of a node; its exit code (negative: the signal that ended it)."""
+        """Wait for a node to exit. Returns its exit code, or the negated signal number."""
         return await self._processes[name].wait()
 
     async def stop_node(self, name: str) -> int:
-        """Ask a node to end, and kill it if it does not; its exit code."""
+        """Stop a node with SIGTERM, and kill it after `STOP_S`. Returns its exit code."""
         process = self._processes[name]
         with contextlib.suppress(ProcessLookupError):  # it has ended by itself
             process.send_signal(signal.SIGCONT)
@@ -234,7 +233,7 @@ class LocalCluster:
             raise
 
     async def close(self) -> None:
-        """End every node and release everything."""
+        """Stop every node."""
         try:
             await asyncio.gather(
                 *(self.stop_node(name) for name in self.names if self.running(name))
@@ -244,19 +243,19 @@ class LocalCluster:
                 await self._session.close()
                 self._session = None
 
-    # --- looking -----------------------------------------------------------------------------
+    # --- inspecting --------------------------------------------------------------------------
 
     async def view(self, name: str, *, digest: bool = False) -> ClusterView | None:
-        """The cluster as a node sees it; None if it does not answer."""
+        """Return the cluster as a node sees it, or None if the node does not respond."""
         body = await self._get(f"{self.url(name)}/v1/cluster" + ("?digest=true" if digest else ""))
         return None if body is None else _views.decode(body)
 
     async def is_ready(self, name: str) -> bool:
-        """Whether a node says that it is ready."""
+        """Return whether a node reports that it is ready."""
         return await self._get(f"{self.url(name)}/readyz") is not None
 
     async def leader(self, timeout_s: float = START_S) -> str:
-        """Wait for a leader that serves and name it; raises TimeoutError."""
+        """Wait for a serving leader and return its name. Raises TimeoutError."""
         async with asyncio.timeout(timeout_s):
             while True:
                 views = await asyncio.gather(*(self.view(name) for name in self.names))
@@ -268,7 +267,7 @@ class LocalCluster:
     async def wait_ready(
         self, names: Sequence[str] | None = None, timeout_s: float = START_S
     ) -> None:
-        """Wait until the nodes are ready and one serves; NodeFailed when one has ended."""
+        """Wait until the nodes are ready and one leads. Raises NodeFailed if one exits."""
         names = self.names if names is None else names
         async with asyncio.timeout(timeout_s):
             for name in names:
@@ -286,9 +285,9 @@ class LocalCluster:
     async def caught_up(
         self, names: Sequence[str] | None = None, timeout_s: float = START_S
     ) -> None:
-        """Wait until nodes have applied all that anybody was answered; raises TimeoutError.
+        """Wait until the nodes have applied every acknowledged write. Raises TimeoutError.
 
-        A node that is ready may still be a little behind.
+        A node that is ready may still be slightly behind.
         """
         async with asyncio.timeout(timeout_s):
             for name in self.names if names is None else names:
@@ -297,7 +296,7 @@ class LocalCluster:
                     await asyncio.sleep(POLL_S)
 
     def log_end(self, name: str, characters: int = 1_000) -> str:
-        """The last lines of a node's log."""
+        """Return the end of a node's log."""
         path = self.log_path(name)
         text = path.read_text("utf-8", "replace") if path.exists() else ""
         return text[-characters:].strip()

@@ -1,7 +1,7 @@
-"""Consensus of one: what is written is committed and applied in the next turn, and kept nowhere.
+"""Consensus for a single in-memory node: an entry is applied in the next loop iteration.
 
-It stands in for `timeball.cluster.raft.consensus`: one member that leads from its start on, with
-neither disk nor peers nor an election.
+It replaces `timeball.cluster.raft.consensus` with one member that leads from the start and has no
+disk, peers or elections.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class SingleNodeConsensus:
 
     @property
     def commit_index(self) -> int:
-        """All that is written is committed."""
+        """Every appended entry is committed."""
         return self.last_index
 
     @property
@@ -60,14 +60,14 @@ class SingleNodeConsensus:
         self._observers.append(observer)
 
     async def start(self) -> None:
-        """Lead, from now until `stop`."""
+        """Become the leader, until `stop`."""
         self.leading_term = TERM
         self.stats.leaderships += 1
         for observer in self._observers:
             observer.on_leadership(TERM)
 
     async def stop(self) -> None:
-        """Lead no more; what is written and not applied is gone."""
+        """Step down. Entries that have not been applied are lost."""
         if self.leading_term is not None:
             self.leading_term = None
             self._written.clear()
@@ -97,13 +97,13 @@ class SingleNodeConsensus:
             observer.on_applied(self.applied_index, TERM, entry, applied)
 
     def read(self, index: int, *, strong: bool) -> asyncio.Future[None]:  # noqa: ARG002
-        """Every read is fresh: what is written is applied before anybody is answered."""
+        """Complete at once: every entry is applied before its response is sent."""
         read: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         read.set_result(None)
         return read
 
     def take_snapshot(self) -> int:
-        """There is no disk: the state is dumped and forgotten."""
+        """Serialize the state and discard the result, as there is no disk."""
         for _ in self._machine.dump():
             pass
         self.stats.snapshots_taken += 1

@@ -1,8 +1,7 @@
-"""One client's connection: requests in, answers out, in order and within deadlines.
+"""One client connection: reads requests and writes their responses in order, within deadlines.
 
-Requests are answered one at a time. What a client sends ahead waits unparsed, is taken up a
-slice in each turn of the loop, and beyond one read its sending is held back. A single timer
-serves all deadlines of the connection.
+Requests are handled one at a time. Pipelined input waits unparsed and is processed one slice per
+loop iteration; reading pauses if more than a slice is waiting. One timer serves all deadlines.
 """
 
 # Compiled with mypyc.
@@ -40,17 +39,17 @@ BODY_DEADLINE_S = 30.0
 WRITE_DEADLINE_S = 30.0
 KEEP_ALIVE_S = 75.0
 LINGER_S = 1.0
-"""How long a client may go on after the last answer, so that it can read it."""
+"""How long the connection stays open after its last response, so that the client can read it."""
 RESET_WINDOW_S = 1.0
-"""A connection reset this soon after an answer takes the answer with it."""
+"""A reset this soon after a response means that the client did not read the response."""
 RESET_DELAY_S = 0.1
-"""How long a reset may be behind the client's FIN that crossed an answer: a round trip."""
+"""How long to wait for a reset after a client's FIN crossed a response: one round trip."""
 SLICE_BYTES: Final = 16_384
-"""Parsed in one go: bounds how many requests that were sent ahead are answered in one turn."""
+"""Bytes parsed at once. Limits how many pipelined requests one loop iteration handles."""
 COALESCE_BYTES: Final = 65_536
-"""Up to this size a body is copied behind its head, into one packet if it fits."""
+"""A body up to this size is joined with its head, so that both may fit in one packet."""
 
-Stage = Literal["idle", "head", "body", "answer"]
+Stage = Literal["idle", "head", "body", "response"]
 
 
 @trait
@@ -77,7 +76,7 @@ class ConnectionOwner:
 
 
 class Connection(Watcher):
-    """Serves one client; belongs to an HttpServer. An `asyncio.Protocol` by its methods."""
+    """Serves one client of an HttpServer. Implements `asyncio.Protocol` without inheriting."""
 
     __slots__ = (
         "_current",
@@ -107,9 +106,9 @@ class Connection(Watcher):
         self._parser = server.new_parser()
         self._transport: asyncio.Transport
         self.peer = ""
-        """Whom it counts for; see `peer_key`."""
+        """The key under which this connection is counted; see `peer_key`."""
         self._current: PendingResponse | EagerTask | None = None
-        """What makes the answer under way, or writes it if that takes time."""
+        """What is producing the current response, or writing it if that takes time."""
         self._keep_alive = False
         self._dispatching = False
         self._unparsed = b""
@@ -119,23 +118,23 @@ class Connection(Watcher):
         self._reading_paused = False
         self._ending = False
         self._half_closed = False
-        """The client sends no more. It may still read, or it may be gone."""
+        """The client has stopped sending. It may still be reading, or have disconnected."""
         self._long_poll = False
-        """Whether the response that is being written is to a long-poll."""
+        """Whether the response being written is to a long poll."""
         self._lost = False
-        self._stage: Stage = "answer"
+        self._stage: Stage = "response"
         self._deadline = Deadline(self._loop, HEADER_DEADLINE_S)
 
     @property
     def busy(self) -> bool:
-        """Whether a request is being answered, or has begun to arrive with its whole head."""
+        """Whether a request is in flight, or its body is arriving."""
         return self._current is not None or bool(self._unparsed) or self._parser.in_body
 
-    # --- what the transport calls ----------------------------------------------------------
+    # --- called by the transport -----------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """A client has come."""
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's is none by its class
+        """Accept the connection, or reject it if a limit is reached."""
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's does not inherit it
         self.peer = peer_key(transport.get_extra_info("peername"))
         if reason := self._server.admit(self):
             self._parser.reject(HttpError(HTTPStatus.SERVICE_UNAVAILABLE, reason))
@@ -144,19 +143,20 @@ class Connection(Watcher):
             self._wait_for_input()
 
     def data_received(self, data: bytes) -> None:
-        """Take what the client sends, or let it wait behind what is being answered."""
+        """Parse the data, or buffer it behind the request in flight."""
         if self._parser.closed or self._ending:
-            return  # it was told so, or is about to be
+            return  # the connection is closing
         if self._current is not None or self._unparsed:
             self._buffer(self._unparsed + data)
         else:
             self._parse(data)
 
     def eof_received(self) -> bool:
-        """The client has closed its sending side; whether to keep the connection open.
+        """Handle the end of the client's input. Returns whether to keep the connection open.
 
-        Its complete requests are still answered (RFC 9112, section 9.6). But a half-close cannot
-        be told from a disconnect, so a long-poll ends: no job is leased to a worker that is gone.
+        Complete requests still get their responses (RFC 9112, section 9.6). A half-close looks like
+        a disconnect, though, so a long poll is cancelled: no job may be leased to a worker that is
+        gone.
         """
         self._half_closed = True
         current = self._current
@@ -169,17 +169,17 @@ class Connection(Watcher):
         return True
 
     def pause_writing(self) -> None:
-        """The client does not read as fast as it is answered."""
+        """Note that the client reads more slowly than the server writes."""
         self._drained = self._loop.create_future()
 
     def resume_writing(self) -> None:
-        """The client has read most of it."""
+        """Note that the write buffer has drained."""
         if self._drained is not None and not self._drained.done():
             self._drained.set_result(None)
         self._drained = None
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """The client has gone: what it asked for is cancelled."""
+        """Cancel the request in flight, and report a response that was not delivered."""
         half_written = self._drained is not None
         if self._undelivered is not None and (half_written or self._was_reset(exc)):
             self._undelivered()
@@ -193,21 +193,21 @@ class Connection(Watcher):
         else:
             self._server.forget(self)
 
-    # --- what the server calls ---------------------------------------------------------------
+    # --- called by the server ----------------------------------------------------------------
 
     def close_if_idle(self) -> None:
-        """Close unless a request is under way, were it only its first byte."""
+        """Close the connection unless any part of a request has arrived."""
         if self._stage == "idle" and not self._ending:
             self._close()
 
     def close_now(self) -> None:
-        """Close, whatever is under way."""
+        """Close the connection and cancel the request in flight."""
         self._close()
         if self._current is not None:
             self._current.cancel()
 
     def abort(self) -> None:
-        """Close without writing what the client has not taken, which it will never see."""
+        """Close the connection and discard what has not been sent."""
         if self._undelivered is not None and self._transport.get_write_buffer_size():
             self._undelivered()
             self._undelivered = None
@@ -216,7 +216,7 @@ class Connection(Watcher):
     # --- reading -----------------------------------------------------------------------------
 
     def _parse(self, data: bytes) -> None:
-        """Parse until a request is whole, and answer it; what follows waits unread."""
+        """Parse up to the first complete request and handle it. The rest is buffered."""
         parser = self._parser
         for start in range(0, len(data), SLICE_BYTES):
             end = start + SLICE_BYTES
@@ -229,7 +229,7 @@ class Connection(Watcher):
         self._continue_reading()
 
     def _buffer(self, data: bytes) -> None:
-        """Keep what was sent ahead; only much of it stops reading, which hides that clients go."""
+        """Buffer pipelined input. Only a large amount pauses reading, as that hides disconnects."""
         self._unparsed = b"" if self._parser.closed else data
         if (
             len(data) > SLICE_BYTES
@@ -240,9 +240,9 @@ class Connection(Watcher):
             self._transport.pause_reading()
 
     def _wait_for_input(self) -> None:
-        """There is nothing to answer: see what has to come next, and until when.
+        """Set the deadline for what the client must send next.
 
-        A deadline counts from the beginning of its stage, whatever drips in meanwhile.
+        A deadline runs from the start of its stage, so that trickling bytes cannot extend it.
         """
         parser = self._parser
         if parser.awaits_continue:
@@ -264,17 +264,17 @@ class Connection(Watcher):
         self._parser.reject(late)
         self._start_responding()
 
-    # --- answering ---------------------------------------------------------------------------
+    # --- responding --------------------------------------------------------------------------
 
     def _start_responding(self) -> None:
-        self._stage = "answer"
+        self._stage = "response"
         self._deadline.lift()
         self._respond_next()
 
     def _respond_next(self) -> None:
-        """No answer is under way any more: go on with what has arrived."""
+        """Continue with the next parsed request, now that none is in flight."""
         self._current = None
-        if not self._dispatching:  # else it was given at once, and that loop goes on
+        if not self._dispatching:  # else the dispatch loop is running and continues
             self._dispatch_parsed()
 
     def _dispatch_parsed(self) -> None:
@@ -290,7 +290,7 @@ class Connection(Watcher):
 
     def _dispatch(self, item: ParsedRequest) -> None:
         application = self._server.application
-        self._undelivered = None  # that the client asks again proves that it has that
+        self._undelivered = None  # a new request proves that the last response arrived
         self._keep_alive = item.keep_alive
         pending = application.prepare(item.request)
         self._current = pending
@@ -303,7 +303,7 @@ class Connection(Watcher):
             pending.set_result(application.reject(item.request, item.error))
 
     def settled(self) -> None:
-        """The handling under way has ended: send its response."""
+        """Send the response of the request in flight, which has settled."""
         pending = self._current
         assert isinstance(pending, PendingResponse), "nothing else is watched"
         response = pending.result()
@@ -325,7 +325,7 @@ class Connection(Watcher):
             rest.start()
 
     def _send(self, request: Request, response: Response) -> EagerTask | None:
-        """Write a response; what is left to do if that takes time."""
+        """Write a response. Returns the task that finishes it, if that takes time."""
         keep_alive = self._keep_alive and not self._server.draining
         self._long_poll = request.long_poll
         if response.stream is None:
@@ -348,16 +348,16 @@ class Connection(Watcher):
                 self._responded_at = self._loop.time()
             if not keep_alive:
                 self._finish()
-        except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 — told apart there
+        except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 — handled there
             self._abort_response(error)
 
     def _abort_response(self, error: BaseException) -> None:
-        """An answer will never be whole, and nobody should wait for it."""
+        """Close the connection, because the response will never be complete."""
         self._ending = True
         if isinstance(error, StreamBroken):
             self._close()
-        elif isinstance(error, Exception):  # the application raises none: a defect here
-            _log.error("a connection failed inside the node", exc_info=error)
+        elif isinstance(error, Exception):  # the application never raises, so this is a bug
+            _log.error("internal error while writing a response", exc_info=error)
             self.abort()
         elif not self._transport.is_closing():  # cancelled, and not by us
             self.abort()
@@ -367,7 +367,7 @@ class Connection(Watcher):
             if response.undelivered is not None:
                 response.undelivered()
             return
-        # Until it asks again, nothing says that the client has read it.
+        # Only the next request proves that the client has read this response.
         self._undelivered = response.undelivered
         self._responded_at = self._loop.time()
         head = self._head(request, response, keep_alive)
@@ -381,7 +381,7 @@ class Connection(Watcher):
     def _head(self, request: Request, response: Response, keep_alive: bool) -> bytes:
         connection = "" if keep_alive else "close"
         if keep_alive and request.headers.get("connection", "").lower() == "keep-alive":
-            connection = "keep-alive"  # HTTP/1.0 clients need to be told
+            connection = "keep-alive"  # HTTP/1.0 clients need this
         return render_head(
             response,
             date=self._server.http_date(),
@@ -392,7 +392,7 @@ class Connection(Watcher):
     async def _stream(
         self, request: Request, response: Response, stream: Stream, keep_alive: bool
     ) -> None:
-        """Write a body as it comes into being, at the pace at which the client takes it."""
+        """Write a streamed body at the rate at which the client reads it."""
         if self._transport.is_closing():
             return
         self._transport.write(self._head(request, response, keep_alive))
@@ -413,7 +413,7 @@ class Connection(Watcher):
         self.abort()
 
     def _after_responses(self) -> None:
-        """What had arrived is answered, or nobody is left to take it: see what is next."""
+        """Decide what comes next, now that no parsed request is left."""
         self._server.notify_progress()
         if self._lost:
             self._server.forget(self)
@@ -423,7 +423,7 @@ class Connection(Watcher):
             self._continue_reading()
 
     def _parse_buffered(self) -> None:
-        """In a turn of its own, so that no client who sends much ahead has one to itself."""
+        """Parse buffered input in its own loop iteration, so that other clients get a turn."""
         unparsed, self._unparsed = self._unparsed, b""
         if unparsed and not self._ending:
             self._parse(unparsed)
@@ -441,13 +441,13 @@ class Connection(Watcher):
             else:
                 self._wait_for_input()
 
-    # --- the end -----------------------------------------------------------------------------
+    # --- closing -----------------------------------------------------------------------------
 
     def _finish(self) -> None:
-        """End the connection after its last answer, giving the client time to close first.
+        """End the connection after its last response, giving the client time to close first.
 
-        To close while the client still sends would reset the connection, and the answer
-        with it; and only as long as the connection stands does a reset tell of a lost answer.
+        Closing while the client is still sending would reset the connection and discard the
+        response. And only an open connection sees the reset that reveals a lost response.
         """
         self._ending = True
         if self._transport.is_closing():
@@ -459,10 +459,10 @@ class Connection(Watcher):
             self._deadline.set(LINGER_S, self._close)
 
     def _close_half_closed(self) -> None:
-        """Close, but first wait to hear whether the client missed a response that matters.
+        """Close, but first wait to learn whether the client missed a response that matters.
 
-        If it went before it could see the response, its kernel replies with a reset, which is
-        still on its way. Only an open connection hears of it.
+        If the client closed before it saw the response, its kernel replies with a reset, which is
+        still in transit. Only an open connection sees it.
         """
         if self._undelivered is None:
             self._close()
@@ -476,10 +476,10 @@ class Connection(Watcher):
         self._deadline.set(WRITE_DEADLINE_S, self.abort)
 
     def _was_reset(self, exc: Exception | None) -> bool:
-        """Whether the client had closed its end before it could read what was just written.
+        """Return whether the client closed its socket before reading the last response.
 
-        Its kernel then resets the connection; a client that reads and closes never does.
-        Where the client's FIN was seen first, only the socket's error tells of the reset.
+        Its kernel then resets the connection, which never happens if the client read everything. If
+        the client's FIN arrived first, only the socket's error status shows the reset.
         """
         if self._loop.time() - self._responded_at > RESET_WINDOW_S:
             return False

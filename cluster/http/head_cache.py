@@ -1,8 +1,8 @@
-"""Heads of requests that are known already: the same bytes mean the same again.
+"""A cache of parsed request heads: the same bytes always mean the same request.
 
-A client that stays sends the same head each time, but for the id by which it may repeat a
-request. To parse one takes longer than all that is decided by it, so what httptools has made of
-a head is kept: nothing is ever read here that it has not read before.
+A client sends the same head every time, except for one varying header such as a request id. Parsing
+a head costs more than acting on it. Only heads that httptools has parsed are cached, so this module
+never interprets new syntax.
 """
 
 # Compiled with mypyc.
@@ -14,19 +14,19 @@ from typing import Final
 from timeball.cluster.http.messages import Request
 
 MAX_CACHED_HEADS = 512
-"""Heads kept; clients that never send one twice push the others out, which costs no more."""
+"""The cache is cleared when it holds this many. Unique heads evict others but cost nothing more."""
 MAX_CACHED_BYTES: Final = 2_048
-"""Of one of them."""
+"""The size limit for one cached head."""
 
 _HEAD_END: Final = b"\r\n\r\n"
 _UNCACHEABLE = frozenset({"transfer-encoding", "expect", "upgrade"})
-"""Headers by which a request is more than its head and as many bytes as that announces."""
+"""Headers that make a request more than its head plus Content-Length bytes."""
 _FIRST_VISIBLE: Final = 0x21
 _LAST_VISIBLE: Final = 0x7E
 
 
 class CachedHead:
-    """What one means."""
+    """The parsed form of one head."""
 
     __slots__ = (
         "_after",
@@ -40,8 +40,10 @@ class CachedHead:
     )
 
     def __init__(self, request: Request, before: bytes, varying: str, after: bytes) -> None:
-        """`before` and `after` surround the value of the header `varying`; without one, `before`
-        is all."""
+        """`before` and `after` surround the value of the header `varying`.
+
+        Without such a header, `before` is the whole head.
+        """
         self._before = before
         self._varying = varying
         self._after = after
@@ -52,7 +54,7 @@ class CachedHead:
         self._length = len(request.body)
 
     def read(self, data: bytes) -> Request | None:
-        """The request that `data` is from its first byte to its last, if it has this head."""
+        """Return the request if `data` is exactly one request with this head, else None."""
         body_at = len(data) - self._length
         value_at, after_at = len(self._before), body_at - len(self._after)
         if after_at < value_at or not data.startswith(self._before):
@@ -70,7 +72,7 @@ class CachedHead:
 
 
 class HeadCache:
-    """What heads mean that were read before, for all connections of a server."""
+    """The heads that any connection of a server has parsed."""
 
     __slots__ = ("_heads", "_varying")
 
@@ -80,22 +82,22 @@ class HeadCache:
         self._heads: dict[tuple[bytes, str, bytes], CachedHead] = {}
 
     def find(self, data: bytes) -> CachedHead | None:
-        """The one that `data` may begin with; None where that takes a parser to tell."""
+        """Return the cached head that `data` may begin with, or None."""
         return self._heads.get(
             self._split_at_varying(data[: data.find(_HEAD_END) + len(_HEAD_END)])
         )
 
     def add(self, data: bytes, request: Request) -> None:
-        """Keep what the head of `data` means, which was parsed as this request, if that is all."""
+        """Cache the head of `data`, which was parsed as `request`, if that is safe."""
         body_at = data.find(_HEAD_END) + len(_HEAD_END)
         raw, headers = data[:body_at], request.headers
         if body_at > MAX_CACHED_BYTES or data[body_at:] != request.body:
             return
-        # No header stands there twice, or on two lines.
+        # No header may be repeated or folded over two lines.
         if raw.count(b"\n") != len(headers) + 2 or not _UNCACHEABLE.isdisjoint(headers):
             return
         if all(name in headers for name, _ in self._varying):
-            return  # such a head never comes again
+            return  # such a head never repeats
         if not request.accepts_chunked:
             return
         if len(self._heads) >= MAX_CACHED_HEADS:
@@ -104,8 +106,10 @@ class HeadCache:
         self._heads[before, varying, after] = CachedHead(request, before, varying, after)
 
     def _split_at_varying(self, raw: bytes) -> tuple[bytes, str, bytes]:
-        """What stands before the value that this head has for itself, the header's name, and what
-        stands after it; all stands before, if it has no such value, or one that takes a parser."""
+        """Split a head into the bytes before the varying value, the header's name, and the rest.
+
+        If there is no such value, or it needs a parser, the first part is the whole head.
+        """
         for name, line in self._varying:
             at = raw.find(line)
             if at >= 0:
@@ -117,7 +121,7 @@ class HeadCache:
 
 
 def _is_plain_value(value: bytes) -> bool:
-    """Whether a value is one that no parser can see anything else in."""
+    """Return whether a header value is visible ASCII, which no parser could read differently."""
     return 0 < len(value) <= MAX_CACHED_BYTES and all(
         _FIRST_VISIBLE <= value[at] <= _LAST_VISIBLE for at in range(len(value))
     )

@@ -1,4 +1,4 @@
-"""A request and its response as plain values, so that handlers know no web framework."""
+"""HTTP requests and responses as plain values, independent of sockets."""
 
 # Compiled with mypyc.
 
@@ -8,13 +8,13 @@ from collections.abc import AsyncGenerator, Callable
 from typing import Final, Literal
 
 Format = Literal["json", "msgpack"]
-"""The two representations that every message has."""
+"""The two encodings of every message."""
 NO_HEADERS: Final[dict[str, str]] = {}
 NO_PARAMETERS: Final[dict[str, str]] = {}
 
 
 class Request:
-    """One request, its body already read whole."""
+    """One request, with its complete body."""
 
     __slots__ = (
         "accepts_chunked",
@@ -49,21 +49,20 @@ class Request:
         """Keyed by lower-case names."""
         self.body = body
         self.body_format: Format | None = body_format
-        """What the client sent; None: nothing."""
+        """The format of the body, or None if there is no body."""
         self.response_format: Format = response_format
-        """What the client accepts."""
+        """The format that the client accepts."""
         self.parameters = parameters
-        """The named parts of the path, as the route matched them."""
+        """The path parameters that the route matched."""
         self.accepts_chunked = accepts_chunked
-        """Whether the client reads a body in chunks; one that speaks HTTP/1.0 does not."""
+        """Whether the client reads chunked bodies. An HTTP/1.0 client does not."""
         self.principal: object | None = None
         """The authenticated caller, which the application sets before it calls the handler."""
         self.long_poll = False
-        """Set by a handler that may wait for long: if the client closes its sending side, it is
-        taken to have disconnected."""
+        """Set by a handler that may wait a long time. A half-close then counts as a disconnect."""
 
     def with_headers(self, headers: dict[str, str]) -> Request:
-        """The same with other headers, to be sent on."""
+        """Return a copy with other headers, for forwarding."""
         copy = Request(
             self.method,
             self.path,
@@ -80,14 +79,14 @@ class Request:
 
 
 class StreamBroken(Exception):
-    """A stream ends before it is whole: the client is to see that it was cut off."""
+    """Raised by a stream that ends early, so that the client sees a truncated response."""
 
 
 class Stream:
-    """A body that comes into being while it is sent.
+    """A response body that is produced while it is sent.
 
-    Its parts are asked for one at a time, the next when the client has taken most of those before;
-    they raise nothing but `StreamBroken`. `stalled` is called when it takes nothing any more.
+    The next part is requested once the client has read most of the previous ones. `parts` raises
+    only `StreamBroken`. `stalled` is called if the client stops reading.
     """
 
     __slots__ = ("parts", "stalled")
@@ -111,7 +110,7 @@ class Response:
         undelivered: Callable[[], None] | None = None,
         stream: Stream | None = None,
     ) -> None:
-        """`undelivered` is called when it could not be written to the client."""
+        """`undelivered` is called if the response did not reach the client."""
         self.status = status
         self.body = body
         self.content_type = content_type

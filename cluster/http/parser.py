@@ -1,7 +1,6 @@
-"""HTTP/1.1 as bytes: requests parsed within limits, heads of answers rendered.
+"""Parses HTTP/1.1 requests with httptools, within size limits.
 
-httptools parses; here is what a node makes of it. Whatever is refused becomes an arrival
-too, so that its problem document is sent in its turn.
+A rejected request is queued like any other, so that its error response is sent in order.
 """
 
 # Compiled with mypyc.
@@ -30,9 +29,9 @@ _log = logging.getLogger(__name__)
 
 MAX_HEADERS = 64
 MAX_HEADER_BYTES = 8_190
-"""Of one header, its name and value together; also of the target."""
+"""The limit for one header (name plus value), and for the request target."""
 MAX_HEAD_BYTES = 65_536
-"""Of a whole head, and of what follows the last byte of a body, give or take one slice."""
+"""The limit for a whole head, and for the trailers of a body, give or take one slice."""
 
 _ORIGIN: Final = re.compile(r"https?://[^/?]+/?", re.IGNORECASE)
 """The start of an absolute-form target (RFC 9112, section 3.2.2)."""
@@ -44,7 +43,7 @@ _NOT_HTTP: Final = (
 
 
 class ParsedRequest:
-    """A request that is whole, or that is refused before the application sees it."""
+    """A complete request, or one that is rejected before the application sees it."""
 
     __slots__ = ("error", "keep_alive", "request")
 
@@ -54,14 +53,14 @@ class ParsedRequest:
         self.request = request
         self.error = error
         self.keep_alive = keep_alive
-        """Whether the client wants to ask again on this connection, and may."""
+        """Whether the connection may be used for another request."""
 
 
 class RequestParser:
-    """Turns the bytes of one connection into arrivals.
+    """Turns the bytes of one connection into parsed requests.
 
-    At any time at most one of `in_head` and `in_body` holds: a part of a request is there
-    and more has to come. Once `closed`, no further request can be told from the bytes.
+    `in_head` or `in_body` (never both) means that a request is incomplete. Once `closed` is set, no
+    further request can be parsed.
     """
 
     __slots__ = (
@@ -84,7 +83,7 @@ class RequestParser:
     )
 
     def __init__(self, rules: RequestRules, heads: HeadCache) -> None:
-        """`heads` are those that any connection has read before."""
+        """`heads` is shared by all connections of a server."""
         self._rules = rules
         self._heads = heads
         self._last_head: CachedHead | None = None
@@ -93,20 +92,18 @@ class RequestParser:
         self.in_head = False
         self.in_body = False
         self.awaits_continue = False
-        """The client holds the body back until it is told to go on."""
+        """The client is waiting for "100 Continue" before it sends the body."""
         self._http = HttpRequestParser(self)
         self._target = b""
         self._fields: list[tuple[bytes, bytes]] = []
-        self._request: Request | None = None  # until its head is whole
+        self._request: Request | None = None  # until its head is complete
         self._keep_alive = False
         self._body: bytes | bytearray = b""
-        self._bytes_without_progress = (
-            0  # bytes since the last that began or completed a head, or brought a body
-        )
+        self._bytes_without_progress = 0  # since a head began or ended, or body data came
         self._made_progress = False
 
     def feed(self, data: bytes) -> None:
-        """Take the next bytes; raises nothing, what is no HTTP becomes a refused arrival."""
+        """Parse the next bytes. Never raises: invalid input becomes a rejected request."""
         if self.in_head or self.in_body or self.closed:
             self._parse(data)
         elif (request := self._read_cached(data)) is not None:
@@ -120,7 +117,7 @@ class RequestParser:
                 self._heads.add(data, self.parsed[-1].request)
 
     def _read_cached(self, data: bytes) -> Request | None:
-        """A whole request with a known head; most have that of the one before."""
+        """Read a complete request whose head is cached. Most repeat the previous head."""
         request = None if self._last_head is None else self._last_head.read(data)
         if request is None and (head := self._heads.find(data)) is not None:
             self._last_head, request = head, head.read(data)
@@ -139,25 +136,25 @@ class RequestParser:
                 if self.closed:  # by ourselves
                     break
                 if isinstance(error, HttpParserCallbackError):
-                    _log.error("a request failed in being parsed", exc_info=error)
+                    _log.error("internal error while parsing a request", exc_info=error)
                 self._reject_malformed(_NOT_HTTP)
         self._bytes_without_progress = (
             0 if self._made_progress else self._bytes_without_progress + size
         )
         if self._bytes_without_progress > MAX_HEAD_BYTES and (self.in_head or self.in_body):
-            self._reject_malformed(f"a head of more than {MAX_HEAD_BYTES} bytes")
+            self._reject_malformed(f"the headers are larger than {MAX_HEAD_BYTES} bytes")
 
     def reject(self, error: HttpError) -> None:
-        """Give up what is under way: the answer is `error`, and nothing is parsed any more."""
+        """Reject the current request with `error` and stop parsing."""
         self.parsed.append(ParsedRequest(self._request or Request("", ""), error))
         self.in_head = self.in_body = self.awaits_continue = False
         self.closed = True
         self._body = b""
 
-    # --- what httptools calls ------------------------------------------------------------
+    # --- called by httptools -------------------------------------------------------------
 
     def on_message_begin(self) -> None:
-        """A first byte."""
+        """Start a request."""
         self._target = b""
         self._fields = []
         self._request = None
@@ -165,17 +162,17 @@ class RequestParser:
         self.in_head = True
 
     def on_url(self, part: bytes) -> None:
-        """A part of the target."""
+        """Collect a part of the target."""
         self._target += part
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        """A whole header, or a trailer, which nobody reads; `feed` bounds how many there can be."""
+        """Collect a header, or a trailer, which is ignored. `feed` limits their total size."""
         self._fields.append((name, value))
 
     def on_headers_complete(self) -> None:
-        """The head is whole: what it announces may be refused before it is read."""
+        """Check the head, so that an unacceptable body is rejected before it is read."""
         if len(self._target) > MAX_HEADER_BYTES:
-            self._fail(bad_request("request", f"a target beyond {MAX_HEADER_BYTES} bytes"))
+            self._fail(bad_request("request", f"the URL is longer than {MAX_HEADER_BYTES} bytes"))
         if len(self._fields) > MAX_HEADERS:
             self._fail(bad_request("request", f"more than {MAX_HEADERS} headers"))
         headers = self._headers()
@@ -196,13 +193,15 @@ class RequestParser:
             self._fail(self._too_large())
         encoding = headers.get("content-encoding")
         if encoding is not None and encoding.lower() != "identity":
-            detail = f"Content-Encoding {encoding[:50]!r}: send the body as it is"
+            detail = (
+                f"Content-Encoding {encoding[:50]!r} is not supported; send an uncompressed body"
+            )
             self._fail(HttpError(HTTPStatus.UNSUPPORTED_MEDIA_TYPE, detail))
         expectation = headers.get("expect")
         self.awaits_continue = expectation is not None and expectation.lower() == "100-continue"
 
     def on_body(self, part: bytes) -> None:
-        """A part of the body."""
+        """Collect a part of the body."""
         self.awaits_continue = False
         self._made_progress = True
         if len(self._body) + len(part) > self._rules.max_body_bytes:
@@ -215,9 +214,9 @@ class RequestParser:
         self._body += part
 
     def on_message_complete(self) -> None:
-        """The request is whole."""
+        """Queue the complete request."""
         if self.in_body and self._http.should_upgrade():
-            return  # so httptools says, but the body that the head announced is still to come
+            return  # httptools ends the message early; its body is still to come
         self.in_body = self.awaits_continue = False
         request = self._request
         assert request is not None, "its head came first"
@@ -226,10 +225,10 @@ class RequestParser:
         self.closed = not self._keep_alive
         self.parsed.append(ParsedRequest(request, None, self._keep_alive))
 
-    # --- particulars -----------------------------------------------------------------------
+    # --- helpers ---------------------------------------------------------------------------
 
     def _headers(self) -> dict[str, str]:
-        """The headers by name. The lines of one name form a list (RFC 9110, section 5.3)."""
+        """Return the headers by name. Repeated ones form a list (RFC 9110, section 5.3)."""
         headers: dict[str, str] = {}
         for raw_name, raw_value in self._fields:
             name = _header_name(raw_name)
@@ -243,17 +242,17 @@ class RequestParser:
             if len(raw_name) + len(raw_value) > MAX_HEADER_BYTES or (
                 len(name) + len(value) > MAX_HEADER_BYTES
             ):
-                detail = f"a header beyond {MAX_HEADER_BYTES} bytes"
+                detail = f"a header is longer than {MAX_HEADER_BYTES} bytes"
                 self._fail(bad_request("request", detail))
             headers[name] = value
         return headers
 
     def _ignore_upgrade(self) -> bytes:
-        """Serve on in HTTP/1.1, as a server may that is asked for another protocol.
+        """Ignore an Upgrade header and continue in HTTP/1.1, as a server may.
 
-        Returns what has to be parsed first. httptools takes all that follows such a head for
-        the other protocol, so if a body follows, a new parser reads the head again without the
-        Upgrade header.
+        Returns bytes to parse before the remaining input. httptools treats everything after such a
+        head as the other protocol, so if a body follows, a new parser reads the head again without
+        the Upgrade header.
         """
         version = self._http.get_http_version().encode()
         method = self._http.get_method()
@@ -271,7 +270,7 @@ class RequestParser:
 
     def _reject_malformed(self, detail: str) -> None:
         if self.in_body:
-            self.reject(bad_request("body", "the transfer is malformed"))
+            self.reject(bad_request("body", "the chunked transfer encoding is malformed"))
         else:
             self.reject(bad_request("request", detail))
 
@@ -280,12 +279,12 @@ class RequestParser:
         return HttpError(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, detail, "body")
 
     def _fail(self, error: HttpError) -> NoReturn:
-        """Refuse from within the parser, which then stops."""
+        """Reject the request from within a callback, which stops httptools."""
         self.reject(error)
         raise HttpParserError("refused")
 
 
 @functools.lru_cache(maxsize=256)
 def _header_name(name: bytes) -> str:
-    """Clients write the names of the same few headers each in their own way."""
+    """Normalize a header name. Cached, because clients send the same few names."""
     return name.decode("latin-1").lower()

@@ -1,7 +1,4 @@
-"""Listening on one address: taking it, serving its connections, letting go in good order.
-
-Everything above the connections speaks in `Request` and `Response`.
-"""
+"""The HTTP listener: binds an address, tracks its connections and shuts down gracefully."""
 
 # Compiled with mypyc.
 
@@ -24,16 +21,18 @@ from timeball.cluster.runtime.open_files import raise_open_files_limit
 _log = logging.getLogger(__name__)
 
 MAX_CONNECTIONS = 20_000
-"""Twice the claims that may wait, so that idle workers cannot crowd out other requests."""
+"""Twice the limit on waiting claims, so that idle workers cannot crowd out other requests."""
 CONNECTIONS_PER_PEER = 4_000
-"""From one address, if the configuration says nothing else: more than two nodes of this cluster
-keep for what they forward, should they share one."""
+"""The default limit per client address. It exceeds the forwarding pool of a node, which may share
+its address with clients.
+"""
 BACKLOG = 1024
 LISTENERS = 16
-"""Of the one address: uvloop takes one connection for each in a turn of the loop. One alone would
-let a burst of connections overflow the backlog of a node that is busy."""
+"""Listeners on the one address. uvloop accepts one connection per listener and loop iteration, so
+with a single one a burst of connections would overflow the backlog of a busy node.
+"""
 CLOSE_GRACE_S = 0.1
-"""How long closing connections may take to write what they still hold."""
+"""How long closing connections may take to flush their write buffers."""
 
 
 class HttpServer(ConnectionOwner):
@@ -48,41 +47,41 @@ class HttpServer(ConnectionOwner):
         wall_clock_ms: Callable[[], int] | None = None,
         connections_per_peer: int = CONNECTIONS_PER_PEER,
     ) -> None:
-        """Without a clock, answers carry no Date (RFC 9110, section 6.6.1)."""
+        """Without a clock, responses have no Date header (RFC 9110, section 6.6.1)."""
         self.application = application
         self._rules = application.request_rules()
         self._heads = HeadCache(self._rules.varying_headers)
         self.draining = False
-        """New connections are no longer taken, and standing ones close after their answer."""
+        """No new connections are accepted, and open ones close after their current response."""
         self._host = host
         self._port = port
         self._wall_clock_ms = wall_clock_ms
         self._socket: socket.socket | None = None
         self._listeners: list[asyncio.Server] = []
         self._connections: dict[Connection, None] = {}
-        """In the order in which they came: what is done to all is done alike each time."""
+        """In order of arrival, so that iterating over them is deterministic."""
         self._max_connections = MAX_CONNECTIONS
         self._max_per_peer = connections_per_peer
         self._by_peer: Counter[str] = Counter()
         self._progress: asyncio.Event | None = None
-        """While somebody waits for connections to be done."""
+        """Exists while a caller waits for connections to finish."""
         self._date = ""
         self._date_s = -1
 
     @property
     def open_requests(self) -> int:
-        """Requests that are being answered, or whose body is arriving."""
+        """The number of requests that are in flight, or whose body is arriving."""
         return sum(connection.busy for connection in self._connections)
 
     def bind(self) -> None:
-        """Take the address, without answering yet; raises OSError when it is in use."""
+        """Bind the address without accepting connections yet. Raises OSError."""
         # The rest is for the journal, snapshots, peers and forwarded requests.
         self._max_connections = raise_open_files_limit() * 3 // 4
         family = socket.AF_INET6 if ":" in self._host else socket.AF_INET
         self._socket = socket.create_server((self._host, self._port), family=family)
 
     async def start(self) -> None:
-        """Listen and answer, on the address that `bind` took."""
+        """Accept connections on the bound address."""
         assert self._socket is not None, "bind() comes first"
         loop = asyncio.get_running_loop()
         for _ in range(LISTENERS):
@@ -92,10 +91,10 @@ class HttpServer(ConnectionOwner):
             self._listeners.append(listener)
 
     def _make_connection(self) -> asyncio.BaseProtocol:
-        return cast(asyncio.BaseProtocol, Connection(self))  # what is compiled inherits from none
+        return cast(asyncio.BaseProtocol, Connection(self))  # compiled, so it cannot inherit
 
     async def stop_accepting(self) -> None:
-        """Take no new connections; those with a request under way are served to its end."""
+        """Stop accepting connections. Requests in flight are still served."""
         self.draining = True
         for listener in self._listeners:
             listener.close()
@@ -107,7 +106,7 @@ class HttpServer(ConnectionOwner):
             connection.close_if_idle()
 
     async def wait_idle(self, timeout_s: float) -> bool:
-        """Wait until no request is open; whether that came in time."""
+        """Wait until no request is in flight. Returns False on timeout."""
         return await self._wait_until(lambda: not self.open_requests, timeout_s)
 
     async def stop(self) -> None:
@@ -119,34 +118,35 @@ class HttpServer(ConnectionOwner):
             for connection in list(self._connections):
                 connection.abort()
             if not await self._wait_until(lambda: not self._connections, 1.0):
-                _log.warning("%d connections did not end", len(self._connections))
+                _log.warning(
+                    "%d HTTP connections did not close during shutdown", len(self._connections)
+                )
 
-    # --- what connections call ---------------------------------------------------------------
+    # --- called by connections ---------------------------------------------------------------
 
     def new_parser(self) -> RequestParser:
         """Return a parser for one connection."""
         return RequestParser(self._rules, self._heads)
 
     def admit(self, connection: Connection) -> str:
-        """Why there is no room for one more connection; "" if there is. It is known from now on
-        anyway."""
+        """Register a connection. Returns why it must be rejected, or "" if it is accepted."""
         self._connections[connection] = None
         self._by_peer[connection.peer] += 1
         limit = min(self._max_connections, MAX_CONNECTIONS)
         if len(self._connections) > limit:
-            return f"too many connections: this node takes {limit}"
+            return f"too many connections: this node accepts at most {limit}"
         if self._by_peer[connection.peer] > self._max_per_peer:
             return f"too many connections from {connection.peer}"
         return ""
 
     def notify_progress(self) -> None:
-        """A connection has answered what it was asked."""
+        """Wake the callers that wait for connections to finish."""
         if self._progress is not None:
             self._progress.set()
             self._progress = None
 
     def forget(self, connection: Connection) -> None:
-        """A connection is lost and its last handler has ended."""
+        """Unregister a closed connection whose last handler has ended."""
         if connection in self._connections:
             del self._connections[connection]
             self._by_peer[connection.peer] -= 1
@@ -155,7 +155,7 @@ class HttpServer(ConnectionOwner):
         self.notify_progress()
 
     def http_date(self) -> str:
-        """The Date of an answer given now, empty without a clock."""
+        """Return the value of the Date header, or "" without a clock."""
         if self._wall_clock_ms is None:
             return ""
         now_s = self._wall_clock_ms() // 1000

@@ -1,7 +1,7 @@
-"""Timers that ring as a millisecond of the wall clock begins, which is when executions come due.
+"""Timers that fire as a wall-clock millisecond begins, which is when executions come due.
 
-Those of an event loop wait for whole milliseconds from whenever it last went to sleep, on a clock
-whose milliseconds begin elsewhere than the wall clock's: each of the two makes them up to one late.
+An event loop's timers wait whole milliseconds from when the loop went to sleep, on a clock whose
+milliseconds are offset from the wall clock's. Each of the two effects adds up to 1 ms of delay.
 """
 
 # Compiled with mypyc.
@@ -17,22 +17,23 @@ from timeball.cluster.runtime.timers import Handle
 _MS: Final = 1_000_000
 """In nanoseconds."""
 _MARGIN_NS: Final = 10_000
-"""Milliseconds begin so much after the wall clock's, give or take as much: who is woken just before
-one begins finds nothing due, and sleeps for another."""
+"""Milliseconds begin this long after the wall clock's, give or take as much. A callback that ran
+just before the boundary would find nothing due and sleep for another millisecond.
+"""
 _COMPARE_EVERY_MS: Final = 1_000
 
 
 class Alarm(Protocol):
-    """Calls whoever made it, from its time on, until it is set anew."""
+    """A one-shot kernel timer. From its time on, it calls back until it is set again."""
 
     def set(self, at_ns: int) -> None:
-        """Ring at an instant of the monotonic clock, in place of any other; 0: never."""
+        """Fire at a time of the monotonic clock, replacing the previous time. 0 disarms."""
 
     def close(self) -> None: ...
 
 
 class _Call:
-    """One that is to come; None once it is cancelled."""
+    """A scheduled call. Its callback is None once it is cancelled."""
 
     __slots__ = ("callback",)
 
@@ -44,7 +45,7 @@ class _Call:
 
 
 class AlignedTimers:
-    """`Timers` on one alarm, whose monotonic milliseconds begin with those of the wall clock."""
+    """`Timers` on one alarm, with monotonic milliseconds aligned to the wall clock's."""
 
     def __init__(
         self,
@@ -53,7 +54,7 @@ class AlignedTimers:
         monotonic_ns: Callable[[], int],
         wall_clock_ns: Callable[[], int],
     ) -> None:
-        """`alarm` makes one that rings by the call that it is given."""
+        """`alarm` creates an alarm with the given callback."""
         self._call_soon: Final = call_soon
         self._monotonic_ns: Final = monotonic_ns
         self._wall_clock_ns: Final = wall_clock_ns
@@ -62,17 +63,17 @@ class AlignedTimers:
         self._compare_at_ms = 0
         self._calls: dict[int, list[_Call]] = {}
         self._due_times: list[int] = []
-        """Those of the calls, as a heap."""
+        """A heap of the keys of `_calls`."""
         self._firing = False
         self._alarm: Final = alarm(self._fire)
         self._realign()
 
     def monotonic_ms(self) -> int:
-        """Milliseconds since some moment; never goes back."""
+        """Return milliseconds since an arbitrary start. Never decreases."""
         return (self._monotonic_ns() + self._shift_ns) // _MS
 
     def call_soon(self, callback: Callable[[], None]) -> Handle:
-        """Call in the next turn of the loop."""
+        """Call in the next loop iteration."""
         return self._call_soon(callback)
 
     def call_later(self, delay_ms: int, callback: Callable[[], None]) -> Handle:
@@ -88,7 +89,7 @@ class AlignedTimers:
         return call
 
     def close(self) -> None:
-        """Call nothing any more."""
+        """Stop all timers."""
         self._alarm.close()
 
     def _fire(self) -> None:
@@ -101,7 +102,7 @@ class AlignedTimers:
                     del self._calls[heappop(due_times)]
                 elif (callback := calls.pop(0).callback) is not None:
                     callback()
-        finally:  # the calls behind one that raises come with the next ring
+        finally:  # if a callback raises, the remaining ones run when the alarm fires again
             self._firing = False
             if now_ms >= self._compare_at_ms:
                 self._realign()
@@ -114,11 +115,11 @@ class AlignedTimers:
         self._alarm.set(due_times[0] * _MS - self._shift_ns if due_times else 0)
 
     def _realign(self) -> None:
-        """Both clocks run at one pace, so only a step of the wall clock leaves something to do."""
+        """Realign with the wall clock. Both clocks run at one rate, so only a step matters."""
         before_ns = self._monotonic_ns()
         wall_ns = self._wall_clock_ns()
         after_ns = self._monotonic_ns()
-        if 2 * (after_ns - before_ns) < _MARGIN_NS:  # else the process was held up in between
+        if 2 * (after_ns - before_ns) < _MARGIN_NS:  # else the process was preempted in between
             behind_ns = (wall_ns - after_ns - self._shift_ns) % _MS
             if behind_ns > 2 * _MARGIN_NS:
                 self._shift_ns += behind_ns - _MARGIN_NS

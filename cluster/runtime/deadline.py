@@ -1,4 +1,4 @@
-"""One deadline at a time, moved often and reached hardly ever, on a single lazy timer."""
+"""A deadline that is moved often and rarely reached, on one lazily rescheduled timer."""
 
 # Compiled with mypyc.
 
@@ -12,8 +12,8 @@ from collections.abc import Callable
 class Deadline:
     """Calls back unless it is moved or lifted before it is reached.
 
-    Moving it later costs no timer: the timer wakes, finds the new moment, and sleeps on. It
-    sleeps no longer than `max_sleep_s`, so that a nearer deadline rarely has to wake it.
+    Moving it later creates no timer: the timer wakes, sees the new time and sleeps again. It sleeps
+    at most `max_sleep_s`, so that an earlier deadline rarely has to reschedule it.
     """
 
     __slots__ = ("_expire", "_expires_at", "_loop", "_max_sleep_s", "_timer", "_wakes_at")
@@ -27,7 +27,7 @@ class Deadline:
         self._wakes_at = math.inf
 
     def set(self, seconds: float, expire: Callable[[], None]) -> None:
-        """Call `expire` once, `seconds` from now, instead of what was set before."""
+        """Call `expire` once, `seconds` from now. Replaces the previous deadline."""
         now = self._loop.time()
         self._expires_at = now + seconds
         self._expire = expire
@@ -35,12 +35,12 @@ class Deadline:
             self._sleep(now)
 
     def lift(self) -> None:
-        """Call nothing; the timer is left to find that out."""
+        """Clear the deadline, but leave the timer running."""
         self._expires_at = math.inf
         self._expire = None
 
     def end(self) -> None:
-        """Call nothing ever again and leave no timer behind."""
+        """Clear the deadline and cancel the timer."""
         self.lift()
         if self._timer is not None:
             self._timer.cancel()

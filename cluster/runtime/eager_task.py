@@ -1,7 +1,7 @@
-"""Coroutines that begin at once, in the turn of whoever starts them.
+"""Runs a coroutine immediately, in the caller's loop iteration.
 
-A Task takes its first step in the next turn of the loop, and costs more. (Python 3.12 has eager
-Tasks; this does the same on 3.11.)
+An asyncio Task takes its first step in the next iteration and costs more. Python 3.12 has eager
+tasks; this does the same on 3.11.
 """
 
 # Compiled with mypyc.
@@ -17,10 +17,10 @@ _ENDED: Final[Any] = object()
 
 
 class EagerTask:
-    """Runs one coroutine: up to its first wait at once, and on whenever what it waits for is done.
+    """Runs a coroutine up to its first wait at once, and resumes it when that wait ends.
 
-    Like a Task but for what nothing here needs: it has no result, nobody can await it, and it is
-    no current task, so `asyncio.timeout` and what uses it want a Task of their own around them.
+    Unlike a Task it has no result, cannot be awaited and is never the current task. So
+    `asyncio.timeout`, and code that uses it, must run in a Task of its own.
     """
 
     __slots__ = ("_awaited", "_cancelling", "_coroutine", "_ended", "_steps")
@@ -30,7 +30,7 @@ class EagerTask:
         coroutine: Coroutine[asyncio.Future[Any] | None, None, None],
         ended: Callable[[], None],
     ) -> None:
-        """`ended` is called once, when the coroutine has ended, however that came."""
+        """`ended` is called once when the coroutine ends, for whatever reason."""
         self._coroutine = coroutine
         self._steps = coroutine.__await__()
         self._ended = ended
@@ -38,11 +38,11 @@ class EagerTask:
         self._cancelling = False
 
     def start(self) -> None:
-        """Take the first step now; it may be the last."""
+        """Run the first step now. It may be the last."""
         self._step()
 
     def cancel(self) -> None:
-        """Raise CancelledError where the coroutine waits, or will wait next; not in this turn."""
+        """Raise CancelledError at the coroutine's current or next wait, in a later iteration."""
         if self._awaited is None or not self._awaited.cancel():
             self._cancelling = True
 
@@ -65,10 +65,10 @@ class EagerTask:
             self._wait(awaited)
 
     def _wait(self, awaited: asyncio.Future[Any] | None) -> None:
-        if awaited is None:  # asyncio.sleep(0): nothing but the next turn
+        if awaited is None:  # asyncio.sleep(0): resume in the next iteration
             asyncio.get_running_loop().call_soon(self._step)
             return
-        # `await` has set it; whoever waits takes it back (the protocol of futures and Tasks).
+        # `await` sets this flag and the waiter clears it: the protocol between futures and Tasks.
         awaited._asyncio_future_blocking = False
         self._awaited = awaited
         awaited.add_done_callback(self._step)
@@ -77,10 +77,7 @@ class EagerTask:
 
 
 def shielded(future: asyncio.Future[T]) -> asyncio.Future[T]:
-    """To be awaited in place of what goes on when whoever waits for it is cancelled.
-
-    How it ends is looked at in any case: else the loop would complain of an error that nobody took.
-    """
+    """Like `asyncio.shield`, but the loop does not log an exception that nobody retrieves."""
     future.add_done_callback(_retrieve_exception)
     return asyncio.shield(future)
 

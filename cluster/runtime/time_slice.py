@@ -1,4 +1,4 @@
-"""Sharing the node's one loop: long work for requests lets everything else run in between."""
+"""Limits how long request handlers hold the event loop before they yield."""
 
 # Compiled with mypyc.
 
@@ -7,33 +7,33 @@ from __future__ import annotations
 import asyncio
 
 SLICE_S = 0.002
-"""A heartbeat is late by at most this, and what is done between two looks at the clock."""
+"""The most that a heartbeat is delayed, plus the work between two checks of the clock."""
 
 
 class TimeSlice:
-    """What all requests together take of the loop before they let others run.
+    """The time that all requests together may use in one loop iteration.
 
-    Many connections may bring a batch each in one turn of the loop, so they share one bound.
-    `await turns.begin()` before the work, and look after each item of it that may take long, and
-    after a few that do not: `if turns.clock() >= turns.ends_s: await turns.yield_now()`.
+    Many connections may each deliver a batch in the same iteration, so they share one limit. Call
+    `await time_slice.begin()` before the work. After each slow item, or every few fast ones, call
+    `await time_slice.yield_now()` if `time_slice.clock() >= time_slice.ends_s`.
     """
 
     __slots__ = ("_active", "clock", "ends_s")
 
     def __init__(self) -> None:
-        """To be used within one loop."""
+        """An instance must be used within one event loop."""
         self._active = False
         self.clock = _never
         self.ends_s = 0.0
 
     async def begin(self) -> None:
-        """Take part in this turn of the loop, or in the next one if this one is over."""
+        """Join the current slice, or wait for the next one if it is used up."""
         self._join()
         if self.clock() >= self.ends_s:
             await self.yield_now()
 
     async def yield_now(self) -> None:
-        """Let others run, and go on in a later turn."""
+        """Let other work run, and continue in a later loop iteration."""
         await asyncio.sleep(0)
         self._join()
 

@@ -1,6 +1,6 @@
-"""An alarm that rings within microseconds of its time: a timerfd of Linux, watched by the loop.
+"""A timer with microsecond precision: a Linux timerfd, watched by the event loop.
 
-Python has `os.timerfd_create` from 3.13 on; until that is the oldest, the C library is asked.
+Python has `os.timerfd_create` from 3.13 on. Until that is the minimum, this calls the C library.
 """
 
 from __future__ import annotations
@@ -14,16 +14,16 @@ from collections.abc import Callable
 
 _libc = ctypes.CDLL(None, use_errno=True)
 AVAILABLE = hasattr(_libc, "timerfd_create")
-"""Whether this system has such alarms."""
+"""Whether this system has timerfd."""
 
 _ABSOLUTE = 1
 """TFD_TIMER_ABSTIME of timerfd_settime(2)."""
 _itimerspec = struct.Struct("4l").pack
-"""Seconds and nanoseconds of the interval, then of the first ring."""
+"""Seconds and nanoseconds of the interval, then of the first expiry."""
 
 
 class TimerFd:
-    """Rings in the running loop, from its time on, until it is set anew. Raises OSError."""
+    """Calls back in the running loop, from its time on, until it is set again. Raises OSError."""
 
     def __init__(self, callback: Callable[[], None]) -> None:
         self._loop = asyncio.get_running_loop()
@@ -32,13 +32,13 @@ class TimerFd:
         self._closed = False
 
     def set(self, at_ns: int) -> None:
-        """Ring at an instant of `time.monotonic_ns`, in place of any other; 0: never."""
+        """Fire at a time of `time.monotonic_ns`, replacing the previous time. 0 disarms."""
         when = _itimerspec(0, 0, *divmod(at_ns, 1_000_000_000))
         if not self._closed:  # else the number may be another file's by now
             _checked(_libc.timerfd_settime(self._fd, _ABSOLUTE, when, None))
 
     def close(self) -> None:
-        """Give it back to the system; it never rings again."""
+        """Close the file descriptor. The timer never fires again."""
         if not self._closed:
             self._closed = True
             self._loop.remove_reader(self._fd)

@@ -1,4 +1,4 @@
-"""The timers of a real node. They are asked several times for each request, so this is compiled."""
+"""The timer interface, and the timers and wall clock of a real node."""
 
 # Compiled with mypyc.
 
@@ -34,7 +34,7 @@ class LoopTimers:
 
     def __init__(self) -> None:
         self._running: asyncio.AbstractEventLoop | None = None
-        """To ask which loop runs is a system call each time."""
+        """Cached, because looking up the running loop costs a system call."""
 
     def _loop(self) -> asyncio.AbstractEventLoop:
         if self._running is None:

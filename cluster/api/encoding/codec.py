@@ -1,7 +1,7 @@
-"""Bytes to messages and back: content negotiation and strict decoding.
+"""Content negotiation, and strict encoding and decoding of JSON and MessagePack.
 
-Both forms are decoded by the same typed definitions. Whatever a decoder dislikes becomes
-an InvalidRequest that names the field; nothing that a client sends raises anything else.
+Both formats are decoded from the same typed definitions. Every decode error becomes an
+InvalidRequest that names the field; no client input raises anything else.
 """
 
 # Compiled with mypyc.
@@ -61,9 +61,9 @@ _json: Final = msgspec.json.Encoder()
 
 @functools.lru_cache(maxsize=64)
 def negotiate(accept: str, content_type: str | None) -> tuple[Format | None, Format]:
-    """The forms of a body and of its answer; a `content_type` of None: there is no body.
+    """Return the formats of the body and of the response. `content_type` is None without a body.
 
-    Raises NotAcceptable and UnsupportedMediaType.
+    Raises NotAcceptable or UnsupportedMediaType.
     """
     answer = response_format(accept, "json")
     if content_type is None:
@@ -73,7 +73,7 @@ def negotiate(accept: str, content_type: str | None) -> tuple[Format | None, For
 
 
 def body_format(content_type: str) -> Format:
-    """The form of a body, by its Content-Type; raises UnsupportedMediaType."""
+    """Return the format that a Content-Type names. Raises UnsupportedMediaType."""
     form = _FORMATS.get(content_type.partition(";")[0].strip().lower())
     if form is None:
         raise UnsupportedMediaType(
@@ -84,9 +84,9 @@ def body_format(content_type: str) -> Format:
 
 
 def response_format(accept: str, default: Format) -> Format:
-    """The form of the answer: the best that `accept` allows; raises NotAcceptable.
+    """Return the best format that an Accept header allows. Raises NotAcceptable.
 
-    An empty header, and a tie that includes the default, are decided by `default`.
+    `default` is chosen if the header is empty, and wins ties.
     """
     if not accept.strip():
         return default
@@ -121,12 +121,12 @@ def _quality(parameters: str) -> float:
 # --- bodies ----------------------------------------------------------------------------------
 
 
-@mypyc_attr(native_class=False)  # so that a test can see which of them a handler asks
+@mypyc_attr(native_class=False)  # so that a test can see which one a handler calls
 class BodyDecoder:
-    """Decodes one kind of message from either form."""
+    """Decodes one message type from either format."""
 
     def __init__(self, kind: type[Any], default: Any = None) -> None:
-        """`default` is what no body at all means; None: there must be one."""
+        """`default` stands for an empty body. Without it, a body is required."""
         self.kind = kind
         self.optional = default is not None
         self._default = default
@@ -155,12 +155,12 @@ class BodyDecoder:
 
 
 def encode(message: Any, form: Format) -> bytes:
-    """Encode an answer."""
+    """Encode a response message."""
     return _json.encode(message) if form == "json" else _msgpack.encode(message)
 
 
 def check_queue_name(name: str, prefix: str = "") -> None:
-    """Raise InvalidRequest for the field `queue` after `prefix` when no queue can be named so."""
+    """Raise InvalidRequest for the field `prefix` + "queue" if `name` is not a valid queue name."""
     if not _can_name_queue(name):
         detail = f"expected {NAME_RULE}, got {name[:80]!r}"
         raise InvalidRequest.at(f"{prefix}queue", detail)
@@ -173,5 +173,5 @@ def _can_name_queue(name: str) -> bool:
 
 
 def fingerprint(*fields: Any) -> bytes:
-    """A hash of a request's meaning, equal for its two forms and any order of map keys."""
+    """Hash a request's content, independently of its format and of the order of map keys."""
     return hashlib.blake2b(_canonical.encode(fields), digest_size=8).digest()

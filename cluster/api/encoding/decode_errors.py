@@ -1,4 +1,4 @@
-"""What is wrong with a body that no decoder takes: the field to blame, and why."""
+"""Explains why a request body could not be decoded: which field is wrong, and how."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def _with_text_timestamps(value: Any, name: str) -> Any:
 def validation_error(
     error: msgspec.ValidationError, kind: Any, body: bytes, form: Format
 ) -> InvalidRequest:
-    """Explain a body that is well-formed but is not a `kind`."""
+    """Explain a body that is well-formed but does not match the type `kind`."""
     field, detail = explain(error, kind, _untyped(body, form))
     field = field or "body"
     if field in _BATCHES and f"length <= {MAX_BATCH}" in str(error):
@@ -81,13 +81,13 @@ def _untyped(body: bytes, form: Format) -> Any:
 
 
 class _Constant(str):
-    """NaN or an infinity, which JSON does not have but many write."""
+    """NaN or an infinity, which JSON does not allow but many encoders write."""
 
     __slots__ = ()
 
 
 def _constant_field(body: bytes) -> str:
-    """The field that holds NaN or an infinity; empty if that is not what is wrong."""
+    """Return the field that holds NaN or an infinity, or "" if there is none."""
     try:
         document = json.loads(body, parse_constant=_Constant)
     except (ValueError, RecursionError):

@@ -1,4 +1,4 @@
-"""Identifiers on the wire, which are opaque to clients: what they are made of."""
+"""Encodes and parses job and execution ids, which are opaque strings to clients."""
 
 # Compiled with mypyc.
 
@@ -9,21 +9,18 @@ from typing import Final
 from mypy_extensions import i64
 
 MAX_DIGITS: Final = 16
-"""Of the numbers that identifiers are made of."""
+"""The longest number within an id."""
 _ZERO: Final = 48
 _SHOWN: Final = 80
 
 
 def encode_execution_id(job_id: str, nominal_ms: int) -> str:
-    """Render an execution's identity: the id of its job, and its nominal time in epoch ms."""
+    """Build an execution id from its job's id and its nominal time in epoch milliseconds."""
     return f"{job_id}-{nominal_ms}"
 
 
 def decode_execution_id(text: str) -> tuple[int, int]:
-    """Parse an execution id as (job, nominal time).
-
-    Raises ValueError when it cannot name any execution.
-    """
+    """Parse an execution id as (job, nominal time). Raises ValueError if it is malformed."""
     dash = text.find("-")
     job, nominal_ms = _number(text, 0, dash), _number(text, dash + 1, len(text))
     if job < 0 or nominal_ms < 0:
@@ -32,7 +29,7 @@ def decode_execution_id(text: str) -> tuple[int, int]:
 
 
 def decode_job_id(text: str) -> int:
-    """Parse a job id; raises ValueError when it cannot name any job."""
+    """Parse a job id. Raises ValueError if it is malformed."""
     job = _number(text, 0, len(text))
     if job < 0:
         raise ValueError(f"not a job id: {text[:_SHOWN]!r}")
@@ -40,7 +37,7 @@ def decode_job_id(text: str) -> int:
 
 
 def _number(text: str, start: i64, end: i64) -> i64:
-    """The decimal number that stands there; -1 if something else does."""
+    """Parse `text[start:end]` as a decimal number, or return -1."""
     if not 0 < end - start <= MAX_DIGITS:
         return -1
     number: i64 = 0

@@ -1,4 +1,4 @@
-"""Values that travel through: payloads, results and progress."""
+"""Validates and encodes users' opaque values: payloads, results and progress."""
 
 # Compiled with mypyc.
 
@@ -25,12 +25,14 @@ _msgpack: Final = msgspec.msgpack.Encoder()
 _Raw: Final = msgspec.Raw
 
 
-def pack_value(value: Any, field: str, prefix: str = "", most: int = MAX_PAYLOAD_BYTES) -> bytes:
-    """Encode a decoded payload, result or progress as MessagePack, the form in which it is kept.
+def pack_value(
+    value: Any, field: str, prefix: str = "", max_bytes: int = MAX_PAYLOAD_BYTES
+) -> bytes:
+    """Encode a decoded payload, result or progress as MessagePack, in which it is stored.
 
-    Raises InvalidRequest naming `field` after `prefix` for what only one of the two forms could
-    carry (extension types but timestamps, NaN and infinities, integers beyond 64 bits, keys that
-    are not text), and TooLarge beyond `most` bytes.
+    Raises TooLarge above `max_bytes`. Raises InvalidRequest for the field `prefix` + `field` if
+    only one of the two formats can carry the value: extension types other than timestamps, NaN,
+    infinities, integers beyond 64 bits, and keys that are not strings.
     """
     if value is None:
         return EMPTY
@@ -42,22 +44,22 @@ def pack_value(value: Any, field: str, prefix: str = "", most: int = MAX_PAYLOAD
         raise InvalidRequest.at(
             f"{prefix}{field}", f"an integer is outside of {MIN_INTEGER} to {MAX_INTEGER}"
         ) from error
-    if len(packed) > most:
+    if len(packed) > max_bytes:
         field = f"{prefix}{field}"
-        detail = (
-            f"{len(packed)} bytes as MessagePack, more than {most}; send a reference to the data"
-        )
+        detail = f"{len(packed)} bytes as MessagePack, more than {max_bytes};"
+            " send a reference to the data"
         raise TooLarge(f"{field}: {detail}", errors=[FieldError(field=field, detail=detail)])
     return packed
 
 
 _ALWAYS_VALID: Final = frozenset({type(None), str, bool, int, bytes, datetime})
-"""What both forms carry, whatever its value; the encoder itself refuses integers too large.
-JSON shows bytes in Base64 and a timestamp in RFC 3339."""
+"""Types that both formats can carry. The encoder itself rejects oversized integers. JSON shows
+bytes in Base64 and timestamps in RFC 3339.
+"""
 
 
 def _check_value(value: Any, field: str, depth: int = 1) -> None:
-    """Look into whatever may hide something unsound; `depth` bounds the recursion."""
+    """Check floats and containers recursively, down to `MAX_DEPTH`."""
     kind = type(value)
     if kind is float:
         if not math.isfinite(value):
@@ -83,7 +85,7 @@ def _check_value(value: Any, field: str, depth: int = 1) -> None:
 
 
 def render_value(packed: bytes, form: Format) -> Any:
-    """A kept payload or result, ready to be put into an answer of that form."""
+    """Prepare a stored payload or result for a response in the given format."""
     if not packed:
         return None
     return _Raw(packed) if form == "msgpack" else msgspec.msgpack.decode(packed)

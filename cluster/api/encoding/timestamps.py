@@ -1,4 +1,4 @@
-"""Instants on the wire: ISO 8601 or epoch milliseconds in, RFC 3339 in UTC out."""
+"""Timestamps on the wire: ISO 8601 or epoch milliseconds in, RFC 3339 in UTC out."""
 
 # Compiled with mypyc.
 
@@ -22,24 +22,25 @@ _GRAMMAR: Final = re.compile(
     r"(?:(?P<offset>[Zz]|[+-](?:[01]\d|2[0-3])(?::?[0-5]\d)?)(?:\[[\w/+-]+\])?)?",
     re.ASCII,
 )
-"""What `datetime.fromisoformat` takes besides is an error: it lets any character stand for the T,
-reads nothing behind a NUL, and makes three o'clock of 20260101103000Z. A zone in brackets after
-the offset, as Java and JavaScript's Temporal write it, adds nothing to an instant."""
+"""Stricter than `datetime.fromisoformat`, which accepts any character for the T, ignores what
+follows a NUL, and reads 20260101103000Z as three o'clock. A bracketed zone after the offset, as
+written by Java and by JavaScript's Temporal, is ignored.
+"""
 _EXPECTED: Final = (
-    "expected an ISO 8601 instant with an offset, such as 2026-01-01T09:00:00Z, "
+    "expected an ISO 8601 timestamp with an offset, such as 2026-01-01T09:00:00Z, "
     "or epoch milliseconds"
 )
 
 
 def parse_timestamp(value: str | int, field: str, prefix: str = "") -> int:
-    """Read an instant as epoch milliseconds, rounded up: nothing is ever early.
+    """Parse a timestamp as epoch milliseconds, rounded up so that nothing runs early.
 
-    Raises InvalidRequest naming `field` after `prefix` for a time without an offset (it would
-    mean another instant on each machine), and outside of 1970 to 9999.
+    Raises InvalidRequest for the field `prefix` + `field` if the time is outside the years 1970 to
+    9999, or has no offset and so would differ between machines.
     """
     instant_ms = value if isinstance(value, int) else _parse_text(value, f"{prefix}{field}")
     if not 0 <= instant_ms <= MAX_INSTANT_MS:
-        detail = "the instant is outside of the years 1970 to 9999; numbers are epoch milliseconds"
+        detail = "the timestamp is outside the years 1970 to 9999; numbers are epoch milliseconds"
         raise InvalidRequest.at(f"{prefix}{field}", detail)
     return instant_ms
 
@@ -61,17 +62,17 @@ def _parse_text(text: str, field: str) -> int:
 
 
 def render_timestamp(instant_ms: int) -> str:
-    """Write epoch milliseconds as RFC 3339, such as 2026-01-01T00:00:00.000Z."""
+    """Format epoch milliseconds as RFC 3339, such as 2026-01-01T00:00:00.000Z."""
     assert 0 <= instant_ms <= MAX_INSTANT_MS
     return _render_second(instant_ms // 1000) + _MILLISECONDS[instant_ms % 1000]
 
 
 @functools.lru_cache(maxsize=1024)
 def _render_second(seconds: int) -> str:
-    """A large batch shows few different seconds, and formatting one is slow."""
+    """Format whole seconds. Cached: it is slow, and a batch has few distinct seconds."""
     return f"{_EPOCH + timedelta(seconds=seconds):%Y-%m-%dT%H:%M:%S}"
 
 
 def render_optional(instant_ms: int) -> str | None:
-    """Like `render_timestamp`; 0 stands for an instant that has not come."""
+    """Like `render_timestamp`, but 0 means "not yet" and gives None."""
     return render_timestamp(instant_ms) if instant_ms else None

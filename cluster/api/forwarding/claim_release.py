@@ -1,8 +1,8 @@
-"""Giving back, on the leader, what was granted to clients of this node that have gone away.
+"""Releases the leases that the leader granted to clients of this follower that have disconnected.
 
-When many clients leave at once, a request for each would cost the leader more than their claims
-did, and it is then that requests fail. So what is owed goes in batches, one at a time: a hang-up is
-told at once while nothing is under way, and otherwise with all that have gathered meanwhile.
+If many clients disconnect at once, one request for each would cost the leader more than their
+claims did, just when requests are most likely to fail. So withdrawals are sent in batches, one
+batch at a time: the first at once, later ones with all that have accumulated meanwhile.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ _log = logging.getLogger(__name__)
 
 PATH = "/v1/claims/withdraw"
 MAX_PENDING = 10_000
-"""Claims to withdraw, at any moment; what is beyond is left to its lease."""
+"""The limit on pending withdrawals. The leases of further claims are left to expire."""
 RETRY_FOR_S = 30.0
-"""How long a withdrawal is tried; what is held under it then is left to its lease."""
+"""How long a withdrawal is retried. After that its leases are left to expire."""
 FIRST_PAUSE_S = 0.05
 MAX_PAUSE_S = 1.0
 
@@ -32,28 +32,30 @@ Send = Callable[[Request], Awaitable[Response]]
 
 
 class Withdrawals:
-    """What one node owes its leader: the request ids of claims that nobody waits for any more."""
+    """The request ids of the claims that this node must withdraw at the leader."""
 
     def __init__(self, send: Send) -> None:
-        """`send` asks the leader of the moment; it raises a TimeballError when it cannot."""
+        """`send` sends a request to the current leader, or raises a TimeballError."""
         self._send = send
         self._pending: dict[str, float] = {}
-        """Until when each is tried, by the loop's clock."""
+        """The retry deadline of each request id, in loop time."""
         self._in_flight: dict[str, float] = {}
-        """The same of those that the leader is being asked to withdraw."""
+        """The same for the batch that is being sent."""
         self._task: asyncio.Task[None] | None = None
         self._stopped = False
 
     def __len__(self) -> int:
-        """How many are owed, or being asked for."""
+        """Return the number of withdrawals that are pending or in flight."""
         return len(self._pending) + len(self._in_flight)
 
     def add(self, request_id: str) -> None:
-        """Withdraw a claim, soon."""
+        """Schedule the withdrawal of a claim."""
         if self._stopped:
             return
         if len(self) >= MAX_PENDING:
-            _log.warning("too many claims to withdraw: one is left to its lease")
+            _log.warning(
+                "too many abandoned claims to withdraw; the leases of one will expire instead"
+            )
             return
         loop = asyncio.get_running_loop()
         self._pending[request_id] = loop.time() + RETRY_FOR_S
@@ -61,13 +63,12 @@ class Withdrawals:
             self._task = loop.create_task(self._run())
 
     def forget(self, request_id: str) -> None:
-        """Withdraw a claim no more, for somebody waits for it again; what the leader has been asked
-        for cannot be taken back."""
+        """Cancel a withdrawal because the claim was retried. One already sent is not undone."""
         self._pending.pop(request_id, None)
         self._in_flight.pop(request_id, None)
 
     async def stop(self) -> None:
-        """Give up what is owed, and what comes from now on."""
+        """Drop pending withdrawals and ignore new ones."""
         self._stopped = True
         self._pending.clear()
         if self._task is not None:
@@ -87,8 +88,8 @@ class Withdrawals:
             self._task = None
 
     async def _send_batch(self) -> bool:
-        """Withdraw what is owed the longest; False when it has to be tried again."""
-        # A claim that is repeated and left once more while this is under way is owed anew.
+        """Withdraw the oldest pending claims. Returns False if that must be retried."""
+        # A claim that is retried and abandoned again meanwhile becomes pending again.
         self._in_flight = dict(islice(self._pending.items(), messages.MAX_BATCH))
         for request_id in self._in_flight:
             del self._pending[request_id]
@@ -108,6 +109,10 @@ class Withdrawals:
         asked, self._in_flight = self._in_flight, {}
         kept = {request_id: until_s for request_id, until_s in asked.items() if until_s > now_s}
         if left := len(asked) - len(kept):
-            _log.warning("%d claims that nobody takes are left to their leases: %s", left, failure)
+            _log.warning(
+                "could not withdraw %d abandoned claims; their leases will expire instead: %s",
+                left,
+                failure,
+            )
         self._pending = {**kept, **self._pending}
         return False

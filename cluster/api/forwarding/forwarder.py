@@ -1,13 +1,13 @@
-"""Passing a request on to the leader: raw, once, over one shared pool of connections.
+"""Forwards a request to the leader: unchanged, at most once, over a shared connection pool.
 
-The forwarding node adds its hop mark and takes the leader's answer as it is. When the
-client goes away, the handler is cancelled. A read or a claim then ends: the connection to the
-leader closes, and the leader sees the same as if the client had been connected to it. Any other
-write is passed on all the same, as the leader itself carries out what has reached it whole.
+The follower adds a hop header and returns the leader's response as it is. If the client
+disconnects, a read or a claim is cancelled: the connection to the leader closes, so the leader sees
+what it would see with a direct client. Any other write is still forwarded, just as the leader
+applies every write that it has received completely.
 
-A leader that is cut off or stopped breaks no connection and answers nothing. So what waits for a
-node that this one follows no more is given up, as if the connection had been lost: its client
-repeats it, and reaches the next leader, long before it would have lost patience by itself.
+A partitioned or suspended leader neither responds nor closes its connections. So a request is
+abandoned as soon as its target stops being the leader. The client then retries at the new leader,
+long before its own timeout.
 """
 
 from __future__ import annotations
@@ -43,14 +43,14 @@ from timeball.cluster.runtime.eager_task import shielded
 _log = logging.getLogger(__name__)
 
 MAX_CLAIMS = 2_000
-"""Claims that are being forwarded; each holds a connection for as long as it waits."""
+"""The limit on forwarded claims. Each holds a connection while it waits."""
 MAX_CONNECTIONS = MAX_CLAIMS + 1_000
-"""More than claims can take, so that idle workers never hold up creates and reports."""
+"""More than claims can use, so that idle workers never delay creates and reports."""
 CONNECT_TIMEOUT_S = 1.0
 RESPONSE_TIMEOUT_S = 75.0
 """Longer than the longest long-poll."""
 LEADER_CHECK_S = 0.05
-"""How often it is looked whether what was asked leads still, while requests are under way."""
+"""How often requests in flight are checked against the current leader."""
 _REQUEST_HEADERS = (
     *("accept", "content-type", "idempotency-key", REQUEST_ID),
     *("if-match", "if-none-match", "prefer"),
@@ -66,7 +66,7 @@ class Forwarder:
     """Sends requests to the leader."""
 
     def __init__(self, leader_url: Callable[[], str | None], me: str) -> None:
-        """`leader_url` names the HTTP interface of the leader of the moment; `me` is ours."""
+        """`leader_url` returns the current leader's base URL; `me` is this node's."""
         self._leader_url = leader_url
         self._me = me
         self._session: aiohttp.ClientSession | None = None
@@ -74,17 +74,17 @@ class Forwarder:
         self._claims: set[asyncio.Task[Response]] = set()
         self._closing = False
         self._claimed_at: str | None = None
-        """The node that was asked for the latest claim."""
+        """The node that received the latest claim."""
         self._in_flight: dict[asyncio.Timeout, str] = {}
-        """The limit of each request under way, and the node that was asked."""
+        """The timeout of each request in flight, and the node that it was sent to."""
         self._leader_timer: asyncio.TimerHandle | None = None
 
     def leader_url(self) -> str | None:
-        """The leader's address as far as it is known."""
+        """Return the leader's base URL, or None if no leader is known."""
         return self._leader_url()
 
     async def start(self) -> None:
-        """Open the pool; call it within the running loop."""
+        """Open the connection pool. Must be called in the running loop."""
         self._session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=MAX_CONNECTIONS, keepalive_timeout=30),
             timeout=aiohttp.ClientTimeout(total=RESPONSE_TIMEOUT_S, connect=CONNECT_TIMEOUT_S),
@@ -93,13 +93,13 @@ class Forwarder:
         )
 
     def end_claims(self) -> None:
-        """Send long-polls away, now and from now on: their clients ask another node."""
+        """Cancel waiting claims and reject new ones, so that their clients try another node."""
         self._closing = True
         for task in list(self._claims):
             task.cancel()
 
     async def stop(self) -> None:
-        """Give up what is under way and close the pool."""
+        """Abandon pending withdrawals and close the pool."""
         if self._leader_timer is not None:
             self._leader_timer.cancel()
         await self._withdrawals.stop()
@@ -107,11 +107,10 @@ class Forwarder:
             await self._session.close()
 
     async def forward(self, request: Request, *, write: bool) -> Response:
-        """The leader's answer.
+        """Send a request to the leader and return its response.
 
-        Raises Unavailable when no other node is known to lead or it cannot be reached, and
-        OutcomeUnknown when a write was sent and its answer was lost, or will not come since the
-        node that was asked leads no more.
+        Raises Unavailable if no other node is known to lead or the leader is unreachable. Raises
+        OutcomeUnknown if a write was sent and then the connection or the leader was lost.
         """
         url = self._leader_url()
         if url is None or url == self._me:
@@ -124,7 +123,7 @@ class Forwarder:
         return await shielded(sending)
 
     def _start(self, sending: Coroutine[Any, Any, Response]) -> asyncio.Task[Response]:
-        """Send in a Task, as aiohttp wants it; handlers run in none."""
+        """Send in a Task, which aiohttp needs. Handlers do not run in one."""
         return asyncio.get_running_loop().create_task(sending)
 
     async def _send(self, url: str, request: Request, *, write: bool) -> Response:
@@ -148,13 +147,14 @@ class Forwarder:
         except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
             raise Unavailable("the leader cannot be reached", retry_after_ms=ELECTION_MS) from error
         except (aiohttp.ClientError, TimeoutError) as error:
-            # Who knows the next leader need not wait for one.
+            # If the next leader is already known, the client can retry at once.
             pause_ms = ELECTION_MS if self._leader_url() in (None, url) else 0
             if write:
                 raise OutcomeUnknown(
-                    "the connection to the leader was lost under way", retry_after_ms=pause_ms
+                    "the connection to the leader was lost after the request was sent",
+                    retry_after_ms=pause_ms,
                 ) from error
-            raise Unavailable("the leader did not answer", retry_after_ms=pause_ms) from error
+            raise Unavailable("the leader did not respond", retry_after_ms=pause_ms) from error
         return Response(
             status=reply.status,
             body=body,
@@ -166,7 +166,7 @@ class Forwarder:
 
     @asynccontextmanager
     async def _while_leader(self, url: str) -> AsyncIterator[None]:
-        """Raises TimeoutError when the node at `url` leads no more."""
+        """Raise TimeoutError when the node at `url` stops being the leader."""
         async with asyncio.timeout(None) as limit:
             self._in_flight[limit] = url
             if self._leader_timer is None:
@@ -180,9 +180,7 @@ class Forwarder:
         loop = asyncio.get_running_loop()
         leader = self._leader_url()
         if leader is None and self._closing:
-            self._leader_timer = (
-                None  # a node that stops names no leader: what is under way may end
-            )
+            self._leader_timer = None  # a stopping node names no leader; let requests finish
             return
         for limit, url in self._in_flight.items():
             if url != leader and limit.when() is None:  # once: an expired limit cannot be moved
@@ -191,7 +189,7 @@ class Forwarder:
             loop.call_later(LEADER_CHECK_S, self._check_leader) if self._in_flight else None
         )
 
-    # --- claims: what was granted to a client that is gone must be given back ----------------
+    # --- claims: leases granted to a disconnected client must be released ----------------
 
     async def _claim(self, url: str, request: Request) -> Response:
         request.long_poll = True
@@ -214,12 +212,12 @@ class Forwarder:
         try:
             response = await sending
         except asyncio.CancelledError as error:
-            # Its answer may have left the leader in this very moment.
+            # The leader may have just sent a response with leases.
             self._withdraw(claim)
             if not self._closing:
-                raise  # the client has gone
+                raise  # the client has disconnected
             raise OutcomeUnknown(
-                "this node is stopping; what the claim was granted is being released",
+                "this node is stopping; any leases granted to the claim are being released",
                 retry_after_ms=ELECTION_MS,
             ) from error
         if response.status == 200:
@@ -227,7 +225,7 @@ class Forwarder:
         return response
 
     def _named_claim(self, request: Request) -> Request:
-        """The same claim, under a request id by which its grants can be found again."""
+        """Return the claim with a request id, by which its leases can be found again."""
         headers = {REQUEST_ID: uuid.uuid4().hex, **request.headers}
         return request.with_headers(headers)
 
@@ -236,17 +234,17 @@ class Forwarder:
             self._withdrawals.add(request_id)
 
     def _request_id(self, claim: Request) -> str:
-        """What the leader knows the claim by; empty if malformed: then the leader refuses it."""
+        """Return the claim's request id, or "" if it is malformed, which the leader rejects."""
         try:
             body: messages.Claim = _claims.decode(claim.body, claim.body_format)
             return parse_request_id(claim, body.request_id)
         except TimeballError as error:
-            _log.info("a claim can hold nothing, for it is malformed: %s", error)
+            _log.info("not withdrawing a malformed claim, which holds no leases: %s", error)
             return ""
 
     async def _send_withdrawals(self, request: Request) -> Response:
         url = self._leader_url()
-        if url is None and self._closing:  # a node that stops names none
+        if url is None and self._closing:  # a stopping node names no leader
             url = self._claimed_at
         if url is None:
             raise Unavailable("no leader is known", retry_after_ms=ELECTION_MS)
@@ -270,10 +268,10 @@ async def _never_resend(
 
 
 def _forwarded_headers(request: Request) -> dict[str, str]:
-    """The headers that the leader is to see.
+    """Return the headers to send to the leader.
 
-    What is no text could not be sent. Raises InvalidRequest for it, but for a preference: one that
-    cannot be read is passed over.
+    A value that is not UTF-8 cannot be sent and raises InvalidRequest. An unreadable Prefer header
+    is dropped instead.
     """
     headers = {name: request.headers[name] for name in _REQUEST_HEADERS if name in request.headers}
     for name in [name for name, value in headers.items() if not _is_text(value)]:
@@ -284,7 +282,7 @@ def _forwarded_headers(request: Request) -> dict[str, str]:
 
 
 def _is_text(value: str) -> bool:
-    """Whether a header arrived as UTF-8: all other bytes became lone surrogates."""
+    """Return whether a header arrived as UTF-8. Other bytes became lone surrogates."""
     try:
         value.encode()
     except UnicodeEncodeError:

@@ -177,7 +177,7 @@ async def test_a_node_that_is_asked_to_end_hands_over_and_exits_0(cluster: Local
         claimed = await asyncio.wait_for(asyncio.gather(*polling), LIMIT_S)
     assert [len(answer["executions"]) for _, answer in claimed] == [1, 1, 1]
     log = cluster.log_path(leader).read_text("utf-8")
-    assert "has ended" in log
+    assert "has stopped" in log
     assert "Traceback" not in log
     await cluster.restart(leader)
 

@@ -221,7 +221,7 @@ async def test_oper_04_nodes_are_restarted_one_by_one_under_load(cluster: LocalC
         assert load.created <= load.completed
     await digests_agree(cluster)
     for text in log_of(cluster):
-        assert "has ended" in text
+        assert "has stopped" in text
         assert "Traceback" not in text
     assert all(pause < 2 for _, _, pause in steps), steps
 

@@ -1,4 +1,4 @@
-"""Withdrawals: in batches, one at a time, until they are taken or long enough tried."""
+"""Claim withdrawals are sent in batches, one batch at a time, and retried for a limited time."""
 
 from __future__ import annotations
 
@@ -133,7 +133,7 @@ async def test_what_was_tried_for_long_enough_is_left_to_its_lease(
         owed.add("first")
         await turns()
     assert leader.asked == [["first"]]
-    assert "1 claims that nobody takes are left to their leases" in caplog.text
+    assert "could not withdraw 1 abandoned claims" in caplog.text
     monkeypatch.undo()
     owed.add("second")
     await turns()
@@ -150,7 +150,7 @@ async def test_what_is_owed_is_bounded(
             owed.add(name)
         await turns()
     assert leader.asked == [["a", "b"]]
-    assert "left to its lease" in caplog.text
+    assert "too many abandoned claims" in caplog.text
 
 
 async def test_a_node_that_stops_owes_nothing(leader: Leader) -> None:

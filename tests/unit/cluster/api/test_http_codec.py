@@ -1,4 +1,4 @@
-"""Negotiation and strict decoding: what is refused, and which field is named."""
+"""Content negotiation and strict decoding: what is rejected, and which field the error names."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Answers that wait for one promise: from a connection's request to its transport, turn by turn."""
+"""Deferred handlers, from a connection's request to its transport, one loop iteration at a time."""
 
 from __future__ import annotations
 

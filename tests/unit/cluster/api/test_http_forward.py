@@ -1,4 +1,4 @@
-"""Passing requests on: what comes back, and what each loss is called."""
+"""Forwarding to the leader: the response, and the error for each kind of failure."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Instants in and out."""
+"""Parsing and formatting of timestamps."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Known heads: whatever was read before, a request means what httptools makes of it."""
+"""The head cache: whatever it holds, a request parses exactly as httptools parses it."""
 
 from __future__ import annotations
 

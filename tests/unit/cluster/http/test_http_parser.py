@@ -1,4 +1,4 @@
-"""The parser of requests: limits, malformed bytes, and any cut of the same bytes."""
+"""The request parser: limits, malformed input, and any split of the same bytes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The adapter between sockets and the application, on real sockets in this process."""
+"""The HTTP server, on real sockets in this process."""
 
 from __future__ import annotations
 

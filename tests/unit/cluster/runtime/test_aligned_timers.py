@@ -1,4 +1,4 @@
-"""Timers ring as the wall clock's millisecond begins, whatever lies between the two clocks."""
+"""Aligned timers fire as a wall-clock millisecond begins, whatever the offset of the two clocks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Coroutines that begin at once: what they wait for, how they end, how they are cancelled."""
+"""Eager tasks: how they wait, end and are cancelled."""
 
 from __future__ import annotations
 

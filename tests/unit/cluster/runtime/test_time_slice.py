@@ -1,4 +1,4 @@
-"""Long work for one request lets everything else run in between."""
+"""Long work for one request yields to the rest of the event loop."""
 
 from __future__ import annotations
 

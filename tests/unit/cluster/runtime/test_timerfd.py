@@ -1,4 +1,4 @@
-"""The kernel's alarm, for real."""
+"""The timerfd wrapper, against the real kernel."""
 
 from __future__ import annotations
 
