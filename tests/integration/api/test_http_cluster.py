@@ -24,7 +24,7 @@ JSON = {"Content-Type": "application/json"}
 PACK = {"Content-Type": "application/msgpack"}
 pack = msgspec.msgpack.encode
 LIMIT_S = 20.0
-ARCHITECTURE = Path(__file__).parents[3] / "docs" / "internals/architecture.md"
+FAILURE_WINDOWS = Path(__file__).parents[3] / "docs" / "internals/failure-windows.md"
 
 
 @pytest_asyncio.fixture(loop_scope="session")
@@ -426,7 +426,7 @@ async def test_metrics_name_what_happened(
     ):
         assert name in text, name
     served = {line.split()[2] for line in text.splitlines() if line.startswith("# TYPE ")}
-    for name in re.findall(r"`(timeball_\w+)`", ARCHITECTURE.read_text("utf-8")):
+    for name in re.findall(r"`(timeball_\w+)`", FAILURE_WINDOWS.read_text("utf-8")):
         assert name in served, f"the documents name a metric that is not served: {name}"
 
 
