@@ -46,8 +46,10 @@ def pack_value(
         ) from error
     if len(packed) > max_bytes:
         field = f"{prefix}{field}"
-        detail = f"{len(packed)} bytes as MessagePack, more than {max_bytes};"
+        detail = (
+            f"{len(packed)} bytes as MessagePack, more than {max_bytes};"
             " send a reference to the data"
+        )
         raise TooLarge(f"{field}: {detail}", errors=[FieldError(field=field, detail=detail)])
     return packed
 
