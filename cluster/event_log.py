@@ -19,9 +19,8 @@ from typing import NamedTuple
 import msgspec
 
 from timeball.cluster.raft.observer import Applied, Observer
-from timeball.cluster.state.machine import Applied as StateApplied
-from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.model.events import Happening, Happenings
+from timeball.cluster.state.machine import ApplyResult, StateMachine
+from timeball.cluster.state.model.events import EventBatch, RawEvent
 
 BATCH_BYTES = 200
 """The size charged for a batch, in addition to its packed events."""
@@ -46,7 +45,7 @@ class Batch(msgspec.Struct, frozen=True, gc=False):
     log_time_ms: int
     events: int
     packed: bytes
-    """See `Happenings.pack`."""
+    """See `EventBatch.pack`."""
 
     @property
     def bytes(self) -> int:
@@ -60,7 +59,7 @@ class LoggedEvent(NamedTuple):
     entry: int
     place: int
     log_time_ms: int
-    happening: Happening
+    happening: RawEvent
 
 
 class Counts(msgspec.Struct):
@@ -104,12 +103,12 @@ class EventLog(Observer):
         applied: Applied,
     ) -> None:
         """Record the events of an entry."""
-        assert isinstance(applied, StateApplied), "the node's own state machine applied it"
+        assert isinstance(applied, ApplyResult), "the node's own state machine applied it"
         if applied.previous != self._index:
             self._begin(applied.previous)
         self._index = index
-        if events := len(applied.happened):
-            packed = applied.happened.pack()
+        if events := len(applied.events):
+            packed = applied.events.pack()
             batch = Batch(index, self._state.log_time_ms, events, packed)
             self._batches.append(batch)
             self.events += events
@@ -207,7 +206,7 @@ class Reader:
         self._begun = position.entry
         self._number = event_log.find(position)
         self._place = 0
-        self._unpacked: tuple[int, Happenings] | None = None
+        self._unpacked: tuple[int, EventBatch] | None = None
         """The number and the events of the batch that was unpacked last."""
         batch = None if self.at_end else event_log.batch(self._number)
         if batch is not None and batch.entry == position.entry:
@@ -231,7 +230,7 @@ class Reader:
         if batch is None:
             return None
         if self._unpacked is None or self._unpacked[0] != self._number:
-            self._unpacked = self._number, Happenings.unpack(batch.packed)
+            self._unpacked = self._number, EventBatch.unpack(batch.packed)
         happening = self._unpacked[1][self._place]
         found = LoggedEvent(batch.entry, self._place, batch.log_time_ms, happening)
         self._place += 1

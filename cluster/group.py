@@ -33,8 +33,7 @@ from timeball.cluster.raft.observer import Applied, Observer
 from timeball.cluster.raft.storage.filesystem import Disk
 from timeball.cluster.raft.transport.interface import Network
 from timeball.cluster.runtime.timers import Timers
-from timeball.cluster.state.machine import Applied as StateApplied
-from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.schema import operations
 from timeball.cluster.upgrade import FeatureLevelUpgrader, level_check
 
@@ -202,7 +201,7 @@ class RaftGroup(Observer):
     ) -> None:
         """Let the dispatcher update its timers from what has changed."""
         if self.serving:
-            assert isinstance(applied, StateApplied), "the group's own state machine applied it"
+            assert isinstance(applied, ApplyResult), "the group's own state machine applied it"
             self.dispatcher.applied(applied)
 
     def on_halt(self, reason: str) -> None:

@@ -10,8 +10,8 @@ import asyncio
 from collections.abc import Iterable
 
 from timeball.cluster.raft.observer import Applied, Observer
-from timeball.cluster.state.machine import Applied as StateApplied
-from timeball.cluster.state.model.events import Happened
+from timeball.cluster.state.machine import ApplyResult
+from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.transitions import TERMINAL
 
@@ -19,7 +19,7 @@ MAX_WAITING = 4_096
 """Requests that wait on one node; as many as strong reads."""
 
 _Hold = tuple[int, int]
-_GONE = frozenset({Happened.WITHDRAWN, Happened.PURGED})
+_GONE = frozenset({EventKind.WITHDRAWN, EventKind.PURGED})
 
 
 class Ends(Observer):
@@ -45,9 +45,9 @@ class Ends(Observer):
         """Tell those whose execution has ended, or is gone."""
         if not self._waiting:
             return
-        assert isinstance(applied, StateApplied), "the node's own state machine applied it"
-        for what, state, _, job, nominal_ms, *_ in applied.happened:
-            if what < Happened.JOB_CREATED and (state in TERMINAL or what in _GONE):
+        assert isinstance(applied, ApplyResult), "the node's own state machine applied it"
+        for what, state, _, job, nominal_ms, *_ in applied.events:
+            if what < EventKind.JOB_CREATED and (state in TERMINAL or what in _GONE):
                 self._end(self._waiting.get((job, nominal_ms), ()))
 
     def on_installed(self, index: int) -> None:  # noqa: ARG002

@@ -17,7 +17,7 @@ from timeball.cluster.dispatch.leases.tracker import Lease
 from timeball.cluster.dispatch.scheduler import Scheduler
 from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.runtime.timers import LoopTimers, Timers
-from timeball.cluster.state.machine import Applied, StateMachine
+from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.schema.feature_levels import SECOND_LEVEL
 
 __all__ = ["ClaimRequest", "Dispatcher", "Heartbeat", "Lease"]
@@ -74,7 +74,7 @@ class Dispatcher:
         if scheduler is not None:
             scheduler.close()
 
-    def applied(self, applied: Applied) -> None:
+    def applied(self, applied: ApplyResult) -> None:
         """Follow an applied entry; nothing to do on a node that does not serve."""
         if self._scheduler is not None:
             self._scheduler.applied(applied.touched, applied.queues)

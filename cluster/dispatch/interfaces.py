@@ -13,7 +13,7 @@ from typing import Any, Protocol
 import msgspec
 
 from timeball.cluster.raft.interface import Proposer
-from timeball.cluster.state.schema.limits import MAX_LEAD_MS
+from timeball.cluster.state.schema.limits import MAX_LOOKAHEAD_MS
 
 Source = Callable[[int, int], Iterable[tuple[Any, int, Proposer]]]
 
@@ -90,8 +90,8 @@ class DispatchSettings(msgspec.Struct, frozen=True, kw_only=True):
                 raise ValueError(f"{name} must be at least {least}")
         if self.lookahead_span_max_ms < self.lookahead_span_ms:
             raise ValueError("lead_span_most_ms must be at least lead_span_ms")
-        if self.lookahead_ms > MAX_LEAD_MS:
-            raise ValueError(f"lead_ms must be at most {MAX_LEAD_MS}, or leases are refused")
+        if self.lookahead_ms > MAX_LOOKAHEAD_MS:
+            raise ValueError(f"lead_ms must be at most {MAX_LOOKAHEAD_MS}, or leases are refused")
         if self.horizon_ms <= self.max_sleep_ms:
             raise ValueError("horizon_ms must exceed longest_wait_ms, or executions come late")
         if self.catch_up_step > self.items_per_operation:

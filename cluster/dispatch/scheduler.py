@@ -28,7 +28,7 @@ from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.overlap import waits
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
-from timeball.cluster.state.schema.limits import MAX_LEAD_MS
+from timeball.cluster.state.schema.limits import MAX_LOOKAHEAD_MS
 from timeball.wheel import Timer, TimingWheel
 
 Item: TypeAlias = Execution | Job
@@ -192,7 +192,7 @@ class Scheduler:
     def _lookahead_ms(self) -> int:
         """How long before its due time an execution may be leased."""
         growth = self._settings.lookahead_growth * self._busy()
-        return min(round(self._settings.lookahead_ms * (1 + growth)), MAX_LEAD_MS)
+        return min(round(self._settings.lookahead_ms * (1 + growth)), MAX_LOOKAHEAD_MS)
 
     def _span_ms(self) -> int:
         """How far apart the due times of what is leased to one claim ahead of time may lie.
@@ -293,13 +293,13 @@ class Scheduler:
 
     def _schedule_timetable(self, job: Job) -> None:
         self._withdraw(job)
-        if not job.timetable_moves or self.planner.is_pending(job):
+        if not job.timetable_advances or self.planner.is_pending(job):
             return
-        moves_at_ms = job.moves_at_ms
-        if moves_at_ms <= self.now_ms():
+        next_advance_ms = job.next_advance_ms
+        if next_advance_ms <= self.now_ms():
             self.planner.due(job)
-        elif moves_at_ms < self._loaded_to_ms:
-            self._places[job] = self._wheel.insert(moves_at_ms, job)
+        elif next_advance_ms < self._loaded_to_ms:
+            self._places[job] = self._wheel.insert(next_advance_ms, job)
 
     def _fire(self, now_ms: int) -> bool:
         """Take what is due out of the wheel; True when there is more.

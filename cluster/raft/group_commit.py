@@ -467,7 +467,7 @@ class GroupCommit(Observer):
         written = self._in_flight.popleft()
         self._measure(written)
         assert written.term == term, "another leader's entry has taken the place of ours"
-        verdicts = applied.verdicts
+        verdicts = applied.results
         assert len(verdicts) == len(written.proposals), "one verdict for each operation"
         for proposal, waiter in zip(written.proposals, verdicts, strict=True):
             if not proposal.waiter.done():

@@ -18,7 +18,7 @@ class Applied(Protocol):
         """A reason to stop the node (fail-stop), such as an unknown operation; else None."""
 
     @property
-    def verdicts(self) -> Sequence[object]:
+    def results(self) -> Sequence[object]:
         """One result for each operation of the entry, in order."""
 
 

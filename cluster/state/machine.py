@@ -14,17 +14,24 @@ from typing import Any, Final
 
 from mypy_extensions import mypyc_attr
 
-from timeball.cluster.state import queries as listing
-from timeball.cluster.state.apply import catchup_budget as budget
-from timeball.cluster.state.apply import dead_letters as deadletters
-from timeball.cluster.state.apply import expiry as skips
-from timeball.cluster.state.apply import job_updates as changes
-from timeball.cluster.state.apply import jobs, leases, queues, receipts, rewind, timetables
-from timeball.cluster.state.apply import workers as instructions
+from timeball.cluster.state import queries
+from timeball.cluster.state.apply import (
+    catchup_budget,
+    dead_letters,
+    expiry,
+    job_updates,
+    jobs,
+    leases,
+    queues,
+    receipts,
+    rewind,
+    timetables,
+    workers,
+)
 from timeball.cluster.state.apply.retention import trim
-from timeball.cluster.state.indexes.idempotency_keys import Key
+from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey
 from timeball.cluster.state.indexes.sorted_names import SortedNames
-from timeball.cluster.state.model.events import NOTHING, Happenings
+from timeball.cluster.state.model.events import NO_EVENTS, EventBatch
 from timeball.cluster.state.model.records import (
     ConfiguredQueue,
     Counters,
@@ -69,18 +76,17 @@ from timeball.cluster.state.schema.operations import (
     decode_entry,
 )
 from timeball.cluster.state.schema.results import Recorded
-from timeball.cluster.state.snapshot import loader as restore
-from timeball.cluster.state.snapshot import writer as snapshot
+from timeball.cluster.state.snapshot import loader, writer
 from timeball.cluster.state.store import Store
 from timeball.wheel import TimeBuckets
 
 
 @dataclass
-class Applied:
+class ApplyResult:
     """What applying one entry did.
 
     `halt` is None, or why this node must stop: it could not apply the entry as the others
-    do. `verdicts` holds one answer per operation, in order. `touched` holds the records
+    do. `results` holds one answer per operation, in order. `touched` holds the records
     whose timers are to be derived again: executions that were scheduled, leased or ended,
     jobs whose timetable moved or ended. A record may be in it more than once; its state
     is the one after the whole entry. `queues` are those whose settings changed, `workers`
@@ -88,10 +94,10 @@ class Applied:
     """
 
     halt: str | None
-    verdicts: list[object]
+    results: list[object]
     touched: list[Execution | Job]
     queues: Sequence[str] = ()
-    happened: Happenings = NOTHING
+    events: EventBatch = NO_EVENTS
     """What the entry did, one by one and in order (see `happenings`)."""
     previous: int = 0
     """The index of the entry that was applied before; others in between carried nothing."""
@@ -129,20 +135,20 @@ _RULES: Final[dict[type, Callable[[Store, Any], object]]] = {
     Release: leases.release,
     Expire: leases.expire,
     AdvanceTimetables: timetables.advance_timetables,
-    Replay: deadletters.replay,
+    Replay: dead_letters.replay,
     Lead: _lead,
     RaiseLevel: _raise_level,
     PauseJob: timetables.pause_job,
     ResumeJob: timetables.resume_job,
     TriggerJob: timetables.trigger_job,
     BackfillJob: timetables.backfill_job,
-    UpdateJob: changes.update_job,
-    PutJob: changes.put_job,
+    UpdateJob: job_updates.update_job,
+    PutJob: job_updates.put_job,
     ParkTimetables: timetables.park_timetables,
-    PurgeDead: deadletters.purge_dead,
+    PurgeDead: dead_letters.purge_dead,
     ConfigureQueue: queues.configure_queue,
-    SkipExpired: skips.skip_expired,
-    InstructWorker: instructions.instruct_worker,
+    SkipExpired: expiry.skip_expired,
+    InstructWorker: workers.instruct_worker,
     RewindLogTime: rewind.rewind_log_time,
     Idempotent: _apply_once,
 }
@@ -166,7 +172,7 @@ class StateMachine:
         self.halted: str | None = None
         """Why no further entry is applied; None while all is well."""
 
-    def apply(self, index: int, entry: bytes) -> Applied:
+    def apply(self, index: int, entry: bytes) -> ApplyResult:
         """Apply the committed entry at `index`; never raises.
 
         Indexes rise, with gaps where consensus wrote entries of its own (a new leader's
@@ -177,36 +183,36 @@ class StateMachine:
         if self.halted is None:
             # The only broad catch: an unforeseen error becomes the answer, and a full stop.
             try:
-                self.halted = self._obstacle(index)
+                self.halted = self._check_index(index)
                 if self.halted is None:
                     return self._apply(index, decode_entry(entry))
             except Exception as error:  # noqa: BLE001
                 self.halted = f"entry {index}: {type(error).__name__}: {error}"
-        return Applied(self.halted, [], [])
+        return ApplyResult(self.halted, [], [])
 
-    def _obstacle(self, index: int) -> str | None:
+    def _check_index(self, index: int) -> str | None:
         previous = self._store.applied_index
         if index <= previous:
             return f"entry {index} does not follow entry {previous}"
         return None
 
-    def _apply(self, index: int, entry: Entry) -> Applied:
+    def _apply(self, index: int, entry: Entry) -> ApplyResult:
         store = self._store
-        self.halted = _beyond_limits(index, entry) or _beyond_level(
+        self.halted = _check_limits(index, entry) or _check_level(
             index, entry, store.level, self.supported_level
         )
         if self.halted is not None:
-            return Applied(self.halted, [], [])
+            return ApplyResult(self.halted, [], [])
         previous = store.applied_index
         store.begin_entry(index, entry.log_time_ms)
-        verdicts = [_RULES[type(operation)](store, operation) for operation in entry.operations]
+        results = [_RULES[type(operation)](store, operation) for operation in entry.operations]
         trim(store)
-        return Applied(
+        return ApplyResult(
             None,
-            verdicts,
+            results,
             store.touched,
             store.reconfigured,
-            store.happened,
+            store.events,
             previous,
             store.instructed,
         )
@@ -294,9 +300,9 @@ class StateMachine:
         """How many timetables stand still because they failed."""
         return self._store.parked
 
-    def catch_up_room(self, now_ms: int) -> int:
+    def catch_up_budget(self, now_ms: int) -> int:
         """How many runs of the past the cluster's budget has room for."""
-        return budget.room(self._store, now_ms)
+        return catchup_budget.available(self._store, now_ms)
 
     def execution(self, job_id: int, nominal_ms: int) -> Execution | None:
         """The execution of this identity; None if there never was one, or it was trimmed."""
@@ -306,7 +312,7 @@ class StateMachine:
         """The kept executions of a job by nominal time."""
         return self._store.executions_of(job)
 
-    def key_of(self, job: Job) -> Key | None:
+    def key_of(self, job: Job) -> IdempotencyKey | None:
         """The idempotency key by which a job is known; None if it has none that still holds."""
         return self._store.keys.of_job(job, self._store.log_time_ms)
 
@@ -339,10 +345,10 @@ class StateMachine:
         queue: str | None = None,
         state: JobState | None = None,
         tag: str | None = None,
-        created: listing.Span = listing.ALWAYS,
-    ) -> listing.Page[Job, int]:
+        created: queries.Span = queries.ALWAYS,
+    ) -> queries.Page[Job, int]:
         """Jobs, newest first, beyond the cursor `after`."""
-        return listing.list_jobs(self._store, after, limit, queue, state, tag, created)
+        return queries.list_jobs(self._store, after, limit, queue, state, tag, created)
 
     def list_executions(
         self,
@@ -352,38 +358,38 @@ class StateMachine:
         queue: str | None = None,
         state: ExecutionState | None = None,
         tag: str | None = None,
-        due: listing.Span = listing.ALWAYS,
-    ) -> listing.Page[Execution, tuple[int, int]]:
+        due: queries.Span = queries.ALWAYS,
+    ) -> queries.Page[Execution, tuple[int, int]]:
         """Executions, those of the newest jobs first, then by falling nominal time."""
-        return listing.list_executions(self._store, after, limit, queue, state, tag, due)
+        return queries.list_executions(self._store, after, limit, queue, state, tag, due)
 
     def list_dead(
         self,
         *,
         after: tuple[int, int] | None = None,
         limit: int = 100,
-        wanted: listing.DeadFilter = listing.ALL_DEAD,
-    ) -> listing.Page[Execution, tuple[int, int]]:
+        wanted: queries.DeadFilter = queries.ALL_DEAD,
+    ) -> queries.Page[Execution, tuple[int, int]]:
         """Dead executions, the latest dead first."""
-        return listing.list_dead(self._store, after, limit, wanted)
+        return queries.list_dead(self._store, after, limit, wanted)
 
-    def dump(self) -> snapshot.Dump:
+    def dump(self) -> writer.SnapshotWriter:
         """The whole state of now as a stream of chunks; entries may be applied meanwhile.
 
         It ends when it is read to its end, or closed. Several may be under way.
         """
-        dump = snapshot.Dump(self._store)
+        dump = writer.SnapshotWriter(self._store)
         dump.attach()
         return dump
 
-    def is_source_of(self, dump: snapshot.Dump) -> bool:
+    def is_source_of(self, dump: writer.SnapshotWriter) -> bool:
         """Whether a dump can still be read: no other state has been loaded since it began."""
         return dump.reads(self._store)
 
     def load(self, chunks: Iterable[bytes]) -> None:
         """Become the state of a dump. Raises `ValueError`, unchanged, if it is not sound.
 
-        Raises `restore.LevelTooHigh` if this release does not support its feature level.
+        Raises `loader.LevelTooHigh` if this release does not support its feature level.
         """
         loading = self.loading()
         for chunk in chunks:
@@ -393,9 +399,9 @@ class StateMachine:
 
     def loading(self) -> Loading:
         """Begin to load a dump, while this state goes on."""
-        return Loading(self._become, self.supported_level)
+        return Loading(self._replace_store, self.supported_level)
 
-    def _become(self, store: Store) -> Store:
+    def _replace_store(self, store: Store) -> Store:
         """Hold another state; the one before is returned."""
         self._store, previous = store, self._store
         self.halted = None
@@ -403,19 +409,19 @@ class StateMachine:
 
     def digest(self) -> str:
         """BLAKE2b of the dump in hex: equal on nodes that hold the same state."""
-        return snapshot.digest(self._store)
+        return writer.digest(self._store)
 
 
 class Loading:
     """A dump that is being loaded, a chunk at a time."""
 
-    def __init__(self, become: Callable[[Store], Store], supported_level: int) -> None:
-        self._become = become
-        self._loader = restore.Loader(supported_level)
+    def __init__(self, replace_store: Callable[[Store], Store], supported_level: int) -> None:
+        self._replace_store = replace_store
+        self._loader = loader.SnapshotLoader(supported_level)
 
     def add(self, chunk: bytes) -> None:
         """Take the next chunk. Raises `ValueError` if it is not sound, and
-        `restore.LevelTooHigh` if this release does not support its feature level."""
+        `loader.LevelTooHigh` if this release does not support its feature level."""
         self._loader.add(chunk)
 
     def finish(self) -> Iterator[None]:
@@ -423,10 +429,10 @@ class Loading:
 
         What remains to be done, to let go of the state before, is to iterate over the answer.
         """
-        return restore.dismantle(self._become(self._loader.store()))
+        return loader.dismantle(self._replace_store(self._loader.store()))
 
 
-def _beyond_level(index: int, entry: Entry, level: int, supported: int) -> str | None:
+def _check_level(index: int, entry: Entry, level: int, supported: int) -> str | None:
     """Why an entry must not be applied at this feature level, or not by this release.
 
     An operation above the level is a defect of its proposer. Releases that know it could
@@ -452,7 +458,7 @@ def _beyond_level(index: int, entry: Entry, level: int, supported: int) -> str |
     return None
 
 
-def _beyond_limits(index: int, entry: Entry) -> str | None:
+def _check_limits(index: int, entry: Entry) -> str | None:
     """Why an entry must not be applied at all, although each operation is known."""
     if entry.log_time_ms > limits.MAX_TIME_MS:
         return f"entry {index}: log-time {entry.log_time_ms} is beyond the year 9999"

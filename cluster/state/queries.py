@@ -14,13 +14,13 @@ from dataclasses import dataclass
 from itertools import groupby
 from typing import Final, Generic, NamedTuple, TypeVar
 
-from timeball.cluster.state.model.dead_reasons import is_of
+from timeball.cluster.state.model.dead_reasons import matches_reason
 from timeball.cluster.state.model.events import error_type_of
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job, JobState
 from timeball.cluster.state.schema.limits import MAX_TIME_MS
 from timeball.cluster.state.store import Store
 
-MOST_LOOKED_AT = 10_000
+MAX_SCANNED = 10_000
 """Records that one call looks at, whatever its filters let through."""
 
 R = TypeVar("R")
@@ -114,7 +114,7 @@ class DeadFilter:
     error_type: str | None = None
     """Of the last attempt; "" for those whose worker named none."""
     reason: str | None = None
-    """Or the family of the reason (see `poison`)."""
+    """Or the family of the reason (see `dead_reasons`)."""
     died_after_ms: int = 0
     """Died then or later…"""
     died_before_ms: int = MAX_TIME_MS + 1
@@ -127,7 +127,7 @@ class DeadFilter:
             (self.queue is None or job.queue == self.queue)
             and (self.job is None or job.id == self.job)
             and self.died_after_ms <= execution.finished_ms < self.died_before_ms
-            and (self.reason is None or is_of(execution.reason, self.reason))
+            and (self.reason is None or matches_reason(execution.reason, self.reason))
             and (self.error_type is None or error_type_of(execution) == self.error_type)
         )
 
@@ -160,7 +160,7 @@ def _page(found: Iterable[tuple[R, C, bool]], limit: int) -> Page[R, C]:
     items: list[R] = []
     cursor: C | None = None
     for looked_at, (record, place, wanted) in enumerate(found):
-        if len(items) == limit or looked_at == MOST_LOOKED_AT:
+        if len(items) == limit or looked_at == MAX_SCANNED:
             return Page(items, cursor)
         cursor = place
         if wanted:

@@ -13,12 +13,17 @@ from typing import TYPE_CHECKING, Final
 
 from mypy_extensions import mypyc_attr
 
-from timeball.cluster.state.indexes.dedup import Granted, Memory, Receipt, Request
+from timeball.cluster.state.indexes.dedup import (
+    DedupCache,
+    Receipt,
+    RememberedClaim,
+    RememberedRequest,
+)
 from timeball.cluster.state.indexes.fifo import Fifo
-from timeball.cluster.state.indexes.idempotency_keys import Keys
+from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
 from timeball.cluster.state.indexes.job_map import JobMap
 from timeball.cluster.state.indexes.sorted_names import SortedNames
-from timeball.cluster.state.model.events import Happened, Happenings
+from timeball.cluster.state.model.events import EventBatch, EventKind
 from timeball.cluster.state.model.expiry import EXPIRED, expires_by
 from timeball.cluster.state.model.overlap import first_in_line
 from timeball.cluster.state.model.records import (
@@ -26,17 +31,17 @@ from timeball.cluster.state.model.records import (
     Counters,
     Execution,
     ExecutionState,
-    FateKind,
     Job,
     JobState,
     Origin,
+    OutcomeKind,
     QueueCounts,
     Recurrence,
     origin_of,
 )
 from timeball.cluster.state.model.sizes import kept_bytes
-from timeball.cluster.state.model.timetable_history import fate_of, write_down
-from timeball.cluster.state.model.transitions import TERMINAL, Event, move
+from timeball.cluster.state.model.timetable_history import outcome_of, record_outcome
+from timeball.cluster.state.model.transitions import TERMINAL, TransitionEvent, move
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, SECOND_LEVEL
 from timeball.cluster.state.schema.operations import (
@@ -47,7 +52,7 @@ from timeball.cluster.state.schema.operations import (
 from timeball.wheel import TimeBuckets
 
 if TYPE_CHECKING:
-    from timeball.cluster.state.snapshot.writer import Dump
+    from timeball.cluster.state.snapshot.writer import SnapshotWriter
 
 _BUCKET_MS: Final = 1_000
 _POLICIES_SHARED: Final = 1_024
@@ -63,8 +68,8 @@ _DEAD: Final = ExecutionState.DEAD
 _SKIPPED: Final = ExecutionState.SKIPPED
 _ACTIVE: Final = JobState.ACTIVE
 _COMPLETED: Final = JobState.COMPLETED
-_CLAIM: Final = Event.CLAIM
-_CREATED: Final = Happened.CREATED
+_CLAIM: Final = TransitionEvent.CLAIM
+_CREATED: Final = EventKind.CREATED
 
 
 @mypyc_attr(acyclic=True)
@@ -89,10 +94,10 @@ class Store:
         self.log_time_ms = 0
         self.counters = Counters()
         self.jobs = JobMap()
-        self.keys = Keys()
-        self.requests: Memory[Request] = Memory()
-        self.claims: Memory[Granted] = Memory()
-        self.receipts: Memory[Receipt] = Memory()
+        self.keys = IdempotencyKeys()
+        self.requests: DedupCache[RememberedRequest] = DedupCache()
+        self.claims: DedupCache[RememberedClaim] = DedupCache()
+        self.receipts: DedupCache[Receipt] = DedupCache()
         self.finished: Fifo[Execution | EndedJob] = Fifo()
         """What retention drops, in the order in which it ended; dead executions apart."""
         self.dead: OrderedDict[Execution, None] = OrderedDict()
@@ -120,7 +125,7 @@ class Store:
         """The keys of `queues` and of `configured`."""
         self.policies: dict[RetryPolicy, RetryPolicy] = {}
         """Policies to share: most jobs have one of a few."""
-        self.dump: Dump | None = None
+        self.dump: SnapshotWriter | None = None
         """The newest dump under way; told of every change beforehand, it tells older ones."""
         # Only within one entry:
         self.touched: list[Execution | Job] = []
@@ -128,7 +133,7 @@ class Store:
         """Queues whose settings changed."""
         self.instructed: list[str] = []
         """Workers that were told something, or nothing any more."""
-        self.happened = Happenings()
+        self.events = EventBatch()
         self._next_job = 0
         self._next_token = 0
         self._next_occurrence = 0
@@ -140,7 +145,7 @@ class Store:
         self.touched = []
         self.reconfigured = []
         self.instructed = []
-        self.happened = Happenings()
+        self.events = EventBatch()
         self._next_job = self._next_token = index * NUMBERED_PER_ENTRY
         self._next_occurrence = self._next_job
 
@@ -236,19 +241,19 @@ class Store:
 
     def plan(self, job: Job) -> None:
         """Have the timetable of a job moved on when its planned occurrence is due."""
-        if job.timetable_moves:
-            self.timetables.add(job.moves_at_ms, job)
+        if job.timetable_advances:
+            self.timetables.add(job.next_advance_ms, job)
         else:
-            self._count_standing(job, 1)
+            self._count_stopped(job, 1)
 
     def unplan(self, job: Job) -> None:
         """Not so, since what it depends on is about to change."""
-        if job.timetable_moves:
-            self.timetables.discard(job.moves_at_ms, job)
+        if job.timetable_advances:
+            self.timetables.discard(job.next_advance_ms, job)
         else:
-            self._count_standing(job, -1)
+            self._count_stopped(job, -1)
 
-    def _count_standing(self, job: Job, one: int) -> None:
+    def _count_stopped(self, job: Job, one: int) -> None:
         recurrence = job.recurrence
         if recurrence is not None and not recurrence.ended:
             self.paused += one if recurrence.paused_ms else 0
@@ -278,11 +283,9 @@ class Store:
         counts.total_created += 1
         self.counters.created += 1
         self.touched.append(execution)
-        self.happened.add(
-            _CREATED, 0, job.queue, job.id, nominal_ms, 0, 0, execution.due_ms, "", ""
-        )
+        self.events.add(_CREATED, 0, job.queue, job.id, nominal_ms, 0, 0, execution.due_ms, "", "")
         if job.options is not NO_OPTIONS and expires_by(execution, execution.due_ms):
-            self.lapse(execution, Event.SKIP)
+            self.skip_expired(execution, TransitionEvent.SKIP)
         return execution
 
     def put_in_order(self, job: Job) -> None:
@@ -306,7 +309,7 @@ class Store:
             count_key(counts, job, 1)
         self.touched.append(execution)
 
-    def reschedule(self, execution: Execution, event: Event, due_ms: int) -> None:
+    def reschedule(self, execution: Execution, event: TransitionEvent, due_ms: int) -> None:
         """Back to scheduled, not to be handed out before `due_ms`, nor before it was due.
 
         One that would have expired by then is skipped instead.
@@ -314,7 +317,7 @@ class Store:
         if execution.state is not _SCHEDULED:  # else a late report takes a backoff back
             due_ms = max(due_ms, execution.due_ms)
         if expires_by(execution, due_ms):
-            self.lapse(execution, event)
+            self.skip_expired(execution, event)
             return
         counts = self.queues[execution.job.queue]
         self._leave(execution, counts)
@@ -323,14 +326,14 @@ class Store:
         self.pending.add(due_ms, execution)
         counts.scheduled += 1
         self.touched.append(execution)
-        self.happened.moved(execution, event, "")
+        self.events.moved(execution, event, "")
         recurrence = execution.job.recurrence
         if recurrence is not None:
-            if event is Event.REPLAY:
+            if event is TransitionEvent.REPLAY:
                 recurrence.live[execution.nominal_ms] = execution
             self._touch_first_in_line(execution.job)
 
-    def finish(self, execution: Execution, event: Event, target: ExecutionState) -> None:
+    def finish(self, execution: Execution, event: TransitionEvent, target: ExecutionState) -> None:
         """To a terminal state; the job ends with it if nothing else is to come."""
         job = execution.job
         counts = self.queues[job.queue]
@@ -357,7 +360,7 @@ class Store:
                 counts.cancelled += 1
                 counts.total_cancelled += 1
         self.touched.append(execution)
-        self.happened.moved(execution, event, execution.reason)
+        self.events.moved(execution, event, execution.reason)
         if job.state is _ACTIVE:
             self.complete_if_idle(job)
         else:
@@ -380,18 +383,18 @@ class Store:
         if first is not None and first.state is _SCHEDULED:
             self.touched.append(first)
 
-    def skip(self, execution: Execution, kind: FateKind, reason: str) -> None:
+    def skip(self, execution: Execution, kind: OutcomeKind, reason: str) -> None:
         """A scheduled occurrence is not to run: its record says so, and the totals."""
         self.will_change(execution)
         recurrence = execution.job.recurrence
         assert recurrence is not None
         execution.reason = f"{kind.name.lower()}:{reason}"
-        self.finish(execution, Event.SKIP, _SKIPPED)
+        self.finish(execution, TransitionEvent.SKIP, _SKIPPED)
         if origin_of(execution) is Origin.TIMETABLE:
             recurrence.fired -= 1
-            self.count_fates(recurrence, kind, 1)
+            self.count_outcomes(recurrence, kind, 1)
 
-    def lapse(self, execution: Execution, event: Event) -> None:
+    def skip_expired(self, execution: Execution, event: TransitionEvent) -> None:
         """An execution has expired, or will have before its next attempt: there is none."""
         self.will_change(execution)
         execution.reason = EXPIRED
@@ -400,18 +403,18 @@ class Store:
         recurrence = execution.job.recurrence
         if recurrence is not None and origin_of(execution) is Origin.TIMETABLE:
             recurrence.fired -= 1
-            self.count_fates(recurrence, FateKind.SKIPPED, 1)
+            self.count_outcomes(recurrence, OutcomeKind.SKIPPED, 1)
 
-    def count_fates(self, recurrence: Recurrence, kind: FateKind, count: int) -> None:
+    def count_outcomes(self, recurrence: Recurrence, kind: OutcomeKind, count: int) -> None:
         """Nominal times of a timetable have no run of their own."""
-        if kind is FateKind.COALESCED:
+        if kind is OutcomeKind.COALESCED:
             recurrence.coalesced += count
             self.counters.coalesced += count
-        elif kind is FateKind.SKIPPED:
+        elif kind is OutcomeKind.SKIPPED:
             recurrence.skipped += count
             self.counters.skipped += count
         else:
-            assert kind is FateKind.MISSED
+            assert kind is OutcomeKind.MISSED
             recurrence.missed += count
             self.counters.missed += count
 
@@ -424,7 +427,7 @@ class Store:
         assert isinstance(executions, dict)
         counts = self.queues[job.queue]
         self._leave(execution, counts)
-        move(execution, Event.WITHDRAW, _SKIPPED)
+        move(execution, TransitionEvent.WITHDRAW, _SKIPPED)
         counts.total_skipped += 1
         self.counters.withdrawn += 1
         recurrence.made -= 1
@@ -432,7 +435,7 @@ class Store:
         del recurrence.live[execution.nominal_ms]
         del executions[execution.nominal_ms]
         self.touched.append(execution)
-        self.happened.moved(execution, Event.WITHDRAW, "")
+        self.events.moved(execution, TransitionEvent.WITHDRAW, "")
 
     def _leave(self, execution: Execution, counts: QueueCounts) -> None:
         """Take an execution out of the index of the state that it is about to leave."""
@@ -469,7 +472,7 @@ class Store:
         if is_idle(job):
             job.state = _COMPLETED
             if job.recurrence is not None:
-                self.happened.of_job(job, Happened.JOB_COMPLETED)
+                self.events.of_job(job, EventKind.JOB_COMPLETED)
             if job.idempotency_key:
                 self.keys.release(job.id)
 
@@ -478,9 +481,9 @@ class Store:
         if job.idempotency_key and is_idle(job):
             self.keys.release(job.id)
 
-    def bury(self, execution: Execution, reason: str) -> None:
+    def purge_dead(self, execution: Execution, reason: str) -> None:
         """Forget a dead execution."""
-        self.happened.of_execution(execution, Happened.PURGED, why=reason)
+        self.events.of_execution(execution, EventKind.PURGED, why=reason)
         del self.dead[execution]
         self.dead_bytes -= kept_bytes(execution)
         self.drop_execution(execution)
@@ -512,7 +515,7 @@ class Store:
             del executions[execution.nominal_ms]
             recurrence.begun.pop(execution.nominal_ms, None)
             if recurrence.asked.pop(execution.nominal_ms, Origin.TIMETABLE) is Origin.TIMETABLE:
-                write_down(recurrence, fate_of(execution))
+                record_outcome(recurrence, outcome_of(execution))
         if not executions and job.state is not _ACTIVE:
             self.drop_job(job)
 

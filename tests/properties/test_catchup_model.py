@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from timeball.cluster.dispatch.recurring import catchup
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.jitter import jitter_offset
-from timeball.cluster.state.model.records import ExecutionState, FateKind
+from timeball.cluster.state.model.records import ExecutionState, OutcomeKind
 from timeball.cluster.state.schema.operations import (
     AdvanceTimetables,
     At,
@@ -17,9 +17,9 @@ from timeball.cluster.state.schema.operations import (
     CreateJobs,
     Dates,
     Every,
-    Fate,
     Lead,
     NewJob,
+    OccurrenceOutcome,
     PauseJob,
     ResumeJob,
     Succeed,
@@ -27,7 +27,7 @@ from timeball.cluster.state.schema.operations import (
     Timetable,
     encode_entry,
 )
-from timeball.cluster.state.schema.results import Moved
+from timeball.cluster.state.schema.results import AdvanceResult
 
 DAY = 86_400_000
 START = 20_000 * DAY
@@ -57,14 +57,14 @@ class Log:
     now_ms: int = START
     index: int = 0
     state: StateMachine = field(default_factory=StateMachine)
-    fates: list[Fate] = field(default_factory=list)
+    outcomes: list[OccurrenceOutcome] = field(default_factory=list)
     made: list[int] = field(default_factory=list)
 
     def write(self, operation):
         self.index += 1
         applied = self.state.apply(self.index, encode_entry(self.now_ms, [operation]))
         assert applied.halt is None, applied.halt
-        return applied.verdicts[0]
+        return applied.results[0]
 
     def create(self, timetable):
         first_ms = nominal_times(timetable, START + ahead(timetable))[0]
@@ -75,19 +75,19 @@ class Log:
     def step(self, limit=100, room=None):
         """One step, if there is one now."""
         if room is None:
-            room = self.state.catch_up_room(self.now_ms)
+            room = self.state.catch_up_budget(self.now_ms)
         step = catchup.plan(self.job, self.now_ms, grace_ms=GRACE, limit=limit, room=room)
         if step is None:
             return False
         assert step.caught_up <= room
         before_ms = self.job.planned_ms
-        assert self.write(AdvanceTimetables([step])) == [Moved.MOVED]
+        assert self.write(AdvanceTimetables([step])) == [AdvanceResult.MOVED]
         assert self.job.planned_ms > before_ms or self.job.timetable_ended
-        self.fates += step.fates
+        self.outcomes += step.outcomes
         self.made += step.nominals
         if step.pending is not None:
             self.made.remove(step.pending.first_ms)
-            self.fates.append(step.pending)
+            self.outcomes.append(step.pending)
         return True
 
     def catch_up(self, **bounds):
@@ -100,17 +100,17 @@ class Log:
         """Each nominal time up to where it stands has one fate."""
         recurrence = self.job.recurrence
         times = nominal_times(recurrence.timetable, self.job.planned_ms)
-        fates = dict.fromkeys(self.made, "fired")
-        assert len(fates) == len(self.made), "made twice"
-        for fate in self.fates:
+        outcomes = dict.fromkeys(self.made, "fired")
+        assert len(outcomes) == len(self.made), "made twice"
+        for fate in self.outcomes:
             covered = [at for at in times if fate.first_ms <= at <= fate.last_ms]
             assert len(covered) == fate.count
             assert (covered[0], covered[-1]) == (fate.first_ms, fate.last_ms)
             for at in covered:
-                assert at not in fates, "two fates"
-                fates[at] = FateKind(fate.kind).name
-        assert sorted(fates) == times
-        by_kind = [list(fates.values()).count(kind.name) for kind in list(FateKind)[:3]]
+                assert at not in outcomes, "two fates"
+                outcomes[at] = OutcomeKind(fate.kind).name
+        assert sorted(outcomes) == times
+        by_kind = [list(outcomes.values()).count(kind.name) for kind in list(OutcomeKind)[:3]]
         assert [recurrence.coalesced, recurrence.skipped, recurrence.missed] == by_kind
         assert recurrence.fired == len(self.made) == recurrence.made
 
@@ -236,7 +236,7 @@ def test_whatever_happens_every_nominal_time_has_one_fate(timetable, doings, rat
         elif kind == "step":
             log.step(limit=how)
         elif kind == "room":
-            log.step(room=min(how, log.state.catch_up_room(log.now_ms)))
+            log.step(room=min(how, log.state.catch_up_budget(log.now_ms)))
         elif kind == "lease":
             log.lease(log.job.planned_ms)
         elif kind == "pause":
@@ -252,10 +252,10 @@ def test_whatever_happens_every_nominal_time_has_one_fate(timetable, doings, rat
         log.write(Lead("n", ClusterSettings(catch_up_per_s=1_000)))
     for _ in range(200):
         log.catch_up()
-        if log.state.catch_up_room(log.now_ms):
+        if log.state.catch_up_budget(log.now_ms):
             break
         log.now_ms += 1_000
-    assert log.job.moves_at_ms > log.now_ms
+    assert log.job.next_advance_ms > log.now_ms
     log.check()
     for execution in log.state.executions_of(log.job):
         assert (execution.nominal_ms in log.made) != (execution.state is ExecutionState.SKIPPED)

@@ -29,7 +29,7 @@ from properties.test_state_fuzz import DUMP, INTEGERS, OPERATIONS, hostile
 from properties.test_state_model import Driver
 from support.core_replay import Came, Life, Work, do
 from support.state_model import EPOCH_MS
-from timeball.cluster.state.machine import Applied, StateMachine
+from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.schema.operations import (
     Claim,
     ClusterSettings,
@@ -61,7 +61,7 @@ class Noted(StateMachine):
         super().__init__()
         self.entries: list[tuple[int, bytes]] = []
 
-    def apply(self, index: int, entry: bytes) -> Applied:
+    def apply(self, index: int, entry: bytes) -> ApplyResult:
         self.entries.append((index, entry))
         return super().apply(index, entry)
 

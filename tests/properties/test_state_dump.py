@@ -31,11 +31,11 @@ from timeball.cluster.state.schema.operations import (
     Expire,
     Fail,
     Failure,
-    Fate,
     InstructWorker,
     KeyRule,
     Lead,
     NewJob,
+    OccurrenceOutcome,
     Options,
     ParkTimetables,
     PauseJob,
@@ -59,7 +59,7 @@ from timeball.cluster.state.schema.queue_settings import (
     QueueChange,
     RateLimit,
 )
-from timeball.cluster.state.snapshot import writer as snapshot
+from timeball.cluster.state.snapshot import writer
 
 EPOCH_MS = 1_764_480_000_000
 SETTINGS = ClusterSettings(
@@ -83,7 +83,7 @@ POLICIES = [
 def small_chunks():
     """Chunks of few records, so that much happens between the first and the last."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(snapshot, "RECORDS_PER_CHUNK", 5)
+        patch.setattr(writer, "RECORDS_PER_CHUNK", 5)
         yield
 
 
@@ -195,7 +195,7 @@ class Life:
             at_ms = job.planned_ms
             nominals = [at_ms + 1_000 * step for step in range(1, self.rng.randint(1, 5))]
             ended = self.rng.random() < 0.2
-            fate = Fate(at_ms, at_ms + 6_000, 2, self.rng.choice([0, 1, 2]), "why")
+            fate = OccurrenceOutcome(at_ms, at_ms + 6_000, 2, self.rng.choice([0, 1, 2]), "why")
             pending = self.rng.choice([None, None, fate])
             rest = ([fate], pending, 0, ended)
             items.append(Advance(job.id, job.version, at_ms, nominals, at_ms + 6_000, *rest))
@@ -331,8 +331,8 @@ def test_a_dump_that_is_closed_leaves_room_for_the_next():
 
 
 def test_large_records_make_short_chunks(monkeypatch):
-    monkeypatch.setattr(snapshot, "BYTES_PER_CHUNK", 1_000)
-    monkeypatch.setattr(snapshot, "RECORDS_PER_CHUNK", 500)
+    monkeypatch.setattr(writer, "BYTES_PER_CHUNK", 1_000)
+    monkeypatch.setattr(writer, "RECORDS_PER_CHUNK", 500)
     life = Life(3)
     life.apply(CreateJobs("", [NewJob("q", bytes(400))] * 20))
     assert max(map(len, life.machine.dump())) < 2_000

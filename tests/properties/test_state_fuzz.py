@@ -84,7 +84,7 @@ def apply_fuzz(entry: bytes) -> StateMachine:
     applied = machine.apply(index, entry)
     if applied.halt is not None:
         assert machine.digest() == DIGEST
-        assert (applied.verdicts, applied.touched) == ([], [])
+        assert (applied.results, applied.touched) == ([], [])
     else:
         again = StateMachine()
         again.load(list(machine.dump()))

@@ -28,14 +28,14 @@ from support.state_model import (
     TIMETABLES,
     Model,
 )
-from timeball.cluster.state.apply.queues import rate_room, rate_room_ms
+from timeball.cluster.state.apply.queues import rate_available_at_ms, rate_capacity
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.model.events import RETRY, Happened
+from timeball.cluster.state.model.events import RETRY, EventKind
 from timeball.cluster.state.model.overlap import waits
 from timeball.cluster.state.model.records import (
     ExecutionState,
-    FateKind,
     Outcome,
+    OutcomeKind,
     definition_of,
     origin_of,
 )
@@ -52,10 +52,10 @@ from timeball.cluster.state.schema.operations import (
     Expire,
     Fail,
     Failure,
-    Fate,
     InstructWorker,
     Lead,
     NewJob,
+    OccurrenceOutcome,
     ParkTimetables,
     PauseJob,
     PurgeDead,
@@ -77,9 +77,9 @@ from timeball.cluster.state.schema.queue_settings import (
     RateLimit,
 )
 from timeball.cluster.state.schema.results import (
+    AdvanceResult,
     ChangeStatus,
     JobsCreated,
-    Moved,
 )
 from timeball.cluster.state.store import EndedJob
 
@@ -123,12 +123,12 @@ class Driver:
             (verdict.repeated, [(c.status, c.job, c.nominal_ms) for c in verdict.jobs])
             if isinstance(verdict, JobsCreated)
             else verdict
-            for verdict in applied.verdicts
+            for verdict in applied.results
         ]
         assert found == [expected for _, expected in self.batch]
-        self.mirror(applied.happened)
+        self.mirror(applied.events)
         told = self.other.apply(self.index, entry)
-        assert (told.halt, [*told.happened]) == (None, [*applied.happened])
+        assert (told.halt, [*told.events]) == (None, [*applied.events])
         if self.pick(range(0, 5)) == 0:
             self.other = StateMachine()
             self.other.load(list(self.one.dump()))
@@ -142,11 +142,11 @@ class Driver:
         """Follow what each entry tells: that alone leads to the state of every execution."""
         ended = {*TERMINAL} - {ExecutionState.DEAD}  # what retention drops without a word
         for what, state, _, job, nominal_ms, *_ in happened:
-            if what in (Happened.WITHDRAWN, Happened.PURGED):
+            if what in (EventKind.WITHDRAWN, EventKind.PURGED):
                 del self.followed[(job, nominal_ms)]
-            elif what < Happened.JOB_CREATED:
+            elif what < EventKind.JOB_CREATED:
                 before = self.followed.get((job, nominal_ms))
-                if what == Happened.CREATED:
+                if what == EventKind.CREATED:
                     assert before is None or before in ended
                 else:
                     assert before is not None
@@ -205,11 +205,11 @@ class Driver:
         self.compare_indexes(machine)
 
     def compare_timetable(self, found, expected):
-        fates = expected.fates
-        assert (found.made, found.fired) == (fates["made"], fates["runs"] - fates["lost"])
+        outcomes = expected.outcomes
+        assert (found.made, found.fired) == (outcomes["made"], outcomes["runs"] - outcomes["lost"])
         assert (found.coalesced, found.skipped, found.missed) == (
-            *(fates["coalesced"], fates["skipped"]),
-            fates["missed"],
+            *(outcomes["coalesced"], outcomes["skipped"]),
+            outcomes["missed"],
         )
         assert bool(found.paused_ms) is (expected.paused is not None)
         assert found.pause_reason == (expected.paused or "")
@@ -228,7 +228,7 @@ class Driver:
         assert sorted(standing) == [job.id for job in model.jobs.values() if job.moves()]
         names = {job.name: job.id for job in model.jobs.values() if job.name and not job.ended}
         assert {name: machine.named(name).id for name in names} == names
-        assert machine.catch_up_room(model.now_ms) == model.room()
+        assert machine.catch_up_budget(model.now_ms) == model.room()
         held = sorted(e.token for e in model.executions() if e.state in HELD)
         assert list(machine.leased) == held
         assert all(execution.token == token for token, execution in machine.leased.items())
@@ -274,11 +274,11 @@ class Driver:
             rate = found.settings.rate_limit
             if rate is not None:
                 expected.refill(self.model.now_ms)
-                assert rate_room(found, self.model.now_ms) == int(expected.tokens)
+                assert rate_capacity(found, self.model.now_ms) == int(expected.tokens)
                 for leases in range(1, rate.burst + 1):
-                    at_ms = max(rate_room_ms(found, leases), self.model.now_ms)
-                    assert rate_room(found, at_ms) >= leases
-                    assert at_ms == self.model.now_ms or rate_room(found, at_ms - 1) < leases
+                    at_ms = max(rate_available_at_ms(found, leases), self.model.now_ms)
+                    assert rate_capacity(found, at_ms) >= leases
+                    assert at_ms == self.model.now_ms or rate_capacity(found, at_ms - 1) < leases
 
     # Drawing
 
@@ -403,21 +403,23 @@ class Driver:
             steps = sorted({abs(step) + 1 for step in steps})
         nominals = [after_ms + 1_000 * step for step in steps]
         planned_ms = after_ms + 1_000 * self.pick([max([0, *steps]), 0, 6])
-        fates = [
-            Fate(after_ms, after_ms, self.pick([1, 3]), kind, "because")
+        outcomes = [
+            OccurrenceOutcome(after_ms, after_ms, self.pick([1, 3]), kind, "because")
             for kind in self.pick(
-                [(), (), (FateKind.MISSED,), (FateKind.COALESCED, FateKind.SKIPPED)]
+                [(), (), (OutcomeKind.MISSED,), (OutcomeKind.COALESCED, OutcomeKind.SKIPPED)]
             )
         ]
-        pending = self.pick([None, None, Fate(after_ms, after_ms, 1, FateKind.MISSED, "late")])
+        pending = self.pick(
+            [None, None, OccurrenceOutcome(after_ms, after_ms, 1, OutcomeKind.MISSED, "late")]
+        )
         version = job.version - self.pick([0, 0, 0, 1])
         caught_up = self.pick([0, 0, 1, len(nominals), len(nominals) + 2])
         item = Advance(
-            *(job.id, version, after_ms, nominals, planned_ms, fates, pending, caught_up),
+            *(job.id, version, after_ms, nominals, planned_ms, outcomes, pending, caught_up),
             self.pick([False, False, True]),
         )
         expected = self.model.advance(item)
-        if expected is Moved.MOVED:
+        if expected is AdvanceResult.MOVED:
             self.holds += [(job.id, nominal_ms) for nominal_ms in nominals]
         self.add(AdvanceTimetables([item]), [expected])
 

@@ -66,7 +66,7 @@ NEW_JOB = st.builds(
     options=st.none() | OPTIONS,
     key_rule=st.none() | st.builds(ops.KeyRule, NUMBERS, *([st.booleans()] * 3)),
 )
-FATE = st.builds(ops.Fate, NUMBERS, NUMBERS, NUMBERS, st.integers(0, 3), NAME)
+FATE = st.builds(ops.OccurrenceOutcome, NUMBERS, NUMBERS, NUMBERS, st.integers(0, 3), NAME)
 OPERATIONS = st.one_of(
     st.builds(ops.CreateJobs, KEY, some(NEW_JOB)),
     st.builds(ops.CancelJobs, some(NUMBERS)),

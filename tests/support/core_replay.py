@@ -16,7 +16,7 @@ import msgspec
 
 from support.core_days import a_day
 from timeball.cluster.state.indexes.idempotency_keys import short_fingerprint
-from timeball.cluster.state.machine import Applied, StateMachine
+from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.model.backoff import backoff_ms
 from timeball.cluster.state.model.jitter import jitter_offset
 from timeball.cluster.state.model.records import Execution, Job
@@ -101,20 +101,20 @@ def live(life: Life) -> tuple[int, list[str]]:
     return halts, told
 
 
-def tell(applied: Applied) -> str:
+def tell(applied: ApplyResult) -> str:
     """All that applying an entry says. By `repr`, which tells a member of an enum from a number."""
     touched = [
         f"{one.job.id}-{one.nominal_ms}:{one.state!r}" if isinstance(one, Execution) else one.id
         for one in applied.touched
     ]
     # The numbers of what happened are numbers in one build, and members of enums in the other.
-    happened = [[str(part) for part in map(_plain, one)] for one in applied.happened]
-    encoded = [msgspec.msgpack.encode(verdict, enc_hook=repr) for verdict in applied.verdicts]
+    happened = [[str(part) for part in map(_plain, one)] for one in applied.events]
+    encoded = [msgspec.msgpack.encode(verdict, enc_hook=repr) for verdict in applied.results]
     return repr(
         (
-            *(applied.halt, applied.previous, applied.verdicts, encoded, touched),
+            *(applied.halt, applied.previous, applied.results, encoded, touched),
             *(list(applied.queues), list(applied.workers)),
-            *(happened, applied.happened.pack()),
+            *(happened, applied.events.pack()),
         )
     )
 
@@ -138,7 +138,11 @@ def tell_state(machine: StateMachine) -> str:
             *(_names(machine.pending), _names(machine.timetables)),
             *(list(machine.leased), machine.paused_timetables, machine.parked_timetables),
             *(dict(machine.queues), dict(machine.configured), dict(machine.instructions)),
-            *(machine.windowed_keys, machine.held_keys, machine.catch_up_room(machine.log_time_ms)),
+            *(
+                machine.windowed_keys,
+                machine.held_keys,
+                machine.catch_up_budget(machine.log_time_ms),
+            ),
             *([job.id for job in jobs.items], jobs.next_after),
             *([_name(one) for one in executions.items], executions.next_after),
             *([_name(one) for one in dead.items], dead.next_after),

@@ -11,7 +11,7 @@ from timeball.cluster.api.services import Services
 from timeball.cluster.dispatch.dispatcher import Dispatcher
 from timeball.cluster.raft.errors import ConsensusError
 from timeball.cluster.runtime.promise import Promise
-from timeball.cluster.state.machine import Applied, StateMachine
+from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.schema.operations import (
     CancelJobs,
     Claim,
@@ -48,14 +48,14 @@ class Log:
         self.machine = OpenMachine()
         self.index = 0
         self.now_ms = EPOCH_MS
-        self.applied = Applied(None, [], [])
+        self.applied = ApplyResult(None, [], [])
 
     def apply(self, *operations):
         """Apply one entry at the present virtual time and return its verdicts."""
         self.index += 1
         self.applied = self.machine.apply(self.index, encode_entry(self.now_ms, operations))
         assert self.applied.halt is None, self.applied.halt
-        return self.applied.verdicts
+        return self.applied.results
 
     def pass_ms(self, ms):
         self.now_ms += ms

@@ -92,7 +92,7 @@ def virtual(test: Callable[..., Any]) -> Callable[..., None]:
 
 
 class Applied(msgspec.Struct):
-    verdicts: list[Any]
+    results: list[Any]
     halt: str | None = None
 
 

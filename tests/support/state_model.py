@@ -9,14 +9,14 @@ from fractions import Fraction
 from timeball.cluster.state.model.jitter import jitter_offset
 from timeball.cluster.state.model.records import (
     ExecutionState,
-    FateKind,
     JobState,
     Origin,
     Outcome,
+    OutcomeKind,
 )
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
-from timeball.cluster.state.schema.limits import ATTEMPTS_KEPT, MAX_LEAD_MS
+from timeball.cluster.state.schema.limits import ATTEMPTS_KEPT, MAX_LOOKAHEAD_MS
 from timeball.cluster.state.schema.operations import (
     ClusterSettings,
     Every,
@@ -30,15 +30,15 @@ from timeball.cluster.state.schema.queue_settings import (
     RateLimit,
 )
 from timeball.cluster.state.schema.results import (
+    AdvanceResult,
     Backfilled,
     CancelStatus,
     Changed,
     ChangeStatus,
-    Moved,
+    ItemResult,
     QueueConfigured,
     Triggered,
     TriggerStatus,
-    Verdict,
 )
 
 EPOCH_MS = 1_764_480_000_000
@@ -155,7 +155,7 @@ class ModelJob:
     passed_ms: int = 0
     paused: str | None = None
     parked: str = ""
-    fates: Counter = field(default_factory=Counter)
+    outcomes: Counter = field(default_factory=Counter)
     options: Options = NO_OPTIONS
     unique: tuple | None = None  # name, fingerprint and first nominal time, until it has ended
 
@@ -284,8 +284,8 @@ class Model:
         self.next_job += 1
         self.jobs[job.id] = job
         self.add_execution(job, nominal_ms, job.id)
-        job.fates["made"] += job.recurring
-        job.fates["runs"] += job.recurring
+        job.outcomes["made"] += job.recurring
+        job.outcomes["runs"] += job.recurring
         if rule.until_ended:
             job.unique = key_name, new.fingerprint, nominal_ms
             self.held[key_name] = new.fingerprint, job.id, nominal_ms
@@ -333,17 +333,17 @@ class Model:
         self.end(one, ExecutionState.SKIPPED)
         self.counts["skipped_expired"] += 1
         if one.job.recurring and one.origin is Origin.TIMETABLE:
-            one.job.fates["lost"] += 1
-            self.count(one.job, FateKind.SKIPPED, 1)
+            one.job.outcomes["lost"] += 1
+            self.count(one.job, OutcomeKind.SKIPPED, 1)
 
     def skip_expired(self, hold):
         one = self.execution(hold)
         if not one:
-            return Verdict.UNKNOWN
+            return ItemResult.UNKNOWN
         if one.state is not ExecutionState.SCHEDULED or self.expires_ms(one) > self.now_ms:
-            return Verdict.STALE
+            return ItemResult.STALE
         self.lapse(one)
-        return Verdict.ACCEPTED
+        return ItemResult.ACCEPTED
 
     def skip_expired_of(self, job):
         for _, one in sorted(job.executions.items()):
@@ -371,7 +371,7 @@ class Model:
         for hold in holds:
             token, self.next_token = self.next_token, self.next_token + 1
             one = self.execution(hold)
-            near_ms = self.now_ms + MAX_LEAD_MS
+            near_ms = self.now_ms + MAX_LOOKAHEAD_MS
             fit = one and one.state is ExecutionState.SCHEDULED and one.due_ms <= near_ms
             fit = fit and set(one.job.options.requires) <= set(offered)
             fit = fit and self.now_ms < self.expires_ms(one) and not self.ahead(one)
@@ -461,46 +461,46 @@ class Model:
     def start(self, hold, token):
         one = self.execution(hold)
         if not one:
-            return Verdict.UNKNOWN
+            return ItemResult.UNKNOWN
         if one.state in HELD and token == one.token:
             if one.state is ExecutionState.RUNNING:
-                return Verdict.DUPLICATE
+                return ItemResult.DUPLICATE
             one.state = ExecutionState.RUNNING
-            return Verdict.ACCEPTED
+            return ItemResult.ACCEPTED
         self.counts["stale"] += 1
         over = token and token == one.token and one.state in TERMINAL
-        return Verdict.FINISHED if over else Verdict.STALE
+        return ItemResult.FINISHED if over else ItemResult.STALE
 
     def report_progress(self, hold, token, progress):
         one = self.execution(hold)
         if not one:
-            return Verdict.UNKNOWN
+            return ItemResult.UNKNOWN
         if one.state in HELD and token == one.token:
             one.attempts[-1][2] = progress
-            return Verdict.ACCEPTED
+            return ItemResult.ACCEPTED
         over = token and token == one.token and one.state in TERMINAL
-        return Verdict.FINISHED if over else Verdict.STALE
+        return ItemResult.FINISHED if over else ItemResult.STALE
 
     def report(self, hold, token, outcome, result=b"", delay_ms=-1, failure=()):
         non_retryable, error_type, backtrace = failure or (False, "", "")
         one = self.execution(hold)
         if not one:
-            return Verdict.UNKNOWN
+            return ItemResult.UNKNOWN
         known = next((ended for granted, ended, _ in one.attempts if granted == token), None)
         if known is outcome:
             if outcome is Outcome.SUCCEEDED and result != one.result:
                 self.counts["stale"] += 1
-                return Verdict.FINISHED
-            return Verdict.DUPLICATE
+                return ItemResult.FINISHED
+            return ItemResult.DUPLICATE
         expiry = outcome in (Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT)
-        verdict = Verdict.ACCEPTED
+        verdict = ItemResult.ACCEPTED
         if known is None or token != one.token:
-            verdict = Verdict.STALE
+            verdict = ItemResult.STALE
         elif one.state in TERMINAL:
-            verdict = Verdict.FINISHED
+            verdict = ItemResult.FINISHED
         elif known is not Outcome.OPEN and (expiry or known in (Outcome.FAILED, Outcome.RELEASED)):
-            verdict = Verdict.STALE
-        if verdict is not Verdict.ACCEPTED:
+            verdict = ItemResult.STALE
+        if verdict is not ItemResult.ACCEPTED:
             self.counts["stale"] += not expiry
             return verdict
         one.attempts[-1][1] = outcome
@@ -589,38 +589,38 @@ class Model:
     def advance(self, item):
         job = self.jobs.get(item.job)
         if not job or not job.moves():
-            return Moved.STALE
+            return AdvanceResult.STALE
         if (job.version, job.planned_ms) != (item.version, item.after_ms):
-            return Moved.STALE
+            return AdvanceResult.STALE
         instants = [item.after_ms, *item.nominals]
         if sorted(set(instants)) != instants or item.planned_ms < instants[-1]:
-            return Moved.UNSOUND
+            return AdvanceResult.INVALID
         if item.planned_ms == item.after_ms and not item.ended:
-            return Moved.UNSOUND
+            return AdvanceResult.INVALID
         if not 0 <= item.caught_up <= len(item.nominals) + 1:
-            return Moved.UNSOUND
+            return AdvanceResult.INVALID
         if item.caught_up > self.room():
-            return Moved.NO_BUDGET
+            return AdvanceResult.NO_BUDGET
         for _ in range(item.caught_up):
             self.spent.append(max([self.now_ms, *self.spent]) + 1_000)
         self.counts["caught_up"] += item.caught_up
         job.passed_ms = max(instants[:-1] or instants)
-        job.passed_ms = max([job.passed_ms, *(fate.last_ms for fate in item.fates)])
+        job.passed_ms = max([job.passed_ms, *(fate.last_ms for fate in item.outcomes)])
         job.passed_ms = min(job.passed_ms, item.planned_ms)
         job.planned_ms = item.planned_ms
-        for fate in item.fates:
-            self.count(job, FateKind(fate.kind), fate.count)
+        for fate in item.outcomes:
+            self.count(job, OutcomeKind(fate.kind), fate.count)
         made = []
         pending = job.executions.get(item.after_ms)
         if pending and pending.state is ExecutionState.SCHEDULED and not pending.token:
             if item.pending:
-                self.skip(pending, FateKind(item.pending.kind), item.pending.reason)
-                job.fates["made"] -= 1
+                self.skip(pending, OutcomeKind(item.pending.kind), item.pending.reason)
+                job.outcomes["made"] -= 1
             else:
                 made.append(pending)
         for nominal_ms in item.nominals:
-            job.fates["made"] += 1
-            job.fates["runs"] += 1
+            job.outcomes["made"] += 1
+            job.outcomes["runs"] += 1
             present = job.executions.get(nominal_ms)
             if present is None:
                 made.append(self.add_execution(job, nominal_ms))
@@ -633,17 +633,17 @@ class Model:
             if not job.executions:
                 self.finished.append((self.now_ms, job))
             job.ended = True
-        return Moved.MOVED
+        return AdvanceResult.MOVED
 
     def count(self, job, kind, count):
-        job.fates[kind.name.lower()] += count
+        job.outcomes[kind.name.lower()] += count
         self.counts[kind.name.lower()] += count
 
     def skip(self, one, kind, reason):
         one.reason = f"{kind.name.lower()}:{reason}"
         self.end(one, ExecutionState.SKIPPED)
         if one.origin is Origin.TIMETABLE:
-            one.job.fates["lost"] += 1
+            one.job.outcomes["lost"] += 1
             self.count(one.job, kind, 1)
 
     def settle(self, one):
@@ -656,7 +656,7 @@ class Model:
             return
         waiting = [other for other in ahead[1:] if other.origin is not Origin.BACKFILL]
         if rule == "skip" or (rule == "buffer_one" and waiting):
-            self.skip(one, FateKind.SKIPPED, "overlap")
+            self.skip(one, OutcomeKind.SKIPPED, "overlap")
         if rule == "cancel_running":
             for other in ahead:
                 if other.origin is Origin.BACKFILL:
@@ -668,15 +668,15 @@ class Model:
                     self.counts["cancelled"] += 1
                     self.end(other, ExecutionState.CANCELLED)
                 else:
-                    self.skip(other, FateKind.SKIPPED, "superseded")
+                    self.skip(other, OutcomeKind.SKIPPED, "superseded")
 
     def withdraw_pending(self, job, jitter_ms):
         one = job.executions.get(job.planned_ms)
         untouched = one and one.state is ExecutionState.SCHEDULED and not one.token
         if untouched and one.due_ms > self.now_ms and one.origin is Origin.TIMETABLE:
             del job.executions[job.planned_ms]
-            job.fates["made"] -= 1
-            job.fates["runs"] -= 1
+            job.outcomes["made"] -= 1
+            job.outcomes["runs"] -= 1
             self.counts["withdrawn"] += 1
             present_ms = self.now_ms - jitter_offset(job.id, jitter_ms)
             job.planned_ms = max(job.passed_ms, min(job.planned_ms - 1, present_ms))
@@ -846,32 +846,32 @@ class Model:
     def dead_letter(self, hold, token):
         one = self.execution(hold)
         if not one:
-            return Verdict.UNKNOWN
+            return ItemResult.UNKNOWN
         other_death = token and token != one.token
-        return Verdict.NOT_DEAD if one.state is not ExecutionState.DEAD or other_death else one
+        return ItemResult.NOT_DEAD if one.state is not ExecutionState.DEAD or other_death else one
 
     def purge(self, hold, token):
         one = self.dead_letter(hold, token)
-        if isinstance(one, Verdict):
+        if isinstance(one, ItemResult):
             return one
         self.dead.remove(one)
         self.drop(one)
         self.counts["purged"] += 1
-        return Verdict.ACCEPTED
+        return ItemResult.ACCEPTED
 
     def replay(self, hold, token):
         one = self.dead_letter(hold, token)
-        if isinstance(one, Verdict):
+        if isinstance(one, ItemResult):
             return one
         if one.job.cancelled:
-            return Verdict.JOB_CANCELLED
+            return ItemResult.JOB_CANCELLED
         if self.expires_ms(one) <= max(self.now_ms, one.due_ms):
-            return Verdict.EXPIRED
+            return ItemResult.EXPIRED
         if one.job.unique:
             key_name, fingerprint, nominal_ms = one.job.unique
             other = self.holder(key_name)
             if other and other[1] != one.job.id:
-                return Verdict.KEY_TAKEN
+                return ItemResult.KEY_TAKEN
             self.held[key_name] = fingerprint, one.job.id, nominal_ms
         self.dead.remove(one)
         one.state, one.due_ms, one.used, one.ended_ms, one.completions = (
@@ -880,7 +880,7 @@ class Model:
         )
         one.reason = ""
         self.counts["replayed"] += 1
-        return Verdict.ACCEPTED
+        return ItemResult.ACCEPTED
 
     # Retention
 

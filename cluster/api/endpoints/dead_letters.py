@@ -34,7 +34,7 @@ from timeball.cluster.http.messages import Request
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.queries import DeadFilter
 from timeball.cluster.state.schema.operations import PurgeDead, Replay
-from timeball.cluster.state.schema.results import Verdict
+from timeball.cluster.state.schema.results import ItemResult
 
 T = TypeVar("T")
 Move = type[Replay] | type[PurgeDead]
@@ -114,9 +114,13 @@ class DeadLetters:
         return await self._move_matching(request, PurgeDead)
 
     async def _move_named(
-        self, request: Request, move: Move, ids: Sequence[str], answer: Callable[[str, Verdict], T]
+        self,
+        request: Request,
+        move: Move,
+        ids: Sequence[str],
+        answer: Callable[[str, ItemResult], T],
     ) -> list[T]:
-        verdicts = [Verdict.UNKNOWN] * len(ids)
+        verdicts = [ItemResult.UNKNOWN] * len(ids)
         named: list[tuple[int, tuple[int, int]]] = []
         for place, text in enumerate(ids):
             try:
@@ -125,7 +129,7 @@ class DeadLetters:
                 continue  # it names nothing that ever existed: unknown
         if named:
             operation = move([(*identity, 0) for _, identity in named])
-            answers = await Write(self._services, request, list[Verdict]).propose(operation)
+            answers = await Write(self._services, request, list[ItemResult]).propose(operation)
             for (place, _), verdict in zip(named, answers, strict=True):
                 verdicts[place] = verdict
         return [
@@ -139,9 +143,9 @@ class DeadLetters:
         read_query(request.query, ())
         body: messages.DeadSelection = _selection.decode(request.body, request.body_format)
         wanted, position = _read_selection(body)
-        write = Write(services, request, list[Verdict])
+        write = Write(services, request, list[ItemResult])
 
-        async def move_page() -> list[Verdict]:
+        async def move_page() -> list[ItemResult]:
             await services.wait_until_fresh({"consistency": "strong"})
             services.require_known_queue(wanted.queue)
             page = services.state.list_dead(after=_place(position), limit=body.limit, wanted=wanted)
@@ -156,7 +160,7 @@ class DeadLetters:
         return HandlerResult(
             message=messages.DeadMoved(
                 matched=len(verdicts),
-                moved=verdicts.count(Verdict.ACCEPTED),
+                moved=verdicts.count(ItemResult.ACCEPTED),
                 cursor=write.context or None,
                 applied_index=services.applied_index,
                 warnings=warnings_for(body),
@@ -201,25 +205,25 @@ def _death(execution: Execution) -> tuple[int, int, int]:
     return execution.job.id, execution.nominal_ms, execution.token
 
 
-def _replayed(execution_id: str, verdict: Verdict) -> messages.Replayed:
+def _replayed(execution_id: str, verdict: ItemResult) -> messages.Replayed:
     match verdict:
-        case Verdict.ACCEPTED:
+        case ItemResult.ACCEPTED:
             return messages.Replayed(execution_id, "replayed")
-        case Verdict.UNKNOWN:
+        case ItemResult.UNKNOWN:
             return messages.Replayed(execution_id, "unknown")
-        case Verdict.EXPIRED:
+        case ItemResult.EXPIRED:
             return messages.Replayed(execution_id, "expired")
-        case Verdict.KEY_TAKEN:
+        case ItemResult.KEY_TAKEN:
             return messages.Replayed(execution_id, "key_taken")
         case _:  # not dead, or its job has been cancelled
             return messages.Replayed(execution_id, "not_dead")
 
 
-def _purged(execution_id: str, verdict: Verdict) -> messages.Purged:
+def _purged(execution_id: str, verdict: ItemResult) -> messages.Purged:
     match verdict:
-        case Verdict.ACCEPTED:
+        case ItemResult.ACCEPTED:
             return messages.Purged(execution_id, "purged")
-        case Verdict.UNKNOWN:
+        case ItemResult.UNKNOWN:
             return messages.Purged(execution_id, "unknown")
         case _:
             return messages.Purged(execution_id, "not_dead")

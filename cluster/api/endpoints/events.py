@@ -22,8 +22,8 @@ from timeball.cluster.api.views.events import (
     EventFilter,
     frame_event,
     frame_position,
-    read_filter,
-    read_position,
+    parse_event_filter,
+    parse_position,
 )
 from timeball.cluster.event_log import Position, Reader, behind
 from timeball.cluster.http.messages import Request, Response, Stream, StreamBroken
@@ -58,7 +58,7 @@ class Events:
         known = ("after", "queue", "job", "type", "state", "follow")
         parameters = read_query(request.query, known)
         _require_accepted(request)
-        wanted = read_filter(parameters)
+        wanted = parse_event_filter(parameters)
         follow = read_choice(parameters, "follow", ("true", "false")) != "false"
         request.long_poll = follow
         try:
@@ -106,7 +106,7 @@ class Events:
         text = last or parameters.get("after")
         if text is None:
             return behind(history.index)
-        position = read_position(text, LAST_EVENT_ID if last else "after")
+        position = parse_position(text, LAST_EVENT_ID if last else "after")
         if position is None:
             return behind(history.oldest)
         if position.entry > replica.applied_index:

@@ -43,7 +43,7 @@ from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.queries import Span
 from timeball.cluster.state.schema import operations
-from timeball.cluster.state.schema.results import Verdict
+from timeball.cluster.state.schema.results import ItemResult
 
 MAX_OPERATION_BYTES: Final = 256 * 1024
 MAX_ID_SHOWN: Final = 64
@@ -56,20 +56,20 @@ _CUT_BEFORE: Final = "[…] "
 _Success: Final = operations.Success
 _Failure: Final = operations.Failure
 _Report: Final = messages.Report
-_ACCEPTED: Final = Verdict.ACCEPTED
-_UNKNOWN: Final = Verdict.UNKNOWN
-_VERDICTS: Final[dict[Verdict, tuple[messages.ReportVerdict, int]]] = {
-    Verdict.ACCEPTED: ("accepted", 200),
-    Verdict.DUPLICATE: ("duplicate", 200),
-    Verdict.STALE: ("stale", 409),
-    Verdict.FINISHED: ("finished", 409),
-    Verdict.UNKNOWN: ("unknown", 404),
+_ACCEPTED: Final = ItemResult.ACCEPTED
+_UNKNOWN: Final = ItemResult.UNKNOWN
+_VERDICTS: Final[dict[ItemResult, tuple[messages.ReportVerdict, int]]] = {
+    ItemResult.ACCEPTED: ("accepted", 200),
+    ItemResult.DUPLICATE: ("duplicate", 200),
+    ItemResult.STALE: ("stale", 409),
+    ItemResult.FINISHED: ("finished", 409),
+    ItemResult.UNKNOWN: ("unknown", 404),
 }
 
 
 Ids = list[str]
 Items = list[Any]
-Reporting = Awaitable[Sequence[Verdict]]
+Reporting = Awaitable[Sequence[ItemResult]]
 Kind = Callable[[list[Any]], operations.AnyOperation]
 """An operation that is a batch of reports."""
 Report = Callable[[Ids, Items, str], Reporting]
@@ -280,7 +280,7 @@ class Executions:
         return answers
 
 
-async def _with_unknown(reporting: Reporting, places: list[int]) -> Sequence[Verdict]:
+async def _with_unknown(reporting: Reporting, places: list[int]) -> Sequence[ItemResult]:
     """The verdicts, with those on what names nothing in their places (rising)."""
     verdicts = list(await reporting)
     for place in places:
@@ -355,11 +355,13 @@ def report_all(propose: Propose, kind: Kind, items: list[Any]) -> Reporting:
     return proposed[0] if len(proposed) == 1 else _joined(proposed)
 
 
-async def _joined(proposed: list[Promise[Any]]) -> Sequence[Verdict]:
+async def _joined(proposed: list[Promise[Any]]) -> Sequence[ItemResult]:
     return [*chain.from_iterable(await all_verdicts(proposed))]
 
 
-def answer_report(execution_id: str, verdict: Verdict, place: int | None = None) -> messages.Report:
+def answer_report(
+    execution_id: str, verdict: ItemResult, place: int | None = None
+) -> messages.Report:
     """What a report came to, with the status that the single form answers with."""
     told, status = _VERDICTS[verdict]
     return _Report(execution_id[:MAX_ID_SHOWN], told, status, place)

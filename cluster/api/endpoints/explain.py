@@ -12,14 +12,14 @@ from timeball.cluster.api.encoding.codec import BodyDecoder
 from timeball.cluster.api.encoding.timestamps import parse_timestamp, render_timestamp
 from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.job_errors import no_such_job, not_recurring
-from timeball.cluster.api.parsing.jobs import read_job_id
-from timeball.cluster.api.parsing.schedules import Plan, read_schedule
+from timeball.cluster.api.parsing.jobs import parse_job_id
+from timeball.cluster.api.parsing.schedules import SchedulePlan, parse_schedule
 from timeball.cluster.api.query import read_limit, read_number, read_query
 from timeball.cluster.api.router import Route
 from timeball.cluster.api.services import Services
 from timeball.cluster.api.views.jobs import job_state, timetable_view
-from timeball.cluster.api.views.schedules import NEXT_FIRES, show_timetable
-from timeball.cluster.api.views.timetable_history import coming_fires, fire_view, past_fates
+from timeball.cluster.api.views.schedules import NEXT_FIRES, render_timetable
+from timeball.cluster.api.views.timetable_history import fire_view, history_views, upcoming_fires
 from timeball.cluster.http.messages import Request
 from timeball.cluster.schedule.explain import Fire, explain_fires
 from timeball.cluster.schedule.timetable import TimetableError
@@ -50,7 +50,7 @@ class Explanations:
         parameters = read_query(request.query, (*FRESHNESS, "limit", "fires"))
         limit = read_limit(parameters)
         fires = read_number(parameters, "fires", FIRES, NEXT_FIRES)
-        job_id = read_job_id(request)
+        job_id = parse_job_id(request)
         await services.wait_until_fresh(parameters)
         job = services.state.job(job_id)
         if job is None:
@@ -63,7 +63,9 @@ class Explanations:
         timetable, coming = timetable_view(recurrence, executions), []
         if job.state is JobState.ACTIVE:
             try:
-                coming = [fire_view(fire) for fire in coming_fires(job, recurrence, now_ms, fires)]
+                coming = [
+                    fire_view(fire) for fire in upcoming_fires(job, recurrence, now_ms, fires)
+                ]
             except TimetableError as error:
                 # About to be parked; or this node's release has other zones than the leader's.
                 timetable = msgspec.structs.replace(timetable, parked=str(error))
@@ -72,9 +74,9 @@ class Explanations:
                 job_id=str(job.id),
                 state=job_state(job),
                 version=job.version,
-                schedule=show_timetable(recurrence.timetable),
+                schedule=render_timetable(recurrence.timetable),
                 timetable=timetable,
-                past=past_fates(recurrence, executions, limit, now_ms),
+                past=history_views(recurrence, executions, limit, now_ms),
                 next=coming,
                 applied_index=services.applied_index,
             )
@@ -86,12 +88,12 @@ class Explanations:
         body: messages.SchedulePreview = _preview.decode(request.body, request.body_format)
         now_ms = self._services.now_ms()
         after_ms = now_ms if body.after is None else parse_timestamp(body.after, "after")
-        plan = read_schedule(body.schedule, "", now_ms, after_ms=after_ms).settled()
+        plan = parse_schedule(body.schedule, "", now_ms, after_ms=after_ms).settled()
         if plan.timetable is None:
             answer = _once(plan, now_ms)
         else:
             fires = _previewed(plan.timetable, after_ms, body.count)
-            answer = messages.SchedulePreviewed(show_timetable(plan.timetable), fires)
+            answer = messages.SchedulePreviewed(render_timetable(plan.timetable), fires)
         return HandlerResult(msgspec.structs.replace(answer, warnings=warnings_for(body)))
 
 
@@ -110,7 +112,7 @@ def _previewed(
     return [fire_view(fire) for fire in fires]
 
 
-def _once(plan: Plan, now_ms: int) -> messages.SchedulePreviewed:
+def _once(plan: SchedulePlan, now_ms: int) -> messages.SchedulePreviewed:
     """A schedule of one instant; what is past is due at once."""
     nominal_ms = plan.first_ms or min(now_ms + plan.delay_ms, messages.MAX_INSTANT_MS)
     at = render_timestamp(nominal_ms)

@@ -15,22 +15,22 @@ from timeball.cluster.api.encoding.payloads import pack_value
 from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.idempotency import Write, idempotent_route
 from timeball.cluster.api.job_errors import change_refusal, other_version
-from timeball.cluster.api.parsing.job_options import read_changed_options
-from timeball.cluster.api.parsing.jobs import Builder, find_job, read_job_id, read_policy
+from timeball.cluster.api.parsing.job_options import parse_changed_options
+from timeball.cluster.api.parsing.jobs import JobParser, find_job, parse_job_id, parse_retry_policy
 from timeball.cluster.api.parsing.preconditions import (
     IF_NONE_MATCH,
     Condition,
     etag_of,
     named_etag_of,
-    read_if_match,
-    read_if_none_match,
-    refuse_conditions,
+    parse_if_match,
+    parse_if_none_match,
+    reject_conditions,
 )
-from timeball.cluster.api.parsing.schedules import Plan, read_schedule
+from timeball.cluster.api.parsing.schedules import SchedulePlan, parse_schedule
 from timeball.cluster.api.query import read_query
 from timeball.cluster.api.router import Route
 from timeball.cluster.api.services import Services
-from timeball.cluster.api.views.schedules import show_fires
+from timeball.cluster.api.views.schedules import render_fires
 from timeball.cluster.http.messages import Request
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema import operations
@@ -71,8 +71,8 @@ class Changes:
         """Give a job a new definition, in part."""
         read_query(request.query, ())
         body: messages.JobUpdate = _update.decode(request.body, request.body_format)
-        refuse_conditions(request, IF_NONE_MATCH)
-        condition = read_if_match(request)
+        reject_conditions(request, IF_NONE_MATCH)
+        condition = parse_if_match(request)
         write = Write(self._services, request, Changed)
         changed = await write.run(lambda: self._update(write, request, body, condition))
         return self._answer(request, changed, body)
@@ -97,8 +97,8 @@ class Changes:
         read_query(request.query, ())
         name = _read_name(request)
         body: messages.JobPut = _put.decode(request.body, request.body_format)
-        condition = read_if_match(request)
-        only_new = read_if_none_match(request)
+        condition = parse_if_match(request)
+        only_new = parse_if_none_match(request)
         write = Write(self._services, request, Changed)
         if condition is None:
             changed = await write.run(lambda: self._put(write, name, body, only_new))
@@ -155,14 +155,14 @@ class Changes:
     def _build(self, body: messages.JobPut, job: Job | None) -> operations.NewJob:
         former = None if job is None else job.timetable
         asked = messages.NewJob(**msgspec.structs.asdict(body))
-        return Builder(self._services).build(asked, "", former).job
+        return JobParser(self._services).build(asked, "", former).job
 
     async def pause(self, request: Request) -> HandlerResult:
         """Let a timetable make no occurrences."""
         read_query(request.query, ())
-        refuse_conditions(request)
+        reject_conditions(request)
         body: messages.PauseRequest = _pause.decode(request.body, request.body_format)
-        job_id = read_job_id(request)
+        job_id = parse_job_id(request)
         write = Write(self._services, request, Changed)
         changed = await write.propose(operations.PauseJob(job_id, body.reason))
         return self._answer(request, changed, body)
@@ -170,9 +170,9 @@ class Changes:
     async def resume(self, request: Request) -> HandlerResult:
         """Let a paused or parked timetable go on."""
         read_query(request.query, ())
-        refuse_conditions(request)
+        reject_conditions(request)
         body: messages.ResumeRequest = _resume.decode(request.body, request.body_format)
-        job_id = read_job_id(request)
+        job_id = parse_job_id(request)
         catch_up = body.missed == "catch_up"
         write = Write(self._services, request, Changed)
         changed = await write.propose(operations.ResumeJob(job_id, catch_up))
@@ -185,7 +185,7 @@ class Changes:
         job = self._services.state.job(changed.job)
         if done is None:
             raise change_refusal(changed, request, job)
-        fires = [] if job is None else show_fires(job, self._services.now_ms())
+        fires = [] if job is None else render_fires(job, self._services.now_ms())
         answer = messages.JobChanged(
             done, str(changed.job), changed.version, fires, warnings_for(body)
         )
@@ -198,24 +198,24 @@ class Changes:
 
 def _changed_parts(body: messages.JobUpdate, job: Job, now_ms: int) -> operations.Change:
     given: dict[str, object] = {}
-    plan: Plan | None = None
+    plan: SchedulePlan | None = None
     if body.payload is not msgspec.UNSET:
         given["payload"] = pack_value(body.payload, "payload")
     if body.retry is not msgspec.UNSET:
-        given["retry"] = read_policy(body.retry, "") or DEFAULT_POLICY
+        given["retry"] = parse_retry_policy(body.retry, "") or DEFAULT_POLICY
     if body.priority is not msgspec.UNSET:
         given["priority"] = body.priority
     if body.timeout_ms is not msgspec.UNSET:
         given["timeout_ms"] = body.timeout_ms or 0
     if body.schedule is not msgspec.UNSET:
-        plan = read_schedule(body.schedule, "", now_ms, former=job.timetable).settled()
+        plan = parse_schedule(body.schedule, "", now_ms, former=job.timetable).settled()
         if plan.timetable is not None:
             given["timetable"] = plan.timetable
         elif plan.first_ms:
             given["first_ms"] = plan.first_ms
         else:
             given["delay_ms"] = plan.delay_ms
-    given.update(read_changed_options(body, job, plan))
+    given.update(parse_changed_options(body, job, plan))
     return operations.Change(**given)  # type: ignore[arg-type]
 
 

@@ -34,15 +34,15 @@ from timeball.cluster.api.job_errors import (
     too_many_requirements,
 )
 from timeball.cluster.api.parsing.jobs import (
-    Builder,
-    Built,
-    read_job_id,
+    JobParser,
+    ParsedJob,
+    parse_job_id,
 )
 from timeball.cluster.api.parsing.preconditions import (
     etag_of,
     named_etag_of,
-    refuse_conditions,
-    tagged,
+    reject_conditions,
+    with_etag,
 )
 from timeball.cluster.api.prefer import APPLIED, MINIMAL, prefers_minimal
 from timeball.cluster.api.problems import cluster_full
@@ -61,7 +61,7 @@ from timeball.cluster.api.query import (
 from timeball.cluster.api.router import Route
 from timeball.cluster.api.services import Services, all_verdicts
 from timeball.cluster.api.views.jobs import JOB_STATES, job_view
-from timeball.cluster.api.views.schedules import show_first_fires
+from timeball.cluster.api.views.schedules import render_first_fires
 from timeball.cluster.http.messages import Request
 from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.runtime.time_slice import TimeSlice
@@ -96,7 +96,7 @@ class _Batch:
         self.sizes: list[int] = []
         """Of each operation, in jobs."""
         self.timetables: dict[int, InvalidRequest | None] = {}
-        """The places of recurring jobs, each with its `Built.over`."""
+        """The places of recurring jobs, each with its `ParsedJob.over`."""
         self.warnings: dict[int, list[str]] = {}
         """By place, for the jobs that have any."""
 
@@ -106,7 +106,7 @@ class _Creating(Deferred):
 
     __slots__ = ("_over", "_recurs", "_services", "_warnings")
 
-    def __init__(self, services: Services, request_id: str, built: Built) -> None:
+    def __init__(self, services: Services, request_id: str, built: ParsedJob) -> None:
         super().__init__(services.propose(operations.CreateJobs(request_id, [built.job])))
         self._services = services
         self._recurs = built.recurs
@@ -161,7 +161,7 @@ class Jobs:
             raise InvalidRequest.at(
                 "idempotency_key", "the header Idempotency-Key names another key than the body"
             )
-        built = Builder(self._services, request_id, key).build(body, "")
+        built = JobParser(self._services, request_id, key).build(body, "")
         return _Creating(self._services, request_id, built)
 
     async def create_batch(self, request: Request) -> HandlerResult:
@@ -182,10 +182,10 @@ class Jobs:
         """Read and propose its jobs. What was decoded ends here, while caches still hold it."""
         body: messages.NewJobs = _many_jobs.decode(request.body, request.body_format)
         request_id = parse_request_id(request, body.request_id)
-        builder = Builder(self._services, request_id)
+        builder = JobParser(self._services, request_id)
         turns = self._turns
         batch = _Batch()
-        jobs: list[Built] = []
+        jobs: list[ParsedJob] = []
         asked = body.jobs
         asked.reverse()  # each is let go as it is read, and its memory serves the next
         while asked:
@@ -230,10 +230,12 @@ class Jobs:
         parameters = read_query(request.query, FRESHNESS)
         services = self._services
         await services.wait_until_fresh(parameters)
-        job = services.state.job(read_job_id(request))
+        job = services.state.job(parse_job_id(request))
         if job is None:
             raise no_such_job(request)
-        return tagged(request, self._view(job, request), etag_of(job.version), services.state.level)
+        return with_etag(
+            request, self._view(job, request), etag_of(job.version), services.state.level
+        )
 
     async def get_named(self, request: Request) -> HandlerResult:
         """The recurring job that has a name."""
@@ -244,7 +246,7 @@ class Jobs:
         if job is None:
             raise no_such_job(request)
         etag = named_etag_of(job.id, job.version)
-        return tagged(request, self._view(job, request), etag, services.state.level)
+        return with_etag(request, self._view(job, request), etag, services.state.level)
 
     def _view(self, job: Job, request: Request) -> messages.JobView:
         services = self._services
@@ -303,8 +305,8 @@ class Jobs:
     async def cancel(self, request: Request) -> HandlerResult:
         """Cancel one job."""
         read_query(request.query, ())
-        refuse_conditions(request)
-        job_id = read_job_id(request)
+        reject_conditions(request)
+        job_id = parse_job_id(request)
         write = Write(self._services, request, list[CancelStatus])
         status = (await write.propose(operations.CancelJobs([job_id])))[0]
         if status is CancelStatus.UNKNOWN:
@@ -325,7 +327,7 @@ def _created(
     # A repeat may tell of an earlier job, whose timetable has another anchor.
     kept = services.state.job(job) if recurs else None
     if kept is not None and kept.timetable is not None:
-        fires = show_first_fires(kept.timetable, nominal_ms)
+        fires = render_first_fires(kept.timetable, nominal_ms)
     else:
         fires = [render_timestamp(nominal_ms)]
     job_id = str(job)
@@ -383,7 +385,7 @@ def _duplicate(field: str, job_id: str) -> DuplicateJob:
     return DuplicateJob(f"{field}: {detail}", errors=errors, job_id=job_id)
 
 
-def _split(jobs: list[Built]) -> Iterator[list[operations.NewJob]]:
+def _split(jobs: list[ParsedJob]) -> Iterator[list[operations.NewJob]]:
     """Runs of jobs that each fit one operation. The same batch always splits the same way."""
     part: list[operations.NewJob] = []
     size = 0

@@ -16,9 +16,9 @@ from timeball.cluster.api.idempotency import Write, idempotent_route
 from timeball.cluster.api.parsing.preconditions import (
     IF_NONE_MATCH,
     etag_of,
-    read_if_match,
-    refuse_conditions,
-    tagged,
+    parse_if_match,
+    reject_conditions,
+    with_etag,
 )
 from timeball.cluster.api.problems import cluster_full
 from timeball.cluster.api.query import read_limit, read_query
@@ -82,7 +82,7 @@ class Queues:
         version = 0 if configured is None else configured.version
         settings = DEFAULT_QUEUE_SETTINGS if configured is None else configured.settings
         view = self._view(name, settings, version)
-        return tagged(request, view, etag_of(version), self._services.state.level)
+        return with_etag(request, view, etag_of(version), self._services.state.level)
 
     async def list_page(self, request: Request) -> HandlerResult:
         """A page of the queues that hold jobs, have settings, or are configured, by name."""
@@ -153,9 +153,9 @@ class Queues:
         return await self._configure(request, QueueChange(state))
 
     async def _configure(self, request: Request, change: QueueChange) -> HandlerResult:
-        refuse_conditions(request, IF_NONE_MATCH)
+        reject_conditions(request, IF_NONE_MATCH)
         name = self._named(request)
-        condition = read_if_match(request)
+        condition = parse_if_match(request)
         version = -1
         if condition is not None:
             configured = self._services.state.configured.get(name)

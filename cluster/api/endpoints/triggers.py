@@ -20,8 +20,8 @@ from timeball.cluster.api.job_errors import (
     no_such_job,
     not_recurring,
 )
-from timeball.cluster.api.parsing.jobs import find_job, read_job_id
-from timeball.cluster.api.parsing.preconditions import refuse_conditions
+from timeball.cluster.api.parsing.jobs import find_job, parse_job_id
+from timeball.cluster.api.parsing.preconditions import reject_conditions
 from timeball.cluster.api.problems import RETRY_MS, cluster_full
 from timeball.cluster.api.query import read_query
 from timeball.cluster.api.router import Route
@@ -79,10 +79,10 @@ class Occurrences:
         """Make one occurrence now."""
         self._services.require_room()
         read_query(request.query, ())
-        refuse_conditions(request)
+        reject_conditions(request)
         _trigger.decode(request.body, request.body_format)
         request_id = parse_request_id(request)
-        job_id = read_job_id(request)
+        job_id = parse_job_id(request)
         operation = operations.TriggerJob(job_id, request_id)
         triggered: Triggered = await self._services.propose(operation)
         done = _DONE.get(triggered.status)
@@ -106,7 +106,7 @@ class Occurrences:
         services = self._services
         services.require_room()
         read_query(request.query, ())
-        refuse_conditions(request)
+        reject_conditions(request)
         body: messages.BackfillRequest = _backfill.decode(request.body, request.body_format)
         start_ms = parse_timestamp(body.start, "start")
         until_ms = parse_timestamp(body.until, "until")
@@ -116,7 +116,7 @@ class Occurrences:
             raise InvalidRequest.at("until", "a backfill is of the past: this has yet to come")
         write = Write(services, request, Backfilled)
         filled = await write.run(lambda: self._fill(write, request, start_ms, until_ms))
-        job_id = read_job_id(request)
+        job_id = parse_job_id(request)
         if filled.status not in (ChangeStatus.CHANGED, ChangeStatus.UNCHANGED):
             raise change_refusal(Changed(filled.status), request, services.state.job(job_id))
         return HandlerResult(

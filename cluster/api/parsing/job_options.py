@@ -13,7 +13,7 @@ from timeball.client import messages
 from timeball.client.errors import InvalidRequest
 from timeball.cluster.api.encoding.timestamps import parse_timestamp, render_timestamp
 from timeball.cluster.api.job_errors import conflict_at
-from timeball.cluster.api.parsing.schedules import Plan
+from timeball.cluster.api.parsing.schedules import SchedulePlan
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema import operations
 
@@ -23,25 +23,27 @@ _ONE_RUN = (
 )
 
 
-def read_options(asked: messages.NewJob, plan: Plan, prefix: str) -> operations.Options:
+def parse_options(spec: messages.NewJob, plan: SchedulePlan, prefix: str) -> operations.Options:
     """The options of a job that has any, in the terms of the log.
 
     Raises InvalidRequest, naming the field after `prefix`.
     """
-    expires_at = asked.expires_at
+    expires_at = spec.expires_at
     expires_ms = 0
     if expires_at is not None:
         if plan.timetable is not None:
             raise InvalidRequest.at(f"{prefix}expires_at", _ONE_RUN)
-        expires_ms = _read_expiry(expires_at, plan.first_ms, prefix)
-    after_ms = asked.expires_after_ms or 0
+        expires_ms = _parse_expiry(expires_at, plan.first_ms, prefix)
+    after_ms = spec.expires_after_ms or 0
     _check_jitter(plan.timetable, after_ms, prefix)
     return operations.Options(
-        asked.concurrency_key, as_set(asked.requires), as_set(asked.tags), expires_ms, after_ms
+        spec.concurrency_key, as_set(spec.requires), as_set(spec.tags), expires_ms, after_ms
     )
 
 
-def read_changed_options(body: messages.JobUpdate, job: Job, plan: Plan | None) -> dict[str, Any]:
+def parse_changed_options(
+    body: messages.JobUpdate, job: Job, plan: SchedulePlan | None
+) -> dict[str, Any]:
     """The parts of `operations.Change` that are about options; `plan` is the new schedule, if any.
 
     Raises InvalidRequest and Conflict, naming the field.
@@ -59,7 +61,7 @@ def read_changed_options(body: messages.JobUpdate, job: Job, plan: Plan | None) 
         if job.recurrence is not None:
             raise conflict_at("expires_at", _ONE_RUN)
         first_ms = job.planned_ms if plan is None else plan.first_ms
-        changed["expires_ms"] = _read_expiry(body.expires_at, first_ms, "")
+        changed["expires_ms"] = _parse_expiry(body.expires_at, first_ms, "")
     timetable = job.timetable if plan is None else plan.timetable
     _check_jitter(timetable, changed.get("expires_after_ms", job.options.expires_after_ms), "")
     return changed
@@ -78,14 +80,14 @@ def weight_of_options(options: operations.Options | None) -> int:
     return sum(4 * len(text) + 2 for text in texts)
 
 
-def show_expiry(expires_ms: int) -> str | None:
+def render_expiry(expires_ms: int) -> str | None:
     """When something expires; None for never, and for what lies beyond all instants."""
     if not 0 < expires_ms <= messages.MAX_INSTANT_MS:
         return None
     return render_timestamp(expires_ms)
 
 
-def _read_expiry(expires_at: str | int, first_ms: int, prefix: str) -> int:
+def _parse_expiry(expires_at: str | int, first_ms: int, prefix: str) -> int:
     expires_ms = parse_timestamp(expires_at, "expires_at", prefix)
     if first_ms and expires_ms <= first_ms:
         raise InvalidRequest.at(

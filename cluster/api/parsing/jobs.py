@@ -17,19 +17,19 @@ from timeball.cluster.api.encoding.codec import fingerprint
 from timeball.cluster.api.encoding.ids import decode_job_id
 from timeball.cluster.api.encoding.payloads import pack_value
 from timeball.cluster.api.job_errors import no_such_job
-from timeball.cluster.api.parsing.job_options import read_options, weight_of_options
-from timeball.cluster.api.parsing.schedules import read_once, read_schedule
+from timeball.cluster.api.parsing.job_options import parse_options, weight_of_options
+from timeball.cluster.api.parsing.schedules import parse_one_shot, parse_schedule
 from timeball.cluster.api.services import Services
 from timeball.cluster.http.messages import Request
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema import operations
-from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, PLAIN_KEY
+from timeball.cluster.state.schema.defaults import DEFAULT_KEY_RULE, DEFAULT_POLICY
 
 # Names of the module: an attribute of another one is looked up at each use.
 _NewJob: Final = operations.NewJob
-_USUAL_RETRY: Final = messages.NewJob().retry
+_DEFAULT_RETRY: Final = messages.NewJob().retry
 """Of a job that says nothing of retries: the default itself, so nothing has to be compared."""
-_LEAST_PLAUSIBLE_MS: Final[int] = EPOCH_SECONDS.stop
+_MIN_PLAUSIBLE_MS: Final[int] = EPOCH_SECONDS.stop
 _SMALL_BYTES: Final = 1_024
 """A payload up to this is read in no time."""
 _OVERHEAD_BYTES: Final = 1_024
@@ -59,7 +59,7 @@ _Fields: TypeAlias = tuple[
 
 
 @mypyc_attr(acyclic=True)
-class Built:
+class ParsedJob:
     """The operation for one job; `over` says why the state will refuse to create it anew.
 
     That the timetable is over is no reason not to ask: the request may be the repeat of one that
@@ -86,7 +86,7 @@ class Built:
         self.warnings: Final = warnings
 
 
-class Builder:
+class JobParser:
     """Makes the operations for the jobs of one request, each from what it asks for.
 
     `request_id` and `key` are what the request itself says, beside its jobs.
@@ -102,13 +102,13 @@ class Builder:
         """The one asked for last, which the cluster serves: most requests name one."""
 
     def build(
-        self, asked: messages.NewJob, prefix: str, former: operations.Timetable | None = None
-    ) -> Built:
+        self, spec: messages.NewJob, prefix: str, former: operations.Timetable | None = None
+    ) -> ParsedJob:
         """The operation for one job, which may have had another timetable before.
 
         Raises InvalidRequest, NotFound or TooLarge, naming the field after `prefix`.
         """
-        fields: _Fields = astuple(asked)
+        fields: _Fields = astuple(spec)
         (
             queue,
             value,
@@ -131,24 +131,24 @@ class Builder:
             self._queue = queue
         rule = None
         if idempotency is not None:
-            longest_ms = self._services.state.settings.idempotency_max_window_ms
-            rule = _read_key_rule(idempotency, f"{prefix}idempotency", key, longest_ms)
-        plan = read_once(schedule, prefix)
+            max_ms = self._services.state.settings.idempotency_max_window_ms
+            rule = _parse_key_rule(idempotency, f"{prefix}idempotency", key, max_ms)
+        plan = parse_one_shot(schedule, prefix)
         if plan is None:
             if self._now_ms is None:
                 self._now_ms = self._services.now_ms()
-            plan = read_schedule(schedule, prefix, self._now_ms, former=former)
+            plan = parse_schedule(schedule, prefix, self._now_ms, former=former)
         if not (self._repeatable or key):  # else the log can tell whether it is a repeat
             plan.settled()
-        policy = read_policy(retry, prefix)
+        policy = parse_retry_policy(retry, prefix)
         options = None
         if requires or tags or concurrency_key or expires_after_ms or expires_at is not None:
-            options = read_options(asked, plan, prefix)
+            options = parse_options(spec, plan, prefix)
         payload = pack_value(value, "payload", prefix)
-        mark = b""
+        request_hash = b""
         if key:
             given = () if options is None else (options,)
-            mark = fingerprint(
+            request_hash = fingerprint(
                 queue, value, plan.meaning, priority, partition_key, policy, timeout_ms, *given
             )
         job = _NewJob(
@@ -162,43 +162,43 @@ class Builder:
             policy,
             timeout_ms or 0,
             key,
-            mark,
+            request_hash,
             options,
             rule,
         )
         recurs = plan.timetable is not None
         plain = policy is None and options is None and not recurs
         weight = len(payload) + _OVERHEAD_BYTES if plain else weight_of(job)
-        may_warn = recurs or expires_at is not None or 0 < plan.first_ms < _LEAST_PLAUSIBLE_MS
-        warnings = warnings_for(asked, prefix) if may_warn else None
-        return Built(job, weight, recurs, plan.over, warnings)
+        may_warn = recurs or expires_at is not None or 0 < plan.first_ms < _MIN_PLAUSIBLE_MS
+        warnings = warnings_for(spec, prefix) if may_warn else None
+        return ParsedJob(job, weight, recurs, plan.over, warnings)
 
 
-def _read_key_rule(
-    asked: messages.Idempotency, field: str, key: str, longest_ms: int
+def _parse_key_rule(
+    spec: messages.Idempotency, field: str, key: str, max_ms: int
 ) -> operations.KeyRule | None:
     """How a key is to hold, in the terms of the log; None for the default."""
     if not key:
         raise InvalidRequest.at(field, "it goes with an idempotency key")
-    until_ended = asked.until == "job_ends"
-    window_ms = asked.window_ms or 0
+    until_ended = spec.until == "job_ends"
+    window_ms = spec.window_ms or 0
     if window_ms and until_ended:
         detail = "a key that holds until its job has ended has no window"
         raise InvalidRequest.at(f"{field}.window_ms", detail)
-    if window_ms > longest_ms:
-        detail = f"the cluster allows for {longest_ms} ms at most (idempotency_max_window_ms)"
+    if window_ms > max_ms:
+        detail = f"the cluster allows for {max_ms} ms at most (idempotency_max_window_ms)"
         raise InvalidRequest.at(f"{field}.window_ms", detail)
-    within_queue, reject = asked.scope == "queue", asked.on_duplicate == "reject"
+    within_queue, reject = spec.scope == "queue", spec.on_duplicate == "reject"
     rule = operations.KeyRule(window_ms, within_queue, reject, until_ended)
-    return None if rule == PLAIN_KEY else rule
+    return None if rule == DEFAULT_KEY_RULE else rule
 
 
-def read_policy(retry: messages.Retry, prefix: str) -> operations.RetryPolicy | None:
+def parse_retry_policy(retry: messages.Retry, prefix: str) -> operations.RetryPolicy | None:
     """The policy in the terms of the log; None for the default.
 
     Raises InvalidRequest, naming the field after `prefix`, for parts that contradict each other.
     """
-    if retry is _USUAL_RETRY:
+    if retry is _DEFAULT_RETRY:
         return None
     policy = _policy(retry)
     if isinstance(policy, _Contradiction):
@@ -217,14 +217,14 @@ def _policy(retry: messages.Retry) -> operations.RetryPolicy | _Contradiction | 
     if retry.backoff != operations.LIST:
         if retry.delays_ms:
             return _Contradiction("delays_ms", 'they go with the backoff "list" alone')
-        longest_ms = retry.initial_ms
+        max_ms = retry.initial_ms
     elif not retry.delays_ms:
         return _Contradiction("delays_ms", 'the backoff "list" needs at least one delay')
     else:
-        longest_ms = max(retry.delays_ms)
-    if longest_ms > retry.max_ms:
+        max_ms = max(retry.delays_ms)
+    if max_ms > retry.max_ms:
         return _Contradiction(
-            "max_ms", f"the policy has a delay of {longest_ms} ms, and {retry.max_ms} caps it"
+            "max_ms", f"the policy has a delay of {max_ms} ms, and {retry.max_ms} caps it"
         )
     policy = operations.RetryPolicy(
         retry.max_attempts,
@@ -254,7 +254,7 @@ def weight_of(job: operations.NewJob) -> int:
     return weight
 
 
-def read_job_id(request: Request) -> int:
+def parse_job_id(request: Request) -> int:
     """The job that the path names; raises NotFound for what can name none."""
     try:
         return decode_job_id(request.parameters["job_id"])
@@ -267,7 +267,7 @@ async def find_job(services: Services, request: Request) -> Job:
 
     That it is not there is said only once it is certain that this node leads.
     """
-    job_id = read_job_id(request)
+    job_id = parse_job_id(request)
     job = services.state.job(job_id)
     if job is None:
         await services.wait_until_fresh({"consistency": "strong"})

@@ -41,7 +41,7 @@ def named_etag_of(job: int, version: int) -> str:
     return f'"{job}-{version}"'
 
 
-def tagged(request: Request, view: object, etag: str, level: int) -> HandlerResult:
+def with_etag(request: Request, view: object, etag: str, level: int) -> HandlerResult:
     """The response to a GET, with an entity tag that differs whenever its body does.
 
     Below the second feature level the leader may be of a release that knows plain tags only.
@@ -88,7 +88,7 @@ class Condition(msgspec.Struct, frozen=True):
         return versions[0] if versions else None
 
 
-def read_if_match(request: Request) -> Condition | None:
+def parse_if_match(request: Request) -> Condition | None:
     """The condition of a change; None when there is none. Raises InvalidRequest."""
     text = request.headers.get(IF_MATCH)
     if text is None:
@@ -96,7 +96,7 @@ def read_if_match(request: Request) -> Condition | None:
     return Condition(None if text == "*" else tuple(_strong_tags(text)))
 
 
-def read_if_none_match(request: Request) -> bool:
+def parse_if_none_match(request: Request) -> bool:
     """Whether nothing may be there yet: `If-None-Match: *`, which is all that is understood."""
     text = request.headers.get(IF_NONE_MATCH)
     if text is not None and text != "*":
@@ -104,7 +104,7 @@ def read_if_none_match(request: Request) -> bool:
     return text is not None
 
 
-def refuse_conditions(request: Request, *names: str) -> None:
+def reject_conditions(request: Request, *names: str) -> None:
     """Raise InvalidRequest for a condition that would be ignored."""
     for name in names or (IF_MATCH, IF_NONE_MATCH):
         if name in request.headers:

@@ -30,7 +30,7 @@ Rule = operations.Every | operations.Cron | operations.At
 Exclusion = operations.Dates | operations.Window
 
 
-class Plan:
+class SchedulePlan:
     """When a job runs, in the terms of the log.
 
     `meaning` is what its author asked for, the same whenever the same request comes. A timetable
@@ -53,7 +53,7 @@ class Plan:
         self.timetable: Final = timetable
         self.over: Final = over
 
-    def settled(self) -> Plan:
+    def settled(self) -> SchedulePlan:
         """This plan, of which something is to come; raises what `over` says."""
         if self.over is not None:
             raise self.over
@@ -62,7 +62,7 @@ class Plan:
 
 _At: Final = messages.At
 _After: Final = messages.After
-_AT_ONCE: Final = Plan(("now",))
+_AT_ONCE: Final = SchedulePlan(("now",))
 _NEVER_MS = -1
 """An instant that the state refuses."""
 _DATES = re.compile(r"\A(\d{4}-\d\d-\d\d)(?:/(\d{4}-\d\d-\d\d))?\Z", re.ASCII)
@@ -76,14 +76,14 @@ _WIRE_NAMES = {
 """What parts of a timetable are called on the wire, where that differs."""
 
 
-def read_schedule(
+def parse_schedule(
     schedule: messages.Schedule | None,
     prefix: str,
     now_ms: int,
     *,
     after_ms: int | None = None,
     former: operations.Timetable | None = None,
-) -> Plan:
+) -> SchedulePlan:
     """Evaluate a schedule at `now_ms`; a timetable needs a time later than `after_ms` (now).
 
     An interval without an anchor takes over that of its counterpart in the `former` timetable of
@@ -94,36 +94,36 @@ def read_schedule(
 
     Raises InvalidRequest naming the part of the field `schedule` after `prefix`.
     """
-    once = read_once(schedule, prefix)
+    once = parse_one_shot(schedule, prefix)
     if once is not None:
         return once
     timetable = cast("messages.Timetable", schedule)
     after_ms = now_ms if after_ms is None else after_ms
-    return _Reader(timetable, f"{prefix}schedule").plan(now_ms, after_ms, former)
+    return _TimetableParser(timetable, f"{prefix}schedule").plan(now_ms, after_ms, former)
 
 
-def read_once(schedule: messages.Schedule | None, prefix: str) -> Plan | None:
+def parse_one_shot(schedule: messages.Schedule | None, prefix: str) -> SchedulePlan | None:
     """The plan of a job that runs once, the same whenever it is made; None for a timetable."""
     if schedule is None:
         return _AT_ONCE
     if type(schedule) is _At:
         # 0 means "no instant" in the log; the first millisecond of 1970 is as long past.
         instant_ms = parse_timestamp(schedule.time, "schedule.time", prefix) or 1
-        return Plan(("at", instant_ms), instant_ms)
+        return SchedulePlan(("at", instant_ms), instant_ms)
     if type(schedule) is _After:
-        return Plan(("after", schedule.delay_ms), 0, schedule.delay_ms)
+        return SchedulePlan(("after", schedule.delay_ms), 0, schedule.delay_ms)
     return None
 
 
-class _Reader:
+class _TimetableParser:
     """Reads one timetable that stands in `field`."""
 
     def __init__(self, schedule: messages.Timetable, field: str) -> None:
         self._schedule = schedule
         self._field = field
 
-    def plan(self, now_ms: int, after_ms: int, former: operations.Timetable | None) -> Plan:
-        asked = list(self._asked_rules())
+    def plan(self, now_ms: int, after_ms: int, former: operations.Timetable | None) -> SchedulePlan:
+        spec = list(self._requested_rules())
         exclusions = tuple(self._exclusions())
         schedule = self._schedule
         bounds = (
@@ -138,27 +138,27 @@ class _Reader:
             schedule.overlap,
             schedule.pause_on_failure,
         )
-        timetable = operations.Timetable(_anchored(asked, now_ms, former), *bounds)
+        timetable = operations.Timetable(_anchored(spec, now_ms, former), *bounds)
         first_ms = self._first(timetable, after_ms)
-        meaning = ("timetable", asked, *bounds)
+        meaning = ("timetable", spec, *bounds)
         if first_ms is not None:
-            return Plan(meaning, first_ms, 0, timetable)
+            return SchedulePlan(meaning, first_ms, 0, timetable)
         field = f"{self._field}{self._limiting(timetable)}"
         over = InvalidRequest.at(field, "the schedule names no instant from now on")
-        return Plan(meaning, _NEVER_MS, 0, timetable, over)
+        return SchedulePlan(meaning, _NEVER_MS, 0, timetable, over)
 
     # --- its parts ---------------------------------------------------------------------------
 
-    def _asked_rules(self) -> Iterator[tuple[Any, ...]]:
+    def _requested_rules(self) -> Iterator[tuple[Any, ...]]:
         """Each rule as its kind and fields; an anchor that was not given is None."""
         match self._schedule:
             case messages.Union(schedules=rules):
                 for place, rule in enumerate(rules):
-                    yield self._asked_rule(rule, f"{self._field}.schedules[{place}]")
+                    yield self._requested_rule(rule, f"{self._field}.schedules[{place}]")
             case simple:
-                yield self._asked_rule(simple, self._field)
+                yield self._requested_rule(simple, self._field)
 
-    def _asked_rule(
+    def _requested_rule(
         self,
         rule: messages.Every
         | messages.Cron
@@ -177,24 +177,24 @@ class _Reader:
                 return "cron", expression, canonical_zone(rule.time_zone, f"{field}.time_zone")
             case messages.AtRule(times):
                 instants = {
-                    _read_time(time, f"{field}.times[{place}]") for place, time in enumerate(times)
+                    _parse_time(time, f"{field}.times[{place}]") for place, time in enumerate(times)
                 }
                 return "at", tuple(sorted(instants))
 
     def _exclusions(self) -> Iterator[Exclusion]:
-        usual = self._usual_zone()
+        default_zone = self._default_zone()
         for place, exclusion in enumerate(self._schedule.exclude):
             field = f"{self._field}.exclude[{place}]"
-            time_zone = canonical_zone(exclusion.time_zone or usual, f"{field}.time_zone")
+            time_zone = canonical_zone(exclusion.time_zone or default_zone, f"{field}.time_zone")
             match exclusion:
                 case messages.DatesExcluded(dates):
-                    days = _read_dates(dates, f"{field}.dates")
+                    days = _parse_dates(dates, f"{field}.dates")
                     yield operations.Dates(days, time_zone)
                 case messages.WindowExcluded(expression):
                     text = canonical_expression(expression, f"{field}.expression")
                     yield operations.Window(text, time_zone)
 
-    def _usual_zone(self) -> str:
+    def _default_zone(self) -> str:
         schedule = self._schedule
         if isinstance(schedule, messages.Cron):
             return schedule.time_zone
@@ -241,13 +241,13 @@ class _Reader:
 
 
 def _anchored(
-    asked: Sequence[tuple[Any, ...]], now_ms: int, former: operations.Timetable | None
+    spec: Sequence[tuple[Any, ...]], now_ms: int, former: operations.Timetable | None
 ) -> tuple[Rule, ...]:
     """The rules; the n-th interval without an anchor takes that of the former n-th."""
     former_rules = former.rules if former else ()
     anchors = iter([rule.anchor_ms for rule in former_rules if isinstance(rule, operations.Every)])
     rules: list[Rule] = []
-    for kind, *fields in asked:
+    for kind, *fields in spec:
         if kind == "every":
             interval_ms, anchor_ms = fields
             kept_ms = next(anchors, now_ms)
@@ -259,16 +259,16 @@ def _anchored(
     return tuple(rules)
 
 
-def _read_time(value: str | int, field: str) -> int:
+def _parse_time(value: str | int, field: str) -> int:
     time_ms = parse_timestamp(value, field)
     if time_ms > LAST_INSTANT_MS:
         raise InvalidRequest.at(field, "timetables end with the year 9990")
     return time_ms
 
 
-def _read_dates(texts: Sequence[str], field: str) -> tuple[tuple[int, int], ...]:
+def _parse_dates(texts: Sequence[str], field: str) -> tuple[tuple[int, int], ...]:
     """Days and ranges of days as the fewest ranges, rising."""
-    ranges = sorted(_read_days(text, f"{field}[{place}]") for place, text in enumerate(texts))
+    ranges = sorted(_parse_days(text, f"{field}[{place}]") for place, text in enumerate(texts))
     merged: list[tuple[int, int]] = []
     for first, last in ranges:
         if merged and first <= merged[-1][1] + 1:
@@ -278,7 +278,7 @@ def _read_dates(texts: Sequence[str], field: str) -> tuple[tuple[int, int], ...]
     return tuple(merged)
 
 
-def _read_days(text: str, field: str) -> tuple[int, int]:
+def _parse_days(text: str, field: str) -> tuple[int, int]:
     expected = "expected a day, 2026-12-24, or a range of days, 2026-12-24/2026-12-26"
     found = _DATES.match(text)
     if found is None:

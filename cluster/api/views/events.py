@@ -14,22 +14,24 @@ from timeball.cluster.api.encoding.timestamps import render_timestamp
 from timeball.cluster.api.query import read_job, read_queue
 from timeball.cluster.api.views.jobs import EXECUTION_STATE_NAMES
 from timeball.cluster.event_log import LoggedEvent, Position, behind
-from timeball.cluster.state.model.events import RETRY, Happened, Happening
+from timeball.cluster.state.model.events import RETRY, EventKind, RawEvent
 
 TYPES: dict[int, messages.EventType] = dict(
-    zip(Happened, get_args(messages.EventType), strict=True)
+    zip(EventKind, get_args(messages.EventType), strict=True)
 )
 EVENT_STREAM = "text/event-stream"
-_NOUNS = ("execution", "job")
+_RESOURCES = ("execution", "job")
 _STATES: dict[int, messages.ExecutionStateName] = {
     **{int(state): name for state, name in EXECUTION_STATE_NAMES.items()},
     RETRY: "retry",
 }
 STATE_WORDS = tuple(_STATES.values())
-_GONE = frozenset({Happened.WITHDRAWN, Happened.PURGED})
-_WITHOUT_EXECUTION = frozenset({Happened.JOB_COALESCED, Happened.JOB_SKIPPED, Happened.JOB_MISSED})
+_GONE = frozenset({EventKind.WITHDRAWN, EventKind.PURGED})
+_WITHOUT_EXECUTION = frozenset(
+    {EventKind.JOB_COALESCED, EventKind.JOB_SKIPPED, EventKind.JOB_MISSED}
+)
 _TYPES_MEANT: dict[str, frozenset[int]] = {
-    **{noun: frozenset(one for one in TYPES if TYPES[one].startswith(noun)) for noun in _NOUNS},
+    **{noun: frozenset(one for one in TYPES if TYPES[one].startswith(noun)) for noun in _RESOURCES},
     **{name: frozenset({happened}) for happened, name in TYPES.items()},
 }
 TYPE_WORDS = tuple(_TYPES_MEANT)
@@ -49,7 +51,7 @@ class EventFilter(msgspec.Struct, frozen=True):
     states: frozenset[int] | None = None
     """Events of jobs lead to none."""
 
-    def admits(self, happening: Happening) -> bool:
+    def admits(self, happening: RawEvent) -> bool:
         """Whether an event is wanted."""
         what, state, queue, job, *_ = happening
         return (
@@ -58,22 +60,22 @@ class EventFilter(msgspec.Struct, frozen=True):
             and (self.types is None or what in self.types)
             and (
                 self.states is None
-                or (what < Happened.JOB_CREATED and what not in _GONE and state in self.states)
+                or (what < EventKind.JOB_CREATED and what not in _GONE and state in self.states)
             )
         )
 
 
-def read_filter(parameters: dict[str, str]) -> EventFilter:
+def parse_event_filter(parameters: dict[str, str]) -> EventFilter:
     """The filter that a query asks for; raises InvalidRequest naming the parameter."""
     return EventFilter(
         read_queue(parameters),
         read_job(parameters),
-        _read_names(parameters, "type", _TYPES_MEANT),
-        _read_names(parameters, "state", _STATES_MEANT),
+        _parse_names(parameters, "type", _TYPES_MEANT),
+        _parse_names(parameters, "state", _STATES_MEANT),
     )
 
 
-def _read_names(
+def _parse_names(
     parameters: dict[str, str], name: str, known: dict[str, frozenset[int]]
 ) -> frozenset[int] | None:
     """What a list of words, separated by commas, means together."""
@@ -88,7 +90,7 @@ def _read_names(
     return frozenset().union(*(known[word] for word in words))
 
 
-def read_position(text: str, field: str) -> Position | None:
+def parse_position(text: str, field: str) -> Position | None:
     """The place that a text names; None for the oldest that is kept. Raises InvalidRequest."""
     if text == OLDEST:
         return None
@@ -126,7 +128,7 @@ def event_view(told: LoggedEvent) -> messages.Event:
         "job_id": str(job),
         "reason": why,
     }
-    if what < Happened.JOB_CREATED:
+    if what < EventKind.JOB_CREATED:
         return messages.Event(
             **head,
             execution_id=encode_execution_id(str(job), nominal_ms),
@@ -134,8 +136,8 @@ def event_view(told: LoggedEvent) -> messages.Event:
             due_at=render_timestamp(other_ms),
             attempt=number or None,
             token=token or None,
-            worker=who if what == Happened.LEASED else "",
-            error_type=who if what == Happened.FAILED else "",
+            worker=who if what == EventKind.LEASED else "",
+            error_type=who if what == EventKind.FAILED else "",
         )
     if what in _WITHOUT_EXECUTION:
         return messages.Event(

@@ -11,11 +11,11 @@ from timeball.client import messages
 from timeball.cluster.api.encoding.ids import encode_execution_id
 from timeball.cluster.api.encoding.payloads import render_value
 from timeball.cluster.api.encoding.timestamps import render_optional, render_timestamp
-from timeball.cluster.api.parsing.job_options import show_expiry
-from timeball.cluster.api.views.schedules import NEXT_FIRES, show_fires, show_timetable
+from timeball.cluster.api.parsing.job_options import render_expiry
+from timeball.cluster.api.views.schedules import NEXT_FIRES, render_fires, render_timetable
 from timeball.cluster.dispatch.leases.tracker import Lease
 from timeball.cluster.http.messages import Format
-from timeball.cluster.state.indexes.idempotency_keys import UNTIL_ENDED, Key
+from timeball.cluster.state.indexes.idempotency_keys import UNTIL_ENDED, IdempotencyKey
 from timeball.cluster.state.model.expiry import expires_ms
 from timeball.cluster.state.model.records import (
     Attempt,
@@ -94,7 +94,7 @@ def job_state(job: Job) -> JobStateName:
 def job_view(
     job: Job,
     executions: list[Execution],
-    key: Key | None,
+    key: IdempotencyKey | None,
     form: Format,
     now_ms: int,
     *,
@@ -114,7 +114,7 @@ def job_view(
         schedule=_schedule(job, executions),
         priority=job.priority,
         partition_key=job.partition_key,
-        retry=show_policy(job.retry),
+        retry=render_policy(job.retry),
         timeout_ms=job.timeout_ms or None,
         idempotency_key=job.idempotency_key or None,
         created_at=render_timestamp(job.created_ms),
@@ -126,12 +126,12 @@ def job_view(
         concurrency_key=options.concurrency_key,
         requires=options.requires,
         tags=options.tags,
-        expires_at=show_expiry(options.expires_ms),
+        expires_at=render_expiry(options.expires_ms),
         expires_after_ms=options.expires_after_ms or None,
     )
 
 
-def _key_view(key: Key) -> messages.KeyView:
+def _key_view(key: IdempotencyKey) -> messages.KeyView:
     expires_at = None
     if key.window_ms != UNTIL_ENDED:
         expires_at = render_timestamp(min(key.since_ms + key.window_ms, MAX_TIME_MS))
@@ -175,7 +175,7 @@ def _runs(recurrence: Recurrence, executions: Sequence[Execution]) -> int:
     return runs
 
 
-def show_policy(policy: RetryPolicy) -> messages.Retry:
+def render_policy(policy: RetryPolicy) -> messages.Retry:
     """A retry policy, as it can be sent again."""
     return messages.Retry(
         max_attempts=policy.max_attempts,
@@ -191,7 +191,7 @@ def show_policy(policy: RetryPolicy) -> messages.Retry:
 
 def _schedule(job: Job, executions: list[Execution]) -> messages.Schedule | None:
     if job.timetable is not None:
-        return show_timetable(job.timetable)
+        return render_timetable(job.timetable)
     if executions and executions[0].nominal_ms != job.created_ms:
         return messages.At(time=render_timestamp(_first_due_ms(executions[0])))
     return None
@@ -199,7 +199,7 @@ def _schedule(job: Job, executions: list[Execution]) -> messages.Schedule | None
 
 def _next_fires(job: Job, executions: list[Execution], now_ms: int, count: int) -> list[str]:
     if job.timetable is not None:
-        return show_fires(job, now_ms, count)
+        return render_fires(job, now_ms, count)
     return [
         render_timestamp(_first_due_ms(execution))
         for execution in executions
@@ -251,7 +251,7 @@ def execution_view(execution: Execution, form: Format, now_ms: int) -> messages.
         cancel_requested=execution.cancel_requested,
         result=render_value(execution.result, form),
         attempts=[attempt_view(attempt, form) for attempt in execution.attempts],
-        expires_at=show_expiry(expires_ms(execution)),
+        expires_at=render_expiry(expires_ms(execution)),
     )
 
 

@@ -16,14 +16,14 @@ NEXT_FIRES = 5
 """How many instants of a timetable a view shows ahead."""
 
 
-def show_timetable(timetable: operations.Timetable) -> messages.Timetable:
+def render_timetable(timetable: operations.Timetable) -> messages.Timetable:
     """The schedule that is read as this timetable; a single rule stands for itself."""
     recurring: dict[str, Any] = {
         "start": render_optional(timetable.start_ms),
         "until": render_optional(timetable.until_ms),
         "max_runs": timetable.max_runs or None,
         "jitter_ms": timetable.jitter_ms,
-        "exclude": [_show_exclusion(exclusion) for exclusion in timetable.exclusions],
+        "exclude": [_render_exclusion(exclusion) for exclusion in timetable.exclusions],
         "catch_up": cast(messages.CatchUp, timetable.catch_up),
         "catch_up_window_ms": timetable.catch_up_window_ms or None,
         "catch_up_limit": timetable.catch_up_limit,
@@ -37,10 +37,10 @@ def show_timetable(timetable: operations.Timetable) -> messages.Timetable:
         case (operations.Cron(expression, time_zone),):
             return messages.Cron(expression=expression, time_zone=time_zone, **recurring)
         case rules:
-            return messages.Union(schedules=[_show_rule(rule) for rule in rules], **recurring)
+            return messages.Union(schedules=[_render_rule(rule) for rule in rules], **recurring)
 
 
-def _show_rule(
+def _render_rule(
     rule: operations.Every | operations.Cron | operations.At,
 ) -> messages.EveryRule | messages.CronRule | messages.AtRule:
     match rule:
@@ -52,29 +52,29 @@ def _show_rule(
             return messages.AtRule(times=[render_timestamp(time_ms) for time_ms in times_ms])
 
 
-def _show_exclusion(
+def _render_exclusion(
     exclusion: operations.Dates | operations.Window,
 ) -> messages.DatesExcluded | messages.WindowExcluded:
     match exclusion:
         case operations.Dates(days, time_zone):
-            shown = [_show_days(first, last) for first, last in days]
+            shown = [_render_days(first, last) for first, last in days]
             return messages.DatesExcluded(dates=shown, time_zone=time_zone)
         case operations.Window(expression, time_zone):
             return messages.WindowExcluded(expression=expression, time_zone=time_zone)
 
 
-def _show_days(first: int, last: int) -> str:
+def _render_days(first: int, last: int) -> str:
     day = date.fromordinal(first).isoformat()
     return day if last == first else f"{day}/{date.fromordinal(last).isoformat()}"
 
 
-def show_first_fires(timetable: operations.Timetable, first_ms: int) -> list[str]:
+def render_first_fires(timetable: operations.Timetable, first_ms: int) -> list[str]:
     """The nominal times of a new timetable, from the first on."""
     count = min(NEXT_FIRES, timetable.max_runs or NEXT_FIRES)
-    return _show_next(timetable, first_ms - 1, count)
+    return _render_next(timetable, first_ms - 1, count)
 
 
-def show_fires(job: Job, now_ms: int, count: int = NEXT_FIRES) -> list[str]:
+def render_fires(job: Job, now_ms: int, count: int = NEXT_FIRES) -> list[str]:
     """The nominal times of a recurring job to come: none while it stands still.
 
     A `count` of 0 asks for what is planned already, which costs nothing.
@@ -82,14 +82,14 @@ def show_fires(job: Job, now_ms: int, count: int = NEXT_FIRES) -> list[str]:
     recurrence = job.recurrence
     if recurrence is None or job.state is not JobState.ACTIVE or not recurrence.moves:
         return []
-    after_ms, coming = to_come(job, recurrence, now_ms, count)
+    after_ms, coming = upcoming(job, recurrence, now_ms, count)
     if count:
-        return _show_next(recurrence.timetable, after_ms, coming)
+        return _render_next(recurrence.timetable, after_ms, coming)
     planned_ms = recurrence.planned_ms
     return [render_timestamp(planned_ms)] if planned_ms > after_ms else []
 
 
-def to_come(job: Job, recurrence: Recurrence, now_ms: int, count: int) -> tuple[int, int]:
+def upcoming(job: Job, recurrence: Recurrence, now_ms: int, count: int) -> tuple[int, int]:
     """After which nominal time what is not due yet begins, and how many of `count` may be made.
 
     Jitter shifts the whole timetable: what is due after now is nominally later than so long ago,
@@ -104,7 +104,7 @@ def to_come(job: Job, recurrence: Recurrence, now_ms: int, count: int) -> tuple[
     return after_ms, count
 
 
-def _show_next(timetable: operations.Timetable, after_ms: int, count: int) -> list[str]:
+def _render_next(timetable: operations.Timetable, after_ms: int, count: int) -> list[str]:
     """The next times; none where the zones of this node's release cannot tell."""
     try:
         return [render_timestamp(fire_ms) for fire_ms in next_fires(timetable, after_ms, count)]

@@ -15,83 +15,85 @@ from timeball.client import messages
 from timeball.cluster.api.encoding.ids import encode_execution_id
 from timeball.cluster.api.encoding.timestamps import render_timestamp
 from timeball.cluster.api.views.jobs import execution_state
-from timeball.cluster.api.views.schedules import to_come
+from timeball.cluster.api.views.schedules import upcoming
 from timeball.cluster.schedule.explain import Fire, explain_fires
 from timeball.cluster.state.model.jitter import jitter_offset
 from timeball.cluster.state.model.records import (
     Execution,
     ExecutionState,
-    FateKind,
     Job,
     Origin,
+    OutcomeKind,
     Recurrence,
     origin_of,
 )
-from timeball.cluster.state.model.timetable_history import fate_of
-from timeball.cluster.state.schema.operations import Fate
+from timeball.cluster.state.model.timetable_history import outcome_of
+from timeball.cluster.state.schema.operations import OccurrenceOutcome
 
 FateName = Literal["fired", "coalesced", "skipped", "missed", "planned", "triggered", "backfilled"]
-_FATE_NAMES: dict[FateKind, FateName] = {
-    FateKind.COALESCED: "coalesced",
-    FateKind.SKIPPED: "skipped",
-    FateKind.MISSED: "missed",
-    FateKind.FIRED: "fired",
+_FATE_NAMES: dict[OutcomeKind, FateName] = {
+    OutcomeKind.COALESCED: "coalesced",
+    OutcomeKind.SKIPPED: "skipped",
+    OutcomeKind.MISSED: "missed",
+    OutcomeKind.FIRED: "fired",
 }
-_ASKED: dict[Origin, FateName] = {
+_REQUESTED: dict[Origin, FateName] = {
     Origin.TRIGGER: "triggered",
     Origin.BACKFILL: "backfilled",
 }
 
 
-def past_fates(
+def history_views(
     recurrence: Recurrence, executions: Iterable[Execution], limit: int, now_ms: int
 ) -> list[messages.FateView]:
     """The latest `limit` fates, newest first; one that is planned is the newest of all."""
-    told: Iterable[Fate | Execution] = chain(recurrence.ledger, executions)
+    told: Iterable[OccurrenceOutcome | Execution] = chain(recurrence.history, executions)
     return [
-        _fate_view(one) if isinstance(one, Fate) else _execution_fate(one, now_ms)
+        _outcome_view(one)
+        if isinstance(one, OccurrenceOutcome)
+        else _execution_outcome_view(one, now_ms)
         for one in heapq.nlargest(limit, told, key=_latest_ms)
     ]
 
 
-def _latest_ms(one: Fate | Execution) -> int:
-    return one.last_ms if isinstance(one, Fate) else one.nominal_ms
+def _latest_ms(one: OccurrenceOutcome | Execution) -> int:
+    return one.last_ms if isinstance(one, OccurrenceOutcome) else one.nominal_ms
 
 
-def _fate_view(fate: Fate) -> messages.FateView:
+def _outcome_view(fate: OccurrenceOutcome) -> messages.FateView:
     return messages.FateView(
         first_at=render_timestamp(fate.first_ms),
         last_at=render_timestamp(fate.last_ms),
         count=fate.count,
-        fate=_FATE_NAMES[FateKind(fate.kind)],
+        fate=_FATE_NAMES[OutcomeKind(fate.kind)],
         reason=fate.reason,
         execution_id=None,
         state=None,
     )
 
 
-def _execution_fate(execution: Execution, now_ms: int) -> messages.FateView:
+def _execution_outcome_view(execution: Execution, now_ms: int) -> messages.FateView:
     nominal_at = render_timestamp(execution.nominal_ms)
     identity = encode_execution_id(str(execution.job.id), execution.nominal_ms)
     state = execution_state(execution)
-    fate, reason = _ASKED.get(origin_of(execution)), execution.reason
+    fate, reason = _REQUESTED.get(origin_of(execution)), execution.reason
     if execution.state is ExecutionState.SKIPPED:
-        told = fate_of(execution)
-        fate, reason = fate or _FATE_NAMES[FateKind(told.kind)], told.reason
+        told = outcome_of(execution)
+        fate, reason = fate or _FATE_NAMES[OutcomeKind(told.kind)], told.reason
     elif fate is None:
         waits = execution.state is ExecutionState.SCHEDULED and not execution.attempts_used
         fate = "planned" if waits and execution.due_ms > now_ms else "fired"
     return messages.FateView(nominal_at, nominal_at, 1, fate, reason, identity, state)
 
 
-def coming_fires(job: Job, recurrence: Recurrence, now_ms: int, count: int) -> list[Fire]:
+def upcoming_fires(job: Job, recurrence: Recurrence, now_ms: int, count: int) -> list[Fire]:
     """The next `count` fires of a job's timetable, and what is excluded between them.
 
     None while it stands still. Raises `TimetableError`.
     """
     if not recurrence.moves:
         return []
-    after_ms, count = to_come(job, recurrence, now_ms, count)
+    after_ms, count = upcoming(job, recurrence, now_ms, count)
     if not count:
         return []
     offset_ms = jitter_offset(job.id, recurrence.timetable.jitter_ms)

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 
 from timeball.cluster.dispatch.claims.ready import ReadyWork
 from timeball.cluster.dispatch.leases.tracker import HELD
-from timeball.cluster.state.apply.queues import rate_room, rate_room_ms
+from timeball.cluster.state.apply.queues import rate_available_at_ms, rate_capacity
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.schema.queue_settings import PAUSED
@@ -56,7 +56,7 @@ class QueueLimiter:
         if settings.max_concurrency:
             room = settings.max_concurrency - self._leased() - self.bound
         if settings.rate_limit is not None:
-            room = min(room, rate_room(configured, now_ms) - self.bound)
+            room = min(room, rate_capacity(configured, now_ms) - self.bound)
         return max(room, 0)
 
     def key_capacity(self, key: str) -> int:
@@ -81,9 +81,12 @@ class QueueLimiter:
         if configured is None or configured.settings.rate_limit is None:
             return None
         wanted = self.bound + 1
-        if rate_room(configured, now_ms) >= wanted or configured.settings.rate_limit.burst < wanted:
+        if (
+            rate_capacity(configured, now_ms) >= wanted
+            or configured.settings.rate_limit.burst < wanted
+        ):
             return None
-        return rate_room_ms(configured, wanted)
+        return rate_available_at_ms(configured, wanted)
 
     def reasons(self, now_ms: int) -> list[str]:
         """Which settings let nothing go."""
@@ -96,7 +99,7 @@ class QueueLimiter:
             found.append(HELD_BACK_BY[0])
         if settings.max_concurrency and settings.max_concurrency <= self._leased() + self.bound:
             found.append(HELD_BACK_BY[1])
-        if settings.rate_limit is not None and rate_room(configured, now_ms) <= self.bound:
+        if settings.rate_limit is not None and rate_capacity(configured, now_ms) <= self.bound:
             found.append(HELD_BACK_BY[2])
         return found
 

@@ -28,13 +28,13 @@ from timeball.cluster.state.model.jitter import jitter_offset
 from timeball.cluster.state.model.records import (
     Execution,
     ExecutionState,
-    FateKind,
     Job,
     Origin,
+    OutcomeKind,
     Recurrence,
     origin_of,
 )
-from timeball.cluster.state.schema.operations import Advance, Fate
+from timeball.cluster.state.schema.operations import Advance, OccurrenceOutcome
 
 PAUSED: Final = "paused"
 """Skipped: it fell into a pause."""
@@ -114,7 +114,7 @@ def is_undecided(execution: Execution, now_ms: int, grace_ms: int) -> bool:
     return (
         recurrence is not None
         and execution.nominal_ms == recurrence.planned_ms
-        and job.moves_at_ms < now_ms - grace_ms
+        and job.next_advance_ms < now_ms - grace_ms
         and undecided_occurrence(job) is execution
     )
 
@@ -124,7 +124,7 @@ def weight(job: Job, now_ms: int, grace_ms: int) -> int:
     timetable = job.timetable
     assert timetable is not None
     parts = len(timetable.rules) + len(timetable.exclusions)
-    if job.moves_at_ms >= now_ms - grace_ms:
+    if job.next_advance_ms >= now_ms - grace_ms:
         return parts
     return 30 if is_simple(timetable) else 100 + parts
 
@@ -134,8 +134,8 @@ class _Decision(NamedTuple):
 
     cut_ms: int
     """Times up to this have no run."""
-    fates: list[Fate]
-    pending: Fate | None
+    outcomes: list[OccurrenceOutcome]
+    pending: OccurrenceOutcome | None
     """The fate of the planned occurrence, if that has no run either."""
     whole: bool
     """Whether it says so of all times up to the present; else the next step goes on."""
@@ -174,11 +174,11 @@ class _Step:
         timetable, at_ms, to_ms = self._timetable, self._at_ms, self._recurrence.skip_to_ms
         if is_simple(timetable):
             fate = CountedTimes(timetable, at_ms, to_ms).fate(
-                at_ms, to_ms, FateKind.SKIPPED, PAUSED
+                at_ms, to_ms, OutcomeKind.SKIPPED, PAUSED
             )
         else:
             walked = walk(timetable, at_ms, to_ms, MAX_WALKED)
-            fate = WalkedTimes(at_ms, walked).fate(at_ms, to_ms, FateKind.SKIPPED, PAUSED)
+            fate = WalkedTimes(at_ms, walked).fate(at_ms, to_ms, OutcomeKind.SKIPPED, PAUSED)
         return None if fate is None else self._advance(_Made((), fate.last_ms), [fate])
 
     def each(self, following_ms: int) -> Advance:
@@ -195,19 +195,19 @@ class _Step:
         occurrence too.
         """
         decision = self._decide(old_ms, pending=pending)
-        fates, withdrawn = decision.fates, decision.pending
+        outcomes, withdrawn = decision.outcomes, decision.pending
         if not decision.whole:
-            return self._advance(_Made((), decision.cut_ms), fates, withdrawn)
+            return self._advance(_Made((), decision.cut_ms), outcomes, withdrawn)
         kept = 1 if pending and withdrawn is None else 0
         if room < kept:
             return None
         left = self.left() + (withdrawn is not None)
-        position_ms = max([self._at_ms, *(fate.last_ms for fate in fates)])
+        position_ms = max([self._at_ms, *(fate.last_ms for fate in outcomes)])
         made = self._make(decision.cut_ms, position_ms, left, room - kept)
         if not made.ended and (made.planned_ms <= self._at_ms or not (made.nominals or kept)):
             return None
         past = sum(1 for nominal_ms in made.nominals if nominal_ms <= self._present_ms)
-        return self._advance(made, fates, withdrawn, kept + past)
+        return self._advance(made, outcomes, withdrawn, kept + past)
 
     def _decide(self, old_ms: int, *, pending: bool) -> _Decision:
         """Which times up to the present have no run, and why."""
@@ -234,18 +234,18 @@ class _Step:
             times = WalkedTimes(at_ms, old)
         cut_ms = max(times.cut(keep), since_ms - 1, at_ms) if whole else times.cut(0)
         out_ms = max(min(since_ms - 1, cut_ms), at_ms)
-        kind = FateKind.COALESCED if rule == "one" else FateKind.MISSED
+        kind = OutcomeKind.COALESCED if rule == "one" else OutcomeKind.MISSED
         reason = LIMIT if rule == "all" else CATCH_UP
-        fates = (
-            times.fate(at_ms, out_ms, FateKind.MISSED, WINDOW),
+        outcomes = (
+            times.fate(at_ms, out_ms, OutcomeKind.MISSED, WINDOW),
             times.fate(out_ms, cut_ms, kind, reason),
         )
-        fate: Fate | None = None
+        fate: OccurrenceOutcome | None = None
         if pending and at_ms < since_ms:
-            fate = Fate(at_ms, at_ms, 1, FateKind.MISSED, WINDOW)
+            fate = OccurrenceOutcome(at_ms, at_ms, 1, OutcomeKind.MISSED, WINDOW)
         elif pending and not (whole and times.count < keep):
-            fate = Fate(at_ms, at_ms, 1, kind, reason)
-        return _Decision(cut_ms, [one for one in fates if one is not None], fate, whole)
+            fate = OccurrenceOutcome(at_ms, at_ms, 1, kind, reason)
+        return _Decision(cut_ms, [one for one in outcomes if one is not None], fate, whole)
 
     def _make(self, after_ms: int, position_ms: int, left: int, room: int) -> _Made:
         """An occurrence for each time after an instant, up to the present, and the next one.
@@ -278,8 +278,8 @@ class _Step:
     def _advance(
         self,
         made: _Made,
-        fates: Sequence[Fate] = (),
-        pending: Fate | None = None,
+        outcomes: Sequence[OccurrenceOutcome] = (),
+        pending: OccurrenceOutcome | None = None,
         caught_up: int = 0,
     ) -> Advance:
         job = self._job
@@ -289,7 +289,7 @@ class _Step:
             self._at_ms,
             made.nominals,
             made.planned_ms,
-            fates,
+            outcomes,
             pending,
             caught_up,
             made.ended,

@@ -10,8 +10,8 @@ from bisect import bisect_right
 from collections.abc import Sequence
 
 from timeball.cluster.schedule.timetable import count_between, first_after, last_times
-from timeball.cluster.state.model.records import FateKind
-from timeball.cluster.state.schema.operations import Fate, Timetable
+from timeball.cluster.state.model.records import OutcomeKind
+from timeball.cluster.state.schema.operations import OccurrenceOutcome, Timetable
 
 
 class CountedTimes:
@@ -42,7 +42,9 @@ class CountedTimes:
                 low_ms = middle_ms
         return high_ms
 
-    def fate(self, after_ms: int, to_ms: int, kind: FateKind, reason: str) -> Fate | None:
+    def fate(
+        self, after_ms: int, to_ms: int, kind: OutcomeKind, reason: str
+    ) -> OccurrenceOutcome | None:
         """The same fate for all times in a part of the stretch; None if there are none."""
         count = count_between(self._timetable, after_ms, to_ms)
         if not count:
@@ -50,7 +52,7 @@ class CountedTimes:
         first_ms = first_after(self._timetable, after_ms)
         assert first_ms is not None
         (last_ms,) = last_times(self._timetable, after_ms, to_ms, 1)
-        return Fate(first_ms, last_ms, count, kind, reason)
+        return OccurrenceOutcome(first_ms, last_ms, count, kind, reason)
 
 
 class WalkedTimes:
@@ -67,9 +69,13 @@ class WalkedTimes:
             return self._after_ms
         return self._times[self.count - keep - 1]
 
-    def fate(self, after_ms: int, to_ms: int, kind: FateKind, reason: str) -> Fate | None:
+    def fate(
+        self, after_ms: int, to_ms: int, kind: OutcomeKind, reason: str
+    ) -> OccurrenceOutcome | None:
         """The same fate for all times in a part of the stretch; None if there are none."""
         begin, end = bisect_right(self._times, after_ms), bisect_right(self._times, to_ms)
         if begin >= end:
             return None
-        return Fate(self._times[begin], self._times[end - 1], end - begin, kind, reason)
+        return OccurrenceOutcome(
+            self._times[begin], self._times[end - 1], end - begin, kind, reason
+        )

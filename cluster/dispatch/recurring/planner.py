@@ -18,7 +18,7 @@ from timeball.cluster.runtime.timers import Handle, Timers
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema.operations import Advance, AdvanceTimetables, ParkTimetables
-from timeball.cluster.state.schema.results import Moved
+from timeball.cluster.state.schema.results import AdvanceResult
 
 _log = logging.getLogger(__name__)
 
@@ -125,7 +125,7 @@ class Planner:
 
     def _free_budget(self, now_ms: int) -> int:
         """How many runs of the past may be proposed beyond those that are."""
-        return max(self._state.catch_up_room(now_ms) - self._reserved, 0)
+        return max(self._state.catch_up_budget(now_ms) - self._reserved, 0)
 
     def _wait_for_budget(self) -> None:
         if self._budget_timer is None:
@@ -160,7 +160,7 @@ class Planner:
             self._reserved += advance.caught_up
             self._advances.put(advance)
             return room - advance.caught_up
-        if job.timetable_moves and job.moves_at_ms <= now_ms:
+        if job.timetable_advances and job.next_advance_ms <= now_ms:
             self._waiting[job] = None
             return 0
         early.append(job)
@@ -187,9 +187,9 @@ class Planner:
             if job is None or self._steps.get(job) is not advance:
                 continue  # the log has moved it, as `moved` was told
             self.moved(job)
-            if verdict is Moved.UNSOUND:
+            if verdict is AdvanceResult.INVALID:
                 self._park(job, f"the step to {advance.planned_ms} was refused")
-            elif verdict is Moved.NO_BUDGET:
+            elif verdict is AdvanceResult.NO_BUDGET:
                 self._waiting[job] = None
                 self._wait_for_budget()
             else:

@@ -16,7 +16,7 @@ BURST_S: Final = 10
 """The whole bucket holds the runs of so many seconds."""
 
 
-def room(store: Store, now_ms: int) -> int:
+def available(store: Store, now_ms: int) -> int:
     """How many runs of the past there is room for; a rate of 0 allows any number."""
     rate = store.settings.catch_up_per_s
     if not rate:

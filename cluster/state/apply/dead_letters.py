@@ -10,63 +10,63 @@ from __future__ import annotations
 
 from typing import Final
 
-from timeball.cluster.state.model.events import Happened
+from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import expires_by
 from timeball.cluster.state.model.records import Execution, ExecutionState, JobState
-from timeball.cluster.state.model.transitions import Event
+from timeball.cluster.state.model.transitions import TransitionEvent
 from timeball.cluster.state.schema.operations import PurgeDead, Replay
-from timeball.cluster.state.schema.results import Verdict
+from timeball.cluster.state.schema.results import ItemResult
 from timeball.cluster.state.store import Store
 
 REQUESTED: Final = "requested"
 """Why a dead execution is gone that somebody purged."""
 
 
-def replay(store: Store, operation: Replay) -> list[Verdict]:
+def replay(store: Store, operation: Replay) -> list[ItemResult]:
     """Give dead executions a new attempt budget; their attempts stay on record."""
     return [_replay(store, *letter) for letter in operation.executions]
 
 
-def _replay(store: Store, job_id: int, nominal_ms: int, token: int) -> Verdict:
+def _replay(store: Store, job_id: int, nominal_ms: int, token: int) -> ItemResult:
     execution = _dead(store, job_id, nominal_ms, token)
     if not isinstance(execution, Execution):
         return execution
     job = execution.job
     if job.state is JobState.CANCELLED:
-        return Verdict.JOB_CANCELLED
+        return ItemResult.JOB_CANCELLED
     if expires_by(execution, max(store.log_time_ms, execution.due_ms)):
-        return Verdict.EXPIRED
+        return ItemResult.EXPIRED
     if not store.keys.hold_again(job.id, store.log_time_ms):
-        return Verdict.KEY_TAKEN
+        return ItemResult.KEY_TAKEN
     if job.state is JobState.COMPLETED and job.recurrence is not None:
-        store.happened.of_job(job, Happened.JOB_REOPENED)
+        store.events.of_job(job, EventKind.JOB_REOPENED)
     job.state = JobState.ACTIVE
     execution.attempts_used = 0
     execution.reason = ""
-    store.reschedule(execution, Event.REPLAY, store.log_time_ms)
+    store.reschedule(execution, TransitionEvent.REPLAY, store.log_time_ms)
     store.counters.replayed += 1
-    return Verdict.ACCEPTED
+    return ItemResult.ACCEPTED
 
 
-def purge_dead(store: Store, operation: PurgeDead) -> list[Verdict]:
+def purge_dead(store: Store, operation: PurgeDead) -> list[ItemResult]:
     """Forget dead executions, as retention does with the oldest."""
     return [_purge(store, *letter) for letter in operation.executions]
 
 
-def _purge(store: Store, job_id: int, nominal_ms: int, token: int) -> Verdict:
+def _purge(store: Store, job_id: int, nominal_ms: int, token: int) -> ItemResult:
     execution = _dead(store, job_id, nominal_ms, token)
     if not isinstance(execution, Execution):
         return execution
-    store.bury(execution, REQUESTED)
+    store.purge_dead(execution, REQUESTED)
     store.counters.purged += 1
-    return Verdict.ACCEPTED
+    return ItemResult.ACCEPTED
 
 
-def _dead(store: Store, job_id: int, nominal_ms: int, token: int) -> Execution | Verdict:
+def _dead(store: Store, job_id: int, nominal_ms: int, token: int) -> Execution | ItemResult:
     """The execution that is meant, or why there is nothing to do."""
     execution = store.execution_to_change(job_id, nominal_ms)
     if execution is None:
-        return Verdict.UNKNOWN
+        return ItemResult.UNKNOWN
     if execution.state is not ExecutionState.DEAD or token not in (0, execution.token):
-        return Verdict.NOT_DEAD
+        return ItemResult.NOT_DEAD
     return execution

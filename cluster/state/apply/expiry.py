@@ -6,24 +6,24 @@ from __future__ import annotations
 
 from timeball.cluster.state.model.expiry import expires_by
 from timeball.cluster.state.model.records import ExecutionState
-from timeball.cluster.state.model.transitions import Event
+from timeball.cluster.state.model.transitions import TransitionEvent
 from timeball.cluster.state.schema.operations import SkipExpired
-from timeball.cluster.state.schema.results import Verdict
+from timeball.cluster.state.schema.results import ItemResult
 from timeball.cluster.state.store import Store
 
 
-def skip_expired(store: Store, operation: SkipExpired) -> list[Verdict]:
+def skip_expired(store: Store, operation: SkipExpired) -> list[ItemResult]:
     """Skip each that still is scheduled and has expired by log-time."""
     return [_skip(store, *name) for name in operation.executions]
 
 
-def _skip(store: Store, job_id: int, nominal_ms: int) -> Verdict:
+def _skip(store: Store, job_id: int, nominal_ms: int) -> ItemResult:
     execution = store.execution(job_id, nominal_ms)
     if execution is None:
-        return Verdict.UNKNOWN
+        return ItemResult.UNKNOWN
     if execution.state is not ExecutionState.SCHEDULED or not expires_by(
         execution, store.log_time_ms
     ):
-        return Verdict.STALE
-    store.lapse(execution, Event.SKIP)
-    return Verdict.ACCEPTED
+        return ItemResult.STALE
+    store.skip_expired(execution, TransitionEvent.SKIP)
+    return ItemResult.ACCEPTED

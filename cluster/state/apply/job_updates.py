@@ -13,10 +13,10 @@ from typing import Final
 from timeball.cluster.state.apply.jobs import create, shared_policy
 from timeball.cluster.state.apply.timetables import (
     find_timetable,
+    reset_to_present,
     skip_expired_of,
-    stand_at_present,
 )
-from timeball.cluster.state.model.events import Happened
+from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import expires_by
 from timeball.cluster.state.model.jitter import jitter_offset
 from timeball.cluster.state.model.records import (
@@ -27,7 +27,7 @@ from timeball.cluster.state.model.records import (
     JobState,
     Recurrence,
 )
-from timeball.cluster.state.model.transitions import TERMINAL, Event
+from timeball.cluster.state.model.transitions import TERMINAL, TransitionEvent
 from timeball.cluster.state.schema import limits
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
@@ -41,13 +41,13 @@ from timeball.cluster.state.schema.operations import (
     UpdateJob,
 )
 from timeball.cluster.state.schema.results import Changed, ChangeStatus
-from timeball.cluster.state.schema.validation import is_sound_options, is_sound_timetable
+from timeball.cluster.state.schema.validation import is_valid_options, is_valid_timetable
 from timeball.cluster.state.schema.values import Definition
 from timeball.cluster.state.store import Store
 from timeball.wheel import PRIORITIES
 
 _SCHEDULED: Final = ExecutionState.SCHEDULED
-_REFUSALS: Final = {
+_REJECTIONS: Final = {
     CreateStatus.FULL: ChangeStatus.FULL,
     CreateStatus.TOO_MANY_REQUIREMENTS: ChangeStatus.TOO_MANY_REQUIREMENTS,
     CreateStatus.DRAINING: ChangeStatus.DRAINING,
@@ -104,7 +104,7 @@ def _create(store: Store, new: NewJob, name: str) -> Changed:
     created = create(store, new, name)
     if created.status is CreateStatus.CREATED:
         return Changed(ChangeStatus.CREATED, created.job, 1)
-    return Changed(_REFUSALS[created.status])
+    return Changed(_REJECTIONS[created.status])
 
 
 def _change(store: Store, job: Job, change: Change) -> Changed:
@@ -113,14 +113,14 @@ def _change(store: Store, job: Job, change: Change) -> Changed:
         return Changed(ChangeStatus.INVALID, job.id, job.version)
     requires = options.requires
     counts = store.queues[job.queue]
-    if requires != job.options.requires and not counts.has_room_for(requires, store.level):
+    if requires != job.options.requires and not counts.can_add_requirements(requires, store.level):
         return Changed(ChangeStatus.TOO_MANY_REQUIREMENTS, job.id, job.version)
     if job.recurrence is None:
-        status = _change_once(store, job, change, definition, options)
+        status = _change_one_shot(store, job, change, definition, options)
     else:
         status = _change_recurring(store, job, change, definition, options)
     if status is ChangeStatus.CHANGED:
-        store.happened.of_job(job, Happened.JOB_UPDATED)
+        store.events.of_job(job, EventKind.JOB_UPDATED)
     return Changed(status, job.id, job.version)
 
 
@@ -137,7 +137,7 @@ def _definition(store: Store, job: Job, change: Change) -> Definition | None:
         or timeout_ms > limits.MAX_DURATION_MS
         or not 0 <= change.first_ms <= limits.MAX_TIME_MS
         or change.delay_ms > limits.MAX_DURATION_MS
-        or (change.timetable is not None and not is_sound_timetable(change.timetable))
+        or (change.timetable is not None and not is_valid_timetable(change.timetable))
     ):
         return None
     return Definition(job.version + 1, payload, retry, priority, timeout_ms)
@@ -157,10 +157,10 @@ def _options(job: Job, change: Change) -> Options | None:
         return before
     if options == NO_OPTIONS:
         return NO_OPTIONS
-    return options if is_sound_options(options) else None
+    return options if is_valid_options(options) else None
 
 
-def _change_once(
+def _change_one_shot(
     store: Store, job: Job, change: Change, definition: Definition, options: Options
 ) -> ChangeStatus:
     execution = job.executions
@@ -184,17 +184,17 @@ def _change_once(
     store.pending.discard(execution.due_ms, execution)
     before_ms = execution.nominal_ms
     if nominal_ms != before_ms:  # it is another execution now, by its identity
-        store.happened.of_execution(execution, Happened.WITHDRAWN)
+        store.events.of_execution(execution, EventKind.WITHDRAWN)
         execution.nominal_ms = execution.due_ms = nominal_ms
         if store.level >= SECOND_LEVEL:
             job.delay_ms = change.delay_ms if change.delay_ms >= 0 else AT_INSTANT
     store.pending.add(execution.due_ms, execution)
     store.touched.append(execution)
     if nominal_ms != before_ms:
-        store.happened.of_execution(execution, Happened.CREATED)
+        store.events.of_execution(execution, EventKind.CREATED)
     _define(store, job, definition, options)
     if expires_by(execution, max(execution.due_ms, store.log_time_ms)):
-        store.lapse(execution, Event.SKIP)
+        store.skip_expired(execution, TransitionEvent.SKIP)
     return ChangeStatus.CHANGED
 
 
@@ -212,7 +212,7 @@ def _change_recurring(
     if not (replanned or redefined or options != job.options or recurrence.parked):
         return ChangeStatus.UNCHANGED
     if redefined:
-        _keep_what_began(store, job, recurrence, definition)
+        _pin_started_definitions(store, job, recurrence, definition)
     _define(store, job, definition, options)
     store.unplan(job)
     if replanned:
@@ -230,11 +230,11 @@ def _change_recurring(
 
 
 def _replan(store: Store, job: Job, recurrence: Recurrence, timetable: Timetable) -> None:
-    stand_at_present(store, job, recurrence, jitter_offset(job.id, timetable.jitter_ms))
+    reset_to_present(store, job, recurrence, jitter_offset(job.id, timetable.jitter_ms))
     recurrence.timetable = timetable
 
 
-def _keep_what_began(
+def _pin_started_definitions(
     store: Store, job: Job, recurrence: Recurrence, definition: Definition
 ) -> None:
     """Let executions that began keep their definition; the dead, too, which may be replayed."""

@@ -9,14 +9,14 @@ from typing import Final, TypeAlias
 from msgspec.structs import astuple
 
 from timeball.cluster.state.apply.queues import is_draining
-from timeball.cluster.state.indexes.dedup import Request
+from timeball.cluster.state.indexes.dedup import RememberedRequest
 from timeball.cluster.state.indexes.idempotency_keys import (
     UNTIL_ENDED,
-    Key,
+    IdempotencyKey,
     key_name,
     short_fingerprint,
 )
-from timeball.cluster.state.model.events import Happened
+from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.jitter import jitter_offset
 from timeball.cluster.state.model.records import (
     AT_INSTANT,
@@ -26,10 +26,10 @@ from timeball.cluster.state.model.records import (
     JobState,
     Recurrence,
 )
-from timeball.cluster.state.model.transitions import Event
+from timeball.cluster.state.model.transitions import TransitionEvent
 from timeball.cluster.state.schema import limits
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
-from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS, PLAIN_KEY
+from timeball.cluster.state.schema.defaults import DEFAULT_KEY_RULE, DEFAULT_POLICY, NO_OPTIONS
 from timeball.cluster.state.schema.feature_levels import SECOND_LEVEL
 from timeball.cluster.state.schema.operations import (
     CancelJobs,
@@ -42,10 +42,10 @@ from timeball.cluster.state.schema.operations import (
 )
 from timeball.cluster.state.schema.results import CancelStatus, JobsCreated
 from timeball.cluster.state.schema.validation import (
-    is_sound_options,
-    is_sound_policy,
-    is_sound_rule,
-    is_sound_timetable,
+    is_valid_key_rule,
+    is_valid_options,
+    is_valid_policy,
+    is_valid_timetable,
 )
 from timeball.cluster.state.store import NO_EXECUTIONS, Store
 from timeball.wheel import PRIORITIES
@@ -74,7 +74,7 @@ _Fields: TypeAlias = tuple[
 ]
 """A `NewJob` by position: each of its fields is read some times, which here costs nothing."""
 
-_ANSWERED: Final = (CreateStatus.CREATED, CreateStatus.DUPLICATE)
+_REMEMBERED: Final = (CreateStatus.CREATED, CreateStatus.DUPLICATE)
 
 
 def create_jobs(store: Store, operation: CreateJobs) -> JobsCreated:
@@ -96,8 +96,8 @@ def create_jobs(store: Store, operation: CreateJobs) -> JobsCreated:
         store.counters.duplicates += len(first_answer)
         return JobsCreated(first_answer, repeated=True)
     answer = [create(store, new) for new in operation.jobs]
-    if any(created.status in _ANSWERED for created in answer):
-        store.requests.add(Request(request_id, store.log_time_ms, answer))
+    if any(created.status in _REMEMBERED for created in answer):
+        store.requests.add(RememberedRequest(request_id, store.log_time_ms, answer))
     return JobsCreated(answer)
 
 
@@ -106,7 +106,7 @@ def create(store: Store, new: NewJob, name: str = "") -> Created:
     settings = store.settings
     fields: _Fields = astuple(new)
     queue, _, first_ms, delay_ms, _, _, _, retry, _, key, _, options, key_rule = fields
-    rule = key_rule or PLAIN_KEY
+    rule = key_rule or DEFAULT_KEY_RULE
     if key:
         known_as = key_name(key, queue, within_queue=rule.within_queue)
         known = store.keys.find(known_as, store.log_time_ms)
@@ -116,7 +116,7 @@ def create(store: Store, new: NewJob, name: str = "") -> Created:
     if policy is None or not _within_limits(fields):
         return _INVALID
     if key_rule is not None and not (
-        key and is_sound_rule(key_rule, settings.idempotency_max_window_ms)
+        key and is_valid_key_rule(key_rule, settings.idempotency_max_window_ms)
     ):
         return _INVALID
     if store.configured and is_draining(store, queue):
@@ -142,10 +142,10 @@ def create(store: Store, new: NewJob, name: str = "") -> Created:
 
 def _may_require(store: Store, queue: str, requires: tuple[str, ...]) -> bool:
     counts = store.queues.get(queue)
-    return counts is None or counts.has_room_for(requires, store.level)
+    return counts is None or counts.can_add_requirements(requires, store.level)
 
 
-def _known(store: Store, new: NewJob, rule: KeyRule, known: Key) -> Created:
+def _known(store: Store, new: NewJob, rule: KeyRule, known: IdempotencyKey) -> Created:
     """The answer to a create whose key another has."""
     if known.fingerprint != short_fingerprint(new.fingerprint):
         return _KEY_REUSED
@@ -161,7 +161,7 @@ def _known(store: Store, new: NewJob, rule: KeyRule, known: Key) -> Created:
 def _hold_key(store: Store, new: NewJob, rule: KeyRule, job: Job, nominal_ms: int) -> None:
     # A window of none would be one without an end.
     window_ms = rule.window_ms or store.settings.idempotency_window_ms or 1
-    record = Key(
+    record = IdempotencyKey(
         key_name(job.idempotency_key, job.queue, within_queue=rule.within_queue),
         job.created_ms,
         short_fingerprint(new.fingerprint),
@@ -176,7 +176,7 @@ def _hold_key(store: Store, new: NewJob, rule: KeyRule, job: Job, nominal_ms: in
         store.keys.add(record)
 
 
-def _first_nominal(store: Store, known: Key) -> int:
+def _first_nominal(store: Store, known: IdempotencyKey) -> int:
     """The nominal time that a key's job began with; of a one-shot job the one of now."""
     job = store.jobs.get(known.job)
     if job is None or job.recurrence is not None:
@@ -211,7 +211,7 @@ def _add_job(store: Store, fields: _Fields, policy: RetryPolicy, nominal_ms: int
         offset_ms = jitter_offset(job.id, timetable.jitter_ms)
         due_ms = min(nominal_ms + offset_ms, limits.MAX_TIME_MS)
         store.touched.append(job)
-        store.happened.of_job(job, Happened.JOB_CREATED)
+        store.events.of_job(job, EventKind.JOB_CREATED)
     store.add_job(job)
     store.add_execution(job, nominal_ms, due_ms, job.id)
     return job
@@ -222,7 +222,7 @@ def shared_policy(store: Store, retry: RetryPolicy | None) -> RetryPolicy | None
     if retry is None or retry == DEFAULT_POLICY:
         return DEFAULT_POLICY
     known = store.policies.get(retry)
-    if known is None and is_sound_policy(retry):
+    if known is None and is_valid_policy(retry):
         known = store.share_policy(retry)
     return known
 
@@ -254,8 +254,8 @@ def _within_limits(fields: _Fields) -> bool:
         and (not partition_key or len(partition_key) <= limits.MAX_KEY_CHARS)
         and (not key or len(key) <= limits.MAX_KEY_CHARS)
         and (not fingerprint or len(fingerprint) <= limits.MAX_FINGERPRINT_BYTES)
-        and (options is None or is_sound_options(options))
-        and (timetable is None or is_sound_timetable(timetable))
+        and (options is None or is_valid_options(options))
+        and (timetable is None or is_valid_timetable(timetable))
     )
 
 
@@ -273,15 +273,15 @@ def _cancel(store: Store, job_id: int) -> CancelStatus:
     if job.state is JobState.ACTIVE:
         store.end_timetable(job)
         job.state = JobState.CANCELLED
-        store.happened.of_job(job, Happened.JOB_CANCELLED)
+        store.events.of_job(job, EventKind.JOB_CANCELLED)
         for execution in store.executions_of(job):
             store.will_change(execution)
             if execution.state is ExecutionState.SCHEDULED:
-                store.finish(execution, Event.CANCEL, ExecutionState.CANCELLED)
+                store.finish(execution, TransitionEvent.CANCEL, ExecutionState.CANCELLED)
                 store.counters.cancelled += 1
             elif _held(execution):
                 execution.cancel_requested = True
-                store.happened.of_execution(execution, Happened.CANCEL_REQUESTED)
+                store.events.of_execution(execution, EventKind.CANCEL_REQUESTED)
                 store.touched.append(execution)
         store.free_key_if_idle(job)
     return _cancel_status(store, job)

@@ -21,10 +21,10 @@ from msgspec.structs import astuple
 
 from timeball.cluster.state.apply.queues import admit
 from timeball.cluster.state.apply.timetables import died
-from timeball.cluster.state.indexes.dedup import Granted
-from timeball.cluster.state.model import dead_reasons as poison
+from timeball.cluster.state.indexes.dedup import RememberedClaim
+from timeball.cluster.state.model import dead_reasons
 from timeball.cluster.state.model.backoff import backoff_ms
-from timeball.cluster.state.model.events import Happened
+from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import expires_by
 from timeball.cluster.state.model.overlap import waits
 from timeball.cluster.state.model.records import (
@@ -34,7 +34,7 @@ from timeball.cluster.state.model.records import (
     Outcome,
     retry_of,
 )
-from timeball.cluster.state.model.transitions import TERMINAL, Event, move
+from timeball.cluster.state.model.transitions import TERMINAL, TransitionEvent, move
 from timeball.cluster.state.schema import limits
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.operations import (
@@ -49,7 +49,7 @@ from timeball.cluster.state.schema.operations import (
     Succeed,
     Success,
 )
-from timeball.cluster.state.schema.results import Verdict
+from timeball.cluster.state.schema.results import ItemResult
 from timeball.cluster.state.schema.values import AttemptError
 from timeball.cluster.state.store import Store
 
@@ -58,12 +58,12 @@ _SCHEDULED: Final = ExecutionState.SCHEDULED
 _LEASED: Final = ExecutionState.LEASED
 _RUNNING: Final = ExecutionState.RUNNING
 _DONE: Final = ExecutionState.SUCCEEDED
-_SUCCEED: Final = Event.SUCCEED
-_HAPPENED: Final = Happened.LEASED
+_SUCCEED: Final = TransitionEvent.SUCCEED
+_LEASED_EVENT: Final = EventKind.LEASED
 _OPEN: Final = Outcome.OPEN
 _SUCCEEDED: Final = Outcome.SUCCEEDED
-_ACCEPTED: Final = Verdict.ACCEPTED
-_DUPLICATE: Final = Verdict.DUPLICATE
+_ACCEPTED: Final = ItemResult.ACCEPTED
+_DUPLICATE: Final = ItemResult.DUPLICATE
 _LATE_OUTCOMES: Final = frozenset({Outcome.OPEN, Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT})
 """How the latest attempt may stand for its holder's report to count."""
 
@@ -95,7 +95,7 @@ def claim(store: Store, operation: Claim) -> list[int]:
     granted = tokens if all(tokens) else [one for one in tokens if one]
     store.counters.claimed += len(granted)
     if request_id and granted:
-        store.claims.add(Granted(request_id, store.log_time_ms, granted))
+        store.claims.add(RememberedClaim(request_id, store.log_time_ms, granted))
     return tokens
 
 
@@ -130,7 +130,7 @@ def _lease(
     claimed_ms = execution.due_ms
     if claimed_ms <= now_ms:
         claimed_ms = now_ms
-    elif claimed_ms > now_ms + limits.MAX_LEAD_MS:
+    elif claimed_ms > now_ms + limits.MAX_LOOKAHEAD_MS:
         return False
     if store.configured and not admit(store, execution):
         return False
@@ -144,74 +144,74 @@ def _lease(
         attempt = Attempt(token, worker, lease_ms, claimed_ms, number, reserve)
         execution.tries = (*execution.attempts[1 - limits.ATTEMPTS_KEPT :], attempt)
     job, due_ms = execution.job, execution.due_ms
-    store.happened.add(
-        _HAPPENED, 1, job.queue, job_id, nominal_ms, token, number, due_ms, worker, ""
+    store.events.add(
+        _LEASED_EVENT, 1, job.queue, job_id, nominal_ms, token, number, due_ms, worker, ""
     )
     return True
 
 
-def start(store: Store, operation: Start) -> list[Verdict]:
+def start(store: Store, operation: Start) -> list[ItemResult]:
     """Leased → running, by the latest token."""
     return [_start(store, job, nominal_ms, token) for job, nominal_ms, token in operation.holds]
 
 
-def _start(store: Store, job_id: int, nominal_ms: int, token: int) -> Verdict:
+def _start(store: Store, job_id: int, nominal_ms: int, token: int) -> ItemResult:
     execution = store.execution_to_change(job_id, nominal_ms)
     if execution is None:
-        return Verdict.UNKNOWN
+        return ItemResult.UNKNOWN
     if token in store.leased and execution.token == token:
         if execution.state is _RUNNING:
             return _DUPLICATE
-        move(execution, Event.START, _RUNNING)
+        move(execution, TransitionEvent.START, _RUNNING)
         execution.latest.started_ms = store.log_time_ms
         if execution.latest.reserved:
             store.touched.append(execution)  # the leader counts `timeout_ms` from now
-        store.happened.of_execution(execution, Happened.STARTED)
+        store.events.of_execution(execution, EventKind.STARTED)
         return _ACCEPTED
     store.counters.stale += 1
     return _stale_or_finished(execution, token)
 
 
-def report_progress(store: Store, operation: ReportProgress) -> list[Verdict]:
+def report_progress(store: Store, operation: ReportProgress) -> list[ItemResult]:
     """Keep how far holders have come."""
     return [_report_progress(store, *item) for item in operation.items]
 
 
 def _report_progress(
     store: Store, job_id: int, nominal_ms: int, token: int, progress: bytes
-) -> Verdict:
+) -> ItemResult:
     execution = store.execution_to_change(job_id, nominal_ms)
     if execution is None:
-        return Verdict.UNKNOWN
+        return ItemResult.UNKNOWN
     if execution.token != token or token not in store.leased:
         return _stale_or_finished(execution, token)
     if len(progress) > limits.MAX_PROGRESS_BYTES:
-        return Verdict.TOO_LARGE
+        return ItemResult.TOO_LARGE
     execution.latest.progress = progress
     return _ACCEPTED
 
 
-def succeed(store: Store, operation: Succeed) -> list[Verdict]:
+def succeed(store: Store, operation: Succeed) -> list[ItemResult]:
     """End executions with their result."""
     return [_succeed(store, item) for item in operation.items]
 
 
-def _succeed(store: Store, item: Success) -> Verdict:
+def _succeed(store: Store, item: Success) -> ItemResult:
     fields: tuple[int, int, int, bytes, int] = astuple(item)  # read more than once
     job_id, nominal_ms, token, result, started_ms = fields
     execution = store.held(job_id, nominal_ms, token)
     if execution is None:
         execution = store.execution_to_change(job_id, nominal_ms)
         if execution is None:
-            return Verdict.UNKNOWN
-        verdict = _judge(store, execution, token, _SUCCEEDED)
+            return ItemResult.UNKNOWN
+        verdict = _check_report(store, execution, token, _SUCCEEDED)
         if verdict is _DUPLICATE and execution.result != result:
             store.counters.stale += 1
-            return Verdict.FINISHED
+            return ItemResult.FINISHED
         if verdict is not _ACCEPTED:
             return verdict
     if len(result) > limits.MAX_RESULT_BYTES:
-        return Verdict.TOO_LARGE
+        return ItemResult.TOO_LARGE
     _close_attempt(store, execution, _SUCCEEDED, started_ms)
     execution.result = result
     store.finish(execution, _SUCCEED, _DONE)
@@ -219,22 +219,24 @@ def _succeed(store: Store, item: Success) -> Verdict:
     return _ACCEPTED
 
 
-def fail(store: Store, operation: Fail) -> list[Verdict]:
+def fail(store: Store, operation: Fail) -> list[ItemResult]:
     """End attempts without success: retry later, or die."""
     return [_fail(store, item) for item in operation.items]
 
 
-def _fail(store: Store, item: Failure) -> Verdict:
+def _fail(store: Store, item: Failure) -> ItemResult:
     execution = store.execution_to_change(item.job, item.nominal_ms)
     if execution is None:
-        return Verdict.UNKNOWN
-    verdict = _judge(store, execution, item.token, Outcome.FAILED)
+        return ItemResult.UNKNOWN
+    verdict = _check_report(store, execution, item.token, Outcome.FAILED)
     if verdict is not _ACCEPTED:
         return verdict
     attempt = _close_attempt(store, execution, Outcome.FAILED, item.started_ms)
     attempt.error = _error(item)
     store.counters.failed += 1
-    _retry_or_die(store, execution, Event.FAIL, attempt, item.retry_after_ms, item.non_retryable)
+    _retry_or_die(
+        store, execution, TransitionEvent.FAIL, attempt, item.retry_after_ms, item.non_retryable
+    )
     return verdict
 
 
@@ -252,23 +254,23 @@ def _error(item: Failure) -> AttemptError | None:
     )
 
 
-def release(store: Store, operation: Release) -> list[Verdict]:
+def release(store: Store, operation: Release) -> list[ItemResult]:
     """Give executions back: due at once, the attempt not counted."""
     return [_release(store, job, nominal_ms, token) for job, nominal_ms, token in operation.holds]
 
 
-def _release(store: Store, job_id: int, nominal_ms: int, token: int) -> Verdict:
+def _release(store: Store, job_id: int, nominal_ms: int, token: int) -> ItemResult:
     execution = store.execution_to_change(job_id, nominal_ms)
     if execution is None:
-        return Verdict.UNKNOWN
-    verdict = _judge(store, execution, token, Outcome.RELEASED)
+        return ItemResult.UNKNOWN
+    verdict = _check_report(store, execution, token, Outcome.RELEASED)
     if verdict is not _ACCEPTED:
         return verdict
-    _give_back(store, execution)
+    _release_attempt(store, execution)
     return verdict
 
 
-def _give_back(store: Store, execution: Execution) -> None:
+def _release_attempt(store: Store, execution: Execution) -> None:
     """End the latest attempt without counting it."""
     due_ms = execution.due_ms if is_unstarted_reservation(execution) else store.log_time_ms
     _close_attempt(store, execution, Outcome.RELEASED)
@@ -276,10 +278,10 @@ def _give_back(store: Store, execution: Execution) -> None:
     execution.attempts_used = max(execution.attempts_used - 1, 0)
     store.counters.released += 1
     if execution.cancel_requested:
-        store.finish(execution, Event.RELEASE, ExecutionState.CANCELLED)
+        store.finish(execution, TransitionEvent.RELEASE, ExecutionState.CANCELLED)
         store.counters.cancelled += 1
     else:
-        store.reschedule(execution, Event.RELEASE, due_ms)
+        store.reschedule(execution, TransitionEvent.RELEASE, due_ms)
 
 
 def is_unstarted_reservation(execution: Execution) -> bool:
@@ -287,15 +289,15 @@ def is_unstarted_reservation(execution: Execution) -> bool:
     return execution.state is _LEASED and execution.latest.reserved
 
 
-def expire(store: Store, operation: Expire) -> list[Verdict]:
+def expire(store: Store, operation: Expire) -> list[ItemResult]:
     """End leases whose time is over, unless anything committed before has ended them."""
     return [_expire(store, *hold) for hold in operation.holds]
 
 
-def _expire(store: Store, job_id: int, nominal_ms: int, token: int, timed_out: bool) -> Verdict:
+def _expire(store: Store, job_id: int, nominal_ms: int, token: int, timed_out: bool) -> ItemResult:
     execution = store.execution_to_change(job_id, nominal_ms)
     if execution is None:
-        return Verdict.UNKNOWN
+        return ItemResult.UNKNOWN
     outcome = Outcome.TIMED_OUT if timed_out else Outcome.LEASE_EXPIRED
     if execution.token != token or token not in store.leased:
         attempt = _attempt_of(execution, token)
@@ -304,15 +306,15 @@ def _expire(store: Store, job_id: int, nominal_ms: int, token: int, timed_out: b
         return _stale_or_finished(execution, token)
     is_last = execution.attempts_used >= retry_of(execution).max_attempts
     if is_last and is_unstarted_reservation(execution):
-        _give_back(store, execution)
+        _release_attempt(store, execution)
         return _ACCEPTED
     attempt = _close_attempt(store, execution, outcome)
     store.counters.expired += 1
-    _retry_or_die(store, execution, Event.EXPIRE, attempt)
+    _retry_or_die(store, execution, TransitionEvent.EXPIRE, attempt)
     return _ACCEPTED
 
 
-def _judge(store: Store, execution: Execution, token: int, reported: Outcome) -> Verdict:
+def _check_report(store: Store, execution: Execution, token: int, reported: Outcome) -> ItemResult:
     """Whether a holder's report counts; see the head of the module."""
     if token == execution.token and token:
         outcome = execution.latest.outcome
@@ -320,7 +322,7 @@ def _judge(store: Store, execution: Execution, token: int, reported: Outcome) ->
             return _DUPLICATE
         if execution.state in TERMINAL:
             store.counters.stale += 1
-            return Verdict.FINISHED
+            return ItemResult.FINISHED
         if outcome in _LATE_OUTCOMES:
             return _ACCEPTED
     else:
@@ -328,19 +330,19 @@ def _judge(store: Store, execution: Execution, token: int, reported: Outcome) ->
         if earlier is not None and earlier.outcome is reported:
             return _DUPLICATE
     store.counters.stale += 1
-    return Verdict.STALE
+    return ItemResult.STALE
 
 
-def _stale_or_finished(execution: Execution, token: int) -> Verdict:
+def _stale_or_finished(execution: Execution, token: int) -> ItemResult:
     """Why a token that holds nothing does not; 0 was never granted, so it is stale always."""
     latest = token == execution.token and token != 0
-    return Verdict.FINISHED if latest and execution.state in TERMINAL else Verdict.STALE
+    return ItemResult.FINISHED if latest and execution.state in TERMINAL else ItemResult.STALE
 
 
 def _retry_or_die(
     store: Store,
     execution: Execution,
-    event: Event,
+    event: TransitionEvent,
     attempt: Attempt,
     retry_after_ms: int = -1,
     non_retryable: bool = False,
@@ -350,7 +352,7 @@ def _retry_or_die(
     if execution.cancel_requested:
         store.finish(execution, event, ExecutionState.CANCELLED)
         store.counters.cancelled += 1
-    elif reason := _poison(policy, execution, attempt, non_retryable):
+    elif reason := _dead_reason(policy, execution, attempt, non_retryable):
         execution.reason = reason
         store.finish(execution, event, ExecutionState.DEAD)
         store.counters.died += 1
@@ -367,17 +369,17 @@ def _retry_or_die(
             store.counters.retried += 1
 
 
-def _poison(
+def _dead_reason(
     policy: RetryPolicy, execution: Execution, attempt: Attempt, non_retryable: bool
 ) -> str:
-    """Why an execution is not to be tried again (see `poison`); "" if it is."""
+    """Why an execution is not to be tried again (see `dead_reasons`); "" if it is."""
     if non_retryable:
-        return poison.NON_RETRYABLE
+        return dead_reasons.NON_RETRYABLE
     error = attempt.error
     if error is not None and error.error_type in policy.non_retryable_errors:
-        return poison.NON_RETRYABLE_ERROR
+        return dead_reasons.NON_RETRYABLE_ERROR
     if execution.attempts_used >= policy.max_attempts:
-        return poison.EXHAUSTED_BY[attempt.outcome]
+        return dead_reasons.EXHAUSTED_BY[attempt.outcome]
     return ""
 
 

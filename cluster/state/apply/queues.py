@@ -28,7 +28,7 @@ from timeball.cluster.state.schema.queue_settings import (
     RateLimit,
 )
 from timeball.cluster.state.schema.results import ChangeStatus, QueueConfigured
-from timeball.cluster.state.schema.validation import is_sound_queue
+from timeball.cluster.state.schema.validation import is_valid_queue
 from timeball.cluster.state.store import Store
 
 
@@ -43,7 +43,7 @@ def configure_queue(store: Store, operation: ConfigureQueue) -> QueueConfigured:
     settings = _changed(before, operation.change)
     if settings == before:
         return QueueConfigured(ChangeStatus.UNCHANGED, version, before)
-    if not is_sound_queue(name, settings):
+    if not is_valid_queue(name, settings):
         return QueueConfigured(ChangeStatus.INVALID, version, before)
     if known is None and len(store.configured) >= limits.max_configured_queues(store.level):
         return QueueConfigured(ChangeStatus.FULL, version, before)
@@ -112,21 +112,21 @@ def admit(store: Store, execution: Execution) -> bool:
     rate = settings.rate_limit
     if rate is not None:
         now_ms = store.log_time_ms
-        if not rate_room(configured, now_ms):
+        if not rate_capacity(configured, now_ms):
             return False
         configured.charged = _charge(configured, rate, now_ms) + rate.per_ms
         configured.charged_ms = now_ms
     return True
 
 
-def rate_room(configured: ConfiguredQueue, now_ms: int) -> int:
+def rate_capacity(configured: ConfiguredQueue, now_ms: int) -> int:
     """How many leases the rate limit of a queue has room for; it must have one."""
     rate = configured.settings.rate_limit
     assert rate is not None
     return (rate.burst * rate.per_ms - _charge(configured, rate, now_ms)) // rate.per_ms
 
 
-def rate_room_ms(configured: ConfiguredQueue, leases: int) -> int:
+def rate_available_at_ms(configured: ConfiguredQueue, leases: int) -> int:
     """When the rate limit of a queue will have room for so many leases, if none is granted
     before; they must fit its burst."""
     rate = configured.settings.rate_limit
@@ -141,7 +141,7 @@ def _charge(configured: ConfiguredQueue, rate: RateLimit, now_ms: int) -> int:
     return max(configured.charged - passed_ms * rate.executions, 0)
 
 
-def is_soundly_charged(configured: ConfiguredQueue, now_ms: int) -> bool:
+def has_valid_charge(configured: ConfiguredQueue, now_ms: int) -> bool:
     """Whether what is said of its rate limit can be so, at that log-time."""
     rate = configured.settings.rate_limit
     most = 0 if rate is None else rate.burst * rate.per_ms

@@ -2,7 +2,7 @@
 
 A client that gets no response sends its request again. The receipt is written by the same
 operation as the effect, so every later leader has both or neither: the repeat changes nothing and
-gets the first outcome. Creates, triggers and claims have memories of their own (see `memory`).
+gets the first outcome. Creates, triggers and claims have memories of their own (see `cache`).
 """
 
 # Compiled with mypyc.
@@ -20,7 +20,7 @@ from timeball.cluster.state.schema.results import Backfilled, ChangeStatus, Reco
 from timeball.cluster.state.store import Store
 
 _encode: Final = msgspec.msgpack.Encoder().encode
-_NO_ROOM: Final = frozenset({ChangeStatus.FULL, ChangeStatus.TOO_MANY_REQUIREMENTS})
+_RETRYABLE: Final = frozenset({ChangeStatus.FULL, ChangeStatus.TOO_MANY_REQUIREMENTS})
 
 
 def find_receipt(store: Store, request_id: str) -> Recorded | None:
@@ -48,4 +48,4 @@ def _is_final(verdict: object) -> bool:
         return True
     if isinstance(verdict, Backfilled) and verdict.status is ChangeStatus.OTHER_VERSION:
         return False
-    return getattr(verdict, "status", verdict) not in _NO_ROOM
+    return getattr(verdict, "status", verdict) not in _RETRYABLE

@@ -76,4 +76,4 @@ def _trim_dead(store: Store, steps: int) -> None:
     for _ in range(min(steps, len(dead))):
         if len(dead) <= settings.keep_dead and store.dead_bytes <= settings.keep_dead_bytes:
             return
-        store.bury(next(iter(dead)), RETENTION)
+        store.purge_dead(next(iter(dead)), RETENTION)

@@ -17,7 +17,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply.rewind_timetables import forget_skipped, rewind_timetable
-from timeball.cluster.state.indexes.dedup import Memory
+from timeball.cluster.state.indexes.dedup import DedupCache
 from timeball.cluster.state.model.records import AT_INSTANT, Execution, ExecutionState, Job
 from timeball.cluster.state.schema.operations import RewindLogTime
 from timeball.cluster.state.store import Store
@@ -101,9 +101,9 @@ def _due_ms(execution: Execution, now_ms: int, delay_ms: int) -> int:
 
 def _rewind_the_rest(store: Store, from_ms: int) -> None:
     now_ms = store.log_time_ms
-    memories: tuple[Memory[Any], ...] = (store.requests, store.claims, store.receipts)
-    for memory in memories:
-        for remembered in memory:
+    caches: tuple[DedupCache[Any], ...] = (store.requests, store.claims, store.receipts)
+    for cache in caches:
+        for remembered in cache:
             remembered.since_ms = min(remembered.since_ms, now_ms)
     for queue in store.configured.values():
         queue.charged_ms = min(queue.charged_ms, now_ms)

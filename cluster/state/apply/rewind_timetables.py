@@ -19,17 +19,17 @@ from timeball.cluster.state.model.jitter import jitter_offset
 from timeball.cluster.state.model.records import (
     Execution,
     ExecutionState,
-    FateKind,
     Job,
     JobState,
     Origin,
+    OutcomeKind,
     Recurrence,
     origin_of,
 )
 from timeball.cluster.state.model.sizes import kept_bytes
-from timeball.cluster.state.model.timetable_history import fate_of
-from timeball.cluster.state.schema.limits import LEDGER_KEPT
-from timeball.cluster.state.schema.operations import At, Cron, Every, Fate
+from timeball.cluster.state.model.timetable_history import outcome_of
+from timeball.cluster.state.schema.limits import HISTORY_KEPT
+from timeball.cluster.state.schema.operations import At, Cron, Every, OccurrenceOutcome
 from timeball.cluster.state.store import EndedJob, Store
 
 _ANCHOR_SLACK_MS: Final = 10_000
@@ -54,7 +54,7 @@ def rewind_timetable(store: Store, job: Job, from_ms: int, forgotten: list[Execu
     store.unplan(job)
     _move_default_anchors(job, recurrence, now_ms, from_ms)
     resume_ms = _resume_point(store, job, recurrence, present_ms)
-    ran = _runs_in_ledger(store, job, recurrence, resume_ms)
+    ran = _runs_in_history(store, job, recurrence, resume_ms)
     for execution in store.executions_of(job):
         nominal_ms, origin = execution.nominal_ms, origin_of(execution)
         if nominal_ms <= resume_ms or origin is Origin.TRIGGER:
@@ -65,13 +65,13 @@ def rewind_timetable(store: Store, job: Job, from_ms: int, forgotten: list[Execu
             store.withdraw(execution)
         else:
             forgotten.append(execution)
-    for fate in recurrence.ledger:
-        if fate.last_ms > resume_ms and fate.kind != FateKind.FIRED:
-            _uncount(recurrence, fate)
-    recurrence.ledger = [
-        fate
-        for fate in recurrence.ledger
-        if fate.last_ms <= resume_ms or fate.kind == FateKind.FIRED
+    for outcome in recurrence.history:
+        if outcome.last_ms > resume_ms and outcome.kind != OutcomeKind.FIRED:
+            _uncount(recurrence, outcome)
+    recurrence.history = [
+        outcome
+        for outcome in recurrence.history
+        if outcome.last_ms <= resume_ms or outcome.kind == OutcomeKind.FIRED
     ]
     recurrence.ran_early = _merged(recurrence.ran_early + ran)
     recurrence.planned_ms = recurrence.passed_ms = resume_ms
@@ -122,11 +122,11 @@ def _resume_point(store: Store, job: Job, recurrence: Recurrence, present_ms: in
     past time that has a run.
     """
     resume_ms, last_run_ms = present_ms, 0
-    for fate in recurrence.ledger:
-        if fate.kind == FateKind.FIRED and fate.first_ms <= present_ms:
-            last_run_ms = max(last_run_ms, min(fate.last_ms, present_ms))
-        elif fate.kind != FateKind.FIRED and fate.last_ms > present_ms:
-            resume_ms = min(resume_ms, fate.first_ms - 1)
+    for outcome in recurrence.history:
+        if outcome.kind == OutcomeKind.FIRED and outcome.first_ms <= present_ms:
+            last_run_ms = max(last_run_ms, min(outcome.last_ms, present_ms))
+        elif outcome.kind != OutcomeKind.FIRED and outcome.last_ms > present_ms:
+            resume_ms = min(resume_ms, outcome.first_ms - 1)
     for execution in store.executions_of(job):
         if execution.nominal_ms > present_ms or origin_of(execution) is not Origin.TIMETABLE:
             continue
@@ -139,10 +139,10 @@ def _resume_point(store: Store, job: Job, recurrence: Recurrence, present_ms: in
 
 def _dropped_by_catch_up(execution: Execution) -> bool:
     skipped = execution.state is ExecutionState.SKIPPED
-    return skipped and fate_of(execution).kind != FateKind.SKIPPED
+    return skipped and outcome_of(execution).kind != OutcomeKind.SKIPPED
 
 
-def _runs_in_ledger(
+def _runs_in_history(
     store: Store, job: Job, recurrence: Recurrence, resume_ms: int
 ) -> list[tuple[int, int]]:
     """Ranges after `resume_ms` in which every nominal time ran, though no record is kept.
@@ -150,16 +150,18 @@ def _runs_in_ledger(
     A ledger line joins all runs that were dropped in a row, so it can span times without a run.
     It counts only if it is a single run, or if the job has no such times that it could span.
     """
-    complete = job.version == 1 and len(recurrence.ledger) < LEDGER_KEPT
+    complete = job.version == 1 and len(recurrence.history) < HISTORY_KEPT
     complete = complete and not recurrence.ran_early
-    gaps = [(f.first_ms, f.last_ms) for f in recurrence.ledger if f.kind != FateKind.FIRED]
+    gaps = [(f.first_ms, f.last_ms) for f in recurrence.history if f.kind != OutcomeKind.FIRED]
     gaps += [(one.nominal_ms, one.nominal_ms) for one in store.executions_of(job) if not one.token]
     ranges: list[tuple[int, int]] = []
-    for fate in recurrence.ledger:
-        if fate.kind == FateKind.FIRED and fate.last_ms > resume_ms:
-            first_ms = max(fate.first_ms, resume_ms + 1)
-            spans = any(first <= fate.last_ms and first_ms <= last for first, last in gaps)
-            ranges.append((first_ms if complete and not spans else fate.last_ms, fate.last_ms))
+    for outcome in recurrence.history:
+        if outcome.kind == OutcomeKind.FIRED and outcome.last_ms > resume_ms:
+            first_ms = max(outcome.first_ms, resume_ms + 1)
+            spans = any(first <= outcome.last_ms and first_ms <= last for first, last in gaps)
+            ranges.append(
+                (first_ms if complete and not spans else outcome.last_ms, outcome.last_ms)
+            )
     return ranges
 
 
@@ -174,14 +176,14 @@ def _merged(ranges: list[tuple[int, int]]) -> list[tuple[int, int]]:
     return merged
 
 
-def _uncount(recurrence: Recurrence, fate: Fate) -> None:
+def _uncount(recurrence: Recurrence, outcome: OccurrenceOutcome) -> None:
     """Take nominal times out of the job's totals. The cluster's counters never fall."""
-    if fate.kind == FateKind.COALESCED:
-        recurrence.coalesced -= fate.count
-    elif fate.kind == FateKind.SKIPPED:
-        recurrence.skipped -= fate.count
+    if outcome.kind == OutcomeKind.COALESCED:
+        recurrence.coalesced -= outcome.count
+    elif outcome.kind == OutcomeKind.SKIPPED:
+        recurrence.skipped -= outcome.count
     else:
-        recurrence.missed -= fate.count
+        recurrence.missed -= outcome.count
 
 
 def forget_skipped(store: Store, forgotten: list[Execution], reopened: list[Job]) -> None:
@@ -206,7 +208,7 @@ def _forget(store: Store, execution: Execution) -> None:
     recurrence = job.recurrence
     assert recurrence is not None
     assert isinstance(job.executions, dict)
-    _uncount(recurrence, fate_of(execution))
+    _uncount(recurrence, outcome_of(execution))
     if not _dropped_by_catch_up(execution):  # catch-up has given its share of `max_runs` back
         recurrence.made -= 1
     del job.executions[execution.nominal_ms]

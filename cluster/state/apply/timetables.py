@@ -6,24 +6,24 @@ from __future__ import annotations
 
 from typing import Final
 
-from timeball.cluster.state.apply import catchup_budget as budget
-from timeball.cluster.state.indexes.dedup import Request
-from timeball.cluster.state.model.events import Happened
+from timeball.cluster.state.apply import catchup_budget
+from timeball.cluster.state.indexes.dedup import RememberedRequest
+from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import expires_by
 from timeball.cluster.state.model.jitter import jitter_offset
 from timeball.cluster.state.model.overlap import place_in_line
 from timeball.cluster.state.model.records import (
     Execution,
     ExecutionState,
-    FateKind,
     Job,
     JobState,
     Origin,
+    OutcomeKind,
     Recurrence,
     origin_of,
 )
-from timeball.cluster.state.model.timetable_history import write_down
-from timeball.cluster.state.model.transitions import Event
+from timeball.cluster.state.model.timetable_history import record_outcome
+from timeball.cluster.state.model.transitions import TransitionEvent
 from timeball.cluster.state.schema import limits
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
 from timeball.cluster.state.schema.feature_levels import SECOND_LEVEL
@@ -34,17 +34,17 @@ from timeball.cluster.state.schema.operations import (
     Advance,
     AdvanceTimetables,
     BackfillJob,
-    Fate,
+    OccurrenceOutcome,
     ParkTimetables,
     PauseJob,
     ResumeJob,
     TriggerJob,
 )
 from timeball.cluster.state.schema.results import (
+    AdvanceResult,
     Backfilled,
     Changed,
     ChangeStatus,
-    Moved,
     Triggered,
     TriggerStatus,
 )
@@ -56,49 +56,51 @@ SUPERSEDED: Final = "superseded"
 FAILURE: Final = "failure"
 """The reason of a pause by `pause_on_failure`."""
 _SCHEDULED: Final = ExecutionState.SCHEDULED
-_KINDS: Final = frozenset({FateKind.COALESCED, FateKind.SKIPPED, FateKind.MISSED})
+_KINDS: Final = frozenset({OutcomeKind.COALESCED, OutcomeKind.SKIPPED, OutcomeKind.MISSED})
 """What a planner may say of nominal times."""
 
 
-def advance_timetables(store: Store, operation: AdvanceTimetables) -> list[Moved]:
+def advance_timetables(store: Store, operation: AdvanceTimetables) -> list[AdvanceResult]:
     """Move each timetable on, if it still stands where the planner saw it."""
     return [_advance(store, item) for item in operation.items]
 
 
-def _advance(store: Store, item: Advance) -> Moved:
+def _advance(store: Store, item: Advance) -> AdvanceResult:
     job = store.job_to_change(item.job)
     recurrence = None if job is None else job.recurrence
     if job is None or recurrence is None or not recurrence.moves:
-        return Moved.STALE
+        return AdvanceResult.STALE
     if (item.version, item.after_ms) != (job.version, recurrence.planned_ms):
-        return Moved.STALE
-    if not _is_sound(item):
-        return Moved.UNSOUND
-    if item.caught_up > budget.room(store, store.log_time_ms):
-        return Moved.NO_BUDGET
-    budget.spend(store, item.caught_up)
+        return AdvanceResult.STALE
+    if not _is_valid_advance(item):
+        return AdvanceResult.INVALID
+    if item.caught_up > catchup_budget.available(store, store.log_time_ms):
+        return AdvanceResult.NO_BUDGET
+    catchup_budget.spend(store, item.caught_up)
     store.counters.caught_up += item.caught_up
     store.unplan(job)
-    before = (item.after_ms, *item.nominals[:-1], *[fate.last_ms for fate in item.fates])
+    before = (item.after_ms, *item.nominals[:-1], *[outcome.last_ms for outcome in item.outcomes])
     recurrence.passed_ms = min(max(before), item.planned_ms)
     recurrence.planned_ms = item.planned_ms
     store.plan(job)
-    came_due = _make(store, job, item)
-    for fate in item.fates:
-        kind = FateKind(fate.kind)
-        store.count_fates(recurrence, kind, fate.count)
-        store.happened.of_fate(job, kind, fate.count, fate.first_ms, fate.last_ms, fate.reason)
-        write_down(recurrence, fate)
+    came_due = _create_occurrences(store, job, item)
+    for outcome in item.outcomes:
+        kind = OutcomeKind(outcome.kind)
+        store.count_outcomes(recurrence, kind, outcome.count)
+        store.events.of_outcome(
+            job, kind, outcome.count, outcome.first_ms, outcome.last_ms, outcome.reason
+        )
+        record_outcome(recurrence, outcome)
     for execution in came_due:
-        settle(store, execution)
+        apply_overlap_rule(store, execution)
     store.touched.append(job)
     if item.ended:
         store.end_timetable(job)
         store.complete_if_idle(job)
-    return Moved.MOVED
+    return AdvanceResult.MOVED
 
 
-def _make(store: Store, job: Job, item: Advance) -> list[Execution]:
+def _create_occurrences(store: Store, job: Job, item: Advance) -> list[Execution]:
     """Make the occurrences of a step; which have come due, with the one that was pending."""
     recurrence, executions = job.recurrence, job.executions
     assert recurrence is not None
@@ -109,11 +111,11 @@ def _make(store: Store, job: Job, item: Advance) -> list[Execution]:
         pending = None  # a backfill made it before the timetable did: no rule may skip it
     if pending is not None and pending.state is _SCHEDULED and not pending.token:
         if item.pending is not None:
-            store.skip(pending, FateKind(item.pending.kind), item.pending.reason)
+            store.skip(pending, OutcomeKind(item.pending.kind), item.pending.reason)
             recurrence.made -= 1
         else:
             made.append(pending)
-            if item.fates or item.caught_up:
+            if item.outcomes or item.caught_up:
                 store.touched.append(pending)  # it may have been held back till now
     offset_ms = jitter_offset(job.id, recurrence.timetable.jitter_ms)
     for nominal_ms in item.nominals:
@@ -139,35 +141,35 @@ def _ran_early(recurrence: Recurrence, nominal_ms: int) -> bool:
     return bool(ranges) and ranges[0][0] <= nominal_ms
 
 
-def _is_sound(item: Advance) -> bool:
-    if len(item.nominals) > limits.MAX_OCCURRENCES_PER_ADVANCE or len(item.fates) > 8:
+def _is_valid_advance(item: Advance) -> bool:
+    if len(item.nominals) > limits.MAX_OCCURRENCES_PER_ADVANCE or len(item.outcomes) > 8:
         return False
     latest_ms = item.after_ms
     for nominal_ms in item.nominals:
         if nominal_ms <= latest_ms:
             return False
         latest_ms = nominal_ms
-    fates = item.fates if item.pending is None else (*item.fates, item.pending)
+    outcomes = item.outcomes if item.pending is None else (*item.outcomes, item.pending)
     # A step that moves nothing could be applied twice: its condition would hold again.
     moves = item.planned_ms > item.after_ms or item.ended
     return (
         moves
         and latest_ms <= item.planned_ms <= limits.MAX_TIME_MS
         and 0 <= item.caught_up <= len(item.nominals) + 1
-        and all(_fate_is_sound(fate) for fate in fates)
+        and all(_is_valid_outcome(outcome) for outcome in outcomes)
     )
 
 
-def _fate_is_sound(fate: Fate) -> bool:
+def _is_valid_outcome(outcome: OccurrenceOutcome) -> bool:
     return (
-        fate.kind in _KINDS
-        and 0 < fate.count <= limits.MAX_SETTING
-        and 0 <= fate.first_ms <= fate.last_ms <= limits.MAX_TIME_MS
-        and len(fate.reason) <= limits.MAX_REASON_CHARS
+        outcome.kind in _KINDS
+        and 0 < outcome.count <= limits.MAX_SETTING
+        and 0 <= outcome.first_ms <= outcome.last_ms <= limits.MAX_TIME_MS
+        and len(outcome.reason) <= limits.MAX_REASON_CHARS
     )
 
 
-def settle(store: Store, execution: Execution) -> None:
+def apply_overlap_rule(store: Store, execution: Execution) -> None:
     """Apply the overlap rule to an occurrence that has come due, if it has not been leased."""
     recurrence = execution.job.recurrence
     assert recurrence is not None
@@ -183,13 +185,13 @@ def settle(store: Store, execution: Execution) -> None:
     if not ahead:
         return
     if rule == SKIP:
-        store.skip(execution, FateKind.SKIPPED, OVERLAP)
+        store.skip(execution, OutcomeKind.SKIPPED, OVERLAP)
     elif rule == BUFFER_ONE:
         if any(origin_of(other) is not Origin.BACKFILL for other in ahead[1:]):
-            store.skip(execution, FateKind.SKIPPED, OVERLAP)
+            store.skip(execution, OutcomeKind.SKIPPED, OVERLAP)
     else:
         for other in ahead:
-            _give_way(store, other)
+            _supersede(store, other)
 
 
 def skip_expired_of(store: Store, recurrence: Recurrence) -> None:
@@ -197,10 +199,10 @@ def skip_expired_of(store: Store, recurrence: Recurrence) -> None:
     for _, execution in sorted(recurrence.live.items()):
         at_ms = max(execution.due_ms, store.log_time_ms)
         if execution.state is _SCHEDULED and expires_by(execution, at_ms):
-            store.lapse(execution, Event.SKIP)
+            store.skip_expired(execution, TransitionEvent.SKIP)
 
 
-def _give_way(store: Store, execution: Execution) -> None:
+def _supersede(store: Store, execution: Execution) -> None:
     """End an occurrence, or have its worker end it, for one that has come due after it."""
     if origin_of(execution) is Origin.BACKFILL:
         return  # somebody asked for each of these
@@ -208,18 +210,18 @@ def _give_way(store: Store, execution: Execution) -> None:
         if not execution.cancel_requested:
             store.will_change(execution)
             execution.cancel_requested = True
-            store.happened.of_execution(execution, Happened.CANCEL_REQUESTED, why=SUPERSEDED)
+            store.events.of_execution(execution, EventKind.CANCEL_REQUESTED, why=SUPERSEDED)
             store.touched.append(execution)
     elif execution.token:
         store.will_change(execution)
         execution.reason = SUPERSEDED
-        store.finish(execution, Event.CANCEL, ExecutionState.CANCELLED)
+        store.finish(execution, TransitionEvent.CANCEL, ExecutionState.CANCELLED)
         store.counters.cancelled += 1
     else:
-        store.skip(execution, FateKind.SKIPPED, SUPERSEDED)
+        store.skip(execution, OutcomeKind.SKIPPED, SUPERSEDED)
 
 
-def stand_at_present(store: Store, job: Job, recurrence: Recurrence, offset_ms: int) -> None:
+def reset_to_present(store: Store, job: Job, recurrence: Recurrence, offset_ms: int) -> None:
     """Take back the occurrence that is not due yet, and let the timetable stand at log-time.
 
     Times are due `offset_ms` later from now on. No nominal time that had its turn comes
@@ -239,7 +241,7 @@ def stand_at_present(store: Store, job: Job, recurrence: Recurrence, offset_ms: 
         recurrence.planned_ms = max(recurrence.passed_ms, before_ms)
 
 
-def _touch_unbegun(store: Store, recurrence: Recurrence) -> None:
+def _touch_unstarted(store: Store, recurrence: Recurrence) -> None:
     """What is scheduled and was never leased may be held back, or go, for another reason now."""
     for execution in recurrence.live.values():
         if execution.state is _SCHEDULED and not execution.token:
@@ -262,13 +264,13 @@ def pause_job(store: Store, operation: PauseJob) -> Changed:
 def _pause(store: Store, job: Job, recurrence: Recurrence, reason: str) -> None:
     store.unplan(job)
     offset_ms = jitter_offset(job.id, recurrence.timetable.jitter_ms)
-    stand_at_present(store, job, recurrence, offset_ms)
+    reset_to_present(store, job, recurrence, offset_ms)
     recurrence.paused_ms = max(store.log_time_ms, 1)
     recurrence.pause_reason = reason
     store.plan(job)
     store.touched.append(job)
-    store.happened.of_job(job, Happened.JOB_PAUSED, reason)
-    _touch_unbegun(store, recurrence)
+    store.events.of_job(job, EventKind.JOB_PAUSED, reason)
+    _touch_unstarted(store, recurrence)
 
 
 def died(store: Store, execution: Execution) -> None:
@@ -296,7 +298,7 @@ def resume_job(store: Store, operation: ResumeJob) -> Changed:
     found.pause_reason = found.parked = ""
     store.plan(job)
     store.touched.append(job)
-    store.happened.of_job(job, Happened.JOB_RESUMED)
+    store.events.of_job(job, EventKind.JOB_RESUMED)
     return Changed(ChangeStatus.CHANGED, job.id, job.version)
 
 
@@ -323,8 +325,8 @@ def _park(store: Store, job_id: int, version: int, why: str) -> bool:
     recurrence.parked = why[: limits.MAX_REASON_CHARS] or "unknown"
     store.plan(job)
     store.touched.append(job)
-    store.happened.of_job(job, Happened.JOB_PARKED, recurrence.parked)
-    _touch_unbegun(store, recurrence)
+    store.events.of_job(job, EventKind.JOB_PARKED, recurrence.parked)
+    _touch_unstarted(store, recurrence)
     return True
 
 
@@ -353,11 +355,11 @@ def trigger_job(store: Store, operation: TriggerJob) -> Triggered:
     nominal_ms = store.log_time_ms
     while nominal_ms in job.executions:
         nominal_ms += 1
-    execution = _ask(store, job, recurrence, nominal_ms, Origin.TRIGGER)
-    settle(store, execution)
+    execution = _add_requested(store, job, recurrence, nominal_ms, Origin.TRIGGER)
+    apply_overlap_rule(store, execution)
     if request_id:
         answer = [Created(CreateStatus.CREATED, job.id, nominal_ms)]
-        store.requests.add(Request(request_id, store.log_time_ms, answer, True))
+        store.requests.add(RememberedRequest(request_id, store.log_time_ms, answer, True))
     skipped = execution.state is ExecutionState.SKIPPED
     status = TriggerStatus.SKIPPED if skipped else TriggerStatus.CREATED
     return Triggered(status, nominal_ms)
@@ -389,13 +391,13 @@ def backfill_job(store: Store, operation: BackfillJob) -> Backfilled:
         if nominal_ms in job.executions:
             existing.append(nominal_ms)
         else:
-            _ask(store, job, recurrence, nominal_ms, Origin.BACKFILL)
+            _add_requested(store, job, recurrence, nominal_ms, Origin.BACKFILL)
             created.append(nominal_ms)
     store.put_in_order(job)  # once: a sort for each would stall every node
     return Backfilled(ChangeStatus.CHANGED, created, existing)
 
 
-def _ask(
+def _add_requested(
     store: Store, job: Job, recurrence: Recurrence, nominal_ms: int, origin: Origin
 ) -> Execution:
     """Make an occurrence that the timetable does not, due at once."""

@@ -21,7 +21,7 @@ def instruct_worker(store: Store, operation: InstructWorker) -> ChangeStatus:
     if not operation.instruction:
         if instructions.pop(name, None) is None:
             return ChangeStatus.UNCHANGED
-    elif not is_sound_instruction(name, operation.instruction):
+    elif not is_valid_instruction(name, operation.instruction):
         return ChangeStatus.INVALID
     elif name not in instructions and len(instructions) >= limits.max_instructions(store.level):
         return ChangeStatus.FULL
@@ -32,6 +32,6 @@ def instruct_worker(store: Store, operation: InstructWorker) -> ChangeStatus:
     return ChangeStatus.CHANGED
 
 
-def is_sound_instruction(worker: str, instruction: str) -> bool:
+def is_valid_instruction(worker: str, instruction: str) -> bool:
     """Whether there is such an instruction, and may be such a worker."""
     return 0 < len(worker) <= limits.MAX_WORKER_CHARS and instruction in INSTRUCTIONS

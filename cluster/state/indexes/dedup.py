@@ -53,7 +53,7 @@ class Remembered:
 
 
 @mypyc_attr(acyclic=True)
-class Request(Remembered):
+class RememberedRequest(Remembered):
     """A request id of `CreateJobs`, or of a trigger, and the answer."""
 
     __slots__ = ("of_trigger",)
@@ -84,7 +84,7 @@ class Request(Remembered):
 
 
 @mypyc_attr(acyclic=True)
-class Granted(Remembered):
+class RememberedClaim(Remembered):
     """A request id of `Claim` and the tokens that it was granted."""
 
     __slots__ = ()
@@ -126,7 +126,7 @@ def _keeping_hashes() -> dict[str, Any]:
     return shard
 
 
-class Memory(Generic[R]):
+class DedupCache(Generic[R]):
     """Records by key, forgotten oldest first."""
 
     __slots__ = ("_order", "_shards", "total")

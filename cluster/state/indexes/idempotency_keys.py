@@ -4,7 +4,7 @@ A key holds for a window from its create, or until its job has ended. Windows ma
 to key, and a key is never forgotten out of turn: keys lie in a queue for each power of two of their
 window, in the order of their creates, so that forgetting looks at the heads of a few queues alone.
 A key stays in memory for at most twice its window; that it is over shows at once. The lookup is
-spread over many small dicts, as in `memory`.
+spread over many small dicts, as in `cache`.
 
 A key that holds until its job has ended goes with it. It is remembered with the job beyond that,
 since a dead letter that is replayed must hold it again.
@@ -35,7 +35,7 @@ KeyName = str | tuple[str, str]
 
 
 @mypyc_attr(acyclic=True)
-class Key:
+class IdempotencyKey:
     """A key, when its job was created (log-time, epoch ms), and which request and job it is of.
 
     It holds for `window_ms` from `since_ms`, or `UNTIL_ENDED`.
@@ -79,32 +79,32 @@ def window_class(window_ms: int) -> int:
     return window_ms.bit_length()
 
 
-class Keys:
+class IdempotencyKeys:
     """All keys that are known, and those of kept jobs that may be held again."""
 
     __slots__ = ("_of_jobs", "_orders", "_shards", "held", "windowed")
 
     def __init__(self) -> None:
-        self._shards: list[dict[KeyName, Key]] = [{} for _ in range(_SHARDS)]
-        self._orders: dict[int, Fifo[Key]] = {}
+        self._shards: list[dict[KeyName, IdempotencyKey]] = [{} for _ in range(_SHARDS)]
+        self._orders: dict[int, Fifo[IdempotencyKey]] = {}
         """Keys with a window, by the class of it, in the order of their creates."""
-        self._of_jobs: list[dict[int, Key]] = [{} for _ in range(_SHARDS)]
+        self._of_jobs: list[dict[int, IdempotencyKey]] = [{} for _ in range(_SHARDS)]
         """Keys that hold until their job has ended, by job, for as long as that is kept."""
         self.windowed = 0
         """How many keys with a window are in memory."""
         self.held = 0
         """How many keys hold until their job has ended."""
 
-    def __iter__(self) -> Iterator[Key]:
+    def __iter__(self) -> Iterator[IdempotencyKey]:
         """The keys with a window of this moment: by class, and in it oldest first."""
         return chain.from_iterable([iter(order) for order in self._orders.values()])
 
-    def find(self, name: KeyName, now_ms: int) -> Key | None:
+    def find(self, name: KeyName, now_ms: int) -> IdempotencyKey | None:
         """What holds this name."""
         record = self._shards[hash(name) % _SHARDS].get(name)
         return record if record is not None and record.holds(now_ms) else None
 
-    def of_job(self, job: Job, now_ms: int) -> Key | None:
+    def of_job(self, job: Job, now_ms: int) -> IdempotencyKey | None:
         """The key by which a job is known; None if it has none, or that is free again."""
         key = job.idempotency_key
         if key:
@@ -116,7 +116,7 @@ class Keys:
 
     # With a window.
 
-    def add(self, record: Key) -> None:
+    def add(self, record: IdempotencyKey) -> None:
         """Know a key for its window; within a class of windows, jobs come in rising order.
 
         Of records of one name, whichever came first to a state that is restored, the one of the
@@ -126,12 +126,12 @@ class Keys:
         number = window_class(record.window_ms)
         order = self._orders.get(number)
         if order is None:
-            order = Fifo[Key]()
+            order = Fifo[IdempotencyKey]()
             self._orders = dict(sorted([*self._orders.items(), (number, order)]))
         order.append(record)
         self.windowed += 1
 
-    def _name(self, record: Key) -> None:
+    def _name(self, record: IdempotencyKey) -> None:
         shard = self._shards[hash(record.name) % _SHARDS]
         known = shard.get(record.name)
         if known is None or (known.window_ms != UNTIL_ENDED and known.job < record.job):
@@ -151,12 +151,12 @@ class Keys:
             self._forget(min(filter(len, self._orders.values()), key=lambda one: one.oldest.job))
         return early
 
-    def _forget(self, order: Fifo[Key]) -> None:
+    def _forget(self, order: Fifo[IdempotencyKey]) -> None:
         record = order.take()
         self.windowed -= 1
         self._unname(record)
 
-    def _unname(self, record: Key) -> None:
+    def _unname(self, record: IdempotencyKey) -> None:
         shard = self._shards[hash(record.name) % _SHARDS]
         if shard.get(record.name) is record:
             del shard[record.name]
@@ -176,15 +176,15 @@ class Keys:
 
     # Until the job has ended.
 
-    def keep(self, record: Key) -> None:
+    def keep(self, record: IdempotencyKey) -> None:
         """Remember the key of a job that holds it until it has ended, for as long as it is kept."""
         self._of_jobs[_shard(record.job)][record.job] = record
 
-    def kept(self, job_id: int) -> Key | None:
+    def kept(self, job_id: int) -> IdempotencyKey | None:
         """The key that a job holds until it has ended, or held."""
         return self._of_jobs[_shard(job_id)].get(job_id)
 
-    def hold(self, record: Key) -> None:
+    def hold(self, record: IdempotencyKey) -> None:
         """Let the name be held; nothing else may hold it."""
         self._shards[hash(record.name) % _SHARDS][record.name] = record
         self.held += 1
@@ -214,7 +214,7 @@ class Keys:
         """The job is forgotten."""
         self._of_jobs[_shard(job_id)].pop(job_id, None)
 
-    def _is_held_by(self, record: Key) -> bool:
+    def _is_held_by(self, record: IdempotencyKey) -> bool:
         return self._shards[hash(record.name) % _SHARDS].get(record.name) is record
 
 

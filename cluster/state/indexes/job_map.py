@@ -74,7 +74,7 @@ class _Row:
 class JobMap:
     """Jobs by id. Ids are added in rising order, so the order of time is kept for free."""
 
-    __slots__ = ("_at_hand", "_count", "_entry", "_keys", "_shards")
+    __slots__ = ("_cached_row", "_count", "_entry", "_keys", "_shards")
 
     def __init__(self) -> None:
         self._shards: dict[int, dict[int, Job | _Row]] = {}
@@ -83,7 +83,7 @@ class JobMap:
         self._count = 0
         self._entry = -1
         """The entry whose row is at hand: what comes next mostly stands there, too."""
-        self._at_hand = _Row()
+        self._cached_row = _Row()
 
     def __len__(self) -> int:
         return self._count
@@ -92,7 +92,7 @@ class JobMap:
         """The job of this id."""
         entry = job_id >> _ENTRY_BITS
         if entry == self._entry:
-            return self._at_hand.get(job_id)
+            return self._cached_row.get(job_id)
         shard = self._shards.get(job_id >> _SHARD_BITS)
         if shard is None:
             return None
@@ -100,7 +100,7 @@ class JobMap:
         if found is None:
             return None
         if isinstance(found, _Row):
-            self._entry, self._at_hand = entry, found
+            self._entry, self._cached_row = entry, found
             return found.get(job_id)
         return found if found.id == job_id else None
 
@@ -110,7 +110,7 @@ class JobMap:
         self._count += 1
         entry = job_id >> _ENTRY_BITS
         if entry == self._entry:
-            self._at_hand.add(job)
+            self._cached_row.add(job)
             return
         key = job_id >> _SHARD_BITS
         shard = self._shards.get(key)
@@ -128,15 +128,15 @@ class JobMap:
             row = shard[entry] = _Row()
             row.add(found)
             row.add(job)
-            self._entry, self._at_hand = entry, row
+            self._entry, self._cached_row = entry, row
 
     def remove(self, job: Job) -> None:
         """Remove a job that is here."""
         job_id = job.id
         self._count -= 1
         entry = job_id >> _ENTRY_BITS
-        if entry == self._entry and self._at_hand.held > 1:
-            self._at_hand.remove(job)
+        if entry == self._entry and self._cached_row.held > 1:
+            self._cached_row.remove(job)
             return
         key = job_id >> _SHARD_BITS
         shard = self._shards[key]

@@ -10,7 +10,7 @@ from typing import Final
 from timeball.cluster.state.schema.limits import MAX_DURATION_MS
 from timeball.cluster.state.schema.operations import EXPONENTIAL, FIXED, LINEAR, RetryPolicy
 
-_MOST_STEPS: Final = 1_000
+_MAX_STEPS: Final = 1_000
 """Growth stops after so many attempts, which bounds the size of the integers."""
 
 
@@ -34,7 +34,7 @@ def _plain_ms(policy: RetryPolicy, attempt: int) -> int:
     """The delay before it is capped: the last of a list stands for all that follow."""
     backoff = policy.backoff
     if backoff == EXPONENTIAL:
-        steps = min(attempt - 1, _MOST_STEPS)
+        steps = min(attempt - 1, _MAX_STEPS)
         growth: int = policy.multiplier_pct**steps
         scale: int = 100**steps
         return policy.initial_ms * growth // scale

@@ -31,6 +31,6 @@ REASONS: Final[dict[str, str]] = {
 """Each reason, and what it says."""
 
 
-def is_of(reason: str, asked: str) -> bool:
+def matches_reason(reason: str, asked: str) -> bool:
     """Whether a reason is the one asked for, or of the family asked for."""
     return reason == asked or reason.startswith(f"{asked}:")

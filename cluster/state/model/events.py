@@ -17,11 +17,17 @@ import msgspec
 from librt.strings import BytesWriter, read_i32_le, read_i64_le, write_i32_le, write_i64_le
 from mypy_extensions import i32, i64
 
-from timeball.cluster.state.model.records import Attempt, Execution, ExecutionState, FateKind, Job
-from timeball.cluster.state.model.transitions import Event
+from timeball.cluster.state.model.records import (
+    Attempt,
+    Execution,
+    ExecutionState,
+    Job,
+    OutcomeKind,
+)
+from timeball.cluster.state.model.transitions import TransitionEvent
 
 
-class Happened(enum.IntEnum):
+class EventKind(enum.IntEnum):
     """What happened to an execution or to a job."""
 
     CREATED = 0
@@ -54,8 +60,8 @@ class Happened(enum.IntEnum):
     """A dead execution of a job that had completed was replayed."""
 
 
-Happening = tuple[int, int, str, int, int, int, int, int, str, str]
-"""What happened (the number of a `Happened`); then of an execution
+RawEvent = tuple[int, int, str, int, int, int, int, int, str, str]
+"""What happened (the number of a `EventKind`); then of an execution
 
     state, queue, job id, nominal time, token, latest attempt's number, due time, who, why
 
@@ -73,7 +79,7 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(tuple[bytes, list[str]]).decode
 
 
-class Happenings:
+class EventBatch:
     """What happened, in order, written down as it comes.
 
     Numbers go into bytes one behind the other and never become objects, for there are thirty of
@@ -104,7 +110,7 @@ class Happenings:
         self._who_place: i64 = 0
 
     @classmethod
-    def unpack(cls, packed: bytes) -> Happenings:
+    def unpack(cls, packed: bytes) -> EventBatch:
         """What `pack` made bytes of."""
         happenings = cls()
         written, happenings._texts = _decode(packed)
@@ -128,7 +134,7 @@ class Happenings:
         who: str,
         why: str,
     ) -> None:
-        """Add one; see `Happening`."""
+        """Add one; see `RawEvent`."""
         written = self._written
         written.append(what)
         written.append(state)
@@ -152,16 +158,16 @@ class Happenings:
             self._texts.append(text)
         return place
 
-    def moved(self, execution: Execution, event: Event, why: str) -> None:
+    def moved(self, execution: Execution, event: TransitionEvent, why: str) -> None:
         """An execution has made a transition that ends an attempt, its life or both."""
         if event is _SUCCEED:  # most do: no enum is hashed for them
             self.of_execution(execution, _SUCCEEDED, "", why)
         else:
-            error = error_type_of(execution) if event is Event.FAIL else ""
+            error = error_type_of(execution) if event is TransitionEvent.FAIL else ""
             self.of_execution(execution, _BY_EVENT[event], error, why)
 
     def of_execution(
-        self, execution: Execution, what: Happened, who: str = "", why: str = ""
+        self, execution: Execution, what: EventKind, who: str = "", why: str = ""
     ) -> None:
         """Something happened to an execution, which is now as it is after it."""
         job, tries = execution.job, execution.tries
@@ -174,21 +180,21 @@ class Happenings:
         nominal_ms, due_ms = execution.nominal_ms, execution.due_ms
         self.add(what, state, job.queue, job.id, nominal_ms, token, number, due_ms, who, why)
 
-    def of_job(self, job: Job, what: Happened, why: str = "") -> None:
+    def of_job(self, job: Job, what: EventKind, why: str = "") -> None:
         """Something happened to a job, which is now as it is after it."""
         self.add(what, 0, job.queue, job.id, 0, 0, job.version, 0, _name_of(job), why)
 
-    def of_fate(
-        self, job: Job, kind: FateKind, count: int, first_ms: int, last_ms: int, why: str
+    def of_outcome(
+        self, job: Job, kind: OutcomeKind, count: int, first_ms: int, last_ms: int, why: str
     ) -> None:
         """So many nominal times of a job have no execution of their own."""
-        what, name = _BY_FATE[kind], _name_of(job)
+        what, name = _BY_OUTCOME[kind], _name_of(job)
         self.add(what, 0, job.queue, job.id, last_ms, 0, count, first_ms, name, why)
 
     def __len__(self) -> int:
         return len(self._written) // _WIDTH
 
-    def __getitem__(self, place: int) -> Happening:
+    def __getitem__(self, place: int) -> RawEvent:
         """The one at a place, counted from 0."""
         if not 0 <= place < len(self):
             raise IndexError(place)
@@ -208,11 +214,11 @@ class Happenings:
             texts[read_i32_le(read, at + 50)],
         )
 
-    def __iter__(self) -> Iterator[Happening]:
+    def __iter__(self) -> Iterator[RawEvent]:
         return map(self.__getitem__, range(len(self)))
 
 
-NOTHING: Final = Happenings()
+NO_EVENTS: Final = EventBatch()
 """Of an entry that was not applied."""
 
 RETRY: Final = len(ExecutionState)
@@ -220,22 +226,22 @@ RETRY: Final = len(ExecutionState)
 
 # Names of the module, since reading a member off its class takes ten times as long.
 _SCHEDULED: Final = ExecutionState.SCHEDULED
-_SUCCEED: Final = Event.SUCCEED
-_SUCCEEDED: Final = Happened.SUCCEEDED
+_SUCCEED: Final = TransitionEvent.SUCCEED
+_SUCCEEDED: Final = EventKind.SUCCEEDED
 _BY_EVENT: Final = {
-    Event.SUCCEED: Happened.SUCCEEDED,
-    Event.FAIL: Happened.FAILED,
-    Event.RELEASE: Happened.RELEASED,
-    Event.EXPIRE: Happened.EXPIRED,
-    Event.CANCEL: Happened.CANCELLED,
-    Event.REPLAY: Happened.REPLAYED,
-    Event.SKIP: Happened.SKIPPED,
-    Event.WITHDRAW: Happened.WITHDRAWN,
+    TransitionEvent.SUCCEED: EventKind.SUCCEEDED,
+    TransitionEvent.FAIL: EventKind.FAILED,
+    TransitionEvent.RELEASE: EventKind.RELEASED,
+    TransitionEvent.EXPIRE: EventKind.EXPIRED,
+    TransitionEvent.CANCEL: EventKind.CANCELLED,
+    TransitionEvent.REPLAY: EventKind.REPLAYED,
+    TransitionEvent.SKIP: EventKind.SKIPPED,
+    TransitionEvent.WITHDRAW: EventKind.WITHDRAWN,
 }
-_BY_FATE: Final = {
-    FateKind.COALESCED: Happened.JOB_COALESCED,
-    FateKind.SKIPPED: Happened.JOB_SKIPPED,
-    FateKind.MISSED: Happened.JOB_MISSED,
+_BY_OUTCOME: Final = {
+    OutcomeKind.COALESCED: EventKind.JOB_COALESCED,
+    OutcomeKind.SKIPPED: EventKind.JOB_SKIPPED,
+    OutcomeKind.MISSED: EventKind.JOB_MISSED,
 }
 
 

@@ -18,7 +18,12 @@ from mypy_extensions import mypyc_attr
 from timeball.cluster.state.model.jitter import jitter_offset
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.limits import MAX_TIME_MS, max_requirements
-from timeball.cluster.state.schema.operations import Fate, Options, RetryPolicy, Timetable
+from timeball.cluster.state.schema.operations import (
+    OccurrenceOutcome,
+    Options,
+    RetryPolicy,
+    Timetable,
+)
 from timeball.cluster.state.schema.queue_settings import QueueSettings
 from timeball.cluster.state.schema.values import AttemptError, Definition
 
@@ -183,7 +188,7 @@ class Execution:
         return tries[-1]
 
 
-class FateKind(enum.IntEnum):
+class OutcomeKind(enum.IntEnum):
     """What became of nominal times that have no record of their own (any more)."""
 
     COALESCED = 0
@@ -236,7 +241,7 @@ class Recurrence:
     """Nominal times up to this fell into a pause that is over."""
     live: dict[int, Execution] = field(default_factory=dict)
     """Executions that have not ended, by nominal time; derived from the records."""
-    ledger: list[Fate] = field(default_factory=list)
+    history: list[OccurrenceOutcome] = field(default_factory=list)
     """What became of the latest nominal times that hold no execution, in the order written."""
     asked: dict[int, Origin] = field(default_factory=dict)
     """Kept executions that the timetable did not make, by nominal time."""
@@ -332,7 +337,7 @@ class Job:
         return self.executions.nominal_ms
 
     @property
-    def moves_at_ms(self) -> int:
+    def next_advance_ms(self) -> int:
         """When the planned occurrence is due, and the timetable moves on."""
         recurrence = self.recurrence
         assert recurrence is not None
@@ -346,7 +351,7 @@ class Job:
         return recurrence is None or recurrence.ended
 
     @property
-    def timetable_moves(self) -> bool:
+    def timetable_advances(self) -> bool:
         """Whether the planner is to move it on: it has not ended, is not paused or parked."""
         recurrence = self.recurrence
         return recurrence is not None and recurrence.moves
@@ -423,7 +428,7 @@ class QueueCounts:
             else:
                 del self.requirements[requires]
 
-    def has_room_for(self, requires: tuple[str, ...], level: int) -> bool:
+    def can_add_requirements(self, requires: tuple[str, ...], level: int) -> bool:
         """Whether a job may require these tags, at this feature level."""
         known = not requires or requires in self.requirements
         return known or len(self.requirements) < max_requirements(level)

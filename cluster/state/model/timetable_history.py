@@ -9,35 +9,37 @@ there were in all is counted apart, for ever.
 from __future__ import annotations
 
 from timeball.cluster.state.model.expiry import EXPIRED
-from timeball.cluster.state.model.records import Execution, ExecutionState, FateKind, Recurrence
-from timeball.cluster.state.schema.limits import LEDGER_KEPT
-from timeball.cluster.state.schema.operations import Fate
+from timeball.cluster.state.model.records import Execution, ExecutionState, OutcomeKind, Recurrence
+from timeball.cluster.state.schema.limits import HISTORY_KEPT
+from timeball.cluster.state.schema.operations import OccurrenceOutcome
 
 
-def write_down(recurrence: Recurrence, fate: Fate) -> None:
-    """Add a line, or to the latest one; the oldest beyond `limits.LEDGER_KEPT` is forgotten."""
-    ledger = recurrence.ledger
-    if ledger:
-        latest = ledger[-1]
+def record_outcome(recurrence: Recurrence, outcome: OccurrenceOutcome) -> None:
+    """Add a line, or to the latest one; the oldest beyond `limits.HISTORY_KEPT` is forgotten."""
+    history = recurrence.history
+    if history:
+        latest = history[-1]
         if (latest.kind, latest.reason) == (
-            fate.kind,
-            fate.reason,
-        ) and latest.last_ms < fate.first_ms:
-            count = latest.count + fate.count
-            ledger[-1] = Fate(latest.first_ms, fate.last_ms, count, fate.kind, fate.reason)
+            outcome.kind,
+            outcome.reason,
+        ) and latest.last_ms < outcome.first_ms:
+            count = latest.count + outcome.count
+            history[-1] = OccurrenceOutcome(
+                latest.first_ms, outcome.last_ms, count, outcome.kind, outcome.reason
+            )
             return
-        if len(ledger) >= LEDGER_KEPT:
-            del ledger[0]
-    ledger.append(fate)
+        if len(history) >= HISTORY_KEPT:
+            del history[0]
+    history.append(outcome)
 
 
-def fate_of(execution: Execution) -> Fate:
+def outcome_of(execution: Execution) -> OccurrenceOutcome:
     """What became of the nominal time of an execution that has ended."""
-    kind, reason = FateKind.FIRED, execution.state.name.lower()
+    kind, reason = OutcomeKind.FIRED, execution.state.name.lower()
     if execution.state is ExecutionState.SKIPPED:
         if execution.reason == EXPIRED:
-            kind, reason = FateKind.SKIPPED, EXPIRED
+            kind, reason = OutcomeKind.SKIPPED, EXPIRED
         else:
             name, _, reason = execution.reason.partition(":")
-            kind = FateKind[name.upper()]
-    return Fate(execution.nominal_ms, execution.nominal_ms, 1, kind, reason)
+            kind = OutcomeKind[name.upper()]
+    return OccurrenceOutcome(execution.nominal_ms, execution.nominal_ms, 1, kind, reason)

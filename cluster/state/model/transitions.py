@@ -16,7 +16,7 @@ from mypy_extensions import mypyc_attr
 from timeball.cluster.state.model.records import Execution, ExecutionState
 
 
-class Event(enum.IntEnum):
+class TransitionEvent(enum.IntEnum):
     """What happens to an execution; each is an operation of the log."""
 
     CLAIM = 0
@@ -35,7 +35,7 @@ class Transition(NamedTuple):
     """One row: `event` takes an execution from `source` to `target` if `guard` holds."""
 
     source: ExecutionState
-    event: Event
+    event: TransitionEvent
     target: ExecutionState
     guard: str
 
@@ -56,43 +56,49 @@ _CANCEL_ASKED: Final = "cancel was requested"
 _EXPIRED: Final = "it would be due again when it has expired"
 
 TRANSITIONS: tuple[Transition, ...] = (
-    Transition(_SCHEDULED, Event.CLAIM, _LEASED, "due by log-time, or nearly, and not expired"),
-    Transition(_SCHEDULED, Event.SUCCEED, _SUCCEEDED, _LATE),
-    Transition(_SCHEDULED, Event.FAIL, _SCHEDULED, f"{_LATE}, {_RETRY}"),
-    Transition(_SCHEDULED, Event.FAIL, _DEAD, f"{_LATE}, {_EXHAUSTED}"),
-    Transition(_SCHEDULED, Event.FAIL, _SKIPPED, f"{_LATE}, {_EXPIRED}"),
-    Transition(_SCHEDULED, Event.RELEASE, _SCHEDULED, _LATE),
-    Transition(_SCHEDULED, Event.RELEASE, _SKIPPED, f"{_LATE}, {_EXPIRED}"),
-    Transition(_SCHEDULED, Event.CANCEL, _CANCELLED, ""),
-    Transition(_SCHEDULED, Event.SKIP, _SKIPPED, "by the overlap or catch-up rule, never leased"),
-    Transition(_SCHEDULED, Event.SKIP, _SKIPPED, "expired by log-time"),
-    Transition(_SCHEDULED, Event.WITHDRAW, _SKIPPED, "not due, and paused or edited: forgotten"),
-    Transition(_LEASED, Event.START, _RUNNING, _HOLDER),
-    Transition(_LEASED, Event.SUCCEED, _SUCCEEDED, _HOLDER),
-    Transition(_LEASED, Event.FAIL, _SCHEDULED, _RETRY),
-    Transition(_LEASED, Event.FAIL, _DEAD, _EXHAUSTED),
-    Transition(_LEASED, Event.FAIL, _SKIPPED, _EXPIRED),
-    Transition(_LEASED, Event.FAIL, _CANCELLED, _CANCEL_ASKED),
-    Transition(_LEASED, Event.RELEASE, _SCHEDULED, "attempt not counted"),
-    Transition(_LEASED, Event.RELEASE, _SKIPPED, _EXPIRED),
-    Transition(_LEASED, Event.RELEASE, _CANCELLED, _CANCEL_ASKED),
-    Transition(_LEASED, Event.EXPIRE, _SCHEDULED, _RETRY),
-    Transition(_LEASED, Event.EXPIRE, _DEAD, _EXHAUSTED),
-    Transition(_LEASED, Event.EXPIRE, _SKIPPED, _EXPIRED),
-    Transition(_LEASED, Event.EXPIRE, _CANCELLED, _CANCEL_ASKED),
-    Transition(_RUNNING, Event.SUCCEED, _SUCCEEDED, _HOLDER),
-    Transition(_RUNNING, Event.FAIL, _SCHEDULED, _RETRY),
-    Transition(_RUNNING, Event.FAIL, _DEAD, _EXHAUSTED),
-    Transition(_RUNNING, Event.FAIL, _SKIPPED, _EXPIRED),
-    Transition(_RUNNING, Event.FAIL, _CANCELLED, _CANCEL_ASKED),
-    Transition(_RUNNING, Event.RELEASE, _SCHEDULED, "attempt not counted"),
-    Transition(_RUNNING, Event.RELEASE, _SKIPPED, _EXPIRED),
-    Transition(_RUNNING, Event.RELEASE, _CANCELLED, _CANCEL_ASKED),
-    Transition(_RUNNING, Event.EXPIRE, _SCHEDULED, _RETRY),
-    Transition(_RUNNING, Event.EXPIRE, _DEAD, _EXHAUSTED),
-    Transition(_RUNNING, Event.EXPIRE, _SKIPPED, _EXPIRED),
-    Transition(_RUNNING, Event.EXPIRE, _CANCELLED, _CANCEL_ASKED),
-    Transition(_DEAD, Event.REPLAY, _SCHEDULED, "new attempt budget"),
+    Transition(
+        _SCHEDULED, TransitionEvent.CLAIM, _LEASED, "due by log-time, or nearly, and not expired"
+    ),
+    Transition(_SCHEDULED, TransitionEvent.SUCCEED, _SUCCEEDED, _LATE),
+    Transition(_SCHEDULED, TransitionEvent.FAIL, _SCHEDULED, f"{_LATE}, {_RETRY}"),
+    Transition(_SCHEDULED, TransitionEvent.FAIL, _DEAD, f"{_LATE}, {_EXHAUSTED}"),
+    Transition(_SCHEDULED, TransitionEvent.FAIL, _SKIPPED, f"{_LATE}, {_EXPIRED}"),
+    Transition(_SCHEDULED, TransitionEvent.RELEASE, _SCHEDULED, _LATE),
+    Transition(_SCHEDULED, TransitionEvent.RELEASE, _SKIPPED, f"{_LATE}, {_EXPIRED}"),
+    Transition(_SCHEDULED, TransitionEvent.CANCEL, _CANCELLED, ""),
+    Transition(
+        _SCHEDULED, TransitionEvent.SKIP, _SKIPPED, "by the overlap or catch-up rule, never leased"
+    ),
+    Transition(_SCHEDULED, TransitionEvent.SKIP, _SKIPPED, "expired by log-time"),
+    Transition(
+        _SCHEDULED, TransitionEvent.WITHDRAW, _SKIPPED, "not due, and paused or edited: forgotten"
+    ),
+    Transition(_LEASED, TransitionEvent.START, _RUNNING, _HOLDER),
+    Transition(_LEASED, TransitionEvent.SUCCEED, _SUCCEEDED, _HOLDER),
+    Transition(_LEASED, TransitionEvent.FAIL, _SCHEDULED, _RETRY),
+    Transition(_LEASED, TransitionEvent.FAIL, _DEAD, _EXHAUSTED),
+    Transition(_LEASED, TransitionEvent.FAIL, _SKIPPED, _EXPIRED),
+    Transition(_LEASED, TransitionEvent.FAIL, _CANCELLED, _CANCEL_ASKED),
+    Transition(_LEASED, TransitionEvent.RELEASE, _SCHEDULED, "attempt not counted"),
+    Transition(_LEASED, TransitionEvent.RELEASE, _SKIPPED, _EXPIRED),
+    Transition(_LEASED, TransitionEvent.RELEASE, _CANCELLED, _CANCEL_ASKED),
+    Transition(_LEASED, TransitionEvent.EXPIRE, _SCHEDULED, _RETRY),
+    Transition(_LEASED, TransitionEvent.EXPIRE, _DEAD, _EXHAUSTED),
+    Transition(_LEASED, TransitionEvent.EXPIRE, _SKIPPED, _EXPIRED),
+    Transition(_LEASED, TransitionEvent.EXPIRE, _CANCELLED, _CANCEL_ASKED),
+    Transition(_RUNNING, TransitionEvent.SUCCEED, _SUCCEEDED, _HOLDER),
+    Transition(_RUNNING, TransitionEvent.FAIL, _SCHEDULED, _RETRY),
+    Transition(_RUNNING, TransitionEvent.FAIL, _DEAD, _EXHAUSTED),
+    Transition(_RUNNING, TransitionEvent.FAIL, _SKIPPED, _EXPIRED),
+    Transition(_RUNNING, TransitionEvent.FAIL, _CANCELLED, _CANCEL_ASKED),
+    Transition(_RUNNING, TransitionEvent.RELEASE, _SCHEDULED, "attempt not counted"),
+    Transition(_RUNNING, TransitionEvent.RELEASE, _SKIPPED, _EXPIRED),
+    Transition(_RUNNING, TransitionEvent.RELEASE, _CANCELLED, _CANCEL_ASKED),
+    Transition(_RUNNING, TransitionEvent.EXPIRE, _SCHEDULED, _RETRY),
+    Transition(_RUNNING, TransitionEvent.EXPIRE, _DEAD, _EXHAUSTED),
+    Transition(_RUNNING, TransitionEvent.EXPIRE, _SKIPPED, _EXPIRED),
+    Transition(_RUNNING, TransitionEvent.EXPIRE, _CANCELLED, _CANCEL_ASKED),
+    Transition(_DEAD, TransitionEvent.REPLAY, _SCHEDULED, "new attempt budget"),
 )
 
 TERMINAL: Final = frozenset(
@@ -101,7 +107,7 @@ TERMINAL: Final = frozenset(
 """States in which no report is accepted any more; a dead execution may be replayed."""
 
 
-_EVENTS: Final = len(Event)
+_EVENTS: Final = len(TransitionEvent)
 _STATES: Final = len(ExecutionState)
 
 
@@ -125,7 +131,7 @@ class IllegalTransitionError(RuntimeError):
     """The state machine tried a move that the table does not hold: a bug, never an input."""
 
 
-def move(execution: Execution, event: Event, target: ExecutionState) -> None:
+def move(execution: Execution, event: TransitionEvent, target: ExecutionState) -> None:
     """Set the state of `execution`; raises `IllegalTransitionError` if the table forbids it."""
     source = execution.state
     if not _LEGAL[_place(source, event, target)]:

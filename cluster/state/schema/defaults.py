@@ -13,4 +13,4 @@ from timeball.cluster.state.schema.operations import KeyRule, Options, RetryPoli
 
 DEFAULT_POLICY: Final = RetryPolicy()
 NO_OPTIONS: Final = Options()
-PLAIN_KEY: Final = KeyRule()
+DEFAULT_KEY_RULE: Final = KeyRule()

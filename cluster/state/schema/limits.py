@@ -18,7 +18,7 @@ MAX_TIME_MS: Final = 253_402_300_799_999
 MAX_DURATION_MS: Final = 100 * 366 * 86_400_000
 """A hundred years: no delay, lease, timeout or backoff is longer."""
 
-MAX_LEAD_MS: Final = 100
+MAX_LOOKAHEAD_MS: Final = 100
 """How long before its due time, by log-time, an execution may be leased at the earliest: for
 a claim that is answered when it is due (see `dispatch.ahead`)."""
 
@@ -66,7 +66,7 @@ MAX_EXPRESSION_CHARS: Final = 256
 MAX_REASON_CHARS: Final = 500
 MAX_CAUGHT_UP: Final = 10_000
 
-LEDGER_KEPT: Final = 100
+HISTORY_KEPT: Final = 100
 """Lines of a job's ledger."""
 
 ATTEMPTS_KEPT: Final = 25

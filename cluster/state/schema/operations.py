@@ -208,7 +208,7 @@ class Claim(Operation, frozen=True, tag=3):
     """Lease executions, given as (job, nominal_ms), to a worker. Verdict: list of tokens.
 
     The verdict holds the fencing token per execution, or 0 where the lease was refused (not
-    scheduled, not due within `limits.MAX_LEAD_MS`, expired, in need of more than is `offered`, or
+    scheduled, not due within `limits.MAX_LOOKAHEAD_MS`, expired, in need of more than is `offered`, or
     held back by its queue's settings). `request_id` is remembered for repeats. `reserve` (level 2)
     grants reserved leases, which the worker may buffer; see `leases`.
     """
@@ -222,7 +222,7 @@ class Claim(Operation, frozen=True, tag=3):
 
 
 class Start(Operation, frozen=True, tag=4):
-    """Holders (job, nominal_ms, token) report that they run. Verdict: list of `Verdict`."""
+    """Holders (job, nominal_ms, token) report that they run. Verdict: list of `ItemResult`."""
 
     holds: Sequence[tuple[int, int, int]]
 
@@ -238,7 +238,7 @@ class Success(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Succeed(Operation, frozen=True, tag=5):
-    """Holders report success. Verdict: list of `Verdict`."""
+    """Holders report success. Verdict: list of `ItemResult`."""
 
     items: Sequence[Success]
 
@@ -258,13 +258,13 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Fail(Operation, frozen=True, tag=6):
-    """Holders report failure. Verdict: list of `Verdict`."""
+    """Holders report failure. Verdict: list of `ItemResult`."""
 
     items: Sequence[Failure]
 
 
 class Release(Operation, frozen=True, tag=7):
-    """Holders (job, nominal_ms, token) give executions back. Verdict: list of `Verdict`.
+    """Holders (job, nominal_ms, token) give executions back. Verdict: list of `ItemResult`.
 
     A released execution is at once due again and its attempt does not count. It ends the
     hold: no later report with that token is accepted.
@@ -274,7 +274,7 @@ class Release(Operation, frozen=True, tag=7):
 
 
 class Expire(Operation, frozen=True, tag=8):
-    """The leader ends leases (job, nominal_ms, token, timed_out). Verdict: list of `Verdict`.
+    """The leader ends leases (job, nominal_ms, token, timed_out). Verdict: list of `ItemResult`.
 
     `timed_out` says that the attempt's `timeout_ms` ran out, not its lease.
     """
@@ -282,10 +282,10 @@ class Expire(Operation, frozen=True, tag=8):
     holds: Sequence[tuple[int, int, int, bool]]
 
 
-class Fate(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class OccurrenceOutcome(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What became of `count` nominal times, from first to last, that hold no execution.
 
-    `kind` is a `records.FateKind`.
+    `kind` is a `records.OutcomeKind`.
     """
 
     first_ms: int
@@ -300,7 +300,7 @@ class Advance(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     Only if the job still is at `version` and its latest planned nominal time is `after_ms`:
     create the occurrences at `nominals` (rising, all later than `after_ms`), write down the
-    `fates` of the others, and stand at `planned_ms` from now on; `ended` says that the
+    `outcomes` of the others, and stand at `planned_ms` from now on; `ended` says that the
     timetable has no further instant. `pending` is the fate of the occurrence at `after_ms`
     itself, if catch-up gives it none of its own. `caught_up` of the occurrences are runs of
     the past, which the cluster's budget must have room for.
@@ -311,20 +311,20 @@ class Advance(msgspec.Struct, frozen=True, array_like=True, gc=False):
     after_ms: int
     nominals: Sequence[int]
     planned_ms: int
-    fates: Sequence[Fate] = ()
-    pending: Fate | None = None
+    outcomes: Sequence[OccurrenceOutcome] = ()
+    pending: OccurrenceOutcome | None = None
     caught_up: int = 0
     ended: bool = False
 
 
 class AdvanceTimetables(Operation, frozen=True, tag=9):
-    """Create the next occurrences of recurring jobs. Verdict: list of `Moved`."""
+    """Create the next occurrences of recurring jobs. Verdict: list of `AdvanceResult`."""
 
     items: Sequence[Advance]
 
 
 class Replay(Operation, frozen=True, tag=10):
-    """Give dead executions a new attempt budget. Verdict: list of `Verdict`.
+    """Give dead executions a new attempt budget. Verdict: list of `ItemResult`.
 
     Each is given as (job, nominal_ms, token). With a token only the death is meant that its
     attempt came to, not a later one; 0 means whichever.
@@ -449,14 +449,14 @@ class ParkTimetables(Operation, frozen=True, tag=19):
 
 
 class PurgeDead(Operation, frozen=True, tag=20):
-    """Forget dead executions, given as for `Replay`. Verdict: list of `Verdict`."""
+    """Forget dead executions, given as for `Replay`. Verdict: list of `ItemResult`."""
 
     executions: Sequence[tuple[int, int, int]]
 
 
 class ReportProgress(Operation, frozen=True, tag=21):
     """How far holders have come: (job, nominal_ms, token, a value in MessagePack), the latest of
-    each. Verdict: list of `Verdict`.
+    each. Verdict: list of `ItemResult`.
 
     The leader's own, from heartbeats, at a bounded rate. It counts while the lease holds.
     """
@@ -473,7 +473,7 @@ class ConfigureQueue(Operation, frozen=True, tag=22):
 
 
 class SkipExpired(Operation, frozen=True, tag=23):
-    """Skip executions (job, nominal_ms) that expired before an attempt. Verdict: list of `Verdict`.
+    """Skip executions (job, nominal_ms) that expired before an attempt. Verdict: list of `ItemResult`.
 
     Only those that still are scheduled, and have expired by log-time.
     """

@@ -17,7 +17,7 @@ from timeball.cluster.state.schema.queue_settings import (
 )
 
 
-class Verdict(enum.IntEnum):
+class ItemResult(enum.IntEnum):
     """The answer to one item of a worker's report, an expiry, a replay or a purge."""
 
     ACCEPTED = 0
@@ -61,7 +61,7 @@ class JobsCreated(msgspec.Struct, frozen=True, gc=False):
     repeated: bool = False
 
 
-class Moved(enum.IntEnum):
+class AdvanceResult(enum.IntEnum):
     """What one step of a timetable did."""
 
     MOVED = 0
@@ -69,7 +69,7 @@ class Moved(enum.IntEnum):
     """It does not stand where the planner saw it; nothing changed."""
     NO_BUDGET = 2
     """The cluster's budget of runs of the past has no room for it now; nothing changed."""
-    UNSOUND = 3
+    INVALID = 3
     """The step contradicts itself or a limit; nothing changed."""
 
 

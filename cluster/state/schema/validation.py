@@ -28,7 +28,7 @@ from timeball.cluster.state.schema.queue_settings import (
 )
 
 
-def is_sound_policy(retry: RetryPolicy) -> bool:
+def is_valid_policy(retry: RetryPolicy) -> bool:
     """A retry policy."""
     return (
         1 <= retry.max_attempts <= limits.MAX_ATTEMPTS
@@ -45,7 +45,7 @@ def is_sound_policy(retry: RetryPolicy) -> bool:
     )
 
 
-def is_sound_options(options: Options) -> bool:
+def is_valid_options(options: Options) -> bool:
     """What few jobs ask for."""
     return (
         len(options.concurrency_key) <= limits.MAX_KEY_CHARS
@@ -56,7 +56,7 @@ def is_sound_options(options: Options) -> bool:
     )
 
 
-def is_sound_rule(rule: KeyRule, max_window_ms: int) -> bool:
+def is_valid_key_rule(rule: KeyRule, max_window_ms: int) -> bool:
     """How an idempotency key holds."""
     return 0 <= rule.window_ms <= max_window_ms and not (rule.window_ms and rule.until_ended)
 
@@ -69,7 +69,7 @@ def _are_tags(tags: tuple[str, ...]) -> bool:
     )
 
 
-def is_sound_queue(name: str, settings: QueueSettings) -> bool:
+def is_valid_queue(name: str, settings: QueueSettings) -> bool:
     """A queue's name and settings."""
     rate = settings.rate_limit
     return (
@@ -89,7 +89,7 @@ def _is_rate(rate: RateLimit) -> bool:
     )
 
 
-def is_sound_timetable(timetable: Timetable) -> bool:
+def is_valid_timetable(timetable: Timetable) -> bool:
     """A timetable: its size and numbers. What it means is its author's and the planner's."""
     numbers = (
         (timetable.start_ms, limits.MAX_TIME_MS),

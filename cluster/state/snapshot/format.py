@@ -20,7 +20,7 @@ from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL
 from timeball.cluster.state.schema.operations import (
     ClusterSettings,
-    Fate,
+    OccurrenceOutcome,
     Options,
     RetryPolicy,
     Timetable,
@@ -170,7 +170,7 @@ class RecurrenceRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     pause_reason: str
     parked: str
     skip_to_ms: int
-    ledger: list[Fate]
+    history: list[OccurrenceOutcome]
     asked: dict[int, Origin]
     begun: dict[int, Definition]
     ran_early: list[tuple[int, int]] = []
@@ -186,7 +186,7 @@ class HeldKey(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class KeyRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """An idempotency key with a window as dumped: the fields of `Key`."""
+    """An idempotency key with a window as dumped: the fields of `IdempotencyKey`."""
 
     name: str | tuple[str, str]
     since_ms: int
@@ -205,7 +205,7 @@ class CreatedRecord(msgspec.Struct, frozen=True, gc=False):
 
 
 class RequestRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A remembered request as dumped: the fields of `Request`."""
+    """A remembered request as dumped: the fields of `RememberedRequest`."""
 
     key: str
     since_ms: int
@@ -214,7 +214,7 @@ class RequestRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class ClaimRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A remembered claim as dumped: the fields of `Granted`."""
+    """A remembered claim as dumped: the fields of `RememberedClaim`."""
 
     key: str
     since_ms: int
@@ -256,7 +256,7 @@ class JobRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 decode_frame = msgspec.msgpack.Decoder(tuple[int, msgspec.Raw]).decode
 """A chunk: its kind, and the rest."""
-RECORDS: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
+DECODERS: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
     kind: msgspec.msgpack.Decoder(of)
     for kind, of in (
         (HEADER, Header),

@@ -12,10 +12,20 @@ import msgspec
 from mypy_extensions import mypyc_attr
 
 from timeball.cluster.state.apply.jobs import shared_policy
-from timeball.cluster.state.apply.queues import is_soundly_charged
-from timeball.cluster.state.apply.workers import is_sound_instruction
-from timeball.cluster.state.indexes.dedup import Granted, Memory, Receipt, Request
-from timeball.cluster.state.indexes.idempotency_keys import UNTIL_ENDED, Key, key_name, window_class
+from timeball.cluster.state.apply.queues import has_valid_charge
+from timeball.cluster.state.apply.workers import is_valid_instruction
+from timeball.cluster.state.indexes.dedup import (
+    DedupCache,
+    Receipt,
+    RememberedClaim,
+    RememberedRequest,
+)
+from timeball.cluster.state.indexes.idempotency_keys import (
+    UNTIL_ENDED,
+    IdempotencyKey,
+    key_name,
+    window_class,
+)
 from timeball.cluster.state.model.records import (
     Attempt,
     ConfiguredQueue,
@@ -38,10 +48,11 @@ from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY, RetryPo
 from timeball.cluster.state.schema.queue_settings import (
     DEFAULT_QUEUE_SETTINGS,
 )
-from timeball.cluster.state.schema.validation import is_sound_options, is_sound_queue
+from timeball.cluster.state.schema.validation import is_valid_options, is_valid_queue
 from timeball.cluster.state.snapshot.format import (
     CONFIGURED,
     DEAD,
+    DECODERS,
     END,
     ENDED_JOB,
     EXECUTIONS,
@@ -53,7 +64,6 @@ from timeball.cluster.state.snapshot.format import (
     MAGIC,
     QUEUES,
     RECEIPTS,
-    RECORDS,
     REQUESTS,
     VERSION,
     AttemptRecord,
@@ -89,7 +99,7 @@ def _refuse(why: str) -> NoReturn:
     raise ValueError(f"state dump: {why}")
 
 
-class Loader:
+class SnapshotLoader:
     """Builds a store from chunks in the order in which a dump gives them."""
 
     def __init__(self, supported_level: int) -> None:
@@ -103,7 +113,7 @@ class Loader:
         self._texts: dict[str, str] = {}
         self._dead = 0
         self._last_death_ms = 0
-        self._last_told_ms = 0
+        self._last_instruction_ms = 0
         self._finished = 0
         self._recurring: list[Job] = []
         self._ended_jobs = 0
@@ -118,7 +128,7 @@ class Loader:
 
     def _chunk(self, data: bytes) -> None:
         kind, raw = decode_frame(data)
-        if kind not in RECORDS:
+        if kind not in DECODERS:
             _refuse(f"unknown kind of chunk {kind}")
         # Jobs and executions come in turns, and each execution after its job.
         went_back = END != kind < self._kind and (kind, self._kind) != (JOBS, EXECUTIONS)
@@ -127,7 +137,7 @@ class Loader:
         if (kind == HEADER) is not (self._kind == -1):
             _refuse("the header must come first, and once")
         self._kind = kind
-        content = RECORDS[kind].decode(raw)
+        content = DECODERS[kind].decode(raw)
         if kind == HEADER:
             self._header(content)
         elif kind == END:
@@ -256,9 +266,9 @@ class Loader:
         if (
             record.name in store.configured
             or record.settings == DEFAULT_QUEUE_SETTINGS
-            or not is_sound_queue(record.name, record.settings)
+            or not is_valid_queue(record.name, record.settings)
             or not 0 < record.version <= store.counters.configured
-            or not is_soundly_charged(configured, store.log_time_ms)
+            or not has_valid_charge(configured, store.log_time_ms)
         ):
             _refuse(f"the settings of queue {record.name!r} are not sound")
         store.configured[record.name] = configured
@@ -268,12 +278,12 @@ class Loader:
         store = self._store
         if (
             record.worker in store.instructions
-            or not is_sound_instruction(record.worker, record.instruction)
-            or not self._last_told_ms <= record.since_ms <= store.log_time_ms
+            or not is_valid_instruction(record.worker, record.instruction)
+            or not self._last_instruction_ms <= record.since_ms <= store.log_time_ms
             or len(store.instructions) >= limits.MAX_INSTRUCTIONS
         ):
             _refuse(f"what worker {record.worker!r} is told is not sound")
-        self._last_told_ms = record.since_ms
+        self._last_instruction_ms = record.since_ms
         store.instructions[record.worker] = (record.instruction, record.since_ms)
 
     def _job(self, record: JobRecord) -> None:
@@ -291,7 +301,7 @@ class Loader:
             if not recurrence.ended and record.state is not JobState.ACTIVE:
                 _refuse(f"job {record.id} has ended, and its timetable has not")
         self._check_time(record.created_ms)
-        if record.options is not None and not is_sound_options(record.options):
+        if record.options is not None and not is_valid_options(record.options):
             _refuse(f"job {record.id} has no sound options")
         if record.version < 1:
             _refuse(f"job {record.id} has no version {record.version}")
@@ -381,15 +391,15 @@ class Loader:
             _refuse(f"execution {record.job}-{record.nominal_ms} was never created")
         attempts = record.attempts
         if attempts is None:
-            sound = record.token == 0 and record.state not in _HELD
+            valid = record.token == 0 and record.state not in _HELD
         else:
-            sound = (
+            valid = (
                 0 < len(attempts) <= limits.ATTEMPTS_KEPT
                 and attempts[-1].token == record.token <= self._highest_number
                 and (attempts[-1].outcome is Outcome.OPEN) is (record.state in _HELD)
                 and all(len(one.progress) <= limits.MAX_PROGRESS_BYTES for one in attempts)
             )
-        if not sound or (record.state in TERMINAL) is not (record.finished_ms > 0):
+        if not valid or (record.state in TERMINAL) is not (record.finished_ms > 0):
             name = f"{record.job}-{record.nominal_ms}"
             _refuse(f"state, token and attempts of execution {name} do not agree")
 
@@ -457,7 +467,9 @@ class Loader:
         self._check_time(held.nominal_ms)
         name = key_name(job.idempotency_key, job.queue, within_queue=held.within_queue)
         self._store.keys.keep(
-            Key(name, job.created_ms, held.fingerprint, job.id, held.nominal_ms, UNTIL_ENDED)
+            IdempotencyKey(
+                name, job.created_ms, held.fingerprint, job.id, held.nominal_ms, UNTIL_ENDED
+            )
         )
 
     def _hold_key(self, job: Job) -> None:
@@ -483,7 +495,9 @@ class Loader:
             within_queue = isinstance(name, tuple)
             of_job = key_name(job.idempotency_key, job.queue, within_queue=within_queue)
             name = of_job if name == of_job else name
-        self._store.keys.add(Key(name, since_ms, fingerprint, job_id, nominal_ms, window_ms))
+        self._store.keys.add(
+            IdempotencyKey(name, since_ms, fingerprint, job_id, nominal_ms, window_ms)
+        )
 
     def _past(self, since_ms: int) -> None:
         if since_ms > self._store.log_time_ms:
@@ -499,17 +513,17 @@ class Loader:
             _refuse("a time is out of range")
 
 
-def _request(record: RequestRecord) -> Request:
+def _request(record: RequestRecord) -> RememberedRequest:
     answer = [Created(one.status, one.job, one.nominal_ms) for one in record.answer]
     try:
-        return Request(record.key, record.since_ms, answer, record.of_trigger)
+        return RememberedRequest(record.key, record.since_ms, answer, record.of_trigger)
     except ValueError:
         _refuse(f"the answer to request {record.key!r} is none")
 
 
-def _granted(record: ClaimRecord) -> Granted:
+def _granted(record: ClaimRecord) -> RememberedClaim:
     try:
-        return Granted(record.key, record.since_ms, record.tokens)
+        return RememberedClaim(record.key, record.since_ms, record.tokens)
     except ValueError:
         _refuse(f"claim {record.key!r} was granted what is no token")
 
@@ -540,8 +554,8 @@ def dismantle(store: Store) -> Iterator[None]:
     while store.keys.windowed:
         store.keys.trim(0, 0, _DISMANTLED_AT_ONCE)
         yield
-    memories: tuple[Memory[Any], ...] = (store.requests, store.claims, store.receipts)
-    for memory in memories:
-        while len(memory):
-            memory.trim(0, 0, -1, _DISMANTLED_AT_ONCE)
+    caches: tuple[DedupCache[Any], ...] = (store.requests, store.claims, store.receipts)
+    for cache in caches:
+        while len(cache):
+            cache.trim(0, 0, -1, _DISMANTLED_AT_ONCE)
             yield

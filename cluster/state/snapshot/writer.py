@@ -26,7 +26,7 @@ from typing import Any, Final
 
 import msgspec
 
-from timeball.cluster.state.indexes.idempotency_keys import Key, Keys
+from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey, IdempotencyKeys
 from timeball.cluster.state.model.records import (
     NOT_RECORDED,
     Attempt,
@@ -114,7 +114,7 @@ def _recurrence_record(recurrence: Recurrence) -> tuple[Any, ...]:
     return fields if recurrence.ran_early else fields[:-1]
 
 
-def _job_record(job: Job, keys: Keys) -> bytes:
+def _job_record(job: Job, keys: IdempotencyKeys) -> bytes:
     executions = job.executions
     recurrence = job.recurrence
     fields: tuple[Any, ...] = (
@@ -137,13 +137,13 @@ def _job_record(job: Job, keys: Keys) -> bytes:
     return _encode(fields if job.delay_ms == NOT_RECORDED else (*fields, job.delay_ms))
 
 
-def _held_key(record: Key | None) -> tuple[bool, int, int] | None:
+def _held_key(record: IdempotencyKey | None) -> tuple[bool, int, int] | None:
     if record is None:
         return None
     return isinstance(record.name, tuple), record.fingerprint, record.nominal_ms
 
 
-def _key_fields(key: Key) -> tuple[Any, ...]:
+def _key_fields(key: IdempotencyKey) -> tuple[Any, ...]:
     return key.name, key.since_ms, key.fingerprint, key.job, key.nominal_ms, key.window_ms
 
 
@@ -154,7 +154,7 @@ def _place(ended: Execution | EndedJob) -> tuple[int, int, int]:
     return ended.job.id, ended.nominal_ms, ended.finished_ms
 
 
-class Dump:
+class SnapshotWriter:
     """The state at the position where the dump began: an iterator of chunks.
 
     Reads what `store` holds as it goes on: it must be attached while anything
@@ -164,7 +164,7 @@ class Dump:
     def __init__(self, store: Store) -> None:
         """Begin at the store's present position."""
         self._store = store
-        self._older: Dump | None = None
+        self._older: SnapshotWriter | None = None
         """The next in the chain of attached dumps, which begins at `store.dump`."""
         self._level = store.level
         """Decides the format. The level of the store may rise while the dump is being read."""
@@ -390,6 +390,6 @@ def new_digest() -> hashlib.blake2b:
 def digest(store: Store) -> str:
     """BLAKE2b over a dump that nothing interrupts, in hex."""
     total = new_digest()
-    for chunk in Dump(store):
+    for chunk in SnapshotWriter(store):
         total.update(chunk)
     return total.hexdigest()

@@ -41,12 +41,12 @@ from timeball.cluster.state.schema.operations import (
     Expire,
     Fail,
     Failure,
-    Fate,
     Idempotent,
     InstructWorker,
     KeyRule,
     Lead,
     NewJob,
+    OccurrenceOutcome,
     Options,
     ParkTimetables,
     PauseJob,
@@ -173,7 +173,7 @@ class Recorder:
         applied = self.machine.apply(index, entry)
         assert applied.halt is None, applied.halt
         self.entries.append((index, entry))
-        for operation, verdict in zip(operations, applied.verdicts, strict=True):
+        for operation, verdict in zip(operations, applied.results, strict=True):
             if isinstance(operation, Claim):
                 granted: Any = verdict
                 for (job, nominal_ms), token in zip(operation.executions, granted, strict=True):
@@ -262,7 +262,7 @@ class Recorder:
         job = rng.choice(recurring if rng.random() < 0.9 else jobs)
         match rng.randrange(9):
             case 0:
-                to_come = [one for one in recurring if one.moves_at_ms > self.now_ms]
+                to_come = [one for one in recurring if one.next_advance_ms > self.now_ms]
                 job = rng.choice(to_come or [job])
                 return PauseJob(job.id, rng.choice(["", "maintenance"]))
             case 1 | 2:
@@ -338,7 +338,7 @@ class Recorder:
             after_ms = job.planned_ms
             nominals = [after_ms + 1_000 * (1 + step) for step in range(self.rng.randrange(3))]
             planned_ms = nominals[-1] if nominals else after_ms + 2_000
-            fate = Fate(after_ms, after_ms, 1, self.rng.randrange(3), "late")
+            fate = OccurrenceOutcome(after_ms, after_ms, 1, self.rng.randrange(3), "late")
             yield Advance(
                 job.id,
                 job.version,

@@ -116,7 +116,7 @@ RULES = (
     Mutant(
         "unasked-queue",
         "Each job of a batch names a queue that the cluster serves.",
-        "cluster/api/parsing/jobs.py::Builder.build",
+        "cluster/api/parsing/jobs.py::JobParser.build",
         "if queue != self._queue:",
         "if self._queue is None:",
         ["test_a_queue_that_nothing_can_be_named_refuses_the_batch_wherever_it_stands"],

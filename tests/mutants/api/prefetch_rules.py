@@ -61,7 +61,7 @@ RULES = (
     Mutant(
         "a-released-reservation-loses-its-place",
         "An execution that is released from a buffer keeps its due time.",
-        f"{STATE}::_give_back",
+        f"{STATE}::_release_attempt",
         "if is_unstarted_reservation(execution) else",
         "if False else",
         ["test_released_jobs_keep_their_order_and_priority_overtakes_the_buffer"],

@@ -76,7 +76,7 @@ LIMITS = (
     Mutant(
         "restored-leases-have-no-key",
         "A state from a snapshot has the counts of the one that it is a copy of.",
-        f"{RESTORE}::Loader._index",
+        f"{RESTORE}::SnapshotLoader._index",
         "count_key(counts, execution.job, 1)",
         "pass",
         ["test_counts_are_those_of_a_state_that_was_restored"],
@@ -166,7 +166,7 @@ CHANGES = (
         "unsound-settings",
         "The state takes no settings beyond its limits, whatever the edges let through.",
         f"{QUEUES}::configure_queue",
-        "if not is_sound_queue(name, settings):",
+        "if not is_valid_queue(name, settings):",
         "if False:",
         ["test_settings_beyond_the_limits_are_refused"],
     ),

@@ -221,7 +221,7 @@ RULES = (
     Mutant(
         "rewind-revives-a-replaced-key",
         "Of two records of one key, the earlier stays over.",
-        f"{KEYS}::Keys.rewind",
+        f"{KEYS}::IdempotencyKeys.rewind",
         "now_ms if counts else now_ms - record.window_ms",
         "now_ms",
         ["test_a_key_that_was_used_again_does_not_come_back_for_its_first_job"],
@@ -277,7 +277,7 @@ RULES = (
     Mutant(
         "rewind-trusts-every-ledger-line",
         "A ledger line that spans skipped times does not stand for runs.",
-        f"{TIMETABLES}::_runs_in_ledger",
+        f"{TIMETABLES}::_runs_in_history",
         "if complete and not spans else",
         "if True else",
         ["test_a_second_repair_does_not_silence_a_schedule"],

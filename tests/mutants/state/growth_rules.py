@@ -17,7 +17,7 @@ RULES = (
     Mutant(
         "older-dumps-are-not-told",
         "Every dump under way keeps a job as it was, not only the newest.",
-        "cluster/state/snapshot/writer.py::Dump.attach",
+        "cluster/state/snapshot/writer.py::SnapshotWriter.attach",
         "self._store.dump, self\n",
         "None, self\n",
         ["test_dumps_that_overlap_each_tell_the_state_at_their_beginning"],

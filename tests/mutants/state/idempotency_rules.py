@@ -19,7 +19,7 @@ RULES = (
         "receipt-for-a-full-cluster",
         "A write that found no room leaves no receipt.",
         f"{RECEIPTS}::_is_final",
-        " not in _NO_ROOM",
+        " not in _RETRYABLE",
         " is not None",
         ["test_a_write_that_found_no_room_can_be_tried_again"],
     ),

@@ -10,7 +10,7 @@ RULES = (
     Mutant(
         "window-ends-a-held-key",
         "A key that holds until its job has ended has no window.",
-        f"{KEYS}::Key.holds",
+        f"{KEYS}::IdempotencyKey.holds",
         " or self.window_ms == UNTIL_ENDED",
         "",
         ["test_a_key_holds_until_its_job_has_ended_and_is_free_at_once"],
@@ -34,7 +34,7 @@ RULES = (
     Mutant(
         "replay-makes-a-second-holder",
         "A dead letter whose key another job has is not replayed.",
-        f"{KEYS}::Keys.hold_again",
+        f"{KEYS}::IdempotencyKeys.hold_again",
         "if self.find(record.name, now_ms) is not None:",
         "if False:",
         ["test_a_dead_letter_whose_key_another_job_has_is_not_replayed"],
@@ -42,7 +42,7 @@ RULES = (
     Mutant(
         "replay-holds-no-key",
         "A dead letter that is replayed holds its key again.",
-        f"{KEYS}::Keys.hold_again",
+        f"{KEYS}::IdempotencyKeys.hold_again",
         "        self.hold(record)\n",
         "",
         ["test_a_replay_takes_the_key_again"],
@@ -50,7 +50,7 @@ RULES = (
     Mutant(
         "restart-frees-held-keys",
         "A restored state holds the keys of jobs that have not ended.",
-        "cluster/state/snapshot/loader.py::Loader._hold_key",
+        "cluster/state/snapshot/loader.py::SnapshotLoader._hold_key",
         "keys.hold(record)",
         "pass",
         ["test_a_key_holds_until_its_job_has_ended_and_is_free_at_once"],
@@ -58,7 +58,7 @@ RULES = (
     Mutant(
         "restart-prefers-old-keys",
         "Of two records of one key a restored state finds the later, and one that is held first.",
-        f"{KEYS}::Keys._name",
+        f"{KEYS}::IdempotencyKeys._name",
         "if known is None or (known.window_ms != UNTIL_ENDED and known.job < record.job):",
         "if True:",
         [
@@ -69,7 +69,7 @@ RULES = (
     Mutant(
         "old-record-takes-the-new-one-along",
         "A key that is given anew is not forgotten with the record that it replaced.",
-        f"{KEYS}::Keys._unname",
+        f"{KEYS}::IdempotencyKeys._unname",
         "if shard.get(record.name) is record:",
         "if record.name in shard:",
         ["test_a_key_waits_behind_another_of_its_class_for_at_most_twice_its_window"],
@@ -94,7 +94,7 @@ RULES = (
         "refusals-are-remembered",
         "A request that made nothing may be tried again under its id.",
         f"{JOBS}::create_jobs",
-        "if any(created.status in _ANSWERED for created in answer):",
+        "if any(created.status in _REMEMBERED for created in answer):",
         "if any(created.job for created in answer):",
         ["test_what_was_refused_may_be_asked_again_by_the_same_request_id"],
     ),
@@ -109,7 +109,7 @@ RULES = (
     Mutant(
         "windows-without-bound",
         "No window is longer than the cluster allows for.",
-        "cluster/state/schema/validation.py::is_sound_rule",
+        "cluster/state/schema/validation.py::is_valid_key_rule",
         "0 <= rule.window_ms <= max_window_ms",
         "0 <= rule.window_ms",
         ["test_a_window_is_bounded_by_the_cluster"],

@@ -77,7 +77,7 @@ RULES = (
     Mutant(
         "a-timetable-takes-backfills-over",
         "A backfill stays one when its timetable comes to its time later.",
-        f"{TIMETABLES}::_make",
+        f"{TIMETABLES}::_create_occurrences",
         "origin_of(present) is Origin.TRIGGER",
         "recurrence.asked.get(nominal_ms)",
         ["test_a_backfill_that_the_timetable_comes_to_later_does_not_expire_either"],
@@ -85,7 +85,7 @@ RULES = (
     Mutant(
         "expired-in-the-way",
         "What has expired holds up no later occurrence, and makes none give way.",
-        f"{TIMETABLES}::settle",
+        f"{TIMETABLES}::apply_overlap_rule",
         "    skip_expired_of(store, recurrence)  # these are in nobody's way\n",
         "",
         ["test_what_has_expired_is_in_nobodys_way"],
@@ -93,7 +93,7 @@ RULES = (
     Mutant(
         "requirements-without-end",
         "The jobs of a queue require a bounded number of different sets of tags.",
-        "cluster/state/model/records.py::QueueCounts.has_room_for",
+        "cluster/state/model/records.py::QueueCounts.can_add_requirements",
         "known or len(self.requirements) < max_requirements(level)",
         "True",
         ["test_the_jobs_of_a_queue_require_a_bounded_number_of_different_sets"],

@@ -20,7 +20,7 @@ REPORTS = (
     Mutant(
         "any-token-reports",
         "Only the latest token granted may end an execution.",
-        f"{LEASES}::_judge",
+        f"{LEASES}::_check_report",
         "if token == execution.token and token:",
         "if token:",
         ["test_leas_01_a_slow_worker_can_not_end_the_run_of_the_next"],
@@ -28,7 +28,7 @@ REPORTS = (
     Mutant(
         "token-zero-reports",
         "A token that was never granted ends nothing, not even what was never leased.",
-        f"{LEASES}::_judge",
+        f"{LEASES}::_check_report",
         "if token == execution.token and token:",
         "if token == execution.token:",
         ["test_a_token_that_was_never_granted_is_stale"],
@@ -36,7 +36,7 @@ REPORTS = (
     Mutant(
         "finished-executions-end-again",
         "An execution that has ended accepts no other report.",
-        f"{LEASES}::_judge",
+        f"{LEASES}::_check_report",
         "if execution.state in TERMINAL:",
         "if False:",
         ["test_an_ended_execution_takes_no_other_report"],
@@ -44,7 +44,7 @@ REPORTS = (
     Mutant(
         "hold-outlives-its-end",
         "Who has failed or released an execution can report nothing more on it.",
-        f"{LEASES}::_judge",
+        f"{LEASES}::_check_report",
         "if outcome in _LATE_OUTCOMES:",
         "if True:",
         ["test_a_failure_ends_the_hold", "test_a_release_ends_the_hold"],
@@ -52,7 +52,7 @@ REPORTS = (
     Mutant(
         "late-success-is-lost",
         "A report after the lease has expired counts while nobody else has claimed.",
-        f"{LEASES}::_judge",
+        f"{LEASES}::_check_report",
         "if outcome in _LATE_OUTCOMES:",
         "if outcome is _OPEN:",
         ["test_late_success_counts_while_nobody_else_has_claimed"],
@@ -60,7 +60,7 @@ REPORTS = (
     Mutant(
         "repeats-are-refused",
         "A repeat of a report is answered as the first was.",
-        f"{LEASES}::_judge",
+        f"{LEASES}::_check_report",
         "        if outcome is reported:\n            return _DUPLICATE\n",
         "",
         ["test_leas_03_a_repeat_answers_as_the_first_did"],
@@ -96,7 +96,7 @@ GRANTS = (
         "leased-before-due",
         "No lease is granted before its execution is due, or nearly.",
         f"{LEASES}::_lease",
-        "elif claimed_ms > now_ms + limits.MAX_LEAD_MS:",
+        "elif claimed_ms > now_ms + limits.MAX_LOOKAHEAD_MS:",
         "elif False:",
         ["test_a_claim_is_never_before_the_lead_by_a_millisecond"],
     ),
@@ -135,7 +135,7 @@ GRANTS = (
     Mutant(
         "released-attempts-count",
         "A release gives its attempt back.",
-        f"{LEASES}::_give_back",
+        f"{LEASES}::_release_attempt",
         "execution.attempts_used = max(execution.attempts_used - 1, 0)",
         "pass",
         ["test_a_release_is_due_at_once_and_counts_no_attempt"],
@@ -159,7 +159,7 @@ GRANTS = (
     Mutant(
         "entry-numbers-too-many",
         "An entry numbers no more items of a kind than it has numbers for.",
-        f"{MACHINE}::_beyond_limits",
+        f"{MACHINE}::_check_limits",
         "if max(created, claimed) > NUMBERED_PER_ENTRY:",
         "if False:",
         ["test_an_entry_numbers_a_bounded_number_of_each_kind"],
@@ -202,7 +202,7 @@ ONCE = (
     Mutant(
         "keys-never-expire",
         "A key is forgotten by log-time, on the instant, on every node.",
-        f"{KEYS}::Key.holds",
+        f"{KEYS}::IdempotencyKey.holds",
         "return self.since_ms + self.window_ms > now_ms or self.window_ms == UNTIL_ENDED",
         "return True",
         ["test_a_key_expires_on_the_instant_however_many_wait_to_be_trimmed"],
@@ -210,7 +210,7 @@ ONCE = (
     Mutant(
         "requests-never-expire",
         "A request id is forgotten by log-time, on the instant, on every node.",
-        "cluster/state/indexes/dedup.py::Memory.find",
+        "cluster/state/indexes/dedup.py::DedupCache.find",
         "if record is None or record.since_ms + window_ms <= now_ms:",
         "if record is None:",
         ["test_requests_are_remembered_for_a_time_and_a_number_of_jobs"],
@@ -218,7 +218,7 @@ ONCE = (
     Mutant(
         "log-is-applied-twice",
         "An entry that the state has applied halts it.",
-        f"{MACHINE}::StateMachine._obstacle",
+        f"{MACHINE}::StateMachine._check_index",
         "if index <= previous:",
         "if False:",
         ["test_a_repeat_in_the_log_halts"],
@@ -238,7 +238,7 @@ CANCELS = (
         "cancel-leaves-what-waits",
         "What is scheduled when its job is cancelled is delivered to nobody.",
         f"{JOBS}::_cancel",
-        "store.finish(execution, Event.CANCEL, ExecutionState.CANCELLED)",
+        "store.finish(execution, TransitionEvent.CANCEL, ExecutionState.CANCELLED)",
         "pass",
         ["test_cancelling_a_scheduled_job_ends_it"],
     ),

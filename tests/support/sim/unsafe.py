@@ -33,7 +33,7 @@ from timeball.cluster.raft.transport.messages import AppendReply
 from timeball.cluster.state.apply import leases
 from timeball.cluster.state.model import overlap
 from timeball.cluster.state.model.transitions import TERMINAL
-from timeball.cluster.state.schema.results import Verdict
+from timeball.cluster.state.schema.results import ItemResult
 
 Patch = tuple[Any, str, Callable[..., Any]]
 
@@ -127,10 +127,10 @@ def _stale_tokens_count() -> list[Patch]:
     """A completion counts whoever holds the execution by now."""
     judge = leases._judge
 
-    def lenient(store: Any, execution: Any, token: int, reported: Any) -> Verdict:
+    def lenient(store: Any, execution: Any, token: int, reported: Any) -> ItemResult:
         verdict = judge(store, execution, token, reported)
-        stale = verdict is Verdict.STALE and execution.state not in TERMINAL
-        return Verdict.ACCEPTED if stale else verdict
+        stale = verdict is ItemResult.STALE and execution.state not in TERMINAL
+        return ItemResult.ACCEPTED if stale else verdict
 
     return [(leases, "_judge", lenient)]
 

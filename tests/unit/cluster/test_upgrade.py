@@ -74,12 +74,12 @@ def test_each_operation_has_a_level_a_rule_and_a_number_of_its_own():
 def test_oper_03_a_raise_is_conditional_and_counts_from_the_next_entry_on():
     machine = StateMachine(supported_level=2)
     assert machine.level == 1
-    assert apply(machine, 1, RaiseLevel(2, 3)).verdicts == [False]
-    assert apply(machine, 2, RaiseLevel(1, 1), RaiseLevel(1, 0)).verdicts == [False, False]
+    assert apply(machine, 1, RaiseLevel(2, 3)).results == [False]
+    assert apply(machine, 2, RaiseLevel(1, 1), RaiseLevel(1, 0)).results == [False, False]
     assert machine.level == 1
-    assert apply(machine, 3, RaiseLevel(1, 2), RaiseLevel(1, 2)).verdicts == [True, False]
+    assert apply(machine, 3, RaiseLevel(1, 2), RaiseLevel(1, 2)).results == [True, False]
     assert machine.level == 2
-    assert apply(machine, 4, Tally(3)).verdicts == [3]
+    assert apply(machine, 4, Tally(3)).results == [3]
 
 
 @pytest.mark.usefixtures("next_release")
@@ -127,7 +127,7 @@ def test_oper_03_the_level_is_a_part_of_the_state_and_of_its_dump():
     loaded.load(raised.dump())
     assert loaded.level == 2
     assert loaded.digest() == raised.digest()
-    assert apply(loaded, 2, Tally(1)).verdicts == [1]
+    assert apply(loaded, 2, Tally(1)).results == [1]
 
     old = StateMachine(1)
     with pytest.raises(LevelTooHigh, match="at feature level 2; this release supports level 1"):

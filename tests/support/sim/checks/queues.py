@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 from support.sim.clients import Client, Environment
 from timeball.client import messages
-from timeball.cluster.state.machine import Applied, StateMachine
+from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
 
@@ -70,7 +70,7 @@ class LimitsJudge:
         self._granted: defaultdict[str, list[int]] = defaultdict(list)
         """Log-times of leases since the settings of a queue changed last."""
 
-    def complaints(self, state: StateMachine, index: int, applied: Applied) -> Iterator[str]:
+    def complaints(self, state: StateMachine, index: int, applied: ApplyResult) -> Iterator[str]:
         """What is not as it must be after the entry at `index`. A queue whose settings this very
         entry changed is not judged: leases that are held go on."""
         for queue in applied.queues:

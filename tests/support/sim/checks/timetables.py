@@ -15,7 +15,7 @@ from support.sim.schedules import beats
 from timeball.bench.verify.history import AnyEvent, Delivered, FinalAnswers
 from timeball.bench.verify.run import Run, instant_ms
 from timeball.client.messages import ExecutionView, JobExplained, Timetable
-from timeball.cluster.state.schema.limits import MAX_LEAD_MS
+from timeball.cluster.state.schema.limits import MAX_LOOKAHEAD_MS
 
 AHEAD_MS = 25
 """A grant may commit this long before the instant at which its attempt counts as claimed."""
@@ -240,7 +240,7 @@ def _in_force_us(pause: Told) -> int:
 
     That an occurrence without a lease is withdrawn at once is checked exactly in `sim_states`.
     """
-    return pause.at_us + MAX_LEAD_MS * 1000
+    return pause.at_us + MAX_LOOKAHEAD_MS * 1000
 
 
 def _ran_though_skipped(seen: Timetables, pause: Told, resume: Asked) -> Iterator[str]:

@@ -157,7 +157,7 @@ class Desk:
         machine = self.log.machine
         for job in machine.list_jobs(after=None, limit=1_000, queue=None, state=None).items:
             while True:
-                room = machine.catch_up_room(now_ms)
+                room = machine.catch_up_budget(now_ms)
                 step = plan(job, now_ms, grace_ms=10_000, limit=100, room=room)
                 if step is None:
                     break

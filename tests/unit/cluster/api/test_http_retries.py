@@ -10,9 +10,9 @@ import pytest
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
 from timeball.cluster.api.endpoints.executions import MAX_OPERATION_BYTES, _split, clip_beginning
-from timeball.cluster.api.parsing.jobs import read_policy, weight_of
-from timeball.cluster.api.views.jobs import show_policy
-from timeball.cluster.state.model import dead_reasons as poison
+from timeball.cluster.api.parsing.jobs import parse_retry_policy, weight_of
+from timeball.cluster.api.views.jobs import render_policy
+from timeball.cluster.state.model import dead_reasons
 from timeball.cluster.state.schema.operations import (
     BACKOFFS,
     Fail,
@@ -47,22 +47,25 @@ def test_parts_of_a_retry_policy_that_contradict_each_other_are_refused_by_name(
 ) -> None:
     for _ in range(2):  # also when it is remembered
         with pytest.raises(InvalidRequest) as refused:
-            read_policy(msgspec.convert(retry, messages.Retry), "jobs[3].")
+            parse_retry_policy(msgspec.convert(retry, messages.Retry), "jobs[3].")
         assert refused.value.errors[0].field == f"jobs[3].retry.{field}"
 
 
 def test_a_retry_policy_reaches_the_log_whole_and_the_default_as_none() -> None:
-    assert read_policy(messages.Retry(), "") is None
-    assert read_policy(messages.Retry(backoff="exponential", initial_ms=1_000), "") is None
+    assert parse_retry_policy(messages.Retry(), "") is None
+    assert parse_retry_policy(messages.Retry(backoff="exponential", initial_ms=1_000), "") is None
     retry = messages.Retry(7, 20, 300, 900, 40, "list", (20, 30), ("KeyError",))
     policy = RetryPolicy(7, 20, 300, 900, 40, "list", (20, 30), ("KeyError",))
-    assert read_policy(retry, "") == policy
-    assert show_policy(policy) == retry
+    assert parse_retry_policy(retry, "") == policy
+    assert render_policy(policy) == retry
 
 
 def test_the_words_of_the_wire_are_those_of_the_state() -> None:
     assert get_args(messages.BackoffName) == BACKOFFS
-    assert set(get_args(messages.DeadReason)) == {*poison.REASONS, poison.ATTEMPTS_EXHAUSTED}
+    assert set(get_args(messages.DeadReason)) == {
+        *dead_reasons.REASONS,
+        dead_reasons.ATTEMPTS_EXHAUSTED,
+    }
 
 
 def test_an_operation_of_failures_is_bounded_with_all_their_texts() -> None:

@@ -147,8 +147,8 @@ class InstantCommit:
             self.index += 1
             applied = self._world.state.apply(self.index, entry)
             assert applied.halt is None, applied.halt
-            assert len(applied.verdicts) == len(verdicts)
-            for verdict, answer in zip(verdicts, applied.verdicts, strict=True):
+            assert len(applied.results) == len(verdicts)
+            for verdict, answer in zip(verdicts, applied.results, strict=True):
                 if not verdict.done():
                     verdict.set_result(answer)
             self._world.dispatcher.applied(applied)

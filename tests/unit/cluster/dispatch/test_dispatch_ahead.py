@@ -11,7 +11,7 @@ from timeball.cluster.dispatch.claims.lone_claims import KEEP_LAST_MS
 from timeball.cluster.dispatch.interfaces import DispatchSettings
 from timeball.cluster.raft.errors import OutcomeUnknown, Overloaded
 from timeball.cluster.state.model.records import ExecutionState, Outcome
-from timeball.cluster.state.schema.limits import MAX_LEAD_MS
+from timeball.cluster.state.schema.limits import MAX_LOOKAHEAD_MS
 from timeball.cluster.state.schema.operations import (
     Claim,
     ConfigureQueue,
@@ -159,7 +159,7 @@ async def test_the_busier_the_log_the_longer_the_span_that_goes_to_one_claim(wor
 async def test_the_busier_the_log_the_longer_the_lead(world, lookahead_ms, load, leased):
     await world.lead(2, lookahead_ms=lookahead_ms)
     world.commit.load = load
-    holds = await jobs_in(world, 15, 35, 55, 65, MAX_LEAD_MS + 10)
+    holds = await jobs_in(world, 15, 35, 55, 65, MAX_LOOKAHEAD_MS + 10)
     first, *_ = await asking(world, 6, n=10)
     await world.job(queue="other")
     assert states(world, holds) == [LEASED] * leased + [SCHEDULED] * (5 - leased)
@@ -267,9 +267,9 @@ async def test_without_a_lead_nothing_is_leased_ahead_nor_late(world):
 
 
 def test_no_lead_is_longer_than_the_state_machine_grants():
-    DispatchSettings(lookahead_ms=MAX_LEAD_MS).validate()
+    DispatchSettings(lookahead_ms=MAX_LOOKAHEAD_MS).validate()
     with pytest.raises(ValueError, match="lookahead_ms"):
-        DispatchSettings(lookahead_ms=MAX_LEAD_MS + 1).validate()
+        DispatchSettings(lookahead_ms=MAX_LOOKAHEAD_MS + 1).validate()
 
 
 def count_wakes(world):

@@ -8,7 +8,7 @@ from timeball.cluster.dispatch.errors import NotServing
 from timeball.cluster.raft.errors import Overloaded
 from timeball.cluster.state.model.records import ExecutionState, Outcome
 from timeball.cluster.state.schema.operations import Expire, Fail, Failure, NewJob, Release, Start
-from timeball.cluster.state.schema.results import Verdict
+from timeball.cluster.state.schema.results import ItemResult
 
 
 async def held(world, **rest):
@@ -41,7 +41,7 @@ async def test_a_lease_that_ends_twice_in_one_entry_makes_its_execution_ready_on
     hold = (grant.execution.job.id, grant.execution.nominal_ms, grant.token)
     report = Release([hold]) if late == "release" else Fail([Failure(*hold, retry_after_ms=0)])
     verdicts = await world.write(Expire([(*hold, False)]), report)
-    assert verdicts == [[Verdict.ACCEPTED], [Verdict.ACCEPTED]]
+    assert verdicts == [[ItemResult.ACCEPTED], [ItemResult.ACCEPTED]]
     assert len(world.commit.entries[-1]) == 2, "both are in one entry"
     assert world.dispatcher.ready_depth("q") == 1
     (again,) = await world.claim()

@@ -264,7 +264,7 @@ async def test_an_occurrence_that_waits_for_catch_up_is_not_stuck_when_the_clock
     nominal_ms = job.planned_ms
     await world.lose_leadership()
     world.wall_offset_ms += MINUTE + 30 * SECOND
-    monkeypatch.setattr(type(world.state), "catch_up_room", lambda *_: 0)
+    monkeypatch.setattr(type(world.state), "catch_up_budget", lambda *_: 0)
     world.dispatcher = world._new_dispatcher()
     world.dispatcher.start(2)
     await world.settle()

@@ -8,7 +8,7 @@ import random
 import pytest
 
 from timeball.cluster.raft.errors import Overloaded
-from timeball.cluster.state.apply.queues import rate_room
+from timeball.cluster.state.apply.queues import rate_capacity
 from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.schema.operations import (
     CancelJobs,
@@ -376,7 +376,7 @@ async def test_what_is_leased_ahead_of_time_keeps_to_the_settings(world, change,
 # Everything at once, against a dumb model
 
 
-class Fate:
+class OccurrenceOutcome:
     """Random work on a world, and what must hold after each step."""
 
     QUEUES = ("q", "r")
@@ -462,7 +462,7 @@ class Fate:
                     settings.state != "paused"
                     and not 0 < settings.max_concurrency <= len(held)
                     and not (key and 0 < settings.max_concurrency_per_key <= of_key)
-                    and (settings.rate_limit is None or rate_room(configured, world.now_ms))
+                    and (settings.rate_limit is None or rate_capacity(configured, world.now_ms))
                 ):
                     may.append(one)
             assert not may, (name, settings, len(due), world.dispatcher.held_back_by(name))
@@ -575,7 +575,7 @@ class Fate:
 
 @pytest.mark.parametrize("seed", range(25))
 async def test_no_more_than_the_settings_allow_and_no_wake_up_lost(world, seed):
-    fate = Fate(world, seed)
+    fate = OccurrenceOutcome(world, seed)
     for _ in range(300):
         await fate.step()
     assert fate.granted > 20

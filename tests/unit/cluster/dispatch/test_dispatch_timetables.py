@@ -174,7 +174,7 @@ async def test_recu_01_a_week_of_pause_is_skipped_and_the_timetable_goes_on(worl
     for job, period_ms, fired in zip(jobs, (SECOND, MINUTE), before, strict=True):
         away_for = 7 * DAY // period_ms
         assert told(job) == (fired + 2 * MINUTE // period_ms + 1, 0, away_for, 0)
-        assert job.recurrence.ledger[-1].reason == "paused"
+        assert job.recurrence.history[-1].reason == "paused"
 
 
 async def test_recu_01_what_fell_into_a_pause_may_be_caught_up(world):
@@ -239,7 +239,7 @@ async def test_recu_02_what_runs_after_three_hours_and_seven_minutes(world, rule
         "window": {"window"},
         "one, window": {"window", "catch_up"},
     }[rule]
-    assert {fate.reason for fate in job.recurrence.ledger} <= reasons
+    assert {fate.reason for fate in job.recurrence.history} <= reasons
     handed_out = [grant.execution.nominal_ms for grant in await world.claim(n=1_000)]
     assert handed_out == runs
 
@@ -250,7 +250,7 @@ async def test_recu_02_the_planned_occurrence_goes_to_nobody_before_the_rule_has
     """It was made ahead, and the cluster was down; now its timetable waits for the budget."""
     job = await recurring(world, every(MINUTE, world.wall_ms()))
     await world.pass_ms(100)
-    monkeypatch.setattr(type(world.state), "catch_up_room", lambda *_: 0)
+    monkeypatch.setattr(type(world.state), "catch_up_budget", lambda *_: 0)
     await away(world, HOUR, 5_000)
     assert await world.claim(n=10) == []
     await away(world, SECOND, 5_000)
@@ -444,7 +444,7 @@ async def test_a_budget_that_others_took_is_waited_for(world, monkeypatch):
     await world.lose_leadership()
     world.timers.now_ms += HOUR
     world.dispatcher = world._new_dispatcher()
-    monkeypatch.setattr(type(world.state), "catch_up_room", lambda *_: 30)
+    monkeypatch.setattr(type(world.state), "catch_up_budget", lambda *_: 30)
     world.dispatcher.start(2)
     await world.pass_ms(1_000)
     assert told(job) == (1, 0, 0, 0)
@@ -545,10 +545,10 @@ async def test_a_long_gap_of_many_rules_is_dealt_with_in_bounded_steps(world, ga
         late = [at for at in due(world, job) if at <= start_ms + 100 + gap_ms]
         assert len(late) == runs
         assert late == [start_ms + n * 500 for n in range(missed - runs + 1, missed + 1)]
-    folded = [item for item in advances(world) if item.fates and not item.nominals]
+    folded = [item for item in advances(world) if item.outcomes and not item.nominals]
     assert len(folded) >= 3 * (missed // 1_000 - 1)
     assert folded
-    assert max(fate.count for item in folded for fate in item.fates) <= 1_000
+    assert max(fate.count for item in folded for fate in item.outcomes) <= 1_000
 
 
 async def test_a_gap_whose_times_are_dear_to_find_is_dealt_with_in_bounded_steps(world):
@@ -572,7 +572,7 @@ async def test_a_gap_whose_times_are_dear_to_find_is_dealt_with_in_bounded_steps
         missed = [at for at in odd if left_ms < at <= left_ms + 2 * HOUR]
         late = [at for at in due(world, job) if left_ms < at <= left_ms + 2 * HOUR]
         assert late == missed[len(missed) - runs :]
-    folded = [item for item in advances(world) if item.fates and not item.nominals]
+    folded = [item for item in advances(world) if item.outcomes and not item.nominals]
     assert len(folded) >= 3 * 3
 
 

@@ -33,7 +33,7 @@ def services(tmp_path: Any, services_with: Any) -> Services:
 
     def decide(operation: operations.AnyOperation) -> Any:
         entry = operations.encode_entry(NOW_MS, [operation])
-        return state.apply(state.applied_index + 1, entry).verdicts[0]
+        return state.apply(state.applied_index + 1, entry).results[0]
 
     return services_with(
         settings=parse_settings(CONFIG, tmp_path / "timeball.toml"),

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from timeball.cluster.state.model import dead_reasons as poison
-from timeball.cluster.state.model.records import ExecutionState, FateKind, JobState, Outcome
+from timeball.cluster.state.model import dead_reasons
+from timeball.cluster.state.model.records import ExecutionState, JobState, Outcome, OutcomeKind
 from timeball.cluster.state.schema.operations import Every, RetryPolicy, Timetable
-from timeball.cluster.state.schema.results import Verdict
+from timeball.cluster.state.schema.results import ItemResult
 
 
 def dead(log, **job):
@@ -19,7 +19,7 @@ def dead(log, **job):
 def test_a_replay_gives_a_new_budget_and_keeps_the_history(log):
     hold, _ = dead(log, retry=RetryPolicy(max_attempts=2, initial_ms=0))
     log.pass_ms(1_000)
-    assert log.replay(hold) is Verdict.ACCEPTED
+    assert log.replay(hold) is ItemResult.ACCEPTED
     execution = log.execution(hold)
     assert (execution.state, execution.due_ms) == (ExecutionState.SCHEDULED, log.now_ms)
     assert (execution.attempts_used, execution.reason, execution.finished_ms) == (0, "", 0)
@@ -34,42 +34,42 @@ def test_a_replay_gives_a_new_budget_and_keeps_the_history(log):
 
 def test_only_the_dead_are_replayed(log):
     hold, token = log.claimed()
-    assert log.replay(hold) is Verdict.NOT_DEAD
+    assert log.replay(hold) is ItemResult.NOT_DEAD
     log.succeed(hold, token)
-    assert log.replay(hold) is Verdict.NOT_DEAD
-    assert log.replay((1, 1)) is Verdict.UNKNOWN
+    assert log.replay(hold) is ItemResult.NOT_DEAD
+    assert log.replay((1, 1)) is ItemResult.UNKNOWN
 
 
 def test_a_replay_by_token_means_the_death_that_it_came_to_and_no_later_one(log):
     hold, token = dead(log)
-    assert log.replay(hold, token + 1) is Verdict.NOT_DEAD
-    assert log.replay(hold, token) is Verdict.ACCEPTED
+    assert log.replay(hold, token + 1) is ItemResult.NOT_DEAD
+    assert log.replay(hold, token) is ItemResult.ACCEPTED
     later = log.claim_when_due(hold)
     log.fail(hold, later, non_retryable=True)
-    assert log.replay(hold, token) is Verdict.NOT_DEAD, "a repeat gives no second budget"
+    assert log.replay(hold, token) is ItemResult.NOT_DEAD, "a repeat gives no second budget"
     assert log.execution(hold).state is ExecutionState.DEAD
-    assert log.replay(hold, later) is Verdict.ACCEPTED
+    assert log.replay(hold, later) is ItemResult.ACCEPTED
 
 
 def test_a_dead_letter_of_a_cancelled_job_is_purged_though_it_is_not_replayed(log):
     hold, _ = log.claimed(retry=RetryPolicy(1), timetable=Timetable((Every(1_000, 0),)))
     log.fail(hold, log.execution(hold).token)
     log.cancel(hold)
-    assert log.replay(hold) is Verdict.JOB_CANCELLED
-    assert log.purge(hold) is Verdict.ACCEPTED
+    assert log.replay(hold) is ItemResult.JOB_CANCELLED
+    assert log.purge(hold) is ItemResult.ACCEPTED
     assert log.execution(hold) is None
 
 
 def test_a_purge_forgets_the_execution_and_its_job_and_a_repeat_finds_nothing(log):
     hold, token = dead(log, queue="gone")
     before = log.machine.digest()
-    assert log.purge(hold, token) is Verdict.ACCEPTED
+    assert log.purge(hold, token) is ItemResult.ACCEPTED
     assert log.machine.digest() != before
     assert log.execution(hold) is None
     assert log.machine.job(hold[0]) is None
     assert "gone" not in log.machine.queues
     assert log.machine._store.dead_bytes == 0
-    assert log.purge(hold, token) is Verdict.UNKNOWN
+    assert log.purge(hold, token) is ItemResult.UNKNOWN
     assert (log.machine.counters.died, log.machine.counters.purged) == (1, 1)
 
 
@@ -77,15 +77,15 @@ def test_a_purge_by_token_spares_what_died_of_something_else_since(log):
     hold, token = dead(log)
     log.replay(hold)
     log.fail(hold, log.claim_when_due(hold), non_retryable=True, message="another")
-    assert log.purge(hold, token) is Verdict.NOT_DEAD
+    assert log.purge(hold, token) is ItemResult.NOT_DEAD
     assert log.execution(hold).state is ExecutionState.DEAD
 
 
 def test_only_the_dead_are_purged(log):
     hold, token = log.claimed()
-    assert log.purge(hold) is Verdict.NOT_DEAD
+    assert log.purge(hold) is ItemResult.NOT_DEAD
     log.succeed(hold, token)
-    assert log.purge(hold, token) is Verdict.NOT_DEAD
+    assert log.purge(hold, token) is ItemResult.NOT_DEAD
     assert log.execution(hold).state is ExecutionState.SUCCEEDED
     assert log.machine.counters.purged == 0
 
@@ -93,11 +93,11 @@ def test_only_the_dead_are_purged(log):
 def test_a_purged_occurrence_leaves_a_line_in_the_ledger_and_the_job_goes_on(log):
     hold, token = log.claimed(retry=RetryPolicy(1), timetable=Timetable((Every(1_000, 0),)))
     log.fail(hold, token)
-    assert log.purge(hold) is Verdict.ACCEPTED
+    assert log.purge(hold) is ItemResult.ACCEPTED
     job = log.machine.job(hold[0])
     assert job.state is JobState.ACTIVE
-    (fate,) = job.recurrence.ledger
-    assert (fate.first_ms, fate.kind) == (hold[1], FateKind.FIRED)
+    (fate,) = job.recurrence.history
+    assert (fate.first_ms, fate.kind) == (hold[1], OutcomeKind.FIRED)
 
 
 # Reasons
@@ -115,13 +115,15 @@ def test_every_reason_for_a_death_is_in_the_table(log):
             error_type = "Poison" if ending == "by policy" else "E"
             log.fail(hold, token, error_type=error_type, non_retryable=ending == "fatal")
         found.add(log.execution(hold).reason)
-    assert found == set(poison.REASONS)
+    assert found == set(dead_reasons.REASONS)
 
 
 @pytest.mark.parametrize("outcome", [Outcome.FAILED, Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT])
 def test_a_family_of_reasons_holds_its_own_and_no_other(outcome):
-    reason = poison.EXHAUSTED_BY[outcome]
-    assert poison.is_of(reason, poison.ATTEMPTS_EXHAUSTED)
-    assert poison.is_of(reason, reason)
-    assert not poison.is_of(reason, "attempts")
-    assert not poison.is_of(poison.NON_RETRYABLE_ERROR, poison.NON_RETRYABLE)
+    reason = dead_reasons.EXHAUSTED_BY[outcome]
+    assert dead_reasons.matches_reason(reason, dead_reasons.ATTEMPTS_EXHAUSTED)
+    assert dead_reasons.matches_reason(reason, reason)
+    assert not dead_reasons.matches_reason(reason, "attempts")
+    assert not dead_reasons.matches_reason(
+        dead_reasons.NON_RETRYABLE_ERROR, dead_reasons.NON_RETRYABLE
+    )

@@ -23,7 +23,7 @@ from timeball.cluster.state.schema.operations import (
     Timetable,
     UpdateJob,
 )
-from timeball.cluster.state.schema.results import Changed, ChangeStatus, Moved, Verdict
+from timeball.cluster.state.schema.results import AdvanceResult, Changed, ChangeStatus, ItemResult
 
 EVERY_MINUTE = Timetable((Every(60_000, 0),))
 EVERY_SECOND = Timetable((Every(1_000, 0),))
@@ -136,8 +136,8 @@ def test_recu_06_a_step_planned_under_an_earlier_version_counts_no_more(log):
     stood_ms = log.machine.job(job).planned_ms
     update(log, job, timetable=EVERY_MINUTE)
     assert log.machine.job(job).planned_ms == stood_ms, "the same log-time"
-    assert advance(log, job, [first_ms], version=2) is Moved.STALE
-    assert advance(log, job, [first_ms], version=3) is Moved.MOVED
+    assert advance(log, job, [first_ms], version=2) is AdvanceResult.STALE
+    assert advance(log, job, [first_ms], version=3) is AdvanceResult.MOVED
 
 
 # Recurring jobs
@@ -151,7 +151,7 @@ def test_recu_06_the_pending_occurrence_follows_the_new_timetable(log):
     assert scheduled(log, job) == []
     assert record.planned_ms == log.now_ms
     assert record in log.applied.touched
-    assert advance(log, job, [log.now_ms + 990]) is Moved.MOVED
+    assert advance(log, job, [log.now_ms + 990]) is AdvanceResult.MOVED
     assert scheduled(log, job) == [log.now_ms + 990]
     assert log.machine.execution(job, first_ms) is None
     assert (record.recurrence.made, record.recurrence.fired) == (1, 1)
@@ -202,7 +202,7 @@ def test_recu_06_what_began_keeps_its_definition_to_its_end(log):
     log.fail(first, log.claim_when_due(first))
     assert log.execution(first).state is ExecutionState.DEAD, "by the old policy of two attempts"
     update(log, job, payload=b"\x03")
-    assert log.replay(first) is Verdict.ACCEPTED
+    assert log.replay(first) is ItemResult.ACCEPTED
     assert definition_of(log.execution(first)).payload == b"\x01"
     log.succeed(first, log.claim_when_due(first))
     assert log.machine.job(job).recurrence.begun == {}
@@ -248,7 +248,7 @@ def test_an_edit_of_the_jitter_loses_no_occurrence_and_repeats_none(log):
     log.now_ms = first_ms + offset_ms - 1
     update(log, job, timetable=EVERY_MINUTE)
     assert log.machine.job(job).planned_ms == first_ms - 1, "it was not due, and would have been"
-    assert advance(log, job, [first_ms, first_ms + 60_000]) is Moved.MOVED
+    assert advance(log, job, [first_ms, first_ms + 60_000]) is AdvanceResult.MOVED
     assert scheduled(log, job) == [first_ms, first_ms + 60_000]
     update(log, job, timetable=wide)
     assert scheduled(log, job) == [first_ms]

@@ -23,7 +23,7 @@ from timeball.cluster.state.schema.operations import (
     RetryPolicy,
     Timetable,
 )
-from timeball.cluster.state.schema.results import CancelStatus, Moved, Verdict
+from timeball.cluster.state.schema.results import AdvanceResult, CancelStatus, ItemResult
 
 MINUTELY = Timetable((Cron("* * * * *"),))
 
@@ -35,7 +35,7 @@ def recurring(log, first_in_ms=1_000, timetable=MINUTELY):
 def advance(log, job, after_ms, nominals, planned_ms=None, **rest):
     planned_ms = nominals[-1] if planned_ms is None else planned_ms
     item = Advance(job, 1, after_ms, nominals, planned_ms, **rest)
-    return log.apply(AdvanceTimetables([item]))[0][0] is Moved.MOVED
+    return log.apply(AdvanceTimetables([item]))[0][0] is AdvanceResult.MOVED
 
 
 def digest_of(log):
@@ -281,10 +281,10 @@ def test_cancelling_a_scheduled_job_ends_it(log):
 def test_timr_10_the_order_of_the_log_decides_between_cancel_and_claim(log):
     first, second = log.create(), log.create()
     log.apply(CancelJobs([first[0]]), Claim("w", "", 1_000, [first, second]))
-    assert log.applied.verdicts[0] == [CancelStatus.CANCELLED]
-    assert log.applied.verdicts[1][0] == 0
+    assert log.applied.results[0] == [CancelStatus.CANCELLED]
+    assert log.applied.results[1][0] == 0
     log.apply(CancelJobs([second[0], second[0]]))
-    assert log.applied.verdicts[0] == [CancelStatus.REQUESTED] * 2
+    assert log.applied.results[0] == [CancelStatus.REQUESTED] * 2
     counts = log.machine.queues["mail"]
     assert (counts.scheduled, counts.leased, counts.cancelled) == (0, 1, 1)
 
@@ -294,7 +294,7 @@ def test_timr_10_a_holder_may_still_succeed_after_a_cancel(log):
     assert log.cancel(hold) is CancelStatus.REQUESTED
     assert log.execution(hold).cancel_requested
     assert log.execution(hold) in log.applied.touched
-    assert log.succeed(hold, token) is Verdict.ACCEPTED
+    assert log.succeed(hold, token) is ItemResult.ACCEPTED
     assert log.execution(hold).state is ExecutionState.SUCCEEDED
     assert log.cancel(hold) is CancelStatus.FINISHED
 
@@ -303,7 +303,7 @@ def test_timr_10_a_holder_may_still_succeed_after_a_cancel(log):
 def test_after_a_cancel_any_other_end_of_the_attempt_cancels(log, way):
     hold, token = log.claimed()
     log.cancel(hold)
-    assert getattr(log, way)(hold, token) is Verdict.ACCEPTED
+    assert getattr(log, way)(hold, token) is ItemResult.ACCEPTED
     execution = log.execution(hold)
     assert execution.state is ExecutionState.CANCELLED
     assert execution.attempts[0].outcome in (
@@ -311,8 +311,8 @@ def test_after_a_cancel_any_other_end_of_the_attempt_cancels(log, way):
         Outcome.RELEASED,
         Outcome.LEASE_EXPIRED,
     )
-    assert getattr(log, way)(hold, token) is Verdict.DUPLICATE
-    assert log.succeed(hold, token) is Verdict.FINISHED
+    assert getattr(log, way)(hold, token) is ItemResult.DUPLICATE
+    assert log.succeed(hold, token) is ItemResult.FINISHED
     assert log.cancel(hold) is CancelStatus.CANCELLED
 
 
@@ -335,5 +335,5 @@ def test_a_dead_occurrence_of_a_cancelled_job_is_not_replayed(log):
     hold = recurring(log, first_in_ms=0)
     log.fail(hold, log.claim_when_due(hold), non_retryable=True)
     log.cancel(hold)
-    assert log.replay(hold) is Verdict.JOB_CANCELLED
+    assert log.replay(hold) is ItemResult.JOB_CANCELLED
     assert log.execution(hold).state is ExecutionState.DEAD

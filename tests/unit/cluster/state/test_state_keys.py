@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from timeball.cluster.state.indexes.idempotency_keys import Key, Keys
+from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey, IdempotencyKeys
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import JobState
 from timeball.cluster.state.schema import limits
@@ -23,7 +23,12 @@ from timeball.cluster.state.schema.operations import (
     RetryPolicy,
     Timetable,
 )
-from timeball.cluster.state.schema.results import CancelStatus, ChangeStatus, Moved, Verdict
+from timeball.cluster.state.schema.results import (
+    AdvanceResult,
+    CancelStatus,
+    ChangeStatus,
+    ItemResult,
+)
 
 CREATED, DUPLICATE = CreateStatus.CREATED, CreateStatus.DUPLICATE
 UNTIL_ENDED = KeyRule(until_ended=True)
@@ -286,7 +291,7 @@ def test_a_recurring_job_holds_its_key_until_the_last_run_has_ended(log):
     first = ask(log, "k", UNTIL_ENDED, timetable=EVERY, first_ms=log.now_ms + 1_000)
     last_ms = first.nominal_ms + 1_000
     step = Advance(first.job, 1, first.nominal_ms, [last_ms], last_ms, ended=True)
-    assert log.apply(AdvanceTimetables([step]))[0] == [Moved.MOVED]
+    assert log.apply(AdvanceTimetables([step]))[0] == [AdvanceResult.MOVED]
     for nominal_ms in (first.nominal_ms, last_ms):
         assert ask(log, "k", UNTIL_ENDED).job == first.job
         hold = first.job, nominal_ms
@@ -357,7 +362,7 @@ def test_a_replay_takes_the_key_again(log, restart):
     hold = dead(log)
     if restart:
         reloaded(log)
-    assert log.replay(hold) is Verdict.ACCEPTED
+    assert log.replay(hold) is ItemResult.ACCEPTED
     assert ask(log, "k", UNTIL_ENDED).job == hold[0]
     log.succeed(hold, log.claim_when_due(hold))
     assert ask(log, "k", UNTIL_ENDED).status is CREATED
@@ -368,20 +373,20 @@ def test_a_dead_letter_whose_key_another_job_has_is_not_replayed(log, rule):
     hold = dead(log)
     other = ask(log, "k", rule)
     digest = log.machine.digest()
-    assert log.replay(hold) is Verdict.KEY_TAKEN
+    assert log.replay(hold) is ItemResult.KEY_TAKEN
     assert log.machine.job(hold[0]).state is JobState.COMPLETED
     assert log.machine.counters.replayed == 0
     assert digest != log.machine.digest(), "only the position"
     log.cancel((other.job, 0))
     log.pass_ms(86_400_000)
-    assert log.replay(hold) is Verdict.ACCEPTED
+    assert log.replay(hold) is ItemResult.ACCEPTED
 
 
 def test_a_dead_run_of_a_job_that_goes_on_is_replayed_under_its_own_key(log):
     first = ask(log, "k", UNTIL_ENDED, timetable=EVERY, first_ms=log.now_ms)
     hold = first.job, first.nominal_ms
     log.fail(hold, log.claim(hold)[0], non_retryable=True)
-    assert log.replay(hold) is Verdict.ACCEPTED
+    assert log.replay(hold) is ItemResult.ACCEPTED
     assert log.machine.held_keys == 1
 
 
@@ -389,7 +394,7 @@ def test_dead_letters_of_keys_with_a_window_are_replayed_as_ever(log):
     hold = dead(log, rule=KeyRule(1_000))
     log.pass_ms(1_000)
     ask(log, "k", KeyRule(1_000))
-    assert log.replay(hold) is Verdict.ACCEPTED
+    assert log.replay(hold) is ItemResult.ACCEPTED
 
 
 def test_a_key_held_again_hides_one_that_is_over_after_a_restart_too(log):
@@ -397,7 +402,7 @@ def test_a_key_held_again_hides_one_that_is_over_after_a_restart_too(log):
     ask(log, "behind", KeyRule(2_047))
     ask(log, "k", KeyRule(1_024))
     log.pass_ms(1_024)
-    assert log.replay(hold) is Verdict.ACCEPTED
+    assert log.replay(hold) is ItemResult.ACCEPTED
     assert log.machine.windowed_keys == 2, "the later job's record still lies there"
     assert ask(reloaded(log), "k", UNTIL_ENDED).job == hold[0]
 
@@ -451,11 +456,11 @@ def test_a_job_without_a_key_costs_nothing_for_those_that_have_one(log):
 
 
 def test_windows_of_all_lengths_take_few_queues():
-    keys = Keys()
+    keys = IdempotencyKeys()
     for number, window_ms in enumerate([1, *(7 * 10**place + place for place in range(11))], 1):
-        keys.add(Key(f"k{number}", 5, 1, number, 5, window_ms))
+        keys.add(IdempotencyKey(f"k{number}", 5, 1, number, 5, window_ms))
     for number in range(100, 2_000):
-        keys.add(Key(f"k{number}", 5, 1, number, 5, number))
+        keys.add(IdempotencyKey(f"k{number}", 5, 1, number, 5, number))
     assert len(keys._orders) <= 40
     assert list(keys._orders) == sorted(keys._orders)
 

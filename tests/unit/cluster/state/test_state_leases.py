@@ -14,7 +14,7 @@ from timeball.cluster.state.schema.operations import (
     Succeed,
     Success,
 )
-from timeball.cluster.state.schema.results import Verdict
+from timeball.cluster.state.schema.results import ItemResult
 
 
 def outcomes(log, hold):
@@ -43,7 +43,7 @@ def test_tokens_are_numbered_over_the_whole_entry(log):
 
 
 def test_a_claim_is_never_before_the_lead_by_a_millisecond(log):
-    hold = log.create(delay_ms=limits.MAX_LEAD_MS + 100)
+    hold = log.create(delay_ms=limits.MAX_LOOKAHEAD_MS + 100)
     log.pass_ms(99)
     assert log.claim(hold) == [0]
     assert log.execution(hold).state is ExecutionState.SCHEDULED
@@ -52,18 +52,22 @@ def test_a_claim_is_never_before_the_lead_by_a_millisecond(log):
 
 
 def test_what_is_leased_ahead_of_time_begins_when_it_is_due(log):
-    hold = log.create(delay_ms=limits.MAX_LEAD_MS)
+    hold = log.create(delay_ms=limits.MAX_LOOKAHEAD_MS)
     assert log.claim(hold) != [0]
     execution = log.execution(hold)
-    assert execution.attempts[-1].claimed_ms == execution.due_ms == log.now_ms + limits.MAX_LEAD_MS
+    assert (
+        execution.attempts[-1].claimed_ms
+        == execution.due_ms
+        == log.now_ms + limits.MAX_LOOKAHEAD_MS
+    )
 
 
 def test_what_is_leased_ahead_of_time_and_released_is_not_due_any_sooner(log):
-    hold = log.create(delay_ms=limits.MAX_LEAD_MS)
+    hold = log.create(delay_ms=limits.MAX_LOOKAHEAD_MS)
     due_ms = log.execution(hold).due_ms
     (token,) = log.claim(hold)
     log.pass_ms(1)
-    assert log.release(hold, token) is Verdict.ACCEPTED
+    assert log.release(hold, token) is ItemResult.ACCEPTED
     assert log.execution(hold).due_ms == due_ms
 
 
@@ -72,7 +76,7 @@ def test_a_late_release_takes_a_backoff_back(log):
     (token,) = log.claim(hold)
     log.expire(hold, token)
     assert log.execution(hold).due_ms > log.now_ms
-    assert log.release(hold, token) is Verdict.ACCEPTED
+    assert log.release(hold, token) is ItemResult.ACCEPTED
     assert log.execution(hold).due_ms == log.now_ms
 
 
@@ -143,22 +147,22 @@ def test_a_lease_of_no_possible_length_is_refused(log, lease_ms):
 def test_start_sets_running_once(log):
     hold, token = log.claimed()
     log.pass_ms(5)
-    assert log.start(hold, token) is Verdict.ACCEPTED
+    assert log.start(hold, token) is ItemResult.ACCEPTED
     execution = log.execution(hold)
     assert execution.state is ExecutionState.RUNNING
     assert execution.attempts[0].started_ms == log.now_ms
-    assert log.start(hold, token) is Verdict.DUPLICATE
+    assert log.start(hold, token) is ItemResult.DUPLICATE
 
 
 def test_start_by_who_does_not_hold_is_refused(log):
     hold, token = log.claimed()
-    assert log.start(hold, token + 1) is Verdict.STALE
+    assert log.start(hold, token + 1) is ItemResult.STALE
     log.expire(hold, token)
-    assert log.start(hold, token) is Verdict.STALE
+    assert log.start(hold, token) is ItemResult.STALE
     second = log.claim_when_due(hold)
     log.succeed(hold, second)
-    assert log.start(hold, second) is Verdict.FINISHED
-    assert log.start((1, 1), 1) is Verdict.UNKNOWN
+    assert log.start(hold, second) is ItemResult.FINISHED
+    assert log.start((1, 1), 1) is ItemResult.UNKNOWN
 
 
 # Progress
@@ -166,24 +170,24 @@ def test_start_by_who_does_not_hold_is_refused(log):
 
 def test_the_latest_progress_of_who_holds_is_kept_with_its_attempt(log):
     hold, first = log.claimed()
-    assert log.report_progress(hold, first, b"\x01") is Verdict.ACCEPTED
-    assert log.report_progress(hold, first, b"\x02") is Verdict.ACCEPTED
+    assert log.report_progress(hold, first, b"\x01") is ItemResult.ACCEPTED
+    assert log.report_progress(hold, first, b"\x02") is ItemResult.ACCEPTED
     log.expire(hold, first)
-    assert log.report_progress(hold, first, b"\x03") is Verdict.STALE
+    assert log.report_progress(hold, first, b"\x03") is ItemResult.STALE
     second = log.claim_when_due(hold)
-    assert log.report_progress(hold, first, b"\x03") is Verdict.STALE
+    assert log.report_progress(hold, first, b"\x03") is ItemResult.STALE
     assert [attempt.progress for attempt in log.execution(hold).attempts] == [b"\x02", b""]
     log.succeed(hold, second)
-    assert log.report_progress(hold, second, b"\x03") is Verdict.FINISHED
-    assert log.report_progress((1, 1), 1, b"\x03") is Verdict.UNKNOWN
+    assert log.report_progress(hold, second, b"\x03") is ItemResult.FINISHED
+    assert log.report_progress((1, 1), 1, b"\x03") is ItemResult.UNKNOWN
     assert log.machine.counters.stale == 0, "the leader's own reports tell nothing of workers"
 
 
 def test_progress_is_bounded(log):
     hold, token = log.claimed()
     most = b"x" * limits.MAX_PROGRESS_BYTES
-    assert log.report_progress(hold, token, most) is Verdict.ACCEPTED
-    assert log.report_progress(hold, token, most + b"x") is Verdict.TOO_LARGE
+    assert log.report_progress(hold, token, most) is ItemResult.ACCEPTED
+    assert log.report_progress(hold, token, most + b"x") is ItemResult.TOO_LARGE
     assert log.execution(hold).attempts[-1].progress == most
 
 
@@ -193,7 +197,7 @@ def test_progress_is_bounded(log):
 def test_success_ends_the_execution_and_its_job(log):
     hold, token = log.claimed()
     log.pass_ms(50)
-    assert log.succeed(hold, token, result=b"\x2a") is Verdict.ACCEPTED
+    assert log.succeed(hold, token, result=b"\x2a") is ItemResult.ACCEPTED
     execution = log.execution(hold)
     assert execution.state is ExecutionState.SUCCEEDED
     assert execution.result == b"\x2a"
@@ -209,21 +213,21 @@ def test_leas_01_a_slow_worker_can_not_end_the_run_of_the_next(log):
     fresh = log.claim_when_due(hold, worker="w2")
     assert fresh > slow
     before = log.machine.counters.stale
-    assert log.succeed(hold, slow) is Verdict.STALE
-    assert log.fail(hold, slow) is Verdict.STALE
-    assert log.release(hold, slow) is Verdict.STALE
-    assert log.start(hold, slow) is Verdict.STALE
+    assert log.succeed(hold, slow) is ItemResult.STALE
+    assert log.fail(hold, slow) is ItemResult.STALE
+    assert log.release(hold, slow) is ItemResult.STALE
+    assert log.start(hold, slow) is ItemResult.STALE
     assert log.machine.counters.stale == before + 4
     assert log.execution(hold).state is ExecutionState.LEASED
-    assert log.succeed(hold, fresh) is Verdict.ACCEPTED
-    assert log.succeed(hold, slow) is Verdict.STALE
+    assert log.succeed(hold, fresh) is ItemResult.ACCEPTED
+    assert log.succeed(hold, slow) is ItemResult.STALE
 
 
 def test_late_success_counts_while_nobody_else_has_claimed(log):
     hold, token = log.claimed()
     log.expire(hold, token)
     assert log.execution(hold).state is ExecutionState.SCHEDULED
-    assert log.succeed(hold, token) is Verdict.ACCEPTED
+    assert log.succeed(hold, token) is ItemResult.ACCEPTED
     assert log.execution(hold).state is ExecutionState.SUCCEEDED
     assert len(log.machine.pending) == 0
     assert log.claim(hold) == [0]
@@ -232,7 +236,7 @@ def test_late_success_counts_while_nobody_else_has_claimed(log):
 def test_late_failure_counts_and_is_not_counted_as_another_attempt(log):
     hold, token = log.claimed()
     log.expire(hold, token)
-    assert log.fail(hold, token, retry_after_ms=60_000) is Verdict.ACCEPTED
+    assert log.fail(hold, token, retry_after_ms=60_000) is ItemResult.ACCEPTED
     execution = log.execution(hold)
     assert execution.attempts_used == 1
     assert execution.due_ms == log.now_ms + 60_000
@@ -243,7 +247,7 @@ def test_late_failure_counts_and_is_not_counted_as_another_attempt(log):
 def test_late_failure_may_say_that_no_retry_helps(log):
     hold, token = log.claimed()
     log.expire(hold, token)
-    assert log.fail(hold, token, non_retryable=True) is Verdict.ACCEPTED
+    assert log.fail(hold, token, non_retryable=True) is ItemResult.ACCEPTED
     assert log.execution(hold).state is ExecutionState.DEAD
 
 
@@ -252,15 +256,15 @@ def test_leas_03_a_repeat_answers_as_the_first_did(log):
     log.succeed(hold, token, result=b"\x01")
     finished_ms = log.execution(hold).finished_ms
     log.pass_ms(10)
-    assert log.succeed(hold, token, result=b"\x01") is Verdict.DUPLICATE
+    assert log.succeed(hold, token, result=b"\x01") is ItemResult.DUPLICATE
     assert log.execution(hold).finished_ms == finished_ms
 
 
 def test_leas_03_another_result_with_the_same_token_is_refused_and_the_first_stays(log):
     hold, token = log.claimed()
     log.succeed(hold, token, result=b"\x01")
-    assert log.succeed(hold, token, result=b"\x02") is Verdict.FINISHED
-    assert log.fail(hold, token) is Verdict.FINISHED
+    assert log.succeed(hold, token, result=b"\x02") is ItemResult.FINISHED
+    assert log.fail(hold, token) is ItemResult.FINISHED
     assert log.execution(hold).result == b"\x01"
 
 
@@ -268,7 +272,7 @@ def test_leas_03_after_trimming_the_execution_is_unknown(log):
     log.settings(keep_finished=0)
     hold, token = log.claimed()
     log.succeed(hold, token)
-    assert log.succeed(hold, token) is Verdict.UNKNOWN
+    assert log.succeed(hold, token) is ItemResult.UNKNOWN
 
 
 def test_an_ended_execution_takes_no_other_report(log):
@@ -277,22 +281,22 @@ def test_an_ended_execution_takes_no_other_report(log):
     dead, killer = log.claimed(retry=RetryPolicy(max_attempts=1))
     log.expire(dead, killer)
     assert log.execution(dead).state is ExecutionState.DEAD
-    assert log.fail(done, by) is Verdict.FINISHED
-    assert log.release(done, by) is Verdict.FINISHED
-    assert log.succeed(dead, killer) is Verdict.FINISHED
-    assert log.fail(dead, killer) is Verdict.FINISHED
+    assert log.fail(done, by) is ItemResult.FINISHED
+    assert log.release(done, by) is ItemResult.FINISHED
+    assert log.succeed(dead, killer) is ItemResult.FINISHED
+    assert log.fail(dead, killer) is ItemResult.FINISHED
     assert log.execution(done).state is ExecutionState.SUCCEEDED
     assert log.execution(dead).state is ExecutionState.DEAD
 
 
 def test_a_repeated_failure_is_a_duplicate_even_after_the_next_claim(log):
     hold, token = log.claimed()
-    assert log.fail(hold, token) is Verdict.ACCEPTED
+    assert log.fail(hold, token) is ItemResult.ACCEPTED
     due_ms = log.execution(hold).due_ms
-    assert log.fail(hold, token) is Verdict.DUPLICATE
+    assert log.fail(hold, token) is ItemResult.DUPLICATE
     assert log.execution(hold).due_ms == due_ms
     fresh = log.claim_when_due(hold)
-    assert log.fail(hold, token) is Verdict.DUPLICATE
+    assert log.fail(hold, token) is ItemResult.DUPLICATE
     assert log.execution(hold).token == fresh
     assert log.execution(hold).state is ExecutionState.LEASED
 
@@ -300,23 +304,23 @@ def test_a_repeated_failure_is_a_duplicate_even_after_the_next_claim(log):
 def test_a_failure_ends_the_hold(log):
     hold, token = log.claimed()
     log.fail(hold, token)
-    assert log.succeed(hold, token) is Verdict.STALE
+    assert log.succeed(hold, token) is ItemResult.STALE
     assert log.execution(hold).state is ExecutionState.SCHEDULED
 
 
 def test_two_successes_in_one_entry_are_one(log):
     hold, token = log.claimed()
     report = Success(*hold, token, b"\x01")
-    assert log.apply(Succeed([report, report])) == [[Verdict.ACCEPTED, Verdict.DUPLICATE]]
+    assert log.apply(Succeed([report, report])) == [[ItemResult.ACCEPTED, ItemResult.DUPLICATE]]
 
 
 @pytest.mark.parametrize("token", [0, -1, 2**62])
 def test_a_token_that_was_never_granted_is_stale(log, token):
     hold = log.create()
-    assert log.succeed(hold, token) is Verdict.STALE
-    assert log.fail(hold, token) is Verdict.STALE
-    assert log.release(hold, token) is Verdict.STALE
-    assert log.expire(hold, token) is Verdict.STALE
+    assert log.succeed(hold, token) is ItemResult.STALE
+    assert log.fail(hold, token) is ItemResult.STALE
+    assert log.release(hold, token) is ItemResult.STALE
+    assert log.expire(hold, token) is ItemResult.STALE
     assert log.execution(hold).state is ExecutionState.SCHEDULED
 
 
@@ -334,7 +338,7 @@ def test_the_start_that_a_worker_reports_is_kept_in_the_order_of_events(log):
 def test_a_result_beyond_the_limit_changes_nothing(log):
     hold, token = log.claimed()
     too_large = bytes(limits.MAX_RESULT_BYTES + 1)
-    assert log.succeed(hold, token, result=too_large) is Verdict.TOO_LARGE
+    assert log.succeed(hold, token, result=too_large) is ItemResult.TOO_LARGE
     assert log.execution(hold).state is ExecutionState.LEASED
 
 
@@ -467,19 +471,19 @@ def test_the_latest_attempts_are_kept_and_numbered(log):
 def test_a_release_is_due_at_once_and_counts_no_attempt(log):
     hold, token = log.claimed()
     log.pass_ms(30)
-    assert log.release(hold, token) is Verdict.ACCEPTED
+    assert log.release(hold, token) is ItemResult.ACCEPTED
     execution = log.execution(hold)
     assert (execution.state, execution.due_ms) == (ExecutionState.SCHEDULED, log.now_ms)
     assert execution.attempts_used == 0
     assert outcomes(log, hold) == [Outcome.RELEASED]
-    assert log.release(hold, token) is Verdict.DUPLICATE
+    assert log.release(hold, token) is ItemResult.DUPLICATE
 
 
 def test_a_release_ends_the_hold(log):
     hold, token = log.claimed()
     log.release(hold, token)
-    assert log.succeed(hold, token) is Verdict.STALE
-    assert log.fail(hold, token) is Verdict.STALE
+    assert log.succeed(hold, token) is ItemResult.STALE
+    assert log.fail(hold, token) is ItemResult.STALE
     assert log.execution(hold).attempts_used == 0
     assert log.claim_when_due(hold) > token
 
@@ -487,7 +491,7 @@ def test_a_release_ends_the_hold(log):
 def test_a_late_release_gives_the_expired_attempt_back(log):
     hold, token = log.claimed()
     log.expire(hold, token)
-    assert log.release(hold, token) is Verdict.ACCEPTED
+    assert log.release(hold, token) is ItemResult.ACCEPTED
     assert log.execution(hold).attempts_used == 0
     assert log.execution(hold).due_ms == log.now_ms
 
@@ -500,21 +504,21 @@ def test_a_late_release_gives_the_expired_attempt_back(log):
 )
 def test_expiry_takes_the_path_of_a_failure(log, timed_out, outcome):
     hold, token = log.claimed()
-    assert log.expire(hold, token, timed_out) is Verdict.ACCEPTED
+    assert log.expire(hold, token, timed_out) is ItemResult.ACCEPTED
     execution = log.execution(hold)
     assert execution.state is ExecutionState.SCHEDULED
     assert execution.due_ms == log.now_ms + 1_000
     assert outcomes(log, hold) == [outcome]
-    assert log.expire(hold, token, timed_out) is Verdict.DUPLICATE
+    assert log.expire(hold, token, timed_out) is ItemResult.DUPLICATE
 
 
 def test_expiry_loses_to_what_was_committed_before(log):
     hold, token = log.claimed()
     log.apply(Succeed([Success(*hold, token)]), Expire([(*hold, token, False)]))
-    assert log.applied.verdicts == [[Verdict.ACCEPTED], [Verdict.FINISHED]]
+    assert log.applied.results == [[ItemResult.ACCEPTED], [ItemResult.FINISHED]]
     other, old = log.claimed()
     log.release(other, old)
     fresh = log.claim_when_due(other)
-    assert log.expire(other, old) is Verdict.STALE
+    assert log.expire(other, old) is ItemResult.STALE
     assert log.execution(other).token == fresh
     assert log.execution(other).state is ExecutionState.LEASED

@@ -79,7 +79,7 @@ def test_raft_08_what_can_not_be_applied_halts_and_changes_nothing(log, entry):
     digest = log.machine.digest()
     applied = log.machine.apply(log.index + 1, entry)
     assert applied.halt
-    assert (applied.verdicts, applied.touched) == ([], [])
+    assert (applied.results, applied.touched) == ([], [])
     assert log.machine.digest() == digest
 
 

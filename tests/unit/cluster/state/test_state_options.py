@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from timeball.cluster.state.model.expiry import expires_ms
-from timeball.cluster.state.model.records import ExecutionState, FateKind, JobState
-from timeball.cluster.state.model.timetable_history import fate_of
+from timeball.cluster.state.model.records import ExecutionState, JobState, OutcomeKind
+from timeball.cluster.state.model.timetable_history import outcome_of
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.limits import max_requirements
 from timeball.cluster.state.schema.operations import (
@@ -18,9 +18,9 @@ from timeball.cluster.state.schema.operations import (
     Claim,
     Cron,
     Every,
-    Fate,
     KeyRule,
     NewJob,
+    OccurrenceOutcome,
     Options,
     PutJob,
     RetryPolicy,
@@ -29,7 +29,7 @@ from timeball.cluster.state.schema.operations import (
     TriggerJob,
     UpdateJob,
 )
-from timeball.cluster.state.schema.results import ChangeStatus, Moved, Verdict
+from timeball.cluster.state.schema.results import AdvanceResult, ChangeStatus, ItemResult
 
 MINUTE_MS = 60_000
 SKIPPED = ExecutionState.SKIPPED
@@ -54,10 +54,10 @@ def recurring(log, expires_after_ms, overlap="allow", **rest):
 def come_due(log, job):
     """Let the planned occurrence come due, and the next be planned a minute later."""
     record = log.machine.job(job)
-    log.now_ms = max(record.moves_at_ms, log.now_ms)
+    log.now_ms = max(record.next_advance_ms, log.now_ms)
     at_ms = record.planned_ms
     item = Advance(job, record.version, at_ms, [at_ms + MINUTE_MS], at_ms + MINUTE_MS)
-    assert log.apply(AdvanceTimetables([item]))[0][0] is Moved.MOVED
+    assert log.apply(AdvanceTimetables([item]))[0][0] is AdvanceResult.MOVED
     return job, at_ms
 
 
@@ -91,7 +91,7 @@ def test_no_claim_is_granted_from_the_expiry_on_and_one_that_was_goes_on(log):
     assert token
     assert log.claim(holds[1]) == [0]
     log.pass_ms(5_000)
-    assert log.succeed(holds[0], token) is Verdict.ACCEPTED
+    assert log.succeed(holds[0], token) is ItemResult.ACCEPTED
 
 
 def test_a_claim_ahead_of_the_due_time_may_end_at_the_expiry(log):
@@ -106,9 +106,13 @@ def test_a_claim_ahead_of_the_due_time_may_end_at_the_expiry(log):
 def test_what_has_expired_is_skipped_once_and_nothing_sooner(log):
     hold = log.create(options=after(1_000))
     log.pass_ms(999)
-    assert skip(log, hold) == [Verdict.STALE]
+    assert skip(log, hold) == [ItemResult.STALE]
     log.pass_ms(1)
-    assert skip(log, hold, hold, (12, 34)) == [Verdict.ACCEPTED, Verdict.STALE, Verdict.UNKNOWN]
+    assert skip(log, hold, hold, (12, 34)) == [
+        ItemResult.ACCEPTED,
+        ItemResult.STALE,
+        ItemResult.UNKNOWN,
+    ]
     execution = log.execution(hold)
     assert (execution.state, execution.reason) == (SKIPPED, "expired")
     assert (execution.finished_ms, execution.attempts) == (log.now_ms, ())
@@ -124,8 +128,8 @@ def test_what_never_expires_or_is_leased_or_has_ended_is_not_skipped(log):
     ended = log.create(options=after(1_000))
     log.cancel(ended)
     log.pass_ms(5_000)
-    assert skip(log, plain, held, ended) == [Verdict.STALE] * 3
-    assert log.succeed(held, token) is Verdict.ACCEPTED
+    assert skip(log, plain, held, ended) == [ItemResult.STALE] * 3
+    assert log.succeed(held, token) is ItemResult.ACCEPTED
 
 
 def test_what_expires_before_it_is_due_is_made_and_skipped_at_once(log):
@@ -142,29 +146,29 @@ def test_a_retry_that_would_come_too_late_is_skipped_with_its_attempts_kept(log,
     hold, token = log.claimed(options=options, retry=RetryPolicy(5, 1_000, jitter_pct=0))
     log.pass_ms(1_500 if way == "release" else 500)
     if way == "fail late":
-        assert log.expire(hold, token) is Verdict.ACCEPTED
+        assert log.expire(hold, token) is ItemResult.ACCEPTED
         assert log.execution(hold).state is SKIPPED, "the next attempt would be due at the expiry"
-        assert log.fail(hold, token) is Verdict.FINISHED
+        assert log.fail(hold, token) is ItemResult.FINISHED
     else:
-        assert getattr(log, way.split()[0])(hold, token) is Verdict.ACCEPTED
+        assert getattr(log, way.split()[0])(hold, token) is ItemResult.ACCEPTED
     execution = log.execution(hold)
     assert (execution.state, execution.reason) == (SKIPPED, "expired")
     assert len(execution.attempts) == 1
     assert log.machine.counters.retried == 0
     assert log.machine.leased == {}
-    assert log.succeed(hold, token) is Verdict.FINISHED
+    assert log.succeed(hold, token) is ItemResult.FINISHED
 
 
 @pytest.mark.parametrize("way", ["fail", "release"])
 def test_a_late_report_may_put_a_retry_off_beyond_the_expiry(log, way):
     hold, token = log.claimed(options=after(1_500), retry=RetryPolicy(5, 100, jitter_pct=0))
-    assert log.expire(hold, token) is Verdict.ACCEPTED
+    assert log.expire(hold, token) is ItemResult.ACCEPTED
     assert log.execution(hold).state is SCHEDULED
     if way == "fail":
-        assert log.fail(hold, token, retry_after_ms=1_500) is Verdict.ACCEPTED
+        assert log.fail(hold, token, retry_after_ms=1_500) is ItemResult.ACCEPTED
     else:
         log.pass_ms(1_500)
-        assert log.release(hold, token) is Verdict.ACCEPTED
+        assert log.release(hold, token) is ItemResult.ACCEPTED
     assert (log.execution(hold).state, log.execution(hold).reason) == (SKIPPED, "expired")
 
 
@@ -182,14 +186,14 @@ def test_a_dead_letter_that_has_expired_stays_dead(log):
     hold, token = log.claimed(options=after(1_000), retry=RetryPolicy(1))
     log.fail(hold, token)
     log.pass_ms(999)
-    assert log.replay(hold) is Verdict.ACCEPTED
+    assert log.replay(hold) is ItemResult.ACCEPTED
     (token,) = log.claim(hold)
     log.fail(hold, token)
     log.pass_ms(1)
-    assert log.replay(hold) is Verdict.EXPIRED
+    assert log.replay(hold) is ItemResult.EXPIRED
     assert log.execution(hold).state is ExecutionState.DEAD
     assert log.execution(hold).reason == "attempts_exhausted:failed"
-    assert log.purge(hold) is Verdict.ACCEPTED
+    assert log.purge(hold) is ItemResult.ACCEPTED
 
 
 def test_a_cancelled_job_is_cancelled_and_not_skipped(log):
@@ -207,10 +211,12 @@ def test_a_skipped_occurrence_is_accounted_for(log):
     job, _ = recurring(log, 10_000)
     hold = come_due(log, job)
     log.pass_ms(10_000)
-    assert skip(log, hold) == [Verdict.ACCEPTED]
+    assert skip(log, hold) == [ItemResult.ACCEPTED]
     recurrence = log.machine.job(job).recurrence
     assert (recurrence.fired, recurrence.skipped) == (1, 1)
-    assert fate_of(log.execution(hold)) == Fate(hold[1], hold[1], 1, FateKind.SKIPPED, "expired")
+    assert outcome_of(log.execution(hold)) == OccurrenceOutcome(
+        hold[1], hold[1], 1, OutcomeKind.SKIPPED, "expired"
+    )
     assert log.machine.counters.skipped == 1
 
 
@@ -241,10 +247,10 @@ def test_a_run_that_was_missed_too_long_ago_is_skipped_and_cancels_nothing(log):
     record = log.machine.job(job)
     nominal_ms = record.planned_ms + MINUTE_MS
     item = Advance(job, 1, record.planned_ms, [nominal_ms], nominal_ms, caught_up=1)
-    assert log.apply(AdvanceTimetables([item]))[0][0] is Moved.MOVED
+    assert log.apply(AdvanceTimetables([item]))[0][0] is AdvanceResult.MOVED
     assert log.execution((job, nominal_ms)).reason == "expired"
     assert not log.execution(first).cancel_requested
-    assert log.succeed(first, token) is Verdict.ACCEPTED
+    assert log.succeed(first, token) is ItemResult.ACCEPTED
     recurrence = log.machine.job(job).recurrence
     assert (recurrence.fired, recurrence.skipped, recurrence.made) == (1, 2, 3)
 
@@ -255,7 +261,7 @@ def test_the_next_in_line_goes_when_what_was_ahead_expires(log):
     second = come_due(log, job)
     log.pass_ms(10_000)
     assert log.claim(second) == [0]
-    assert skip(log, first) == [Verdict.ACCEPTED]
+    assert skip(log, first) == [ItemResult.ACCEPTED]
     assert log.execution(second) in log.applied.touched
     assert log.claim(second) != [0]
 
@@ -269,7 +275,7 @@ def test_a_trigger_expires_and_a_backfill_does_not(log):
     log.apply(BackfillJob(job, 1, [past_ms]))
     log.pass_ms(10_000)
     asked, backfilled = (job, triggered.nominal_ms), (job, past_ms)
-    assert skip(log, asked, backfilled) == [Verdict.ACCEPTED, Verdict.STALE]
+    assert skip(log, asked, backfilled) == [ItemResult.ACCEPTED, ItemResult.STALE]
     assert log.claim(backfilled) != [0]
     assert log.machine.job(job).recurrence.skipped == 0, "no time of the timetable"
 
@@ -280,7 +286,7 @@ def test_a_backfill_that_the_timetable_comes_to_later_does_not_expire_either(log
     log.now_ms = past[-1] + 40_000
     log.apply(BackfillJob(job, 1, past))
     item = Advance(job, 1, first_ms, past, past[-1], caught_up=2)
-    assert log.apply(AdvanceTimetables([item]))[0][0] is Moved.MOVED
+    assert log.apply(AdvanceTimetables([item]))[0][0] is AdvanceResult.MOVED
     for nominal_ms in past:
         assert expires_ms(log.execution((job, nominal_ms))) == 0
         assert log.claim((job, nominal_ms)) != [0]
@@ -295,7 +301,7 @@ def test_a_change_of_the_expiry_counts_at_once(log):
     assert log.apply(longer)[0].status is ChangeStatus.CHANGED
     assert log.execution(hold) in log.applied.touched
     log.pass_ms(600)
-    assert skip(log, hold) == [Verdict.STALE]
+    assert skip(log, hold) == [ItemResult.STALE]
     gone = UpdateJob(hold[0], 0, Change(expires_ms=log.now_ms))
     assert log.apply(gone)[0].status is ChangeStatus.CHANGED
     assert (log.execution(hold).state, log.execution(hold).reason) == (SKIPPED, "expired")
@@ -397,5 +403,5 @@ def test_a_key_that_holds_until_its_job_has_ended_is_free_when_the_job_expires(l
     assert at_once.job != later.job
     assert log.create_all(new(None))[0].status is CreateStatus.DUPLICATE
     log.pass_ms(1_000)
-    assert skip(log, (later.job, later.nominal_ms)) == [Verdict.ACCEPTED]
+    assert skip(log, (later.job, later.nominal_ms)) == [ItemResult.ACCEPTED]
     assert log.create_all(new(None))[0].status is CreateStatus.CREATED

@@ -33,7 +33,7 @@ def test_retr_05_what_failed_within_a_second_returns_spread_out_and_the_log_stay
         written += len(entry)
         applied = machine.apply(index, entry)
         assert applied.halt is None, applied.halt
-        return applied.verdicts[0]
+        return applied.results[0]
 
     held = []
     for number in range(JOBS // BATCH):

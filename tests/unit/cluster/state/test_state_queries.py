@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from timeball.cluster.state import queries as listing
+from timeball.cluster.state import queries
 from timeball.cluster.state.model.records import ExecutionState, JobState
 from timeball.cluster.state.queries import DeadFilter
 from timeball.cluster.state.schema.operations import (
@@ -75,7 +75,7 @@ def test_jobs_are_filtered_by_queue_and_state(log):
 
 
 def test_a_page_looks_at_a_bounded_number_of_records(log, many, monkeypatch):
-    monkeypatch.setattr(listing, "MOST_LOOKED_AT", 8)
+    monkeypatch.setattr(queries, "MAX_SCANNED", 8)
     pages = walk(log.machine.list_jobs, limit=4, queue="none such")
     assert pages == [[]] * 4
 
@@ -185,13 +185,13 @@ def test_dead_letters_are_chosen_by_job_and_by_when_they_died(log, graves):
 
 
 def test_one_look_at_the_dead_is_bounded_whatever_it_looks_for(log, graves, monkeypatch):
-    monkeypatch.setattr(listing, "MOST_LOOKED_AT", 3)
+    monkeypatch.setattr(queries, "MAX_SCANNED", 3)
     wanted = DeadFilter(reason="attempts_exhausted:failed", queue="mail", error_type="KeyError")
     pages = walk(log.machine.list_dead, wanted=wanted)
     assert [len(page) for page in pages] == [0, 0, 1]
 
 
 def test_what_died_long_ago_is_not_looked_at_when_it_is_not_wanted(log, graves, monkeypatch):
-    monkeypatch.setattr(listing, "MOST_LOOKED_AT", 3)
+    monkeypatch.setattr(queries, "MAX_SCANNED", 3)
     wanted = DeadFilter(died_after_ms=log.execution(graves["by policy"]).finished_ms)
     assert [len(page) for page in walk(log.machine.list_dead, wanted=wanted)] == [2]

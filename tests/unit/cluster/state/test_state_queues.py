@@ -25,7 +25,7 @@ from timeball.cluster.state.schema.queue_settings import (
     QueueSettings,
     RateLimit,
 )
-from timeball.cluster.state.schema.results import ChangeStatus, TriggerStatus, Verdict
+from timeball.cluster.state.schema.results import ChangeStatus, ItemResult, TriggerStatus
 
 ONCE = RetryPolicy(1)
 AGAIN = RetryPolicy(9, 0, 100, 0, 0)
@@ -52,28 +52,28 @@ def settings_of(log, queue="mail"):
 
 
 def succeeds(log, hold, token):
-    assert log.succeed(hold, token) is Verdict.ACCEPTED
+    assert log.succeed(hold, token) is ItemResult.ACCEPTED
 
 
 def fails(log, hold, token):
-    assert log.fail(hold, token) is Verdict.ACCEPTED
+    assert log.fail(hold, token) is ItemResult.ACCEPTED
 
 
 def dies(log, hold, token):
-    assert log.fail(hold, token, non_retryable=True) is Verdict.ACCEPTED
+    assert log.fail(hold, token, non_retryable=True) is ItemResult.ACCEPTED
 
 
 def is_released(log, hold, token):
-    assert log.release(hold, token) is Verdict.ACCEPTED
+    assert log.release(hold, token) is ItemResult.ACCEPTED
 
 
 def expires(log, hold, token):
-    assert log.expire(hold, token) is Verdict.ACCEPTED
+    assert log.expire(hold, token) is ItemResult.ACCEPTED
 
 
 def is_cancelled(log, hold, token):
     log.apply(CancelJobs([hold[0]]))
-    assert log.release(hold, token) is Verdict.ACCEPTED
+    assert log.release(hold, token) is ItemResult.ACCEPTED
 
 
 def succeeds_after_a_start(log, hold, token):
@@ -116,7 +116,7 @@ def test_a_lease_that_expired_is_not_counted_off_twice(log):
     (token,) = log.claim(one)
     log.expire(one, token)
     assert leased(log, other) == [True]
-    assert log.succeed(one, token) is Verdict.ACCEPTED, "late, and nobody has claimed it since"
+    assert log.succeed(one, token) is ItemResult.ACCEPTED, "late, and nobody has claimed it since"
     assert leased(log, log.create(**of_key("a"))) == [False]
 
 

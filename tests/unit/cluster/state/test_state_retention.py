@@ -233,7 +233,7 @@ class Soak:
         applied = self.machine.apply(self.index, entry)
         assert applied.halt is None
         assert self.replica.apply(self.index, entry).halt is None
-        return applied.verdicts
+        return applied.results
 
     def go_on(self, seconds: int) -> None:
         """Each second: 20 jobs with keys and results, 2 that die, each timetable fires."""

@@ -167,7 +167,7 @@ def test_a_key_that_was_used_again_does_not_come_back_for_its_first_job(log):
         log.now_ms,
         [CreateJobs("", [NewJob("q", b"", idempotency_key="k", key_rule=KeyRule(1_000))])],
     )
-    assert restored.apply(log.index, entry).verdicts[0].jobs[0].job == third.job
+    assert restored.apply(log.index, entry).results[0].jobs[0].job == third.job
 
 
 def test_rate_limits_and_the_catch_up_budget_refill(log):
@@ -182,7 +182,7 @@ def test_rate_limits_and_the_catch_up_budget_refill(log):
     assert log.claim(waiting) == [0]
     log.pass_ms(1_000)
     assert log.claim(waiting) != [0]
-    assert log.machine.catch_up_room(log.now_ms) == 10
+    assert log.machine.catch_up_budget(log.now_ms) == 10
 
 
 def test_a_snapshot_under_way_keeps_the_state_before_the_repair(log):
@@ -217,10 +217,10 @@ class Schedule:
 
     def step(self):
         log, now_ms = self.log, max(self.log.now_ms, self.log.machine.log_time_ms)
-        room = log.machine.catch_up_room(now_ms)
+        room = log.machine.catch_up_budget(now_ms)
         while step := catchup.plan(self.job, now_ms, grace_ms=5_000, limit=100, room=room):
             log.apply(AdvanceTimetables([step]))
-            room = log.machine.catch_up_room(now_ms)
+            room = log.machine.catch_up_budget(now_ms)
 
     def work(self):
         self.step()

@@ -14,12 +14,12 @@ from timeball.cluster.state.schema.operations import (
     AdvanceTimetables,
     Cron,
     Every,
-    Fate,
     InstructWorker,
     NewJob,
+    OccurrenceOutcome,
     Timetable,
 )
-from timeball.cluster.state.snapshot import writer as snapshot
+from timeball.cluster.state.snapshot import writer
 
 
 @pytest.fixture
@@ -36,7 +36,7 @@ def full(log):
                     first_ms,
                     [first_ms + 1],
                     first_ms + 9,
-                    fates=[Fate(first_ms + 2, first_ms + 9, 1, 2)],
+                    outcomes=[OccurrenceOutcome(first_ms + 2, first_ms + 9, 1, 2)],
                 )
             ]
         )
@@ -97,7 +97,7 @@ def test_a_restored_state_behaves_the_same(full):
         log.create()
         log.settings(keep_finished=1, keep_dead=0)
     assert twin.machine.digest() == full.machine.digest()
-    assert twin.applied.verdicts == full.applied.verdicts
+    assert twin.applied.results == full.applied.results
 
 
 def test_indexes_are_derived_anew(full):
@@ -115,7 +115,7 @@ def test_an_empty_state_can_be_restored():
 
 
 def test_chunks_hold_a_bounded_number_of_records(log, monkeypatch):
-    monkeypatch.setattr(snapshot, "RECORDS_PER_CHUNK", 10)
+    monkeypatch.setattr(writer, "RECORDS_PER_CHUNK", 10)
     log.create_all(*[NewJob("q", b"")] * 25)
     job, first_ms = log.create(timetable=Timetable((Cron("* * * * *"),)))
     nominals = [first_ms + step for step in range(1, 25)]
@@ -211,41 +211,41 @@ def in_state(records, state):
 @pytest.mark.parametrize(
     ("kind", "change"),
     [
-        (snapshot.HEADER, lambda header: header.__setitem__(0, "other")),
-        (snapshot.HEADER, lambda header: header.__setitem__(1, snapshot.VERSION + 1)),
-        (snapshot.HEADER, lambda header: header.__setitem__(2, 1)),
-        (snapshot.HEADER, lambda header: header.__setitem__(3, -1)),
-        (snapshot.QUEUES, lambda queues: queues.__setitem__(0, ["none", 0, 0, 0, 0])),
-        (snapshot.QUEUES, lambda queues: queues.__setitem__(0, queues[1])),
-        (snapshot.JOBS, lambda jobs: jobs.reverse()),
-        (snapshot.JOBS, lambda jobs: jobs[0].__setitem__(9, 1)),
-        (snapshot.JOBS, lambda jobs: jobs[0].__setitem__(10, -1)),
-        (snapshot.JOBS, lambda jobs: jobs[0].__setitem__(11, -1)),
-        (snapshot.JOBS, lambda jobs: jobs[2].__setitem__(-1, None)),
-        (snapshot.JOBS, lambda jobs: in_state(jobs, ExecutionState.SUCCEEDED).__setitem__(9, 0)),
-        (snapshot.JOBS, lambda jobs: jobs[1].__setitem__(9, 0)),
-        (snapshot.JOBS, lambda jobs: held_one(jobs).__setitem__(5, 5)),
-        (snapshot.JOBS, lambda jobs: held_one(jobs).__setitem__(4, 0)),
-        (snapshot.JOBS, lambda jobs: held_one(jobs).__setitem__(0, 1)),
-        (snapshot.JOBS, lambda jobs: held_one(jobs).__setitem__(8, 1)),
-        (snapshot.JOBS, lambda jobs: held_one(jobs).__setitem__(3, 0)),
-        (snapshot.EXECUTIONS, lambda executions: executions.reverse()),
-        (snapshot.EXECUTIONS, lambda executions: executions[0].__setitem__(0, 1)),
-        (snapshot.FINISHED, lambda places: places.reverse()),
-        (snapshot.FINISHED, lambda places: places[0].__setitem__(2, 0)),
-        (snapshot.FINISHED, lambda places: places[0].__setitem__(0, 1)),
-        (snapshot.DEAD, lambda places: places[0].__setitem__(1, 1)),
-        (snapshot.DEAD, lambda places: places[0].__setitem__(0, 1)),
-        (snapshot.DEAD, lambda places: places.reverse()),
-        (snapshot.DEAD, lambda places: places.__setitem__(1, places[0])),
-        (snapshot.KEYS, lambda keys: keys[0].__setitem__(1, 2**62)),
-        (snapshot.REQUESTS, lambda requests: requests[0][2][0].__setitem__(1, 2**63)),
-        (snapshot.CLAIMS, lambda claims: claims[0][2].__setitem__(0, 2**63)),
-        (snapshot.INSTRUCTED, lambda told: told[0].__setitem__(0, "")),
-        (snapshot.INSTRUCTED, lambda told: told[0].__setitem__(1, "sing")),
-        (snapshot.INSTRUCTED, lambda told: told[1].__setitem__(0, "w1")),
-        (snapshot.INSTRUCTED, lambda told: told[1].__setitem__(2, 2**62)),
-        (snapshot.INSTRUCTED, lambda told: told.reverse()),
+        (writer.HEADER, lambda header: header.__setitem__(0, "other")),
+        (writer.HEADER, lambda header: header.__setitem__(1, writer.VERSION + 1)),
+        (writer.HEADER, lambda header: header.__setitem__(2, 1)),
+        (writer.HEADER, lambda header: header.__setitem__(3, -1)),
+        (writer.QUEUES, lambda queues: queues.__setitem__(0, ["none", 0, 0, 0, 0])),
+        (writer.QUEUES, lambda queues: queues.__setitem__(0, queues[1])),
+        (writer.JOBS, lambda jobs: jobs.reverse()),
+        (writer.JOBS, lambda jobs: jobs[0].__setitem__(9, 1)),
+        (writer.JOBS, lambda jobs: jobs[0].__setitem__(10, -1)),
+        (writer.JOBS, lambda jobs: jobs[0].__setitem__(11, -1)),
+        (writer.JOBS, lambda jobs: jobs[2].__setitem__(-1, None)),
+        (writer.JOBS, lambda jobs: in_state(jobs, ExecutionState.SUCCEEDED).__setitem__(9, 0)),
+        (writer.JOBS, lambda jobs: jobs[1].__setitem__(9, 0)),
+        (writer.JOBS, lambda jobs: held_one(jobs).__setitem__(5, 5)),
+        (writer.JOBS, lambda jobs: held_one(jobs).__setitem__(4, 0)),
+        (writer.JOBS, lambda jobs: held_one(jobs).__setitem__(0, 1)),
+        (writer.JOBS, lambda jobs: held_one(jobs).__setitem__(8, 1)),
+        (writer.JOBS, lambda jobs: held_one(jobs).__setitem__(3, 0)),
+        (writer.EXECUTIONS, lambda executions: executions.reverse()),
+        (writer.EXECUTIONS, lambda executions: executions[0].__setitem__(0, 1)),
+        (writer.FINISHED, lambda places: places.reverse()),
+        (writer.FINISHED, lambda places: places[0].__setitem__(2, 0)),
+        (writer.FINISHED, lambda places: places[0].__setitem__(0, 1)),
+        (writer.DEAD, lambda places: places[0].__setitem__(1, 1)),
+        (writer.DEAD, lambda places: places[0].__setitem__(0, 1)),
+        (writer.DEAD, lambda places: places.reverse()),
+        (writer.DEAD, lambda places: places.__setitem__(1, places[0])),
+        (writer.KEYS, lambda keys: keys[0].__setitem__(1, 2**62)),
+        (writer.REQUESTS, lambda requests: requests[0][2][0].__setitem__(1, 2**63)),
+        (writer.CLAIMS, lambda claims: claims[0][2].__setitem__(0, 2**63)),
+        (writer.INSTRUCTED, lambda told: told[0].__setitem__(0, "")),
+        (writer.INSTRUCTED, lambda told: told[0].__setitem__(1, "sing")),
+        (writer.INSTRUCTED, lambda told: told[1].__setitem__(0, "w1")),
+        (writer.INSTRUCTED, lambda told: told[1].__setitem__(2, 2**62)),
+        (writer.INSTRUCTED, lambda told: told.reverse()),
     ],
 )
 def test_a_state_that_the_rules_can_not_reach_is_refused(full, kind, change):

@@ -7,8 +7,8 @@ from collections import Counter
 import pytest
 
 from timeball.cluster.state.model.jitter import jitter_offset
-from timeball.cluster.state.model.records import ExecutionState, FateKind, JobState, Origin
-from timeball.cluster.state.schema.limits import LEDGER_KEPT
+from timeball.cluster.state.model.records import ExecutionState, JobState, Origin, OutcomeKind
+from timeball.cluster.state.schema.limits import HISTORY_KEPT
 from timeball.cluster.state.schema.operations import (
     Advance,
     AdvanceTimetables,
@@ -17,8 +17,8 @@ from timeball.cluster.state.schema.operations import (
     Change,
     Cron,
     Every,
-    Fate,
     NewJob,
+    OccurrenceOutcome,
     ParkTimetables,
     PauseJob,
     RaiseLevel,
@@ -28,12 +28,12 @@ from timeball.cluster.state.schema.operations import (
     UpdateJob,
 )
 from timeball.cluster.state.schema.results import (
+    AdvanceResult,
     Backfilled,
     ChangeStatus,
-    Moved,
+    ItemResult,
     Triggered,
     TriggerStatus,
-    Verdict,
 )
 
 MINUTELY = Timetable((Cron("* * * * *"),))
@@ -51,13 +51,13 @@ def with_overlap(overlap, **rest):
 def advance(log, job, after_ms, nominals, planned_ms=None, version=1, **rest):
     planned_ms = nominals[-1] if planned_ms is None else planned_ms
     item = Advance(job, version, after_ms, nominals, planned_ms, **rest)
-    return log.apply(AdvanceTimetables([item]))[0][0] is Moved.MOVED
+    return log.apply(AdvanceTimetables([item]))[0][0] is AdvanceResult.MOVED
 
 
 def come_due(log, job):
     """Let the planned occurrence come due, and the next be planned a minute later."""
     record = log.machine.job(job)
-    log.now_ms = record.moves_at_ms
+    log.now_ms = record.next_advance_ms
     planned_ms = record.planned_ms
     assert advance(log, job, planned_ms, [planned_ms + MINUTE_MS], version=record.version)
     return job, planned_ms
@@ -95,7 +95,7 @@ def test_an_advance_creates_the_next_occurrences_and_moves_on(log):
         first_ms,
         [first_ms + 1, first_ms + 2],
         first_ms + 5,
-        fates=[Fate(first_ms + 3, first_ms + 5, 2, FateKind.MISSED, "window")],
+        outcomes=[OccurrenceOutcome(first_ms + 3, first_ms + 5, 2, OutcomeKind.MISSED, "window")],
     )
     record = log.machine.job(job)
     assert record.planned_ms == first_ms + 5
@@ -111,7 +111,11 @@ def test_recu_03_an_advance_counts_once_whoever_repeats_it(log):
     before = log.machine.job(job).planned_ms
     assert not advance(log, job, first_ms, [first_ms + 60_000])
     assert not advance(
-        log, job, first_ms, [first_ms + 30_000], fates=[Fate(1, 2, 3, FateKind.COALESCED)]
+        log,
+        job,
+        first_ms,
+        [first_ms + 30_000],
+        outcomes=[OccurrenceOutcome(1, 2, 3, OutcomeKind.COALESCED)],
     )
     record = log.machine.job(job)
     assert (record.planned_ms, record.recurrence.coalesced) == (before, 0)
@@ -126,7 +130,9 @@ def test_recu_03_one_refused_advance_does_not_keep_the_others(log):
         Advance(other, 1, other_ms, [other_ms + 1], other_ms + 1),
         Advance(1, 1, 1, [2], 2),
     ]
-    assert log.apply(AdvanceTimetables(items)) == [[Moved.STALE, Moved.MOVED, Moved.STALE]]
+    assert log.apply(AdvanceTimetables(items)) == [
+        [AdvanceResult.STALE, AdvanceResult.MOVED, AdvanceResult.STALE]
+    ]
 
 
 @pytest.mark.parametrize(
@@ -139,13 +145,37 @@ def test_recu_03_one_refused_advance_does_not_keep_the_others(log):
         {"nominals": [], "planned": 0},
         {"nominals": [], "planned": -1},
         {"nominals": [1], "planned": 2**62},
-        {"nominals": [1], "planned": 1, "fates": [Fate(1, 2, -1, FateKind.MISSED)]},
-        {"nominals": [1], "planned": 1, "fates": [Fate(1, 2, 2**62, FateKind.MISSED)]},
-        {"nominals": [1], "planned": 1, "fates": [Fate(2, 1, 1, FateKind.MISSED)]},
-        {"nominals": [1], "planned": 1, "fates": [Fate(1, 2, 1, FateKind.FIRED)]},
-        {"nominals": [1], "planned": 1, "fates": [Fate(1, 2, 1, FateKind.SKIPPED, "x" * 501)]},
-        {"nominals": [1], "planned": 1, "fates": [Fate(1, 2, 1, FateKind.MISSED)] * 9},
-        {"nominals": [1], "planned": 1, "pending": Fate(1, 1, 1, FateKind.FIRED)},
+        {
+            "nominals": [1],
+            "planned": 1,
+            "outcomes": [OccurrenceOutcome(1, 2, -1, OutcomeKind.MISSED)],
+        },
+        {
+            "nominals": [1],
+            "planned": 1,
+            "outcomes": [OccurrenceOutcome(1, 2, 2**62, OutcomeKind.MISSED)],
+        },
+        {
+            "nominals": [1],
+            "planned": 1,
+            "outcomes": [OccurrenceOutcome(2, 1, 1, OutcomeKind.MISSED)],
+        },
+        {
+            "nominals": [1],
+            "planned": 1,
+            "outcomes": [OccurrenceOutcome(1, 2, 1, OutcomeKind.FIRED)],
+        },
+        {
+            "nominals": [1],
+            "planned": 1,
+            "outcomes": [OccurrenceOutcome(1, 2, 1, OutcomeKind.SKIPPED, "x" * 501)],
+        },
+        {
+            "nominals": [1],
+            "planned": 1,
+            "outcomes": [OccurrenceOutcome(1, 2, 1, OutcomeKind.MISSED)] * 9,
+        },
+        {"nominals": [1], "planned": 1, "pending": OccurrenceOutcome(1, 1, 1, OutcomeKind.FIRED)},
         {"nominals": [1], "planned": 1, "caught_up": 3},
         {"nominals": [1], "planned": 1, "caught_up": -1},
         {"nominals": list(range(1, 1_002)), "planned": 2_000},
@@ -156,9 +186,9 @@ def test_an_unsound_advance_changes_nothing(log, unsound):
     job, first_ms = recurring(log)
     nominals = [first_ms + step for step in unsound["nominals"]]
     planned_ms = first_ms + unsound.get("planned", 10)
-    rest = {name: unsound[name] for name in ("fates", "pending", "caught_up") if name in unsound}
+    rest = {name: unsound[name] for name in ("outcomes", "pending", "caught_up") if name in unsound}
     item = Advance(job, 1, first_ms, nominals, planned_ms, **rest)
-    assert log.apply(AdvanceTimetables([item])) == [[Moved.UNSOUND]]
+    assert log.apply(AdvanceTimetables([item])) == [[AdvanceResult.INVALID]]
     record = log.machine.job(job).recurrence
     assert (record.planned_ms, record.coalesced, record.missed) == (first_ms, 0, 0)
     assert len(log.machine.executions_of(log.machine.job(job))) == 1
@@ -181,7 +211,7 @@ def test_a_recurring_job_completes_when_its_timetable_ended_and_nothing_is_under
     last = (job, first_ms + 1_000)
     log.fail(last, log.claim_when_due(last), non_retryable=True)
     assert record.state is JobState.COMPLETED
-    assert log.replay(last) is Verdict.ACCEPTED
+    assert log.replay(last) is ItemResult.ACCEPTED
     assert record.state is JobState.ACTIVE
     log.succeed(last, log.claim_when_due(last))
     assert record.state is JobState.COMPLETED
@@ -201,9 +231,9 @@ def test_recu_02_an_occurrence_that_catch_up_gives_up_is_withdrawn_with_its_reas
     job, first_ms = recurring(log)
     log.pass_ms(10 * MINUTE_MS)
     later_ms = first_ms + 10 * MINUTE_MS
-    fate = Fate(first_ms, first_ms, 1, FateKind.MISSED, "catch_up none")
-    rest = Fate(first_ms + 1, later_ms - 1, 9, FateKind.MISSED, "catch_up none")
-    assert advance(log, job, first_ms, [later_ms], pending=fate, fates=[rest])
+    fate = OccurrenceOutcome(first_ms, first_ms, 1, OutcomeKind.MISSED, "catch_up none")
+    rest = OccurrenceOutcome(first_ms + 1, later_ms - 1, 9, OutcomeKind.MISSED, "catch_up none")
+    assert advance(log, job, first_ms, [later_ms], pending=fate, outcomes=[rest])
     assert states(log, job) == ["skipped", "scheduled"]
     assert reasons(log, job) == ["missed:catch_up none", ""]
     assert totals(log, job) == (1, 1, 0, 0, 10)
@@ -214,29 +244,29 @@ def test_recu_02_an_occurrence_that_catch_up_gives_up_is_withdrawn_with_its_reas
 def test_an_occurrence_that_is_leased_already_is_not_withdrawn(log):
     job, first_ms = recurring(log, first_in_ms=0)
     token = log.claim_when_due((job, first_ms))
-    fate = Fate(first_ms, first_ms, 1, FateKind.COALESCED, "catch_up one")
+    fate = OccurrenceOutcome(first_ms, first_ms, 1, OutcomeKind.COALESCED, "catch_up one")
     assert advance(log, job, first_ms, [first_ms + MINUTE_MS], pending=fate)
     assert totals(log, job) == (2, 2, 0, 0, 0)
-    assert log.succeed((job, first_ms), token) is Verdict.ACCEPTED
+    assert log.succeed((job, first_ms), token) is ItemResult.ACCEPTED
 
 
 def test_the_ledger_joins_neighbours_of_one_fate_and_forgets_the_oldest(log):
     job, at_ms = recurring(log, first_in_ms=0)
     recurrence = log.machine.job(job).recurrence
-    for step in range(2 * LEDGER_KEPT):
-        fates = [
-            Fate(at_ms + 1, at_ms + 2, 2, FateKind.MISSED, "limit"),
-            Fate(at_ms + 3, at_ms + 3, 1, FateKind.MISSED, "limit"),
-            Fate(at_ms + 4, at_ms + 4, 1, FateKind.COALESCED, "catch_up one"),
+    for step in range(2 * HISTORY_KEPT):
+        outcomes = [
+            OccurrenceOutcome(at_ms + 1, at_ms + 2, 2, OutcomeKind.MISSED, "limit"),
+            OccurrenceOutcome(at_ms + 3, at_ms + 3, 1, OutcomeKind.MISSED, "limit"),
+            OccurrenceOutcome(at_ms + 4, at_ms + 4, 1, OutcomeKind.COALESCED, "catch_up one"),
         ]
-        assert advance(log, job, at_ms, [], at_ms + 5, fates=fates), step
+        assert advance(log, job, at_ms, [], at_ms + 5, outcomes=outcomes), step
         at_ms += 5
-    assert len(recurrence.ledger) == LEDGER_KEPT
-    assert recurrence.ledger[-2:] == [
-        Fate(at_ms - 4, at_ms - 2, 3, FateKind.MISSED, "limit"),
-        Fate(at_ms - 1, at_ms - 1, 1, FateKind.COALESCED, "catch_up one"),
+    assert len(recurrence.history) == HISTORY_KEPT
+    assert recurrence.history[-2:] == [
+        OccurrenceOutcome(at_ms - 4, at_ms - 2, 3, OutcomeKind.MISSED, "limit"),
+        OccurrenceOutcome(at_ms - 1, at_ms - 1, 1, OutcomeKind.COALESCED, "catch_up one"),
     ]
-    assert (recurrence.missed, recurrence.coalesced) == (6 * LEDGER_KEPT, 2 * LEDGER_KEPT)
+    assert (recurrence.missed, recurrence.coalesced) == (6 * HISTORY_KEPT, 2 * HISTORY_KEPT)
 
 
 def test_what_retention_drops_of_a_timetable_goes_to_its_ledger(log):
@@ -248,8 +278,8 @@ def test_what_retention_drops_of_a_timetable_goes_to_its_ledger(log):
     log.apply()
     last_ms = hold[1]
     assert states(log, job) == ["scheduled"]
-    assert log.machine.job(job).recurrence.ledger == [
-        Fate(last_ms - 2 * MINUTE_MS, last_ms, 3, FateKind.FIRED, "succeeded")
+    assert log.machine.job(job).recurrence.history == [
+        OccurrenceOutcome(last_ms - 2 * MINUTE_MS, last_ms, 3, OutcomeKind.FIRED, "succeeded")
     ]
 
 
@@ -261,7 +291,7 @@ def test_what_was_asked_for_beside_the_timetable_leaves_no_line_in_the_ledger(lo
     log.apply()
     recurrence = log.machine.job(job).recurrence
     assert status is TriggerStatus.CREATED
-    assert (recurrence.ledger, recurrence.asked) == ([], {})
+    assert (recurrence.history, recurrence.asked) == ([], {})
 
 
 def fields(verdict):
@@ -274,16 +304,16 @@ def fields(verdict):
 def test_runs_of_the_past_come_out_of_a_budget_that_log_time_refills(log):
     log.settings(catch_up_per_s=2)
     job, at_ms = recurring(log, first_in_ms=0)
-    room = log.machine.catch_up_room
+    room = log.machine.catch_up_budget
     assert room(log.now_ms) == 20
     assert advance(log, job, at_ms, [at_ms + step for step in range(1, 16)], caught_up=15)
     assert room(log.now_ms) == 5
     item = Advance(job, 1, at_ms + 15, [at_ms + 16], at_ms + 16, caught_up=1)
     many = list(range(at_ms + 16, at_ms + 22))
     six = Advance(job, 1, at_ms + 15, many, at_ms + 21, caught_up=6)
-    assert log.apply(AdvanceTimetables([six])) == [[Moved.NO_BUDGET]]
+    assert log.apply(AdvanceTimetables([six])) == [[AdvanceResult.NO_BUDGET]]
     assert log.machine.job(job).planned_ms == at_ms + 15
-    assert log.apply(AdvanceTimetables([item])) == [[Moved.MOVED]]
+    assert log.apply(AdvanceTimetables([item])) == [[AdvanceResult.MOVED]]
     assert room(log.now_ms) == 4
     assert room(log.now_ms + 499) == 4
     assert room(log.now_ms + 500) == 5
@@ -295,7 +325,7 @@ def test_a_budget_of_zero_bounds_nothing(log):
     log.settings(catch_up_per_s=0)
     job, at_ms = recurring(log, first_in_ms=0)
     assert advance(log, job, at_ms, list(range(at_ms + 1, at_ms + 1_001)), caught_up=1_000)
-    assert log.machine.catch_up_room(log.now_ms) >= 1_000
+    assert log.machine.catch_up_budget(log.now_ms) >= 1_000
 
 
 # Overlap
@@ -352,13 +382,13 @@ def test_recu_08_every_end_frees_the_slot(log, end):
         log.fail(first, token, non_retryable=True)
     elif end == "expiry":
         for attempt in range(3):
-            assert log.expire(first, token) is Verdict.ACCEPTED
+            assert log.expire(first, token) is ItemResult.ACCEPTED
             if attempt < 2:
                 assert log.claim(second) == [0]
                 token = log.claim_when_due(first)
     else:
         assert log.cancel(first)
-        assert log.release(first, token) is Verdict.ACCEPTED
+        assert log.release(first, token) is ItemResult.ACCEPTED
         assert states(log, job) == ["cancelled"] * 3
         return
     assert log.execution(second) in log.applied.touched, "it is to be made ready now"
@@ -396,7 +426,7 @@ def test_recu_08_cancel_running_asks_the_holder_and_lets_the_newest_wait(log):
     third = come_due(log, job)
     assert states(log, job) == ["leased", "skipped", "scheduled", "scheduled"]
     assert reasons(log, job)[1] == "skipped:superseded"
-    assert log.fail(first, token) is Verdict.ACCEPTED
+    assert log.fail(first, token) is ItemResult.ACCEPTED
     assert log.execution(first).state is ExecutionState.CANCELLED
     assert log.claim(third) != [0]
 
@@ -428,7 +458,7 @@ def test_a_replayed_occurrence_goes_before_those_that_wait(log):
     first = come_due(log, job)
     log.fail(first, log.claim_when_due(first), non_retryable=True)
     second = come_due(log, job)
-    assert log.replay(first) is Verdict.ACCEPTED
+    assert log.replay(first) is ItemResult.ACCEPTED
     assert log.claim(second) == [0]
     token = log.claim_when_due(first)
     log.succeed(first, token)
@@ -449,7 +479,7 @@ def test_jitter_shifts_a_timetable_as_a_whole(log):
         assert 0 <= offset_ms <= 30_000
         offsets.add(offset_ms)
         assert log.execution((job, first_ms)).due_ms == first_ms + offset_ms
-        assert log.machine.job(job).moves_at_ms == first_ms + offset_ms
+        assert log.machine.job(job).next_advance_ms == first_ms + offset_ms
     assert len(offsets) > 30
     job, first_ms = jobs[0]
     come_due(log, job)
@@ -473,7 +503,7 @@ def test_no_time_before_the_creation_of_a_job_comes_up_by_its_jitter(log):
     made_ms = log.now_ms
     job, _ = recurring(log, timetable=with_overlap("allow", jitter_ms=86_400_000))
     record = log.machine.job(job)
-    assert record.moves_at_ms - record.planned_ms > MINUTE_MS, "the offset of this job"
+    assert record.next_advance_ms - record.planned_ms > MINUTE_MS, "the offset of this job"
     log.pass_ms(10)
     assert pause(log, job) is ChangeStatus.CHANGED
     assert resume(log, job) is ChangeStatus.CHANGED

@@ -16,8 +16,8 @@ from timeball.cluster.state.model.records import Execution, ExecutionState, Job
 from timeball.cluster.state.model.transitions import (
     TERMINAL,
     TRANSITIONS,
-    Event,
     IllegalTransitionError,
+    TransitionEvent,
     move,
 )
 from timeball.cluster.state.schema.operations import RetryPolicy
@@ -29,7 +29,7 @@ JOB = Job(1, "q", b"", 1, RetryPolicy(), 5, "", 0, "", {})
 
 
 @pytest.mark.parametrize("source", ExecutionState)
-@pytest.mark.parametrize("event", Event)
+@pytest.mark.parametrize("event", TransitionEvent)
 @pytest.mark.parametrize("target", ExecutionState)
 def test_move_does_what_the_table_holds_and_refuses_the_rest(source, event, target):
     execution = Execution(JOB, 0, 0, 1, source)
@@ -44,12 +44,12 @@ def test_move_does_what_the_table_holds_and_refuses_the_rest(source, event, targ
 
 def test_no_row_leaves_a_terminal_state_but_a_replay_of_the_dead():
     leaving = {(row.source, row.event) for row in TRANSITIONS if row.source in TERMINAL}
-    assert leaving == {(ExecutionState.DEAD, Event.REPLAY)}
+    assert leaving == {(ExecutionState.DEAD, TransitionEvent.REPLAY)}
 
 
 def test_only_a_claim_leads_to_a_lease():
     assert {row.event for row in TRANSITIONS if row.target is ExecutionState.LEASED} == {
-        Event.CLAIM
+        TransitionEvent.CLAIM
     }
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from timeball.cluster.state import queries as listing
+from timeball.cluster.state import queries
 
 
 async def pages(desk, path: str, name: str) -> tuple[list[str], int]:
@@ -80,7 +80,7 @@ async def test_of_one_job_by_time(desk, log) -> None:
 
 async def test_a_page_looks_at_a_bounded_number_and_leads_on(desk, five, monkeypatch) -> None:
     """Though its filter lets nothing through, or only the last that it comes to."""
-    monkeypatch.setattr(listing, "MOST_LOOKED_AT", 2)
+    monkeypatch.setattr(queries, "MAX_SCANNED", 2)
     for path, what in (("jobs", "created"), ("executions", "due")):
         shown, count = await pages(desk, f"/v1/{path}?{what}_before=2025-11-30T05:20:01Z", "job_id")
         assert (shown, count) == ([five[0]], 3)
@@ -89,6 +89,6 @@ async def test_a_page_looks_at_a_bounded_number_and_leads_on(desk, five, monkeyp
 async def test_jobs_from_before_the_first_instant_are_not_looked_at(
     desk, log, five, monkeypatch
 ) -> None:
-    monkeypatch.setattr(listing, "MOST_LOOKED_AT", 2)
+    monkeypatch.setattr(queries, "MAX_SCANNED", 2)
     shown, count = await pages(desk, f"/v1/jobs?created_after={log.now_ms}", "job_id")
     assert (shown, count) == ([], 1)

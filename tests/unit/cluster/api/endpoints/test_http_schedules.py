@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from timeball.client import messages
-from timeball.cluster.api.parsing.schedules import read_schedule
-from timeball.cluster.api.views.schedules import show_timetable
+from timeball.cluster.api.parsing.schedules import parse_schedule
+from timeball.cluster.api.views.schedules import render_timetable
 
 DAY_MS = 86_400_000
 DEFAULTS = {
@@ -115,7 +115,7 @@ async def test_what_is_shown_can_be_asked_for_and_means_the_same(desk) -> None:
 
 
 def meaning(schedule: Any, now_ms: int) -> tuple[Any, ...]:
-    return read_schedule(schedule, "", now_ms).meaning
+    return parse_schedule(schedule, "", now_ms).meaning
 
 
 def test_the_same_request_has_the_same_meaning_whenever_it_comes() -> None:
@@ -165,9 +165,9 @@ async def test_an_idempotency_key_knows_a_timetable_again_later(desk) -> None:
 
 def test_an_interval_alone_is_shown_as_such_even_from_a_union() -> None:
     union = messages.Union(schedules=[messages.EveryRule(interval_ms=1_000, anchor=0)])
-    timetable = read_schedule(union, "", 5_000).timetable
+    timetable = parse_schedule(union, "", 5_000).timetable
     assert timetable is not None
-    assert show_timetable(timetable) == messages.Every(
+    assert render_timetable(timetable) == messages.Every(
         interval_ms=1_000, anchor="1970-01-01T00:00:00.000Z"
     )
 
