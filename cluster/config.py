@@ -23,7 +23,7 @@ from msgspec import Meta
 from timeball.client.messages import QueueName
 from timeball.client.messages.text import decode_text
 from timeball.client.messages.validation import explain
-from timeball.cluster.state.schema.operations import ClusterSettings
+from timeball.cluster.state.schema.settings import ClusterSettings
 
 MIN_SECRET_CHARACTERS = 16
 MAX_SECRET_BYTES = 4096

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from timeball.cluster.dispatch.errors import TimetableError
 from timeball.cluster.schedule.cron import expression as cron
 from timeball.cluster.schedule.zones import zone
-from timeball.cluster.state.schema.operations import Dates, Window
+from timeball.cluster.state.schema.definitions import Dates, Window
 
 MAX_DATES: Final = 366
 """How many ranges of days one exclusion may have."""

@@ -16,7 +16,7 @@ from timeball.cluster.schedule.cron import fire_times as cron_times
 from timeball.cluster.schedule.exclusions import coverage_at
 from timeball.cluster.schedule.timetable import LAST_INSTANT_MS, bounds, union_times, walk
 from timeball.cluster.schedule.zones import OffsetPeriod, Zone, zone
-from timeball.cluster.state.schema.operations import Cron, Dates, Timetable, Window
+from timeball.cluster.state.schema.definitions import Cron, Dates, Timetable, Window
 
 EXCLUDED_SHOWN: Final = 3
 """Excluded times listed between two fires."""

@@ -11,7 +11,7 @@ from timeball.cluster.dispatch.errors import TimetableError
 from timeball.cluster.schedule.cron import expression as cron
 from timeball.cluster.schedule.cron import fire_times as cron_times
 from timeball.cluster.schedule.zones import zone
-from timeball.cluster.state.schema.operations import At, Cron, Every
+from timeball.cluster.state.schema.definitions import At, Cron, Every
 
 MIN_INTERVAL_MS: Final = 100
 MAX_INTERVAL_MS: Final = 100 * 366 * 86_400_000

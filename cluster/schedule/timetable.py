@@ -22,7 +22,7 @@ from timeball.cluster.schedule.cron import expression as cron
 from timeball.cluster.schedule.exclusions import Coverage, coverage_at
 from timeball.cluster.schedule.rules import LAST_INSTANT_MS
 from timeball.cluster.schedule.validation import validate
-from timeball.cluster.state.schema.operations import At, Cron, Dates, Every, Timetable, Window
+from timeball.cluster.state.schema.definitions import At, Cron, Dates, Every, Timetable, Window
 
 __all__ = [
     "LAST_INSTANT_MS",

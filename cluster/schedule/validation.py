@@ -7,7 +7,7 @@ from typing import Final
 from timeball.cluster.dispatch.errors import TimetableError
 from timeball.cluster.schedule.exclusions import validate_exclusion
 from timeball.cluster.schedule.rules import LAST_INSTANT_MS, validate_rule
-from timeball.cluster.state.schema.operations import OVERLAPS, Timetable
+from timeball.cluster.state.schema.definitions import OVERLAPS, Timetable
 
 MAX_RULES: Final = 16
 MAX_EXCLUSIONS: Final = 16

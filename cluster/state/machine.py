@@ -49,7 +49,6 @@ from timeball.cluster.state.schema.operations import (
     BackfillJob,
     CancelJobs,
     Claim,
-    ClusterSettings,
     ConfigureQueue,
     CreateJobs,
     Entry,
@@ -76,6 +75,7 @@ from timeball.cluster.state.schema.operations import (
     decode_entry,
 )
 from timeball.cluster.state.schema.results import Recorded
+from timeball.cluster.state.schema.settings import ClusterSettings
 from timeball.cluster.state.snapshot import loader, writer
 from timeball.cluster.state.store import Store
 from timeball.wheel import TimeBuckets

@@ -43,12 +43,10 @@ from timeball.cluster.state.model.sizes import kept_bytes
 from timeball.cluster.state.model.timetable_history import outcome_of, record_outcome
 from timeball.cluster.state.model.transitions import TERMINAL, TransitionEvent, move
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
+from timeball.cluster.state.schema.definitions import RetryPolicy
 from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, SECOND_LEVEL
-from timeball.cluster.state.schema.operations import (
-    NUMBERED_PER_ENTRY,
-    ClusterSettings,
-    RetryPolicy,
-)
+from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
+from timeball.cluster.state.schema.settings import ClusterSettings
 from timeball.wheel import TimeBuckets
 
 if TYPE_CHECKING:

@@ -9,14 +9,11 @@ from timeball.cluster.dispatch.recurring import catchup
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.jitter import jitter_offset
 from timeball.cluster.state.model.records import ExecutionState, OutcomeKind
+from timeball.cluster.state.schema.definitions import At, Dates, Every, Timetable
 from timeball.cluster.state.schema.operations import (
     AdvanceTimetables,
-    At,
     Claim,
-    ClusterSettings,
     CreateJobs,
-    Dates,
-    Every,
     Lead,
     NewJob,
     OccurrenceOutcome,
@@ -24,10 +21,10 @@ from timeball.cluster.state.schema.operations import (
     ResumeJob,
     Succeed,
     Success,
-    Timetable,
     encode_entry,
 )
 from timeball.cluster.state.schema.results import AdvanceResult
+from timeball.cluster.state.schema.settings import ClusterSettings
 
 DAY = 86_400_000
 START = 20_000 * DAY

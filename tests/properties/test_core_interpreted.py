@@ -30,22 +30,20 @@ from properties.test_state_model import Driver
 from support.core_replay import Came, Life, Work, do
 from support.state_model import EPOCH_MS
 from timeball.cluster.state.machine import ApplyResult, StateMachine
+from timeball.cluster.state.schema.definitions import KeyRule, Options, RetryPolicy
 from timeball.cluster.state.schema.operations import (
     Claim,
-    ClusterSettings,
     CreateJobs,
     Fail,
     Failure,
-    KeyRule,
     Lead,
     NewJob,
-    Options,
-    RetryPolicy,
     Start,
     Succeed,
     Success,
     encode_entry,
 )
+from timeball.cluster.state.schema.settings import ClusterSettings
 
 ROOT = Path(__file__).resolve().parents[2]
 LAYERS = ("client", "wheel", "cluster")

@@ -17,6 +17,13 @@ from hypothesis import given
 from timeball.cluster.state.indexes.fifo import Fifo
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import ExecutionState
+from timeball.cluster.state.schema.definitions import (
+    Every,
+    KeyRule,
+    Options,
+    RetryPolicy,
+    Timetable,
+)
 from timeball.cluster.state.schema.operations import (
     Advance,
     AdvanceTimetables,
@@ -24,19 +31,15 @@ from timeball.cluster.state.schema.operations import (
     CancelJobs,
     Change,
     Claim,
-    ClusterSettings,
     ConfigureQueue,
     CreateJobs,
-    Every,
     Expire,
     Fail,
     Failure,
     InstructWorker,
-    KeyRule,
     Lead,
     NewJob,
     OccurrenceOutcome,
-    Options,
     ParkTimetables,
     PauseJob,
     PurgeDead,
@@ -45,20 +48,15 @@ from timeball.cluster.state.schema.operations import (
     Replay,
     ReportProgress,
     ResumeJob,
-    RetryPolicy,
     SkipExpired,
     Start,
     Succeed,
     Success,
-    Timetable,
     TriggerJob,
     UpdateJob,
     encode_entry,
 )
-from timeball.cluster.state.schema.queue_settings import (
-    QueueChange,
-    RateLimit,
-)
+from timeball.cluster.state.schema.settings import ClusterSettings, QueueChange, RateLimit
 from timeball.cluster.state.snapshot import writer
 
 EPOCH_MS = 1_764_480_000_000

@@ -15,31 +15,25 @@ import pytest
 from hypothesis import given, settings
 
 from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.schema.definitions import Every, KeyRule, Timetable
 from timeball.cluster.state.schema.operations import (
     AnyOperation,
     Claim,
-    ClusterSettings,
     ConfigureQueue,
     CreateJobs,
-    Every,
     Fail,
     Failure,
     Idempotent,
     InstructWorker,
-    KeyRule,
     Lead,
     NewJob,
     RaiseLevel,
     ReportProgress,
     Succeed,
     Success,
-    Timetable,
     encode_entry,
 )
-from timeball.cluster.state.schema.queue_settings import (
-    QueueChange,
-    RateLimit,
-)
+from timeball.cluster.state.schema.settings import ClusterSettings, QueueChange, RateLimit
 from timeball.cluster.state.snapshot.loader import LevelTooHigh
 
 EPOCH_MS = 1_764_480_000_000

@@ -72,15 +72,12 @@ from timeball.cluster.state.schema.operations import (
     UpdateJob,
     encode_entry,
 )
-from timeball.cluster.state.schema.queue_settings import (
-    QueueChange,
-    RateLimit,
-)
 from timeball.cluster.state.schema.results import (
     AdvanceResult,
     ChangeStatus,
     JobsCreated,
 )
+from timeball.cluster.state.schema.settings import QueueChange, RateLimit
 from timeball.cluster.state.store import EndedJob
 
 

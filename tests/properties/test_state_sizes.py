@@ -8,8 +8,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from timeball.cluster.state.model.sizes import count_items
+from timeball.cluster.state.schema import definitions
 from timeball.cluster.state.schema import operations as ops
-from timeball.cluster.state.schema.queue_settings import QUEUE_STATES, QueueChange, RateLimit
+from timeball.cluster.state.schema.settings import (
+    QUEUE_STATES,
+    ClusterSettings,
+    QueueChange,
+    RateLimit,
+)
 
 NUMBERS = st.integers(0, 2**53)
 IDENTITY = st.tuples(NUMBERS, NUMBERS)
@@ -25,33 +31,33 @@ def some(items: st.SearchStrategy[Any]) -> st.SearchStrategy[list[Any]]:
 ZONE = st.text("aB/_", max_size=64)
 EXPRESSION = st.text("0123456789*/,", max_size=256)
 RULE = st.one_of(
-    st.builds(ops.Every, NUMBERS, NUMBERS),
-    st.builds(ops.Cron, EXPRESSION, ZONE),
-    st.builds(ops.At, some(NUMBERS).map(tuple)),
+    st.builds(definitions.Every, NUMBERS, NUMBERS),
+    st.builds(definitions.Cron, EXPRESSION, ZONE),
+    st.builds(definitions.At, some(NUMBERS).map(tuple)),
 )
 EXCLUSION = st.one_of(
-    st.builds(ops.Dates, some(IDENTITY).map(tuple), ZONE),
-    st.builds(ops.Window, EXPRESSION, ZONE),
+    st.builds(definitions.Dates, some(IDENTITY).map(tuple), ZONE),
+    st.builds(definitions.Window, EXPRESSION, ZONE),
 )
 TIMETABLE = st.builds(
-    ops.Timetable,
+    definitions.Timetable,
     st.lists(RULE, max_size=16).map(tuple),
     *([NUMBERS] * 4),
     st.lists(EXCLUSION, max_size=16).map(tuple),
     st.sampled_from(["none", "one", "all"]),
     NUMBERS,
     NUMBERS,
-    st.sampled_from(ops.OVERLAPS),
+    st.sampled_from(definitions.OVERLAPS),
 )
 RETRY = st.builds(
-    ops.RetryPolicy,
+    definitions.RetryPolicy,
     *([NUMBERS] * 5),
-    st.sampled_from(ops.BACKOFFS),
+    st.sampled_from(definitions.BACKOFFS),
     st.lists(NUMBERS, max_size=50).map(tuple),
     st.lists(st.text("aé😀", max_size=200), max_size=16).map(tuple),
 )
 TAGS = st.lists(st.text("aé😀", max_size=64), max_size=16).map(tuple)
-OPTIONS = st.builds(ops.Options, KEY, TAGS, TAGS, NUMBERS, NUMBERS)
+OPTIONS = st.builds(definitions.Options, KEY, TAGS, TAGS, NUMBERS, NUMBERS)
 NEW_JOB = st.builds(
     ops.NewJob,
     queue=st.text("ab", max_size=64),
@@ -64,7 +70,7 @@ NEW_JOB = st.builds(
     idempotency_key=KEY,
     fingerprint=st.binary(max_size=64),
     options=st.none() | OPTIONS,
-    key_rule=st.none() | st.builds(ops.KeyRule, NUMBERS, *([st.booleans()] * 3)),
+    key_rule=st.none() | st.builds(definitions.KeyRule, NUMBERS, *([st.booleans()] * 3)),
 )
 FATE = st.builds(ops.OccurrenceOutcome, NUMBERS, NUMBERS, NUMBERS, st.integers(0, 3), NAME)
 OPERATIONS = st.one_of(
@@ -104,7 +110,7 @@ OPERATIONS = st.one_of(
     st.builds(ops.BackfillJob, NUMBERS, NUMBERS, some(NUMBERS)),
 )
 SINGLE = st.one_of(
-    st.builds(ops.Lead, NAME, st.just(ops.ClusterSettings())),
+    st.builds(ops.Lead, NAME, st.just(ClusterSettings())),
     st.builds(ops.RaiseLevel, NUMBERS, NUMBERS),
     st.builds(ops.PauseJob, NUMBERS, KEY),
     st.builds(ops.ResumeJob, NUMBERS),

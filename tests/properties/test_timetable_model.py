@@ -37,7 +37,7 @@ from timeball.cluster.schedule.timetable import (
     validate,
     walk,
 )
-from timeball.cluster.state.schema.operations import At, Cron, Dates, Every, Timetable, Window
+from timeball.cluster.state.schema.definitions import At, Cron, Dates, Every, Timetable, Window
 
 PARTS = 4 * int(os.environ.get("TIMETABLE_TRIALS", "1"))
 MINUTE_S, HOUR_S = 60, 3600

@@ -13,23 +13,20 @@ from typing import Any
 
 from timeball.cluster.dispatch.leases.tracker import Lease
 from timeball.cluster.raft.errors import OutcomeUnknown, Overloaded
+from timeball.cluster.state.schema.definitions import Every, Options, RetryPolicy, Timetable
 from timeball.cluster.state.schema.operations import (
     CancelJobs,
     ConfigureQueue,
     CreateJobs,
-    Every,
     Fail,
     Failure,
     InstructWorker,
     NewJob,
-    Options,
     Release,
-    RetryPolicy,
     Succeed,
     Success,
-    Timetable,
 )
-from timeball.cluster.state.schema.queue_settings import QueueChange, RateLimit
+from timeball.cluster.state.schema.settings import QueueChange, RateLimit
 
 STEPS = 250
 POLICY = RetryPolicy(max_attempts=3, initial_ms=300, jitter_pct=0)

@@ -20,7 +20,7 @@ from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.model.backoff import backoff_ms
 from timeball.cluster.state.model.jitter import jitter_offset
 from timeball.cluster.state.model.records import Execution, Job
-from timeball.cluster.state.schema.operations import BACKOFFS, RetryPolicy
+from timeball.cluster.state.schema.definitions import BACKOFFS, RetryPolicy
 from timeball.wheel import ReadySets, TimeBuckets, TimingWheel, partition_of, partition_of_numbers
 
 DIGEST_EVERY = 20

@@ -12,10 +12,10 @@ from timeball.cluster.dispatch.dispatcher import Dispatcher
 from timeball.cluster.raft.errors import ConsensusError
 from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.state.machine import ApplyResult, StateMachine
+from timeball.cluster.state.schema.definitions import RetryPolicy
 from timeball.cluster.state.schema.operations import (
     CancelJobs,
     Claim,
-    ClusterSettings,
     CreateJobs,
     Expire,
     Fail,
@@ -26,12 +26,12 @@ from timeball.cluster.state.schema.operations import (
     Release,
     Replay,
     ReportProgress,
-    RetryPolicy,
     Start,
     Succeed,
     Success,
     encode_entry,
 )
+from timeball.cluster.state.schema.settings import ClusterSettings
 
 EPOCH_MS = 1_764_480_000_000
 PLAIN = RetryPolicy(max_attempts=3, initial_ms=1_000, multiplier_pct=200, jitter_pct=0)

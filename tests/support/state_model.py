@@ -16,19 +16,14 @@ from timeball.cluster.state.model.records import (
 )
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
-from timeball.cluster.state.schema.limits import ATTEMPTS_KEPT, MAX_LOOKAHEAD_MS
-from timeball.cluster.state.schema.operations import (
-    ClusterSettings,
+from timeball.cluster.state.schema.definitions import (
     Every,
     KeyRule,
     Options,
     RetryPolicy,
     Timetable,
 )
-from timeball.cluster.state.schema.queue_settings import (
-    QueueSettings,
-    RateLimit,
-)
+from timeball.cluster.state.schema.limits import ATTEMPTS_KEPT, MAX_LOOKAHEAD_MS
 from timeball.cluster.state.schema.results import (
     AdvanceResult,
     Backfilled,
@@ -40,6 +35,7 @@ from timeball.cluster.state.schema.results import (
     Triggered,
     TriggerStatus,
 )
+from timeball.cluster.state.schema.settings import ClusterSettings, QueueSettings, RateLimit
 
 EPOCH_MS = 1_764_480_000_000
 TERMINAL = (

@@ -20,7 +20,7 @@ from timeball.cluster.api.problems import cluster_full
 from timeball.cluster.api.query import read_query
 from timeball.cluster.api.router import Route
 from timeball.cluster.api.services import Services
-from timeball.cluster.api.views.jobs import deliveries
+from timeball.cluster.api.views.executions import deliveries
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest
 from timeball.cluster.dispatch.errors import TooManyClaims
 from timeball.cluster.dispatch.leases.tracker import Lease

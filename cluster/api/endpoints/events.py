@@ -13,18 +13,12 @@ from collections.abc import AsyncGenerator
 
 from timeball.client.errors import EventsGone, NotAcceptable, Overloaded, TimeballError
 from timeball.cluster.api.handler import APPLIED_INDEX
+from timeball.cluster.api.parsing.events import EventFilter, parse_event_filter, parse_position
 from timeball.cluster.api.problems import RETRY_MS, as_timeball_error
 from timeball.cluster.api.query import read_choice, read_query
 from timeball.cluster.api.router import Route
 from timeball.cluster.api.services import Services
-from timeball.cluster.api.views.events import (
-    EVENT_STREAM,
-    EventFilter,
-    frame_event,
-    frame_position,
-    parse_event_filter,
-    parse_position,
-)
+from timeball.cluster.api.views.events import EVENT_STREAM, frame_event, frame_position
 from timeball.cluster.event_log import Position, Reader, behind
 from timeball.cluster.http.messages import Request, Response, Stream, StreamBroken
 from timeball.cluster.raft.errors import NotCaughtUp, TooManyReads

@@ -37,7 +37,7 @@ from timeball.cluster.api.query import (
 )
 from timeball.cluster.api.router import Route
 from timeball.cluster.api.services import Propose, Services, all_verdicts
-from timeball.cluster.api.views.jobs import EXECUTION_STATES, execution_state, execution_view
+from timeball.cluster.api.views.executions import EXECUTION_STATES, execution_state, execution_view
 from timeball.cluster.http.messages import Request
 from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.state.model.records import Execution

@@ -24,7 +24,7 @@ from timeball.cluster.http.messages import Request
 from timeball.cluster.schedule.explain import Fire, explain_fires
 from timeball.cluster.schedule.timetable import TimetableError
 from timeball.cluster.state.model.records import JobState
-from timeball.cluster.state.schema import operations
+from timeball.cluster.state.schema import definitions
 
 FIRES = range(101)
 """How many fires may be explained at once."""
@@ -98,7 +98,7 @@ class Explanations:
 
 
 def _previewed(
-    timetable: operations.Timetable, after_ms: int, count: int
+    timetable: definitions.Timetable, after_ms: int, count: int
 ) -> list[messages.FireView]:
     count = min(count, timetable.max_runs or count)
     try:

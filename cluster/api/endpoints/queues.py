@@ -27,7 +27,8 @@ from timeball.cluster.api.services import Services
 from timeball.cluster.http.messages import Request
 from timeball.cluster.state.model.records import QueueCounts
 from timeball.cluster.state.schema.operations import ConfigureQueue
-from timeball.cluster.state.schema.queue_settings import (
+from timeball.cluster.state.schema.results import ChangeStatus, QueueConfigured
+from timeball.cluster.state.schema.settings import (
     ACTIVE,
     DEFAULT_QUEUE_SETTINGS,
     DRAINING,
@@ -36,7 +37,6 @@ from timeball.cluster.state.schema.queue_settings import (
     QueueSettings,
     RateLimit,
 )
-from timeball.cluster.state.schema.results import ChangeStatus, QueueConfigured
 
 FULL = "as many queues have settings as may; give some of them the default: an empty PUT"
 _NO_RATE = RateLimit(0, 0, 0)

@@ -9,6 +9,7 @@ from msgspec import Meta
 
 from timeball.client import messages
 from timeball.cluster.api.parameters import JOB, QUEUE
+from timeball.cluster.api.parsing.events import STATE_WORDS, TYPE_WORDS
 from timeball.cluster.api.spec import (
     EVENTS_GONE,
     NO_FORM,
@@ -17,7 +18,7 @@ from timeball.cluster.api.spec import (
     Parameter,
     Reply,
 )
-from timeball.cluster.api.views.events import EVENT_STREAM, STATE_WORDS, TYPE_WORDS
+from timeball.cluster.api.views.events import EVENT_STREAM
 
 _PLACE = r"(oldest|[0-9]{1,16}(-[0-9]{1,9})?)"
 Place = Annotated[str, Meta(pattern=rf"\A{_PLACE}\Z")]

@@ -1,4 +1,4 @@
-"""What few jobs ask for (see `operations.Options`): from the wire into the log, and back."""
+"""What few jobs ask for (see `definitions.Options`): from the wire into the log, and back."""
 
 # Compiled with mypyc.
 
@@ -15,7 +15,7 @@ from timeball.cluster.api.encoding.timestamps import parse_timestamp, render_tim
 from timeball.cluster.api.job_errors import conflict_at
 from timeball.cluster.api.parsing.schedules import SchedulePlan
 from timeball.cluster.state.model.records import Job
-from timeball.cluster.state.schema import operations
+from timeball.cluster.state.schema import definitions
 
 _ONE_RUN = (
     "it is for a job that runs once; of one that recurs, `until` ends the schedule, and"
@@ -23,7 +23,7 @@ _ONE_RUN = (
 )
 
 
-def parse_options(spec: messages.NewJob, plan: SchedulePlan, prefix: str) -> operations.Options:
+def parse_options(spec: messages.NewJob, plan: SchedulePlan, prefix: str) -> definitions.Options:
     """The options of a job that has any, in the terms of the log.
 
     Raises InvalidRequest, naming the field after `prefix`.
@@ -36,7 +36,7 @@ def parse_options(spec: messages.NewJob, plan: SchedulePlan, prefix: str) -> ope
         expires_ms = _parse_expiry(expires_at, plan.first_ms, prefix)
     after_ms = spec.expires_after_ms or 0
     _check_jitter(plan.timetable, after_ms, prefix)
-    return operations.Options(
+    return definitions.Options(
         spec.concurrency_key, as_set(spec.requires), as_set(spec.tags), expires_ms, after_ms
     )
 
@@ -72,19 +72,12 @@ def as_set(tags: Iterable[str]) -> tuple[str, ...]:
     return tuple(sorted(set(tags)))
 
 
-def weight_of_options(options: operations.Options | None) -> int:
+def weight_of_options(options: definitions.Options | None) -> int:
     """About how many bytes options take in the log, rather more than less."""
     if options is None:
         return 0
     texts = (options.concurrency_key, *options.requires, *options.tags)
     return sum(4 * len(text) + 2 for text in texts)
-
-
-def render_expiry(expires_ms: int) -> str | None:
-    """When something expires; None for never, and for what lies beyond all instants."""
-    if not 0 < expires_ms <= messages.MAX_INSTANT_MS:
-        return None
-    return render_timestamp(expires_ms)
 
 
 def _parse_expiry(expires_at: str | int, first_ms: int, prefix: str) -> int:
@@ -97,7 +90,7 @@ def _parse_expiry(expires_at: str | int, first_ms: int, prefix: str) -> int:
     return max(expires_ms, 1)  # 0 stands for none in the log
 
 
-def _check_jitter(timetable: operations.Timetable | None, after_ms: int, prefix: str) -> None:
+def _check_jitter(timetable: definitions.Timetable | None, after_ms: int, prefix: str) -> None:
     if timetable is not None and 0 < after_ms <= timetable.jitter_ms:
         raise InvalidRequest.at(
             f"{prefix}expires_after_ms",

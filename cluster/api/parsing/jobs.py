@@ -22,7 +22,7 @@ from timeball.cluster.api.parsing.schedules import parse_one_shot, parse_schedul
 from timeball.cluster.api.services import Services
 from timeball.cluster.http.messages import Request
 from timeball.cluster.state.model.records import Job
-from timeball.cluster.state.schema import operations
+from timeball.cluster.state.schema import definitions, operations
 from timeball.cluster.state.schema.defaults import DEFAULT_KEY_RULE, DEFAULT_POLICY
 
 # Names of the module: an attribute of another one is looked up at each use.
@@ -102,7 +102,7 @@ class JobParser:
         """The one asked for last, which the cluster serves: most requests name one."""
 
     def build(
-        self, spec: messages.NewJob, prefix: str, former: operations.Timetable | None = None
+        self, spec: messages.NewJob, prefix: str, former: definitions.Timetable | None = None
     ) -> ParsedJob:
         """The operation for one job, which may have had another timetable before.
 
@@ -176,7 +176,7 @@ class JobParser:
 
 def _parse_key_rule(
     spec: messages.Idempotency, field: str, key: str, max_ms: int
-) -> operations.KeyRule | None:
+) -> definitions.KeyRule | None:
     """How a key is to hold, in the terms of the log; None for the default."""
     if not key:
         raise InvalidRequest.at(field, "it goes with an idempotency key")
@@ -189,11 +189,11 @@ def _parse_key_rule(
         detail = f"the cluster allows for {max_ms} ms at most (idempotency_max_window_ms)"
         raise InvalidRequest.at(f"{field}.window_ms", detail)
     within_queue, reject = spec.scope == "queue", spec.on_duplicate == "reject"
-    rule = operations.KeyRule(window_ms, within_queue, reject, until_ended)
+    rule = definitions.KeyRule(window_ms, within_queue, reject, until_ended)
     return None if rule == DEFAULT_KEY_RULE else rule
 
 
-def parse_retry_policy(retry: messages.Retry, prefix: str) -> operations.RetryPolicy | None:
+def parse_retry_policy(retry: messages.Retry, prefix: str) -> definitions.RetryPolicy | None:
     """The policy in the terms of the log; None for the default.
 
     Raises InvalidRequest, naming the field after `prefix`, for parts that contradict each other.
@@ -212,9 +212,9 @@ class _Contradiction(NamedTuple):
 
 
 @functools.lru_cache(maxsize=1024)
-def _policy(retry: messages.Retry) -> operations.RetryPolicy | _Contradiction | None:
+def _policy(retry: messages.Retry) -> definitions.RetryPolicy | _Contradiction | None:
     """Most jobs have one of a few policies."""
-    if retry.backoff != operations.LIST:
+    if retry.backoff != definitions.LIST:
         if retry.delays_ms:
             return _Contradiction("delays_ms", 'they go with the backoff "list" alone')
         max_ms = retry.initial_ms
@@ -226,7 +226,7 @@ def _policy(retry: messages.Retry) -> operations.RetryPolicy | _Contradiction | 
         return _Contradiction(
             "max_ms", f"the policy has a delay of {max_ms} ms, and {retry.max_ms} caps it"
         )
-    policy = operations.RetryPolicy(
+    policy = definitions.RetryPolicy(
         retry.max_attempts,
         retry.initial_ms,
         retry.multiplier_pct,
@@ -246,10 +246,10 @@ def weight_of(job: operations.NewJob) -> int:
         weight += sum(4 * len(name) for name in job.retry.non_retryable_errors)
     if job.timetable is not None:
         for rule in job.timetable.rules:
-            times = len(rule.times_ms) if isinstance(rule, operations.At) else 0
+            times = len(rule.times_ms) if isinstance(rule, definitions.At) else 0
             weight += _RULE_BYTES + _TIME_BYTES * times
         for exclusion in job.timetable.exclusions:
-            days = len(exclusion.days) if isinstance(exclusion, operations.Dates) else 0
+            days = len(exclusion.days) if isinstance(exclusion, definitions.Dates) else 0
             weight += _RULE_BYTES + 2 * _TIME_BYTES * days
     return weight
 

@@ -24,10 +24,10 @@ from timeball.cluster.schedule.timetable import (
     first_after,
     validate,
 )
-from timeball.cluster.state.schema import operations
+from timeball.cluster.state.schema import definitions
 
-Rule = operations.Every | operations.Cron | operations.At
-Exclusion = operations.Dates | operations.Window
+Rule = definitions.Every | definitions.Cron | definitions.At
+Exclusion = definitions.Dates | definitions.Window
 
 
 class SchedulePlan:
@@ -44,7 +44,7 @@ class SchedulePlan:
         meaning: tuple[Any, ...],
         first_ms: int = 0,
         delay_ms: int = 0,
-        timetable: operations.Timetable | None = None,
+        timetable: definitions.Timetable | None = None,
         over: InvalidRequest | None = None,
     ) -> None:
         self.meaning: Final = meaning
@@ -82,7 +82,7 @@ def parse_schedule(
     now_ms: int,
     *,
     after_ms: int | None = None,
-    former: operations.Timetable | None = None,
+    former: definitions.Timetable | None = None,
 ) -> SchedulePlan:
     """Evaluate a schedule at `now_ms`; a timetable needs a time later than `after_ms` (now).
 
@@ -122,7 +122,9 @@ class _TimetableParser:
         self._schedule = schedule
         self._field = field
 
-    def plan(self, now_ms: int, after_ms: int, former: operations.Timetable | None) -> SchedulePlan:
+    def plan(
+        self, now_ms: int, after_ms: int, former: definitions.Timetable | None
+    ) -> SchedulePlan:
         spec = list(self._requested_rules())
         exclusions = tuple(self._exclusions())
         schedule = self._schedule
@@ -138,7 +140,7 @@ class _TimetableParser:
             schedule.overlap,
             schedule.pause_on_failure,
         )
-        timetable = operations.Timetable(_anchored(spec, now_ms, former), *bounds)
+        timetable = definitions.Timetable(_anchored(spec, now_ms, former), *bounds)
         first_ms = self._first(timetable, after_ms)
         meaning = ("timetable", spec, *bounds)
         if first_ms is not None:
@@ -189,10 +191,10 @@ class _TimetableParser:
             match exclusion:
                 case messages.DatesExcluded(dates):
                     days = _parse_dates(dates, f"{field}.dates")
-                    yield operations.Dates(days, time_zone)
+                    yield definitions.Dates(days, time_zone)
                 case messages.WindowExcluded(expression):
                     text = canonical_expression(expression, f"{field}.expression")
-                    yield operations.Window(text, time_zone)
+                    yield definitions.Window(text, time_zone)
 
     def _default_zone(self) -> str:
         schedule = self._schedule
@@ -209,7 +211,7 @@ class _TimetableParser:
 
     # --- what it names -----------------------------------------------------------------------
 
-    def _first(self, timetable: operations.Timetable, after_ms: int) -> int | None:
+    def _first(self, timetable: definitions.Timetable, after_ms: int) -> int | None:
         try:
             validate(timetable)
             return first_after(timetable, after_ms)
@@ -225,7 +227,7 @@ class _TimetableParser:
             return f"{self._field}{rest.partition(']')[2]}"
         return f"{self._field}.{_WIRE_NAMES.get(name, name)}{bracket}{rest}"
 
-    def _limiting(self, timetable: operations.Timetable) -> str:
+    def _limiting(self, timetable: definitions.Timetable) -> str:
         """Which part most likely leaves no time: the narrowest that was given."""
         if timetable.until_ms:
             return ".until"
@@ -241,21 +243,23 @@ class _TimetableParser:
 
 
 def _anchored(
-    spec: Sequence[tuple[Any, ...]], now_ms: int, former: operations.Timetable | None
+    spec: Sequence[tuple[Any, ...]], now_ms: int, former: definitions.Timetable | None
 ) -> tuple[Rule, ...]:
     """The rules; the n-th interval without an anchor takes that of the former n-th."""
     former_rules = former.rules if former else ()
-    anchors = iter([rule.anchor_ms for rule in former_rules if isinstance(rule, operations.Every)])
+    anchors = iter([rule.anchor_ms for rule in former_rules if isinstance(rule, definitions.Every)])
     rules: list[Rule] = []
     for kind, *fields in spec:
         if kind == "every":
             interval_ms, anchor_ms = fields
             kept_ms = next(anchors, now_ms)
-            rules.append(operations.Every(interval_ms, kept_ms if anchor_ms is None else anchor_ms))
+            rules.append(
+                definitions.Every(interval_ms, kept_ms if anchor_ms is None else anchor_ms)
+            )
         elif kind == "cron":
-            rules.append(operations.Cron(*fields))
+            rules.append(definitions.Cron(*fields))
         else:
-            rules.append(operations.At(*fields))
+            rules.append(definitions.At(*fields))
     return tuple(rules)
 
 

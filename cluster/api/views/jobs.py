@@ -8,38 +8,25 @@ from collections.abc import Sequence
 from typing import Final, Literal, cast
 
 from timeball.client import messages
-from timeball.cluster.api.encoding.ids import encode_execution_id
 from timeball.cluster.api.encoding.payloads import render_value
-from timeball.cluster.api.encoding.timestamps import render_optional, render_timestamp
-from timeball.cluster.api.parsing.job_options import render_expiry
+from timeball.cluster.api.encoding.timestamps import render_timestamp
+from timeball.cluster.api.views.executions import execution_state, render_expiry
 from timeball.cluster.api.views.schedules import NEXT_FIRES, render_fires, render_timetable
-from timeball.cluster.dispatch.leases.tracker import Lease
 from timeball.cluster.http.messages import Format
 from timeball.cluster.state.indexes.idempotency_keys import UNTIL_ENDED, IdempotencyKey
-from timeball.cluster.state.model.expiry import expires_ms
 from timeball.cluster.state.model.records import (
-    Attempt,
     Execution,
     ExecutionState,
     Job,
     JobState,
     Origin,
-    Outcome,
     Recurrence,
     origin_of,
-    payload_of,
-    retry_of,
-    timeout_of,
 )
-from timeball.cluster.state.schema.defaults import DEFAULT_POLICY
+from timeball.cluster.state.schema.definitions import RetryPolicy
 from timeball.cluster.state.schema.limits import MAX_TIME_MS
-from timeball.cluster.state.schema.operations import RetryPolicy
-from timeball.cluster.state.schema.values import AttemptError
 
 JOB_STATES: Final[dict[str, JobState]] = {state.name.lower(): state for state in JobState}
-EXECUTION_STATES: Final[dict[str, ExecutionState]] = {
-    state.name.lower(): state for state in ExecutionState
-} | {"retry": ExecutionState.SCHEDULED}
 
 JobStateName = Literal["active", "completed", "cancelled"]
 _JOB_STATE_NAMES: Final[dict[JobState, JobStateName]] = {
@@ -47,43 +34,6 @@ _JOB_STATE_NAMES: Final[dict[JobState, JobStateName]] = {
     JobState.COMPLETED: "completed",
     JobState.CANCELLED: "cancelled",
 }
-EXECUTION_STATE_NAMES: Final[dict[ExecutionState, messages.ExecutionStateName]] = {
-    ExecutionState.SCHEDULED: "scheduled",
-    ExecutionState.LEASED: "leased",
-    ExecutionState.RUNNING: "running",
-    ExecutionState.SUCCEEDED: "succeeded",
-    ExecutionState.DEAD: "dead",
-    ExecutionState.CANCELLED: "cancelled",
-    ExecutionState.SKIPPED: "skipped",
-}
-OutcomeName = Literal[
-    "open", "succeeded", "failed", "lease_expired", "timed_out", "released", "cancelled"
-]
-_OUTCOME_NAMES: Final[dict[Outcome, OutcomeName]] = {
-    Outcome.OPEN: "open",
-    Outcome.SUCCEEDED: "succeeded",
-    Outcome.FAILED: "failed",
-    Outcome.LEASE_EXPIRED: "lease_expired",
-    Outcome.TIMED_OUT: "timed_out",
-    Outcome.RELEASED: "released",
-    Outcome.CANCELLED: "cancelled",
-}
-# Names of the module: an attribute of another one is looked up at each use.
-_Delivery: Final = messages.Delivery
-_NO_ERROR: Final = AttemptError()
-OriginName = Literal["timetable", "trigger", "backfill"]
-_ORIGIN_NAMES: Final[dict[Origin, OriginName]] = {
-    Origin.TIMETABLE: "timetable",
-    Origin.TRIGGER: "trigger",
-    Origin.BACKFILL: "backfill",
-}
-
-
-def execution_state(execution: Execution) -> messages.ExecutionStateName:
-    """The state by its name; a scheduled execution that was tried before shows as `retry`."""
-    if execution.state is ExecutionState.SCHEDULED and execution.attempts_used:
-        return "retry"
-    return EXECUTION_STATE_NAMES[execution.state]
 
 
 def job_state(job: Job) -> JobStateName:
@@ -210,79 +160,3 @@ def _next_fires(job: Job, executions: list[Execution], now_ms: int, count: int) 
 def _first_due_ms(execution: Execution) -> int:
     """The nominal time of a one-shot job, unless a repair of log time has made it due earlier."""
     return min(execution.nominal_ms, execution.due_ms)
-
-
-def attempt_view(attempt: Attempt, form: Format) -> messages.AttemptView:
-    """One lease of an execution."""
-    error = attempt.error or _NO_ERROR
-    return messages.AttemptView(
-        number=attempt.number,
-        worker=attempt.worker,
-        token=attempt.token,
-        outcome=_OUTCOME_NAMES[attempt.outcome],
-        claimed_at=render_timestamp(attempt.claimed_ms),
-        started_at=render_optional(attempt.started_ms),
-        finished_at=render_optional(attempt.finished_ms),
-        error_type=error.error_type,
-        message=error.message,
-        backtrace=error.backtrace,
-        progress=render_value(attempt.progress, form),
-    )
-
-
-def execution_view(execution: Execution, form: Format, now_ms: int) -> messages.ExecutionView:
-    """An execution with its attempts."""
-    job = execution.job
-    origin = None if job.recurrence is None else _ORIGIN_NAMES[origin_of(execution)]
-    scheduled = execution.state is ExecutionState.SCHEDULED
-    return messages.ExecutionView(
-        execution_id=encode_execution_id(str(job.id), execution.nominal_ms),
-        job_id=str(job.id),
-        queue=job.queue,
-        state=execution_state(execution),
-        reason=execution.reason,
-        origin=origin,
-        nominal_at=render_timestamp(execution.nominal_ms),
-        due_at=render_timestamp(execution.due_ms),
-        due=scheduled and execution.due_ms <= now_ms,
-        finished_at=render_optional(execution.finished_ms),
-        attempts_used=execution.attempts_used,
-        max_attempts=retry_of(execution).max_attempts,
-        cancel_requested=execution.cancel_requested,
-        result=render_value(execution.result, form),
-        attempts=[attempt_view(attempt, form) for attempt in execution.attempts],
-        expires_at=render_expiry(expires_ms(execution)),
-    )
-
-
-def deliveries(leases: list[Lease], form: Format) -> list[messages.Delivery]:
-    """Granted leases, as their worker receives them; neighbours mostly share time and policy."""
-    told: list[messages.Delivery] = []
-    nominal_ms, id_ending = -1, ""
-    policy, max_attempts = DEFAULT_POLICY, DEFAULT_POLICY.max_attempts
-    for lease in leases:
-        execution = lease.execution
-        if execution.nominal_ms != nominal_ms:
-            nominal_ms = execution.nominal_ms
-            id_ending = encode_execution_id("", nominal_ms)
-        if retry_of(execution) is not policy:
-            policy = retry_of(execution)
-            max_attempts = policy.max_attempts
-        job_id = str(execution.job.id)
-        identity = job_id + id_ending
-        delivery = _Delivery(
-            identity,
-            job_id,
-            execution.job.queue,
-            lease.token,
-            lease.attempt,
-            max_attempts,
-            nominal_ms,
-            execution.due_ms,
-            lease.lease_ms,
-            timeout_of(execution),
-            identity,
-            render_value(payload_of(execution), form),
-        )
-        told.append(delivery)
-    return told

@@ -10,13 +10,13 @@ from timeball.cluster.api.encoding.timestamps import render_optional, render_tim
 from timeball.cluster.schedule.timetable import TimetableError, next_fires
 from timeball.cluster.state.model.jitter import jitter_offset
 from timeball.cluster.state.model.records import Job, JobState, Recurrence
-from timeball.cluster.state.schema import operations
+from timeball.cluster.state.schema import definitions
 
 NEXT_FIRES = 5
 """How many instants of a timetable a view shows ahead."""
 
 
-def render_timetable(timetable: operations.Timetable) -> messages.Timetable:
+def render_timetable(timetable: definitions.Timetable) -> messages.Timetable:
     """The schedule that is read as this timetable; a single rule stands for itself."""
     recurring: dict[str, Any] = {
         "start": render_optional(timetable.start_ms),
@@ -31,35 +31,35 @@ def render_timetable(timetable: operations.Timetable) -> messages.Timetable:
         "pause_on_failure": timetable.pause_on_failure,
     }
     match timetable.rules:
-        case (operations.Every(interval_ms, anchor_ms),):
+        case (definitions.Every(interval_ms, anchor_ms),):
             anchor = render_timestamp(anchor_ms)
             return messages.Every(interval_ms=interval_ms, anchor=anchor, **recurring)
-        case (operations.Cron(expression, time_zone),):
+        case (definitions.Cron(expression, time_zone),):
             return messages.Cron(expression=expression, time_zone=time_zone, **recurring)
         case rules:
             return messages.Union(schedules=[_render_rule(rule) for rule in rules], **recurring)
 
 
 def _render_rule(
-    rule: operations.Every | operations.Cron | operations.At,
+    rule: definitions.Every | definitions.Cron | definitions.At,
 ) -> messages.EveryRule | messages.CronRule | messages.AtRule:
     match rule:
-        case operations.Every(interval_ms, anchor_ms):
+        case definitions.Every(interval_ms, anchor_ms):
             return messages.EveryRule(interval_ms=interval_ms, anchor=render_timestamp(anchor_ms))
-        case operations.Cron(expression, time_zone):
+        case definitions.Cron(expression, time_zone):
             return messages.CronRule(expression=expression, time_zone=time_zone)
-        case operations.At(times_ms):
+        case definitions.At(times_ms):
             return messages.AtRule(times=[render_timestamp(time_ms) for time_ms in times_ms])
 
 
 def _render_exclusion(
-    exclusion: operations.Dates | operations.Window,
+    exclusion: definitions.Dates | definitions.Window,
 ) -> messages.DatesExcluded | messages.WindowExcluded:
     match exclusion:
-        case operations.Dates(days, time_zone):
+        case definitions.Dates(days, time_zone):
             shown = [_render_days(first, last) for first, last in days]
             return messages.DatesExcluded(dates=shown, time_zone=time_zone)
-        case operations.Window(expression, time_zone):
+        case definitions.Window(expression, time_zone):
             return messages.WindowExcluded(expression=expression, time_zone=time_zone)
 
 
@@ -68,7 +68,7 @@ def _render_days(first: int, last: int) -> str:
     return day if last == first else f"{day}/{date.fromordinal(last).isoformat()}"
 
 
-def render_first_fires(timetable: operations.Timetable, first_ms: int) -> list[str]:
+def render_first_fires(timetable: definitions.Timetable, first_ms: int) -> list[str]:
     """The nominal times of a new timetable, from the first on."""
     count = min(NEXT_FIRES, timetable.max_runs or NEXT_FIRES)
     return _render_next(timetable, first_ms - 1, count)
@@ -104,7 +104,7 @@ def upcoming(job: Job, recurrence: Recurrence, now_ms: int, count: int) -> tuple
     return after_ms, count
 
 
-def _render_next(timetable: operations.Timetable, after_ms: int, count: int) -> list[str]:
+def _render_next(timetable: definitions.Timetable, after_ms: int, count: int) -> list[str]:
     """The next times; none where the zones of this node's release cannot tell."""
     try:
         return [render_timestamp(fire_ms) for fire_ms in next_fires(timetable, after_ms, count)]

@@ -14,7 +14,7 @@ from typing import Literal
 from timeball.client import messages
 from timeball.cluster.api.encoding.ids import encode_execution_id
 from timeball.cluster.api.encoding.timestamps import render_timestamp
-from timeball.cluster.api.views.jobs import execution_state
+from timeball.cluster.api.views.executions import execution_state
 from timeball.cluster.api.views.schedules import upcoming
 from timeball.cluster.schedule.explain import Fire, explain_fires
 from timeball.cluster.state.model.jitter import jitter_offset

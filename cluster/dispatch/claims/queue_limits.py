@@ -21,7 +21,7 @@ from timeball.cluster.dispatch.leases.tracker import HELD
 from timeball.cluster.state.apply.queues import rate_available_at_ms, rate_capacity
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Execution, Job
-from timeball.cluster.state.schema.queue_settings import PAUSED
+from timeball.cluster.state.schema.settings import PAUSED
 from timeball.wheel import Timer, TimingWheel
 
 HELD_BACK_BY: Final = ("paused", "max_concurrency", "rate_limit", "max_concurrency_per_key")

@@ -11,7 +11,8 @@ from collections.abc import Sequence
 
 from timeball.cluster.schedule.timetable import count_between, first_after, last_times
 from timeball.cluster.state.model.records import OutcomeKind
-from timeball.cluster.state.schema.operations import OccurrenceOutcome, Timetable
+from timeball.cluster.state.schema.definitions import Timetable
+from timeball.cluster.state.schema.operations import OccurrenceOutcome
 
 
 class CountedTimes:

@@ -31,18 +31,11 @@ from timeball.cluster.state.model.transitions import TERMINAL, TransitionEvent
 from timeball.cluster.state.schema import limits
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
+from timeball.cluster.state.schema.definitions import Definition, Options, Timetable
 from timeball.cluster.state.schema.feature_levels import SECOND_LEVEL
-from timeball.cluster.state.schema.operations import (
-    Change,
-    NewJob,
-    Options,
-    PutJob,
-    Timetable,
-    UpdateJob,
-)
+from timeball.cluster.state.schema.operations import Change, NewJob, PutJob, UpdateJob
 from timeball.cluster.state.schema.results import Changed, ChangeStatus
 from timeball.cluster.state.schema.validation import is_valid_options, is_valid_timetable
-from timeball.cluster.state.schema.values import Definition
 from timeball.cluster.state.store import Store
 from timeball.wheel import PRIORITIES
 

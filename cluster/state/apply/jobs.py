@@ -30,16 +30,9 @@ from timeball.cluster.state.model.transitions import TransitionEvent
 from timeball.cluster.state.schema import limits
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
 from timeball.cluster.state.schema.defaults import DEFAULT_KEY_RULE, DEFAULT_POLICY, NO_OPTIONS
+from timeball.cluster.state.schema.definitions import KeyRule, Options, RetryPolicy, Timetable
 from timeball.cluster.state.schema.feature_levels import SECOND_LEVEL
-from timeball.cluster.state.schema.operations import (
-    CancelJobs,
-    CreateJobs,
-    KeyRule,
-    NewJob,
-    Options,
-    RetryPolicy,
-    Timetable,
-)
+from timeball.cluster.state.schema.operations import CancelJobs, CreateJobs, NewJob
 from timeball.cluster.state.schema.results import CancelStatus, JobsCreated
 from timeball.cluster.state.schema.validation import (
     is_valid_key_rule,

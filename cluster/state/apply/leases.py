@@ -37,6 +37,7 @@ from timeball.cluster.state.model.records import (
 from timeball.cluster.state.model.transitions import TERMINAL, TransitionEvent, move
 from timeball.cluster.state.schema import limits
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
+from timeball.cluster.state.schema.definitions import AttemptError, RetryPolicy
 from timeball.cluster.state.schema.operations import (
     Claim,
     Expire,
@@ -44,13 +45,11 @@ from timeball.cluster.state.schema.operations import (
     Failure,
     Release,
     ReportProgress,
-    RetryPolicy,
     Start,
     Succeed,
     Success,
 )
 from timeball.cluster.state.schema.results import ItemResult
-from timeball.cluster.state.schema.values import AttemptError
 from timeball.cluster.state.store import Store
 
 # Names of the module, since reading a member off its class takes ten times as long.

@@ -19,7 +19,8 @@ from timeball.cluster.state.schema import limits
 from timeball.cluster.state.schema.operations import (
     ConfigureQueue,
 )
-from timeball.cluster.state.schema.queue_settings import (
+from timeball.cluster.state.schema.results import ChangeStatus, QueueConfigured
+from timeball.cluster.state.schema.settings import (
     DEFAULT_QUEUE_SETTINGS,
     DRAINING,
     PAUSED,
@@ -27,7 +28,6 @@ from timeball.cluster.state.schema.queue_settings import (
     QueueSettings,
     RateLimit,
 )
-from timeball.cluster.state.schema.results import ChangeStatus, QueueConfigured
 from timeball.cluster.state.schema.validation import is_valid_queue
 from timeball.cluster.state.store import Store
 

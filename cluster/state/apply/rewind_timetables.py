@@ -28,8 +28,9 @@ from timeball.cluster.state.model.records import (
 )
 from timeball.cluster.state.model.sizes import kept_bytes
 from timeball.cluster.state.model.timetable_history import outcome_of
+from timeball.cluster.state.schema.definitions import At, Cron, Every
 from timeball.cluster.state.schema.limits import HISTORY_KEPT
-from timeball.cluster.state.schema.operations import At, Cron, Every, OccurrenceOutcome
+from timeball.cluster.state.schema.operations import OccurrenceOutcome
 from timeball.cluster.state.store import EndedJob, Store
 
 _ANCHOR_SLACK_MS: Final = 10_000

@@ -26,11 +26,9 @@ from timeball.cluster.state.model.timetable_history import record_outcome
 from timeball.cluster.state.model.transitions import TransitionEvent
 from timeball.cluster.state.schema import limits
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
+from timeball.cluster.state.schema.definitions import ALLOW, BUFFER_ONE, SKIP
 from timeball.cluster.state.schema.feature_levels import SECOND_LEVEL
 from timeball.cluster.state.schema.operations import (
-    ALLOW,
-    BUFFER_ONE,
-    SKIP,
     Advance,
     AdvanceTimetables,
     BackfillJob,

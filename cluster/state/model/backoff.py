@@ -7,8 +7,8 @@ from __future__ import annotations
 import hashlib
 from typing import Final
 
+from timeball.cluster.state.schema.definitions import EXPONENTIAL, FIXED, LINEAR, RetryPolicy
 from timeball.cluster.state.schema.limits import MAX_DURATION_MS
-from timeball.cluster.state.schema.operations import EXPONENTIAL, FIXED, LINEAR, RetryPolicy
 
 _MAX_STEPS: Final = 1_000
 """Growth stops after so many attempts, which bounds the size of the integers."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 from typing import Final
 
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job
-from timeball.cluster.state.schema.operations import ALLOW
+from timeball.cluster.state.schema.definitions import ALLOW
 
 _SCHEDULED: Final = ExecutionState.SCHEDULED
 

@@ -17,15 +17,16 @@ from mypy_extensions import mypyc_attr
 
 from timeball.cluster.state.model.jitter import jitter_offset
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
-from timeball.cluster.state.schema.limits import MAX_TIME_MS, max_requirements
-from timeball.cluster.state.schema.operations import (
-    OccurrenceOutcome,
+from timeball.cluster.state.schema.definitions import (
+    AttemptError,
+    Definition,
     Options,
     RetryPolicy,
     Timetable,
 )
-from timeball.cluster.state.schema.queue_settings import QueueSettings
-from timeball.cluster.state.schema.values import AttemptError, Definition
+from timeball.cluster.state.schema.limits import MAX_TIME_MS, max_requirements
+from timeball.cluster.state.schema.operations import OccurrenceOutcome
+from timeball.cluster.state.schema.settings import QueueSettings
 
 
 class JobState(enum.IntEnum):

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from timeball.cluster.state.schema.operations import KeyRule, Options, RetryPolicy
+from timeball.cluster.state.schema.definitions import KeyRule, Options, RetryPolicy
 
 DEFAULT_POLICY: Final = RetryPolicy()
 NO_OPTIONS: Final = Options()

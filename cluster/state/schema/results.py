@@ -12,9 +12,7 @@ from collections.abc import Sequence
 import msgspec
 
 from timeball.cluster.state.schema.create_result import Created
-from timeball.cluster.state.schema.queue_settings import (
-    QueueSettings,
-)
+from timeball.cluster.state.schema.settings import QueueSettings
 
 
 class ItemResult(enum.IntEnum):

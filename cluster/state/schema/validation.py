@@ -7,7 +7,7 @@ from __future__ import annotations
 import itertools
 
 from timeball.cluster.state.schema import limits
-from timeball.cluster.state.schema.operations import (
+from timeball.cluster.state.schema.definitions import (
     BACKOFFS,
     LIST,
     OVERLAPS,
@@ -21,11 +21,7 @@ from timeball.cluster.state.schema.operations import (
     Timetable,
     Window,
 )
-from timeball.cluster.state.schema.queue_settings import (
-    QUEUE_STATES,
-    QueueSettings,
-    RateLimit,
-)
+from timeball.cluster.state.schema.settings import QUEUE_STATES, QueueSettings, RateLimit
 
 
 def is_valid_policy(retry: RetryPolicy) -> bool:

@@ -17,17 +17,17 @@ from timeball.cluster.state.model.records import (
     Outcome,
 )
 from timeball.cluster.state.schema.create_result import CreateStatus
-from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL
-from timeball.cluster.state.schema.operations import (
-    ClusterSettings,
-    OccurrenceOutcome,
+from timeball.cluster.state.schema.definitions import (
+    AttemptError,
+    Definition,
     Options,
     RetryPolicy,
     Timetable,
 )
-from timeball.cluster.state.schema.queue_settings import QueueSettings
+from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL
+from timeball.cluster.state.schema.operations import OccurrenceOutcome
 from timeball.cluster.state.schema.results import Recorded
-from timeball.cluster.state.schema.values import AttemptError, Definition
+from timeball.cluster.state.schema.settings import ClusterSettings, QueueSettings
 
 MAGIC = "timeball-state"
 VERSION = 7

@@ -43,11 +43,10 @@ from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import limits
 from timeball.cluster.state.schema.create_result import Created
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
+from timeball.cluster.state.schema.definitions import RetryPolicy
 from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL
-from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY, RetryPolicy
-from timeball.cluster.state.schema.queue_settings import (
-    DEFAULT_QUEUE_SETTINGS,
-)
+from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
+from timeball.cluster.state.schema.settings import DEFAULT_QUEUE_SETTINGS
 from timeball.cluster.state.schema.validation import is_valid_options, is_valid_queue
 from timeball.cluster.state.snapshot.format import (
     CONFIGURED,

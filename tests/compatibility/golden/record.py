@@ -20,6 +20,17 @@ import msgspec
 
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Job
+from timeball.cluster.state.schema.definitions import (
+    At,
+    Cron,
+    Dates,
+    Every,
+    KeyRule,
+    Options,
+    RetryPolicy,
+    Timetable,
+    Window,
+)
 from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, SUPPORTED_LEVEL, level_of
 from timeball.cluster.state.schema.operations import (
     INSTRUCTIONS,
@@ -27,27 +38,20 @@ from timeball.cluster.state.schema.operations import (
     Advance,
     AdvanceTimetables,
     AnyOperation,
-    At,
     BackfillJob,
     CancelJobs,
     Change,
     Claim,
-    ClusterSettings,
     ConfigureQueue,
     CreateJobs,
-    Cron,
-    Dates,
-    Every,
     Expire,
     Fail,
     Failure,
     Idempotent,
     InstructWorker,
-    KeyRule,
     Lead,
     NewJob,
     OccurrenceOutcome,
-    Options,
     ParkTimetables,
     PauseJob,
     PurgeDead,
@@ -57,22 +61,16 @@ from timeball.cluster.state.schema.operations import (
     Replay,
     ReportProgress,
     ResumeJob,
-    RetryPolicy,
     RewindLogTime,
     SkipExpired,
     Start,
     Succeed,
     Success,
-    Timetable,
     TriggerJob,
     UpdateJob,
-    Window,
     encode_entry,
 )
-from timeball.cluster.state.schema.queue_settings import (
-    QueueChange,
-    RateLimit,
-)
+from timeball.cluster.state.schema.settings import ClusterSettings, QueueChange, RateLimit
 from timeball.wheel import TimeBuckets
 
 HERE = Path(__file__).parent

@@ -15,16 +15,9 @@ import pytest
 
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Outcome
+from timeball.cluster.state.schema.definitions import At, Cron, Dates, Every, Window
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
-from timeball.cluster.state.schema.operations import (
-    AnyOperation,
-    At,
-    Cron,
-    Dates,
-    Every,
-    Window,
-    decode_entry,
-)
+from timeball.cluster.state.schema.operations import AnyOperation, decode_entry
 
 HERE = Path(__file__).parent
 JOURNALS = sorted(HERE.glob("level-*.journal"))

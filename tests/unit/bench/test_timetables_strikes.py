@@ -23,7 +23,7 @@ from timeball.bench.verify.history import (
 from timeball.bench.verify.run import Run
 from timeball.client import messages
 from timeball.cluster.schedule.timetable import next_fires
-from timeball.cluster.state.schema.operations import Cron, Every, Timetable
+from timeball.cluster.state.schema.definitions import Cron, Every, Timetable
 
 T0 = 1_764_480_000_000
 """A full minute, epoch milliseconds."""

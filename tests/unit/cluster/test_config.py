@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from timeball.cluster.config import ConfigError, Limits, Process, load_settings, parse_settings
-from timeball.cluster.state.schema.operations import ClusterSettings
+from timeball.cluster.state.schema.settings import ClusterSettings
 
 PATH = Path("/etc/timeball.toml")
 EXAMPLE = Path(__file__).parents[3] / "configs" / "three-nodes.toml"

@@ -8,16 +8,16 @@ import pytest
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema import limits
 from timeball.cluster.state.schema.create_result import CreateStatus
+from timeball.cluster.state.schema.definitions import Options
 from timeball.cluster.state.schema.operations import (
     CancelJobs,
     ConfigureQueue,
     InstructWorker,
     NewJob,
-    Options,
     RaiseLevel,
 )
-from timeball.cluster.state.schema.queue_settings import ACTIVE, PAUSED, QueueChange
 from timeball.cluster.state.schema.results import ChangeStatus
+from timeball.cluster.state.schema.settings import ACTIVE, PAUSED, QueueChange
 
 
 def in_batches(numbers):

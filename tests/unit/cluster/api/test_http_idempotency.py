@@ -3,11 +3,11 @@
 import pytest
 
 from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.schema.definitions import RetryPolicy
 from timeball.cluster.state.schema.operations import (
     BackfillJob,
     Change,
     RaiseLevel,
-    RetryPolicy,
     UpdateJob,
     unwrapped,
 )

@@ -13,14 +13,8 @@ from timeball.cluster.api.endpoints.executions import MAX_OPERATION_BYTES, _spli
 from timeball.cluster.api.parsing.jobs import parse_retry_policy, weight_of
 from timeball.cluster.api.views.jobs import render_policy
 from timeball.cluster.state.model import dead_reasons
-from timeball.cluster.state.schema.operations import (
-    BACKOFFS,
-    Fail,
-    Failure,
-    NewJob,
-    RetryPolicy,
-    encode_entry,
-)
+from timeball.cluster.state.schema.definitions import BACKOFFS, RetryPolicy
+from timeball.cluster.state.schema.operations import Fail, Failure, NewJob, encode_entry
 
 
 def test_a_backtrace_that_is_too_long_is_cut_at_its_beginning_with_a_mark() -> None:

@@ -25,8 +25,7 @@ from timeball.cluster.api.router import Route, Router
 from timeball.cluster.http.messages import Request
 from timeball.cluster.raft import errors as consensus
 from timeball.cluster.state.model.records import Attempt, Execution, Job
-from timeball.cluster.state.schema.operations import RetryPolicy
-from timeball.cluster.state.schema.values import AttemptError
+from timeball.cluster.state.schema.definitions import AttemptError, RetryPolicy
 
 
 async def nothing(_request: Request) -> HandlerResult:

@@ -13,20 +13,20 @@ from timeball.cluster.dispatch.dispatcher import ClaimRequest, Dispatcher
 from timeball.cluster.dispatch.interfaces import DispatchSettings, Instruments
 from timeball.cluster.raft.errors import NotLeader, OutcomeUnknown
 from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.schema.definitions import RetryPolicy
 from timeball.cluster.state.schema.operations import (
     CancelJobs,
-    ClusterSettings,
     CreateJobs,
     Fail,
     Failure,
     Lead,
     NewJob,
     Release,
-    RetryPolicy,
     Succeed,
     Success,
     encode_entry,
 )
+from timeball.cluster.state.schema.settings import ClusterSettings
 
 EPOCH_MS = 1_764_480_000_000
 ROOM = 4096

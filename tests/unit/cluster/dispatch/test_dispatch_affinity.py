@@ -8,7 +8,8 @@ from random import Random
 import pytest
 
 from timeball.cluster.dispatch.errors import TooManyClaims
-from timeball.cluster.state.schema.operations import Change, Claim, NewJob, Options, UpdateJob
+from timeball.cluster.state.schema.definitions import Options
+from timeball.cluster.state.schema.operations import Change, Claim, NewJob, UpdateJob
 
 SECOND = 1_000
 

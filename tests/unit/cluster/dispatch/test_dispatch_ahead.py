@@ -11,16 +11,10 @@ from timeball.cluster.dispatch.claims.lone_claims import KEEP_LAST_MS
 from timeball.cluster.dispatch.interfaces import DispatchSettings
 from timeball.cluster.raft.errors import OutcomeUnknown, Overloaded
 from timeball.cluster.state.model.records import ExecutionState, Outcome
+from timeball.cluster.state.schema.definitions import Options
 from timeball.cluster.state.schema.limits import MAX_LOOKAHEAD_MS
-from timeball.cluster.state.schema.operations import (
-    Claim,
-    ConfigureQueue,
-    NewJob,
-    Options,
-    Succeed,
-    Success,
-)
-from timeball.cluster.state.schema.queue_settings import QueueChange, RateLimit
+from timeball.cluster.state.schema.operations import Claim, ConfigureQueue, NewJob, Succeed, Success
+from timeball.cluster.state.schema.settings import QueueChange, RateLimit
 
 SCHEDULED, LEASED = ExecutionState.SCHEDULED, ExecutionState.LEASED
 

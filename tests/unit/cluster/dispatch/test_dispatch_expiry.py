@@ -6,16 +6,13 @@ import pytest
 
 from timeball.cluster.raft.errors import Overloaded
 from timeball.cluster.state.model.records import ExecutionState
+from timeball.cluster.state.schema.definitions import Every, Options, RetryPolicy, Timetable
 from timeball.cluster.state.schema.operations import (
     Change,
     ConfigureQueue,
-    Every,
     NewJob,
-    Options,
     QueueChange,
-    RetryPolicy,
     SkipExpired,
-    Timetable,
     UpdateJob,
 )
 

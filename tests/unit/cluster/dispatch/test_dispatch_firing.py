@@ -6,7 +6,8 @@ import asyncio
 import random
 
 from timeball.cluster.state.model.records import ExecutionState
-from timeball.cluster.state.schema.operations import Claim, NewJob, RetryPolicy
+from timeball.cluster.state.schema.definitions import RetryPolicy
+from timeball.cluster.state.schema.operations import Claim, NewJob
 
 
 def names(grants):

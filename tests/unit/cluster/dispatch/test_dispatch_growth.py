@@ -1,7 +1,8 @@
 """Dispatch with many queues, offers, sets of requirements and keys."""
 
-from timeball.cluster.state.schema.operations import Claim, ConfigureQueue, NewJob, Options
-from timeball.cluster.state.schema.queue_settings import QueueChange
+from timeball.cluster.state.schema.definitions import Options
+from timeball.cluster.state.schema.operations import Claim, ConfigureQueue, NewJob
+from timeball.cluster.state.schema.settings import QueueChange
 
 
 def job(queue="q", *, priority=5, **options):

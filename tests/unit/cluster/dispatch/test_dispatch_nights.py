@@ -10,7 +10,8 @@ import pytest
 
 from timeball.cluster.schedule import rules
 from timeball.cluster.schedule.timetable import first_after
-from timeball.cluster.state.schema.operations import AdvanceTimetables, Cron, NewJob, Timetable
+from timeball.cluster.state.schema.definitions import Cron, Timetable
+from timeball.cluster.state.schema.operations import AdvanceTimetables, NewJob
 
 MINUTE = 60_000
 HOUR = 60 * MINUTE

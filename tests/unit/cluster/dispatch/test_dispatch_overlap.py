@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import pytest
 
+from timeball.cluster.state.schema.definitions import Every, RetryPolicy, Timetable
 from timeball.cluster.state.schema.operations import (
     AdvanceTimetables,
     BackfillJob,
     Change,
-    Every,
     NewJob,
     PauseJob,
     Replay,
-    RetryPolicy,
-    Timetable,
     TriggerJob,
     UpdateJob,
 )

@@ -10,6 +10,7 @@ import pytest
 from timeball.cluster.raft.errors import Overloaded
 from timeball.cluster.state.apply.queues import rate_capacity
 from timeball.cluster.state.model.records import ExecutionState
+from timeball.cluster.state.schema.definitions import Options, RetryPolicy
 from timeball.cluster.state.schema.operations import (
     CancelJobs,
     Change,
@@ -18,14 +19,12 @@ from timeball.cluster.state.schema.operations import (
     Fail,
     Failure,
     NewJob,
-    Options,
     Release,
-    RetryPolicy,
     Succeed,
     Success,
     UpdateJob,
 )
-from timeball.cluster.state.schema.queue_settings import QueueChange, RateLimit
+from timeball.cluster.state.schema.settings import QueueChange, RateLimit
 
 OPTIONS = [
     *(None, Options("a"), Options("a"), Options("b"), Options("c")),

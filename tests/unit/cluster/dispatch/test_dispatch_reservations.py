@@ -5,7 +5,8 @@ from __future__ import annotations
 from timeball.cluster.dispatch.dispatcher import ClaimRequest
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import ExecutionState, Outcome
-from timeball.cluster.state.schema.operations import RaiseLevel, RetryPolicy
+from timeball.cluster.state.schema.definitions import RetryPolicy
+from timeball.cluster.state.schema.operations import RaiseLevel
 
 
 async def reserve(world, **options):

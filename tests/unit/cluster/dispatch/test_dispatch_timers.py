@@ -8,17 +8,10 @@ from collections import Counter
 import pytest
 
 from timeball.cluster.state.model.records import ExecutionState
-from timeball.cluster.state.schema.operations import (
-    CancelJobs,
-    Claim,
-    ClusterSettings,
-    Cron,
-    Lead,
-    NewJob,
-    RetryPolicy,
-    Timetable,
-)
+from timeball.cluster.state.schema.definitions import Cron, RetryPolicy, Timetable
+from timeball.cluster.state.schema.operations import CancelJobs, Claim, Lead, NewJob
 from timeball.cluster.state.schema.results import CancelStatus
+from timeball.cluster.state.schema.settings import ClusterSettings
 
 HOUR_MS = 3_600_000
 STEP, PER_ENTRY = 1_000, 375

@@ -9,22 +9,18 @@ from timeball.cluster.raft.errors import Overloaded
 from timeball.cluster.schedule import rules
 from timeball.cluster.schedule.timetable import LAST_INSTANT_MS, first_after
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job, Recurrence
+from timeball.cluster.state.schema.definitions import Cron, Every, RetryPolicy, Timetable, Window
 from timeball.cluster.state.schema.operations import (
     AdvanceTimetables,
     Change,
-    ClusterSettings,
-    Cron,
-    Every,
     Lead,
     NewJob,
     ParkTimetables,
     PauseJob,
     ResumeJob,
-    RetryPolicy,
-    Timetable,
     UpdateJob,
-    Window,
 )
+from timeball.cluster.state.schema.settings import ClusterSettings
 
 SECOND = 1_000
 MINUTE = 60_000

@@ -19,7 +19,7 @@ from timeball.cluster.schedule.timetable import (
     walk,
 )
 from timeball.cluster.schedule.zones import OffsetPeriod, Zone
-from timeball.cluster.state.schema.operations import Cron, Timetable
+from timeball.cluster.state.schema.definitions import Cron, Timetable
 
 NEW_YORK = "America/New_York"
 

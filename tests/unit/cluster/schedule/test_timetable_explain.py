@@ -6,7 +6,7 @@ import datetime
 
 from timeball.cluster.schedule.explain import EXCLUDED_SHOWN, Fire, explain_fires
 from timeball.cluster.schedule.timetable import next_fires
-from timeball.cluster.state.schema.operations import Cron, Dates, Every, Timetable, Window
+from timeball.cluster.state.schema.definitions import Cron, Dates, Every, Timetable, Window
 
 NEW_YORK = "America/New_York"
 HOUR = 3_600_000

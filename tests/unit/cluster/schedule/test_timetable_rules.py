@@ -37,7 +37,7 @@ from timeball.cluster.schedule.validation import (
     MAX_JITTER_MS,
     MAX_RULES,
 )
-from timeball.cluster.state.schema.operations import At, Cron, Dates, Every, Timetable, Window
+from timeball.cluster.state.schema.definitions import At, Cron, Dates, Every, Timetable, Window
 
 SECOND, MINUTE, HOUR, DAY = 1_000, 60_000, 3_600_000, 86_400_000
 FOREVER = (datetime.date(2026, 1, 1).toordinal(), datetime.date(9999, 12, 31).toordinal())

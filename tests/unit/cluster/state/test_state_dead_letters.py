@@ -6,7 +6,7 @@ import pytest
 
 from timeball.cluster.state.model import dead_reasons
 from timeball.cluster.state.model.records import ExecutionState, JobState, Outcome, OutcomeKind
-from timeball.cluster.state.schema.operations import Every, RetryPolicy, Timetable
+from timeball.cluster.state.schema.definitions import Every, RetryPolicy, Timetable
 from timeball.cluster.state.schema.results import ItemResult
 
 

@@ -5,13 +5,12 @@ from __future__ import annotations
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.events import RETRY, EventKind
 from timeball.cluster.state.model.records import ExecutionState, OutcomeKind
+from timeball.cluster.state.schema.definitions import Every, Timetable
 from timeball.cluster.state.schema.operations import (
     Advance,
     AdvanceTimetables,
     CancelJobs,
     Change,
-    ClusterSettings,
-    Every,
     Lead,
     NewJob,
     OccurrenceOutcome,
@@ -20,11 +19,11 @@ from timeball.cluster.state.schema.operations import (
     PutJob,
     Replay,
     ResumeJob,
-    Timetable,
     TriggerJob,
     UpdateJob,
     encode_entry,
 )
+from timeball.cluster.state.schema.settings import ClusterSettings
 
 
 def told(log):

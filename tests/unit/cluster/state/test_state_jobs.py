@@ -12,16 +12,14 @@ from timeball.cluster.state.model.records import ExecutionState, JobState, Outco
 from timeball.cluster.state.schema import limits
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY
+from timeball.cluster.state.schema.definitions import Cron, RetryPolicy, Timetable
 from timeball.cluster.state.schema.operations import (
     Advance,
     AdvanceTimetables,
     CancelJobs,
     Claim,
     CreateJobs,
-    Cron,
     NewJob,
-    RetryPolicy,
-    Timetable,
 )
 from timeball.cluster.state.schema.results import AdvanceResult, CancelStatus, ItemResult
 

@@ -12,16 +12,13 @@ from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import JobState
 from timeball.cluster.state.schema import limits
 from timeball.cluster.state.schema.create_result import CreateStatus
+from timeball.cluster.state.schema.definitions import Every, KeyRule, RetryPolicy, Timetable
 from timeball.cluster.state.schema.operations import (
     Advance,
     AdvanceTimetables,
     CreateJobs,
-    Every,
-    KeyRule,
     NewJob,
     PutJob,
-    RetryPolicy,
-    Timetable,
 )
 from timeball.cluster.state.schema.results import (
     AdvanceResult,

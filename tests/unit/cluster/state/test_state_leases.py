@@ -6,11 +6,11 @@ import pytest
 
 from timeball.cluster.state.model.records import ExecutionState, JobState, Outcome
 from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema.definitions import RetryPolicy
 from timeball.cluster.state.schema.operations import (
     NUMBERED_PER_ENTRY,
     Claim,
     Expire,
-    RetryPolicy,
     Succeed,
     Success,
 )

@@ -10,12 +10,12 @@ from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema.operations import (
     NUMBERED_PER_ENTRY,
     Claim,
-    ClusterSettings,
     CreateJobs,
     Lead,
     NewJob,
     encode_entry,
 )
+from timeball.cluster.state.schema.settings import ClusterSettings
 
 
 def test_an_empty_entry_moves_index_and_log_time(log):

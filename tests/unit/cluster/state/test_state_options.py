@@ -8,6 +8,14 @@ from timeball.cluster.state.model.expiry import expires_ms
 from timeball.cluster.state.model.records import ExecutionState, JobState, OutcomeKind
 from timeball.cluster.state.model.timetable_history import outcome_of
 from timeball.cluster.state.schema.create_result import CreateStatus
+from timeball.cluster.state.schema.definitions import (
+    Cron,
+    Every,
+    KeyRule,
+    Options,
+    RetryPolicy,
+    Timetable,
+)
 from timeball.cluster.state.schema.limits import max_requirements
 from timeball.cluster.state.schema.operations import (
     Advance,
@@ -16,16 +24,10 @@ from timeball.cluster.state.schema.operations import (
     CancelJobs,
     Change,
     Claim,
-    Cron,
-    Every,
-    KeyRule,
     NewJob,
     OccurrenceOutcome,
-    Options,
     PutJob,
-    RetryPolicy,
     SkipExpired,
-    Timetable,
     TriggerJob,
     UpdateJob,
 )

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections import Counter
 
 from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.schema.definitions import RetryPolicy
 from timeball.cluster.state.schema.operations import (
     Claim,
     CreateJobs,
     Fail,
     Failure,
     NewJob,
-    RetryPolicy,
     encode_entry,
 )
 

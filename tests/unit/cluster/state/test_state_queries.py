@@ -7,14 +7,8 @@ import pytest
 from timeball.cluster.state import queries
 from timeball.cluster.state.model.records import ExecutionState, JobState
 from timeball.cluster.state.queries import DeadFilter
-from timeball.cluster.state.schema.operations import (
-    Advance,
-    AdvanceTimetables,
-    Cron,
-    NewJob,
-    RetryPolicy,
-    Timetable,
-)
+from timeball.cluster.state.schema.definitions import Cron, RetryPolicy, Timetable
+from timeball.cluster.state.schema.operations import Advance, AdvanceTimetables, NewJob
 
 
 def walk(list_page, **arguments):

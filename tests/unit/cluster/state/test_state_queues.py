@@ -7,25 +7,18 @@ import pytest
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema import limits
 from timeball.cluster.state.schema.create_result import CreateStatus
+from timeball.cluster.state.schema.definitions import Every, Options, RetryPolicy, Timetable
 from timeball.cluster.state.schema.operations import (
     CancelJobs,
     Claim,
     ConfigureQueue,
     CreateJobs,
-    Every,
     NewJob,
-    Options,
     PutJob,
-    RetryPolicy,
-    Timetable,
     TriggerJob,
 )
-from timeball.cluster.state.schema.queue_settings import (
-    QueueChange,
-    QueueSettings,
-    RateLimit,
-)
 from timeball.cluster.state.schema.results import ChangeStatus, ItemResult, TriggerStatus
+from timeball.cluster.state.schema.settings import QueueChange, QueueSettings, RateLimit
 
 ONCE = RetryPolicy(1)
 AGAIN = RetryPolicy(9, 0, 100, 0, 0)

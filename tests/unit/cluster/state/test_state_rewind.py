@@ -8,28 +8,24 @@ from timeball.cluster.dispatch.recurring import catchup
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import ExecutionState, JobState
 from timeball.cluster.state.schema.create_result import CreateStatus
+from timeball.cluster.state.schema.definitions import Cron, Every, KeyRule, Options, Timetable
 from timeball.cluster.state.schema.operations import (
     AdvanceTimetables,
     Change,
     ConfigureQueue,
     CreateJobs,
-    Cron,
-    Every,
     InstructWorker,
-    KeyRule,
     NewJob,
-    Options,
     PauseJob,
     PutJob,
     RaiseLevel,
     ResumeJob,
     RewindLogTime,
-    Timetable,
     TriggerJob,
     UpdateJob,
     encode_entry,
 )
-from timeball.cluster.state.schema.queue_settings import QueueChange, RateLimit
+from timeball.cluster.state.schema.settings import QueueChange, RateLimit
 
 MINUTE_MS = 60_000
 HOUR_MS = 60 * MINUTE_MS

@@ -9,15 +9,13 @@ import pytest
 
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import ExecutionState
+from timeball.cluster.state.schema.definitions import Cron, Every, Timetable
 from timeball.cluster.state.schema.operations import (
     Advance,
     AdvanceTimetables,
-    Cron,
-    Every,
     InstructWorker,
     NewJob,
     OccurrenceOutcome,
-    Timetable,
 )
 from timeball.cluster.state.snapshot import writer
 

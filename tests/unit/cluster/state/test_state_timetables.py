@@ -8,6 +8,7 @@ import pytest
 
 from timeball.cluster.state.model.jitter import jitter_offset
 from timeball.cluster.state.model.records import ExecutionState, JobState, Origin, OutcomeKind
+from timeball.cluster.state.schema.definitions import Cron, Every, Timetable
 from timeball.cluster.state.schema.limits import HISTORY_KEPT
 from timeball.cluster.state.schema.operations import (
     Advance,
@@ -15,15 +16,12 @@ from timeball.cluster.state.schema.operations import (
     BackfillJob,
     CancelJobs,
     Change,
-    Cron,
-    Every,
     NewJob,
     OccurrenceOutcome,
     ParkTimetables,
     PauseJob,
     RaiseLevel,
     ResumeJob,
-    Timetable,
     TriggerJob,
     UpdateJob,
 )

@@ -20,7 +20,7 @@ from timeball.cluster.state.model.transitions import (
     TransitionEvent,
     move,
 )
-from timeball.cluster.state.schema.operations import RetryPolicy
+from timeball.cluster.state.schema.definitions import RetryPolicy
 
 ROOT = Path(__file__).parents[4]
 

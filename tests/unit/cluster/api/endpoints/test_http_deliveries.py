@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from timeball.cluster.api.views.jobs import deliveries
+from timeball.cluster.api.views.executions import deliveries
 from timeball.cluster.dispatch.leases.tracker import Lease
 from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY
-from timeball.cluster.state.schema.operations import RetryPolicy
+from timeball.cluster.state.schema.definitions import RetryPolicy
 
 
 def test_each_delivery_has_its_own_time_and_policy() -> None:

@@ -13,9 +13,9 @@ import pytest
 
 from timeball.client.messages import EventType
 from timeball.cluster.api.app import ApiApplication, GroupAccess
+from timeball.cluster.api.encoding.event_names import TYPES
 from timeball.cluster.api.endpoints.events import Events
 from timeball.cluster.api.forwarding.forwarder import Forwarder
-from timeball.cluster.api.views.events import TYPES
 from timeball.cluster.event_log import EventLog
 from timeball.cluster.http.messages import Request, Response, StreamBroken
 from timeball.cluster.raft.errors import NotCaughtUp

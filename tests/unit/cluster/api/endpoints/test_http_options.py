@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
-from timeball.cluster.state.schema.operations import Options
+from timeball.cluster.state.schema.definitions import Options
 
 MINUTE_MS = 60_000
 EVERY_MINUTE = {"type": "every", "interval_ms": MINUTE_MS}

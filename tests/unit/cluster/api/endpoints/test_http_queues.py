@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from timeball.cluster.state.schema.operations import Options
+from timeball.cluster.state.schema.definitions import Options
 
 QUEUE = "/v1/queues/mail"
 DEFAULTS = {

@@ -1,0 +1,152 @@
+"""Converts executions, attempts and granted leases to API responses."""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from typing import Final, Literal
+
+from timeball.client import messages
+from timeball.cluster.api.encoding.ids import encode_execution_id
+from timeball.cluster.api.encoding.payloads import render_value
+from timeball.cluster.api.encoding.timestamps import render_optional, render_timestamp
+from timeball.cluster.dispatch.leases.tracker import Lease
+from timeball.cluster.http.messages import Format
+from timeball.cluster.state.model.expiry import expires_ms
+from timeball.cluster.state.model.records import (
+    Attempt,
+    Execution,
+    ExecutionState,
+    Origin,
+    Outcome,
+    origin_of,
+    payload_of,
+    retry_of,
+    timeout_of,
+)
+from timeball.cluster.state.schema.defaults import DEFAULT_POLICY
+from timeball.cluster.state.schema.definitions import AttemptError
+
+EXECUTION_STATES: Final[dict[str, ExecutionState]] = {
+    state.name.lower(): state for state in ExecutionState
+} | {"retry": ExecutionState.SCHEDULED}
+EXECUTION_STATE_NAMES: Final[dict[ExecutionState, messages.ExecutionStateName]] = {
+    ExecutionState.SCHEDULED: "scheduled",
+    ExecutionState.LEASED: "leased",
+    ExecutionState.RUNNING: "running",
+    ExecutionState.SUCCEEDED: "succeeded",
+    ExecutionState.DEAD: "dead",
+    ExecutionState.CANCELLED: "cancelled",
+    ExecutionState.SKIPPED: "skipped",
+}
+OutcomeName = Literal[
+    "open", "succeeded", "failed", "lease_expired", "timed_out", "released", "cancelled"
+]
+_OUTCOME_NAMES: Final[dict[Outcome, OutcomeName]] = {
+    Outcome.OPEN: "open",
+    Outcome.SUCCEEDED: "succeeded",
+    Outcome.FAILED: "failed",
+    Outcome.LEASE_EXPIRED: "lease_expired",
+    Outcome.TIMED_OUT: "timed_out",
+    Outcome.RELEASED: "released",
+    Outcome.CANCELLED: "cancelled",
+}
+# Names of the module: an attribute of another one is looked up at each use.
+_Delivery: Final = messages.Delivery
+_NO_ERROR: Final = AttemptError()
+OriginName = Literal["timetable", "trigger", "backfill"]
+_ORIGIN_NAMES: Final[dict[Origin, OriginName]] = {
+    Origin.TIMETABLE: "timetable",
+    Origin.TRIGGER: "trigger",
+    Origin.BACKFILL: "backfill",
+}
+
+
+def execution_state(execution: Execution) -> messages.ExecutionStateName:
+    """The state by its name; a scheduled execution that was tried before shows as `retry`."""
+    if execution.state is ExecutionState.SCHEDULED and execution.attempts_used:
+        return "retry"
+    return EXECUTION_STATE_NAMES[execution.state]
+
+
+def attempt_view(attempt: Attempt, form: Format) -> messages.AttemptView:
+    """One lease of an execution."""
+    error = attempt.error or _NO_ERROR
+    return messages.AttemptView(
+        number=attempt.number,
+        worker=attempt.worker,
+        token=attempt.token,
+        outcome=_OUTCOME_NAMES[attempt.outcome],
+        claimed_at=render_timestamp(attempt.claimed_ms),
+        started_at=render_optional(attempt.started_ms),
+        finished_at=render_optional(attempt.finished_ms),
+        error_type=error.error_type,
+        message=error.message,
+        backtrace=error.backtrace,
+        progress=render_value(attempt.progress, form),
+    )
+
+
+def execution_view(execution: Execution, form: Format, now_ms: int) -> messages.ExecutionView:
+    """An execution with its attempts."""
+    job = execution.job
+    origin = None if job.recurrence is None else _ORIGIN_NAMES[origin_of(execution)]
+    scheduled = execution.state is ExecutionState.SCHEDULED
+    return messages.ExecutionView(
+        execution_id=encode_execution_id(str(job.id), execution.nominal_ms),
+        job_id=str(job.id),
+        queue=job.queue,
+        state=execution_state(execution),
+        reason=execution.reason,
+        origin=origin,
+        nominal_at=render_timestamp(execution.nominal_ms),
+        due_at=render_timestamp(execution.due_ms),
+        due=scheduled and execution.due_ms <= now_ms,
+        finished_at=render_optional(execution.finished_ms),
+        attempts_used=execution.attempts_used,
+        max_attempts=retry_of(execution).max_attempts,
+        cancel_requested=execution.cancel_requested,
+        result=render_value(execution.result, form),
+        attempts=[attempt_view(attempt, form) for attempt in execution.attempts],
+        expires_at=render_expiry(expires_ms(execution)),
+    )
+
+
+def deliveries(leases: list[Lease], form: Format) -> list[messages.Delivery]:
+    """Granted leases, as their worker receives them; neighbours mostly share time and policy."""
+    told: list[messages.Delivery] = []
+    nominal_ms, id_ending = -1, ""
+    policy, max_attempts = DEFAULT_POLICY, DEFAULT_POLICY.max_attempts
+    for lease in leases:
+        execution = lease.execution
+        if execution.nominal_ms != nominal_ms:
+            nominal_ms = execution.nominal_ms
+            id_ending = encode_execution_id("", nominal_ms)
+        if retry_of(execution) is not policy:
+            policy = retry_of(execution)
+            max_attempts = policy.max_attempts
+        job_id = str(execution.job.id)
+        identity = job_id + id_ending
+        delivery = _Delivery(
+            identity,
+            job_id,
+            execution.job.queue,
+            lease.token,
+            lease.attempt,
+            max_attempts,
+            nominal_ms,
+            execution.due_ms,
+            lease.lease_ms,
+            timeout_of(execution),
+            identity,
+            render_value(payload_of(execution), form),
+        )
+        told.append(delivery)
+    return told
+
+
+def render_expiry(expires_ms: int) -> str | None:
+    """When something expires; None for never, and for what lies beyond all instants."""
+    if not 0 < expires_ms <= messages.MAX_INSTANT_MS:
+        return None
+    return render_timestamp(expires_ms)
