@@ -80,7 +80,7 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     min_inflight_bytes: int = 16 * 1024
     max_inflight_bytes: int = 8 * 1024 * 1024
     """Entries or snapshot data in flight to one follower; the link's rate decides between the two
-    (see `window`)."""
+    (see `flow_control`)."""
 
     max_apply_per_turn: int = 256
     max_apply_s: float = 0.002

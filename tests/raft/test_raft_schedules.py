@@ -309,7 +309,7 @@ async def test_raft05_200_restarts_of_all_at_once_under_load_lose_nothing():
     assert len({member.machine.digest() for member in cluster.members.values()}) == 1
 
 
-# RAFT-14: links that fail one way, often, or now and then.
+# Links that fail one way, often, or now and then.
 
 
 def _one_way(cluster: Cluster, source: str, targets: str) -> None:

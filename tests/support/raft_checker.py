@@ -1,4 +1,4 @@
-"""What must hold of any cluster under any schedule; it knows nothing of the engine.
+"""Checks Raft's safety properties from outside the engine, under any schedule.
 
 No two nodes apply different entries at one index, no term has two leaders, nothing acknowledged is
 lost, and nothing is applied twice.

@@ -1,4 +1,4 @@
-"""Which clock a node follows, who may lead by it, and the repair of log time."""
+"""Mutants of clock agreement, leader eligibility, and the repair of log time."""
 
 from mutants.mutant import Mutant
 

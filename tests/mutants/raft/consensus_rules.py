@@ -1,4 +1,4 @@
-"""What counts as committed, what a follower may throw away, and what is applied and told."""
+"""Mutants of replication, commit, snapshot installation and apply."""
 
 from mutants.mutant import Mutant
 
@@ -183,7 +183,7 @@ SNAPSHOTS = (
 APPLICATION = (
     Mutant(
         "duties-before-the-barrier",
-        "A leader is announced only when the barrier of its own term is applied (O1, RAFT-13).",
+        "A leader is announced only when the barrier of its own term is applied (O1).",
         f"{ENGINE}::Engine.become_leader",
         "self.leadership.begin()",
         "self.leadership.begin()\n"
@@ -220,7 +220,7 @@ APPLICATION = (
     ),
     Mutant(
         "what-cannot-be-applied-is-skipped",
-        "An entry that the state machine cannot apply stops the node (F10, RAFT-08).",
+        "An entry that the state machine cannot apply stops the node (F10).",
         f"{ENGINE}::Engine._apply",
         "if applied.halt is not None:",
         "if False:",
@@ -260,7 +260,7 @@ APPLICATION = (
     ),
     Mutant(
         "expired-proposals-are-written",
-        "What waited for too long is never written: its caller may have gone on (F12, RAFT-17).",
+        "What waited for too long is never written: its caller may have gone on (F12).",
         f"{COMMIT}::GroupCommit._take",
         "if proposal.waiter.done():",
         "if False:",
@@ -276,7 +276,7 @@ APPLICATION = (
     ),
     Mutant(
         "proposals-never-expire",
-        "Each proposal ends by its deadline, whatever becomes of the cluster (F12, RAFT-17).",
+        "Each proposal ends by its deadline, whatever becomes of the cluster (F12).",
         f"{COMMIT}::GroupCommit._sweep",
         "late = [p for p in written.proposals if p.deadline <= now]",
         "late = []",

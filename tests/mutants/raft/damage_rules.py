@@ -1,4 +1,4 @@
-"""What a node finds at its start that a crash cannot have left: marks, cuts, lost ends."""
+"""Mutants of the corruption checks at startup: high-water marks, truncation, lost tails."""
 
 from mutants.mutant import Mutant
 
@@ -13,7 +13,7 @@ STORAGE = "cluster/raft/storage/storage.py"
 RULES = (
     Mutant(
         "journal-cut-short-is-taken",
-        "A journal that was cut short is refused, wherever it was cut (RAFT-03).",
+        "A journal that was cut short is refused, wherever it was cut.",
         f"{JOURNAL}::Journal._read_last",
         "if _is_cut_short(rest) and not being_cut:",
         "if False:",
@@ -21,7 +21,7 @@ RULES = (
     ),
     Mutant(
         "claimed-length-is-not-looked-at",
-        "A journal cut within a record is refused, though zeros of its own data end it (RAFT-03).",
+        "A journal cut within a record is refused, though zeros of its own data end it.",
         f"{JOURNAL}::_is_cut_short",
         "claimed + MARGIN > len(rest) or",
         "",
@@ -61,7 +61,7 @@ RULES = (
     ),
     Mutant(
         "end-before-the-mark-is-taken",
-        "A journal that ends before the mark is refused (RAFT-03).",
+        "A journal that ends before the mark is refused.",
         f"{JOURNAL}::Journal._read_last",
         "if log.last_index < acked_index:",
         "if False:",
@@ -69,7 +69,7 @@ RULES = (
     ),
     Mutant(
         "emptied-segment-is-dropped",
-        "A last segment is dropped as never completed only above the mark (RAFT-03).",
+        "A last segment is dropped as never completed only above the mark.",
         f"{JOURNAL}::Journal._drop_incomplete",
         "if segment.path.name <= segment_name(acked_index):",
         "if False:",
@@ -77,7 +77,7 @@ RULES = (
     ),
     Mutant(
         "missing-journal-is-made-anew",
-        "A journal is made anew only if a snapshot covers all that the mark vouches for (RAFT-03).",
+        "A journal is made anew only if a snapshot covers all that the mark vouches for.",
         f"{STORAGE}::Storage._join_journal_to_snapshot",
         "if nothing or position.index < self.metadata.acked_index:",
         "if nothing:",
@@ -85,7 +85,7 @@ RULES = (
     ),
     Mutant(
         "voter-without-a-journal-starts",
-        "A disk with a vote and without a journal is refused (RAFT-03).",
+        "A disk with a vote and without a journal is refused.",
         f"{STORAGE}::Storage._join_journal_to_snapshot",
         "if nothing or position.index < self.metadata.acked_index:",
         "if position.index < self.metadata.acked_index:",
@@ -93,7 +93,7 @@ RULES = (
     ),
     Mutant(
         "mark-is-not-saved",
-        "The mark is saved with every term, vote and standing (RAFT-06).",
+        "The mark is saved with every term, vote and standing.",
         f"{STORAGE}::Storage._save",
         "self._replace(msgspec.structs.replace(metadata, acked_index=self.journal.durable_index))",
         "self._replace(metadata)",
@@ -101,7 +101,7 @@ RULES = (
     ),
     Mutant(
         "unsynced-entries-are-marked",
-        "The mark tells of what is durable only (RAFT-06).",
+        "The mark tells of what is durable only.",
         f"{STORAGE}::Storage._save",
         "acked_index=self.journal.durable_index",
         "acked_index=self.log.last_index",
@@ -109,7 +109,7 @@ RULES = (
     ),
     Mutant(
         "new-segment-is-not-marked",
-        "A new segment is marked before what it holds is vouched for (RAFT-03).",
+        "A new segment is marked before what it holds is vouched for.",
         f"{STORAGE}::Storage.write",
         "if cut_is_over or metadata.acked_index < self.journal.newest_segment <= durable:",
         "if cut_is_over:",
@@ -141,7 +141,7 @@ RULES = (
     ),
     Mutant(
         "install-lowers-the-mark-late",
-        "The mark is lowered before the state changes: the last that may find no room (RAFT-07).",
+        "The mark is lowered before the state changes: the last that may find no room.",
         f"{FOLLOWING}::Follower._install",
         "storage.lower_mark(snapshot.position.index)",
         "pass",
@@ -149,7 +149,7 @@ RULES = (
     ),
     Mutant(
         "rest-is-not-marked",
-        "A node that rests remembers how far its log goes (RAFT-06).",
+        "A node that rests remembers how far its log goes.",
         f"{DISKWATCH}::DiskMonitor._mark",
         "if rests or now",
         "if now",
@@ -157,7 +157,7 @@ RULES = (
     ),
     Mutant(
         "busy-node-is-not-marked",
-        "A node that never rests remembers now and then how far its log goes (RAFT-06).",
+        "A node that never rests remembers now and then how far its log goes.",
         f"{DISKWATCH}::DiskMonitor._mark",
         "if rests or now - self._marked_at >= settings.mark_every_s:",
         "if rests:",
@@ -165,7 +165,7 @@ RULES = (
     ),
     Mutant(
         "stop-is-not-marked",
-        "A node that stops remembers how far its log goes (RAFT-06).",
+        "A node that stops remembers how far its log goes.",
         f"{CONSENSUS}::Consensus.stop",
         "self._storage.mark()",
         "pass",
@@ -173,7 +173,7 @@ RULES = (
     ),
     Mutant(
         "unsynced-zeros",
-        "Zeros are durable before data is written over them (RAFT-03).",
+        "Zeros are durable before data is written over them.",
         f"{PADDED}::PreallocatedFile.reserve",
         "self._file.sync()",
         "pass",
@@ -181,7 +181,7 @@ RULES = (
     ),
     Mutant(
         "no-margin",
-        "Zeros always follow the data: without them a file was cut short (RAFT-03).",
+        "Zeros always follow the data: without them a file was cut short.",
         f"{PADDED}::PreallocatedFile.lacks",
         "self.end + length + MARGIN",
         "self.end + length",
@@ -189,7 +189,7 @@ RULES = (
     ),
     Mutant(
         "unreadable-snapshot-stops-the-node",
-        "A snapshot that cannot be read is damage: others may stand in for it (RAFT-07).",
+        "A snapshot that cannot be read is damage: others may stand in for it.",
         f"{SNAPSHOTS}::_read",
         "except OSError as error:",
         "except ZeroDivisionError as error:",
@@ -197,7 +197,7 @@ RULES = (
     ),
     Mutant(
         "older-segment-ends-early",
-        "All of a segment that others follow was vouched for (RAFT-03).",
+        "All of a segment that others follow was vouched for.",
         f"{JOURNAL}::Journal._read_segment",
         "if not _only_zeros(segment.file, segment.end):",
         "if False:",

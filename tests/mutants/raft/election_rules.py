@@ -49,7 +49,7 @@ VOTES = (
     ),
     Mutant(
         "vote-is-forgotten",
-        "A granted vote is kept (F8, RAFT-05).",
+        "A granted vote is kept (F8).",
         f"{CANDIDACY}::Candidacy._on_vote_request",
         "engine.save_term(engine.term, peer)",
         "pass",
@@ -111,7 +111,7 @@ VOTES = (
     ),
     Mutant(
         "leader-may-be-disturbed",
-        "Who hears a leader helps nobody to replace it (F8, RAFT-14).",
+        "Who hears a leader helps nobody to replace it (F8).",
         f"{ENGINE}::Engine.has_live_leader",
         "return self.timer.hears_leader(now)",
         "return False",
@@ -130,7 +130,7 @@ VOTES = (
     ),
     Mutant(
         "cut-off-leader-stays",
-        "A leader that no majority answers steps down (F8, RAFT-12).",
+        "A leader that no majority answers steps down (F8).",
         f"{LEADING}::Leadership.tick",
         "if not self.has_quorum(now):",
         "if False:",

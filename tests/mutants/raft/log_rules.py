@@ -1,4 +1,4 @@
-"""What memory lets go of, and what the journal gives back in its place."""
+"""Mutants of evicting entries from memory and reading them back from the journal."""
 
 from mutants.mutant import Mutant
 

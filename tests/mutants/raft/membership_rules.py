@@ -1,4 +1,4 @@
-"""Which disk counts: founding, joining, and founding anew."""
+"""Mutants of bootstrap, readmission of a replaced disk, and disaster recovery."""
 
 from mutants.mutant import Mutant
 
@@ -13,7 +13,7 @@ TRANSPORT = "cluster/raft/transport/tcp.py"
 RULES = (
     Mutant(
         "joining-disk-votes",
-        "A disk without a vote grants none, and no pre-vote (RAFT-16).",
+        "A disk without a vote grants none, and no pre-vote.",
         f"{CANDIDACY}::Candidacy._would_vote",
         "return engine.membership.votes and log_is_current(",
         "return log_is_current(",
@@ -21,7 +21,7 @@ RULES = (
     ),
     Mutant(
         "joining-disk-stands",
-        "A disk without a vote never stands for election (RAFT-16).",
+        "A disk without a vote never stands for election.",
         f"{CANDIDACY}::Candidacy.tick",
         "if engine.membership.votes:",
         "if True:",
@@ -29,7 +29,7 @@ RULES = (
     ),
     Mutant(
         "joining-disk-takes-over",
-        "A disk without a vote does not stand when it is asked to, either (RAFT-16).",
+        "A disk without a vote does not stand when it is asked to, either.",
         f"{CANDIDACY}::Candidacy.receive",
         "votes = self._engine.membership.votes and not",
         "votes = not",
@@ -37,7 +37,7 @@ RULES = (
     ),
     Mutant(
         "joining-disk-commits",
-        "What a disk without a vote holds commits nothing (RAFT-16).",
+        "What a disk without a vote holds commits nothing.",
         f"{LEADING}::Leadership.count",
         "progress.match if progress.votes else 0",
         "progress.match",
@@ -45,7 +45,7 @@ RULES = (
     ),
     Mutant(
         "joining-disk-makes-a-majority",
-        "A disk without a vote keeps no leader in office and confirms no read (RAFT-16).",
+        "A disk without a vote keeps no leader in office and confirms no read.",
         f"{LEADING}::Leadership.majority",
         "progress.votes and counts(peer)",
         "counts(peer)",
@@ -53,7 +53,7 @@ RULES = (
     ),
     Mutant(
         "leadership-goes-to-a-joining-disk",
-        "Leadership is not handed to a disk without a vote (RAFT-16).",
+        "Leadership is not handed to a disk without a vote.",
         f"{LEADING}::Leadership.hand_over",
         "ready = progress.votes and progress",
         "ready = progress",
@@ -61,7 +61,7 @@ RULES = (
     ),
     Mutant(
         "joining-disk-calls-itself-a-voter",
-        "Each answer tells whether the disk that gives it counts (RAFT-16).",
+        "Each answer tells whether the disk that gives it counts.",
         f"{MEMBERSHIP}::Membership.append_reply",
         "(self._storage.metadata.incarnation, self.votes,",
         "(self._storage.metadata.incarnation, True,",
@@ -69,7 +69,7 @@ RULES = (
     ),
     Mutant(
         "majority-founds",
-        "A cluster is founded by all its members, not by a majority (RAFT-16).",
+        "A cluster is founded by all its members, not by a majority.",
         f"{MEMBERSHIP}::Membership._try_bootstrap",
         "agreed = all(\n"
         "            peer in self._seen and self._seen[peer].founders == founders\n"
@@ -82,7 +82,7 @@ RULES = (
     ),
     Mutant(
         "founders-need-not-agree",
-        "Who founds a cluster has heard from all that they see the same disks (RAFT-16).",
+        "Who founds a cluster has heard from all that they see the same disks.",
         f"{MEMBERSHIP}::Membership._try_bootstrap",
         "self._seen[peer].founders == founders",
         "True",
@@ -90,7 +90,7 @@ RULES = (
     ),
     Mutant(
         "founded-with-a-disk-that-was-used",
-        "Only blank disks found a cluster (RAFT-16).",
+        "Only blank disks found a cluster.",
         f"{MEMBERSHIP}::Membership._founders",
         "if s.standing == BLANK}",
         "}",
@@ -98,7 +98,7 @@ RULES = (
     ),
     Mutant(
         "joining-disk-founds",
-        "A disk that has met a leader founds no cluster (RAFT-16).",
+        "A disk that has met a leader founds no cluster.",
         f"{MEMBERSHIP}::Membership._try_bootstrap",
         "own.standing == BLANK and len",
         "len",
@@ -106,7 +106,7 @@ RULES = (
     ),
     Mutant(
         "word-of-the-gone-counts",
-        "The word of a member that is connected no more does not count for a founding (RAFT-16).",
+        "The word of a member that is connected no more does not count for a founding.",
         f"{MEMBERSHIP}::Membership.disconnected",
         "self._seen.pop(peer, None)",
         "pass",
@@ -114,7 +114,7 @@ RULES = (
     ),
     Mutant(
         "metadata-counts-before-it-is-durable",
-        "Term, vote and standing count only once they are durable (RAFT-05, RAFT-16).",
+        "Term, vote and standing count only once they are durable.",
         f"{STORAGE}::Storage._replace",
         "self._metadata_store.save(metadata)\n        self.metadata = metadata",
         "self.metadata = metadata\n        self._metadata_store.save(metadata)",
@@ -122,7 +122,7 @@ RULES = (
     ),
     Mutant(
         "founders-name-makes-a-voter",
-        "A founder is known by its disk, not by its name (RAFT-16).",
+        "A founder is known by its disk, not by its name.",
         f"{MEMBERSHIP}::Membership._learn",
         "founders.get(own.node) == own.incarnation",
         "own.node in founders",
@@ -130,7 +130,7 @@ RULES = (
     ),
     Mutant(
         "foundings-mix",
-        "A disk of one founding takes nothing from another founding (RAFT-16).",
+        "A disk of one founding takes nothing from another founding.",
         f"{MEMBERSHIP}::Membership._learn",
         "if own.founders and own.founders != founders:",
         "if False:",
@@ -138,7 +138,7 @@ RULES = (
     ),
     Mutant(
         "disk-that-met-a-voter-is-blank",
-        "A blank disk that meets a voter, and is no founder, is blank no more (RAFT-16).",
+        "A blank disk that meets a voter, and is no founder, is blank no more.",
         f"{MEMBERSHIP}::Membership._learn",
         "self._storage.save_status(JOINING, founders)",
         "pass",
@@ -146,7 +146,7 @@ RULES = (
     ),
     Mutant(
         "disk-that-met-a-leader-is-blank",
-        "A disk that has met a leader is blank no more (RAFT-16).",
+        "A disk that has met a leader is blank no more.",
         f"{MEMBERSHIP}::Membership.follow",
         "self._storage.save_status(JOINING, {})",
         "pass",
@@ -154,7 +154,7 @@ RULES = (
     ),
     Mutant(
         "anyone-admits",
-        "Only the leader admits a disk (RAFT-16).",
+        "Only the leader admits a disk.",
         f"{MEMBERSHIP}::Membership.admitted",
         "peer == engine.leader and mine",
         "mine",
@@ -162,7 +162,7 @@ RULES = (
     ),
     Mutant(
         "admission-of-another-disk",
-        "An admission is for the disk that it names (RAFT-16).",
+        "An admission is for the disk that it names.",
         f"{MEMBERSHIP}::Membership.admitted",
         "and mine and held",
         "and held",
@@ -170,7 +170,7 @@ RULES = (
     ),
     Mutant(
         "admission-without-the-log",
-        "A disk takes its vote only once it holds durably what it must (RAFT-16).",
+        "A disk takes its vote only once it holds durably what it must.",
         f"{MEMBERSHIP}::Membership.admitted",
         "mine and held and",
         "mine and",
@@ -178,7 +178,7 @@ RULES = (
     ),
     Mutant(
         "admission-counts-what-is-unsynced",
-        "What is not synced yet does not count as held at an admission (RAFT-16).",
+        "What is not synced yet does not count as held at an admission.",
         f"{MEMBERSHIP}::Membership.admitted",
         "self._storage.durable_index",
         "self._storage.log.last_index",
@@ -186,7 +186,7 @@ RULES = (
     ),
     Mutant(
         "no-entry-to-catch-up-to",
-        "A joining disk has to hold an entry that was written after it came (RAFT-16).",
+        "A joining disk has to hold an entry that was written after it came.",
         f"{LEADING}::Leadership._recognise",
         'progress.join_index = self._write(b"")',
         "progress.join_index = engine.last_index",
@@ -194,7 +194,7 @@ RULES = (
     ),
     Mutant(
         "admitted-before-it-is-committed",
-        "A joining disk is admitted only once its entry is committed (RAFT-16).",
+        "A joining disk is admitted only once its entry is committed.",
         f"{LEADING}::Leadership._admit",
         "index is not None and engine.commit_index >= index",
         "index is not None",
@@ -202,7 +202,7 @@ RULES = (
     ),
     Mutant(
         "admitted-before-it-holds-its-entry",
-        "A joining disk is admitted only once it holds its entry (RAFT-16).",
+        "A joining disk is admitted only once it holds its entry.",
         f"{PROGRESS}::FollowerProgress.admissible",
         " and self.match >= self.join_index",
         "",
@@ -210,7 +210,7 @@ RULES = (
     ),
     Mutant(
         "next-disk-inherits-the-entry",
-        "Each new disk has an entry of its own to catch up to (RAFT-16).",
+        "Each new disk has an entry of its own to catch up to.",
         f"{PROGRESS}::FollowerProgress.recognise",
         "self.incarnation, self.votes, self.join_index = incarnation, votes, None",
         "self.incarnation, self.votes = incarnation, votes",
@@ -218,7 +218,7 @@ RULES = (
     ),
     Mutant(
         "former-disk-is-heard",
-        "Late answers of a former disk count for nothing (RAFT-16).",
+        "Late answers of a former disk count for nothing.",
         f"{PROGRESS}::FollowerProgress.recognise",
         "        if incarnation in self._gone:\n            return False\n",
         "",
@@ -226,7 +226,7 @@ RULES = (
     ),
     Mutant(
         "new-disk-inherits-acknowledgements",
-        "What its former disk acknowledged does not count for a new one (RAFT-16).",
+        "What its former disk acknowledged does not count for a new one.",
         f"{PROGRESS}::FollowerProgress.recognise",
         "self.restart(next_index)",
         "pass",
@@ -234,7 +234,7 @@ RULES = (
     ),
     Mutant(
         "former-disk-votes-again",
-        "A former disk does not come back with its vote after its successor got one (RAFT-16).",
+        "A former disk does not come back with its vote after its successor got one.",
         f"{PROGRESS}::FollowerProgress.returned",
         "if not (votes and self.votes):",
         "if True:",
@@ -242,7 +242,7 @@ RULES = (
     ),
     Mutant(
         "vote-is-given-up-under-the-old-number",
-        "A disk that gives up its vote counts as another disk from then on (RAFT-16).",
+        "A disk that gives up its vote counts as another disk from then on.",
         f"{STORAGE}::Storage.give_up_vote",
         "standing=JOINING, incarnation=incarnation, vote=None",
         "standing=JOINING, vote=None",
@@ -250,7 +250,7 @@ RULES = (
     ),
     Mutant(
         "disown-allows-the-old-number",
-        "A vote is given up only with a new number of the disk (RAFT-16).",
+        "A vote is given up only with a new number of the disk.",
         f"{STORAGE}::Storage.give_up_vote",
         "assert incarnation != self.metadata.incarnation",
         "pass",
@@ -258,7 +258,7 @@ RULES = (
     ),
     Mutant(
         "disk-gets-another-number-at-each-start",
-        "A disk keeps its number for life (RAFT-16).",
+        "A disk keeps its number for life.",
         f"{STORAGE}::Storage.identify",
         "if self.metadata.incarnation == 0:",
         "if True:",
@@ -266,7 +266,7 @@ RULES = (
     ),
     Mutant(
         "recovery-from-a-disk-without-a-vote",
-        "A cluster is not founded anew from a disk that had no vote (RAFT-16).",
+        "A cluster is not founded anew from a disk that had no vote.",
         f"{RECOVERY}::recover_from_survivor",
         "if before.standing != VOTER:",
         "if False:",
@@ -274,7 +274,7 @@ RULES = (
     ),
     Mutant(
         "recovery-over-what-is-there",
-        "A cluster is not founded anew over what a folder holds (RAFT-16).",
+        "A cluster is not founded anew over what a folder holds.",
         f"{RECOVERY}::_check_empty",
         "if held:",
         "if False:",
@@ -282,7 +282,7 @@ RULES = (
     ),
     Mutant(
         "recovery-keeps-the-founding",
-        "A cluster founded anew has new disks for all members (RAFT-16).",
+        "A cluster founded anew has new disks for all members.",
         f"{RECOVERY}::recover_from_survivor",
         "incarnation=founders[name], founders=founders,",
         "incarnation=before.incarnation, founders=before.founders,",
@@ -290,7 +290,7 @@ RULES = (
     ),
     Mutant(
         "recovery-keeps-the-term",
-        "A cluster founded anew begins in a later term (RAFT-16).",
+        "A cluster founded anew begins in a later term.",
         f"{RECOVERY}::recover_from_survivor",
         "term=before.term + 1",
         "term=before.term",
@@ -298,7 +298,7 @@ RULES = (
     ),
     Mutant(
         "recovery-changes-the-survivor-first",
-        "The survivor is changed last: until then a recovery can be repeated (RAFT-16).",
+        "The survivor is changed last: until then a recovery can be repeated.",
         f"{RECOVERY}::recover_from_survivor",
         "        for name in directories:\n"
         "            if name != survivor:\n"
@@ -311,7 +311,7 @@ RULES = (
     ),
     Mutant(
         "recovery-copies-are-not-durable",
-        "A copy is durable before the recovery ends (RAFT-16).",
+        "A copy is durable before the recovery ends.",
         f"{RECOVERY}::_copy",
         "new.sync()",
         "pass",
@@ -322,7 +322,7 @@ RULES = (
     ),
     Mutant(
         "foundings-meet",
-        "Disks of two foundings do not talk to each other (RAFT-16).",
+        "Disks of two foundings do not talk to each other.",
         f"{TRANSPORT}::TcpNetwork.check_hello",
         "hello.founding != own:",
         "False:",

@@ -1,4 +1,4 @@
-"""Rules of when things are done: a leader's lead, its own syncs, and its timers."""
+"""Mutants of timing rules: lease-ahead, the leader's syncs, and its timers."""
 
 from mutants.mutant import Mutant
 

@@ -1,4 +1,4 @@
-"""Whom a node talks to, and what strangers can take from it."""
+"""Mutants of peer authentication and of the limits on unauthenticated connections."""
 
 from mutants.mutant import Mutant
 
@@ -8,7 +8,7 @@ TRANSPORT = "cluster/raft/transport/tcp.py"
 RULES = (
     Mutant(
         "proofs-are-not-checked",
-        "Only who knows the cluster's secret is a member (F5, RAFT-20).",
+        "Only who knows the cluster's secret is a member (F5).",
         f"{HANDSHAKE}::Transcript.check",
         "if not hmac.compare_digest(self.proof(role).mac, proof.mac):",
         "if False:",
@@ -19,7 +19,7 @@ RULES = (
     ),
     Mutant(
         "strangers-may-say-who-they-are",
-        "Only a name of the list of members is let in (F5, RAFT-20).",
+        "Only a name of the list of members is let in (F5).",
         f"{TRANSPORT}::TcpNetwork.check_hello",
         "if hello.receiver != self.name or hello.sender not in self._connections:",
         "if False:",
@@ -27,7 +27,7 @@ RULES = (
     ),
     Mutant(
         "strangers-may-fill-memory",
-        "Before it has proved itself, nobody may announce a long frame (F5, RAFT-20).",
+        "Before it has proved itself, nobody may announce a long frame (F5).",
         f"{TRANSPORT}::Connection._take_frames",
         "if length > (limit if self.peer is not None else MAX_HANDSHAKE_FRAME):",
         "if length > limit:",
@@ -35,15 +35,16 @@ RULES = (
     ),
     Mutant(
         "crowd-keeps-members-out",
-        "A crowd of strangers that say nothing keeps no member out (RAFT-20).",
+        "A crowd of strangers that say nothing keeps no member out.",
         f"{TRANSPORT}::TcpNetwork.admit",
-        "                waiting[0].abort()\n                del self._unauthenticated[waiting[0]]\n",
+        "                waiting[0].abort()\n"
+        "                del self._unauthenticated[waiting[0]]\n",
         "                return False\n",
         ["test_raft20_idle_strangers_keep_no_member_out"],
     ),
     Mutant(
         "strangers-without-number",
-        "Connections that have not proved themselves are bounded in number (RAFT-20).",
+        "Connections that have not proved themselves are bounded in number.",
         f"{TRANSPORT}::TcpNetwork.admit",
         "if len(waiting) >= self.settings.max_unauthenticated:",
         "if False:",
@@ -51,7 +52,7 @@ RULES = (
     ),
     Mutant(
         "frames-are-not-checked",
-        "A frame that is forged, repeated or damaged ends the connection (F5, RAFT-20).",
+        "A frame that is forged, repeated or damaged ends the connection (F5).",
         f"{TRANSPORT}::Connection._on_frame",
         "if not secrets.compare_digest(self._receive_mac.next(body), content[:MAC_BYTES]):",
         "if False:",

@@ -1,4 +1,4 @@
-"""How fresh a read is, and who may say so."""
+"""Mutants of strong and minimum-index reads."""
 
 from mutants.mutant import Mutant
 
@@ -11,7 +11,7 @@ ROUNDS = "cluster/raft/core/read_index.py"
 RULES = (
     Mutant(
         "index-before-the-barrier",
-        "A new leader tells no index before its barrier is applied (RAFT-13).",
+        "A new leader tells no index before its barrier is applied.",
         f"{ROUNDS}::ReadIndex.begin",
         " or not self._leadership.announced",
         "",
@@ -19,7 +19,7 @@ RULES = (
     ),
     Mutant(
         "rounds-share-a-number",
-        "Each round has its own number: earlier answers say nothing of it (RAFT-12).",
+        "Each round has its own number: earlier answers say nothing of it.",
         f"{ROUNDS}::ReadIndex.begin",
         "self.number += 1",
         "pass",
@@ -27,7 +27,7 @@ RULES = (
     ),
     Mutant(
         "answers-of-the-round-before-count",
-        "Only answers to messages that were sent in a round, or after it, count for it (RAFT-12).",
+        "Only answers to messages that were sent in a round, or after it, count for it.",
         f"{ROUNDS}::ReadIndex._has_answered",
         ">= self.number",
         ">= self.number - 1",
@@ -35,7 +35,7 @@ RULES = (
     ),
     Mutant(
         "index-of-an-earlier-round",
-        "A round tells the commit index of its own beginning (RAFT-12).",
+        "A round tells the commit index of its own beginning.",
         f"{ROUNDS}::ReadIndex.begin",
         "self._index = self._engine.commit_index",
         "self._index = self._index or self._engine.commit_index",
@@ -43,7 +43,7 @@ RULES = (
     ),
     Mutant(
         "reads-join-the-round-under-way",
-        "What comes during a round waits for the next (RAFT-12).",
+        "What comes during a round waits for the next.",
         f"{ROUNDS}::ReadIndex.join",
         "self._waiting[member] = number",
         "(self._in_flight or self._waiting)[member] = number",
@@ -59,7 +59,7 @@ RULES = (
     ),
     Mutant(
         "round-needs-no-majority",
-        "A round is over only when a majority has answered (RAFT-12).",
+        "A round is over only when a majority has answered.",
         f"{ROUNDS}::ReadIndex._conclude",
         "if not self._in_flight or not self._leadership.majority(self._has_answered):",
         "if not self._in_flight:",
@@ -83,7 +83,7 @@ RULES = (
     ),
     Mutant(
         "majority-lacks-a-voter",
-        "A majority of voters, this node among them, is more than half (RAFT-12).",
+        "A majority of voters, this node among them, is more than half.",
         f"{LEADING}::Leadership.majority",
         "heard + 1 >= self._quorum",
         "heard + 2 >= self._quorum",
@@ -115,7 +115,7 @@ RULES = (
     ),
     Mutant(
         "each-life-asks-by-the-same-number",
-        "A node takes no answer to its former life for one to its own (RAFT-12).",
+        "A node takes no answer to its former life for one to its own.",
         f"{ENGINE}::Engine.__init__",
         "rng.getrandbits(48)",
         "0",
@@ -123,7 +123,7 @@ RULES = (
     ),
     Mutant(
         "answer-to-an-earlier-question-counts",
-        "Only the answer to the question under way counts (RAFT-12).",
+        "Only the answer to the question under way counts.",
         f"{READING}::ReadWaiters._on_answer",
         "if number != self._number:",
         "if False:",
@@ -131,7 +131,7 @@ RULES = (
     ),
     Mutant(
         "questions-share-a-number",
-        "Each question has its own number (RAFT-12).",
+        "Each question has its own number.",
         f"{READING}::ReadWaiters._ask",
         "self._number += 1",
         "pass",
@@ -139,7 +139,7 @@ RULES = (
     ),
     Mutant(
         "index-of-the-leader-is-ignored",
-        "A strong read waits for what the leader told (RAFT-12).",
+        "A strong read waits for what the leader told.",
         f"{READING}::ReadWaiters._on_answer",
         "read.index = max(read.index, index)",
         "pass",
@@ -163,7 +163,7 @@ RULES = (
     ),
     Mutant(
         "unconfirmed-reads-are-answered",
-        "A read that nobody confirmed is never answered (RAFT-12).",
+        "A read that nobody confirmed is never answered.",
         f"{READING}::ReadWaiters.applied",
         "not read.confirmed or waiter.done()",
         "waiter.done()",
@@ -171,7 +171,7 @@ RULES = (
     ),
     Mutant(
         "deposed-leader-lets-reads-wait",
-        "With a leadership end the reads that it was to confirm (RAFT-12).",
+        "With a leadership end the reads that it was to confirm.",
         f"{ENGINE}::Engine.step_down",
         'self.read_waiters.lost("this node is no longer the leader")',
         "pass",

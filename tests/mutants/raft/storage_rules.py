@@ -1,4 +1,4 @@
-"""What a node must have on its disk before it says so, and must not lose there."""
+"""Mutants of durability: what a node must sync before it acknowledges or votes."""
 
 from mutants.mutant import Mutant
 
@@ -77,7 +77,7 @@ RULES = (
     ),
     Mutant(
         "vote-is-not-stored",
-        "Term and vote are on disk before a vote leaves (F1, RAFT-05).",
+        "Term and vote are on disk before a vote leaves (F1).",
         "cluster/raft/storage/storage.py::Storage._replace",
         "self._metadata_store.save(metadata)",
         "pass",
@@ -88,7 +88,7 @@ RULES = (
     ),
     Mutant(
         "metadata-is-renamed-unsynced",
-        "The metadata's content is durable before its name is (RAFT-05).",
+        "The metadata's content is durable before its name is.",
         f"{METADATA}::MetadataStore.save",
         "file.sync()",
         "pass",
@@ -96,7 +96,7 @@ RULES = (
     ),
     Mutant(
         "metadata-has-no-durable-name",
-        "The directory is synced before a vote may be spoken of (RAFT-05).",
+        "The directory is synced before a vote may be spoken of.",
         f"{METADATA}::MetadataStore.save",
         "self._disk.sync_directory(self._directory)",
         "pass",
@@ -104,7 +104,7 @@ RULES = (
     ),
     Mutant(
         "damaged-record-is-replayed",
-        "A record whose checksum does not match is never taken into the log (F4, RAFT-03).",
+        "A record whose checksum does not match is never taken into the log (F4).",
         f"{JOURNAL}::_read_record",
         "if crc32(memoryview(raw)[offset + 4 : end]) != crc:",
         "if False:",
@@ -112,7 +112,7 @@ RULES = (
     ),
     Mutant(
         "vouched-record-is-cut",
-        "A bad record with a later batch behind it was vouched for: refuse to start (RAFT-03).",
+        "A bad record with a later batch behind it was vouched for: refuse to start.",
         f"{JOURNAL}::Journal._read_last",
         "if _later_batch(rest, 0, log.last_index + 1) is not None:",
         "if False:",
@@ -120,7 +120,7 @@ RULES = (
     ),
     Mutant(
         "torn-tail-stays",
-        "A torn tail is cut before anything is written behind it (RAFT-03).",
+        "A torn tail is cut before anything is written behind it.",
         f"{JOURNAL}::Journal._read_last",
         "file.blank(segment.end)",
         "pass",
@@ -164,7 +164,7 @@ RULES = (
     ),
     Mutant(
         "damaged-snapshot-is-loaded",
-        "A chunk of a snapshot whose checksum does not match is damage (RAFT-04).",
+        "A chunk of a snapshot whose checksum does not match is damage.",
         f"{SNAPSHOTS}::_read_chunks",
         "or crc32(data, crc32(head[:4])) != crc",
         "",

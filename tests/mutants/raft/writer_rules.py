@@ -1,4 +1,4 @@
-"""Rules of a disk that works beside the event loop."""
+"""Mutants of the journal's I/O thread and its scheduling."""
 
 from mutants.mutant import Mutant
 

@@ -104,7 +104,7 @@ def test_raft04_a_damaged_snapshot_that_nothing_stands_in_for_is_refused(damage)
 
 
 def test_raft03_without_a_whole_directory_a_node_is_a_new_one():
-    """An emptied disk tells nothing, and must not vote as if it did (RAFT-16)."""
+    """An emptied disk tells nothing, and must not vote as if it did."""
     disk = rested(10)
     disk.wipe()
     storage, machine = opened(disk)

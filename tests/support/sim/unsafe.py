@@ -22,10 +22,7 @@ from timeball.cluster.dispatch.claims.matcher import ClaimMatcher
 from timeball.cluster.dispatch.claims.queue_limits import QueueLimiter
 from timeball.cluster.dispatch.leases import tracker as dispatch_leases
 from timeball.cluster.group import RaftGroup
-from timeball.cluster.raft.core import candidate as candidacy
-from timeball.cluster.raft.core import follower as following
-from timeball.cluster.raft.core import leader as leading
-from timeball.cluster.raft.core import progress
+from timeball.cluster.raft.core import candidate, follower, leader, progress
 from timeball.cluster.raft.storage import storage
 from timeball.cluster.raft.storage.journal import Batch, Journal
 from timeball.cluster.raft.storage.memory_log import Entry
@@ -70,15 +67,15 @@ def _votes_not_durable() -> list[Patch]:
 
 def _terms_ignored_on_acks() -> list[Patch]:
     """F6: an acknowledgement counts whatever the term in which it was given."""
-    agree = candidacy.Candidacy.agree_on_term
+    agree = candidate.Candidacy.agree_on_term
 
-    def agree_on_term(self: candidacy.Candidacy, peer: str, message: Any) -> bool:
+    def agree_on_term(self: candidate.Candidacy, peer: str, message: Any) -> bool:
         if isinstance(message, AppendReply) and message.term < self._engine.term:
             message.index = min(message.index, self._engine.last_index)
             return self._engine.leadership is not None
         return agree(self, peer, message)
 
-    return [(candidacy.Candidacy, "agree_on_term", agree_on_term)]
+    return [(candidate.Candidacy, "agree_on_term", agree_on_term)]
 
 
 def _rewind_and_truncate() -> list[Patch]:
@@ -90,7 +87,7 @@ def _rewind_and_truncate() -> list[Patch]:
         self.next = index + 1
         return news
 
-    def take(self: following.Follower, message: Any) -> None:
+    def take(self: follower.Follower, message: Any) -> None:
         engine, log = self._engine, self._engine.log
         index = message.prev_index
         if not message.entries or index < log.base_index:
@@ -101,26 +98,26 @@ def _rewind_and_truncate() -> list[Patch]:
             index += 1
             engine.write(Entry(data, index, term))
 
-    return [(progress.FollowerProgress, "accepted", rewinding), (following.Follower, "_take", take)]
+    return [(progress.FollowerProgress, "accepted", rewinding), (follower.Follower, "_take", take)]
 
 
 def _any_log_may_lead() -> list[Patch]:
     """A vote is given without a look at the candidate's log (Raft, §5.4.1)."""
-    return [(candidacy, "log_is_current", lambda *_: True)]
+    return [(candidate, "log_is_current", lambda *_: True)]
 
 
 def _no_barrier() -> list[Patch]:
     """Duties begin at the election, with earlier entries unapplied (O1)."""
-    begin = leading.Leadership.begin
+    begin = leader.Leadership.begin
 
-    def begin_at_once(self: leading.Leadership) -> None:
+    def begin_at_once(self: leader.Leadership) -> None:
         begin(self)
         if not self.announced:
             self.announced = True
             term = self._engine.term
             self._engine._notify(lambda observer: observer.on_leadership(term))
 
-    return [(leading.Leadership, "begin", begin_at_once)]
+    return [(leader.Leadership, "begin", begin_at_once)]
 
 
 def _stale_tokens_count() -> list[Patch]:
