@@ -13,7 +13,7 @@ import logging
 import random
 from collections.abc import Callable
 
-from timeball.cluster.api.completion_waiters import Ends
+from timeball.cluster.api.completion_waiters import CompletionWaiters
 from timeball.cluster.api.proposals import Proposals
 from timeball.cluster.api.services import Services
 from timeball.cluster.config import Settings
@@ -102,7 +102,7 @@ class RaftGroup(Observer):
             self.state, settings.process.event_history, settings.process.event_history_bytes
         )
         self.consensus.add_observer(self.event_log)
-        self.completion_waiters = Ends()
+        self.completion_waiters = CompletionWaiters()
         self.consensus.add_observer(self.completion_waiters)
         self._check_level = level_check(self.state)
         self.commit = GroupCommit(
@@ -144,7 +144,7 @@ class RaftGroup(Observer):
             state=self.state,
             replica=self.consensus,
             history=self.event_log,
-            ends=self.completion_waiters,
+            completion_waiters=self.completion_waiters,
             dispatcher=self.dispatcher,
             propose=Proposals(self.commit, clock, metrics.commit.observe_ms).propose,
             take_snapshot=self.consensus.take_snapshot,

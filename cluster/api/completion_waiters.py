@@ -22,7 +22,7 @@ _Hold = tuple[int, int]
 _GONE = frozenset({EventKind.WITHDRAWN, EventKind.PURGED})
 
 
-class Ends(Observer):
+class CompletionWaiters(Observer):
     """Those who wait for executions to end, by the executions' identity."""
 
     def __init__(self) -> None:

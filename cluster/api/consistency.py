@@ -5,7 +5,7 @@ from __future__ import annotations
 from timeball.client.errors import InvalidRequest, NotFound
 from timeball.client.messages import MAX_INDEX
 from timeball.cluster.api.handler import Deferred, HandlerResult
-from timeball.cluster.api.query import read_choice
+from timeball.cluster.api.query import parse_choice
 from timeball.cluster.api.router import Route
 from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.raft.interface import Replica
@@ -19,8 +19,8 @@ async def wait_until_fresh(parameters: dict[str, str], replica: Replica) -> None
 
     Raises InvalidRequest naming the parameter, before any waiting, and what `Replica.read` raises.
     """
-    strong = read_choice(parameters, "consistency", CONSISTENCIES) == "strong"
-    min_index = read_min_index(parameters)
+    strong = parse_choice(parameters, "consistency", CONSISTENCIES) == "strong"
+    min_index = parse_min_index(parameters)
     if strong or min_index > replica.applied_index:
         await replica.read(min_index, strong=strong)
 
@@ -56,7 +56,7 @@ def confirming_not_found(route: Route, replica: Replica) -> Route:
     )
 
 
-def read_min_index(parameters: dict[str, str]) -> int:
+def parse_min_index(parameters: dict[str, str]) -> int:
     """The position of the log that must be applied; 0 when any will do."""
     text = parameters.get("min_index")
     if text is None:

@@ -32,13 +32,13 @@ KEYS_FULL = (
 MAY_BE_GONE = "check it for typos, and note that finished work is kept for a limited time"
 
 
-def change_refusal(changed: Changed, request: Request, job: Job | None) -> TimeballError:
+def change_error(changed: Changed, request: Request, job: Job | None) -> TimeballError:
     """The error that stands for what came of a change; `job` is the one that it was for."""
     match changed.status:
         case ChangeStatus.UNKNOWN:
             return no_such_job(request)
         case ChangeStatus.OTHER_VERSION:
-            return other_version(request, changed.version)
+            return version_mismatch(request, changed.version)
         case ChangeStatus.ENDED:
             return job_ended(request)
         case ChangeStatus.BEGUN:
@@ -104,7 +104,7 @@ def no_such_job(request: Request) -> NotFound:
     return NotFound.at(field, f"no job {request.parameters[field][:80]!r}; {MAY_BE_GONE}")
 
 
-def other_version(request: Request, version: int) -> PreconditionFailed:
+def version_mismatch(request: Request, version: int) -> PreconditionFailed:
     """The job of the path is not at the version that the request requires."""
     return PreconditionFailed(f"{_job(request)} is at version {version}: read it again and retry")
 

@@ -22,7 +22,7 @@ from timeball.cluster.api.encoding.codec import CONTENT_TYPES, PROBLEM_TYPES
 from timeball.cluster.api.idempotency import IDEMPOTENT
 from timeball.cluster.api.operations import FRESHNESS, OPERATIONS, PATHS
 from timeball.cluster.api.parameters import REQUEST_ID
-from timeball.cluster.api.query import read_query
+from timeball.cluster.api.query import parse_query
 from timeball.cluster.api.router import Route
 from timeball.cluster.api.spec import Operation, Parameter, Refusal, Reply
 from timeball.cluster.api.views.events import EVENT_STREAM
@@ -85,7 +85,7 @@ class Description:
 
     async def openapi(self, request: Request) -> Response:
         """The document, the same for all."""
-        read_query(request.query, ())
+        parse_query(request.query, ())
         return Response(200, document(), "application/json")
 
 

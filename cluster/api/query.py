@@ -34,7 +34,7 @@ _LOST_PLUS: Final = re.compile(r"(?<=[0-9]) (?=[0-9]{2}:?[0-9]{2}\Z)(?<!-[0-9]{2
 _cursors = msgspec.msgpack.Decoder(tuple[str, list[int]])
 
 
-def read_query(query: str, known: Collection[str]) -> dict[str, str]:
+def parse_query(query: str, known: Collection[str]) -> dict[str, str]:
     """The parameters of a query; refuses unknown and repeated ones by name."""
     if not query:
         return {}
@@ -63,12 +63,12 @@ def read_query(query: str, known: Collection[str]) -> dict[str, str]:
     return found
 
 
-def read_limit(parameters: dict[str, str]) -> int:
+def parse_limit(parameters: dict[str, str]) -> int:
     """The `limit` of a page."""
-    return read_number(parameters, "limit", range(1, MAX_BATCH + 1), DEFAULT_LIMIT)
+    return parse_number(parameters, "limit", range(1, MAX_BATCH + 1), DEFAULT_LIMIT)
 
 
-def read_number(parameters: dict[str, str], name: str, allowed: range, default: int) -> int:
+def parse_number(parameters: dict[str, str], name: str, allowed: range, default: int) -> int:
     """A parameter that is a number of a few digits."""
     text = parameters.get(name)
     if text is None:
@@ -80,7 +80,7 @@ def read_number(parameters: dict[str, str], name: str, allowed: range, default: 
     )
 
 
-def read_queue(parameters: dict[str, str]) -> str | None:
+def parse_queue_filter(parameters: dict[str, str]) -> str | None:
     """The `queue` to restrict a list to."""
     queue = parameters.get("queue")
     if queue is not None:
@@ -88,12 +88,12 @@ def read_queue(parameters: dict[str, str]) -> str | None:
     return queue
 
 
-def read_job(parameters: dict[str, str]) -> int | None:
+def parse_job_filter(parameters: dict[str, str]) -> int | None:
     """The `job` to restrict a list to."""
-    return read_job_text(parameters.get("job"), "job")
+    return parse_job_field(parameters.get("job"), "job")
 
 
-def read_job_text(text: str | None, field: str) -> int | None:
+def parse_job_field(text: str | None, field: str) -> int | None:
     """The job that a field names, if it names one."""
     if text is None:
         return None
@@ -103,7 +103,7 @@ def read_job_text(text: str | None, field: str) -> int | None:
         raise InvalidRequest.at(field, str(error)) from error
 
 
-def read_tag(parameters: dict[str, str]) -> str | None:
+def parse_tag_filter(parameters: dict[str, str]) -> str | None:
     """The `tag` to restrict a list to."""
     tag = parameters.get("tag")
     if tag is not None and not 0 < len(tag) <= MAX_TAG:
@@ -111,7 +111,7 @@ def read_tag(parameters: dict[str, str]) -> str | None:
     return tag
 
 
-def read_choice(parameters: dict[str, str], name: str, choices: Collection[str]) -> str | None:
+def parse_choice(parameters: dict[str, str], name: str, choices: Collection[str]) -> str | None:
     """A parameter that is one of a few words."""
     value = parameters.get(name)
     if value is None or value in choices:
@@ -119,7 +119,7 @@ def read_choice(parameters: dict[str, str], name: str, choices: Collection[str])
     raise InvalidRequest.at(name, f"expected one of {', '.join(choices)}, got {value[:50]!r}")
 
 
-def read_instant(parameters: dict[str, str], name: str) -> int | None:
+def parse_timestamp_parameter(parameters: dict[str, str], name: str) -> int | None:
     """A parameter that is an instant, as text or epoch milliseconds."""
     text = parameters.get(name)
     if text is None:
@@ -138,17 +138,17 @@ def query_warnings(parameters: dict[str, str]) -> list[str]:
     ]
 
 
-def read_span(parameters: dict[str, str], what: str) -> Span:
+def parse_time_range(parameters: dict[str, str], what: str) -> Span:
     """The instants that `what`_after and `what`_before leave."""
-    after = read_instant(parameters, f"{what}_after")
-    before = read_instant(parameters, f"{what}_before")
+    after = parse_timestamp_parameter(parameters, f"{what}_after")
+    before = parse_timestamp_parameter(parameters, f"{what}_before")
     return Span(
         ALWAYS.from_ms if after is None else after,
         ALWAYS.before_ms if before is None else before,
     )
 
 
-def fitting(sizes: Iterable[int]) -> int:
+def count_fitting(sizes: Iterable[int]) -> int:
     """How many items, from the first, fit into a page; at least one if there is any."""
     count = total = 0
     for size in sizes:
@@ -159,18 +159,18 @@ def fitting(sizes: Iterable[int]) -> int:
     return count
 
 
-def write_cursor(kind: str, position: Position) -> str:
+def encode_cursor(kind: str, position: Position) -> str:
     """Render where a page of a list of that kind ended."""
     packed = msgspec.msgpack.encode((kind, position))
     return base64.urlsafe_b64encode(packed).rstrip(b"=").decode()
 
 
-def read_cursor(parameters: dict[str, str], kind: str, length: int) -> Position | None:
+def parse_cursor(parameters: dict[str, str], kind: str, length: int) -> Position | None:
     """The position that the `cursor` stands for; None for the first page."""
-    return read_cursor_text(parameters.get("cursor"), kind, length)
+    return decode_cursor(parameters.get("cursor"), kind, length)
 
 
-def read_cursor_text(text: str | None, kind: str, length: int) -> Position | None:
+def decode_cursor(text: str | None, kind: str, length: int) -> Position | None:
     """The same of a cursor in a body."""
     if text is None:
         return None

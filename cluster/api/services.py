@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from timeball.client.errors import NotFound, OutcomeUnknown
-from timeball.cluster.api.completion_waiters import Ends
+from timeball.cluster.api.completion_waiters import CompletionWaiters
 from timeball.cluster.api.consistency import wait_until_fresh
 from timeball.cluster.api.encoding.codec import check_queue_name
 from timeball.cluster.config import NodeSettings, Settings
@@ -36,7 +36,7 @@ class Services:
     replica: Replica
     history: EventLog
     """What happened lately."""
-    ends: Ends
+    completion_waiters: CompletionWaiters
     """Who waits for an execution to end."""
     dispatcher: Dispatcher
     propose: Propose
@@ -65,7 +65,7 @@ class Services:
         """Let a read wait as its parameters ask; see `freshness`."""
         await wait_until_fresh(parameters, self.replica)
 
-    def require_room(self) -> None:
+    def require_capacity(self) -> None:
         """Raise Overloaded while the node is congested: before anything is spent on new jobs.
 
         Claims and reports are not asked: they are what a congested node gets its work done by.
@@ -94,7 +94,7 @@ class Services:
         raise NotFound.at("queue", f"no queue {queue!r}: a queue exists while it holds jobs")
 
 
-async def all_verdicts(proposed: Sequence[Promise[Any]]) -> list[Any]:
+async def all_results(proposed: Sequence[Promise[Any]]) -> list[Any]:
     """The verdicts on the operations that one request was split into, in order.
 
     When some failed and others may have been applied, the outcome of the whole is unknown,

@@ -17,7 +17,7 @@ from timeball.cluster.api.endpoints.workers import instruction_of
 from timeball.cluster.api.handler import Deferred, HandlerResult, parse_request_id
 from timeball.cluster.api.prefer import prefers_prefetch
 from timeball.cluster.api.problems import cluster_full
-from timeball.cluster.api.query import read_query
+from timeball.cluster.api.query import parse_query
 from timeball.cluster.api.router import Route
 from timeball.cluster.api.services import Services
 from timeball.cluster.api.views.executions import deliveries
@@ -87,7 +87,7 @@ class Claims:
     def claim(self, request: Request) -> Deferred:
         """Lease up to `max_executions`; what cannot be delivered is given back at once."""
         request.long_poll = True
-        read_query(request.query, ())
+        parse_query(request.query, ())
         body: messages.Claim = _claim.decode(request.body, request.body_format)
         self._services.require_queue(body.queue)
         asked = ClaimRequest(
@@ -107,12 +107,12 @@ class Claims:
 
     async def withdraw(self, request: Request) -> HandlerResult:
         """Release what is held under a claim's request id: nobody is left to take it."""
-        read_query(request.query, ())
+        parse_query(request.query, ())
         return await self._withdraw([request.parameters["request_id"]])
 
     async def withdraw_many(self, request: Request) -> HandlerResult:
         """The same for several claims, as a node asks for whose clients have gone away."""
-        read_query(request.query, ())
+        parse_query(request.query, ())
         body: messages.Withdrawals = _withdrawals.decode(request.body, request.body_format)
         return await self._withdraw(body.request_ids)
 

@@ -16,7 +16,7 @@ from timeball.client.errors import Conflict, NotFound, Unavailable
 from timeball.cluster.api.consistency import FRESHNESS
 from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.problems import RETRY_MS
-from timeball.cluster.api.query import read_choice, read_query
+from timeball.cluster.api.query import parse_choice, parse_query
 from timeball.cluster.api.router import Route
 from timeball.cluster.api.services import Services
 from timeball.cluster.http.messages import Request, Response
@@ -66,8 +66,8 @@ class ClusterReports:
 
     async def cluster(self, request: Request) -> HandlerResult:
         """Members, roles, positions, queues and totals; the digest of the state on demand."""
-        parameters = read_query(request.query, (*FRESHNESS, "digest"))
-        with_digest = read_choice(parameters, "digest", ("true", "false")) == "true"
+        parameters = parse_query(request.query, (*FRESHNESS, "digest"))
+        with_digest = parse_choice(parameters, "digest", ("true", "false")) == "true"
         await self._services.wait_until_fresh(parameters)
         if not with_digest:
             return HandlerResult(message=self._view())
@@ -156,7 +156,7 @@ class ClusterReports:
 
     async def replacement(self, request: Request) -> HandlerResult:
         """How far one node has come since its disk is new; the leader alone knows."""
-        read_query(request.query, ())
+        parse_query(request.query, ())
         services, name = self._services, request.parameters["name"]
         replica, me = services.replica, services.me.name
         nodes = services.settings.nodes
@@ -206,14 +206,14 @@ class ClusterReports:
 
     async def snapshot(self, request: Request) -> HandlerResult:
         """Begin a snapshot on this very node."""
-        read_query(request.query, ())
+        parse_query(request.query, ())
         index = self._services.take_snapshot()
         begun = messages.SnapshotBegun(node=self._services.me.name, index=index)
         return HandlerResult(message=begun, status=202)
 
     async def repair_time(self, request: Request) -> HandlerResult:
         """Set log time back to the present, if it is ahead."""
-        read_query(request.query, ())
+        parse_query(request.query, ())
         try:
             rewound_ms = await self._services.log_time.repair()
         except ClocksDisagree:
@@ -231,7 +231,7 @@ class ClusterReports:
 
     async def readiness(self, request: Request) -> Response | HandlerResult:
         """This node is of use to clients: caught up, and in touch with a majority."""
-        read_query(request.query, ())
+        parse_query(request.query, ())
         if not self._services.ready():
             reason = self._services.replica.obstacle or self._services.log_time.problem
             raise Unavailable(

@@ -12,21 +12,21 @@ from timeball.cluster.api.consistency import FRESHNESS
 from timeball.cluster.api.encoding.codec import BodyDecoder, check_queue_name
 from timeball.cluster.api.encoding.ids import decode_execution_id
 from timeball.cluster.api.encoding.timestamps import parse_timestamp
-from timeball.cluster.api.endpoints.executions import MAX_ID_SHOWN, list_answer, that_fit
+from timeball.cluster.api.endpoints.executions import MAX_ID_SHOWN, limit_page_by_size, list_answer
 from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.idempotency import Write, idempotent_route
 from timeball.cluster.api.query import (
     Position,
-    read_choice,
-    read_cursor,
-    read_cursor_text,
-    read_instant,
-    read_job,
-    read_job_text,
-    read_limit,
-    read_query,
-    read_queue,
-    write_cursor,
+    decode_cursor,
+    encode_cursor,
+    parse_choice,
+    parse_cursor,
+    parse_job_field,
+    parse_job_filter,
+    parse_limit,
+    parse_query,
+    parse_queue_filter,
+    parse_timestamp_parameter,
 )
 from timeball.cluster.api.router import Route
 from timeball.cluster.api.services import Services
@@ -70,37 +70,38 @@ class DeadLetters:
     async def list_page(self, request: Request) -> HandlerResult:
         """A page of dead executions, the latest dead first."""
         services = self._services
-        parameters = read_query(request.query, (*FRESHNESS, *_FILTERS, "limit", "cursor"))
-        limit = read_limit(parameters)
+        parameters = parse_query(request.query, (*FRESHNESS, *_FILTERS, "limit", "cursor"))
+        limit = parse_limit(parameters)
         wanted = DeadFilter(
-            queue=read_queue(parameters),
-            job=read_job(parameters),
+            queue=parse_queue_filter(parameters),
+            job=parse_job_filter(parameters),
             error_type=_read_error_type(parameters),
-            reason=read_choice(parameters, "reason", _REASONS),
+            reason=parse_choice(parameters, "reason", _REASONS),
             **_read_span(
-                read_instant(parameters, "died_after"), read_instant(parameters, "died_before")
+                parse_timestamp_parameter(parameters, "died_after"),
+                parse_timestamp_parameter(parameters, "died_before"),
             ),
         )
-        position = read_cursor(parameters, _CURSOR, 2)
+        position = parse_cursor(parameters, _CURSOR, 2)
         await services.wait_until_fresh(parameters)
         services.require_known_queue(wanted.queue)
         page = services.state.list_dead(after=_place(position), limit=limit, wanted=wanted)
-        found, following = that_fit(page.items), page.next_after
+        found, following = limit_page_by_size(page.items), page.next_after
         if len(found) < len(page.items):
             following = (found[-1].finished_ms, found[-1].token)
-        cursor = None if following is None else write_cursor(_CURSOR, following)
+        cursor = None if following is None else encode_cursor(_CURSOR, following)
         return list_answer(services, request, found, cursor, parameters)
 
     async def replay(self, request: Request) -> HandlerResult:
         """Give dead executions a new attempt budget."""
-        read_query(request.query, ())
+        parse_query(request.query, ())
         body: messages.Replay = _replay.decode(request.body, request.body_format)
         results = await self._move_named(request, Replay, body.execution_ids, _replayed)
         return HandlerResult(message=messages.ReplayAnswers(results=results))
 
     async def purge(self, request: Request) -> HandlerResult:
         """Forget dead executions."""
-        read_query(request.query, ())
+        parse_query(request.query, ())
         body: messages.Purge = _purge.decode(request.body, request.body_format)
         results = await self._move_named(request, PurgeDead, body.execution_ids, _purged)
         return HandlerResult(message=messages.PurgeAnswers(results=results))
@@ -140,7 +141,7 @@ class DeadLetters:
     async def _move_matching(self, request: Request, move: Move) -> HandlerResult:
         """Look at what the leader has applied, and name each death that is found to the log."""
         services = self._services
-        read_query(request.query, ())
+        parse_query(request.query, ())
         body: messages.DeadSelection = _selection.decode(request.body, request.body_format)
         wanted, position = _read_selection(body)
         write = Write(services, request, list[ItemResult])
@@ -150,7 +151,7 @@ class DeadLetters:
             services.require_known_queue(wanted.queue)
             page = services.state.list_dead(after=_place(position), limit=body.limit, wanted=wanted)
             if page.next_after is not None:
-                write.context = write_cursor(_CURSOR, page.next_after)
+                write.context = encode_cursor(_CURSOR, page.next_after)
             # An empty page needs a receipt too: a delayed attempt must not move anything later.
             if not page.items and not write.gets_receipt:
                 return []
@@ -173,12 +174,12 @@ def _read_selection(body: messages.DeadSelection) -> tuple[DeadFilter, Position 
         check_queue_name(body.queue)
     wanted = DeadFilter(
         queue=body.queue,
-        job=read_job_text(body.job_id, "job_id"),
+        job=parse_job_field(body.job_id, "job_id"),
         error_type=body.error_type,
         reason=body.reason,
         **_read_span(body.died_after, body.died_before),
     )
-    return wanted, read_cursor_text(body.cursor, _CURSOR, 2)
+    return wanted, decode_cursor(body.cursor, _CURSOR, 2)
 
 
 def _read_span(after: str | int | None, before: str | int | None) -> dict[str, int]:

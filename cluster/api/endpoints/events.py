@@ -15,7 +15,7 @@ from timeball.client.errors import EventsGone, NotAcceptable, Overloaded, Timeba
 from timeball.cluster.api.handler import APPLIED_INDEX
 from timeball.cluster.api.parsing.events import EventFilter, parse_event_filter, parse_position
 from timeball.cluster.api.problems import RETRY_MS, as_timeball_error
-from timeball.cluster.api.query import read_choice, read_query
+from timeball.cluster.api.query import parse_choice, parse_query
 from timeball.cluster.api.router import Route
 from timeball.cluster.api.services import Services
 from timeball.cluster.api.views.events import EVENT_STREAM, frame_event, frame_position
@@ -50,10 +50,10 @@ class Events:
     async def stream(self, request: Request) -> Response:
         """Tell what happens, from a place in the log on."""
         known = ("after", "queue", "job", "type", "state", "follow")
-        parameters = read_query(request.query, known)
+        parameters = parse_query(request.query, known)
         _require_accepted(request)
         wanted = parse_event_filter(parameters)
-        follow = read_choice(parameters, "follow", ("true", "false")) != "false"
+        follow = parse_choice(parameters, "follow", ("true", "false")) != "false"
         request.long_poll = follow
         try:
             return self._open(await self._begin(request, parameters), wanted, follow)

@@ -23,20 +23,20 @@ from timeball.cluster.api.prefer import (
     prefers_minimal,
 )
 from timeball.cluster.api.query import (
-    fitting,
+    count_fitting,
+    encode_cursor,
+    parse_choice,
+    parse_cursor,
+    parse_job_filter,
+    parse_limit,
+    parse_query,
+    parse_queue_filter,
+    parse_tag_filter,
+    parse_time_range,
     query_warnings,
-    read_choice,
-    read_cursor,
-    read_job,
-    read_limit,
-    read_query,
-    read_queue,
-    read_span,
-    read_tag,
-    write_cursor,
 )
 from timeball.cluster.api.router import Route
-from timeball.cluster.api.services import Propose, Services, all_verdicts
+from timeball.cluster.api.services import Propose, Services, all_results
 from timeball.cluster.api.views.executions import EXECUTION_STATES, execution_state, execution_view
 from timeball.cluster.http.messages import Request
 from timeball.cluster.runtime.promise import Promise
@@ -119,15 +119,15 @@ class Executions:
 
     async def get(self, request: Request) -> HandlerResult:
         """One execution with its attempts."""
-        parameters = read_query(request.query, FRESHNESS)
+        parameters = parse_query(request.query, FRESHNESS)
         services = self._services
         await services.wait_until_fresh(parameters)
         execution = self._find(request)
         headers: dict[str, str] = {}
         wait_s = preferred_wait_s(request.headers.get("prefer", ""))
-        if wait_s and services.ends.has_room:
+        if wait_s and services.completion_waiters.has_room:
             request.long_poll = True
-            await services.ends.wait(execution, wait_s)
+            await services.completion_waiters.wait(execution, wait_s)
             execution = self._find(request)
             headers[APPLIED] = f"wait={wait_s}"
         view = execution_view(execution, request.response_format, services.wall_clock_ms())
@@ -148,14 +148,14 @@ class Executions:
         services = self._services
         span = ("due_after", "due_before")
         known = (*FRESHNESS, "queue", "job", "state", "tag", *span, "limit", "cursor")
-        parameters = read_query(request.query, known)
-        limit = read_limit(parameters)
-        queue = read_queue(parameters)
-        job_id = read_job(parameters)
-        state = read_choice(parameters, "state", EXECUTION_STATES)
-        tag = read_tag(parameters)
-        due = read_span(parameters, "due")
-        position = read_cursor(parameters, "executions", 2)
+        parameters = parse_query(request.query, known)
+        limit = parse_limit(parameters)
+        queue = parse_queue_filter(parameters)
+        job_id = parse_job_filter(parameters)
+        state = parse_choice(parameters, "state", EXECUTION_STATES)
+        tag = parse_tag_filter(parameters)
+        due = parse_time_range(parameters, "due")
+        position = parse_cursor(parameters, "executions", 2)
         await services.wait_until_fresh(parameters)
         services.require_known_queue(queue)
         after = (position[0], position[1]) if position else None
@@ -172,13 +172,13 @@ class Executions:
         else:
             found, following = self._of_job(job_id, queue, state, tag, due, after, limit)
         whole = len(found)
-        found = that_fit(found)
+        found = limit_page_by_size(found)
         if len(found) < whole:
             following = (found[-1].job.id, found[-1].nominal_ms)
         if state is not None:
             # `retry` and `scheduled` are one state in the log and two for people.
             found = [execution for execution in found if execution_state(execution) == state]
-        cursor = write_cursor("executions", following) if following else None
+        cursor = encode_cursor("executions", following) if following else None
         return list_answer(services, request, found, cursor, parameters)
 
     def _of_job(
@@ -248,14 +248,14 @@ class Executions:
 
     async def heartbeat_batch(self, request: Request) -> HandlerResult:
         """Extend leases."""
-        read_query(request.query, ())
+        parse_query(request.query, ())
         items = _beats.decode(request.body, request.body_format).items
         answers = self._heartbeat([item.execution_id for item in items], items, _IN_BATCH)
         return HandlerResult(messages.HeartbeatAnswers(answers))
 
     async def heartbeat(self, request: Request) -> HandlerResult:
         """Extend one lease."""
-        read_query(request.query, ())
+        parse_query(request.query, ())
         body = _one_beat.decode(request.body, request.body_format)
         (answer,) = self._heartbeat([request.parameters["execution_id"]], [body], "")
         return _single_answer(answer)
@@ -317,7 +317,7 @@ def _batch_handler(report: Report, batch: type[Any]) -> Handler:
     decoder = BodyDecoder(batch)
 
     async def handle(request: Request) -> HandlerResult:
-        read_query(request.query, ())
+        parse_query(request.query, ())
         items = decoder.decode(request.body, request.body_format).items
         ids = [item.execution_id for item in items]
         reporting = report(ids, items, _IN_BATCH)
@@ -340,7 +340,7 @@ def _single_handler(report: Report, single: type[Any]) -> Handler:
     decoder = BodyDecoder(single)
 
     async def handle(request: Request) -> HandlerResult:
-        read_query(request.query, ())
+        parse_query(request.query, ())
         body = decoder.decode(request.body, request.body_format)
         text = request.parameters["execution_id"]
         (verdict,) = await report([text], [body], "")
@@ -356,7 +356,7 @@ def report_all(propose: Propose, kind: Kind, items: list[Any]) -> Reporting:
 
 
 async def _joined(proposed: list[Promise[Any]]) -> Sequence[ItemResult]:
-    return [*chain.from_iterable(await all_verdicts(proposed))]
+    return [*chain.from_iterable(await all_results(proposed))]
 
 
 def answer_report(
@@ -391,10 +391,10 @@ def _refusal(answer: messages.Report | messages.Heartbeat) -> TimeballError | No
             return None
 
 
-def that_fit(found: list[Execution]) -> list[Execution]:
+def limit_page_by_size(found: list[Execution]) -> list[Execution]:
     """Those of a page, from the first, whose results, and attempts' errors and progress, fit into
     an answer."""
-    return found[: fitting(map(_shown_size, found))]
+    return found[: count_fitting(map(_shown_size, found))]
 
 
 def _shown_size(execution: Execution) -> int:

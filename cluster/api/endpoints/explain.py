@@ -14,7 +14,7 @@ from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.job_errors import no_such_job, not_recurring
 from timeball.cluster.api.parsing.jobs import parse_job_id
 from timeball.cluster.api.parsing.schedules import SchedulePlan, parse_schedule
-from timeball.cluster.api.query import read_limit, read_number, read_query
+from timeball.cluster.api.query import parse_limit, parse_number, parse_query
 from timeball.cluster.api.router import Route
 from timeball.cluster.api.services import Services
 from timeball.cluster.api.views.jobs import job_state, timetable_view
@@ -47,9 +47,9 @@ class Explanations:
     async def explain(self, request: Request) -> HandlerResult:
         """Past fates and next fires of a recurring job."""
         services = self._services
-        parameters = read_query(request.query, (*FRESHNESS, "limit", "fires"))
-        limit = read_limit(parameters)
-        fires = read_number(parameters, "fires", FIRES, NEXT_FIRES)
+        parameters = parse_query(request.query, (*FRESHNESS, "limit", "fires"))
+        limit = parse_limit(parameters)
+        fires = parse_number(parameters, "fires", FIRES, NEXT_FIRES)
         job_id = parse_job_id(request)
         await services.wait_until_fresh(parameters)
         job = services.state.job(job_id)
@@ -84,7 +84,7 @@ class Explanations:
 
     async def preview(self, request: Request) -> HandlerResult:
         """What a schedule means, as a create would understand it now."""
-        read_query(request.query, ())
+        parse_query(request.query, ())
         body: messages.SchedulePreview = _preview.decode(request.body, request.body_format)
         now_ms = self._services.now_ms()
         after_ms = now_ms if body.after is None else parse_timestamp(body.after, "after")

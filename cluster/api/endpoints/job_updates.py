@@ -14,7 +14,7 @@ from timeball.cluster.api.encoding.codec import BodyDecoder
 from timeball.cluster.api.encoding.payloads import pack_value
 from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.idempotency import Write, idempotent_route
-from timeball.cluster.api.job_errors import change_refusal, other_version
+from timeball.cluster.api.job_errors import change_error, version_mismatch
 from timeball.cluster.api.parsing.job_options import parse_changed_options
 from timeball.cluster.api.parsing.jobs import JobParser, find_job, parse_job_id, parse_retry_policy
 from timeball.cluster.api.parsing.preconditions import (
@@ -27,7 +27,7 @@ from timeball.cluster.api.parsing.preconditions import (
     reject_conditions,
 )
 from timeball.cluster.api.parsing.schedules import SchedulePlan, parse_schedule
-from timeball.cluster.api.query import read_query
+from timeball.cluster.api.query import parse_query
 from timeball.cluster.api.router import Route
 from timeball.cluster.api.services import Services
 from timeball.cluster.api.views.schedules import render_fires
@@ -69,7 +69,7 @@ class Changes:
 
     async def update(self, request: Request) -> HandlerResult:
         """Give a job a new definition, in part."""
-        read_query(request.query, ())
+        parse_query(request.query, ())
         body: messages.JobUpdate = _update.decode(request.body, request.body_format)
         reject_conditions(request, IF_NONE_MATCH)
         condition = parse_if_match(request)
@@ -88,13 +88,13 @@ class Changes:
         change = _changed_parts(body, job, self._services.now_ms())
         version = 0 if condition is None else condition.version_of(job)
         if version is None:
-            raise other_version(request, job.version)
+            raise version_mismatch(request, job.version)
         return await write.propose(operations.UpdateJob(job.id, version, change))
 
     async def put(self, request: Request) -> HandlerResult:
         """Give the job of a name a definition, or create it."""
-        self._services.require_room()
-        read_query(request.query, ())
+        self._services.require_capacity()
+        parse_query(request.query, ())
         name = _read_name(request)
         body: messages.JobPut = _put.decode(request.body, request.body_format)
         condition = parse_if_match(request)
@@ -136,10 +136,10 @@ class Changes:
             job.partition_key,
             job.options.concurrency_key,
         ):
-            raise change_refusal(Changed(ChangeStatus.FIXED), request, job)
+            raise change_error(Changed(ChangeStatus.FIXED), request, job)
         version = condition.version_of(job, named=True)
         if version is None:
-            raise other_version(request, job.version)
+            raise version_mismatch(request, job.version)
         change = operations.Change(
             payload=new.payload,
             retry=new.retry or DEFAULT_POLICY,
@@ -159,7 +159,7 @@ class Changes:
 
     async def pause(self, request: Request) -> HandlerResult:
         """Let a timetable make no occurrences."""
-        read_query(request.query, ())
+        parse_query(request.query, ())
         reject_conditions(request)
         body: messages.PauseRequest = _pause.decode(request.body, request.body_format)
         job_id = parse_job_id(request)
@@ -169,7 +169,7 @@ class Changes:
 
     async def resume(self, request: Request) -> HandlerResult:
         """Let a paused or parked timetable go on."""
-        read_query(request.query, ())
+        parse_query(request.query, ())
         reject_conditions(request)
         body: messages.ResumeRequest = _resume.decode(request.body, request.body_format)
         job_id = parse_job_id(request)
@@ -184,7 +184,7 @@ class Changes:
         done = _DONE.get(changed.status)
         job = self._services.state.job(changed.job)
         if done is None:
-            raise change_refusal(changed, request, job)
+            raise change_error(changed, request, job)
         fires = [] if job is None else render_fires(job, self._services.now_ms())
         answer = messages.JobChanged(
             done, str(changed.job), changed.version, fires, warnings_for(body)

@@ -47,19 +47,19 @@ from timeball.cluster.api.parsing.preconditions import (
 from timeball.cluster.api.prefer import APPLIED, MINIMAL, prefers_minimal
 from timeball.cluster.api.problems import cluster_full
 from timeball.cluster.api.query import (
-    fitting,
+    count_fitting,
+    encode_cursor,
+    parse_choice,
+    parse_cursor,
+    parse_limit,
+    parse_query,
+    parse_queue_filter,
+    parse_tag_filter,
+    parse_time_range,
     query_warnings,
-    read_choice,
-    read_cursor,
-    read_limit,
-    read_query,
-    read_queue,
-    read_span,
-    read_tag,
-    write_cursor,
 )
 from timeball.cluster.api.router import Route
-from timeball.cluster.api.services import Services, all_verdicts
+from timeball.cluster.api.services import Services, all_results
 from timeball.cluster.api.views.jobs import JOB_STATES, job_view
 from timeball.cluster.api.views.schedules import render_first_fires
 from timeball.cluster.http.messages import Request
@@ -152,8 +152,8 @@ class Jobs:
 
     def create(self, request: Request) -> Deferred:
         """Create one job."""
-        self._services.require_room()
-        read_query(request.query, ())
+        self._services.require_capacity()
+        parse_query(request.query, ())
         body: messages.NewJob = _one_job.decode(request.body, request.body_format)
         request_id = parse_request_id(request)
         key = parse_idempotency_key(request)
@@ -166,12 +166,12 @@ class Jobs:
 
     async def create_batch(self, request: Request) -> HandlerResult:
         """Create up to a thousand jobs."""
-        self._services.require_room()
+        self._services.require_capacity()
         await self._turns.begin()
-        read_query(request.query, ())
+        parse_query(request.query, ())
         batch = await self._propose_batch(request)
         created: list[Created] = []
-        for verdict, size in zip(await all_verdicts(batch.proposed), batch.sizes, strict=True):
+        for verdict, size in zip(await all_results(batch.proposed), batch.sizes, strict=True):
             created += _matched(verdict, size)
         minimal = prefers_minimal(request)
         results = await self._answer_all(batch, created, minimal)
@@ -227,7 +227,7 @@ class Jobs:
 
     async def get(self, request: Request) -> HandlerResult:
         """One job."""
-        parameters = read_query(request.query, FRESHNESS)
+        parameters = parse_query(request.query, FRESHNESS)
         services = self._services
         await services.wait_until_fresh(parameters)
         job = services.state.job(parse_job_id(request))
@@ -239,7 +239,7 @@ class Jobs:
 
     async def get_named(self, request: Request) -> HandlerResult:
         """The recurring job that has a name."""
-        parameters = read_query(request.query, FRESHNESS)
+        parameters = parse_query(request.query, FRESHNESS)
         services = self._services
         await services.wait_until_fresh(parameters)
         job = services.state.named(request.parameters["name"])
@@ -258,15 +258,15 @@ class Jobs:
         """A page of jobs."""
         services = self._services
         span = ("created_after", "created_before")
-        parameters = read_query(
+        parameters = parse_query(
             request.query, (*FRESHNESS, "queue", "state", "tag", *span, "limit", "cursor")
         )
-        limit = read_limit(parameters)
-        queue = read_queue(parameters)
-        state = read_choice(parameters, "state", JOB_STATES)
-        tag = read_tag(parameters)
-        created = read_span(parameters, "created")
-        after = read_cursor(parameters, "jobs", 1)
+        limit = parse_limit(parameters)
+        queue = parse_queue_filter(parameters)
+        state = parse_choice(parameters, "state", JOB_STATES)
+        tag = parse_tag_filter(parameters)
+        created = parse_time_range(parameters, "created")
+        after = parse_cursor(parameters, "jobs", 1)
         await services.wait_until_fresh(parameters)
         services.require_known_queue(queue)
         page = services.state.list_jobs(
@@ -277,7 +277,7 @@ class Jobs:
             tag=tag,
             created=created,
         )
-        jobs = page.items[: fitting([len(job.payload) for job in page.items])]
+        jobs = page.items[: count_fitting([len(job.payload) for job in page.items])]
         following = page.next_after if len(jobs) == len(page.items) else jobs[-1].id
         now_ms = services.now_ms()
         machine = services.state
@@ -292,7 +292,7 @@ class Jobs:
             )
             for job in jobs
         ]
-        cursor = None if following is None else write_cursor("jobs", (following,))
+        cursor = None if following is None else encode_cursor("jobs", (following,))
         return HandlerResult(
             message=messages.JobList(
                 jobs=views,
@@ -304,7 +304,7 @@ class Jobs:
 
     async def cancel(self, request: Request) -> HandlerResult:
         """Cancel one job."""
-        read_query(request.query, ())
+        parse_query(request.query, ())
         reject_conditions(request)
         job_id = parse_job_id(request)
         write = Write(self._services, request, list[CancelStatus])

@@ -21,7 +21,7 @@ from timeball.cluster.api.parsing.preconditions import (
     with_etag,
 )
 from timeball.cluster.api.problems import cluster_full
-from timeball.cluster.api.query import read_limit, read_query
+from timeball.cluster.api.query import parse_limit, parse_query
 from timeball.cluster.api.router import Route
 from timeball.cluster.api.services import Services
 from timeball.cluster.http.messages import Request
@@ -75,7 +75,7 @@ class Queues:
 
     async def get(self, request: Request) -> HandlerResult:
         """One queue. A name that no job has used yet is a queue that is empty."""
-        parameters = read_query(request.query, FRESHNESS)
+        parameters = parse_query(request.query, FRESHNESS)
         name = self._named(request)
         await self._services.wait_until_fresh(parameters)
         configured = self._services.state.configured.get(name)
@@ -86,8 +86,8 @@ class Queues:
 
     async def list_page(self, request: Request) -> HandlerResult:
         """A page of the queues that hold jobs, have settings, or are configured, by name."""
-        parameters = read_query(request.query, (*FRESHNESS, "limit", "cursor"))
-        limit = read_limit(parameters)
+        parameters = parse_query(request.query, (*FRESHNESS, "limit", "cursor"))
+        limit = parse_limit(parameters)
         after = parameters.get("cursor", "")
         if "cursor" in parameters and re.match(messages.QUEUE_NAME, after) is None:
             raise InvalidRequest.at("cursor", "not a cursor that this list gave")
@@ -112,7 +112,7 @@ class Queues:
 
     async def put(self, request: Request) -> HandlerResult:
         """Give a queue all its settings; the default for those that are left out."""
-        read_query(request.query, ())
+        parse_query(request.query, ())
         body: messages.QueueSettings = _settings.decode(request.body, request.body_format)
         change = QueueChange(
             body.state,
@@ -124,7 +124,7 @@ class Queues:
 
     async def update(self, request: Request) -> HandlerResult:
         """Change some settings of a queue."""
-        read_query(request.query, ())
+        parse_query(request.query, ())
         body: messages.QueueUpdate = _update.decode(request.body, request.body_format)
         unset = msgspec.UNSET
         change = QueueChange(
@@ -148,7 +148,7 @@ class Queues:
         return await self._stand(request, ACTIVE)
 
     async def _stand(self, request: Request, state: str) -> HandlerResult:
-        read_query(request.query, ())
+        parse_query(request.query, ())
         _nothing.decode(request.body, request.body_format)
         return await self._configure(request, QueueChange(state))
 

@@ -15,7 +15,7 @@ from timeball.cluster.api.handler import HandlerResult, parse_request_id
 from timeball.cluster.api.idempotency import Write, idempotent_route
 from timeball.cluster.api.job_errors import (
     FULL,
-    change_refusal,
+    change_error,
     job_ended,
     no_such_job,
     not_recurring,
@@ -23,7 +23,7 @@ from timeball.cluster.api.job_errors import (
 from timeball.cluster.api.parsing.jobs import find_job, parse_job_id
 from timeball.cluster.api.parsing.preconditions import reject_conditions
 from timeball.cluster.api.problems import RETRY_MS, cluster_full
-from timeball.cluster.api.query import read_query
+from timeball.cluster.api.query import parse_query
 from timeball.cluster.api.router import Route
 from timeball.cluster.api.services import Services
 from timeball.cluster.http.messages import Request
@@ -77,8 +77,8 @@ class Occurrences:
 
     async def trigger(self, request: Request) -> HandlerResult:
         """Make one occurrence now."""
-        self._services.require_room()
-        read_query(request.query, ())
+        self._services.require_capacity()
+        parse_query(request.query, ())
         reject_conditions(request)
         _trigger.decode(request.body, request.body_format)
         request_id = parse_request_id(request)
@@ -104,8 +104,8 @@ class Occurrences:
         asked again.
         """
         services = self._services
-        services.require_room()
-        read_query(request.query, ())
+        services.require_capacity()
+        parse_query(request.query, ())
         reject_conditions(request)
         body: messages.BackfillRequest = _backfill.decode(request.body, request.body_format)
         start_ms = parse_timestamp(body.start, "start")
@@ -118,7 +118,7 @@ class Occurrences:
         filled = await write.run(lambda: self._fill(write, request, start_ms, until_ms))
         job_id = parse_job_id(request)
         if filled.status not in (ChangeStatus.CHANGED, ChangeStatus.UNCHANGED):
-            raise change_refusal(Changed(filled.status), request, services.state.job(job_id))
+            raise change_error(Changed(filled.status), request, services.state.job(job_id))
         return HandlerResult(
             messages.JobBackfilled(
                 job_id=str(job_id),

@@ -16,7 +16,7 @@ from timeball.cluster.api.encoding.timestamps import render_timestamp
 from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.idempotency import Write, idempotent_route
 from timeball.cluster.api.problems import cluster_full
-from timeball.cluster.api.query import read_query
+from timeball.cluster.api.query import parse_query
 from timeball.cluster.api.router import Route
 from timeball.cluster.api.services import Services
 from timeball.cluster.http.messages import Request
@@ -51,7 +51,7 @@ class Workers:
 
     async def get(self, request: Request) -> HandlerResult:
         """What a worker is told. Any name may be a worker's."""
-        parameters = read_query(request.query, FRESHNESS)
+        parameters = parse_query(request.query, FRESHNESS)
         name = _named(request)
         await self._services.wait_until_fresh(parameters)
         return self._answer(name)
@@ -69,7 +69,7 @@ class Workers:
         return await self._instruct(request, "")
 
     async def _instruct(self, request: Request, instruction: str) -> HandlerResult:
-        read_query(request.query, ())
+        parse_query(request.query, ())
         _nothing.decode(request.body, request.body_format)
         name = _named(request)
         write = Write(self._services, request, ChangeStatus)

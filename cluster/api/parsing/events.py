@@ -7,7 +7,7 @@ import msgspec
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import MAX_INDEX, OLDEST
 from timeball.cluster.api.encoding.event_names import REMOVALS, STATES, TYPES
-from timeball.cluster.api.query import read_job, read_queue
+from timeball.cluster.api.query import parse_job_filter, parse_queue_filter
 from timeball.cluster.event_log import Position, behind
 from timeball.cluster.state.model.events import EventKind, RawEvent
 
@@ -50,8 +50,8 @@ class EventFilter(msgspec.Struct, frozen=True):
 def parse_event_filter(parameters: dict[str, str]) -> EventFilter:
     """The filter that a query asks for; raises InvalidRequest naming the parameter."""
     return EventFilter(
-        read_queue(parameters),
-        read_job(parameters),
+        parse_queue_filter(parameters),
+        parse_job_filter(parameters),
         _parse_names(parameters, "type", _TYPES_MEANT),
         _parse_names(parameters, "state", _STATES_MEANT),
     )

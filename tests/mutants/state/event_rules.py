@@ -67,7 +67,7 @@ RULES = (
     Mutant(
         "retry-is-an-end",
         "Who waits for the end of an execution is not told of a retry.",
-        f"{WAITING}::Ends.on_applied",
+        f"{WAITING}::CompletionWaiters.on_applied",
         "state in TERMINAL or what in _GONE",
         "True",
         ["test_what_has_ended_is_answered_at_once_and_a_retry_is_no_end"],

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from timeball.cluster.api.app import ApiApplication, GroupAccess
-from timeball.cluster.api.completion_waiters import Ends
+from timeball.cluster.api.completion_waiters import CompletionWaiters
 from timeball.cluster.api.endpoints.claims import Claims
 from timeball.cluster.api.endpoints.dead_letters import DeadLetters
 from timeball.cluster.api.endpoints.executions import Executions
@@ -78,7 +78,7 @@ class Desk:
     def __init__(self, log: Any) -> None:
         self.log = log
         self.replica = Replica()
-        self.ends = Ends()
+        self.completion_waiters = CompletionWaiters()
         self.leads = True
         self.before: Callable[[Any], None] = lambda _operation: None
         self.proposed: list[Any] = []
@@ -88,7 +88,7 @@ class Desk:
             state=log.machine,
             replica=self.replica,  # type: ignore[arg-type]
             history=None,  # type: ignore[arg-type]
-            ends=self.ends,
+            completion_waiters=self.completion_waiters,
             dispatcher=Dispatch(),
             propose=self._propose,
             congested=lambda: False,
@@ -122,7 +122,7 @@ class Desk:
             return verdict
         self.proposed.append(operation)
         verdict.set_result(self.log.apply(operation)[0])
-        self.ends.on_applied(self.log.index, 1, b"", self.log.applied)
+        self.completion_waiters.on_applied(self.log.index, 1, b"", self.log.applied)
         return verdict
 
     async def ask(

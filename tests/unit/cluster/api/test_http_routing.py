@@ -18,7 +18,7 @@ from timeball.client.errors import (
 )
 from timeball.client.messages import Problem
 from timeball.cluster.api import query as paging
-from timeball.cluster.api.endpoints.executions import that_fit
+from timeball.cluster.api.endpoints.executions import limit_page_by_size
 from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.problems import as_timeball_error, problem_response
 from timeball.cluster.api.router import Route, Router
@@ -84,8 +84,8 @@ def test_a_wrong_method_is_told_the_right_ones() -> None:
 
 def test_queries() -> None:
     known = ("queue", "limit")
-    assert paging.read_query("", known) == {}
-    assert paging.read_query("queue=a%20b&limit=", known) == {"queue": "a b", "limit": ""}
+    assert paging.parse_query("", known) == {}
+    assert paging.parse_query("queue=a%20b&limit=", known) == {"queue": "a b", "limit": ""}
     for query, field in [
         ("colour=1", "colour"),
         ("=1", "query"),
@@ -95,52 +95,52 @@ def test_queries() -> None:
         ("queue=%ff", "query"),
     ]:
         with pytest.raises(InvalidRequest) as caught:
-            paging.read_query(query, known)
+            paging.parse_query(query, known)
         assert caught.value.errors[0].field == field
 
 
 @pytest.mark.parametrize("limit", ["0", "-1", "1001", "1e3", "1.0", "", "true", "٣", "10000000000"])
 def test_limits_out_of_range(limit: str) -> None:
     with pytest.raises(InvalidRequest, match="limit"):
-        paging.read_limit({"limit": limit})
+        paging.parse_limit({"limit": limit})
 
 
 def test_parameters_that_name_things() -> None:
-    assert paging.read_limit({}) == paging.DEFAULT_LIMIT
-    assert paging.read_limit({"limit": "1000"}) == 1000
-    assert paging.read_job({"job": "12"}) == 12
-    assert paging.read_queue({"queue": "mail.out"}) == "mail.out"
+    assert paging.parse_limit({}) == paging.DEFAULT_LIMIT
+    assert paging.parse_limit({"limit": "1000"}) == 1000
+    assert paging.parse_job_filter({"job": "12"}) == 12
+    assert paging.parse_queue_filter({"queue": "mail.out"}) == "mail.out"
     for read, parameters in [
-        (paging.read_job, {"job": "x"}),
-        (paging.read_queue, {"queue": "a b"}),
+        (paging.parse_job_filter, {"job": "x"}),
+        (paging.parse_queue_filter, {"queue": "a b"}),
     ]:
         with pytest.raises(InvalidRequest):
             read(parameters)
     with pytest.raises(InvalidRequest, match="expected one of a, b"):
-        paging.read_choice({"state": "c"}, "state", ("a", "b"))
+        paging.parse_choice({"state": "c"}, "state", ("a", "b"))
 
 
 def test_a_page_is_bounded_by_bytes_and_holds_at_least_one() -> None:
     most = paging.MAX_PAGE_BYTES
-    assert paging.fitting([]) == 0
-    assert paging.fitting([most + 1, 1]) == 1
-    assert paging.fitting([most // 2, most // 2, 1]) == 2
-    assert paging.fitting([1] * 1000) == 1000
+    assert paging.count_fitting([]) == 0
+    assert paging.count_fitting([most + 1, 1]) == 1
+    assert paging.count_fitting([most // 2, most // 2, 1]) == 2
+    assert paging.count_fitting([1] * 1000) == 1000
 
 
 @given(st.lists(st.integers(0, 2**53), min_size=2, max_size=2))
 def test_a_cursor_leads_back(position: list[int]) -> None:
-    text = paging.write_cursor("dead", tuple(position))
+    text = paging.encode_cursor("dead", tuple(position))
     assert text.isascii()
-    assert paging.read_cursor({"cursor": text}, "dead", 2) == tuple(position)
+    assert paging.parse_cursor({"cursor": text}, "dead", 2) == tuple(position)
     with pytest.raises(InvalidRequest, match="cursor"):
-        paging.read_cursor({"cursor": text}, "jobs", 1)
+        paging.parse_cursor({"cursor": text}, "jobs", 1)
 
 
 @given(st.text(max_size=120))
 def test_other_texts_are_no_cursors(text: str) -> None:
     with pytest.raises(InvalidRequest, match="cursor"):
-        paging.read_cursor({"cursor": text}, "dead", 2)
+        paging.parse_cursor({"cursor": text}, "dead", 2)
 
 
 @pytest.mark.parametrize(
@@ -194,7 +194,7 @@ def test_a_page_of_executions_is_bounded_with_its_results_and_errors() -> None:
     failed.error = error
     with_errors = Execution(job, 1, 1, 1)
     with_errors.tries = (failed,) * 25
-    assert that_fit([]) == []
-    assert len(that_fit([small] * 1_000)) == 1_000
-    assert len(that_fit([with_result] * 1_000)) == paging.MAX_PAGE_BYTES // 65_536
-    assert len(that_fit([with_errors] * 1_000)) == paging.MAX_PAGE_BYTES // (25 * 10_000)
+    assert limit_page_by_size([]) == []
+    assert len(limit_page_by_size([small] * 1_000)) == 1_000
+    assert len(limit_page_by_size([with_result] * 1_000)) == paging.MAX_PAGE_BYTES // 65_536
+    assert len(limit_page_by_size([with_errors] * 1_000)) == paging.MAX_PAGE_BYTES // (25 * 10_000)

@@ -17,7 +17,7 @@ from timeball.cluster.api import idempotency
 from timeball.cluster.api.encoding.codec import BodyDecoder
 from timeball.cluster.api.openapi import build, document
 from timeball.cluster.api.operations import FRESHNESS, OPERATIONS, PATHS
-from timeball.cluster.api.query import read_query
+from timeball.cluster.api.query import parse_query
 from timeball.cluster.api.router import Route
 from timeball.cluster.api.routes import all_routes
 from timeball.cluster.api.spec import OF_A_KIND, Operation
@@ -97,7 +97,7 @@ async def test_the_described_query_is_the_one_that_is_read(
 @pytest.mark.parametrize("name", [name for name in DESCRIBED if DESCRIBED[name].kind == "read"])
 def test_all_parameters_of_a_read_may_be_given_at_once(name: str) -> None:
     known = [each.name for each in (*DESCRIBED[name].parameters, *FRESHNESS)]
-    assert read_query("&".join(f"{each}=1" for each in known), known).keys() == set(known)
+    assert parse_query("&".join(f"{each}=1" for each in known), known).keys() == set(known)
 
 
 @pytest.mark.parametrize("name", [name for name in DESCRIBED if not name.startswith("GET")])

@@ -158,5 +158,5 @@ def test_http05_every_request_with_numbers_is_here() -> None:
 )
 def test_http05_limits_of_lists(text: str) -> None:
     with pytest.raises(InvalidRequest) as caught:
-        paging.read_limit({"limit": text})
+        paging.parse_limit({"limit": text})
     assert caught.value.errors[0].field == "limit"

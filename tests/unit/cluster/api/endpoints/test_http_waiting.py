@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from timeball.cluster.api import completion_waiters as waiting
-from timeball.cluster.api.completion_waiters import Ends
+from timeball.cluster.api.completion_waiters import CompletionWaiters
 from timeball.cluster.api.prefer import preferred_wait_s
 from timeball.cluster.state.schema.operations import CancelJobs, Change, UpdateJob
 
@@ -46,7 +46,7 @@ async def test_the_answer_comes_in_the_turn_of_the_end(desk, log) -> None:
     reply = await asked
     assert (reply.status, reply.body["state"], reply.body["result"]) == (200, "succeeded", 5)
     assert reply.headers["Preference-Applied"] == "wait=60"
-    assert desk.ends._waiting == {}
+    assert desk.completion_waiters._waiting == {}
 
 
 async def test_what_has_ended_is_answered_at_once_and_a_retry_is_no_end(desk, log) -> None:
@@ -70,11 +70,13 @@ async def test_an_execution_that_is_gone_is_told_as_gone(desk, log) -> None:
 
 
 async def test_the_wait_is_over_in_time(desk, log, monkeypatch) -> None:
-    wait = desk.ends.wait
-    monkeypatch.setattr(desk.ends, "wait", lambda one, seconds: wait(one, seconds / 1_000))
+    wait = desk.completion_waiters.wait
+    monkeypatch.setattr(
+        desk.completion_waiters, "wait", lambda one, seconds: wait(one, seconds / 1_000)
+    )
     reply = await (await asking(desk, log.create()))
     assert reply.body["state"] == "scheduled"
-    assert desk.ends._waiting == {}
+    assert desk.completion_waiters._waiting == {}
 
 
 async def test_a_client_that_goes_away_leaves_nothing_behind(desk, log) -> None:
@@ -82,10 +84,10 @@ async def test_a_client_that_goes_away_leaves_nothing_behind(desk, log) -> None:
     first, second = await asking(desk, hold), await asking(desk, hold)
     first.cancel()
     await asyncio.gather(first, return_exceptions=True)
-    assert desk.ends._count == 1
+    assert desk.completion_waiters._count == 1
     second.cancel()
     await asyncio.gather(second, return_exceptions=True)
-    assert (desk.ends._count, desk.ends._waiting) == (0, {})
+    assert (desk.completion_waiters._count, desk.completion_waiters._waiting) == (0, {})
 
 
 async def test_beyond_the_limit_and_on_a_node_that_stops_nobody_waits(
@@ -97,14 +99,14 @@ async def test_beyond_the_limit_and_on_a_node_that_stops_nobody_waits(
     other = await asking(desk, hold)
     assert other.done()
     assert "Preference-Applied" not in other.result().headers
-    desk.ends.close()
+    desk.completion_waiters.close()
     assert (await asked).body["state"] == "scheduled"
     assert (await asking(desk, hold)).done()
 
 
 async def test_a_snapshot_lets_everyone_look_again(desk, log) -> None:
     asked = await asking(desk, log.create())
-    desk.ends.on_installed(9)
+    desk.completion_waiters.on_installed(9)
     assert (await asked).body["state"] == "scheduled"
 
 
@@ -112,4 +114,4 @@ async def test_an_entry_costs_nothing_while_nobody_waits() -> None:
     class Untouched:
         """Something that nobody may look at."""
 
-    Ends().on_applied(1, 1, b"", Untouched())
+    CompletionWaiters().on_applied(1, 1, b"", Untouched())
