@@ -13,6 +13,7 @@ import logging
 import random
 from collections.abc import Callable
 
+from timeball.cluster.api import openapi
 from timeball.cluster.api.completion_waiters import CompletionWaiters
 from timeball.cluster.api.proposals import Proposals
 from timeball.cluster.api.services import Services
@@ -153,6 +154,8 @@ class RaftGroup(Observer):
             ready=lambda: self.ready,
             log_time=self.log_time,
             wall_clock_ms=guarded_clock.now_ms,
+            scrape_metrics=metrics.scrape,
+            openapi_document=openapi.document(),
         )
         """What request handlers use of this group."""
 

@@ -98,7 +98,7 @@ class Node:
         )
         self.forwarder = Forwarder(group.leader_url, self.me.http_url)
         self.application = ApiApplication(
-            all_routes(group.services, self.metrics.scrape),
+            all_routes(group.services),
             GroupAccess(
                 serving=lambda: group.serving,
                 has_space=group.has_space,

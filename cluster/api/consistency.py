@@ -1,32 +1,31 @@
-"""How fresh a read must be: the query parameters that every read takes, and the wait for them."""
+"""Read consistency: the `min_index` and `consistency` parameters, and the wait that they imply."""
 
 from __future__ import annotations
 
 from timeball.client.errors import InvalidRequest, NotFound
 from timeball.client.messages import MAX_INDEX
-from timeball.cluster.api.handler import Deferred, HandlerResult
+from timeball.cluster.api.handler import Deferred, Handler, HandlerResult
 from timeball.cluster.api.query import parse_choice
-from timeball.cluster.api.router import Route
 from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.raft.interface import Replica
 
-FRESHNESS = ("consistency", "min_index")
 CONSISTENCIES = ("applied", "strong")
 
 
-async def wait_until_fresh(parameters: dict[str, str], replica: Replica) -> None:
-    """Return once this node's state is as fresh as asked for; look at it in the same turn.
+async def wait_until_fresh(query: dict[str, str], replica: Replica) -> None:
+    """Wait until this node's state is as fresh as the query requires.
 
-    Raises InvalidRequest naming the parameter, before any waiting, and what `Replica.read` raises.
+    The caller must read the state before its next await. Raises InvalidRequest before any
+    waiting, and whatever `Replica.read` raises.
     """
-    strong = parse_choice(parameters, "consistency", CONSISTENCIES) == "strong"
-    min_index = parse_min_index(parameters)
+    strong = parse_choice(query, "consistency", CONSISTENCIES) == "strong"
+    min_index = parse_min_index(query)
     if strong or min_index > replica.applied_index:
         await replica.read(min_index, strong=strong)
 
 
-def confirming_not_found(route: Route, replica: Replica) -> Route:
-    """Return a read's route such that it responds 404 only from up-to-date state.
+def confirming_not_found(handler: Handler, replica: Replica) -> Handler:
+    """Wrap a read's handler so that it responds 404 only from up-to-date state.
 
     A follower is always a moment behind, and a deposed leader may not know it yet. So a read
     that finds nothing is repeated as a strong read, and fails as one does. Reads that find
@@ -34,7 +33,7 @@ def confirming_not_found(route: Route, replica: Replica) -> Route:
     """
 
     async def attempt(request: Request) -> HandlerResult | Response:
-        response = route.handler(request)
+        response = handler(request)
         assert not isinstance(response, Deferred), "reads are coroutines"
         return await response
 
@@ -47,18 +46,12 @@ def confirming_not_found(route: Route, replica: Replica) -> Route:
         await replica.read(0, strong=True)
         return await attempt(request)
 
-    return Route(
-        method=route.method,
-        pattern=route.pattern,
-        handler=handle,
-        plain=route.plain,
-        prefers_leader=route.prefers_leader,
-    )
+    return handle
 
 
-def parse_min_index(parameters: dict[str, str]) -> int:
-    """The position of the log that must be applied; 0 when any will do."""
-    text = parameters.get("min_index")
+def parse_min_index(query: dict[str, str]) -> int:
+    """Parse the log index that must be applied; 0 if the query has none."""
+    text = query.get("min_index")
     if text is None:
         return 0
     if text.isascii() and text.isdigit() and len(text) <= 16 and int(text) <= MAX_INDEX:

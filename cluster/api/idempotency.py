@@ -1,4 +1,4 @@
-"""Administrative writes that take effect once for each request id (see `state.receipts`).
+"""Administrative writes that take effect at most once per request id, by means of receipts.
 
 Below feature level 2, and without a request id, each attempt is a request of its own. A response
 carries `Timeball-Idempotent` only if the guarantee holds, so a client knows what it can trust.
@@ -19,10 +19,16 @@ from timeball.client.errors import (
     NotFound,
     PreconditionFailed,
 )
-from timeball.cluster.api.handler import APPLIED_INDEX, HandlerResult, parse_request_id
+from timeball.cluster.api.call import Call
+from timeball.cluster.api.handler import (
+    APPLIED_INDEX,
+    Deferred,
+    Handler,
+    HandlerResult,
+    parse_request_id,
+)
 from timeball.cluster.api.parsing.preconditions import IF_MATCH, IF_NONE_MATCH
 from timeball.cluster.api.problems import problem_response
-from timeball.cluster.api.router import Route
 from timeball.cluster.api.services import Services
 from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.state.schema.feature_levels import SECOND_LEVEL
@@ -31,43 +37,42 @@ from timeball.cluster.state.schema.results import Recorded
 
 T = TypeVar("T")
 IDEMPOTENT = "Timeball-Idempotent"
-_REFUSALS = (Conflict, InvalidRequest, NotFound, PreconditionFailed)
-"""Errors that are a request's outcome; after the others the client tries again."""
+_FINAL_ERRORS = (Conflict, InvalidRequest, NotFound, PreconditionFailed)
+"""Errors that are a request's outcome. After any other error the client retries."""
 
 
-def idempotent_route(
-    services: Services,
-    method: str,
-    pattern: str,
-    handler: Callable[[Request], Awaitable[HandlerResult]],
-) -> Route:
-    """The route of a handler that proposes through a `Write`; it marks the responses."""
+def marking_idempotent(handler: Handler, services: Services) -> Handler:
+    """Wrap a handler that proposes through a `Write`, so that its responses carry `IDEMPOTENT`."""
+
+    async def attempt(request: Request) -> HandlerResult | Response:
+        response = handler(request)
+        assert not isinstance(response, Deferred), "such handlers are coroutines"
+        return await response
 
     async def handle(request: Request) -> HandlerResult | Response:
         if not _request_id(services, request):
-            return await handler(request)
-        response: HandlerResult | Response
+            return await attempt(request)
         try:
-            response = await handler(request)
-        except _REFUSALS as refusal:
-            response = problem_response(refusal, request.response_format)
+            response = await attempt(request)
+        except _FINAL_ERRORS as error:
+            response = problem_response(error, request.response_format)
             response.headers[APPLIED_INDEX] = str(services.applied_index)
         response.headers[IDEMPOTENT] = "true"
         return response
 
-    return Route(method=method, pattern=pattern, handler=handle, leader=True, write=True)
+    return handle
 
 
 class Write(Generic[T]):
-    """One attempt of a request whose operation has a verdict of type `T`."""
+    """One attempt of a request whose operation has a result of type `T`."""
 
-    def __init__(self, services: Services, request: Request, verdict_type: type[T]) -> None:
-        self._services = services
-        self._request = request
-        self._verdict_type = verdict_type
-        self._request_id = _request_id(services, request)
+    def __init__(self, call: Call, result_type: type[T]) -> None:
+        self._services = call.services
+        self._request = call.request
+        self._result_type = result_type
+        self._request_id = _request_id(call.services, call.request)
         self.context = ""
-        """What the response needs besides the verdict. Set it before `propose`; afterwards it is
+        """What the response needs besides the result. Set it before `propose`; afterwards it is
         that of the attempt that took effect."""
 
     @property
@@ -76,17 +81,17 @@ class Write(Generic[T]):
         return bool(self._request_id)
 
     async def propose(self, operation: AdminOperation) -> T:
-        """The verdict of the operation, or that of an earlier attempt. Raises KeyReused."""
+        """Propose the operation; return its result or an earlier attempt's. Raises KeyReused."""
         if not self._request_id:
-            verdict: T = await self._services.propose(operation)
-            return verdict
+            result: T = await self._services.propose(operation)
+            return result
         once = Idempotent(self._request_id, _fingerprint(self._request), operation, self.context)
         return self._read(await self._services.propose(once))
 
     async def run(self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Call `attempt`, which checks the state and then proposes, unless the outcome is known.
 
-        An earlier attempt may have changed what the checks look at. So a refusal stands only if
+        An earlier attempt may have changed what the checks look at. So an error is final only if
         a leader that is known to be current has no receipt.
         """
         if not self._request_id:
@@ -96,8 +101,8 @@ class Write(Generic[T]):
         if recorded is None:
             try:
                 return await attempt()
-            except _REFUSALS:
-                await self._services.wait_until_fresh({"consistency": "strong"})
+            except _FINAL_ERRORS:
+                await self._services.confirm_current()
                 recorded = state.receipt(self._request_id)
                 if recorded is None:
                     raise
@@ -111,11 +116,11 @@ class Write(Generic[T]):
                 " body or precondition; use a new id for each request",
             )
         self.context = recorded.context
-        return msgspec.msgpack.decode(recorded.verdict, type=self._verdict_type)
+        return msgspec.msgpack.decode(recorded.verdict, type=self._result_type)
 
 
 def _request_id(services: Services, request: Request) -> str:
-    """The id under which the request gets a receipt; empty if it gets none."""
+    """Return the id under which the request gets a receipt, or "" if it gets none."""
     request_id = parse_request_id(request)
     return request_id if request_id and services.state.level >= SECOND_LEVEL else ""
 

@@ -1,10 +1,12 @@
-"""Why the log refused to change a job, in words for its author."""
+"""Errors for operations on jobs that the state machine rejected."""
 
 from __future__ import annotations
 
 from timeball.client.errors import (
     Conflict,
+    DuplicateJob,
     InvalidRequest,
+    KeyReused,
     NotFound,
     Overloaded,
     PreconditionFailed,
@@ -13,27 +15,60 @@ from timeball.client.errors import (
 )
 from timeball.client.messages import FieldError
 from timeball.cluster.api.problems import cluster_full
+from timeball.cluster.api.services import Services
 from timeball.cluster.http.messages import Request
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Job
+from timeball.cluster.state.schema.create_result import Created, CreateStatus
 from timeball.cluster.state.schema.limits import max_queues
 from timeball.cluster.state.schema.results import Changed, ChangeStatus
 
-DRAINING = "this queue is draining: it takes no new jobs until it is resumed"
+MAX_ID_SHOWN = 64
+"""How much of an execution id a response repeats; no real id is longer."""
+
+BEYOND_LIMITS = "a value exceeds one of the cluster's limits"
 FULL = (
     "the cluster has reached its limit of pending executions (`max_pending`) or of queues that hold"
     " jobs: let workers catch up, raise `max_pending`, or use an existing queue"
 )
-
-KEYS_FULL = (
-    "the cluster has reached its limit of idempotency keys that hold until their job ends: let"
+MAY_BE_GONE = "check it for typos, and note that finished work is kept for a limited time"
+_DRAINING = "this queue is draining: it accepts no new jobs until it is resumed"
+_KEYS_FULL = (
+    "the cluster has reached its limit of idempotency keys that are held until their job ends: let"
     " jobs finish, or raise `idempotency_keys_held`"
 )
-MAY_BE_GONE = "check it for typos, and note that finished work is kept for a limited time"
+
+
+def create_error(
+    services: Services, rejected: Created, prefix: str, over: InvalidRequest | None
+) -> TimeballError:
+    """Return the error for a job that was not created.
+
+    `prefix` precedes its field names. `over` is the error to use if its schedule had ended.
+    """
+    key = f"{prefix}idempotency_key"
+    match rejected.status:
+        case CreateStatus.KEY_REUSED:
+            return KeyReused.at(key, "already used for a different job: use a new key")
+        case CreateStatus.REJECTED:
+            detail = f"already used for job {rejected.job}"
+            errors = [FieldError(field=key, detail=detail)]
+            return DuplicateJob(f"{key}: {detail}", errors=errors, job_id=str(rejected.job))
+        case CreateStatus.FULL:
+            return no_capacity(services.state)
+        case CreateStatus.DRAINING:
+            return QueueDraining.at(f"{prefix}queue", _DRAINING)
+        case CreateStatus.KEYS_FULL:
+            return cluster_full(_KEYS_FULL)
+        case CreateStatus.TOO_MANY_REQUIREMENTS:
+            return too_many_requirements(prefix)
+        case status:
+            assert status is CreateStatus.INVALID, status
+            return over or InvalidRequest.at(prefix.rstrip(".") or "body", BEYOND_LIMITS)
 
 
 def change_error(changed: Changed, request: Request, job: Job | None) -> TimeballError:
-    """The error that stands for what came of a change; `job` is the one that it was for."""
+    """Return the error for a rejected change of `job`."""
     match changed.status:
         case ChangeStatus.UNKNOWN:
             return no_such_job(request)
@@ -43,75 +78,91 @@ def change_error(changed: Changed, request: Request, job: Job | None) -> Timebal
             return job_ended(request)
         case ChangeStatus.BEGUN:
             return conflict_at(
-                "schedule", f"{_job(request)} has begun: cancel it and create another"
+                "schedule", f"{_job(request)} has already started: cancel it and create a new job"
             )
         case ChangeStatus.NOT_RECURRING:
             return not_recurring(request)
         case ChangeStatus.RECURRING:
             return conflict_at(
                 "schedule",
-                f"{_job(request)} recurs: it takes `every`, `cron` or `union`, not one instant",
+                f"{_job(request)} is recurring: its schedule must be `every`, `cron` or `union`",
             )
         case ChangeStatus.FIXED:
-            return _fixed(job)
+            return _immutable_fields(job)
         case ChangeStatus.FULL:
             return cluster_full(FULL)
         case ChangeStatus.DRAINING:
-            return QueueDraining.at("queue", DRAINING)
+            return QueueDraining.at("queue", _DRAINING)
         case ChangeStatus.TOO_MANY_REQUIREMENTS:
             return too_many_requirements("")
         case status:
             assert status is ChangeStatus.INVALID, status
-            return InvalidRequest.at("body", "beyond the cluster's limits")
+            return InvalidRequest.at("body", BEYOND_LIMITS)
 
 
 def no_capacity(state: StateMachine) -> Overloaded:
-    """A create was refused for one of two limits: say which."""
-    most_queues, most_pending = max_queues(state.level), state.settings.max_pending
-    if len(state.queues) >= most_queues and len(state.pending) < most_pending:
+    """Return the error for a create that hit the queue limit or `max_pending`, naming which."""
+    queue_limit, max_pending = max_queues(state.level), state.settings.max_pending
+    if len(state.queues) >= queue_limit and len(state.pending) < max_pending:
         return cluster_full(
-            f"the cluster has reached its limit of {most_queues:,} queues that hold jobs: use an"
+            f"the cluster has reached its limit of {queue_limit:,} queues that hold jobs: use an"
             " existing queue, with a `partition_key` for each tenant"
         )
     return cluster_full(
-        f"the cluster has reached its limit of {most_pending:,} pending executions: let workers"
+        f"the cluster has reached its limit of {max_pending:,} pending executions: let workers"
         " catch up, cancel jobs, or raise `max_pending`"
     )
 
 
 def too_many_requirements(prefix: str) -> Overloaded:
-    """The jobs of a queue require too many different sets of tags."""
+    """Return the error for a queue whose jobs require too many different sets of tags."""
     field = f"{prefix}requires"
     detail = (
-        "the jobs of this queue require as many different sets of tags as a queue allows: reuse"
-        " one of them, or spread the jobs over several queues"
+        "this queue has reached its limit of different sets of required tags: reuse one of them,"
+        " or spread the jobs over several queues"
     )
     error = cluster_full(f"{field}: {detail}")
     error.errors.append(FieldError(field=field, detail=detail))
     return error
 
 
+def request_id_reused() -> InvalidRequest:
+    """Return the error for a request id that belongs to a different create or trigger."""
+    return KeyReused.at("request_id", "already used for a different request: use a new id")
+
+
 def not_recurring(request: Request) -> TimeballError:
-    """The job of the path runs once, and what was asked for is for those that recur."""
+    """Return the error for a request that needs a recurring job, but names a one-shot job."""
     if request.method in ("PATCH", "PUT"):
-        return conflict_at("schedule", f"{_job(request)} runs once: it takes `at` or `after`")
-    return conflict_at("job_id", f"{_job(request)} runs once, and this is for recurring jobs only")
+        detail = f"{_job(request)} runs once: its schedule must be `at` or `after`"
+        return conflict_at("schedule", detail)
+    return conflict_at("job_id", f"{_job(request)} runs once; this request needs a recurring job")
 
 
 def no_such_job(request: Request) -> NotFound:
-    """There is no job of the id, or the name, in the path (any more)."""
+    """Return the error for a job id or name in the path that matches no job."""
     field = "job_id" if "job_id" in request.parameters else "name"
     return NotFound.at(field, f"no job {request.parameters[field][:80]!r}; {MAY_BE_GONE}")
 
 
+def no_such_execution(text: str) -> NotFound:
+    """Return the error for an execution id that matches no execution."""
+    return NotFound.at("execution_id", f"no execution {text[:MAX_ID_SHOWN]!r}; {MAY_BE_GONE}")
+
+
 def version_mismatch(request: Request, version: int) -> PreconditionFailed:
-    """The job of the path is not at the version that the request requires."""
+    """Return the error for an `If-Match` that does not match the job's `version`."""
     return PreconditionFailed(f"{_job(request)} is at version {version}: read it again and retry")
 
 
 def job_ended(request: Request) -> Conflict:
-    """The job of the path has completed or was cancelled."""
+    """Return the error for a change to a job that has completed or was cancelled."""
     return Conflict(f"{_job(request)} has ended: create a new job")
+
+
+def conflict_at(field: str, detail: str) -> Conflict:
+    """Return a conflict that is caused by one field of the request."""
+    return Conflict(f"{field}: {detail}", errors=[FieldError(field=field, detail=detail)])
 
 
 def _job(request: Request) -> str:
@@ -119,14 +170,12 @@ def _job(request: Request) -> str:
     return f"job {parameters.get('job_id') or repr(parameters.get('name'))}"
 
 
-def conflict_at(field: str, detail: str) -> Conflict:
-    """A conflict that one field of the request is to blame for."""
-    return Conflict(f"{field}: {detail}", errors=[FieldError(field=field, detail=detail)])
-
-
-def _fixed(job: Job | None) -> Conflict:
-    stays = "the queue, partition key and concurrency key of a job stay: cancel it, and put it anew"
+def _immutable_fields(job: Job | None) -> Conflict:
+    rule = (
+        "a job's queue, partition key and concurrency key cannot be changed: cancel the job and"
+        " create it again"
+    )
     if job is None:
-        return Conflict(stays)
+        return Conflict(rule)
     keys = f"{job.partition_key!r} and {job.options.concurrency_key!r}"
-    return conflict_at("queue", f"{stays}; job {job.id} is in {job.queue!r}, with {keys}")
+    return conflict_at("queue", f"{rule}; job {job.id} is in {job.queue!r}, with {keys}")

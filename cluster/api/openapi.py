@@ -1,7 +1,6 @@
-"""The description of the whole interface as an OpenAPI 3.1 document.
+"""Builds the OpenAPI 3.1 document from the endpoint declarations and the message types.
 
-Schemas come from the messages themselves, requests from the table in `operations`. The document
-is made once and is the same on every node of a release.
+The document is built once per process, and is the same on every node of a release.
 """
 
 from __future__ import annotations
@@ -20,34 +19,32 @@ from timeball.client.errors import PROBLEM_PREFIX
 from timeball.client.messages import Problem
 from timeball.cluster.api.encoding.codec import CONTENT_TYPES, PROBLEM_TYPES
 from timeball.cluster.api.idempotency import IDEMPOTENT
-from timeball.cluster.api.operations import FRESHNESS, OPERATIONS, PATHS
-from timeball.cluster.api.parameters import REQUEST_ID
-from timeball.cluster.api.query import parse_query
-from timeball.cluster.api.router import Route
-from timeball.cluster.api.spec import Operation, Parameter, Refusal, Reply
+from timeball.cluster.api.parameters import all_parameters
+from timeball.cluster.api.routes import ENDPOINTS
+from timeball.cluster.api.spec import Endpoint, ErrorReply, Parameter, Reply
 from timeball.cluster.api.views.events import EVENT_STREAM
-from timeball.cluster.http.messages import Request, Response
 
 OPENAPI = "3.1.0"
 _SCHEMAS = "#/components/schemas/{name}"
-_ABOUT = """Timeball, a replicated job scheduler. Any node takes any request.
+_DESCRIPTION = """Timeball is a replicated job scheduler. Any node accepts any request.
 
-Every message has two forms, JSON and MessagePack: `Content-Type` says what the body is, `Accept`
-what the answer should be (default: as the request; JSON when there is no body). Unknown fields
-and query parameters are refused by name; an integer is written without a fraction. Every
-status of 400 or more is a problem document (RFC
-9457) whose `type` is stable. What a schema cannot say (cron expressions, time zones, instants,
-sizes) is refused with 400 or 413 by the name of the field. HEAD is answered wherever GET is;
-any other method by 405 with `Allow`. The protocol's own text is docs/reference/protocol.md."""
+Bodies are JSON or MessagePack. `Content-Type` gives the format of the request, and `Accept` that
+of the response (default: the request's format, or JSON if it has no body). Unknown fields and
+query parameters are rejected, and integers must be written without a fraction.
+
+Every response with status 400 or above is a problem document (RFC 9457) with a stable `type`.
+Values that a schema cannot check (cron expressions, time zones, timestamps, sizes) are rejected
+with 400 or 413, naming the field. HEAD works wherever GET does; any other method gets 405 with
+`Allow`. The full reference is docs/reference/protocol.md."""
 
 _HEADERS: dict[str, dict[str, Any]] = {
     "Timeball-Applied-Index": {
-        "description": "How far the state was that the answer was given from: a `min_index`.",
+        "description": "The log index that the response reflects. Usable as `min_index`.",
         "required": True,
         "schema": {"type": "integer", "minimum": 0},
     },
     "ETag": {
-        "description": "For `If-Match`: the version, and after a GET a hash of the body.",
+        "description": "For `If-Match`: the version, followed after a GET by a hash of the body.",
         "required": True,
         "schema": {
             "type": "string",
@@ -55,7 +52,7 @@ _HEADERS: dict[str, dict[str, Any]] = {
         },
     },
     "Location": {
-        "description": "The path of what was made.",
+        "description": "The path of the created resource.",
         "required": True,
         "schema": {"type": "string", "pattern": "^/v1/(jobs|executions)/[0-9-]+$"},
     },
@@ -64,63 +61,43 @@ _HEADERS: dict[str, dict[str, Any]] = {
         "schema": {"type": "string", "enum": ["true"]},
     },
     "Retry-After": {
-        "description": "When to come again, in seconds.",
+        "description": "Seconds to wait before retrying.",
         "schema": {"type": "integer", "minimum": 1},
     },
 }
 _WITH_RETRY = (429, 503, 507)
 
 
-class Description:
-    """The handler of the document."""
-
-    def __init__(self) -> None:
-        document()  # made before anybody waits for it
-
-    def routes(self) -> list[Route]:
-        """The table of this noun."""
-        return [
-            Route(method="GET", pattern="/v1/openapi.json", handler=self.openapi, plain=True),
-        ]
-
-    async def openapi(self, request: Request) -> Response:
-        """The document, the same for all."""
-        parse_query(request.query, ())
-        return Response(200, document(), "application/json")
-
-
 @click.command()
 def openapi() -> None:
-    """Print the description of the HTTP interface (OpenAPI 3.1)."""
+    """Print the OpenAPI 3.1 document of the HTTP API."""
     click.echo(msgspec.json.format(document(), indent=2))
 
 
 @functools.cache
 def document() -> bytes:
-    """The document, as JSON."""
+    """Return the document as JSON."""
     return msgspec.json.encode(build())
 
 
 def build() -> dict[str, Any]:
-    """The document, from the table."""
-    schemas = _Schemas(_types(OPERATIONS.values()))
+    """Build the document."""
+    schemas = _Schemas(_types())
     paths: dict[str, dict[str, Any]] = {}
     responses: dict[str, Any] = {}
-    for tag, table in OPERATIONS.items():
-        for route, operation in table.items():
-            method, path = route.split(" ")
-            described = _operation(path, operation, schemas, responses)
-            paths.setdefault(path, {})[method.lower()] = {"tags": [tag], **described}
+    for endpoint in ENDPOINTS:
+        operation = _operation(endpoint, schemas, responses)
+        paths.setdefault(endpoint.path, {})[endpoint.method.lower()] = operation
     return {
         "openapi": OPENAPI,
         "info": {
             "title": "Timeball",
             "version": version("timeball"),
-            "description": _ABOUT,
+            "description": _DESCRIPTION,
             "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
         },
         "servers": [{"url": "/"}],
-        "tags": [{"name": tag} for tag in OPERATIONS],
+        "tags": [{"name": tag} for tag in dict.fromkeys(each.tag for each in ENDPOINTS)],
         "paths": paths,
         "components": {
             "schemas": schemas.components,
@@ -131,7 +108,7 @@ def build() -> dict[str, Any]:
 
 
 class _Schemas:
-    """The schemas of types, whose patterns are those of JSON Schema instead of Python's."""
+    """JSON Schemas of types, with Python's regular expression anchors replaced by portable ones."""
 
     def __init__(self, types: Sequence[Any]) -> None:
         schemas, components = msgspec.json.schema_components(types, ref_template=_SCHEMAS)
@@ -141,7 +118,7 @@ class _Schemas:
         self.components: dict[str, Any] = _portable(components)
 
     def of(self, kind: Any) -> dict[str, Any]:
-        """The schema, or the reference to it."""
+        """Return a type's schema, or a reference to it."""
         return dict(self._schemas[kind])
 
 
@@ -156,40 +133,35 @@ def _portable(schema: Any) -> Any:
     return [_portable(part) for part in schema] if isinstance(schema, list) else schema
 
 
-def _types(tables: Iterable[dict[str, Operation]]) -> list[Any]:
-    found: list[Any] = [Problem, *(parameter.kind for parameter in (*FRESHNESS, *PATHS.values()))]
-    for table in tables:
-        for operation in table.values():
-            found += [parameter.kind for parameter in operation.parameters]
-            found += [reply.message for reply in operation.replies.values() if reply.message]
-            found += [operation.body] if operation.body else []
+def _types() -> list[Any]:
+    found: list[Any] = [Problem]
+    for endpoint in ENDPOINTS:
+        found += [parameter.kind for parameter in all_parameters(endpoint)]
+        found += [reply.message for reply in endpoint.replies.values() if reply.message]
+        found += [endpoint.body] if endpoint.body else []
     return list(dict.fromkeys(found))
 
 
-def _operation(
-    path: str, operation: Operation, schemas: _Schemas, responses: dict[str, Any]
-) -> dict[str, Any]:
-    described: dict[str, Any] = {"operationId": operation.id, "summary": operation.does}
-    parameters = [
-        *(PATHS[name] for name in re.findall(r"{(\w+)}", path)),
-        *(FRESHNESS if operation.kind == "read" else ()),
-        *operation.parameters,
-        *((REQUEST_ID,) if operation.idempotent else ()),
-    ]
-    if parameters:
+def _operation(endpoint: Endpoint, schemas: _Schemas, responses: dict[str, Any]) -> dict[str, Any]:
+    described: dict[str, Any] = {
+        "tags": [endpoint.tag],
+        "operationId": endpoint.id,
+        "summary": endpoint.summary,
+    }
+    if parameters := all_parameters(endpoint):
         described["parameters"] = [_parameter(each, schemas) for each in parameters]
-    if operation.body is not None:
-        schema = schemas.of(operation.body)
+    if endpoint.body is not None:
+        schema = schemas.of(endpoint.body)
         described["requestBody"] = {
-            "required": operation.body_required,
+            "required": endpoint.body_required,
             "content": {media: {"schema": schema} for media in CONTENT_TYPES.values()},
         }
     described["responses"] = {
         **{
-            str(status): _reply(reply, schemas, idempotent=operation.idempotent)
-            for status, reply in operation.replies.items()
+            str(status): _reply(reply, schemas, idempotent=endpoint.idempotent)
+            for status, reply in endpoint.replies.items()
         },
-        **_problems(operation.all_problems(), schemas, responses),
+        **_problems(endpoint.all_problems(), schemas, responses),
     }
     return described
 
@@ -200,9 +172,9 @@ def _parameter(parameter: Parameter, schemas: _Schemas) -> dict[str, Any]:
         schema["default"] = parameter.default
     return {
         "name": parameter.name,
-        "in": parameter.place,
-        "required": parameter.place == "path",
-        "description": parameter.about,
+        "in": parameter.location,
+        "required": parameter.location == "path",
+        "description": parameter.description,
         "schema": schema,
     }
 
@@ -212,36 +184,36 @@ def _reply(reply: Reply, schemas: _Schemas, *, idempotent: bool) -> dict[str, An
         kind = "object" if reply.media_type == CONTENT_TYPES["json"] else "string"
         content = {reply.media_type: {"schema": {"type": kind}}}
         headers = {"headers": _headers(*reply.headers)} if reply.headers else {}
-        return {"description": reply.when, **headers, "content": content}
+        return {"description": reply.description, **headers, "content": content}
     schema = schemas.of(reply.message)
     if reply.media_type == EVENT_STREAM:
         content = {EVENT_STREAM: {"schema": _frame(schema)}}
         return {
-            "description": reply.when,
+            "description": reply.description,
             "headers": _headers("Timeball-Applied-Index", *reply.headers),
             "content": content,
         }
     marks = (IDEMPOTENT,) if idempotent else ()
     return {
-        "description": reply.when,
+        "description": reply.description,
         "headers": _headers("Timeball-Applied-Index", *reply.headers, *marks),
         "content": {media: {"schema": schema} for media in CONTENT_TYPES.values()},
     }
 
 
 def _frame(schema: dict[str, Any]) -> dict[str, Any]:
-    """One frame of a stream; without data it only tells how far everything has been told."""
+    """Describe one frame of a stream. A frame without data only reports the current position."""
     data = {"type": "string", "contentMediaType": "application/json", "contentSchema": schema}
     return {"type": "object", "properties": {"id": {"type": "string"}, "data": data}}
 
 
 def _problems(
-    refusals: Iterable[Refusal], schemas: _Schemas, responses: dict[str, Any]
+    problems: Iterable[ErrorReply], schemas: _Schemas, responses: dict[str, Any]
 ) -> dict[str, Any]:
-    """References by status; what several requests share is described once."""
+    """Return references by status, adding each distinct error response to `responses` once."""
     by_status: dict[int, list[str]] = {}
-    for refusal in refusals:
-        by_status.setdefault(refusal.status, []).append(refusal.kind.code)
+    for problem in problems:
+        by_status.setdefault(problem.status, []).append(problem.kind.code)
     references: dict[str, Any] = {}
     for status, codes in by_status.items():
         name = f"{status}_{'_'.join(codes)}"

@@ -1,71 +1,91 @@
-"""The parameters that several requests share, and their types."""
+"""Declarations of the path, query and header parameters that several endpoints share."""
 
 from __future__ import annotations
 
+import re
 from typing import Annotated, Literal
 
 from msgspec import Meta
 
 from timeball.client import messages
-from timeball.cluster.api.query import DEFAULT_LIMIT, MAX_CURSOR
-from timeball.cluster.api.spec import Parameter
+from timeball.cluster.api.pagination import DEFAULT_LIMIT, MAX_CURSOR
+from timeball.cluster.api.spec import Endpoint, Parameter
 
 Index = Annotated[int, Meta(ge=0, le=messages.MAX_INDEX)]
 Identifier = Annotated[str, Meta(min_length=1)]
+JobStateFilter = Literal["active", "completed", "cancelled"]
 _TAG = r'(W/)?"[!#-~]*"'
-Tags = Annotated[str, Meta(pattern=rf"\A(\*|{_TAG}( ?, ?{_TAG})*)\Z")]
-"""A condition as RFC 9110 has it."""
+EntityTags = Annotated[str, Meta(pattern=rf"\A(\*|{_TAG}( ?, ?{_TAG})*)\Z")]
+"""The value of `If-Match` (RFC 9110)."""
 
-FRESHNESS = (
-    Parameter("min_index", Index, "Wait until the node has applied this position of the log."),
+CONSISTENCY = (
+    Parameter("min_index", Index, "Wait until the node has applied the log up to this index."),
     Parameter(
         "consistency",
         messages.Consistency,
-        "`strong`: show all that anybody was answered before the read came.",
+        "`applied`: read the node's current state, which may lag. `strong`: include every write"
+        " that was acknowledged before this request.",
         default="applied",
     ),
 )
-"""What every read takes."""
+"""Accepted by every read."""
 PATHS = {
-    "job_id": Parameter("job_id", Identifier, "As the create answered it.", "path"),
-    "execution_id": Parameter("execution_id", Identifier, "As a create or a claim told.", "path"),
-    "request_id": Parameter("request_id", Identifier, "As the claim's answer has it.", "path"),
-    "queue": Parameter("queue", messages.QueueName, "By its name.", "path"),
-    "worker": Parameter("worker", messages.WorkerName, "By its name.", "path"),
-    "name": Parameter("name", messages.JobName, "Of a job, a queue or a node.", "path"),
+    parameter.name: parameter
+    for parameter in (
+        Parameter("job_id", Identifier, "The job id, as returned when it was created.", "path"),
+        Parameter("execution_id", Identifier, "The execution id, from a create or claim.", "path"),
+        Parameter("request_id", Identifier, "The `request_id` in the claim's response.", "path"),
+        Parameter("queue", messages.QueueName, "The queue name.", "path"),
+        Parameter("worker", messages.WorkerName, "The name that the worker claims under.", "path"),
+        Parameter("name", messages.JobName, "The name of the resource.", "path"),
+    )
 }
-"""The parts of paths, by name."""
+"""The variable segments of all paths, by name."""
 
-QUEUE = Parameter("queue", messages.QueueName, "Of this queue only.")
-JOB = Parameter("job", Identifier, "Of this job only, by its id.")
-TAG = Parameter("tag", messages.Tag, "Of jobs that have this tag.")
-LIMIT = Parameter("limit", messages.Limit, "At most so many.", default=DEFAULT_LIMIT)
+QUEUE = Parameter("queue", messages.QueueName, "Filter by queue name.")
+JOB = Parameter("job", Identifier, "Filter by job id.")
+TAG = Parameter("tag", messages.Tag, "Only jobs that have this tag.")
+LIMIT = Parameter("limit", messages.Limit, "Maximum number of items.", default=DEFAULT_LIMIT)
 CURSOR = Parameter(
     "cursor",
     Annotated[str, Meta(min_length=1, max_length=MAX_CURSOR)],
-    "Go on where that page ended.",
+    "The `cursor` of the previous page, to get the next one.",
 )
-KEY = Parameter(
+IDEMPOTENCY_KEY_HEADER = Parameter(
     "Idempotency-Key",
     messages.Key,
-    "The same as the field `idempotency_key`, bare or in double quotes; printable UTF-8.",
+    "Alternative to the body's `idempotency_key`. Printable UTF-8, bare or in double quotes.",
     "header",
 )
-REQUEST_ID = Parameter(
+REQUEST_ID_HEADER = Parameter(
     "Timeball-Request-Id",
     messages.RequestId,
-    "Chosen by the client: makes the request repeatable. Printable characters, in UTF-8.",
+    "A unique id chosen by the client. A retry with the same id takes effect at most once."
+    " Printable UTF-8.",
     "header",
 )
-MINIMAL = Parameter(
+PREFER_MINIMAL = Parameter(
     "Prefer",
     str,
-    "`return=minimal`: leave out of the answer what went as asked.",
+    "`return=minimal`: omit the items that succeeded from the response.",
     "header",
 )
-IF_MATCH = Parameter(
-    "If-Match", Tags, "`*`, or entity tags: change the job only at that version.", "header"
+IF_MATCH_HEADER = Parameter(
+    "If-Match",
+    EntityTags,
+    "Apply the change only if the current version has one of these entity tags; `*` matches any.",
+    "header",
 )
-IF_NONE_MATCH = Parameter(
-    "If-None-Match", Literal["*"], "Create only: fail if the name is taken.", "header"
+IF_NONE_MATCH_HEADER = Parameter(
+    "If-None-Match", Literal["*"], "`*`: create only, and fail if the name is taken.", "header"
 )
+
+
+def all_parameters(endpoint: Endpoint) -> list[Parameter]:
+    """Return an endpoint's declared parameters and those implied by its path and kind."""
+    return [
+        *(PATHS[name] for name in re.findall(r"{(\w+)}", endpoint.path)),
+        *(CONSISTENCY if endpoint.kind == "read" else ()),
+        *endpoint.parameters,
+        *((REQUEST_ID_HEADER,) if endpoint.idempotent else ()),
+    ]

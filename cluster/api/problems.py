@@ -1,4 +1,4 @@
-"""Exceptions to problem documents (RFC 9457) in the form that the client accepts."""
+"""Turns exceptions into problem documents (RFC 9457)."""
 
 from __future__ import annotations
 
@@ -23,32 +23,35 @@ from timeball.cluster.raft import errors as consensus
 _log = logging.getLogger(__name__)
 
 RETRY_MS = 500
-"""What Retry-After suggests while a queue drains."""
+"""The retry delay that is suggested while a backlog drains."""
 ELECTION_MS = 200
-"""… and while leadership moves, which takes some hundred milliseconds: who comes late to the next
-leader has waited in vain, and asking costs little."""
+"""The retry delay during a change of leader, which takes a few hundred milliseconds. It is short
+because a retry is cheap, and any time spent waiting after the election is wasted.
+"""
 
 
 STORAGE_RETRY_MS = 5_000
-"""The same while a disk is full: somebody has to make room."""
+"""The retry delay while a disk is full, which an operator has to fix."""
 
 
 FULL_RETRY_MS = 1_000
-"""The same where a limit of the cluster is reached."""
+"""The retry delay when a limit of the cluster is reached."""
 
 
 def cluster_full(detail: str) -> Overloaded:
-    """A limit of the cluster is reached, and nothing was done."""
+    """Return the 429 error for a request that hit a limit of the cluster and had no effect."""
     return Overloaded(detail, status=429, retry_after_ms=FULL_RETRY_MS)
 
 
 def as_timeball_error(error: Exception, *, leader_url: str = "") -> TimeballError:
-    """The public error that stands for `error`; an unexpected one is logged as a defect."""
+    """Translate `error` to a public error. An unexpected one is logged as a bug."""
     match error:
         case TimeballError():
             return error
         case consensus.NotLeader():
-            return Unavailable("no leader serves", retry_after_ms=ELECTION_MS, leader=leader_url)
+            return Unavailable(
+                "no active leader: retry shortly", retry_after_ms=ELECTION_MS, leader=leader_url
+            )
         case consensus.NotConfirmed():
             return Unavailable(str(error), retry_after_ms=ELECTION_MS, leader=leader_url)
         case consensus.NotCaughtUp():
@@ -66,14 +69,14 @@ def as_timeball_error(error: Exception, *, leader_url: str = "") -> TimeballErro
         case consensus.OutcomeUnknown():
             return OutcomeUnknown(str(error), retry_after_ms=ELECTION_MS)
         case consensus.Halted():
-            return Unavailable("this node has stopped itself", retry_after_ms=RETRY_MS)
+            return Unavailable("this node has halted: use another node", retry_after_ms=RETRY_MS)
         case _:
-            _log.error("a request failed inside the node", exc_info=error)
-            return InternalError("the node's log tells more")
+            _log.error("unexpected error while handling a request", exc_info=error)
+            return InternalError("unexpected error: see the node's log for details")
 
 
 def problem_response(error: TimeballError, form: Format) -> Response:
-    """Render an error, with Retry-After in whole seconds where the client should come again."""
+    """Render an error, with `Retry-After` in whole seconds if the client should retry."""
     headers: dict[str, str] = {}
     if error.retry_after_ms:
         headers["Retry-After"] = str(-(-error.retry_after_ms // 1000))

@@ -1,4 +1,4 @@
-"""What requests put into the log: one operation at a time, awaited by the request that asks."""
+"""Submits requests' operations to group commit and measures their commit latency."""
 
 # Compiled with mypyc.
 
@@ -17,27 +17,27 @@ from timeball.cluster.state.schema.operations import (
     unwrapped,
 )
 
-_HELD_BYTES: Final = 256
-"""What an operation counts for beside its own bytes: the head of its entry, and who waits."""
+_OVERHEAD_BYTES: Final = 256
+"""Memory that a queued operation takes besides its bytes: the entry header and the waiter."""
 
 
-class _Verdict(Promise[Any]):
-    """The verdict on one operation. Who waits may go: what has come whole is still written."""
+class _Proposal(Promise[Any]):
+    """The result of one operation, which is written even if its waiter disconnects."""
 
-    __slots__ = ("_began", "_proposals")
+    __slots__ = ("_proposals", "_started")
 
-    def __init__(self, proposals: Proposals, began: float) -> None:
+    def __init__(self, proposals: Proposals, started: float) -> None:
         super().__init__()
         self._proposals: Final = proposals
-        self._began: Final = began
+        self._started: Final = started
 
     def set_result(self, result: Any) -> None:
-        self._proposals.measure(self._began)
+        self._proposals.measure(self._started)
         super().set_result(result)
 
 
 class Proposals:
-    """The way of requests into the log of their node."""
+    """The path from request handlers into the log."""
 
     def __init__(
         self,
@@ -45,26 +45,26 @@ class Proposals:
         clock: Callable[[], float],
         observe_ms: Callable[[float], None],
     ) -> None:
-        """`observe_ms` is told how long each verdict took."""
+        """`observe_ms` is called with the commit latency of each operation."""
         self._commit: Final = commit
         self._clock: Final = clock
         self._observe_ms: Final = observe_ms
 
     def propose(self, operation: AnyOperation) -> Promise[Any]:
-        """Put one operation into the log; its verdict, or one of the errors of consensus."""
-        verdict = _Verdict(self, self._clock())
-        # Now, while caches hold it; and what waits is one object instead of some for each item.
+        """Submit one operation. The promise holds its result or a consensus error."""
+        proposal = _Proposal(self, self._clock())
+        # Encode now, while it is in the CPU cache; then one object waits, not several per item.
         encoded = encode_operation(operation)
         self._commit.submit(
             operation,
-            verdict,
+            proposal,
             weight=count_items(operation),
-            size=len(encoded) + _HELD_BYTES,
+            size=len(encoded) + _OVERHEAD_BYTES,
             is_new_work=isinstance(unwrapped(operation), BEGINNING),
             encoded=encoded,
         )
-        return verdict
+        return proposal
 
-    def measure(self, began: float) -> None:
-        """What was proposed then has its verdict now."""
-        self._observe_ms((self._clock() - began) * 1000)
+    def measure(self, started: float) -> None:
+        """Record the latency of an operation that was proposed at `started` and is now applied."""
+        self._observe_ms((self._clock() - started) * 1000)

@@ -1,41 +1,32 @@
-"""Query parameters of lists, and the opaque cursors that lead from page to page."""
+"""Parsers for the query string and for the filters that lists share.
+
+Each raises InvalidRequest, naming the parameter. A parameter that is absent gives None.
+"""
 
 # Compiled with mypyc.
 
 from __future__ import annotations
 
-import base64
-import binascii
 import re
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from typing import Final
 from urllib.parse import parse_qsl
 
-import msgspec
-
 from timeball.client.errors import InvalidRequest
-from timeball.client.messages import MAX_BATCH, MAX_TAG
+from timeball.client.messages import MAX_TAG
 from timeball.client.messages.warnings import EPOCH_SECONDS, INSTANT_FIELDS, epoch_seconds_hint
 from timeball.cluster.api.encoding.codec import check_queue_name
 from timeball.cluster.api.encoding.ids import decode_job_id
 from timeball.cluster.api.encoding.timestamps import parse_timestamp
 from timeball.cluster.state.queries import ALWAYS, Span
 
-DEFAULT_LIMIT: Final = 100
 MAX_PARAMETERS: Final = 20
-MAX_CURSOR: Final = 100
-MAX_PAGE_BYTES: Final = 2 * 1024 * 1024
-"""A page ends before its payloads, or results and errors, exceed this, whatever its limit."""
-
-Position = tuple[int, ...]
-"""Where a page ended: a job id, or a job id and a nominal time."""
 
 _LOST_PLUS: Final = re.compile(r"(?<=[0-9]) (?=[0-9]{2}:?[0-9]{2}\Z)(?<!-[0-9]{2} )")
-_cursors = msgspec.msgpack.Decoder(tuple[str, list[int]])
 
 
 def parse_query(query: str, known: Collection[str]) -> dict[str, str]:
-    """The parameters of a query; refuses unknown and repeated ones by name."""
+    """Split a query string into its parameters. Rejects unknown and repeated names."""
     if not query:
         return {}
     try:
@@ -55,7 +46,7 @@ def parse_query(query: str, known: Collection[str]) -> dict[str, str]:
         if name not in known:
             expected = ", ".join(sorted(known)) or "none"
             raise InvalidRequest.at(
-                name[:100] or "query", f"unknown query parameter; known are: {expected}"
+                name[:100] or "query", f"unknown query parameter; this endpoint accepts: {expected}"
             )
         if name in found:
             raise InvalidRequest.at(name, "given more than once")
@@ -63,14 +54,9 @@ def parse_query(query: str, known: Collection[str]) -> dict[str, str]:
     return found
 
 
-def parse_limit(parameters: dict[str, str]) -> int:
-    """The `limit` of a page."""
-    return parse_number(parameters, "limit", range(1, MAX_BATCH + 1), DEFAULT_LIMIT)
-
-
-def parse_number(parameters: dict[str, str], name: str, allowed: range, default: int) -> int:
-    """A parameter that is a number of a few digits."""
-    text = parameters.get(name)
+def parse_number(query: dict[str, str], name: str, allowed: range, default: int) -> int:
+    """Parse an integer in the range `allowed`."""
+    text = query.get(name)
     if text is None:
         return default
     if text.isascii() and text.isdigit() and len(text) <= 9 and int(text) in allowed:
@@ -80,21 +66,21 @@ def parse_number(parameters: dict[str, str], name: str, allowed: range, default:
     )
 
 
-def parse_queue_filter(parameters: dict[str, str]) -> str | None:
-    """The `queue` to restrict a list to."""
-    queue = parameters.get("queue")
+def parse_queue_filter(query: dict[str, str]) -> str | None:
+    """Parse `queue`, a queue name."""
+    queue = query.get("queue")
     if queue is not None:
         check_queue_name(queue)
     return queue
 
 
-def parse_job_filter(parameters: dict[str, str]) -> int | None:
-    """The `job` to restrict a list to."""
-    return parse_job_field(parameters.get("job"), "job")
+def parse_job_filter(query: dict[str, str]) -> int | None:
+    """Parse `job`, a job id."""
+    return parse_job_field(query.get("job"), "job")
 
 
 def parse_job_field(text: str | None, field: str) -> int | None:
-    """The job that a field names, if it names one."""
+    """Parse the job id in a query parameter or body field."""
     if text is None:
         return None
     try:
@@ -103,25 +89,25 @@ def parse_job_field(text: str | None, field: str) -> int | None:
         raise InvalidRequest.at(field, str(error)) from error
 
 
-def parse_tag_filter(parameters: dict[str, str]) -> str | None:
-    """The `tag` to restrict a list to."""
-    tag = parameters.get("tag")
+def parse_tag_filter(query: dict[str, str]) -> str | None:
+    """Parse `tag`, a job tag."""
+    tag = query.get("tag")
     if tag is not None and not 0 < len(tag) <= MAX_TAG:
         raise InvalidRequest.at("tag", f"expected 1 to {MAX_TAG} characters, got {len(tag)}")
     return tag
 
 
-def parse_choice(parameters: dict[str, str], name: str, choices: Collection[str]) -> str | None:
-    """A parameter that is one of a few words."""
-    value = parameters.get(name)
+def parse_choice(query: dict[str, str], name: str, choices: Collection[str]) -> str | None:
+    """Parse a parameter that must be one of `choices`."""
+    value = query.get(name)
     if value is None or value in choices:
         return value
     raise InvalidRequest.at(name, f"expected one of {', '.join(choices)}, got {value[:50]!r}")
 
 
-def parse_timestamp_parameter(parameters: dict[str, str], name: str) -> int | None:
-    """A parameter that is an instant, as text or epoch milliseconds."""
-    text = parameters.get(name)
+def parse_timestamp_parameter(query: dict[str, str], name: str) -> int | None:
+    """Parse a timestamp, given as text or as epoch milliseconds."""
+    text = query.get(name)
     if text is None:
         return None
     digits = text.isascii() and text.isdigit() and len(text) <= 16
@@ -129,58 +115,20 @@ def parse_timestamp_parameter(parameters: dict[str, str], name: str) -> int | No
     return parse_timestamp(int(text) if digits else _LOST_PLUS.sub("+", text), name)
 
 
-def query_warnings(parameters: dict[str, str]) -> list[str]:
-    """Warn of instants that look like epoch seconds; call it after they have been read."""
+def query_warnings(query: dict[str, str]) -> list[str]:
+    """Warn about timestamps that look like epoch seconds. Call it after they were parsed."""
     return [
         f"{name}: {epoch_seconds_hint(int(text))}"
-        for name, text in parameters.items()
+        for name, text in query.items()
         if name in INSTANT_FIELDS and text.isdigit() and int(text) in EPOCH_SECONDS
     ]
 
 
-def parse_time_range(parameters: dict[str, str], what: str) -> Span:
-    """The instants that `what`_after and `what`_before leave."""
-    after = parse_timestamp_parameter(parameters, f"{what}_after")
-    before = parse_timestamp_parameter(parameters, f"{what}_before")
+def parse_time_range(query: dict[str, str], what: str) -> Span:
+    """Parse the range between `{what}_after` and `{what}_before`."""
+    after = parse_timestamp_parameter(query, f"{what}_after")
+    before = parse_timestamp_parameter(query, f"{what}_before")
     return Span(
         ALWAYS.from_ms if after is None else after,
         ALWAYS.before_ms if before is None else before,
     )
-
-
-def count_fitting(sizes: Iterable[int]) -> int:
-    """How many items, from the first, fit into a page; at least one if there is any."""
-    count = total = 0
-    for size in sizes:
-        total += size
-        if count and total > MAX_PAGE_BYTES:
-            break
-        count += 1
-    return count
-
-
-def encode_cursor(kind: str, position: Position) -> str:
-    """Render where a page of a list of that kind ended."""
-    packed = msgspec.msgpack.encode((kind, position))
-    return base64.urlsafe_b64encode(packed).rstrip(b"=").decode()
-
-
-def parse_cursor(parameters: dict[str, str], kind: str, length: int) -> Position | None:
-    """The position that the `cursor` stands for; None for the first page."""
-    return decode_cursor(parameters.get("cursor"), kind, length)
-
-
-def decode_cursor(text: str | None, kind: str, length: int) -> Position | None:
-    """The same of a cursor in a body."""
-    if text is None:
-        return None
-    try:
-        if len(text) > MAX_CURSOR or not text.isascii():
-            raise ValueError("too long")
-        packed = base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
-        found_kind, position = _cursors.decode(packed)
-    except (ValueError, binascii.Error, RecursionError) as error:
-        raise InvalidRequest.at("cursor", "not a cursor that this list gave") from error
-    if found_kind != kind or len(position) != length or any(part < 0 for part in position):
-        raise InvalidRequest.at("cursor", "not a cursor that this list gave")
-    return tuple(position)

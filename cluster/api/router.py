@@ -1,10 +1,9 @@
-"""The table of routes: method and path pattern to handler.
+"""Matches a request's method and path to a route.
 
-A pattern is a path whose segments in braces match any one segment. Literal paths win
-over patterns, whatever the method, so ``/v1/jobs/batch`` never reads as the job named batch; and
-among patterns
-those that begin literally for longer, so ``/v1/jobs/by-name/explain`` is the job named explain.
-Whatever is there to GET is there to HEAD too (RFC 9110, section 9.1).
+In a pattern, a segment in braces matches any one segment. A literal path wins over patterns for
+every method, so `/v1/jobs/batch` never means the job `batch`. Among patterns, the one with the
+longer literal prefix wins, so `/v1/jobs/by-name/explain` means the job named `explain`. HEAD is
+served wherever GET is (RFC 9110, section 9.1).
 """
 
 # Compiled with mypyc.
@@ -23,7 +22,7 @@ MAX_PATH = 2_000
 
 
 class Route:
-    """One route."""
+    """What the request pipeline needs of an endpoint; see `routes.route_of`."""
 
     __slots__ = ("handler", "leader", "method", "pattern", "plain", "prefers_leader", "write")
 
@@ -42,31 +41,31 @@ class Route:
         self.pattern: Final = pattern
         self.handler: Final = handler
         self.leader: Final = leader
-        """Whether the leader alone answers; other nodes forward."""
+        """Whether only the leader serves it; other nodes forward."""
         self.prefers_leader: Final = prefers_leader
-        """Whether other nodes forward if they can, and else answer by themselves."""
+        """Whether other nodes forward if they can, and otherwise serve it themselves."""
         self.plain: Final = plain
-        """Whether it answers as text, whatever the client accepts."""
+        """Whether it has one fixed format, without content negotiation."""
         self.write: Final = write
-        """Whether an answer that is lost on its way leaves the outcome unknown."""
+        """Whether a lost response leaves the outcome unknown."""
 
 
 class _Shape:
-    """The patterns whose parameters stand in the same places, by the segments in between."""
+    """The patterns that have their parameters at the same positions, by their literal segments."""
 
     def __init__(self, places: tuple[int, ...]) -> None:
         self.places = places
         self._patterns: dict[tuple[str, ...], tuple[tuple[str, ...], dict[str, Route]]] = {}
 
     def methods_at(self, segments: list[str]) -> dict[str, Route]:
-        """The routes of a pattern, by method, to be added to."""
+        """Return the mutable map of a pattern's routes by method."""
         names = tuple(segments[place][1:-1] for place in self.places)
         known, methods = self._patterns.setdefault(self._between(segments), (names, {}))
-        assert known == names, "one parameter has two names"
+        assert known == names, "patterns of one shape must use the same parameter names"
         return methods
 
     def match(self, given: list[str]) -> tuple[dict[str, Route], dict[str, str]] | None:
-        """The routes by method, and the parameters; raises InvalidRequest for one of no text."""
+        """Return the routes by method and the parameters. Raises InvalidRequest for bad UTF-8."""
         found = self._patterns.get(self._between(given))
         if found is None:
             return None
@@ -119,12 +118,12 @@ class Router:
         return shape.methods_at(segments)
 
     def find(self, method: str, path: str) -> tuple[Route, dict[str, str]]:
-        """The route and the named parts of the path; raises NotFound or MethodNotAllowed."""
-        asked = "GET" if method == "HEAD" else method
+        """Return the route and its path parameters. Raises NotFound or MethodNotAllowed."""
+        wanted = "GET" if method == "HEAD" else method
         literal = self._literal.get(path)
         if literal is not None:
-            if asked in literal:
-                return literal[asked], NO_PARAMETERS
+            if wanted in literal:
+                return literal[wanted], NO_PARAMETERS
             raise MethodNotAllowed.among(method, _with_head(literal))
         if len(path) > MAX_PATH:
             raise NotFound("the path is too long for any route")
@@ -135,14 +134,14 @@ class Router:
             if found is None:
                 continue
             methods, parameters = found
-            if asked in methods:
-                return methods[asked], parameters
+            if wanted in methods:
+                return methods[wanted], parameters
             allowed.update(methods)
         if allowed:
             raise MethodNotAllowed.among(method, _with_head(allowed))
         hint = "/v1/openapi.json lists the routes"
         if "" in given[1:]:
-            hint = "it has an empty id or name, or a stray slash"
+            hint = "the path has an empty id or name, or an extra slash"
         raise NotFound(f"no route {path[:200]}: {hint}")
 
 

@@ -1,43 +1,85 @@
-"""The nouns of the interface: whoever has routes stands here."""
+"""The list of all endpoints, and the routes that are derived from their declarations.
+
+A new endpoint in an existing module of `endpoints/` needs no change here. A new module needs one
+line in `ENDPOINTS`.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-
+from timeball.cluster.api.call import BoundHandler
 from timeball.cluster.api.consistency import confirming_not_found
-from timeball.cluster.api.endpoints.claims import Claims
-from timeball.cluster.api.endpoints.cluster import ClusterReports
-from timeball.cluster.api.endpoints.dead_letters import DeadLetters
-from timeball.cluster.api.endpoints.events import Events
-from timeball.cluster.api.endpoints.executions import Executions
-from timeball.cluster.api.endpoints.explain import Explanations
-from timeball.cluster.api.endpoints.job_updates import Changes
-from timeball.cluster.api.endpoints.jobs import Jobs
-from timeball.cluster.api.endpoints.queues import Queues
-from timeball.cluster.api.endpoints.triggers import Occurrences
-from timeball.cluster.api.endpoints.workers import Workers
-from timeball.cluster.api.openapi import Description
+from timeball.cluster.api.encoding.codec import BodyDecoder
+from timeball.cluster.api.endpoints import (
+    claims,
+    cluster,
+    dead_letters,
+    events,
+    executions,
+    explain,
+    health,
+    job_updates,
+    jobs,
+    queues,
+    reports,
+    triggers,
+    workers,
+)
+from timeball.cluster.api.handler import Handler
+from timeball.cluster.api.idempotency import marking_idempotent
+from timeball.cluster.api.parameters import all_parameters
 from timeball.cluster.api.router import Route
 from timeball.cluster.api.services import Services
+from timeball.cluster.api.spec import Endpoint
+
+ENDPOINTS: tuple[Endpoint, ...] = (
+    *jobs.endpoints,
+    *job_updates.endpoints,
+    *triggers.endpoints,
+    *explain.endpoints,
+    *executions.endpoints,
+    *dead_letters.endpoints,
+    *claims.endpoints,
+    *reports.endpoints,
+    *workers.endpoints,
+    *queues.endpoints,
+    *events.endpoints,
+    *cluster.endpoints,
+    *health.endpoints,
+)
+"""In the order of the OpenAPI document."""
 
 
-def all_routes(services: Services, scrape: Callable[[], Awaitable[bytes]]) -> list[Route]:
-    """Every route of a node; each has an entry in `operations` that says what it means."""
-    replicated = (
-        Jobs(services),
-        Changes(services),
-        Occurrences(services),
-        Queues(services),
-        Explanations(services),
-        Executions(services),
-        Claims(services),
-        Workers(services),
-        DeadLetters(services),
+def all_routes(services: Services) -> list[Route]:
+    """Return the route of every endpoint, served by one Raft group."""
+    return [route_of(endpoint, services) for endpoint in ENDPOINTS]
+
+
+def route_of(endpoint: Endpoint, services: Services) -> Route:
+    """Derive an endpoint's route from its declaration."""
+    bound = BoundHandler(services, endpoint.handler, _query_names(endpoint), _decoder(endpoint))
+    handler: Handler = bound.handle
+    if endpoint.idempotent:
+        handler = marking_idempotent(handler, services)
+    if endpoint.kind == "read":
+        handler = confirming_not_found(handler, services.replica)
+    return Route(
+        method=endpoint.method,
+        pattern=endpoint.path,
+        handler=handler,
+        leader=endpoint.kind in ("write", "leader"),
+        prefers_leader=endpoint.prefers_leader,
+        plain=endpoint.kind == "plain",
+        write=endpoint.kind == "write",
     )
-    routes = [
-        confirming_not_found(route, services.replica) if route.method == "GET" else route
-        for noun in replicated
-        for route in noun.routes()
-    ]
-    local = (Events(services), ClusterReports(services, scrape), Description())
-    return routes + [route for noun in local for route in noun.routes()]
+
+
+def _query_names(endpoint: Endpoint) -> frozenset[str] | None:
+    if endpoint.ignores_query:
+        return None
+    return frozenset(each.name for each in all_parameters(endpoint) if each.location == "query")
+
+
+def _decoder(endpoint: Endpoint) -> BodyDecoder | None:
+    if endpoint.body is None:
+        return None
+    return BodyDecoder(endpoint.body, None if endpoint.body_required else endpoint.body())

@@ -1,16 +1,16 @@
-"""What handlers need of their node, handed in as one value."""
+"""What handlers use of a Raft group and its node, passed as one value."""
 
 # Compiled with mypyc.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from typing import Any
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final
 
 from timeball.client.errors import NotFound, OutcomeUnknown
 from timeball.cluster.api.completion_waiters import CompletionWaiters
-from timeball.cluster.api.consistency import wait_until_fresh
 from timeball.cluster.api.encoding.codec import check_queue_name
 from timeball.cluster.config import NodeSettings, Settings
 from timeball.cluster.dispatch.dispatcher import Dispatcher
@@ -20,70 +20,80 @@ from timeball.cluster.raft.errors import OutcomeUnknown as ConsensusOutcomeUnkno
 from timeball.cluster.raft.errors import Overloaded
 from timeball.cluster.raft.interface import Replica
 from timeball.cluster.runtime.promise import Promise
+from timeball.cluster.runtime.time_slice import TimeSlice
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema.operations import AnyOperation
 
 Propose = Callable[[AnyOperation], Promise[Any]]
+PARTLY_APPLIED: Final = "part of the batch may have been applied: retry the whole request"
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Services:
-    """The parts of one node, as far as requests touch them."""
+    """The parts of a node that requests use."""
 
     settings: Settings
     me: NodeSettings
     state: StateMachine
     replica: Replica
     history: EventLog
-    """What happened lately."""
+    """Recent events, for the event stream."""
     completion_waiters: CompletionWaiters
-    """Who waits for an execution to end."""
+    """Requests that wait for an execution to end."""
     dispatcher: Dispatcher
     propose: Propose
-    """Puts one operation into the log at once; awaited, it gives the verdict or raises."""
+    """Submits one operation to the log. Awaiting the promise returns its result or raises."""
     congested: Callable[[], bool]
-    """Whether operations wait so long that new jobs should come later."""
+    """Whether proposals wait so long that new jobs should be rejected."""
     serving: Callable[[], bool]
-    """Whether this node leads and has taken up its duties."""
+    """Whether this node is the active leader."""
     take_snapshot: Callable[[], int]
-    """Begins a snapshot of this node's state; the position that it covers."""
+    """Starts a snapshot of this node's state and returns the log index that it covers."""
     ready: Callable[[], bool]
-    """Whether this node has caught up and is in touch with a majority."""
+    """Whether this node has caught up and reaches a majority."""
     wall_clock_ms: Callable[[], int]
     log_time: LogTime
+    scrape_metrics: Callable[[], Awaitable[bytes]]
+    """Renders the node's metrics in the Prometheus text format."""
+    openapi_document: bytes
+    """Built before the node serves, because building it would stall the event loop."""
+    time_slice: TimeSlice = field(default_factory=TimeSlice)
+    """Shared by all requests that parse or render large batches."""
+    digest_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Allows one state digest at a time: each open snapshot makes every change more expensive."""
 
     @property
     def applied_index(self) -> int:
-        """How far the state is that answers are given from."""
+        """The log index of the state that responses are based on."""
         return self.replica.applied_index
 
     def now_ms(self) -> int:
-        """The present as the log has it: never before what is applied, if a clock steps back."""
+        """Return the current time, but never less than log time, even if the clock steps back."""
         return max(self.wall_clock_ms(), self.state.log_time_ms)
 
-    async def wait_until_fresh(self, parameters: dict[str, str]) -> None:
-        """Let a read wait as its parameters ask; see `freshness`."""
-        await wait_until_fresh(parameters, self.replica)
+    async def confirm_current(self) -> None:
+        """Wait until the state includes every acknowledged write; raises like a strong read."""
+        await self.replica.read(0, strong=True)
 
     def require_capacity(self) -> None:
-        """Raise Overloaded while the node is congested: before anything is spent on new jobs.
+        """Raise Overloaded while the node is congested. Call it before any work on new jobs.
 
-        Claims and reports are not asked: they are what a congested node gets its work done by.
+        Claims and reports never call it, because they are what relieves the congestion.
         """
         if self.congested():
             raise Overloaded
 
     def require_queue(self, queue: str, prefix: str = "") -> None:
-        """Raise unless the cluster serves the queue that the field `queue` after `prefix` names.
+        """Check that the cluster serves `queue`. Errors name the field `{prefix}queue`.
 
-        InvalidRequest: nothing can be named so; NotFound: it is outside of the configured ones,
-        and they are a closed list.
+        Raises InvalidRequest for an invalid name, and NotFound for one that the `queues` setting
+        leaves out.
         """
         check_queue_name(queue, prefix)
         queues = self.settings.queues
         if queues is not None and queue not in queues:
             detail = (
-                f"this cluster does not serve a queue {queue!r}: add it to `queues` on all nodes"
+                f"queue {queue!r} is not in this cluster's `queues` setting: add it on all nodes"
             )
             raise NotFound.at(f"{prefix}queue", detail)
 
@@ -91,27 +101,27 @@ class Services:
         """Raise NotFound for a queue that is neither configured nor holds any job."""
         if queue is None or queue in self.state.queues or queue in (self.settings.queues or ()):
             return
-        raise NotFound.at("queue", f"no queue {queue!r}: a queue exists while it holds jobs")
+        raise NotFound.at("queue", f"no queue {queue!r}: a queue exists only while it holds jobs")
 
 
 async def all_results(proposed: Sequence[Promise[Any]]) -> list[Any]:
-    """The verdicts on the operations that one request was split into, in order.
+    """Wait for the operations that one request was split into, and return their results in order.
 
-    When some failed and others may have been applied, the outcome of the whole is unknown,
-    whatever each error says of its own part.
+    If some failed and others may have been applied, the outcome of the whole request is unknown,
+    whatever each error says about its own part.
     """
-    verdicts: list[Any] = []
+    results: list[Any] = []
     failures: list[Exception] = []
-    for verdict in proposed:
+    for promise in proposed:
         try:
-            verdicts.append(await verdict.wait())
+            results.append(await promise.wait())
         except Exception as error:  # noqa: BLE001 — raised below, when all parts have ended
             failures.append(error)
     if not failures:
-        return verdicts
-    unknown = bool(verdicts) or any(
+        return results
+    unknown = bool(results) or any(
         isinstance(failure, ConsensusOutcomeUnknown | OutcomeUnknown) for failure in failures
     )
     if unknown and len(proposed) > 1:
-        raise OutcomeUnknown("only a part of the batch is known to be applied") from failures[0]
+        raise OutcomeUnknown(PARTLY_APPLIED) from failures[0]
     raise failures[0]

@@ -1,105 +1,152 @@
-"""What every request is, for those who read it by machine: the words of the description.
+"""How an endpoint is declared.
 
-`operations` is the table in these words; `openapi` makes the document of it. What follows from
-the kind of a request (how fresh a read may be asked to be, which problems any write can meet)
-is told here, once.
+A declaration sits directly above its handler. Routing, the check for unknown query parameters,
+body decoding and the OpenAPI document are all derived from it.
 """
 
 from __future__ import annotations
 
-from typing import Any, Literal, NamedTuple
+from collections.abc import Callable
+from typing import Any, Literal, NamedTuple, TypeVar
 
 import msgspec
 
 from timeball.client import errors
 from timeball.client.errors import TimeballError
+from timeball.cluster.api.call import EndpointHandler
 
 Kind = Literal["read", "write", "leader", "local", "plain"]
-"""`read`: answered by any node, as fresh as asked for. `write`: by the leader, through the log.
-`leader`: the leader alone knows. `local`: of the node asked, or the same on all. `plain`: the
-same, in one form whatever the client accepts."""
+"""Which node serves a request, and from what.
 
-Place = Literal["path", "query", "header"]
+- `read`: any node, from replicated state. Accepts `min_index` and `consistency`.
+- `write`: the leader, through the log. Followers forward it.
+- `leader`: the leader, from its memory. Followers forward it.
+- `local`: the node that receives it.
+- `plain`: like `local`, but in one fixed format, without content negotiation.
+"""
+
+Location = Literal["path", "query", "header"]
+H = TypeVar("H", bound=EndpointHandler)
 
 
-class Refusal(NamedTuple):
-    """A way in which a request can fail: the problem and the status that it comes with."""
+class ErrorReply(NamedTuple):
+    """One way in which a request can fail: the error class and its HTTP status."""
 
     kind: type[TimeballError]
     status: int
 
 
 class Parameter(msgspec.Struct, frozen=True):
-    """A part of a request outside of its body; `kind` is its type, as in a message."""
+    """A path, query or header parameter. `kind` is its msgspec type."""
 
     name: str
     kind: Any
-    about: str
-    place: Place = "query"
+    description: str
+    location: Location = "query"
     default: Any = None
 
 
 class Reply(msgspec.Struct, frozen=True):
-    """A good answer: a message, or text of a media type; and headers that it always has."""
+    """A successful response: a message, or text of `media_type`, and the headers it always has."""
 
     message: type[msgspec.Struct] | None
-    when: str
+    description: str
     headers: tuple[str, ...] = ()
     media_type: str = ""
 
 
-class Operation(msgspec.Struct, frozen=True, kw_only=True):
-    """One request with every reply. `problems` are those of its own, beside those of its kind."""
+class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
+    """One method and path, with its handler and everything that it accepts and returns."""
 
+    method: str
+    path: str
+    """Segments in braces match any one segment. Each is described in `parameters.PATHS`."""
+    handler: EndpointHandler
     id: str
-    does: str
+    """The OpenAPI `operationId`. Generated clients use it, so it never changes."""
+    summary: str
+    tag: str
+    """The OpenAPI tag that groups it with related endpoints."""
     kind: Kind
-    idempotent: bool = False
-    """Whether a request id makes it take effect once (see `idempotency`)."""
-    body: type[msgspec.Struct] | None = None
-    body_required: bool = True
-    parameters: tuple[Parameter, ...] = ()
     replies: dict[int, Reply]
-    problems: tuple[Refusal, ...] = ()
+    problems: tuple[ErrorReply, ...] = ()
+    """Errors in addition to those that every endpoint of its kind can return."""
+    parameters: tuple[Parameter, ...] = ()
+    """Query parameters and headers. Any other query parameter is rejected."""
+    body: type[msgspec.Struct] | None = None
+    """The type that `Call.body` decodes."""
+    body_required: bool = True
+    """If false, a missing body is decoded as `body()`."""
+    idempotent: bool = False
+    """Whether the handler proposes through `idempotency.Write`."""
+    prefers_leader: bool = False
+    """For a read: followers forward it while there is a leader, which knows more."""
+    ignores_query: bool = False
+    """Whether any query string is accepted, because probes and scrapers add their own."""
 
-    def all_problems(self) -> list[Refusal]:
-        """Those of its own and of its kind, by status; each once."""
-        general = [*ANY, *OF_A_KIND[self.kind], *([INVALID_KEY] if self.idempotent else [])]
-        return sorted({*self.problems, *general}, key=lambda each: (each.status, each.kind.code))
+    @property
+    def name(self) -> str:
+        """The method and the path, such as `GET /v1/jobs`."""
+        return f"{self.method} {self.path}"
+
+    def all_problems(self) -> list[ErrorReply]:
+        """Return every error that the endpoint can respond with, sorted by status."""
+        shared = [*ANY_REQUEST, *BY_KIND[self.kind], *([KEY_REUSED] if self.idempotent else [])]
+        return sorted({*self.problems, *shared}, key=lambda each: (each.status, each.kind.code))
 
 
-def _usual(*kinds: type[TimeballError]) -> tuple[Refusal, ...]:
-    return tuple(Refusal(kind, kind.status) for kind in kinds)
+class Endpoints(list[Endpoint]):
+    """The endpoints of one module."""
+
+    def __init__(self, tag: str) -> None:
+        """`tag` is the default OpenAPI tag."""
+        super().__init__()
+        self._tag = tag
+
+    def declare(self, method: str, path: str, **fields: Any) -> Callable[[H], H]:
+        """Return a decorator that adds its function as a handler. `fields` are `Endpoint`'s."""
+
+        def add(handler: H) -> H:
+            given = {"tag": self._tag, **fields}
+            self.append(Endpoint(method=method, path=path, handler=handler, **given))
+            return handler
+
+        return add
 
 
-NO_FORM = _usual(errors.NotAcceptable)
-ANY = _usual(
+def _with_default_status(*kinds: type[TimeballError]) -> tuple[ErrorReply, ...]:
+    return tuple(ErrorReply(kind, kind.status) for kind in kinds)
+
+
+CONFLICT = ErrorReply(errors.Conflict, 409)
+DUPLICATE_JOB = ErrorReply(errors.DuplicateJob, 409)
+EVENTS_GONE = ErrorReply(errors.EventsGone, 410)
+KEY_REUSED = ErrorReply(errors.KeyReused, 422)
+LEASE_LOST = ErrorReply(errors.LeaseLost, 409)
+LIMIT_REACHED = ErrorReply(errors.Overloaded, 429)
+NOT_ACCEPTABLE = ErrorReply(errors.NotAcceptable, 406)
+NOT_CAUGHT_UP = ErrorReply(errors.NotCaughtUp, 503)
+NOT_FOUND = ErrorReply(errors.NotFound, 404)
+PRECONDITION_FAILED = ErrorReply(errors.PreconditionFailed, 412)
+QUEUE_DRAINING = ErrorReply(errors.QueueDraining, 409)
+UNAVAILABLE = ErrorReply(errors.Unavailable, 503)
+
+ANY_REQUEST = _with_default_status(
     errors.InvalidRequest,
     errors.TooLarge,
     errors.UnsupportedMediaType,
     errors.Overloaded,
     errors.InternalError,
 )
-"""What any request can meet: each may have a body, and each needs a connection."""
-OF_A_KIND: dict[Kind, tuple[Refusal, ...]] = {
-    "read": (*NO_FORM, *_usual(errors.NotCaughtUp, errors.Unavailable)),
+"""Errors of every endpoint: any request may carry a body, and each needs a connection."""
+BY_KIND: dict[Kind, tuple[ErrorReply, ...]] = {
+    "read": (NOT_ACCEPTABLE, NOT_CAUGHT_UP, UNAVAILABLE),
     "write": (
-        *NO_FORM,
-        *_usual(errors.Unavailable, errors.StorageFull, errors.OutcomeUnknown),
+        NOT_ACCEPTABLE,
+        UNAVAILABLE,
+        *_with_default_status(errors.StorageFull, errors.OutcomeUnknown),
     ),
-    "leader": (*NO_FORM, *_usual(errors.Unavailable)),
-    "local": NO_FORM,
+    "leader": (NOT_ACCEPTABLE, UNAVAILABLE),
+    "local": (NOT_ACCEPTABLE,),
     "plain": (),
 }
-
-INVALID_KEY = Refusal(errors.KeyReused, 422)
-NOT_FOUND = Refusal(errors.NotFound, 404)
-CONFLICT = Refusal(errors.Conflict, 409)
-DRAINING = Refusal(errors.QueueDraining, 409)
-DUPLICATE = Refusal(errors.DuplicateJob, 409)
-LEASE_LOST = Refusal(errors.LeaseLost, 409)
-PRECONDITION = Refusal(errors.PreconditionFailed, 412)
-FULL = Refusal(errors.Overloaded, 429)
-EVENTS_GONE = Refusal(errors.EventsGone, 410)
-NOT_CAUGHT_UP = Refusal(errors.NotCaughtUp, 503)
-UNAVAILABLE = Refusal(errors.Unavailable, 503)

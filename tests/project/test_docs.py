@@ -4,21 +4,18 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
-from typing import Any, cast
 
 from support.documents import PROTOCOL
 from timeball.client import errors
-from timeball.cluster.api.routes import all_routes
+from timeball.cluster.api.routes import ENDPOINTS
 from timeball.cluster.state.model import dead_reasons
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
-NOTHING = cast("Any", None)
-"""Routes are a table: they need nothing of a node until they are asked."""
 
 
-def test_the_protocol_names_every_route_and_no_other(services_with: Any) -> None:
-    served = {f"{route.method} {route.pattern}" for route in all_routes(services_with(), NOTHING)}
+def test_the_protocol_names_every_route_and_no_other() -> None:
+    served = {endpoint.name for endpoint in ENDPOINTS}
     assert set(re.findall(r"`((?:GET|POST|PUT|PATCH|DELETE) /[^`?]*)`", PROTOCOL)) == served
 
 

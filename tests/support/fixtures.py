@@ -7,6 +7,8 @@ import tracemalloc
 
 import pytest
 
+from timeball.cluster.api.router import Router
+from timeball.cluster.api.routes import all_routes
 from timeball.cluster.api.services import Services
 from timeball.cluster.dispatch.dispatcher import Dispatcher
 from timeball.cluster.raft.errors import ConsensusError
@@ -161,8 +163,16 @@ def absent(kind):
 def services_with():
     """Makes the services of a node that has the given parts, and no others; `decide` stands for
     its log: what it returns or raises is the verdict on an operation."""
-    nothing = dict.fromkeys(field.name for field in dataclasses.fields(Services))
-    nothing |= {"state": absent(StateMachine), "dispatcher": absent(Dispatcher)}
+    nothing = {
+        field.name: None
+        for field in dataclasses.fields(Services)
+        if field.default_factory is dataclasses.MISSING
+    }
+    nothing |= {
+        "state": absent(StateMachine),
+        "dispatcher": absent(Dispatcher),
+        "openapi_document": b"",
+    }
 
     def make(decide=None, **parts):
         def propose(operation):
@@ -176,3 +186,9 @@ def services_with():
         return Services(**nothing | {"propose": propose} | parts)
 
     return make
+
+
+def call_handler(services, request):
+    """Route a request and call its handler directly, without the pipeline around it."""
+    route, request.parameters = Router(all_routes(services)).find(request.method, request.path)
+    return route.handler(request)

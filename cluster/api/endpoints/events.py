@@ -1,161 +1,121 @@
-"""The event stream: everything that happens to executions and jobs, as Server-Sent Events.
+"""The event stream endpoint: changes to executions and jobs, as Server-Sent Events.
 
-Any node tells what it applies, and every node tells the same under the same ids, so a client goes
-on at another one where the first left off. A stream asks the node's history for more whenever its
-client has taken what came before: nothing is queued for a client, and one that is slower than the
-log is cut off once its place in the history is gone.
+Every node streams the entries that it applies, under the same event ids, so a client can resume on
+any node. A stream reads more from the node's event log only when its client has received the
+previous part. Nothing is queued per client, and a client that is slower than the log is
+disconnected once its position has been evicted.
 """
 
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncGenerator
+from typing import Annotated, Literal
 
+from msgspec import Meta
+
+from timeball.client import messages
 from timeball.client.errors import EventsGone, NotAcceptable, Overloaded, TimeballError
+from timeball.cluster.api.call import Call
 from timeball.cluster.api.handler import APPLIED_INDEX
-from timeball.cluster.api.parsing.events import EventFilter, parse_event_filter, parse_position
+from timeball.cluster.api.parameters import JOB, QUEUE
+from timeball.cluster.api.parsing.events import (
+    STATE_WORDS,
+    TYPE_WORDS,
+    EventFilter,
+    parse_event_filter,
+    parse_position,
+)
 from timeball.cluster.api.problems import RETRY_MS, as_timeball_error
-from timeball.cluster.api.query import parse_choice, parse_query
-from timeball.cluster.api.router import Route
+from timeball.cluster.api.query import parse_choice
 from timeball.cluster.api.services import Services
+from timeball.cluster.api.spec import (
+    EVENTS_GONE,
+    NOT_ACCEPTABLE,
+    NOT_CAUGHT_UP,
+    Endpoints,
+    Parameter,
+    Reply,
+)
 from timeball.cluster.api.views.events import EVENT_STREAM, frame_event, frame_position
 from timeball.cluster.event_log import Position, Reader, behind
 from timeball.cluster.http.messages import Request, Response, Stream, StreamBroken
 from timeball.cluster.raft.errors import NotCaughtUp, TooManyReads
 
+endpoints = Endpoints("events")
+
 LAST_EVENT_ID = "last-event-id"
 KEEP_ALIVE_S = 5.0
-"""A stream that has nothing to tell says at least so often up to where that holds."""
+"""An idle stream sends its current position at least this often."""
 SPACING_S = 0.01
-"""A stream that has told everything rests so long, so that many entries share a write."""
-LOOKED_AT = 500
-"""Events that a stream looks at in one turn of the loop."""
+"""A stream that has caught up pauses this long, so that many entries share one write."""
+EVENTS_PER_ITERATION = 500
+"""The most events that a stream examines in one iteration of the event loop."""
 PART_BYTES = 32 * 1024
 RECONNECT_MS = 1_000
 """How long an EventSource that cannot be served now waits before it reconnects."""
 _HEADERS = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
-"""Nobody in between is to keep events, or to hold them back."""
+"""Keep proxies from caching or buffering events."""
+
+_POSITION = r"(oldest|[0-9]{1,16}(-[0-9]{1,9})?)"
+_TYPES = "|".join(map(re.escape, TYPE_WORDS))
+_STATES = "|".join(STATE_WORDS)
 
 
-class Events:
-    """The handler of the event stream."""
-
-    def __init__(self, services: Services) -> None:
-        self._services = services
-
-    def routes(self) -> list[Route]:
-        """The table of this noun."""
-        return [Route(method="GET", pattern="/v1/events", handler=self.stream, plain=True)]
-
-    async def stream(self, request: Request) -> Response:
-        """Tell what happens, from a place in the log on."""
-        known = ("after", "queue", "job", "type", "state", "follow")
-        parameters = parse_query(request.query, known)
-        _require_accepted(request)
-        wanted = parse_event_filter(parameters)
-        follow = parse_choice(parameters, "follow", ("true", "false")) != "false"
-        request.long_poll = follow
-        try:
-            return self._open(await self._begin(request, parameters), wanted, follow)
-        except (Overloaded, NotCaughtUp, TooManyReads) as error:
-            if not follow or _accepted_ranges(request) != {EVENT_STREAM}:
-                raise
-            return self._reconnect_later(request, as_timeball_error(error))
-
-    def _reconnect_later(self, request: Request, error: TimeballError) -> Response:
-        """A stream that ends at once, in place of a 503.
-
-        An EventSource gives up for good at any status but 200, and reconnects when a stream ends.
-        A blank line sets its last event id, so the frame repeats the id that it has sent.
-        """
-        last = request.headers.get(LAST_EVENT_ID)
-        frame = f": {error.detail}\nretry: {RECONNECT_MS}\n" + (f"id: {last}\n" if last else "")
-        return Response(200, f"{frame}\n".encode(), EVENT_STREAM, self._headers())
-
-    def _headers(self) -> dict[str, str]:
-        return {**_HEADERS, APPLIED_INDEX: str(self._services.applied_index)}
-
-    def _open(self, position: Position, wanted: EventFilter, follow: bool) -> Response:
-        services = self._services
-        limit = services.settings.process.event_streams
-        if services.history.counts.open >= limit:
-            raise Overloaded(
-                f"this node tells events to {limit} clients, which is its limit",
-                retry_after_ms=RETRY_MS,
-            )
-        return Response(
-            200,
-            content_type=EVENT_STREAM,
-            headers=self._headers(),
-            stream=Stream(
-                self._parts(Reader(services.history, position), wanted, follow), self._cut_off
-            ),
-        )
-
-    async def _begin(self, request: Request, parameters: dict[str, str]) -> Position:
-        """Where the stream begins; waits, as a read does, until the node has come so far."""
-        history, replica = self._services.history, self._services.replica
-        # A browser repeats its first request, and tells in the header how far it has come.
-        last = request.headers.get(LAST_EVENT_ID, "")
-        text = last or parameters.get("after")
-        if text is None:
-            return behind(history.index)
-        position = parse_position(text, LAST_EVENT_ID if last else "after")
-        if position is None:
-            return behind(history.oldest)
-        if position.entry > replica.applied_index:
-            await replica.read(position.entry, strong=False)
-        if position.entry < history.oldest:
-            raise EventsGone.before(history.oldest, history.index)
-        return position
-
-    async def _parts(
-        self, reader: Reader, wanted: EventFilter, follow: bool
-    ) -> AsyncGenerator[bytes, None]:
-        """The stream in parts of bounded size, each made in a bounded time."""
-        history, clock = self._services.history, asyncio.get_running_loop().time
-        spoke_s = -KEEP_ALIVE_S
-        self._services.history.counts.open += 1
-        try:
-            while True:
-                frames = self._frames(reader, wanted)
-                if reader.at_end and (not follow or clock() - spoke_s >= KEEP_ALIVE_S):
-                    frames.append(frame_position(reader.told))
-                if frames:
-                    spoke_s = clock()
-                    yield b"".join(frames)
-                if not reader.at_end:
-                    await asyncio.sleep(0)
-                elif not follow:
-                    return
-                elif history.closed:
-                    raise StreamBroken
-                elif frames:
-                    await asyncio.sleep(SPACING_S)
-                else:
-                    await history.wait(KEEP_ALIVE_S)
-        finally:
-            self._services.history.counts.open -= 1
-
-    def _frames(self, reader: Reader, wanted: EventFilter) -> list[bytes]:
-        """What there is to tell in this turn; raises StreamBroken when it is gone."""
-        frames: list[bytes] = []
-        size = 0
-        for _ in range(LOOKED_AT):
-            if reader.at_end or size >= PART_BYTES:
-                break
-            found = reader.next()
-            if found is None:
-                self._cut_off()
-                raise StreamBroken
-            if wanted.admits(found.happening):
-                frames.append(frame_event(found))
-                size += len(frames[-1])
-        self._services.history.counts.sent += len(frames)
-        return frames
-
-    def _cut_off(self) -> None:
-        self._services.history.counts.cut_off += 1
+@endpoints.declare(
+    "GET",
+    "/v1/events",
+    id="followEvents",
+    summary="Stream changes to executions and jobs as Server-Sent Events",
+    kind="plain",
+    parameters=(
+        Parameter(
+            "after",
+            Annotated[str, Meta(pattern=rf"\A{_POSITION}\Z")],
+            "Start after this event id or log index, or at the `oldest` retained event.",
+        ),
+        Parameter(
+            "Last-Event-ID",
+            Annotated[str, Meta(pattern=rf"\A{_POSITION}?\Z")],
+            "The same as `after`, and takes precedence over it unless empty.",
+            "header",
+        ),
+        QUEUE,
+        JOB,
+        Parameter(
+            "type",
+            Annotated[str, Meta(pattern=rf"\A({_TYPES})(,({_TYPES}))*\Z")],
+            "Only these event types, separated by commas.",
+        ),
+        Parameter(
+            "state",
+            Annotated[str, Meta(pattern=rf"\A({_STATES})(,({_STATES}))*\Z")],
+            "Only events that led to these execution states, separated by commas.",
+        ),
+        Parameter(
+            "follow",
+            Literal["true", "false"],
+            "`false`: close the stream after the events that have already happened.",
+            default="true",
+        ),
+    ),
+    replies={200: Reply(messages.Event, "One event per frame.", media_type=EVENT_STREAM)},
+    problems=(NOT_ACCEPTABLE, EVENTS_GONE, NOT_CAUGHT_UP),
+)
+async def follow_events(call: Call) -> Response:
+    request = call.request
+    if not {EVENT_STREAM, "text/*", "*/*"} & _accepted_ranges(request):
+        raise NotAcceptable(f"events are only available as {EVENT_STREAM}: add it to Accept")
+    wanted = parse_event_filter(call.query)
+    follow = parse_choice(call.query, "follow", ("true", "false")) != "false"
+    request.long_poll = follow
+    try:
+        return _open(call, await _start_position(call), wanted, follow)
+    except (Overloaded, NotCaughtUp, TooManyReads) as error:
+        if not follow or _accepted_ranges(request) != {EVENT_STREAM}:
+            raise
+        return _reconnect_later(call, as_timeball_error(error))
 
 
 def _accepted_ranges(request: Request) -> set[str]:
@@ -163,6 +123,105 @@ def _accepted_ranges(request: Request) -> set[str]:
     return {part.partition(";")[0].strip().lower() for part in accept.split(",")}
 
 
-def _require_accepted(request: Request) -> None:
-    if not {EVENT_STREAM, "text/*", "*/*"} & _accepted_ranges(request):
-        raise NotAcceptable(f"events come as {EVENT_STREAM} alone")
+def _reconnect_later(call: Call, error: TimeballError) -> Response:
+    """Return a stream that ends at once, in place of a 503.
+
+    An EventSource gives up for good at any status but 200, and reconnects when a stream ends.
+    A blank line sets its last event id, so the frame repeats the id that it has sent.
+    """
+    last = call.request.headers.get(LAST_EVENT_ID)
+    frame = f": {error.detail}\nretry: {RECONNECT_MS}\n" + (f"id: {last}\n" if last else "")
+    return Response(200, f"{frame}\n".encode(), EVENT_STREAM, _headers(call.services))
+
+
+def _headers(services: Services) -> dict[str, str]:
+    return {**_HEADERS, APPLIED_INDEX: str(services.applied_index)}
+
+
+async def _start_position(call: Call) -> Position:
+    """Return where the stream starts. Like a read, wait until the node has applied that far."""
+    event_log, replica = call.services.history, call.services.replica
+    # A browser repeats its first URL when it reconnects, and sends its position in the header.
+    last = call.request.headers.get(LAST_EVENT_ID, "")
+    text = last or call.query.get("after")
+    if text is None:
+        return behind(event_log.index)
+    position = parse_position(text, LAST_EVENT_ID if last else "after")
+    if position is None:
+        return behind(event_log.oldest)
+    if position.entry > replica.applied_index:
+        await replica.read(position.entry, strong=False)
+    if position.entry < event_log.oldest:
+        raise EventsGone.before(event_log.oldest, event_log.index)
+    return position
+
+
+def _open(call: Call, position: Position, wanted: EventFilter, follow: bool) -> Response:
+    services = call.services
+    limit = services.settings.process.event_streams
+    if services.history.counts.open >= limit:
+        raise Overloaded(
+            f"this node has reached its limit of {limit} event streams: use another node, or"
+            " raise `event_streams`",
+            retry_after_ms=RETRY_MS,
+        )
+    subscription = _Subscription(call, position, wanted)
+    stream = Stream(subscription.parts(follow), subscription.count_cut_off)
+    return Response(200, content_type=EVENT_STREAM, headers=_headers(services), stream=stream)
+
+
+class _Subscription:
+    """One client's position in the event log, and its filter."""
+
+    def __init__(self, call: Call, position: Position, wanted: EventFilter) -> None:
+        self._event_log = call.services.history
+        self._reader = Reader(self._event_log, position)
+        self._wanted = wanted
+
+    async def parts(self, follow: bool) -> AsyncGenerator[bytes, None]:
+        """Yield the stream in parts of bounded size, each produced in bounded time."""
+        event_log, reader = self._event_log, self._reader
+        clock = asyncio.get_running_loop().time
+        sent_s = -KEEP_ALIVE_S
+        event_log.counts.open += 1
+        try:
+            while True:
+                frames = self._next_frames()
+                if reader.at_end and (not follow or clock() - sent_s >= KEEP_ALIVE_S):
+                    frames.append(frame_position(reader.told))
+                if frames:
+                    sent_s = clock()
+                    yield b"".join(frames)
+                if not reader.at_end:
+                    await asyncio.sleep(0)
+                elif not follow:
+                    return
+                elif event_log.closed:
+                    raise StreamBroken
+                elif frames:
+                    await asyncio.sleep(SPACING_S)
+                else:
+                    await event_log.wait(KEEP_ALIVE_S)
+        finally:
+            event_log.counts.open -= 1
+
+    def _next_frames(self) -> list[bytes]:
+        """Render the next events. Raises StreamBroken if they have been evicted."""
+        frames: list[bytes] = []
+        size = 0
+        for _ in range(EVENTS_PER_ITERATION):
+            if self._reader.at_end or size >= PART_BYTES:
+                break
+            found = self._reader.next()
+            if found is None:
+                self.count_cut_off()
+                raise StreamBroken
+            if self._wanted.admits(found.happening):
+                frames.append(frame_event(found))
+                size += len(frames[-1])
+        self._event_log.counts.sent += len(frames)
+        return frames
+
+    def count_cut_off(self) -> None:
+        """Count a client that is disconnected for being too slow."""
+        self._event_log.counts.cut_off += 1

@@ -1,105 +1,117 @@
-"""Why a recurring job ran when it did and when it will, and what a schedule means."""
+"""Endpoints that explain a recurring job's past and future runs, and preview a schedule."""
 
 from __future__ import annotations
 
+from typing import Annotated
+
 import msgspec
+from msgspec import Meta
 
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages.warnings import warnings_for
-from timeball.cluster.api.consistency import FRESHNESS
-from timeball.cluster.api.encoding.codec import BodyDecoder
+from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.timestamps import parse_timestamp, render_timestamp
 from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.job_errors import no_such_job, not_recurring
+from timeball.cluster.api.pagination import parse_limit
+from timeball.cluster.api.parameters import LIMIT
 from timeball.cluster.api.parsing.jobs import parse_job_id
 from timeball.cluster.api.parsing.schedules import SchedulePlan, parse_schedule
-from timeball.cluster.api.query import parse_limit, parse_number, parse_query
-from timeball.cluster.api.router import Route
-from timeball.cluster.api.services import Services
+from timeball.cluster.api.query import parse_number
+from timeball.cluster.api.spec import CONFLICT, NOT_FOUND, Endpoints, Parameter, Reply
 from timeball.cluster.api.views.jobs import job_state, timetable_view
 from timeball.cluster.api.views.schedules import NEXT_FIRES, render_timetable
 from timeball.cluster.api.views.timetable_history import fire_view, history_views, upcoming_fires
-from timeball.cluster.http.messages import Request
+from timeball.cluster.dispatch.errors import TimetableError
 from timeball.cluster.schedule.explain import Fire, explain_fires
-from timeball.cluster.schedule.timetable import TimetableError
 from timeball.cluster.state.model.records import JobState
-from timeball.cluster.state.schema import definitions
+from timeball.cluster.state.schema.definitions import Timetable
+
+endpoints = Endpoints("timetables")
 
 FIRES = range(101)
-"""How many fires may be explained at once."""
-_preview = BodyDecoder(messages.SchedulePreview)
+"""How many upcoming runs one request may ask for."""
 
 
-class Explanations:
-    """The handlers that explain timetables; any node serves them from its own state."""
-
-    def __init__(self, services: Services) -> None:
-        self._services = services
-
-    def routes(self) -> list[Route]:
-        """The table of these requests."""
-        return [
-            Route(method="GET", pattern="/v1/jobs/{job_id}/explain", handler=self.explain),
-            Route(method="POST", pattern="/v1/schedules/preview", handler=self.preview),
-        ]
-
-    async def explain(self, request: Request) -> HandlerResult:
-        """Past fates and next fires of a recurring job."""
-        services = self._services
-        parameters = parse_query(request.query, (*FRESHNESS, "limit", "fires"))
-        limit = parse_limit(parameters)
-        fires = parse_number(parameters, "fires", FIRES, NEXT_FIRES)
-        job_id = parse_job_id(request)
-        await services.wait_until_fresh(parameters)
-        job = services.state.job(job_id)
-        if job is None:
-            raise no_such_job(request)
-        recurrence = job.recurrence
-        if recurrence is None:
-            raise not_recurring(request)
-        now_ms = services.now_ms()
-        executions = services.state.executions_of(job)
-        timetable, coming = timetable_view(recurrence, executions), []
-        if job.state is JobState.ACTIVE:
-            try:
-                coming = [
-                    fire_view(fire) for fire in upcoming_fires(job, recurrence, now_ms, fires)
-                ]
-            except TimetableError as error:
-                # About to be parked; or this node's release has other zones than the leader's.
-                timetable = msgspec.structs.replace(timetable, parked=str(error))
-        return HandlerResult(
-            messages.JobExplained(
-                job_id=str(job.id),
-                state=job_state(job),
-                version=job.version,
-                schedule=render_timetable(recurrence.timetable),
-                timetable=timetable,
-                past=history_views(recurrence, executions, limit, now_ms),
-                next=coming,
-                applied_index=services.applied_index,
-            )
+@endpoints.declare(
+    "GET",
+    "/v1/jobs/{job_id}/explain",
+    id="explainJob",
+    summary="Explain a recurring job's past and upcoming runs",
+    kind="read",
+    parameters=(
+        LIMIT,
+        Parameter(
+            "fires",
+            Annotated[int, Meta(ge=FIRES[0], le=FIRES[-1])],
+            "Number of upcoming runs to return.",
+            default=NEXT_FIRES,
+        ),
+    ),
+    replies={
+        200: Reply(messages.JobExplained, "Past outcomes, newest first, and the upcoming runs.")
+    },
+    problems=(NOT_FOUND, CONFLICT),
+)
+async def explain_job(call: Call) -> HandlerResult:
+    services, request = call.services, call.request
+    limit = parse_limit(call.query)
+    fires = parse_number(call.query, "fires", FIRES, NEXT_FIRES)
+    job_id = parse_job_id(request)
+    await call.wait_until_fresh()
+    job = services.state.job(job_id)
+    if job is None:
+        raise no_such_job(request)
+    recurrence = job.recurrence
+    if recurrence is None:
+        raise not_recurring(request)
+    now_ms = services.now_ms()
+    executions = services.state.executions_of(job)
+    timetable, upcoming = timetable_view(recurrence, executions), []
+    if job.state is JobState.ACTIVE:
+        try:
+            upcoming = [fire_view(fire) for fire in upcoming_fires(job, recurrence, now_ms, fires)]
+        except TimetableError as error:
+            # The job is about to be parked, or this node's time zone data is not the leader's.
+            timetable = msgspec.structs.replace(timetable, parked=str(error))
+    return HandlerResult(
+        messages.JobExplained(
+            job_id=str(job.id),
+            state=job_state(job),
+            version=job.version,
+            schedule=render_timetable(recurrence.timetable),
+            timetable=timetable,
+            past=history_views(recurrence, executions, limit, now_ms),
+            next=upcoming,
+            applied_index=services.applied_index,
         )
-
-    async def preview(self, request: Request) -> HandlerResult:
-        """What a schedule means, as a create would understand it now."""
-        parse_query(request.query, ())
-        body: messages.SchedulePreview = _preview.decode(request.body, request.body_format)
-        now_ms = self._services.now_ms()
-        after_ms = now_ms if body.after is None else parse_timestamp(body.after, "after")
-        plan = parse_schedule(body.schedule, "", now_ms, after_ms=after_ms).settled()
-        if plan.timetable is None:
-            answer = _once(plan, now_ms)
-        else:
-            fires = _previewed(plan.timetable, after_ms, body.count)
-            answer = messages.SchedulePreviewed(render_timetable(plan.timetable), fires)
-        return HandlerResult(msgspec.structs.replace(answer, warnings=warnings_for(body)))
+    )
 
 
-def _previewed(
-    timetable: definitions.Timetable, after_ms: int, count: int
-) -> list[messages.FireView]:
+@endpoints.declare(
+    "POST",
+    "/v1/schedules/preview",
+    id="previewSchedule",
+    summary="Preview a schedule without creating a job",
+    kind="local",
+    body=messages.SchedulePreview,
+    replies={200: Reply(messages.SchedulePreviewed, "The parsed schedule and its next runs.")},
+)
+async def preview_schedule(call: Call) -> HandlerResult:
+    body: messages.SchedulePreview = call.body()
+    now_ms = call.services.now_ms()
+    after_ms = now_ms if body.after is None else parse_timestamp(body.after, "after")
+    plan = parse_schedule(body.schedule, "", now_ms, after_ms=after_ms).settled()
+    if plan.timetable is None:
+        message = _preview_one_shot(plan, now_ms)
+    else:
+        fires = _preview_fires(plan.timetable, after_ms, body.count)
+        message = messages.SchedulePreviewed(render_timetable(plan.timetable), fires)
+    return HandlerResult(msgspec.structs.replace(message, warnings=warnings_for(body)))
+
+
+def _preview_fires(timetable: Timetable, after_ms: int, count: int) -> list[messages.FireView]:
     count = min(count, timetable.max_runs or count)
     try:
         fires = explain_fires(timetable, after_ms, count)
@@ -108,16 +120,15 @@ def _previewed(
     if timetable.jitter_ms:
         for fire in fires:
             if not fire.excluded:
-                fire.why.append(f"due up to {timetable.jitter_ms} ms later: each job has its share")
+                fire.why.append(f"due up to {timetable.jitter_ms} ms later: jitter differs by job")
     return [fire_view(fire) for fire in fires]
 
 
-def _once(plan: SchedulePlan, now_ms: int) -> messages.SchedulePreviewed:
-    """A schedule of one instant; what is past is due at once."""
+def _preview_one_shot(plan: SchedulePlan, now_ms: int) -> messages.SchedulePreviewed:
     nominal_ms = plan.first_ms or min(now_ms + plan.delay_ms, messages.MAX_INSTANT_MS)
     at = render_timestamp(nominal_ms)
     due_ms = max(nominal_ms, now_ms)
-    why = ["it is past: due at once"] if due_ms > nominal_ms else []
+    why = ["the time is in the past: due immediately"] if due_ms > nominal_ms else []
     local = at.replace("Z", "+00:00")
     fire = Fire(nominal_ms, local, "UTC", due_ms, excluded=False, why=why)
     return messages.SchedulePreviewed(messages.At(time=at), [fire_view(fire)])

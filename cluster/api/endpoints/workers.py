@@ -1,4 +1,4 @@
-"""Workers: tell them to claim no more, or to end, and look at what they are told."""
+"""Endpoints that instruct a worker to stop claiming or to exit, and show its instruction."""
 
 from __future__ import annotations
 
@@ -10,97 +10,90 @@ import msgspec
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages.validation import explain
-from timeball.cluster.api.consistency import FRESHNESS
-from timeball.cluster.api.encoding.codec import BodyDecoder
+from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.timestamps import render_timestamp
 from timeball.cluster.api.handler import HandlerResult
-from timeball.cluster.api.idempotency import Write, idempotent_route
+from timeball.cluster.api.idempotency import Write
 from timeball.cluster.api.problems import cluster_full
-from timeball.cluster.api.query import parse_query
-from timeball.cluster.api.router import Route
 from timeball.cluster.api.services import Services
+from timeball.cluster.api.spec import LIMIT_REACHED, Endpoints, Reply
 from timeball.cluster.http.messages import Request
 from timeball.cluster.state.schema.operations import QUIET, TERMINATE, InstructWorker
 from timeball.cluster.state.schema.results import ChangeStatus
 
-FULL = "as many workers are told something as may be; resume some, or wait: it is kept for a day"
-_NOT_TOLD = ("", 0)
+endpoints = Endpoints("workers")
 
-_nothing = BodyDecoder(messages.InstructionRequest, messages.InstructionRequest())
+_TOO_MANY = (
+    "the limit of workers with a pending instruction is reached: resume some of them, or wait"
+    " (an instruction expires after a day)"
+)
+_NO_INSTRUCTION = ("", 0)
 
 
-class Workers:
-    """The handlers of workers."""
+@endpoints.declare(
+    "GET",
+    "/v1/workers/{worker}",
+    id="getWorker",
+    summary="Get a worker's pending instruction",
+    kind="read",
+    replies={200: Reply(messages.WorkerDetails, "The instruction, if any. Any name is accepted.")},
+)
+async def get_worker(call: Call) -> HandlerResult:
+    name = _parse_name(call.request)
+    await call.wait_until_fresh()
+    return _render_worker(call.services, name)
 
-    def __init__(self, services: Services) -> None:
-        self._services = services
 
-    def routes(self) -> list[Route]:
-        """The table of this noun."""
-        return [
-            Route(method="GET", pattern="/v1/workers/{worker}", handler=self.get),
-            *(
-                idempotent_route(self._services, "POST", f"/v1/workers/{{worker}}/{verb}", handler)
-                for verb, handler in (
-                    ("quiet", self.quiet),
-                    ("terminate", self.terminate),
-                    ("resume", self.resume),
-                )
-            ),
-        ]
-
-    async def get(self, request: Request) -> HandlerResult:
-        """What a worker is told. Any name may be a worker's."""
-        parameters = parse_query(request.query, FRESHNESS)
-        name = _named(request)
-        await self._services.wait_until_fresh(parameters)
-        return self._answer(name)
-
-    async def quiet(self, request: Request) -> HandlerResult:
-        """Claim no more, and finish what it has."""
-        return await self._instruct(request, QUIET)
-
-    async def terminate(self, request: Request) -> HandlerResult:
-        """The same, and end then."""
-        return await self._instruct(request, TERMINATE)
-
-    async def resume(self, request: Request) -> HandlerResult:
-        """Nothing any more."""
-        return await self._instruct(request, "")
-
-    async def _instruct(self, request: Request, instruction: str) -> HandlerResult:
-        parse_query(request.query, ())
-        _nothing.decode(request.body, request.body_format)
-        name = _named(request)
-        write = Write(self._services, request, ChangeStatus)
-        status = await write.propose(InstructWorker(name, instruction))
+def _declare_instruction(verb: str, instruction: str, summary: str, outcome: str) -> None:
+    @endpoints.declare(
+        "POST",
+        f"/v1/workers/{{worker}}/{verb}",
+        id=f"{verb}Worker",
+        summary=summary,
+        kind="write",
+        idempotent=True,
+        body=messages.InstructionRequest,
+        body_required=False,
+        replies={200: Reply(messages.WorkerDetails, outcome)},
+        problems=(LIMIT_REACHED,) if instruction else (),
+    )
+    async def instruct(call: Call) -> HandlerResult:
+        call.body()  # it has no fields; this rejects any that are sent
+        name = _parse_name(call.request)
+        status = await Write(call, ChangeStatus).propose(InstructWorker(name, instruction))
         if status is ChangeStatus.FULL:
-            raise cluster_full(FULL)
-        assert status is not ChangeStatus.INVALID, "the state takes every name that is let in"
-        return self._answer(name)
+            raise cluster_full(_TOO_MANY)
+        assert status is not ChangeStatus.INVALID, "the state accepts every name that the API does"
+        return _render_worker(call.services, name)
 
-    def _answer(self, name: str) -> HandlerResult:
-        services = self._services
-        instruction, since_ms = services.state.instructions.get(name, _NOT_TOLD)
-        return HandlerResult(
-            messages.WorkerDetails(
-                name=name,
-                instruction=cast("messages.Instruction | None", instruction or None),
-                instructed_at=render_timestamp(since_ms) if instruction else None,
-                applied_index=services.applied_index,
-            )
-        )
+
+_STOPPED = "The worker gets no more executions."
+_declare_instruction("quiet", QUIET, "Tell a worker to stop claiming executions", _STOPPED)
+_declare_instruction("terminate", TERMINATE, "Tell a worker to finish its work and exit", _STOPPED)
+_declare_instruction("resume", "", "Clear a worker's instruction", "The worker may claim again.")
 
 
 def instruction_of(
     instructions: Mapping[str, tuple[str, int]], worker: str
 ) -> messages.Instruction | None:
-    """What a worker is told, as answers have it."""
-    instruction, _ = instructions.get(worker, _NOT_TOLD)
+    """Return a worker's pending instruction as responses show it."""
+    instruction, _ = instructions.get(worker, _NO_INSTRUCTION)
     return cast("messages.Instruction | None", instruction or None)
 
 
-def _named(request: Request) -> str:
+def _render_worker(services: Services, name: str) -> HandlerResult:
+    instruction, since_ms = services.state.instructions.get(name, _NO_INSTRUCTION)
+    return HandlerResult(
+        messages.WorkerDetails(
+            name=name,
+            instruction=cast("messages.Instruction | None", instruction or None),
+            instructed_at=render_timestamp(since_ms) if instruction else None,
+            applied_index=services.applied_index,
+        )
+    )
+
+
+def _parse_name(request: Request) -> str:
     try:
         return msgspec.convert(request.parameters["worker"], messages.WorkerName)
     except msgspec.ValidationError as error:

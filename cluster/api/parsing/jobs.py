@@ -270,7 +270,7 @@ async def find_job(services: Services, request: Request) -> Job:
     job_id = parse_job_id(request)
     job = services.state.job(job_id)
     if job is None:
-        await services.wait_until_fresh({"consistency": "strong"})
+        await services.confirm_current()
         job = services.state.job(job_id)
     if job is None:
         raise no_such_job(request)

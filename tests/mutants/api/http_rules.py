@@ -108,8 +108,8 @@ RULES = (
     Mutant(
         "untold-refusals",
         "A minimal answer leaves out what was created, and nothing else.",
-        "cluster/api/endpoints/jobs.py::Jobs._answer_all",
-        "if minimal and verdict.status is _CREATED and not warnings:",
+        "cluster/api/endpoints/jobs.py::_render_batch",
+        "if minimal and result.status is _CREATED and not warnings:",
         "if minimal:",
         ["test_a_minimal_answer_is_given_to_whom_prefers_it"],
     ),

@@ -35,15 +35,15 @@ RULES = (
     Mutant(
         "what-is-gone-is-passed-over",
         "Who asks for what is not kept is told so, and does not go on with what is.",
-        f"{EVENTS}::Events._begin",
-        "if position.entry < history.oldest:",
+        f"{EVENTS}::_start_position",
+        "if position.entry < event_log.oldest:",
         "if False:",
         ["test_what_is_not_kept_is_gone_by_name"],
     ),
     Mutant(
         "future-position-is-not-waited-for",
         "A node that lags behind the client tells nothing twice.",
-        f"{EVENTS}::Events._begin",
+        f"{EVENTS}::_start_position",
         "if position.entry > replica.applied_index:",
         "if False:",
         ["test_a_position_that_this_node_has_not_reached_is_waited_for"],
@@ -51,7 +51,7 @@ RULES = (
     Mutant(
         "streams-are-not-limited",
         "A node tells events to so many clients and no more.",
-        f"{EVENTS}::Events._open",
+        f"{EVENTS}::_open",
         "if services.history.counts.open >= limit:",
         "if False:",
         ["test_one_more_stream_than_the_limit_is_refused"],

@@ -51,7 +51,7 @@ RULES = (
         "stale-leader-refuses-a-repeat",
         "A refusal stands only if a leader that is known to be current has no receipt.",
         f"{WRITE}.run",
-        'await self._services.wait_until_fresh({"consistency": "strong"})',
+        "await self._services.confirm_current()",
         "pass",
         ["test_a_leader_that_is_behind_looks_for_a_receipt_before_it_refuses"],
     ),

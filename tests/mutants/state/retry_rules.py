@@ -5,7 +5,7 @@ from mutants.mutant import Mutant
 BACKOFF = "cluster/state/model/backoff.py"
 DEADLETTERS = "cluster/state/apply/dead_letters.py"
 DEFINITIONS = "cluster/api/parsing/jobs.py"
-EXECUTIONS = "cluster/api/endpoints/executions.py"
+EXECUTIONS = "cluster/api/endpoints/reports.py"
 LEASES = "cluster/state/apply/leases.py"
 LISTING = "cluster/state/queries.py"
 SIZES = "cluster/state/model/sizes.py"

@@ -11,16 +11,8 @@ import pytest
 
 from timeball.cluster.api.app import ApiApplication, GroupAccess
 from timeball.cluster.api.completion_waiters import CompletionWaiters
-from timeball.cluster.api.endpoints.claims import Claims
-from timeball.cluster.api.endpoints.dead_letters import DeadLetters
-from timeball.cluster.api.endpoints.executions import Executions
-from timeball.cluster.api.endpoints.explain import Explanations
-from timeball.cluster.api.endpoints.job_updates import Changes
-from timeball.cluster.api.endpoints.jobs import Jobs
-from timeball.cluster.api.endpoints.queues import Queues
-from timeball.cluster.api.endpoints.triggers import Occurrences
-from timeball.cluster.api.endpoints.workers import Workers
 from timeball.cluster.api.forwarding.forwarder import Forwarder
+from timeball.cluster.api.routes import all_routes
 from timeball.cluster.api.services import Services
 from timeball.cluster.dispatch.dispatcher import Dispatcher
 from timeball.cluster.dispatch.recurring.catchup import plan
@@ -97,14 +89,12 @@ class Desk:
             ready=lambda: True,
             log_time=None,  # type: ignore[arg-type]
             wall_clock_ms=lambda: log.now_ms,
+            scrape_metrics=None,
+            openapi_document=b"",
         )
         self.services = services
-        nouns = (
-            *(Jobs, Changes, Occurrences, Queues, Explanations, Executions, Claims, DeadLetters),
-            Workers,
-        )
         self.application = ApiApplication(
-            [route for noun in nouns for route in noun(services).routes()],
+            all_routes(services),
             GroupAccess(
                 serving=lambda: self.leads,
                 has_space=lambda: True,

@@ -6,21 +6,21 @@ from typing import Any
 
 import pytest
 
+from support.fixtures import call_handler
 from timeball.client.errors import InvalidRequest
-from timeball.cluster.api.endpoints.jobs import Jobs
 from timeball.cluster.api.problems import as_timeball_error, problem_response
 from timeball.cluster.http.messages import Request
 from timeball.cluster.raft.errors import Overloaded
 
 
-@pytest.mark.parametrize("handler", ["create", "create_batch"])
+@pytest.mark.parametrize("path", ["/v1/jobs", "/v1/jobs/batch"])
 async def test_creates_are_refused_unread_and_told_when_to_come_again(
-    handler: str, services_with: Any
+    path: str, services_with: Any
 ) -> None:
-    request = Request(method="POST", path="/", body=b"no JSON", body_format="json")
+    request = Request(method="POST", path=path, body=b"no JSON", body_format="json")
     with pytest.raises(Overloaded) as refused:
-        await getattr(Jobs(services_with(congested=lambda: True)), handler)(request)
+        await call_handler(services_with(congested=lambda: True), request)
     answer = problem_response(as_timeball_error(refused.value), "json")
     assert (answer.status, answer.headers["Retry-After"]) == (503, "1")
     with pytest.raises(InvalidRequest):
-        await getattr(Jobs(services_with(congested=lambda: False)), handler)(request)
+        await call_handler(services_with(congested=lambda: False), request)

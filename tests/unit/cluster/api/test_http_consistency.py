@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from support.fixtures import call_handler
 from timeball.client.errors import InvalidRequest, NotCaughtUp, Overloaded, Unavailable
 from timeball.cluster.api.consistency import wait_until_fresh
-from timeball.cluster.api.endpoints.cluster import ClusterReports
-from timeball.cluster.api.endpoints.dead_letters import DeadLetters
-from timeball.cluster.api.endpoints.executions import Executions
-from timeball.cluster.api.endpoints.jobs import Jobs
 from timeball.cluster.api.problems import as_timeball_error, problem_response
+from timeball.cluster.api.routes import ENDPOINTS
 from timeball.cluster.http.messages import Request
 from timeball.cluster.raft import errors as consensus
 
@@ -76,25 +75,17 @@ async def test_what_is_no_freshness_is_refused_by_name_without_waiting(
 
 
 @pytest.mark.parametrize(
-    ("noun", "handler", "parameters"),
-    [
-        (Jobs, "get", {"job_id": "1"}),
-        (Jobs, "list_page", {}),
-        (Executions, "get", {"execution_id": "1-1"}),
-        (Executions, "list_page", {}),
-        (DeadLetters, "list_page", {}),
-        (lambda services: ClusterReports(services, None), "cluster", {}),
-    ],
+    "path",
+    [re.sub(r"{\w+}", "1", endpoint.path) for endpoint in ENDPOINTS if endpoint.kind == "read"],
 )
 async def test_every_read_looks_at_the_state_only_once_it_is_fresh(
-    noun: Any, handler: str, parameters: dict[str, str], services_with: Any
+    path: str, services_with: Any
 ) -> None:
     node = Node()
     services = services_with(replica=node, settings=SimpleNamespace(queues=None))
-    read = getattr(noun(services), handler)
     query = "consistency=strong&min_index=9"
-    request = Request(method="GET", path="/", query=query, parameters=parameters)
-    reading = asyncio.ensure_future(read(request))
+    request = Request(method="GET", path=path, query=query)
+    reading = asyncio.ensure_future(call_handler(services, request))
     await asyncio.sleep(0)
     assert node.asked == [(9, True)]
     assert not reading.done(), "there is no state: to look at it would fail"

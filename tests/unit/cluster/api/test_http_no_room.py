@@ -9,10 +9,8 @@ import pytest
 
 from timeball.client.messages import Problem
 from timeball.cluster.api.app import ApiApplication, GroupAccess
-from timeball.cluster.api.endpoints.claims import Claims
-from timeball.cluster.api.endpoints.executions import Executions
-from timeball.cluster.api.endpoints.jobs import Jobs
 from timeball.cluster.api.forwarding.forwarder import Forwarder
+from timeball.cluster.api.routes import all_routes
 from timeball.cluster.config import parse_settings
 from timeball.cluster.dispatch.dispatcher import Dispatcher
 from timeball.cluster.dispatch.errors import TooManyClaims
@@ -51,9 +49,8 @@ class Desk:
             congested=lambda: False,
             wall_clock_ms=lambda: 1,
         )
-        nouns = (Jobs(services), Executions(services), Claims(services))
         self.application = ApiApplication(
-            [route for noun in nouns for route in noun.routes()],
+            all_routes(services),
             GroupAccess(
                 serving=lambda: True,
                 has_space=lambda: True,

@@ -24,7 +24,7 @@ MISSING = [
 
 async def get(desk, target: str):
     path, _, query = target.partition("?")
-    route, parameters = Router(all_routes(desk.services, None)).find("GET", path)
+    route, parameters = Router(all_routes(desk.services)).find("GET", path)
     return await route.handler(Request(method="GET", path=path, query=query, parameters=parameters))
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
-from timeball.cluster.api.endpoints.executions import MAX_OPERATION_BYTES, _split, clip_beginning
+from timeball.cluster.api.endpoints.reports import MAX_OPERATION_BYTES, _split, clip_beginning
 from timeball.cluster.api.parsing.jobs import parse_retry_policy, weight_of
 from timeball.cluster.api.views.jobs import render_policy
 from timeball.cluster.state.model import dead_reasons

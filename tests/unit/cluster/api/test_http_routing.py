@@ -17,10 +17,23 @@ from timeball.client.errors import (
     from_problem,
 )
 from timeball.client.messages import Problem
-from timeball.cluster.api import query as paging
 from timeball.cluster.api.endpoints.executions import limit_page_by_size
 from timeball.cluster.api.handler import HandlerResult
+from timeball.cluster.api.pagination import (
+    DEFAULT_LIMIT,
+    MAX_PAGE_BYTES,
+    count_fitting,
+    encode_cursor,
+    parse_cursor,
+    parse_limit,
+)
 from timeball.cluster.api.problems import as_timeball_error, problem_response
+from timeball.cluster.api.query import (
+    parse_choice,
+    parse_job_filter,
+    parse_query,
+    parse_queue_filter,
+)
 from timeball.cluster.api.router import Route, Router
 from timeball.cluster.http.messages import Request
 from timeball.cluster.raft import errors as consensus
@@ -84,8 +97,8 @@ def test_a_wrong_method_is_told_the_right_ones() -> None:
 
 def test_queries() -> None:
     known = ("queue", "limit")
-    assert paging.parse_query("", known) == {}
-    assert paging.parse_query("queue=a%20b&limit=", known) == {"queue": "a b", "limit": ""}
+    assert parse_query("", known) == {}
+    assert parse_query("queue=a%20b&limit=", known) == {"queue": "a b", "limit": ""}
     for query, field in [
         ("colour=1", "colour"),
         ("=1", "query"),
@@ -95,52 +108,52 @@ def test_queries() -> None:
         ("queue=%ff", "query"),
     ]:
         with pytest.raises(InvalidRequest) as caught:
-            paging.parse_query(query, known)
+            parse_query(query, known)
         assert caught.value.errors[0].field == field
 
 
 @pytest.mark.parametrize("limit", ["0", "-1", "1001", "1e3", "1.0", "", "true", "٣", "10000000000"])
 def test_limits_out_of_range(limit: str) -> None:
     with pytest.raises(InvalidRequest, match="limit"):
-        paging.parse_limit({"limit": limit})
+        parse_limit({"limit": limit})
 
 
 def test_parameters_that_name_things() -> None:
-    assert paging.parse_limit({}) == paging.DEFAULT_LIMIT
-    assert paging.parse_limit({"limit": "1000"}) == 1000
-    assert paging.parse_job_filter({"job": "12"}) == 12
-    assert paging.parse_queue_filter({"queue": "mail.out"}) == "mail.out"
+    assert parse_limit({}) == DEFAULT_LIMIT
+    assert parse_limit({"limit": "1000"}) == 1000
+    assert parse_job_filter({"job": "12"}) == 12
+    assert parse_queue_filter({"queue": "mail.out"}) == "mail.out"
     for read, parameters in [
-        (paging.parse_job_filter, {"job": "x"}),
-        (paging.parse_queue_filter, {"queue": "a b"}),
+        (parse_job_filter, {"job": "x"}),
+        (parse_queue_filter, {"queue": "a b"}),
     ]:
         with pytest.raises(InvalidRequest):
             read(parameters)
     with pytest.raises(InvalidRequest, match="expected one of a, b"):
-        paging.parse_choice({"state": "c"}, "state", ("a", "b"))
+        parse_choice({"state": "c"}, "state", ("a", "b"))
 
 
 def test_a_page_is_bounded_by_bytes_and_holds_at_least_one() -> None:
-    most = paging.MAX_PAGE_BYTES
-    assert paging.count_fitting([]) == 0
-    assert paging.count_fitting([most + 1, 1]) == 1
-    assert paging.count_fitting([most // 2, most // 2, 1]) == 2
-    assert paging.count_fitting([1] * 1000) == 1000
+    most = MAX_PAGE_BYTES
+    assert count_fitting([]) == 0
+    assert count_fitting([most + 1, 1]) == 1
+    assert count_fitting([most // 2, most // 2, 1]) == 2
+    assert count_fitting([1] * 1000) == 1000
 
 
 @given(st.lists(st.integers(0, 2**53), min_size=2, max_size=2))
 def test_a_cursor_leads_back(position: list[int]) -> None:
-    text = paging.encode_cursor("dead", tuple(position))
+    text = encode_cursor("dead", tuple(position))
     assert text.isascii()
-    assert paging.parse_cursor({"cursor": text}, "dead", 2) == tuple(position)
+    assert parse_cursor({"cursor": text}, "dead", 2) == tuple(position)
     with pytest.raises(InvalidRequest, match="cursor"):
-        paging.parse_cursor({"cursor": text}, "jobs", 1)
+        parse_cursor({"cursor": text}, "jobs", 1)
 
 
 @given(st.text(max_size=120))
 def test_other_texts_are_no_cursors(text: str) -> None:
     with pytest.raises(InvalidRequest, match="cursor"):
-        paging.parse_cursor({"cursor": text}, "dead", 2)
+        parse_cursor({"cursor": text}, "dead", 2)
 
 
 @pytest.mark.parametrize(
@@ -196,5 +209,5 @@ def test_a_page_of_executions_is_bounded_with_its_results_and_errors() -> None:
     with_errors.tries = (failed,) * 25
     assert limit_page_by_size([]) == []
     assert len(limit_page_by_size([small] * 1_000)) == 1_000
-    assert len(limit_page_by_size([with_result] * 1_000)) == paging.MAX_PAGE_BYTES // 65_536
-    assert len(limit_page_by_size([with_errors] * 1_000)) == paging.MAX_PAGE_BYTES // (25 * 10_000)
+    assert len(limit_page_by_size([with_result] * 1_000)) == MAX_PAGE_BYTES // 65_536
+    assert len(limit_page_by_size([with_errors] * 1_000)) == MAX_PAGE_BYTES // (25 * 10_000)

@@ -1,121 +1,56 @@
-"""The OpenAPI document agrees with the routes, the handlers and the protocol reference."""
+"""The endpoint declarations agree with the handlers, the OpenAPI document and the reference."""
 
 from __future__ import annotations
 
 import json
 import re
-from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import pytest
 from click.testing import CliRunner
 
 from support.documents import PROTOCOL
+from support.fixtures import call_handler
 from timeball.client.cli.app import main
 from timeball.client.errors import InvalidRequest, MethodNotAllowed
-from timeball.cluster.api import idempotency
-from timeball.cluster.api.encoding.codec import BodyDecoder
 from timeball.cluster.api.openapi import build, document
-from timeball.cluster.api.operations import FRESHNESS, OPERATIONS, PATHS
+from timeball.cluster.api.parameters import PATHS, all_parameters
 from timeball.cluster.api.query import parse_query
-from timeball.cluster.api.router import Route
-from timeball.cluster.api.routes import all_routes
-from timeball.cluster.api.spec import OF_A_KIND, Operation
+from timeball.cluster.api.routes import ENDPOINTS
+from timeball.cluster.api.spec import Endpoint
 from timeball.cluster.http.messages import Request
-from timeball.cluster.state.machine import StateMachine
 
-DESCRIBED: dict[str, Operation] = {
-    route: operation for table in OPERATIONS.values() for route, operation in table.items()
-}
-NEVER_QUERIED = {"GET /healthz", "GET /metrics"}
-"""Probes and scrapers may add what they like to these."""
+DESCRIBED = {endpoint.name: endpoint for endpoint in ENDPOINTS}
 
 
-class Done(Exception):
-    """The handler has got past whatever it reads of a request."""
+def request_for(endpoint: Endpoint, **given: Any) -> Request:
+    return Request(endpoint.method, re.sub(r"{\w+}", "1", endpoint.path), **given)
 
 
-def raise_done(*_: object, **__: object) -> Any:
-    raise Done
+def query_names(endpoint: Endpoint) -> list[str]:
+    return [each.name for each in all_parameters(endpoint) if each.location == "query"]
 
 
-class Unasked(StateMachine):
-    remembered_claim = raise_done
-
-
-@pytest.fixture
-def served(services_with: Any) -> dict[str, Route]:
-    """Every route, its handlers on a node that lets them read and no more."""
-    services = services_with(
-        congested=lambda: False,
-        propose=raise_done,
-        take_snapshot=raise_done,
-        state=Unasked(),
-        log_time=SimpleNamespace(repair=raise_done),
-    )
-    routes = all_routes(services, cast("Any", None))
-    return {f"{route.method} {route.pattern}": route for route in routes}
-
-
-def asked(route: Route, **given: Any) -> Request:
-    parameters = dict.fromkeys(re.findall(r"{(\w+)}", route.pattern), "1")
-    return Request(route.method, route.pattern, parameters=parameters, **given)
-
-
-def test_every_route_is_described_and_every_described_route_is_served(
-    served: dict[str, Route],
-) -> None:
-    undescribed = served.keys() - DESCRIBED.keys()
-    assert not undescribed, "each needs an entry in cluster/http/operations"
-    assert not DESCRIBED.keys() - served.keys(), "nobody serves these"
-
-
-@pytest.mark.parametrize("name", DESCRIBED)
-def test_the_kind_of_a_request_is_that_of_its_route(served: dict[str, Route], name: str) -> None:
-    route, kind = served[name], DESCRIBED[name].kind
-    assert kind in OF_A_KIND
-    assert (route.leader, route.write) == (kind in ("write", "leader"), kind == "write")
-    assert route.plain == (kind == "plain")
-    assert DESCRIBED[name].idempotent == (route.handler.__module__ == idempotency.__name__)
-
-
-@pytest.mark.parametrize("name", sorted(DESCRIBED.keys() - NEVER_QUERIED))
-async def test_the_described_query_is_the_one_that_is_read(
-    served: dict[str, Route], name: str
-) -> None:
-    operation = DESCRIBED[name]
-    described = {each.name for each in operation.parameters if each.place == "query"}
-    if operation.kind == "read":
-        described |= {parameter.name for parameter in FRESHNESS}
-    route = served[name]
+@pytest.mark.parametrize("name", [name for name in DESCRIBED if not DESCRIBED[name].ignores_query])
+async def test_an_undeclared_query_parameter_is_rejected(name: str, services_with: Any) -> None:
+    endpoint = DESCRIBED[name]
     with pytest.raises(InvalidRequest) as caught:
-        await route.handler(asked(route, query="surprise=1"))
-    known = caught.value.errors[0].detail.partition("known are: ")[2]
-    assert set(known.split(", ")) == (described or {"none"})
+        await call_handler(services_with(), request_for(endpoint, query="surprise=1"))
+    accepted = caught.value.errors[0].detail.partition("accepts: ")[2]
+    assert accepted == (", ".join(sorted(query_names(endpoint))) or "none")
 
 
 @pytest.mark.parametrize("name", [name for name in DESCRIBED if DESCRIBED[name].kind == "read"])
 def test_all_parameters_of_a_read_may_be_given_at_once(name: str) -> None:
-    known = [each.name for each in (*DESCRIBED[name].parameters, *FRESHNESS)]
+    known = query_names(DESCRIBED[name])
     assert parse_query("&".join(f"{each}=1" for each in known), known).keys() == set(known)
 
 
-@pytest.mark.parametrize("name", [name for name in DESCRIBED if not name.startswith("GET")])
-async def test_the_described_body_is_the_one_that_is_decoded(
-    served: dict[str, Route], name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    decoded: list[tuple[type, bool]] = []
-
-    def record(self: BodyDecoder, _body: bytes, _form: object) -> Any:
-        decoded.append((self.kind, self.optional))
-        raise Done
-
-    monkeypatch.setattr(BodyDecoder, "decode", record)
-    operation, route = DESCRIBED[name], served[name]
-    with pytest.raises(Done):
-        await route.handler(asked(route))
-    expected = [(operation.body, not operation.body_required)] if operation.body else []
-    assert decoded == expected
+@pytest.mark.parametrize("name", [name for name in DESCRIBED if DESCRIBED[name].body])
+async def test_every_handler_decodes_its_declared_body(name: str, services_with: Any) -> None:
+    request = request_for(DESCRIBED[name], body=b'{"surprise": 1}', body_format="json")
+    with pytest.raises(InvalidRequest, match="surprise"):
+        await call_handler(services_with(congested=lambda: False), request)
 
 
 # --- the protocol's own text -----------------------------------------------------------------
@@ -136,7 +71,7 @@ def replies(cell: str) -> set[tuple[int, str]]:
     return {(int(status), what) for status, what in re.findall(r"(\d{3}) `([\w-]+)`", cell)}
 
 
-def told(operation: Operation) -> set[tuple[int, str]]:
+def told(operation: Endpoint) -> set[tuple[int, str]]:
     good = {
         (status, reply.message.__name__)
         for status, reply in operation.replies.items()

@@ -9,7 +9,7 @@ from typing import Any, cast
 import msgspec
 import pytest
 
-from timeball.cluster.api.endpoints.jobs import Jobs
+from support.fixtures import call_handler
 from timeball.cluster.api.services import Services
 from timeball.cluster.config import parse_settings
 from timeball.cluster.http.messages import Request
@@ -49,7 +49,7 @@ async def turns_of_others(services: Services, jobs: list[dict[str, Any]]) -> int
     """How often others run while these are created."""
     body = msgspec.json.encode({"jobs": jobs})
     request = Request(method="POST", path="/v1/jobs/batch", body=body, body_format="json")
-    creating = asyncio.ensure_future(Jobs(services).create_batch(request))
+    creating = asyncio.ensure_future(call_handler(services, request))
     others = 0
     while not creating.done():
         await asyncio.sleep(0)
@@ -79,7 +79,7 @@ async def test_a_short_turn_is_not_shared(
     request = Request(method="POST", path="/v1/jobs/batch", body=body, body_format="json")
     ran: list[int] = []
     asyncio.get_running_loop().call_soon(ran.append, 1)
-    await Jobs(services).create_batch(request)
+    await call_handler(services, request)
     assert not ran
 
 

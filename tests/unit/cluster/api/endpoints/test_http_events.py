@@ -14,8 +14,8 @@ import pytest
 from timeball.client.messages import EventType
 from timeball.cluster.api.app import ApiApplication, GroupAccess
 from timeball.cluster.api.encoding.event_names import TYPES
-from timeball.cluster.api.endpoints.events import Events
 from timeball.cluster.api.forwarding.forwarder import Forwarder
+from timeball.cluster.api.routes import all_routes
 from timeball.cluster.event_log import EventLog
 from timeball.cluster.http.messages import Request, Response, StreamBroken
 from timeball.cluster.raft.errors import NotCaughtUp
@@ -57,7 +57,7 @@ class Stage:
             settings=SimpleNamespace(process=SimpleNamespace(event_streams=streams)),
         )
         self.application = ApiApplication(
-            Events(services).routes(),
+            all_routes(services),
             GroupAccess(
                 serving=lambda: False,
                 has_space=lambda: True,
@@ -274,7 +274,7 @@ async def test_an_event_source_is_told_to_reconnect_where_others_get_503(log):
     assert behind.body.endswith(b"\nretry: 1000\nid: 999-1\n\n")
     full = await stage.open(accept="text/event-stream")
     assert full.status == 200
-    assert full.body.endswith(b"its limit\nretry: 1000\n\n")
+    assert full.body.endswith(b"`event_streams`\nretry: 1000\n\n")
     library = "text/event-stream, application/problem+json"
     assert (await stage.refused(accept=library))["status"] == 503
     assert (await stage.refused("follow=false", accept="text/event-stream"))["status"] == 503

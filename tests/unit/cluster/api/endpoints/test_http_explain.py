@@ -221,7 +221,7 @@ async def test_a_preview_of_one_instant(desk) -> None:
     (fire,) = await preview(desk, {"type": "at", "time": 0})
     assert fire["nominal_at"] == "1970-01-01T00:00:00.001Z"
     assert fire["due_at"] == "2025-11-30T05:20:00.000Z"
-    assert fire["why"] == ["it is past: due at once"]
+    assert fire["why"] == ["the time is in the past: due immediately"]
 
 
 async def test_a_preview_tells_the_most_that_jitter_can_do(desk) -> None:

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from timeball.client import Client, DuplicateJob, Idempotency, KeyReused, errors
-from timeball.client.transport.failover import Trouble
+from timeball.client.transport.failover import FailureKind
 from timeball.client.transport.flow import NoReply, Pause, Reply, Send
 from timeball.cluster.http.messages import Request
 from timeball.cluster.raft.errors import NotLeader, OutcomeUnknown
@@ -222,9 +222,9 @@ class Broken:
         fate = self.rng.choice(fates)
         self.seen[fate] += 1
         if fate == "unreachable":
-            return NoReply(Trouble.UNREACHABLE, "connection refused")
+            return NoReply(FailureKind.UNREACHABLE, "connection refused")
         if fate == "before":  # it died with the request in its hands
-            return NoReply(Trouble.BROKEN, "connection reset")
+            return NoReply(FailureKind.BROKEN, "connection reset")
 
         def dies(operation: Any) -> None:
             if fate == "refused":
@@ -245,7 +245,7 @@ class Broken:
             certain = fate == "refused"
             assert problem["outcome"] == ("not_applied" if certain else "unknown")
         if fate == "after":  # it died with the answer in its hands
-            return NoReply(Trouble.BROKEN, "connection reset")
+            return NoReply(FailureKind.BROKEN, "connection reset")
         return Reply(response.status, response.content_type, response.body)
 
 

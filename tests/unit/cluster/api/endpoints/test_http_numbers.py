@@ -12,9 +12,9 @@ from msgspec import inspect
 
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import Request
-from timeball.cluster.api import query as paging
 from timeball.cluster.api.encoding.codec import BodyDecoder
-from timeball.cluster.api.operations import OPERATIONS
+from timeball.cluster.api.pagination import parse_limit
+from timeball.cluster.api.routes import ENDPOINTS
 
 LISTS = (inspect.ListType, inspect.VarTupleType)
 SLOT = "@"
@@ -25,12 +25,7 @@ NUMBERS_OF_NO_FIELD = [
     *(str(2**63), str(2**64), str(10**30), str(-(10**30))),
 ]
 BODIES: list[type[Request]] = sorted(
-    {
-        operation.body
-        for table in OPERATIONS.values()
-        for operation in table.values()
-        if operation.body is not None
-    },
+    {endpoint.body for endpoint in ENDPOINTS if endpoint.body is not None},
     key=lambda body: body.__name__,
 )
 
@@ -158,5 +153,5 @@ def test_http05_every_request_with_numbers_is_here() -> None:
 )
 def test_http05_limits_of_lists(text: str) -> None:
     with pytest.raises(InvalidRequest) as caught:
-        paging.parse_limit({"limit": text})
+        parse_limit({"limit": text})
     assert caught.value.errors[0].field == "limit"

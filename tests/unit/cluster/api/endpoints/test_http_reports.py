@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from timeball.cluster.api.endpoints.executions import Executions
+from support.fixtures import call_handler
 from timeball.cluster.http.messages import Request
 
 NAMES_NOTHING = "no execution"
@@ -34,8 +34,7 @@ async def test_answers_stand_in_the_order_of_the_items(desk, log) -> None:
 async def test_a_report_without_a_verdict_is_an_error(others, services_with) -> None:
     """A defect, to be told: a `next` that finds nothing would end what is compiled in silence."""
     services = services_with(decide=lambda _operation: [])
-    routes = {route.pattern: route.handler for route in Executions(services).routes()}
     target, body = "/v1/executions/start", msgspec.json.encode(items("1-1", *others))
     request = Request("POST", target, "", {}, body, body_format="json")
     with pytest.raises(ValueError, match="zip"):
-        await routes[target](request)
+        await call_handler(services, request)

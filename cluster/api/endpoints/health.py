@@ -1,0 +1,74 @@
+"""Endpoints for tools: liveness and readiness probes, metrics and the OpenAPI document."""
+
+from __future__ import annotations
+
+from prometheus_client.exposition import CONTENT_TYPE_LATEST
+
+from timeball.client.errors import Unavailable
+from timeball.cluster.api.call import Call
+from timeball.cluster.api.problems import RETRY_MS
+from timeball.cluster.api.spec import UNAVAILABLE, Endpoints, Reply
+from timeball.cluster.http.messages import Response
+
+endpoints = Endpoints("cluster")
+
+_TEXT = "text/plain"
+_UTF8_TEXT = "text/plain; charset=utf-8"
+
+
+@endpoints.declare(
+    "GET",
+    "/healthz",
+    id="getHealth",
+    summary="Liveness probe",
+    kind="plain",
+    ignores_query=True,
+    replies={200: Reply(None, "The process is running.", media_type=_TEXT)},
+)
+async def get_health(_call: Call) -> Response:
+    return Response(200, b"ok\n", _UTF8_TEXT)
+
+
+@endpoints.declare(
+    "GET",
+    "/readyz",
+    id="getReadiness",
+    summary="Readiness probe",
+    kind="local",
+    replies={200: Reply(None, "The node has caught up and reaches a majority.", media_type=_TEXT)},
+    problems=(UNAVAILABLE,),
+)
+async def get_readiness(call: Call) -> Response:
+    services = call.services
+    if not services.ready():
+        reason = services.replica.obstacle or services.log_time.problem
+        raise Unavailable(
+            reason or "this node has not caught up, or cannot reach a majority of the nodes",
+            retry_after_ms=RETRY_MS,
+        )
+    return Response(200, b"ready\n", _UTF8_TEXT)
+
+
+@endpoints.declare(
+    "GET",
+    "/metrics",
+    id="getMetrics",
+    summary="Get this node's metrics",
+    kind="plain",
+    ignores_query=True,
+    replies={200: Reply(None, "Metrics in the Prometheus text format.", media_type=_TEXT)},
+)
+async def get_metrics(call: Call) -> Response:
+    return Response(200, await call.services.scrape_metrics(), CONTENT_TYPE_LATEST)
+
+
+@endpoints.declare(
+    "GET",
+    "/v1/openapi.json",
+    id="getDescription",
+    summary="Get this OpenAPI document",
+    kind="plain",
+    replies={200: Reply(None, "The OpenAPI 3.1 document.", media_type="application/json")},
+)
+async def get_openapi(call: Call) -> Response:
+    return Response(200, call.services.openapi_document, "application/json")

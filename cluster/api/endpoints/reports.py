@@ -1,0 +1,309 @@
+"""Endpoints for workers' reports on leased executions: start, heartbeat, complete, fail, release.
+
+Each report has a batch form, which returns a verdict per item, and a single form, which turns a
+negative verdict into an HTTP error.
+"""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from itertools import chain
+from typing import Any, Final, cast
+
+from timeball.client import messages
+from timeball.client.errors import Conflict, LeaseLost
+from timeball.cluster.api.call import Call
+from timeball.cluster.api.encoding.ids import decode_execution_id
+from timeball.cluster.api.encoding.payloads import EMPTY, pack_value
+from timeball.cluster.api.handler import HandlerResult
+from timeball.cluster.api.job_errors import MAX_ID_SHOWN, no_such_execution
+from timeball.cluster.api.parameters import PREFER_MINIMAL
+from timeball.cluster.api.prefer import APPLIED, MINIMAL, prefers_minimal
+from timeball.cluster.api.services import Propose, all_results
+from timeball.cluster.api.spec import CONFLICT, LEASE_LOST, NOT_FOUND, Endpoints, Reply
+from timeball.cluster.http.messages import Request
+from timeball.cluster.runtime.promise import Promise
+from timeball.cluster.state.schema import operations
+from timeball.cluster.state.schema.results import ItemResult
+
+endpoints: Final = Endpoints("workers")
+
+MAX_OPERATION_BYTES: Final = 256 * 1024
+_OVERHEAD_BYTES: Final = 256
+_CLIPPED: Final = " […]"
+_CUT_BEFORE: Final = "[…] "
+_IN_BATCH: Final = "items[{}]."
+
+# Module-level aliases: an attribute of another module is looked up at each use.
+_Success: Final = operations.Success
+_Failure: Final = operations.Failure
+_Report: Final = messages.Report
+_ACCEPTED: Final = ItemResult.ACCEPTED
+_UNKNOWN: Final = ItemResult.UNKNOWN
+_VERDICTS: Final[dict[ItemResult, tuple[messages.ReportVerdict, int]]] = {
+    ItemResult.ACCEPTED: ("accepted", 200),
+    ItemResult.DUPLICATE: ("duplicate", 200),
+    ItemResult.STALE: ("stale", 409),
+    ItemResult.FINISHED: ("finished", 409),
+    ItemResult.UNKNOWN: ("unknown", 404),
+}
+
+Ids = list[str]
+Items = list[Any]
+PendingVerdicts = Awaitable[Sequence[ItemResult]]
+BatchOperation = Callable[[list[Any]], operations.AnyOperation]
+Reporter = Callable[[Call, Ids, Items, str], PendingVerdicts]
+"""Proposes one report per execution id. The last argument is the prefix of field names in errors,
+with `{}` for the item's position."""
+
+
+def _declare_report(
+    verb: str, summary: str, reporter: Reporter, batch: type[Any], single: type[Any]
+) -> None:
+    """Declare both forms of a report that is written to the log."""
+
+    async def handle_batch(call: Call) -> HandlerResult:
+        items = call.body().items
+        ids = [item.execution_id for item in items]
+        pending = reporter(call, ids, items, _IN_BATCH)
+        items.clear()  # free them while they are in the CPU cache
+        return _batch_result(call.request, ids, await pending)
+
+    async def handle_single(call: Call) -> HandlerResult:
+        text = call.request.parameters["execution_id"]
+        (verdict,) = await reporter(call, [text], [call.body()], "")
+        return _single_result(render_report(text, verdict))
+
+    endpoints.declare(
+        "POST",
+        f"/v1/executions/{verb}",
+        id=f"{verb}Executions",
+        summary=f"{summary} (batch)",
+        kind="write",
+        body=batch,
+        parameters=(PREFER_MINIMAL,),
+        replies={200: Reply(messages.Reports, "One verdict per item, in order (see `Prefer`).")},
+    )(handle_batch)
+    endpoints.declare(
+        "POST",
+        "/v1/executions/{execution_id}/" + verb,
+        id=f"{verb}Execution",
+        summary=summary,
+        kind="write",
+        body=single,
+        replies={200: Reply(messages.Report, "The report was accepted.")},
+        problems=(NOT_FOUND, CONFLICT, LEASE_LOST),
+    )(handle_single)
+
+
+def _start(call: Call, ids: Ids, items: Items, _prefix: str) -> PendingVerdicts:
+    return _report(call, ids, items, _hold, operations.Start)
+
+
+def _complete(call: Call, ids: Ids, items: Items, prefix: str) -> PendingVerdicts:
+    def build(job: int, nominal_ms: int, item: Any, place: int) -> operations.Success:
+        result = EMPTY
+        if item.result is not None:
+            result = pack_value(item.result, "result", prefix.format(place))
+        return _Success(job, nominal_ms, item.token, result, item.started_ms or 0)
+
+    return _report(call, ids, items, build, operations.Succeed)
+
+
+def _fail(call: Call, ids: Ids, items: Items, _prefix: str) -> PendingVerdicts:
+    return _report(call, ids, items, _failure, operations.Fail)
+
+
+def _release(call: Call, ids: Ids, items: Items, _prefix: str) -> PendingVerdicts:
+    return _report(call, ids, items, _hold, operations.Release)
+
+
+_declare_report("start", "Report that work began", _start, messages.Holds, messages.SingleHold)
+_declare_report("complete", "Report success", _complete, messages.Successes, messages.SingleSuccess)
+_declare_report("fail", "Report a failed attempt", _fail, messages.Failures, messages.SingleFailure)
+_declare_report(
+    "release", "Return an execution to its queue", _release, messages.Holds, messages.SingleHold
+)
+
+
+@endpoints.declare(
+    "POST",
+    "/v1/executions/heartbeat",
+    id="heartbeatExecutions",
+    summary="Extend leases (batch)",
+    kind="write",
+    body=messages.Heartbeats,
+    replies={200: Reply(messages.HeartbeatAnswers, "One verdict per item, in order.")},
+)
+async def heartbeat_batch(call: Call) -> HandlerResult:
+    items = call.body().items
+    results = _heartbeat(call, [item.execution_id for item in items], items, _IN_BATCH)
+    return HandlerResult(messages.HeartbeatAnswers(results))
+
+
+@endpoints.declare(
+    "POST",
+    "/v1/executions/{execution_id}/heartbeat",
+    id="heartbeatExecution",
+    summary="Extend a lease",
+    kind="write",
+    body=messages.SingleBeat,
+    replies={200: Reply(messages.Heartbeat, "The lease was extended.")},
+    problems=(NOT_FOUND, CONFLICT, LEASE_LOST),
+)
+async def heartbeat(call: Call) -> HandlerResult:
+    (result,) = _heartbeat(call, [call.request.parameters["execution_id"]], [call.body()], "")
+    return _single_result(result)
+
+
+def _heartbeat(call: Call, ids: Ids, items: Items, prefix: str) -> list[messages.Heartbeat]:
+    dispatcher = call.services.dispatcher
+    results: list[messages.Heartbeat] = []
+    # Validate all items first, so that a bad one leaves every lease unchanged.
+    packed = [_pack_progress(item, prefix, place) for place, item in enumerate(items)]
+    for text, item, progress in zip(ids, items, packed, strict=True):
+        try:
+            job, nominal_ms = decode_execution_id(text)
+        except ValueError:
+            results.append(messages.Heartbeat(text[:MAX_ID_SHOWN], "unknown", 0))
+            continue
+        beat = dispatcher.heartbeat(job, nominal_ms, item.token, progress, item.buffered)
+        instruction = cast("messages.Instruction | None", beat.instruction)
+        results.append(
+            messages.Heartbeat(
+                text, beat.verdict, beat.lease_remaining_ms, instruction, beat.wanted
+            )
+        )
+    return results
+
+
+def _pack_progress(item: Any, prefix: str, place: int) -> bytes | None:
+    if item.progress is None:
+        return None
+    at = prefix.format(place)
+    return pack_value(item.progress, "progress", at, messages.MAX_PROGRESS_BYTES)
+
+
+# --- proposing ---------------------------------------------------------------------------------
+
+
+def _report(
+    call: Call,
+    ids: Ids,
+    items: Items,
+    build: Callable[[int, int, Any, int], Any],
+    operation: BatchOperation,
+) -> PendingVerdicts:
+    """Propose a report for each well-formed id. A malformed id gets the verdict `UNKNOWN`."""
+    built: list[Any] = []
+    malformed: list[int] = []
+    for place, text in enumerate(ids):
+        try:
+            job, nominal_ms = decode_execution_id(text)
+        except ValueError:
+            malformed.append(place)
+        else:
+            built.append(build(job, nominal_ms, items[place], place))
+    pending = report_all(call.services.propose, operation, built)
+    return _with_unknown(pending, malformed) if malformed else pending
+
+
+async def _with_unknown(pending: PendingVerdicts, places: list[int]) -> Sequence[ItemResult]:
+    """Insert `UNKNOWN` into the verdicts at `places`, which are in ascending order."""
+    verdicts = list(await pending)
+    for place in places:
+        verdicts.insert(place, _UNKNOWN)
+    return verdicts
+
+
+def report_all(propose: Propose, operation: BatchOperation, items: list[Any]) -> PendingVerdicts:
+    """Propose reports in as few operations as possible. The verdicts keep their order."""
+    proposed = [propose(operation(part)) for part in _split(items)]
+    return proposed[0] if len(proposed) == 1 else _joined(proposed)
+
+
+async def _joined(proposed: list[Promise[Any]]) -> Sequence[ItemResult]:
+    return [*chain.from_iterable(await all_results(proposed))]
+
+
+def _split(items: list[Any]) -> list[list[Any]]:
+    """Split reports into runs that each fit one operation."""
+    parts: list[list[Any]] = []
+    size = MAX_OPERATION_BYTES
+    for item in items:
+        weight = _OVERHEAD_BYTES
+        if type(item) is _Success:
+            weight += len(item.result)
+        elif type(item) is _Failure:
+            weight += 4 * (len(item.error_type) + len(item.message) + len(item.backtrace))
+        if size + weight > MAX_OPERATION_BYTES:
+            parts.append([])
+            size = 0
+        parts[-1].append(item)
+        size += weight
+    return parts
+
+
+def _hold(job: int, nominal_ms: int, item: Any, _place: int) -> tuple[int, int, int]:
+    return job, nominal_ms, item.token
+
+
+def _failure(job: int, nominal_ms: int, item: Any, _place: int) -> operations.Failure:
+    return operations.Failure(
+        job,
+        nominal_ms,
+        item.token,
+        clip(item.error_type, messages.MAX_ERROR_TYPE),
+        clip(item.message, messages.MAX_ERROR_MESSAGE),
+        -1 if item.retry_after_ms is None else item.retry_after_ms,
+        item.non_retryable,
+        item.started_ms or 0,
+        clip_beginning(item.backtrace, messages.MAX_BACKTRACE),
+    )
+
+
+def clip(text: str, max_length: int) -> str:
+    """Truncate an error text and mark the cut. A long text is no reason to reject a report."""
+    return text if len(text) <= max_length else text[: max_length - len(_CLIPPED)] + _CLIPPED
+
+
+def clip_beginning(text: str, max_length: int) -> str:
+    """Keep the end of a backtrace, where the error was raised, and mark the cut."""
+    return text if len(text) <= max_length else _CUT_BEFORE + text[len(_CUT_BEFORE) - max_length :]
+
+
+# --- rendering ---------------------------------------------------------------------------------
+
+
+def render_report(
+    execution_id: str, verdict: ItemResult, place: int | None = None
+) -> messages.Report:
+    """Render a verdict, with the HTTP status that the single form would respond with."""
+    name, status = _VERDICTS[verdict]
+    return _Report(execution_id[:MAX_ID_SHOWN], name, status, place)
+
+
+def _batch_result(request: Request, ids: Ids, verdicts: Sequence[ItemResult]) -> HandlerResult:
+    if prefers_minimal(request):
+        others = [
+            render_report(ids[place], verdict, place)
+            for place, verdict in enumerate(verdicts)
+            if verdict is not _ACCEPTED
+        ]
+        return HandlerResult(messages.Reports(others), headers={APPLIED: MINIMAL})
+    results = [render_report(text, verdict) for text, verdict in zip(ids, verdicts, strict=True)]
+    return HandlerResult(messages.Reports(results))
+
+
+def _single_result(result: messages.Report | messages.Heartbeat) -> HandlerResult:
+    """Return a positive verdict as the response, and raise a negative one as an error."""
+    verdict, execution_id = result.verdict, result.execution_id
+    if verdict in ("stale", "lost"):
+        raise LeaseLost(f"the lease of {execution_id} under this token was lost: stop the work")
+    if verdict == "finished":
+        raise Conflict(f"execution {execution_id} has ended with another outcome: stop the work")
+    if verdict == "unknown":
+        raise no_such_execution(execution_id)
+    return HandlerResult(result)
