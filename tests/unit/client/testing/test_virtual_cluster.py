@@ -371,7 +371,7 @@ async def test_queues_can_be_a_closed_list() -> None:
     async with VirtualCluster(queues=["mail"]) as cluster:
         client = cluster.client()
         await client.create(queue="mail")
-        with pytest.raises(NotFound, match="does not serve a queue 'post'"):
+        with pytest.raises(NotFound, match="queue 'post' is not in this cluster"):
             await client.create(queue="post")
 
 

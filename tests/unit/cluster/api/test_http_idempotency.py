@@ -110,7 +110,10 @@ async def test_every_write_route_is_idempotent_in_one_way_or_another(desk):
             routes += methods.values()
     others = {route.pattern for route in routes if route.write and route not in tested}
     by_token_or_claim = {one for one in others if one.startswith(("/v1/executions", "/v1/claims"))}
-    assert others - by_token_or_claim == {"/v1/jobs", "/v1/jobs/batch", "/v1/jobs/{job_id}/trigger"}
+    assert others - by_token_or_claim == {
+        *("/v1/jobs", "/v1/jobs/batch", "/v1/jobs/{job_id}/trigger"),
+        "/v1/cluster/repair-time",  # a repeat finds nothing left to repair
+    }
 
 
 async def test_a_repeated_replay_by_filter_moves_one_page(desk):
