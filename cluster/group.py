@@ -18,8 +18,8 @@ from timeball.cluster.api.completion_waiters import CompletionWaiters
 from timeball.cluster.api.proposals import Proposals
 from timeball.cluster.api.services import Services
 from timeball.cluster.config import Settings
+from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.dispatch.dispatcher import Dispatcher
-from timeball.cluster.dispatch.interfaces import DispatchSettings
 from timeball.cluster.event_log import EventLog
 from timeball.cluster.log_time import LogTime
 from timeball.cluster.monitoring.metrics import Metrics

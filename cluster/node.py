@@ -18,7 +18,7 @@ from timeball.cluster.api.app import ApiApplication, GroupAccess
 from timeball.cluster.api.forwarding.forwarder import Forwarder
 from timeball.cluster.api.routes import all_routes
 from timeball.cluster.config import Address, ConfigError, Settings
-from timeball.cluster.dispatch.interfaces import DispatchSettings
+from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.group import RaftGroup
 from timeball.cluster.http.server import HttpServer
 from timeball.cluster.monitoring import build_info

@@ -10,8 +10,9 @@ from typing import Any
 from mypy_extensions import mypyc_attr
 
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest
+from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.dispatch.errors import NotServing
-from timeball.cluster.dispatch.interfaces import Commit, DispatchSettings, Instruments
+from timeball.cluster.dispatch.interfaces import Commit, Instruments
 from timeball.cluster.dispatch.leases.heartbeat import Heartbeat
 from timeball.cluster.dispatch.leases.tracker import Lease
 from timeball.cluster.dispatch.scheduler import Scheduler

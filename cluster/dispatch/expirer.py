@@ -11,7 +11,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from timeball.cluster.dispatch.interfaces import Commit, DispatchSettings, Instruments
+from timeball.cluster.dispatch.config import DispatchSettings
+from timeball.cluster.dispatch.interfaces import Commit, Instruments
 from timeball.cluster.dispatch.outbox import Outbox
 from timeball.cluster.runtime.timers import Timers
 from timeball.cluster.state.model.expiry import NEVER_MS, expires_ms

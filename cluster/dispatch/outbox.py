@@ -12,7 +12,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, Generic, TypeVar
 
-from timeball.cluster.dispatch.interfaces import Commit, DispatchSettings, Instruments
+from timeball.cluster.dispatch.config import DispatchSettings
+from timeball.cluster.dispatch.interfaces import Commit, Instruments
 from timeball.cluster.runtime.timers import Timers
 
 T = TypeVar("T")

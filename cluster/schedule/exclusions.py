@@ -9,8 +9,8 @@ from __future__ import annotations
 from bisect import bisect_right
 from typing import Final, NamedTuple
 
-from timeball.cluster.dispatch.errors import TimetableError
-from timeball.cluster.schedule.cron import expression as cron
+from timeball.cluster.schedule.cron.expression import EPOCH, parse
+from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.zones import zone
 from timeball.cluster.state.schema.definitions import Dates, Window
 
@@ -18,10 +18,10 @@ MAX_DATES: Final = 366
 """How many ranges of days one exclusion may have."""
 
 _DAY_S: Final = 86_400
-_FIRST_DAY: Final = cron.EPOCH
-_LAST_DAY: Final = cron.EPOCH + 2_932_896
+_FIRST_DAY: Final = EPOCH
+_LAST_DAY: Final = EPOCH + 2_932_896
 """9999-12-31, the last day of the calendar."""
-_FOREVER_WALL: Final = (_LAST_DAY + 1 - cron.EPOCH) * _DAY_S
+_FOREVER_WALL: Final = (_LAST_DAY + 1 - EPOCH) * _DAY_S
 
 
 class Coverage(NamedTuple):
@@ -35,7 +35,7 @@ def validate_exclusion(exclusion: Dates | Window) -> None:
     """Check an exclusion; raises `TimetableError` naming the first field that is wrong."""
     zone(exclusion.time_zone)
     if isinstance(exclusion, Window):
-        if cron.parse(exclusion.expression, window=True).first_not_from(0) is None:
+        if parse(exclusion.expression, window=True).first_not_from(0) is None:
             raise TimetableError("expression", "excludes everything; no time would be left")
         return
     if not 1 <= len(exclusion.days) <= MAX_DATES:
@@ -65,17 +65,17 @@ def coverage_at(exclusion: Dates | Window, instant_s: int) -> Coverage:
 
 def _dates(dates: Dates, wall_s: int) -> tuple[bool, int]:
     """Whether the date of a wall time is excluded, and before which wall time that stays so."""
-    day = wall_s // _DAY_S + cron.EPOCH
+    day = wall_s // _DAY_S + EPOCH
     position = bisect_right(dates.days, (day, _LAST_DAY))
     if position and day <= dates.days[position - 1][1]:
-        return True, (dates.days[position - 1][1] + 1 - cron.EPOCH) * _DAY_S
+        return True, (dates.days[position - 1][1] + 1 - EPOCH) * _DAY_S
     if position == len(dates.days):
         return False, _FOREVER_WALL
-    return False, (dates.days[position][0] - cron.EPOCH) * _DAY_S
+    return False, (dates.days[position][0] - EPOCH) * _DAY_S
 
 
 def _window(window: Window, wall_s: int) -> tuple[bool, int]:
-    expression = cron.parse(window.expression, window=True)
+    expression = parse(window.expression, window=True)
     following = expression.first_from(wall_s)
     if following != wall_s:
         return False, _FOREVER_WALL if following is None else following

@@ -11,8 +11,8 @@ from itertools import islice, takewhile
 from typing import Final, NamedTuple
 
 from timeball.cluster.schedule import rules
-from timeball.cluster.schedule.cron import expression as cron
-from timeball.cluster.schedule.cron import fire_times as cron_times
+from timeball.cluster.schedule.cron import fire_times
+from timeball.cluster.schedule.cron.expression import CronExpression, parse
 from timeball.cluster.schedule.exclusions import coverage_at
 from timeball.cluster.schedule.timetable import LAST_INSTANT_MS, bounds, union_times, walk
 from timeball.cluster.schedule.zones import OffsetPeriod, Zone, zone
@@ -104,7 +104,7 @@ def _explain(timetable: Timetable, at_ms: int, before_ms: int, offset_ms: int) -
 
 def _explain_offsets(rule: Cron, at_s: int, before_s: int) -> Iterator[str]:
     """What the clocks of the rule's zone have to do with a fire; `before_s` is the one before."""
-    expression, tz = cron.parse(rule.expression), zone(rule.time_zone)
+    expression, tz = parse(rule.expression), zone(rule.time_zone)
     period = tz.period(at_s)
     if rule.time_zone.startswith(("Etc/GMT+", "Etc/GMT-")) and period.offset_s:
         offset = _offset(period.offset_s)
@@ -115,16 +115,16 @@ def _explain_offsets(rule: Cron, at_s: int, before_s: int) -> Iterator[str]:
             f"clocks in {rule.time_zone} have gone from UTC{_offset(before)} "
             f"to UTC{_offset(period.offset_s)} since the time before"
         )
-    if at_s == period.start_s and cron_times.fires_after_gap(expression, period):
+    if at_s == period.start_s and fire_times.fires_after_gap(expression, period):
         yield _explain_gap(expression, period)
     wall = at_s + period.offset_s
-    if cron_times.repeats(period) and wall < period.start_s + period.before_s:
+    if fire_times.repeats(period) and wall < period.start_s + period.before_s:
         yield (
             f"clocks show {_clock(wall)} twice on this day; "
             "an expression that follows the clock fires both times, and this is the second"
         )
     following = tz.period(period.end_s)
-    if cron_times.repeats(following) and wall >= following.start_s + following.offset_s:
+    if fire_times.repeats(following) and wall >= following.start_s + following.offset_s:
         yield f"clocks show {_clock(wall)} twice on this day; " + (
             "an expression that follows the clock fires both times, and this is the first"
             if expression.is_wildcard
@@ -132,7 +132,7 @@ def _explain_offsets(rule: Cron, at_s: int, before_s: int) -> Iterator[str]:
         )
 
 
-def _explain_gap(expression: cron.CronExpression, period: OffsetPeriod) -> str:
+def _explain_gap(expression: CronExpression, period: OffsetPeriod) -> str:
     wall, end = period.start_s + period.before_s, period.start_s + period.offset_s
     skipped = [_clock(at) for at in islice(expression.matches(wall, end), GAP_TIMES_SHOWN + 1)]
     if len(skipped) > GAP_TIMES_SHOWN:

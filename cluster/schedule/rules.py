@@ -7,16 +7,16 @@ from bisect import bisect_right
 from collections.abc import Iterator
 from typing import Final
 
-from timeball.cluster.dispatch.errors import TimetableError
-from timeball.cluster.schedule.cron import expression as cron
-from timeball.cluster.schedule.cron import fire_times as cron_times
+from timeball.cluster.schedule.cron import fire_times
+from timeball.cluster.schedule.cron.expression import parse
+from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.zones import zone
 from timeball.cluster.state.schema.definitions import At, Cron, Every
 
 MIN_INTERVAL_MS: Final = 100
 MAX_INTERVAL_MS: Final = 100 * 366 * 86_400_000
 MAX_AT_TIMES: Final = 1_000
-LAST_INSTANT_MS: Final = cron_times.LAST_INSTANT_S * 1000 + 999
+LAST_INSTANT_MS: Final = fire_times.LAST_INSTANT_S * 1000 + 999
 """The end of the year 9990: no rule reaches further."""
 
 
@@ -26,7 +26,7 @@ def validate_rule(rule: Every | Cron | At) -> None:
     A cron expression that names possible dates which its zone always skips passes here.
     """
     if isinstance(rule, Cron):
-        cron.parse(rule.expression)
+        parse(rule.expression)
         zone(rule.time_zone)
     elif isinstance(rule, Every):
         _within("interval_ms", rule.interval_ms, MIN_INTERVAL_MS, MAX_INTERVAL_MS)
@@ -39,8 +39,8 @@ def validate_rule(rule: Every | Cron | At) -> None:
 def first_after(rule: Every | Cron | At, after_ms: int) -> int | None:
     """The first time strictly later than `after_ms`; None: no further one."""
     if isinstance(rule, Cron):
-        found = cron_times.first_from(
-            cron.parse(rule.expression), zone(rule.time_zone), _second_after(after_ms)
+        found = fire_times.first_from(
+            parse(rule.expression), zone(rule.time_zone), _second_after(after_ms)
         )
         return None if found is None else found * 1000
     if isinstance(rule, Every):
@@ -56,8 +56,8 @@ def times_after(rule: Every | Cron | At, after_ms: int) -> Iterator[int]:
     May go on beyond `LAST_INSTANT_MS`.
     """
     if isinstance(rule, Cron):
-        seconds = cron_times.times_from(
-            cron.parse(rule.expression), zone(rule.time_zone), _second_after(after_ms)
+        seconds = fire_times.times_from(
+            parse(rule.expression), zone(rule.time_zone), _second_after(after_ms)
         )
         return (second * 1000 for second in seconds)
     if isinstance(rule, Every):
@@ -73,8 +73,8 @@ def count_between(rule: Every | Cron | At, after_ms: int, to_ms: int) -> int:
     if to_ms <= after_ms:
         return 0
     if isinstance(rule, Cron):
-        expression, tz = cron.parse(rule.expression), zone(rule.time_zone)
-        return cron_times.count(expression, tz, _second_after(after_ms), to_ms // 1000 + 1)
+        expression, tz = parse(rule.expression), zone(rule.time_zone)
+        return fire_times.count(expression, tz, _second_after(after_ms), to_ms // 1000 + 1)
     if isinstance(rule, Every):
         first = _first_of_every(rule, after_ms)
         return 0 if first > to_ms else (to_ms - first) // rule.interval_ms + 1

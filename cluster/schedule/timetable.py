@@ -16,9 +16,9 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Final, NamedTuple
 
-from timeball.cluster.dispatch.errors import TimetableError
 from timeball.cluster.schedule import rules
-from timeball.cluster.schedule.cron import expression as cron
+from timeball.cluster.schedule.cron.expression import HORIZON_YEARS
+from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.exclusions import Coverage, coverage_at
 from timeball.cluster.schedule.rules import LAST_INSTANT_MS
 from timeball.cluster.schedule.validation import validate
@@ -40,7 +40,7 @@ __all__ = [
 MAX_WALK_COST: Final = 2_000
 """In a walk: excluded times read, exclusions asked, and rules started (four each)."""
 
-HORIZON_MS: Final = cron.HORIZON_YEARS * 366 * 86_400_000
+HORIZON_MS: Final = HORIZON_YEARS * 366 * 86_400_000
 """Exclusions that cover all times for longer are taken to cover all."""
 
 _FOREVER_MS: Final = 1 << 62
@@ -217,7 +217,7 @@ def _times(timetable: Timetable, after_ms: int, to_ms: int, cost: _WalkCost) -> 
 
 
 _TOO_MUCH: Final = (
-    f"excludes everything for {cron.HORIZON_YEARS} years, or too much of it in too many pieces"
+    f"excludes everything for {HORIZON_YEARS} years, or too much of it in too many pieces"
 )
 
 

@@ -14,7 +14,7 @@ from importlib import metadata, resources
 from typing import Final, NamedTuple
 from zoneinfo import ZoneInfo
 
-from timeball.cluster.dispatch.errors import TimetableError
+from timeball.cluster.schedule.errors import TimetableError
 
 _NOT_PLACES: Final = frozenset({"localtime", "posixrules", "Factory"})
 _UTC: Final = datetime.timezone.utc  # noqa: UP017

@@ -23,7 +23,7 @@ from timeball.cluster.api.spec import CONFLICT, NOT_FOUND, Endpoints, Parameter,
 from timeball.cluster.api.views.jobs import job_state, timetable_view
 from timeball.cluster.api.views.schedules import NEXT_FIRES, render_timetable
 from timeball.cluster.api.views.timetable_history import fire_view, history_views, upcoming_fires
-from timeball.cluster.dispatch.errors import TimetableError
+from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.explain import Fire, explain_fires
 from timeball.cluster.state.model.records import JobState
 from timeball.cluster.state.schema.definitions import Timetable

@@ -33,8 +33,8 @@ from timeball.cluster.api.spec import (
     Endpoints,
     Reply,
 )
-from timeball.cluster.dispatch.errors import TimetableError
 from timeball.cluster.http.messages import Request
+from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.timetable import walk_far
 from timeball.cluster.state.apply.timetables import OVERLAP
 from timeball.cluster.state.model.records import Job

@@ -13,8 +13,8 @@ from functools import lru_cache
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages.validation import suggestion
 from timeball.client.messages.warnings import named_days
-from timeball.cluster.dispatch.errors import TimetableError
 from timeball.cluster.schedule.cron.parser import NICKNAMES, read
+from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.zones import zone_names
 
 # fmt: off

@@ -29,8 +29,9 @@ from timeball.cluster.dispatch.claims.lone_claims import LoneClaims
 from timeball.cluster.dispatch.claims.queue_limits import QueueLimiter, QueueLimits
 from timeball.cluster.dispatch.claims.ready import ReadyWork
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest, Listener, Waiter, WaiterQueue
+from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.dispatch.errors import NotServing, TooManyClaims
-from timeball.cluster.dispatch.interfaces import Commit, DispatchSettings, Instruments
+from timeball.cluster.dispatch.interfaces import Commit, Instruments
 from timeball.cluster.dispatch.lag import count_by_lag
 from timeball.cluster.dispatch.leases.tracker import HELD, Lease, LeaseTracker
 from timeball.cluster.raft.errors import Expired, NotLeader, OutcomeUnknown, Overloaded

@@ -10,7 +10,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Sequence
 
-from timeball.cluster.dispatch.interfaces import Commit, DispatchSettings, Instruments
+from timeball.cluster.dispatch.config import DispatchSettings
+from timeball.cluster.dispatch.interfaces import Commit, Instruments
 from timeball.cluster.dispatch.outbox import BYTES_PER_ITEM, Outbox
 from timeball.cluster.runtime.timers import Handle, Timers
 from timeball.cluster.state.model.records import Execution

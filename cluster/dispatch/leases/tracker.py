@@ -17,7 +17,8 @@ from typing import Final
 
 from mypy_extensions import mypyc_attr
 
-from timeball.cluster.dispatch.interfaces import Commit, DispatchSettings, Instruments
+from timeball.cluster.dispatch.config import DispatchSettings
+from timeball.cluster.dispatch.interfaces import Commit, Instruments
 from timeball.cluster.dispatch.leases.heartbeat import Heartbeat
 from timeball.cluster.dispatch.leases.progress import LeaseId, ProgressReports
 from timeball.cluster.dispatch.outbox import Outbox

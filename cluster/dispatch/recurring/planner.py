@@ -11,7 +11,8 @@ import logging
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 
-from timeball.cluster.dispatch.interfaces import Commit, DispatchSettings, Instruments
+from timeball.cluster.dispatch.config import DispatchSettings
+from timeball.cluster.dispatch.interfaces import Commit, Instruments
 from timeball.cluster.dispatch.outbox import Outbox
 from timeball.cluster.dispatch.recurring import catchup
 from timeball.cluster.runtime.timers import Handle, Timers

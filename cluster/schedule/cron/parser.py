@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from timeball.cluster.dispatch.errors import TimetableError
 from timeball.cluster.schedule.cron.days import DaysOfMonth, DaysOfWeek
+from timeball.cluster.schedule.errors import TimetableError
 
 MAX_EXPRESSION_LENGTH: Final = 256
 _MAX_QUOTED: Final = 20

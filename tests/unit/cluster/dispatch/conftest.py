@@ -9,8 +9,9 @@ from collections.abc import Callable
 
 import pytest
 
+from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.dispatch.dispatcher import ClaimRequest, Dispatcher
-from timeball.cluster.dispatch.interfaces import DispatchSettings, Instruments
+from timeball.cluster.dispatch.interfaces import Instruments
 from timeball.cluster.raft.errors import NotLeader, OutcomeUnknown
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema.definitions import RetryPolicy

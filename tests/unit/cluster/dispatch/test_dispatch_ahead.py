@@ -8,7 +8,7 @@ import random
 import pytest
 
 from timeball.cluster.dispatch.claims.lone_claims import KEEP_LAST_MS
-from timeball.cluster.dispatch.interfaces import DispatchSettings
+from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.raft.errors import OutcomeUnknown, Overloaded
 from timeball.cluster.state.model.records import ExecutionState, Outcome
 from timeball.cluster.state.schema.definitions import Options

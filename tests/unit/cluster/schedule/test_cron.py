@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 
-from timeball.cluster.dispatch.errors import TimetableError
 from timeball.cluster.schedule.cron.days import CronDays
 from timeball.cluster.schedule.cron.expression import (
     HORIZON_YEARS,
@@ -20,6 +19,7 @@ from timeball.cluster.schedule.cron.expression import (
     parse,
 )
 from timeball.cluster.schedule.cron.parser import NICKNAMES
+from timeball.cluster.schedule.errors import TimetableError
 
 EPOCH = datetime.datetime(1970, 1, 1)
 SECOND = datetime.timedelta(seconds=1)

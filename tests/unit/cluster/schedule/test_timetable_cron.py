@@ -7,7 +7,7 @@ import datetime
 import pytest
 
 from timeball.cluster.schedule import rules
-from timeball.cluster.schedule.cron import fire_times as cron_times
+from timeball.cluster.schedule.cron import fire_times
 from timeball.cluster.schedule.timetable import (
     LAST_INSTANT_MS,
     TimetableError,
@@ -104,7 +104,7 @@ def test_cron_04_asked_in_the_second_copy_the_next_is_tomorrow(after):
 
 
 def test_cron_04_an_answer_that_is_not_later_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cron_times, "first_from", lambda *_: ms("2026-11-01T05:30") // 1000)
+    monkeypatch.setattr(fire_times, "first_from", lambda *_: ms("2026-11-01T05:30") // 1000)
     at = ms("2026-11-01T06:10")
     with pytest.raises(TimetableError, match="not later") as caught:
         first_after(cron("30 1 * * *", NEW_YORK), at)

@@ -268,7 +268,7 @@ def test_what_is_excluded_is_left_in_one_leap(monkeypatch: pytest.MonkeyPatch) -
     """A year of seconds costs a few looks, and so does all of time."""
     coverage_at = Counted(exclusions_module.coverage_at)
     started = Counted(rules_module.times_after)
-    monkeypatch.setattr(timetable_module, "look", coverage_at)
+    monkeypatch.setattr(timetable_module, "coverage_at", coverage_at)
     monkeypatch.setattr(rules_module, "times_after", started)
     year = days("2026-01-01/2026-12-31")
     seconds = Timetable((Every(SECOND, 0),), exclusions=(Dates(year, "America/New_York"),))
@@ -286,7 +286,7 @@ def test_exclusions_that_leave_nothing_end_the_search_in_bounded_looks(
 ) -> None:
     coverage_at = Counted(exclusions_module.coverage_at)
     started = Counted(rules_module.times_after)
-    monkeypatch.setattr(timetable_module, "look", coverage_at)
+    monkeypatch.setattr(timetable_module, "coverage_at", coverage_at)
     monkeypatch.setattr(rules_module, "times_after", started)
     everywhere = ("UTC", "Europe/Berlin", "Asia/Kathmandu", "America/New_York")
     seconds = tuple(Cron("* * * * * *", zone) for zone in everywhere)
@@ -339,7 +339,7 @@ def test_a_walk_ends_where_its_looks_are_spent_and_says_how_far_it_came():
 
 def test_a_walk_of_hostile_exclusions_is_bounded_as_a_whole(monkeypatch):
     coverage_at = Counted(exclusions_module.coverage_at)
-    monkeypatch.setattr(timetable_module, "look", coverage_at)
+    monkeypatch.setattr(timetable_module, "coverage_at", coverage_at)
     windows = ["0-58 * * * * *", "* 0-58 * * * *", "* * 0-22 * * *", "* * * 1-30 * *"]
     hostile = Timetable((Cron("* * * * * *"),), exclusions=tuple(Window(text) for text in windows))
     times, reached = walk_far(hostile, 0, LAST_INSTANT_MS, 1_000)

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 import pytest
 
 from timeball.cluster.schedule import zones
-from timeball.cluster.schedule.cron import expression as cron
+from timeball.cluster.schedule.cron.expression import CronExpression
 
 SECONDS = 1_900_000_000
 QUARTZ = {"type": "cron", "expression": "0 0 12 ? * 2-6"}
@@ -54,7 +54,7 @@ async def test_the_log_holds_only_what_every_release_reads(desk):
     await desk.create({"type": "cron", **schedule, "exclude": [window]})
     timetable = desk.proposed[0].jobs[0].timetable
     for part in (*timetable.rules, *timetable.exclusions):
-        cron.CronExpression(part.expression)
+        CronExpression(part.expression)
         assert part.time_zone in zones.zone_names()
     assert timetable.rules[0].expression == "0 9 * * 6,0"
 
