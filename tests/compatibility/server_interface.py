@@ -18,7 +18,7 @@ import timeball.cluster
 from compatibility.facts import Interface, unique
 from timeball.client.cli.app import main
 from timeball.cluster.api import openapi
-from timeball.cluster.config import _FileForm
+from timeball.cluster.config.schema import ConfigFile
 from timeball.cluster.state.machine import StateMachine
 
 
@@ -146,7 +146,7 @@ def metrics(scrapes: Iterable[str]) -> Interface:
 
 
 def configuration() -> Interface:
-    return dict(_tables("file", _FileForm))
+    return dict(_tables("file", ConfigFile))
 
 
 def _tables(path: str, table: type) -> Iterator[tuple[str, list[str]]]:

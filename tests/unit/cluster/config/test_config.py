@@ -1,4 +1,4 @@
-"""The configuration file: what is read, and what each mistake is answered with."""
+"""The configuration file: how it is read, and the error for each mistake."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from timeball.cluster.config import ConfigError, Limits, Process, load_settings,
 from timeball.cluster.state.schema.settings import ClusterSettings
 
 PATH = Path("/etc/timeball.toml")
-EXAMPLE = Path(__file__).parents[3] / "configs" / "three-nodes.toml"
+EXAMPLE = Path(__file__).parents[4] / "configs" / "three-nodes.toml"
 HEAD = """
 name = "harbour"
 secret = "0123456789abcdef"
@@ -67,10 +67,10 @@ def test_the_example_explains_every_setting() -> None:
 @pytest.mark.parametrize(
     ("text", "field", "detail"),
     [
-        ('secret = "0123456789abcdef"\n' + NODES, "name", "required field is missing"),
-        (HEAD, "nodes", "required field is missing"),
-        (HEAD + "colour = 1\n" + NODES, "colour", "unknown field"),
-        (HEAD + NODES + "port = 1\n", "nodes[2].port", "unknown field"),
+        ('secret = "0123456789abcdef"\n' + NODES, "name", "required key is missing"),
+        (HEAD, "nodes", "required key is missing"),
+        (HEAD + "colour = 1\n" + NODES, "colour", "unknown key"),
+        (HEAD + NODES + "port = 1\n", "nodes[2].port", "unknown key"),
         (HEAD + NODES + "[limits]\nkeep_dead = true\n", "limits.keep_dead", "expected an integer"),
         (HEAD + NODES + "[limits]\nkeep_dead = -1\n", "limits.keep_dead", "from 0 to"),
         (

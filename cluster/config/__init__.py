@@ -1,0 +1,22 @@
+"""The configuration of a node: one TOML file, validated and loaded into frozen settings.
+
+`schema` declares the file's tables, `loader` reads a file into the `Settings` of `settings`, and
+`validation` checks the relations between keys. docs/reference/settings.md describes every key.
+"""
+
+from timeball.cluster.config.address import Address
+from timeball.cluster.config.errors import ConfigError
+from timeball.cluster.config.loader import load_settings, parse_settings
+from timeball.cluster.config.schema import Limits, Process
+from timeball.cluster.config.settings import NodeSettings, Settings
+
+__all__ = [
+    "Address",
+    "ConfigError",
+    "Limits",
+    "NodeSettings",
+    "Process",
+    "Settings",
+    "load_settings",
+    "parse_settings",
+]

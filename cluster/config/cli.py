@@ -1,0 +1,92 @@
+"""`timeball config check`: validate a configuration file without starting a node."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import click
+
+from timeball.cluster.config.address import Address
+from timeball.cluster.config.errors import ConfigError
+from timeball.cluster.config.loader import load_settings
+from timeball.cluster.config.settings import Settings
+
+
+class InvalidConfig(click.ClickException):
+    """Ends the command with the exit code that `timeball server` uses for the same mistake."""
+
+    exit_code = 2
+
+
+@click.group()
+def config() -> None:
+    """Work with a cluster's configuration file."""
+
+
+@config.command()
+@click.argument("file", required=False, type=click.Path(path_type=Path))
+@click.option(
+    "--config",
+    "option",
+    type=click.Path(path_type=Path),
+    envvar="TIMEBALL_CONFIG",
+    show_envvar=True,
+    help="The configuration file, if FILE is not given.",
+)
+@click.option(
+    "--node",
+    envvar="TIMEBALL_NODE",
+    show_envvar=True,
+    help="Also check that this user, on this machine, can use that node's files.",
+)
+@click.option("--strict", is_flag=True, help="Exit with 1 if there are warnings.")
+def check(file: Path | None, option: Path | None, node: str | None, strict: bool) -> None:
+    """Validate a configuration file and print a summary.
+
+    Exits with 0 if the file is valid and 2 if it is not. It opens no port, changes no file and
+    prints no secret, so it is safe to run beside a running node.
+    """
+    path = file or option
+    if path is None:
+        raise click.UsageError("give the configuration file as FILE, --config or TIMEBALL_CONFIG")
+    try:
+        settings = load_settings(path)
+        if node is not None:
+            _check_node(settings, node)
+    except ConfigError as error:
+        raise InvalidConfig(str(error)) from error
+    click.echo(f"{path} is valid")
+    for label, text in _summary(settings):
+        click.echo(f"  {label:<9} {text}")
+    for warning in settings.warnings:
+        click.echo(f"Warning: {path}: {warning}", err=True)
+    if strict and settings.warnings:
+        raise click.exceptions.Exit(1)
+
+
+def _check_node(settings: Settings, name: str) -> None:
+    settings.node(name)
+    directory = settings.data_dir(name)
+    # A node creates its directory, so the nearest existing one decides.
+    existing = next(filter(os.path.exists, (directory, *directory.parents)))
+    if not existing.is_dir():
+        raise ConfigError(settings.path, "process.data_dir", f"{existing} is not a directory")
+    if not os.access(existing, os.W_OK | os.X_OK):
+        detail = f"this user cannot write to {existing}; change its owner, or the path"
+        raise ConfigError(settings.path, "process.data_dir", detail)
+
+
+def _summary(settings: Settings) -> Iterator[tuple[str, str]]:
+    yield "cluster", settings.name
+    yield "queues", "any" if settings.queues is None else ", ".join(sorted(settings.queues))
+    for node in settings.nodes:
+        yield "node", node.name
+        yield "  http", node.http_url + _listening(node.http, node.http_bind)
+        yield "  raft", str(node.raft) + _listening(node.raft, node.raft_bind)
+        yield "  data", str(settings.data_dir(node.name))
+
+
+def _listening(advertised: Address, bound: Address) -> str:
+    return "" if bound == advertised else f", listening on {bound}"

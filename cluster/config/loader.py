@@ -1,0 +1,193 @@
+"""Reads a configuration file into `Settings`, and explains what is wrong with an invalid one."""
+
+from __future__ import annotations
+
+import os
+import re
+import tomllib
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from msgspec import inspect
+
+from timeball.client.messages.text import decode_text
+from timeball.client.messages.validation import explain
+from timeball.cluster.config.address import Address, parse_address, parse_listen_address
+from timeball.cluster.config.environment import REFERENCE, Expander
+from timeball.cluster.config.errors import ConfigError
+from timeball.cluster.config.schema import ConfigFile, NodeTable
+from timeball.cluster.config.settings import NodeSettings, Settings
+from timeball.cluster.config.validation import find_warnings, validate
+
+MAX_SECRET_BYTES = 4096
+
+
+def load_settings(path: Path, environ: Mapping[str, str] = os.environ) -> Settings:
+    """Read and validate a configuration file. Raises ConfigError."""
+    try:
+        text = decode_text(path.read_bytes())
+    except (OSError, ValueError) as error:
+        raise ConfigError(path, "", f"cannot be read: {_reason(error)}") from error
+    return parse_settings(text, path, environ)
+
+
+def parse_settings(text: str, path: Path, environ: Mapping[str, str] = os.environ) -> Settings:
+    """Validate `text` as the content of the file at `path`. Raises ConfigError."""
+    try:
+        document = tomllib.loads(text.removeprefix("\ufeff"))
+    except tomllib.TOMLDecodeError as error:
+        raise ConfigError(path, "", _explain_syntax(text, error)) from error
+    warnings = list(_keep_literal_paths(document, path))
+    expander = Expander(path, environ)
+    document = expander.expand(document, inspect.type_info(ConfigFile))
+    try:
+        settings = _build(_convert(document, path), path)
+        validate(settings)
+    except ConfigError as error:
+        if names := expander.variables.get(error.field):
+            origin = f"the value comes from the environment: {', '.join(names)}"
+            raise ConfigError(error.path, error.field, f"{error.detail} ({origin})") from error
+        raise
+    warnings += [*expander.warnings, *find_warnings(settings)]
+    return msgspec.structs.replace(settings, warnings=tuple(warnings))
+
+
+def _keep_literal_paths(document: dict[str, Any], path: Path) -> Iterator[str]:
+    """Escape the references in a path that exists as written, and yield a warning for each.
+
+    Releases up to 0.2.0 created a directory named ``${HOME}`` for ``data_dir = "${HOME}/data"``.
+    Expanding that path after an upgrade would start the node without its data.
+    """
+    for table, key in ((document.get("process"), "process.data_dir"), (document, "secret_file")):
+        name = key.rpartition(".")[2]
+        written = table.get(name) if isinstance(table, dict) else None
+        if not (isinstance(written, str) and REFERENCE.search(written)):
+            continue
+        nodes = document.get("nodes")
+        tables = nodes if isinstance(nodes, list) else []
+        names = [str(node.get("name")) for node in tables if isinstance(node, dict)]
+        candidates = (path.parent / written.replace("{node}", node) for node in names)
+        if existing := next(filter(os.path.exists, candidates), None):
+            assert isinstance(table, dict)
+            table[name] = REFERENCE.sub(lambda found: f"${found[0]}", written)
+            yield (
+                f"{key}: {existing} exists, so the path is used literally; to use the "
+                "environment variable, stop the nodes on this machine and move their files"
+            )
+
+
+def _convert(document: dict[str, Any], path: Path) -> ConfigFile:
+    process = document.get("process")
+    if isinstance(process, dict) and isinstance(process.get("log_level"), str):
+        level = process["log_level"].lower()
+        process["log_level"] = "warning" if level == "warn" else level
+    try:
+        return msgspec.convert(document, ConfigFile)
+    except msgspec.ValidationError as error:
+        raise ConfigError(path, *_explain_type(document, error)) from error
+
+
+def _build(file: ConfigFile, path: Path) -> Settings:
+    return Settings(
+        path=path.absolute(),
+        name=file.name,
+        secret=_read_secret(file, path),
+        nodes=tuple(_node(path, index, node) for index, node in enumerate(file.nodes)),
+        queues=None if file.queues is None else frozenset(file.queues),
+        limits=file.limits,
+        process=file.process,
+    )
+
+
+def _node(path: Path, index: int, table: NodeTable) -> NodeSettings:
+    def address(key: str, text: str, default_port: int | None = None) -> Address:
+        try:
+            if default_port is None:
+                return parse_address(text)
+            return parse_listen_address(text, default_port)
+        except ValueError as error:
+            raise ConfigError(path, f"nodes[{index}].{key}", str(error)) from None
+
+    def listen(key: str, text: str | None, advertised: Address) -> Address | None:
+        return None if text is None else address(key, text, advertised.port)
+
+    raft, http = address("raft", table.raft), address("http", table.http)
+    return NodeSettings(
+        name=table.name,
+        raft=raft,
+        http=http,
+        raft_listen=listen("raft_listen", table.raft_listen, raft),
+        http_listen=listen("http_listen", table.http_listen, http),
+    )
+
+
+def _read_secret(file: ConfigFile, path: Path) -> bytes:
+    if file.secret is not None and file.secret_file is not None:
+        raise ConfigError(path, "secret", "set either secret or secret_file, not both")
+    if file.secret_file is None:
+        return (file.secret or "").encode()
+    source = path.parent / file.secret_file
+    try:
+        secret = source.read_bytes().strip()
+    except OSError as error:
+        raise ConfigError(path, "secret_file", f"{source}: {_reason(error)}") from error
+    if len(secret) > MAX_SECRET_BYTES:
+        raise ConfigError(path, "secret_file", f"{source}: more than {MAX_SECRET_BYTES} bytes")
+    return secret
+
+
+def _explain_syntax(text: str, error: tomllib.TOMLDecodeError) -> str:
+    """Return the position of a TOML error and its likely remedy, without quoting any secret."""
+    place = re.search(r"at line (\d+), column (\d+)", str(error))
+    if place is None:
+        return "is not valid TOML: it ends inside a value; close every quote and bracket"
+    line = text.split("\n")[int(place[1]) - 1]
+    found = line[int(place[2]) - 1 :][:1]
+    if re.search("twice|overwrite|redefine|mutate|Duplicate", str(error)):
+        remedy = "this key or table is defined twice"
+    elif not found.isascii():
+        remedy = "replace typographic quotes and spaces by plain ones"
+    elif found == "$":
+        remedy = 'put a variable in quotes, even for a number: "${NAME}"'
+    elif "\\" in line:
+        remedy = "write a value with backslashes in single quotes"
+    elif re.search("[Vv]alue|after a statement", str(error)):
+        remedy = "put text in quotes, and write numbers without units"
+    else:
+        remedy = 'expected key = "value", a [table] or a # comment, with quotes and brackets closed'
+    return f"is not valid TOML at line {place[1]}, column {place[2]}: {remedy}"
+
+
+def _explain_type(document: dict[str, Any], error: msgspec.ValidationError) -> tuple[str, str]:
+    """Return the invalid key and its allowed values, in TOML's terms."""
+    shown = {key: value for key, value in document.items() if key != "secret"}
+    key, detail = explain(error, ConfigFile, shown)
+    if detail.startswith("unknown field"):
+        name = key.rpartition(".")[2]
+        for place, table in _tables():
+            if any(field.encode_name == name for field in table.fields):
+                return key, f"unknown key here; it belongs {place}"
+    detail = re.sub(r"\A(unknown|required) field", r"\1 key", detail)
+    detail = detail.replace("a string in the required format", "a path")
+    return key, detail.replace(" or null", "").replace("an object", "a table")
+
+
+def _tables() -> Iterator[tuple[str, inspect.StructType]]:
+    """Yield each table of the file, with the words for its position."""
+    root = inspect.type_info(ConfigFile)
+    assert isinstance(root, inspect.StructType)
+    yield "at the top of the file, before the first table", root
+    for field in root.fields:
+        kind = field.type.types[0] if isinstance(field.type, inspect.UnionType) else field.type
+        if isinstance(kind, inspect.StructType):
+            yield f"under [{field.encode_name}]", kind
+        elif isinstance(kind, inspect.ListType) and isinstance(kind.item_type, inspect.StructType):
+            yield f"under [[{field.encode_name}]]", kind.item_type
+
+
+def _reason(error: OSError | ValueError) -> str:
+    if isinstance(error, OSError) and error.strerror:
+        return error.strerror.lower()
+    return str(error)

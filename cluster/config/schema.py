@@ -1,0 +1,84 @@
+"""The tables and keys of the configuration file, with their types, ranges and defaults.
+
+docs/reference/settings.md gives the meaning of each key; a test keeps it complete.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+import msgspec
+from msgspec import Meta
+
+from timeball.client.messages import QueueName
+from timeball.cluster.state.schema.settings import ClusterSettings
+
+Name = QueueName
+FilePath = Annotated[str, Meta(pattern=r"\A[^\x00]+\Z")]
+"""Absolute, or relative to the directory of the configuration file."""
+LogLevel = Literal["debug", "info", "warning", "error"]
+
+
+class Table(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """Base class of the file's tables."""
+
+
+class Limits(Table, frozen=True):
+    """`[limits]`: limits of the replicated state. The leader's values apply to the cluster."""
+
+    keep_finished: Annotated[int, Meta(ge=0, le=100_000_000)] = 10_000
+    keep_finished_ms: Annotated[int, Meta(ge=0, le=366 * 86_400_000)] = 7 * 86_400_000
+    keep_finished_bytes: Annotated[int, Meta(ge=0, le=10**12)] = 268_435_456
+    keep_dead: Annotated[int, Meta(ge=0, le=100_000_000)] = 10_000
+    keep_dead_bytes: Annotated[int, Meta(ge=0, le=10**12)] = 268_435_456
+    idempotency_window_ms: Annotated[int, Meta(ge=1_000, le=366 * 86_400_000)] = 86_400_000
+    idempotency_max_window_ms: Annotated[int, Meta(ge=1_000, le=366 * 86_400_000)] = 30 * 86_400_000
+    idempotency_keys: Annotated[int, Meta(ge=1, le=100_000_000)] = 1_000_000
+    idempotency_keys_held: Annotated[int, Meta(ge=1, le=100_000_000)] = 1_000_000
+    claim_memory_ms: Annotated[int, Meta(ge=1_000, le=3_600_000)] = 60_000
+    claim_memory: Annotated[int, Meta(ge=1, le=10_000_000)] = 100_000
+    request_memory_ms: Annotated[int, Meta(ge=1_000, le=86_400_000)] = 600_000
+    request_memory: Annotated[int, Meta(ge=1, le=10_000_000)] = 200_000
+    max_pending: Annotated[int, Meta(ge=1, le=100_000_000)] = 2_000_000
+    catch_up_per_s: Annotated[int, Meta(ge=0, le=1_000_000)] = 200
+
+    def for_state(self) -> ClusterSettings:
+        """Return these limits as they are written to the log."""
+        return ClusterSettings(**{name: getattr(self, name) for name in self.__struct_fields__})
+
+
+class Process(Table, frozen=True):
+    """`[process]`: settings that may differ between nodes."""
+
+    data_dir: FilePath = "data/{node}"
+    log_level: LogLevel = "info"
+    commit_spacing_ms: Annotated[int, Meta(ge=0, le=1_000)] = 7
+    commit_entry_items: Annotated[int, Meta(ge=250, le=4_096)] = 1_000
+    min_free_mib: Annotated[int, Meta(ge=1, le=1_000_000)] = 256
+    connections_per_peer: Annotated[int, Meta(ge=1, le=10_000)] = 4_000
+    event_streams: Annotated[int, Meta(ge=0, le=10_000)] = 64
+    event_history: Annotated[int, Meta(ge=0, le=100_000_000)] = 100_000
+    event_history_bytes: Annotated[int, Meta(ge=0, le=10**12)] = 67_108_864
+    drain_ms: Annotated[int, Meta(ge=0, le=60_000)] = 3_000
+
+
+class NodeTable(Table, frozen=True):
+    """`[[nodes]]`: one member of the cluster."""
+
+    name: Name
+    raft: str
+    http: str
+    raft_listen: str | None = None
+    http_listen: str | None = None
+
+
+class ConfigFile(Table, frozen=True):
+    """The whole file."""
+
+    name: Name
+    nodes: list[NodeTable]
+    secret: str | None = None
+    secret_file: FilePath | None = None
+    queues: list[QueueName] | None = None
+    limits: Limits = Limits()
+    process: Process = Process()

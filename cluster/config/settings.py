@@ -1,0 +1,69 @@
+"""The validated settings that the rest of a node reads."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+
+from timeball.cluster.config.address import Address
+from timeball.cluster.config.errors import ConfigError
+from timeball.cluster.config.schema import Limits, Process
+
+
+class NodeSettings(msgspec.Struct, frozen=True):
+    """One member of the cluster. `raft` and `http` are the addresses that others connect to."""
+
+    name: str
+    raft: Address
+    http: Address
+    raft_listen: Address | None = None
+    http_listen: Address | None = None
+
+    @property
+    def raft_bind(self) -> Address:
+        """The address on which the node listens for other nodes."""
+        return self.raft_listen or self.raft
+
+    @property
+    def http_bind(self) -> Address:
+        """The address on which the node listens for HTTP requests."""
+        return self.http_listen or self.http
+
+    @property
+    def http_url(self) -> str:
+        """The base URL of the node's API."""
+        return f"http://{self.http}"
+
+
+class Settings(msgspec.Struct, frozen=True, kw_only=True):
+    """The whole configuration."""
+
+    path: Path
+    name: str
+    secret: bytes
+    nodes: tuple[NodeSettings, ...]
+    queues: frozenset[str] | None
+    """The only queues that the cluster serves, or None for any."""
+    limits: Limits
+    process: Process
+    warnings: tuple[str, ...] = ()
+    """Probable mistakes that do not prevent a start, each as ``key: explanation``."""
+
+    def node(self, name: str) -> NodeSettings:
+        """Return the member with that name. Raises ConfigError if there is none."""
+        for node in self.nodes:
+            if node.name == name:
+                return node
+        known = ", ".join(node.name for node in self.nodes)
+        raise ConfigError(self.path, "nodes", f"no node is named {name!r}; the nodes are {known}")
+
+    def data_dir(self, node: str) -> Path:
+        """Return a node's data directory."""
+        return self.path.parent / self.process.data_dir.replace("{node}", node)
+
+    def raft_addresses(self, own_name: str) -> dict[str, tuple[str, int]]:
+        """Map `own_name` to the address that it listens on, and each peer to the one to dial."""
+        addresses = {node.name: node.raft for node in self.nodes}
+        addresses[own_name] = self.node(own_name).raft_bind
+        return {name: (address.host, address.port) for name, address in addresses.items()}

@@ -1,0 +1,88 @@
+"""Checks the relations between settings, which the schema cannot express."""
+
+from __future__ import annotations
+
+import codecs
+from collections.abc import Iterable, Iterator
+
+from timeball.cluster.config.errors import ConfigError
+from timeball.cluster.config.settings import Settings
+
+MIN_SECRET_CHARACTERS = 16
+CLUSTER_SIZES = (1, 3, 5)
+
+
+def validate(settings: Settings) -> None:
+    """Raise ConfigError for the first rule that the settings break."""
+    _validate_nodes(settings)
+    _validate_secret(settings)
+    _validate_data_dir(settings)
+    if settings.queues is not None and not settings.queues:
+        detail = "an empty list would serve no queue; remove the key to serve any queue"
+        raise ConfigError(settings.path, "queues", detail)
+    limits = settings.limits
+    if limits.idempotency_window_ms > limits.idempotency_max_window_ms:
+        detail = f"must be at most idempotency_max_window_ms ({limits.idempotency_max_window_ms})"
+        raise ConfigError(settings.path, "limits.idempotency_window_ms", detail)
+
+
+def find_warnings(settings: Settings) -> Iterator[str]:
+    """Yield probable mistakes. They are not errors, because earlier releases accepted them."""
+    if len(settings.nodes) == 1:
+        return
+    for index, node in enumerate(settings.nodes):
+        for key, address in (("raft", node.raft), ("http", node.http)):
+            if address.is_wildcard:
+                yield (
+                    f"nodes[{index}].{key}: other machines cannot connect to {address}; "
+                    f"set {key} to this node's own address, and {key}_listen to the wildcard"
+                )
+    if settings.secret.startswith((codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        yield (
+            "secret_file: the file starts with a byte order mark, which counts as part of the "
+            "secret; every node needs an exact copy of the file"
+        )
+
+
+def _validate_nodes(settings: Settings) -> None:
+    nodes = settings.nodes
+    if len(nodes) not in CLUSTER_SIZES:
+        detail = f"a cluster has 1, 3 or 5 nodes, not {len(nodes)}"
+        raise ConfigError(settings.path, "nodes", detail)
+    _reject_duplicates(settings, "name", [node.name for node in nodes])
+    advertised = [str(address) for node in nodes for address in (node.raft, node.http)]
+    _reject_duplicates(settings, "address", advertised)
+    for index, node in enumerate(nodes):
+        if node.raft_bind == node.http_bind:
+            key = "http_listen" if node.http_listen else "raft_listen"
+            detail = f"HTTP and Raft would both listen on {node.http_bind}; use two ports"
+            raise ConfigError(settings.path, f"nodes[{index}].{key}", detail)
+
+
+def _validate_secret(settings: Settings) -> None:
+    if len(settings.secret) >= MIN_SECRET_CHARACTERS:
+        return
+    remedy = f"set secret or secret_file to at least {MIN_SECRET_CHARACTERS} characters"
+    for node in settings.nodes:
+        for address in (node.raft_bind, node.http_bind):
+            if not address.is_loopback:
+                detail = f"{address} can be reached from outside this machine; {remedy}"
+                raise ConfigError(settings.path, "secret", detail)
+    if len(settings.nodes) > 1:
+        detail = f"nodes need a shared secret to authenticate each other; {remedy}"
+        raise ConfigError(settings.path, "secret", detail)
+
+
+def _validate_data_dir(settings: Settings) -> None:
+    hosts = [node.raft.host for node in settings.nodes]
+    if "{node}" not in settings.process.data_dir and len(set(hosts)) < len(hosts):
+        detail = "nodes that share a machine need separate directories; put {node} in the path"
+        raise ConfigError(settings.path, "process.data_dir", detail)
+
+
+def _reject_duplicates(settings: Settings, what: str, values: Iterable[str]) -> None:
+    seen: set[str] = set()
+    for value in values:
+        if value in seen:
+            raise ConfigError(settings.path, "nodes", f"the {what} {value} is used twice")
+        seen.add(value)

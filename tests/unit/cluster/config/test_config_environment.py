@@ -1,0 +1,184 @@
+"""Environment variables and listen addresses in the configuration, and `timeball config check`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from timeball.client.cli import main
+from timeball.cluster.config import Address, ConfigError, parse_settings
+
+PATH = Path("/etc/timeball.toml")
+SECRET = "0123456789abcdef"
+
+
+def text(secret=SECRET, node="", tables=""):
+    return f"""
+name = "harbour"
+secret = '{secret}'
+[[nodes]]
+name = "a"
+raft = "127.0.0.1:7101"
+http = "127.0.0.1:7001"
+{node}
+{tables}
+"""
+
+
+@pytest.mark.parametrize(
+    ("written", "secret"),
+    [
+        ("${S}", SECRET),
+        ("x-${S}-${S}", f"x-{SECRET}-{SECRET}"),
+        ("${S:-other}", SECRET),
+        ("${UNSET:-fallback}", "fallback"),
+        ("${EMPTY:-fallback}", "fallback"),
+        ("${UNSET:-}", ""),
+        ("${FROM_FILE}", SECRET),
+        ("${TOML}", '"\\\n[limits] ${S}'),
+        ("$${S}", "${S}"),
+    ],
+)
+def test_references_are_replaced_once_and_stay_text(written, secret):
+    environ = {"S": SECRET, "EMPTY": "", "FROM_FILE": f"{SECRET}\n", "TOML": '"\\\n[limits] ${S}'}
+    settings = parse_settings(text(written), PATH, environ)
+    assert (settings.secret, settings.warnings) == (secret.encode(), ())
+
+
+@pytest.mark.parametrize("secret", ["pa$$word$", "$2b$12$abcdefgh", "a$S", "a${b", "}${"])
+def test_other_dollar_signs_mean_what_they_did_in_earlier_releases(secret):
+    settings = parse_settings(text(secret), PATH, {"S": "x"})
+    assert (settings.secret, settings.warnings) == (secret.encode(), ())
+
+
+@pytest.mark.parametrize(
+    "secret", ["$HUNTER", "${HUNTER", "${ HUNTER }", "${HUNTER:?}", "$(HUNTER)"]
+)
+def test_a_mistyped_reference_is_literal_with_a_warning_that_hides_it(secret):
+    settings = parse_settings(text(secret), PATH, {"HUNTER": "x"})
+    assert settings.secret == secret.encode()
+    (warning,) = settings.warnings
+    assert warning.startswith("secret: the value is used literally")
+    assert "HUNTER" not in warning
+
+
+@pytest.mark.parametrize(
+    ("environ", "says"),
+    [({}, "not set"), ({"S": " "}, "empty"), ({"S": "\udcff"}, "not UTF-8")],
+)
+def test_a_variable_without_a_usable_value_is_an_error(environ, says):
+    with pytest.raises(ConfigError, match=f"{PATH}: secret: the environment variable S is {says}"):
+        parse_settings(text("${S}"), PATH, environ)
+
+
+def test_any_value_can_come_from_the_environment():
+    tables = """
+[process]
+drain_ms = "${DRAIN}"
+log_level = "${LEVEL:-WARN}"
+data_dir = "${DATA:-/data/{node}}"
+# "${IGNORED}"
+"""
+    document = 'queues = ["${QUEUE}"]' + text(node='http_listen = "${IP}"', tables=tables)
+    settings = parse_settings(document, PATH, {"DRAIN": "1_500", "QUEUE": "7", "IP": "127.0.0.2"})
+    assert (settings.process.drain_ms, settings.process.log_level) == (1500, "warning")
+    assert settings.data_dir("a") == Path("/data/a")
+    assert settings.queues == {"7"}
+    assert settings.node("a").http_bind == Address("127.0.0.2", 7001)
+
+
+@pytest.mark.parametrize("value", ["3s", "-1", "9" * 5000])
+def test_an_invalid_value_names_its_key_range_and_variable(value):
+    with pytest.raises(ConfigError, match=r"drain_ms: .* from 0 to 60,?000.*environment: DRAIN"):
+        parse_settings(text(tables='[process]\ndrain_ms = "${DRAIN}"'), PATH, {"DRAIN": value})
+
+
+def test_a_reference_without_quotes_is_explained():
+    with pytest.raises(ConfigError, match="put a variable in quotes"):
+        parse_settings(text(tables="[process]\ndrain_ms = ${DRAIN}"), PATH, {})
+
+
+@pytest.mark.parametrize("environ", [{"HOME": "/home/x"}, {}])
+def test_a_data_directory_that_an_earlier_release_named_literally_is_kept(tmp_path, environ):
+    document = text(tables='[process]\ndata_dir = "${HOME}/{node}"')
+    literal = tmp_path / "${HOME}" / "a"
+    assert parse_settings(document, tmp_path / "t.toml", {"HOME": "/x"}).data_dir("a") == Path(
+        "/x/a"
+    )
+    literal.mkdir(parents=True)
+    settings = parse_settings(document, tmp_path / "t.toml", environ)
+    assert settings.data_dir("a") == literal
+    (warning,) = settings.warnings
+    assert f"{literal} exists, so the path is used literally" in warning
+
+
+@pytest.mark.parametrize(
+    ("written", "address"),
+    [("0.0.0.0", "0.0.0.0:7101"), ("[::]", "[::]:7101"), ("[::1]:9", "[::1]:9"), ("h:9", "h:9")],
+)
+def test_a_listen_address_changes_nothing_that_is_advertised(written, address):
+    settings = parse_settings(text(node=f'raft_listen = "{written}"'), PATH)
+    node = settings.node("a")
+    assert (str(node.raft_bind), str(node.raft)) == (address, "127.0.0.1:7101")
+    assert node.http_bind == node.http
+
+
+@pytest.mark.parametrize("written", ["7001", ":7001", "::", "", "*", "http://0.0.0.0", "h:0"])
+def test_an_invalid_listen_address_gets_examples(written):
+    with pytest.raises(ConfigError, match=r"nodes\[0\]\.http_listen: .* such as 0\.0\.0\.0"):
+        parse_settings(text(node=f'http_listen = "{written}"'), PATH)
+
+
+def test_two_listeners_cannot_share_an_address():
+    with pytest.raises(ConfigError, match=r"http_listen: .* both listen on 127\.0\.0\.1:7101"):
+        parse_settings(text(node='http_listen = "127.0.0.1:7101"'), PATH)
+
+
+def test_listening_beyond_loopback_needs_a_secret():
+    with pytest.raises(ConfigError, match=r"secret: 0\.0\.0\.0:7101 can be reached from outside"):
+        parse_settings(text(secret="", node='raft_listen = "0.0.0.0"'), PATH)
+
+
+def test_advertising_a_wildcard_to_other_nodes_is_a_warning():
+    others = "".join(
+        f'[[nodes]]\nname = "{name}"\nraft = "{name}:1"\nhttp = "{http}"\n'
+        for name, http in (("b", "b:2"), ("c", "0.0.0.0:2"))
+    )
+    (warning,) = parse_settings(text(tables=others), PATH).warnings
+    assert warning.startswith("nodes[2].http: other machines cannot connect to 0.0.0.0:2")
+
+
+def check(*arguments, **environ):
+    return CliRunner().invoke(main, ["config", "check", *map(str, arguments)], env=environ)
+
+
+def test_check_summarises_a_file_without_its_secret_and_changes_nothing(tmp_path):
+    file = tmp_path / "t.toml"
+    file.write_text(text("${S}", node='http_listen = "127.0.0.2"'))
+    for result in (
+        check(file, S=SECRET),
+        check("--config", file, "--node", "a", S=SECRET),
+        check(TIMEBALL_CONFIG=str(file), S=SECRET),
+    ):
+        assert result.exit_code == 0, result.output
+        assert "http://127.0.0.1:7001, listening on 127.0.0.2:7001" in result.stdout
+        assert SECRET not in result.output
+    assert list(tmp_path.iterdir()) == [file]
+
+
+def test_check_reports_errors_and_warnings_by_exit_code(tmp_path):
+    file = tmp_path / "t.toml"
+    file.write_text(text("$S"))
+    assert (check(file).exit_code, check(file, "--strict").exit_code) == (0, 1)
+    assert f"Warning: {file}: secret: " in check(file).stderr
+    (tmp_path / "data").touch()
+    for result, says in (
+        (check(), "give the configuration file"),
+        (check(tmp_path / "missing"), "cannot be read"),
+        (check(file, "--node", "z"), "no node is named 'z'"),
+        (check(file, TIMEBALL_NODE="a"), "data is not a directory"),
+    ):
+        assert result.exit_code == 2
+        assert says in result.stderr
