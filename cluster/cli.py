@@ -73,9 +73,18 @@ _FAILURES: dict[int | None, type[CommandFailed]] = {
     "--config",
     required=True,
     type=click.Path(path_type=Path),
+    envvar="TIMEBALL_CONFIG",
+    show_envvar=True,
     help="Cluster configuration file (example: configs/three-nodes.toml).",
 )
-@click.option("--node", "name", required=True, help="Name of the node to run.")
+@click.option(
+    "--node",
+    "name",
+    required=True,
+    envvar="TIMEBALL_NODE",
+    show_envvar=True,
+    help="Name of the node to run.",
+)
 def server(config: Path, name: str) -> None:
     """Run one node of a cluster."""
     try:
@@ -84,6 +93,8 @@ def server(config: Path, name: str) -> None:
     except ConfigError as error:
         raise WrongConfiguration(str(error)) from error
     _log_to_stderr(settings, name)
+    for warning in settings.warnings:
+        _log.warning("%s: %s", settings.path, warning)
     sys.exit(uvloop.run(_serve(settings, name)))
 
 

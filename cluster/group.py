@@ -82,7 +82,7 @@ class RaftGroup(Observer):
         else:
             self.consensus = Consensus(
                 name,
-                {node.name: (node.raft.host, node.raft.port) for node in settings.nodes},
+                settings.raft_addresses(name),
                 settings.data_dir(name),
                 settings.secret,
                 self.state,

@@ -108,8 +108,8 @@ class Node:
         )
         self.http = HttpServer(
             self.application,
-            self.me.http.host,
-            self.me.http.port,
+            self.me.http_bind.host,
+            self.me.http_bind.port,
             wall_clock_ms=self.wall_clock_ms,
             connections_per_peer=settings.process.connections_per_peer,
         )
@@ -134,7 +134,7 @@ class Node:
         try:
             self.http.bind()
         except OSError as error:
-            raise self._address_error("http", self.me.http, error) from error
+            raise self._address_error("http", self.me.http_bind, error) from error
         try:
             await self.group.consensus.start()
             await self.forwarder.start()
@@ -143,7 +143,7 @@ class Node:
             await self._close()
             unresolved = isinstance(error, socket.gaierror)
             if unresolved or (error.filename is None and error.errno in _ADDRESS_ERRORS):
-                raise self._address_error("raft", self.me.raft, error) from error
+                raise self._address_error("raft", self.me.raft_bind, error) from error
             raise
         except BaseException:
             await self._close()
