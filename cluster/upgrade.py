@@ -13,7 +13,6 @@ from collections.abc import Callable
 from timeball.cluster.raft.errors import LevelTooLow
 from timeball.cluster.raft.interface import Replica
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.schema.feature_levels import level_of
 from timeball.cluster.state.schema.operations import Operation, RaiseLevel
 
 _log = logging.getLogger(__name__)
@@ -87,7 +86,7 @@ def level_check(state: StateMachine) -> Callable[[Operation], LevelTooLow | None
     """Return a function that gives the error for an operation above the current level, or None."""
 
     def check(operation: Operation) -> LevelTooLow | None:
-        needed, level = level_of(operation), state.level
+        needed, level = operation.required_level(), state.level
         if needed <= level:
             return None
         return LevelTooLow(type(operation).__name__, needed, level)

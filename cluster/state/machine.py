@@ -42,7 +42,7 @@ from timeball.cluster.state.model.records import (
     QueueCounts,
 )
 from timeball.cluster.state.schema import limits
-from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL, level_of
+from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 from timeball.cluster.state.schema.operations import (
     NUMBERED_PER_ENTRY,
     AdvanceTimetables,
@@ -439,7 +439,8 @@ def _check_level(index: int, entry: Entry, level: int, supported: int) -> str | 
     apply it, older ones could not: so all stop alike.
     """
     for operation in entry.operations:
-        needed = level_of(operation)
+        # At the highest level every operation that could be decoded is allowed.
+        needed = level if level >= SUPPORTED_LEVEL else operation.required_level()
         if needed > level:
             return (
                 f"entry {index}: {type(operation).__name__} needs feature level {needed}; the"

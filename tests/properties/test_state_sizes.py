@@ -7,7 +7,6 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from timeball.cluster.state.model.sizes import count_items
 from timeball.cluster.state.schema import definitions
 from timeball.cluster.state.schema import operations as ops
 from timeball.cluster.state.schema.settings import (
@@ -150,9 +149,9 @@ def test_an_operation_encoded_ahead_makes_the_same_entry(operation: ops.AnyOpera
 def test_each_item_counts(operation: ops.AnyOperation) -> None:
     named = "executions" if isinstance(operation, ops.Claim) else operation.__struct_fields__[-1]
     items = getattr(operation, named)
-    assert count_items(operation) == len(items)
+    assert operation.item_count() == len(items)
 
 
 @given(SINGLE)
 def test_an_operation_on_one_thing_counts_as_one(operation: ops.AnyOperation) -> None:
-    assert count_items(operation) == 1
+    assert operation.item_count() == 1

@@ -21,7 +21,6 @@ from timeball.cluster.raft.transport.messages import AppendReply
 from timeball.cluster.state import machine as machine_module
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema import operations
-from timeball.cluster.state.schema.feature_levels import LEVELS
 from timeball.cluster.state.schema.operations import (
     AnyOperation,
     CreateJobs,
@@ -34,6 +33,8 @@ from timeball.cluster.upgrade import CHECK_INTERVAL_S, FeatureLevelUpgrader, lev
 
 class Tally(Operation, frozen=True, tag=200):
     """An operation of level 2, which no release has."""
+
+    LEVEL = 2
 
     count: int
 
@@ -50,7 +51,6 @@ def tally(store: Any, operation: Tally) -> int:
 
 @pytest.fixture(autouse=True)
 def next_release(monkeypatch):
-    monkeypatch.setitem(LEVELS, Tally, 2)
     monkeypatch.setitem(machine_module._RULES, Tally, tally)
     monkeypatch.setattr(operations, "_decoder", msgspec.msgpack.Decoder(EntryOfNext))
 

@@ -11,62 +11,12 @@ from __future__ import annotations
 from typing import Final
 
 from timeball.cluster.state.model.records import Attempt, Execution, Job, payload_of
-from timeball.cluster.state.schema.operations import (
-    AdvanceTimetables,
-    AnyOperation,
-    BackfillJob,
-    CancelJobs,
-    Claim,
-    ConfigureQueue,
-    CreateJobs,
-    Expire,
-    Fail,
-    Idempotent,
-    InstructWorker,
-    Lead,
-    ParkTimetables,
-    PauseJob,
-    PurgeDead,
-    PutJob,
-    RaiseLevel,
-    Release,
-    Replay,
-    ReportProgress,
-    ResumeJob,
-    RewindLogTime,
-    SkipExpired,
-    Start,
-    Succeed,
-    TriggerJob,
-    UpdateJob,
-)
 
 KEPT_RECORD: Final = 400
 """What `kept_bytes` counts for a record without payload, result and errors."""
 
 _CHARACTER: Final = 4
 """The longest encoding of a character of text."""
-
-
-def count_items(operation: AnyOperation) -> int:
-    """How many jobs or executions the operation is about."""
-    match operation:
-        case CreateJobs(jobs=named) | Claim(executions=named):
-            return len(named)
-        case Succeed(named) | Fail(named) | AdvanceTimetables(named) | CancelJobs(named):
-            return len(named)
-        case Start(named) | Release(named) | Expire(named) | ReportProgress(named):
-            return len(named)
-        case Replay(named) | PurgeDead(named) | SkipExpired(named):
-            return len(named)
-        case ParkTimetables(named) | BackfillJob(_, _, named):
-            return len(named)
-        case Idempotent(operation=wrapped):
-            return count_items(wrapped)
-        case Lead() | RaiseLevel() | PauseJob() | ResumeJob() | TriggerJob():
-            return 1
-        case UpdateJob() | PutJob() | ConfigureQueue() | InstructWorker() | RewindLogTime():
-            return 1
 
 
 def kept_bytes(ended: Execution | Job) -> int:

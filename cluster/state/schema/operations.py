@@ -1,23 +1,27 @@
-"""The operations of the replicated log and the encoding of an entry.
+"""The operations of the replicated log, and the encoding of an entry.
 
-An entry is what one turn of consensus carries: MessagePack of
-``[log_time_ms, [operation, …]]``. Operations are positional and numbered by their
-tag. **The table is append-only**: a number is never given a new meaning, a field
-is only ever added at the end with a default, so that an old journal replays to
-the same state under newer code.
+An entry is the MessagePack array ``[log_time_ms, [operation, …]]``. An operation is a positional
+array that starts with its tag. **The format is append-only**: a tag is never reused, and a field is
+added only at the end with a default, so an old journal replays to the same state.
 
-An operation says everything that its effect depends on. Time comes from the
-entry's log-time, timetables are evaluated by the leader and travel as instants;
-applying an operation reads nothing else. Which release may propose which is told by `levels`.
+An operation contains everything that its effect depends on. Time comes from the entry's log time,
+and the leader evaluates timetables and logs the resulting times.
+
+Each class below is the only declaration of its operation. `machine._RULES` maps it to the function
+that applies it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import functools
+import operator
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, ClassVar
 
 import msgspec
 
 from timeball.cluster.state.schema.definitions import KeyRule, Options, RetryPolicy, Timetable
+from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, SECOND_LEVEL
 from timeball.cluster.state.schema.settings import ClusterSettings, QueueChange
 
 NUMBERED_PER_ENTRY = 4096
@@ -29,7 +33,33 @@ rising with the log, and below 2**53 (safe in JSON) for two trillion entries.
 
 
 class Operation(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=True):
-    """Base of all operations: a frozen, positional, tagged record."""
+    """Base class of all operations: a frozen, positional, tagged record."""
+
+    LEVEL: ClassVar[int] = FIRST_LEVEL
+    """The feature level that introduced the operation."""
+    ITEMS: ClassVar[str] = ""
+    """The field that lists the jobs or executions of a batch operation."""
+    NEW_WORK: ClassVar[bool] = False
+    """Whether it adds work for a client. Under load, operations on existing work go first."""
+
+    def required_level(self) -> int:
+        """Return the feature level needed to propose and apply this operation.
+
+        Override this for a field added at a later level: older releases would ignore the field.
+        """
+        return self.LEVEL
+
+    def item_count(self) -> int:
+        """Return the number of jobs or executions. Group commit limits entries by it."""
+        return len(getattr(self, self.ITEMS)) if self.ITEMS else 1
+
+    def is_new_work(self) -> bool:
+        """Return whether the operation adds work; see `NEW_WORK`."""
+        return self.NEW_WORK
+
+
+class AdminOperation(Operation, frozen=True):
+    """Base class of client writes that have no request id or token. `Idempotent` wraps them."""
 
 
 class NewJob(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -65,12 +95,17 @@ class CreateJobs(Operation, frozen=True, tag=1):
     nothing, for as long as requests are remembered (`request_memory_ms`).
     """
 
+    ITEMS = "jobs"
+    NEW_WORK = True
+
     request_id: str
     jobs: Sequence[NewJob]
 
 
-class CancelJobs(Operation, frozen=True, tag=2):
+class CancelJobs(AdminOperation, frozen=True, tag=2):
     """Cancel jobs by id. Verdict: list of `Cancelled`, one per job."""
+
+    ITEMS = "jobs"
 
     jobs: Sequence[int]
 
@@ -84,6 +119,8 @@ class Claim(Operation, frozen=True, tag=3):
     grants reserved leases, which the worker may buffer; see `leases`.
     """
 
+    ITEMS = "executions"
+
     worker: str
     request_id: str
     lease_ms: int
@@ -91,9 +128,15 @@ class Claim(Operation, frozen=True, tag=3):
     offered: tuple[str, ...] = ()
     reserve: bool = False
 
+    def required_level(self) -> int:
+        """Return level 2 for reserved leases."""
+        return SECOND_LEVEL if self.reserve else self.LEVEL
+
 
 class Start(Operation, frozen=True, tag=4):
     """Holders (job, nominal_ms, token) report that they run. Verdict: list of `ItemResult`."""
+
+    ITEMS = "holds"
 
     holds: Sequence[tuple[int, int, int]]
 
@@ -110,6 +153,8 @@ class Success(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class Succeed(Operation, frozen=True, tag=5):
     """Holders report success. Verdict: list of `ItemResult`."""
+
+    ITEMS = "items"
 
     items: Sequence[Success]
 
@@ -131,6 +176,8 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Fail(Operation, frozen=True, tag=6):
     """Holders report failure. Verdict: list of `ItemResult`."""
 
+    ITEMS = "items"
+
     items: Sequence[Failure]
 
 
@@ -141,6 +188,8 @@ class Release(Operation, frozen=True, tag=7):
     hold: no later report with that token is accepted.
     """
 
+    ITEMS = "holds"
+
     holds: Sequence[tuple[int, int, int]]
 
 
@@ -149,6 +198,8 @@ class Expire(Operation, frozen=True, tag=8):
 
     `timed_out` says that the attempt's `timeout_ms` ran out, not its lease.
     """
+
+    ITEMS = "holds"
 
     holds: Sequence[tuple[int, int, int, bool]]
 
@@ -191,15 +242,19 @@ class Advance(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class AdvanceTimetables(Operation, frozen=True, tag=9):
     """Create the next occurrences of recurring jobs. Verdict: list of `AdvanceResult`."""
 
+    ITEMS = "items"
+
     items: Sequence[Advance]
 
 
-class Replay(Operation, frozen=True, tag=10):
+class Replay(AdminOperation, frozen=True, tag=10):
     """Give dead executions a new attempt budget. Verdict: list of `ItemResult`.
 
     Each is given as (job, nominal_ms, token). With a token only the death is meant that its
     attempt came to, not a later one; 0 means whichever.
     """
+
+    ITEMS = "executions"
 
     executions: Sequence[tuple[int, int, int]]
 
@@ -225,7 +280,7 @@ class RaiseLevel(Operation, frozen=True, tag=12):
     level: int
 
 
-class PauseJob(Operation, frozen=True, tag=13):
+class PauseJob(AdminOperation, frozen=True, tag=13):
     """Make no further occurrence of a recurring job. Verdict: `Changed`.
 
     The one that is not due yet is withdrawn; what is due, leased or in retry goes on.
@@ -235,7 +290,7 @@ class PauseJob(Operation, frozen=True, tag=13):
     reason: str = ""
 
 
-class ResumeJob(Operation, frozen=True, tag=14):
+class ResumeJob(AdminOperation, frozen=True, tag=14):
     """Let a paused or parked timetable go on. Verdict: `Changed`.
 
     What fell into the pause is skipped, or, with `catch_up`, dealt with by the catch-up rule.
@@ -251,16 +306,21 @@ class TriggerJob(Operation, frozen=True, tag=15):
     A repeat with the same non-empty `request_id` answers as the first did.
     """
 
+    NEW_WORK = True
+
     job: int
     request_id: str = ""
 
 
-class BackfillJob(Operation, frozen=True, tag=16):
+class BackfillJob(AdminOperation, frozen=True, tag=16):
     """Make the occurrences of past nominal times that have none. Verdict: `Backfilled`.
 
     Only if the job still is at `version`, whose timetable named them. They are due at once
     and go one after another, unless the overlap rule allows them side by side.
     """
+
+    ITEMS = "nominals"
+    NEW_WORK = True
 
     job: int
     version: int
@@ -287,7 +347,7 @@ class Change(msgspec.Struct, frozen=True, array_like=True, gc=False):
     expires_after_ms: int = -1
 
 
-class UpdateJob(Operation, frozen=True, tag=17):
+class UpdateJob(AdminOperation, frozen=True, tag=17):
     """Change a job's definition, if it still is at `version` (0: at any). Verdict: `Changed`.
 
     Executions that were leased before keep the definition that they began with.
@@ -298,12 +358,14 @@ class UpdateJob(Operation, frozen=True, tag=17):
     change: Change
 
 
-class PutJob(Operation, frozen=True, tag=18):
+class PutJob(AdminOperation, frozen=True, tag=18):
     """Give the recurring job of this name this definition, or create it. Verdict: `Changed`.
 
     A job that has ended has no name any more. Queue, partition key and concurrency key can not
     change. With `only_new` one that is there stays as it is.
     """
+
+    NEW_WORK = True
 
     name: str
     job: NewJob
@@ -316,11 +378,15 @@ class ParkTimetables(Operation, frozen=True, tag=19):
     Each stands still, visibly, until it is resumed or edited; the others go on.
     """
 
+    ITEMS = "items"
+
     items: Sequence[tuple[int, int, str]]
 
 
-class PurgeDead(Operation, frozen=True, tag=20):
+class PurgeDead(AdminOperation, frozen=True, tag=20):
     """Forget dead executions, given as for `Replay`. Verdict: list of `ItemResult`."""
+
+    ITEMS = "executions"
 
     executions: Sequence[tuple[int, int, int]]
 
@@ -332,10 +398,12 @@ class ReportProgress(Operation, frozen=True, tag=21):
     The leader's own, from heartbeats, at a bounded rate. It counts while the lease holds.
     """
 
+    ITEMS = "items"
+
     items: Sequence[tuple[int, int, int, bytes]]
 
 
-class ConfigureQueue(Operation, frozen=True, tag=22):
+class ConfigureQueue(AdminOperation, frozen=True, tag=22):
     """Change a queue's settings, if at `version` (-1: any). Verdict: `QueueConfigured`."""
 
     queue: str
@@ -349,6 +417,8 @@ class SkipExpired(Operation, frozen=True, tag=23):
     Only those that still are scheduled, and have expired by log-time.
     """
 
+    ITEMS = "executions"
+
     executions: Sequence[tuple[int, int]]
 
 
@@ -356,27 +426,12 @@ QUIET, TERMINATE = INSTRUCTIONS = ("quiet", "terminate")
 """What a worker can be told: to claim no more and finish what it has; and then to end."""
 
 
-class InstructWorker(Operation, frozen=True, tag=24):
+class InstructWorker(AdminOperation, frozen=True, tag=24):
     """Tell the worker of this name one of `INSTRUCTIONS`, or, by "", none any more. Verdict:
     `ChangeStatus`."""
 
     worker: str
     instruction: str = ""
-
-
-AdminOperation = (
-    CancelJobs
-    | Replay
-    | PurgeDead
-    | PauseJob
-    | ResumeJob
-    | BackfillJob
-    | UpdateJob
-    | PutJob
-    | ConfigureQueue
-    | InstructWorker
-)
-"""The writes of clients that have neither a request id nor a token of their own."""
 
 
 class Idempotent(Operation, frozen=True, tag=25):
@@ -385,10 +440,24 @@ class Idempotent(Operation, frozen=True, tag=25):
     `fingerprint` identifies the request; `context` is whatever else its response needs.
     """
 
+    LEVEL = SECOND_LEVEL
+
     request_id: str
     fingerprint: bytes
-    operation: AdminOperation
+    operation: AnyAdminOperation
     context: str = ""
+
+    def required_level(self) -> int:
+        """Return the higher of this wrapper's level and the wrapped operation's."""
+        return max(self.LEVEL, self.operation.required_level())
+
+    def item_count(self) -> int:
+        """Return the wrapped operation's count."""
+        return self.operation.item_count()
+
+    def is_new_work(self) -> bool:
+        """Return whether the wrapped operation adds work."""
+        return self.operation.is_new_work()
 
 
 class RewindLogTime(Operation, frozen=True, tag=26):
@@ -397,46 +466,25 @@ class RewindLogTime(Operation, frozen=True, tag=26):
     Verdict: the milliseconds by which it went back; 0 if it was not ahead.
     """
 
+    LEVEL = SECOND_LEVEL
+
     to_ms: int
 
 
-AnyOperation = (
-    Idempotent
-    | CreateJobs
-    | CancelJobs
-    | Claim
-    | Start
-    | Succeed
-    | Fail
-    | Release
-    | Expire
-    | AdvanceTimetables
-    | Replay
-    | Lead
-    | RaiseLevel
-    | PauseJob
-    | ResumeJob
-    | TriggerJob
-    | BackfillJob
-    | UpdateJob
-    | PutJob
-    | ParkTimetables
-    | PurgeDead
-    | ReportProgress
-    | ConfigureQueue
-    | SkipExpired
-    | InstructWorker
-    | RewindLogTime
-)
+def _tagged(base: type[Operation]) -> Iterator[type[Operation]]:
+    """Yield the operations that derive from `base`."""
+    for kind in base.__subclasses__():
+        if isinstance(kind.__struct_config__.tag, int):
+            yield kind
+        yield from _tagged(kind)
 
 
-BEGINNING = (CreateJobs, PutJob, TriggerJob, BackfillJob)
-"""What begins new work at the wish of a client. Everything else brings work on, or to its end."""
-
-
-def unwrapped(operation: AnyOperation) -> AnyOperation:
-    """The operation that takes effect."""
-    return operation.operation if isinstance(operation, Idempotent) else operation
+if TYPE_CHECKING:
+    AnyOperation = Operation
+    AnyAdminOperation = AdminOperation
+else:  # the decoder needs tagged unions
+    AnyOperation = functools.reduce(operator.or_, _tagged(Operation))
+    AnyAdminOperation = functools.reduce(operator.or_, _tagged(AdminOperation))
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):

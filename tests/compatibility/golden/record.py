@@ -31,7 +31,7 @@ from timeball.cluster.state.schema.definitions import (
     Timetable,
     Window,
 )
-from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, SUPPORTED_LEVEL, level_of
+from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, SUPPORTED_LEVEL
 from timeball.cluster.state.schema.operations import (
     INSTRUCTIONS,
     AdminOperation,
@@ -158,7 +158,7 @@ class Recorder:
             operations = [
                 self.with_id(self.operation(index)) for _ in range(self.rng.randint(0, 4))
             ]
-            operations = [one for one in operations if level_of(one) <= self.machine.level]
+            operations = [one for one in operations if one.required_level() <= self.machine.level]
             if len(self.entries) == UPGRADE_AT:
                 operations.append(RaiseLevel(FIRST_LEVEL, SUPPORTED_LEVEL))
             if len(self.entries) in REWINDS_AT:

@@ -18,7 +18,7 @@ from timeball.cluster.raft.interface import PeerStatus
 from timeball.cluster.state import machine as machine_module
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema import operations
-from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, LEVELS, SUPPORTED_LEVEL
+from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, SUPPORTED_LEVEL
 from timeball.cluster.state.schema.operations import (
     AnyOperation,
     CreateJobs,
@@ -37,6 +37,8 @@ NOW_MS = 1_764_480_000_000
 class Tally(Operation, frozen=True, tag=200):
     """An operation of level 2, which no release has."""
 
+    LEVEL = 2
+
     count: int
 
 
@@ -52,7 +54,6 @@ def tally(store: Any, operation: Tally) -> int:
 
 @pytest.fixture
 def next_release(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(LEVELS, Tally, 2)
     monkeypatch.setitem(machine_module._RULES, Tally, tally)
     monkeypatch.setattr(operations, "_decoder", msgspec.msgpack.Decoder(EntryOfNext))
 
@@ -63,11 +64,14 @@ def apply(machine: StateMachine, index: int, *ops: Operation) -> Any:
 
 def test_each_operation_has_a_level_a_rule_and_a_number_of_its_own():
     kinds = set(get_args(AnyOperation))
-    assert kinds == set(LEVELS) == set(machine_module._RULES)
+    assert kinds == set(machine_module._RULES)
+    assert all(kind.ITEMS in ("", *kind.__struct_fields__) for kind in kinds)
     tags = [kind.__struct_config__.tag for kind in kinds]
     assert sorted(tags) == list(range(1, len(kinds) + 1)), "numbers are never reused or skipped"
-    assert {FIRST_LEVEL} <= set(LEVELS.values())
-    assert max(LEVELS.values()) <= SUPPORTED_LEVEL, "each release can apply what it knows"
+    assert {FIRST_LEVEL} <= {kind.LEVEL for kind in kinds}
+    assert max(kind.LEVEL for kind in kinds) <= SUPPORTED_LEVEL, (
+        "each release can apply what it knows"
+    )
 
 
 @pytest.mark.usefixtures("next_release")
