@@ -9,7 +9,7 @@ modules named after their nouns and change records only through it.
 from __future__ import annotations
 
 from collections import OrderedDict
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from mypy_extensions import mypyc_attr
 
@@ -49,9 +49,6 @@ from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
 from timeball.cluster.state.schema.settings import ClusterSettings
 from timeball.wheel import TimeBuckets
 
-if TYPE_CHECKING:
-    from timeball.cluster.state.snapshot.writer import SnapshotWriter
-
 _BUCKET_MS: Final = 1_000
 _POLICIES_SHARED: Final = 1_024
 NO_EXECUTIONS: Final[dict[int, Execution]] = {}
@@ -79,6 +76,29 @@ class EndedJob:
     def __init__(self, job: Job, finished_ms: int) -> None:
         self.job = job
         self.finished_ms = finished_ms
+
+
+class ChangeListener:
+    """A snapshot in progress, as the store sees it: it is notified before a record changes.
+
+    This is a base class and not a protocol, so that compiled code calls it directly.
+    """
+
+    def __init__(self) -> None:
+        self.older: ChangeListener | None = None
+        """The next listener in the chain that starts at `Store.dump`."""
+
+    def keep_job(self, job: Job) -> None:
+        """A job's record is about to change."""
+        raise NotImplementedError
+
+    def keep_execution(self, execution: Execution) -> None:
+        """An execution is about to change, and possibly its job."""
+        raise NotImplementedError
+
+    def read_ahead(self) -> None:
+        """Any record may change without further notice."""
+        raise NotImplementedError
 
 
 class Store:
@@ -123,7 +143,7 @@ class Store:
         """The keys of `queues` and of `configured`."""
         self.policies: dict[RetryPolicy, RetryPolicy] = {}
         """Policies to share: most jobs have one of a few."""
-        self.dump: SnapshotWriter | None = None
+        self.dump: ChangeListener | None = None
         """The newest dump under way; told of every change beforehand, it tells older ones."""
         # Only within one entry:
         self.touched: list[Execution | Job] = []

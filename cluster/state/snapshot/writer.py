@@ -58,7 +58,7 @@ from timeball.cluster.state.snapshot.format import (
     RecurrenceRecord,
     sections_at,
 )
-from timeball.cluster.state.store import NO_EXECUTIONS, EndedJob, Store
+from timeball.cluster.state.store import NO_EXECUTIONS, ChangeListener, EndedJob, Store
 
 RECORDS_PER_CHUNK = 250
 BYTES_PER_CHUNK = 262_144
@@ -154,7 +154,7 @@ def _place(ended: Execution | EndedJob) -> tuple[int, int, int]:
     return ended.job.id, ended.nominal_ms, ended.finished_ms
 
 
-class SnapshotWriter:
+class SnapshotWriter(ChangeListener):
     """The state at the position where the dump began: an iterator of chunks.
 
     Reads what `store` holds as it goes on: it must be attached while anything
@@ -163,9 +163,8 @@ class SnapshotWriter:
 
     def __init__(self, store: Store) -> None:
         """Begin at the store's present position."""
+        super().__init__()
         self._store = store
-        self._older: SnapshotWriter | None = None
-        """The next in the chain of attached dumps, which begins at `store.dump`."""
         self._level = store.level
         """Decides the format. The level of the store may rise while the dump is being read."""
         self._end = (store.applied_index + 1) * NUMBERED_PER_ENTRY
@@ -233,22 +232,22 @@ class SnapshotWriter:
         """End here; the state need not tell its changes any more."""
         self._chunks.close()
         if self._store.dump is self:
-            self._store.dump = self._older
+            self._store.dump = self.older
         newer = self._store.dump
         while newer is not None:
-            if newer._older is self:
-                newer._older = self._older
-            newer = newer._older
+            if newer.older is self:
+                newer.older = self.older
+            newer = newer.older
 
     def read_ahead(self) -> None:
         """Read the rest into memory now, older dumps too: a change comes that cannot be told."""
         self._chunks = _each(list(self._chunks))
-        if self._older is not None:
-            self._older.read_ahead()
+        if self.older is not None:
+            self.older.read_ahead()
 
     def attach(self) -> None:
         """Be told of every change of the store from now on, until `close`."""
-        self._older, self._store.dump = self._store.dump, self
+        self.older, self._store.dump = self._store.dump, self
 
     def reads(self, store: Store) -> bool:
         """Whether this is a dump of that store."""
@@ -258,8 +257,8 @@ class SnapshotWriter:
 
     def keep_job(self, job: Job) -> None:
         """Keep the record of a job as it is, if it is still to be read."""
-        if self._older is not None:
-            self._older.keep_job(job)
+        if self.older is not None:
+            self.older.keep_job(job)
         job_id = job.id
         if self._reading < job_id < self._end:
             kept = self._jobs.setdefault(self._store.jobs.entry_of(job_id), {})
@@ -268,8 +267,8 @@ class SnapshotWriter:
 
     def keep_execution(self, execution: Execution) -> None:
         """Keep the record of an execution, and of its job, likewise."""
-        if self._older is not None:
-            self._older.keep_execution(execution)
+        if self.older is not None:
+            self.older.keep_execution(execution)
         job = execution.job
         self.keep_job(job)
         to_come = job.id > self._reading or job.id == self._open
