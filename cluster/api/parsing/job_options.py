@@ -1,4 +1,4 @@
-"""What few jobs ask for (see `definitions.Options`): from the wire into the log, and back."""
+"""Converts a job's optional settings from a request to the log's `Options`."""
 
 # Compiled with mypyc.
 
@@ -24,9 +24,9 @@ _ONE_RUN = (
 
 
 def parse_options(spec: messages.NewJob, plan: SchedulePlan, prefix: str) -> definitions.Options:
-    """The options of a job that has any, in the terms of the log.
+    """Convert the optional settings of a job that has at least one.
 
-    Raises InvalidRequest, naming the field after `prefix`.
+    Raises InvalidRequest, with `prefix` before the field name.
     """
     expires_at = spec.expires_at
     expires_ms = 0

@@ -10,6 +10,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from msgspec.structs import replace
+
 from timeball.cluster.state.apply.jobs import create, shared_policy
 from timeball.cluster.state.apply.timetables import (
     find_timetable,
@@ -56,7 +58,8 @@ def update_job(store: Store, operation: UpdateJob) -> Changed:
         return Changed(ChangeStatus.UNKNOWN)
     if operation.version and operation.version != job.version:
         return Changed(ChangeStatus.OTHER_VERSION, job.id, job.version)
-    return _change(store, job, operation.change)
+    change = operation.change
+    return _change(store, job, change, _changed_options(job.options, change))
 
 
 def put_job(store: Store, operation: PutJob) -> Changed:
@@ -85,12 +88,8 @@ def put_job(store: Store, operation: PutJob) -> Changed:
         new.priority,
         new.timeout_ms,
         new.timetable,
-        requires=options.requires,
-        tags=options.tags,
-        expires_ms=options.expires_ms,
-        expires_after_ms=options.expires_after_ms,
     )
-    return _change(store, job, change)
+    return _change(store, job, change, options)
 
 
 def _create(store: Store, new: NewJob, name: str) -> Changed:
@@ -100,8 +99,8 @@ def _create(store: Store, new: NewJob, name: str) -> Changed:
     return Changed(_REJECTIONS[created.status])
 
 
-def _change(store: Store, job: Job, change: Change) -> Changed:
-    definition, options = _definition(store, job, change), _options(job, change)
+def _change(store: Store, job: Job, change: Change, new_options: Options) -> Changed:
+    definition, options = _definition(store, job, change), _shared_options(job, new_options)
     if definition is None or options is None:
         return Changed(ChangeStatus.INVALID, job.id, job.version)
     requires = options.requires
@@ -136,18 +135,23 @@ def _definition(store: Store, job: Job, change: Change) -> Definition | None:
     return Definition(job.version + 1, payload, retry, priority, timeout_ms)
 
 
-def _options(job: Job, change: Change) -> Options | None:
-    """What the job is to ask for; None if that is beyond the limits."""
-    before = job.options
-    options = Options(
-        before.concurrency_key,
-        before.requires if change.requires is None else change.requires,
-        before.tags if change.tags is None else change.tags,
-        before.expires_ms if change.expires_ms < 0 else change.expires_ms,
-        before.expires_after_ms if change.expires_after_ms < 0 else change.expires_after_ms,
+def _changed_options(before: Options, change: Change) -> Options:
+    """Apply a partial change to a job's options. All other options keep their values."""
+    return replace(
+        before,
+        requires=before.requires if change.requires is None else change.requires,
+        tags=before.tags if change.tags is None else change.tags,
+        expires_ms=before.expires_ms if change.expires_ms < 0 else change.expires_ms,
+        expires_after_ms=(
+            before.expires_after_ms if change.expires_after_ms < 0 else change.expires_after_ms
+        ),
     )
-    if options == before:
-        return before
+
+
+def _shared_options(job: Job, options: Options) -> Options | None:
+    """Return the instance of `options` that the job should hold; None if they are invalid."""
+    if options == job.options:
+        return job.options
     if options == NO_OPTIONS:
         return NO_OPTIONS
     return options if is_valid_options(options) else None

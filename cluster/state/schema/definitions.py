@@ -103,13 +103,16 @@ class Timetable(msgspec.Struct, frozen=True, array_like=True, gc=False):
     pause_on_failure: bool = False
 
 
-class Options(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What few jobs ask for, beside their queue, about when and to whom they are handed out.
+_FIRST_LEVEL_OPTIONS = 5
 
-    Of the jobs of a queue that have the same `concurrency_key` only so many are leased at a time
-    (see the queue's settings). A claim must offer all that is in `requires`. No attempt begins
-    at or after `expires_ms` (epoch ms), or `expires_after_ms` after the nominal time; 0: no
-    bound. `tags` are for finding jobs. Both tuples are sorted and hold nothing twice.
+
+class Options(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A job's optional settings. The log, the job record and snapshots carry them as one value.
+
+    The queue's settings limit how many jobs with the same `concurrency_key` are leased at a time.
+    A claim must offer every tag in `requires`. No attempt starts at or after `expires_ms` (epoch
+    ms), or `expires_after_ms` after the nominal time; 0 means no limit. `tags` are labels for
+    searching. Both tuples are sorted and have no duplicates.
     """
 
     concurrency_key: str = ""
@@ -117,6 +120,18 @@ class Options(msgspec.Struct, frozen=True, array_like=True, gc=False):
     tags: tuple[str, ...] = ()
     expires_ms: int = 0
     expires_after_ms: int = 0
+
+    def stored(self) -> tuple[object, ...]:
+        """Return the fields as snapshots and request fingerprints contain them.
+
+        Fields added after feature level 1 are left out while they have their default, so adding
+        one changes neither the digest of an existing state nor the fingerprint of a request.
+        """
+        fields = msgspec.structs.astuple(self)
+        end = len(fields)
+        while end > _FIRST_LEVEL_OPTIONS and fields[end - 1] == self.__struct_defaults__[end - 1]:
+            end -= 1
+        return fields[:end]
 
 
 class KeyRule(msgspec.Struct, frozen=True, array_like=True, gc=False):

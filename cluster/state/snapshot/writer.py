@@ -129,7 +129,7 @@ def _job_record(job: Job, keys: IdempotencyKeys) -> bytes:
         job.idempotency_key,
         job.state,
         job.version,
-        None if job.options is NO_OPTIONS else job.options,
+        None if job.options is NO_OPTIONS else job.options.stored(),
         _held_key(keys.kept(job.id)) if job.idempotency_key else None,
         None if recurrence is None else _recurrence_record(recurrence),
         None if isinstance(executions, dict) else _execution_fields(executions),
