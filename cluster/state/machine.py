@@ -1,7 +1,7 @@
-"""The replicated state machine: one committed entry in, verdicts out.
+"""The replicated state machine: it applies committed log entries and returns their results.
 
-Pure and deterministic: no clock, no random number, no input or output. Every node that
-applies the same entries holds the same state, byte for byte (`digest`).
+It is deterministic: no clock, randomness or I/O. Nodes that apply the same entries hold the same
+state, byte for byte (`digest`).
 """
 
 # Compiled with mypyc.
@@ -83,14 +83,14 @@ from timeball.wheel import TimeBuckets
 
 @dataclass
 class ApplyResult:
-    """What applying one entry did.
+    """The effects of applying one entry.
 
-    `halt` is None, or why this node must stop: it could not apply the entry as the others
-    do. `results` holds one answer per operation, in order. `touched` holds the records
-    whose timers are to be derived again: executions that were scheduled, leased or ended,
-    jobs whose timetable moved or ended. A record may be in it more than once; its state
-    is the one after the whole entry. `queues` are those whose settings changed, `workers`
-    those that were told something.
+    `halt` is None, or the reason why this node could not apply the entry and must stop. `results`
+    has one result per operation, in order. `touched` lists the records whose timers must be
+    recomputed: executions that were scheduled, leased or ended, and jobs whose timetable advanced
+    or ended. A record may appear more than once, and shows its state after the whole entry.
+    `queues` lists the queues whose settings changed, and `workers` the workers whose instruction
+    changed.
     """
 
     halt: str | None
@@ -98,9 +98,9 @@ class ApplyResult:
     touched: list[Execution | Job]
     queues: Sequence[str] = ()
     events: EventBatch = NO_EVENTS
-    """What the entry did, one by one and in order (see `happenings`)."""
+    """The entry's events, in order."""
     previous: int = 0
-    """The index of the entry that was applied before; others in between carried nothing."""
+    """The index of the previously applied entry. Entries in between carried no operations."""
     workers: Sequence[str] = ()
 
 
@@ -108,7 +108,7 @@ def _lead(store: Store, operation: Lead) -> str | None:
     settings = operation.settings
     for name in ClusterSettings.__struct_fields__:
         if not 0 <= getattr(settings, name) <= limits.MAX_SETTING:
-            return f"{name} must be between 0 and {limits.MAX_SETTING}; the settings stay"
+            return f"{name} must be between 0 and {limits.MAX_SETTING}; settings unchanged"
     store.settings = settings
     return None
 
@@ -156,32 +156,29 @@ _RULES: Final[dict[type, Callable[[Store, Any], object]]] = {
 
 @mypyc_attr(allow_interpreted_subclasses=True)
 class StateMachine:
-    """The state of the cluster, changed by `apply` and `load` alone.
+    """The state of the cluster. Only `apply` and `load` change it.
 
-    The collections that it shows (`pending`, `leased`, …) are read-only to everyone else,
-    and are others after `load`: fetch them anew each time.
+    The collections that it exposes (`pending`, `leased` and so on) are read-only to callers. `load`
+    replaces them, so do not keep references to them.
     """
 
     def __init__(self, supported_level: int = SUPPORTED_LEVEL) -> None:
-        """An empty state, before the first entry of the log (index 1 or higher).
-
-        `supported_level` is the highest feature level that it may come to.
-        """
+        """Create an empty state that supports feature levels up to `supported_level`."""
         self._store = Store()
         self.supported_level = supported_level
         self.halted: str | None = None
-        """Why no further entry is applied; None while all is well."""
+        """Why no further entry is applied; None in normal operation."""
 
     def apply(self, index: int, entry: bytes) -> ApplyResult:
-        """Apply the committed entry at `index`; never raises.
+        """Apply the committed entry at `index`. Never raises.
 
-        Indexes rise, with gaps where consensus wrote entries of its own (a new leader's
-        barrier), which carry nothing for the state. Whatever keeps this node from applying
-        the entry as the others do (an operation it does not know, a repeat, a defect) halts
-        it for good: a state that may differ must not go on.
+        Indexes increase, with gaps for the entries that Raft writes itself (a new leader's
+        barrier). If this node cannot apply an entry exactly as the others do (an unknown operation,
+        a repeated index, a bug), it halts permanently: a state that may have diverged must not
+        continue.
         """
         if self.halted is None:
-            # The only broad catch: an unforeseen error becomes the answer, and a full stop.
+            # The only broad catch: any unexpected error halts the state machine.
             try:
                 self.halted = self._check_index(index)
                 if self.halted is None:
@@ -219,12 +216,12 @@ class StateMachine:
 
     @property
     def settings(self) -> ClusterSettings:
-        """The cluster's settings, as the latest leader gave them."""
+        """The cluster settings, as set by the latest leader."""
         return self._store.settings
 
     @property
     def level(self) -> int:
-        """The feature level at which the cluster stands."""
+        """The cluster's current feature level."""
         return self._store.level
 
     @property
@@ -244,7 +241,7 @@ class StateMachine:
 
     @property
     def queues(self) -> Mapping[str, QueueCounts]:
-        """What each queue holds, by name."""
+        """Each queue's counts, by name."""
         return self._store.queues
 
     @property
@@ -264,7 +261,7 @@ class StateMachine:
 
     @property
     def instructions(self) -> Mapping[str, tuple[str, int]]:
-        """What workers are told (`operations.INSTRUCTIONS`) and since when, by name."""
+        """Each worker's instruction and the log time at which it was given, by worker name."""
         return self._store.instructions
 
     @property
@@ -274,7 +271,7 @@ class StateMachine:
 
     @property
     def timetables(self) -> TimeBuckets[Job]:
-        """Every job whose timetable goes on, by when its planned occurrence is due."""
+        """Every job with a running timetable, by the due time of its planned occurrence."""
         return self._store.timetables
 
     @property
@@ -283,11 +280,11 @@ class StateMachine:
         return self._store.leased
 
     def job(self, job_id: int) -> Job | None:
-        """The job of this id; None if there never was one, or it has been trimmed."""
+        """Return a job by id; None if it never existed or retention has removed it."""
         return self._store.jobs.get(job_id)
 
     def named(self, name: str) -> Job | None:
-        """The recurring job of this name, until its timetable ends."""
+        """Return the recurring job with this name; None once its timetable has ended."""
         return self._store.names.get(name)
 
     @property
@@ -297,23 +294,23 @@ class StateMachine:
 
     @property
     def parked_timetables(self) -> int:
-        """How many timetables stand still because they failed."""
+        """How many timetables are parked because they could not be evaluated."""
         return self._store.parked
 
     def catch_up_budget(self, now_ms: int) -> int:
-        """How many runs of the past the cluster's budget has room for."""
+        """Return how many catch-up runs the cluster's budget allows at `now_ms`."""
         return catchup_budget.available(self._store, now_ms)
 
     def execution(self, job_id: int, nominal_ms: int) -> Execution | None:
-        """The execution of this identity; None if there never was one, or it was trimmed."""
+        """Return an execution; None if it never existed or retention has removed it."""
         return self._store.execution(job_id, nominal_ms)
 
     def executions_of(self, job: Job) -> Sequence[Execution]:
-        """The kept executions of a job by nominal time."""
+        """Return a job's stored executions by nominal time."""
         return self._store.executions_of(job)
 
     def key_of(self, job: Job) -> IdempotencyKey | None:
-        """The idempotency key by which a job is known; None if it has none that still holds."""
+        """Return a job's idempotency key; None if it has none or no longer holds it."""
         return self._store.keys.of_job(job, self._store.log_time_ms)
 
     @property
@@ -323,13 +320,13 @@ class StateMachine:
 
     @property
     def held_keys(self) -> int:
-        """How many idempotency keys hold until their jobs have ended."""
+        """How many idempotency keys are held until their jobs end."""
         return self._store.keys.held
 
     def remembered_claim(self, request_id: str) -> Sequence[tuple[int, int, int]] | None:
-        """What the claim of this request id still holds, as (job, nominal_ms, token).
+        """Return the leases (job, nominal_ms, token) that the claim with this id still holds.
 
-        None if no such claim is remembered; empty if all that it got has ended since.
+        Returns None for an unknown request id, and an empty list if all its leases have ended.
         """
         return leases.remembered_claim(self._store, request_id)
 
@@ -347,7 +344,7 @@ class StateMachine:
         tag: str | None = None,
         created: queries.Span = queries.ALWAYS,
     ) -> queries.Page[Job, int]:
-        """Jobs, newest first, beyond the cursor `after`."""
+        """List jobs, newest first, starting after the cursor `after`."""
         return queries.list_jobs(self._store, after, limit, queue, state, tag, created)
 
     def list_executions(
@@ -360,7 +357,7 @@ class StateMachine:
         tag: str | None = None,
         due: queries.Span = queries.ALWAYS,
     ) -> queries.Page[Execution, tuple[int, int]]:
-        """Executions, those of the newest jobs first, then by falling nominal time."""
+        """List executions by descending job id, then by descending nominal time."""
         return queries.list_executions(self._store, after, limit, queue, state, tag, due)
 
     def list_dead(
@@ -370,26 +367,28 @@ class StateMachine:
         limit: int = 100,
         wanted: queries.DeadFilter = queries.ALL_DEAD,
     ) -> queries.Page[Execution, tuple[int, int]]:
-        """Dead executions, the latest dead first."""
+        """List dead executions, most recently dead first."""
         return queries.list_dead(self._store, after, limit, wanted)
 
     def dump(self) -> writer.SnapshotWriter:
-        """The whole state of now as a stream of chunks; entries may be applied meanwhile.
+        """Start a snapshot of the current state, as an iterator of chunks.
 
-        It ends when it is read to its end, or closed. Several may be under way.
+        Entries may be applied while it is read. Read it to the end or close it. Several snapshots
+        may be in progress at once.
         """
         dump = writer.SnapshotWriter(self._store)
         dump.attach()
         return dump
 
     def is_source_of(self, dump: writer.SnapshotWriter) -> bool:
-        """Whether a dump can still be read: no other state has been loaded since it began."""
+        """Return whether a snapshot is still readable: no other state was loaded since it began."""
         return dump.reads(self._store)
 
     def load(self, chunks: Iterable[bytes]) -> None:
-        """Become the state of a dump. Raises `ValueError`, unchanged, if it is not sound.
+        """Replace the state with a snapshot. On an error the state is unchanged.
 
-        Raises `loader.LevelTooHigh` if this release does not support its feature level.
+        Raises `ValueError` if the snapshot is invalid, and `LevelTooHigh` if this release does not
+        support its feature level.
         """
         loading = self.loading()
         for chunk in chunks:
@@ -398,45 +397,44 @@ class StateMachine:
             pass
 
     def loading(self) -> Loading:
-        """Begin to load a dump, while this state goes on."""
+        """Start loading a snapshot incrementally. The current state stays in use meanwhile."""
         return Loading(self._replace_store, self.supported_level)
 
     def _replace_store(self, store: Store) -> Store:
-        """Hold another state; the one before is returned."""
+        """Switch to another store and return the previous one."""
         self._store, previous = store, self._store
         self.halted = None
         return previous
 
     def digest(self) -> str:
-        """BLAKE2b of the dump in hex: equal on nodes that hold the same state."""
+        """Return the BLAKE2b hash of a snapshot, in hex. Equal states have equal digests."""
         return writer.digest(self._store)
 
 
 class Loading:
-    """A dump that is being loaded, a chunk at a time."""
+    """A snapshot that is being loaded, one chunk at a time."""
 
     def __init__(self, replace_store: Callable[[Store], Store], supported_level: int) -> None:
         self._replace_store = replace_store
         self._loader = loader.SnapshotLoader(supported_level)
 
     def add(self, chunk: bytes) -> None:
-        """Take the next chunk. Raises `ValueError` if it is not sound, and
-        `loader.LevelTooHigh` if this release does not support its feature level."""
+        """Add the next chunk. Raises `ValueError` or `LevelTooHigh`, like `StateMachine.load`."""
         self._loader.add(chunk)
 
     def finish(self) -> Iterator[None]:
-        """Become the state of the dump. Raises `ValueError`, unchanged, if it is not whole.
+        """Switch to the loaded state. Raises `ValueError`, changing nothing, if it is incomplete.
 
-        What remains to be done, to let go of the state before, is to iterate over the answer.
+        Iterate over the result to free the previous state in small steps.
         """
         return loader.dismantle(self._replace_store(self._loader.store()))
 
 
 def _check_level(index: int, entry: Entry, level: int, supported: int) -> str | None:
-    """Why an entry must not be applied at this feature level, or not by this release.
+    """Return why an entry cannot be applied at this feature level or by this release, if so.
 
-    An operation above the level is a defect of its proposer. Releases that know it could
-    apply it, older ones could not: so all stop alike.
+    An operation above the cluster's level is a bug in its proposer. Newer releases could apply it
+    and older ones could not, so all of them halt.
     """
     for operation in entry.operations:
         # At the highest level every operation that could be decoded is allowed.
@@ -460,7 +458,7 @@ def _check_level(index: int, entry: Entry, level: int, supported: int) -> str | 
 
 
 def _check_limits(index: int, entry: Entry) -> str | None:
-    """Why an entry must not be applied at all, although each operation is known."""
+    """Return why an entry of known operations cannot be applied, if so."""
     if entry.log_time_ms > limits.MAX_TIME_MS:
         return f"entry {index}: log-time {entry.log_time_ms} is beyond the year 9999"
     created = claimed = 0

@@ -1,8 +1,8 @@
-"""Pages of records, newest first, by cursor.
+"""Paged reads of jobs, executions and dead letters, newest first.
 
-A cursor names the last record seen, by its place in an order that never changes, so
-records that come or go meanwhile neither repeat nor hide others. One call looks at a
-bounded number of records: a page may be short, even empty, and still have a next one.
+A cursor is the position of the last record seen in a fixed order, so concurrent inserts and deletes
+neither repeat nor hide other records. One call scans a bounded number of records: a page may be
+short or empty and still have a next page.
 """
 
 # Compiled with mypyc.
@@ -21,14 +21,14 @@ from timeball.cluster.state.schema.limits import MAX_TIME_MS
 from timeball.cluster.state.store import Store
 
 MAX_SCANNED = 10_000
-"""Records that one call looks at, whatever its filters let through."""
+"""The maximum number of records that one call scans, whether or not they match."""
 
 R = TypeVar("R")
 C = TypeVar("C")
 
 
 class Page(Generic[R, C]):
-    """Some records and the cursor to go on from; `next_after` is None at the end."""
+    """A page of records and the cursor of the next page; `next_after` is None at the end."""
 
     __slots__ = ("items", "next_after")
 
@@ -38,13 +38,13 @@ class Page(Generic[R, C]):
 
 
 class Span(NamedTuple):
-    """Instants from one on, included, to before another, epoch milliseconds."""
+    """A half-open time range in epoch milliseconds."""
 
     from_ms: int = 0
     before_ms: int = MAX_TIME_MS + 1
 
     def holds(self, instant_ms: int) -> bool:
-        """Whether an instant is one of them."""
+        """Return whether a time is within the range."""
         return self.from_ms <= instant_ms < self.before_ms
 
 
@@ -60,11 +60,11 @@ def list_jobs(
     tag: str | None = None,
     created: Span = ALWAYS,
 ) -> Page[Job, int]:
-    """Jobs by falling id, from below `after` on."""
+    """List jobs by descending id, starting below `after`."""
     upto = None if after is None else after - 1
 
-    # One function within, not two: of two that refer to each other, compiled, each call would leave
-    # a ring behind for the collector.
+    # Only one nested function: when compiled, two that refer to each other would leave a
+    # reference cycle behind on every call.
     def found() -> Iterator[tuple[Job, int, bool]]:
         for job in store.jobs.newest_first(upto):
             if job.created_ms < created.from_ms:
@@ -89,7 +89,7 @@ def list_executions(
     tag: str | None = None,
     due: Span = ALWAYS,
 ) -> Page[Execution, tuple[int, int]]:
-    """Executions by falling (job id, nominal time), from below `after` on."""
+    """List executions by descending (job id, nominal time), starting below `after`."""
 
     def found() -> Iterator[tuple[Execution, tuple[int, int], bool]]:
         for job in store.jobs.newest_first(None if after is None else after[0]):
@@ -107,21 +107,21 @@ def list_executions(
 
 @dataclass(frozen=True, kw_only=True)
 class DeadFilter:
-    """Which dead executions are wanted: those to which all applies; None: whichever."""
+    """A filter on dead executions. All conditions must match; None matches anything."""
 
     queue: str | None = None
     job: int | None = None
     error_type: str | None = None
-    """Of the last attempt; "" for those whose worker named none."""
+    """The last attempt's error type; "" matches attempts without one."""
     reason: str | None = None
-    """Or the family of the reason (see `dead_reasons`)."""
+    """A reason or a family of reasons (see `dead_reasons`)."""
     died_after_ms: int = 0
-    """Died then or later…"""
+    """Inclusive."""
     died_before_ms: int = MAX_TIME_MS + 1
-    """… and before this."""
+    """Exclusive."""
 
     def admits(self, execution: Execution) -> bool:
-        """Whether a dead execution is wanted."""
+        """Return whether a dead execution matches."""
         job = execution.job
         return (
             (self.queue is None or job.queue == self.queue)
@@ -138,10 +138,10 @@ ALL_DEAD: Final = DeadFilter()
 def list_dead(
     store: Store, after: tuple[int, int] | None, limit: int, wanted: DeadFilter
 ) -> Page[Execution, tuple[int, int]]:
-    """Dead executions by falling (time of death, token), from below `after` on."""
+    """List dead executions by descending (time of death, token), starting below `after`."""
 
     def found() -> Iterator[tuple[Execution, tuple[int, int], bool]]:
-        # The order of deaths is the order of their log-times; within one of these, sort.
+        # `store.dead` is ordered by log time; sort only within one millisecond.
         for ended_ms, dead in groupby(reversed(store.dead), key=lambda one: one.finished_ms):
             if after is not None and ended_ms > after[0]:
                 continue

@@ -1,7 +1,7 @@
-"""Everything that the state machine holds, and the indexes that follow from it.
+"""All replicated records and the indexes derived from them.
 
-The store keeps records and indexes in step; the rules of the operations are in the
-modules named after their nouns and change records only through it.
+The store keeps records and indexes consistent. The rules of the operations are in `apply`, and
+change records only through the store.
 """
 
 # Compiled with mypyc.
@@ -52,9 +52,9 @@ from timeball.wheel import TimeBuckets
 _BUCKET_MS: Final = 1_000
 _POLICIES_SHARED: Final = 1_024
 NO_EXECUTIONS: Final[dict[int, Execution]] = {}
-"""What a one-shot job holds before and after its execution; never changed."""
+"""Shared by one-shot jobs before and after they have an execution. Never modified."""
 
-# Names of the module, since reading a member off its class takes ten times as long.
+# Module constants: reading an enum member from its class takes ten times as long.
 _SCHEDULED: Final = ExecutionState.SCHEDULED
 _LEASED: Final = ExecutionState.LEASED
 _RUNNING: Final = ExecutionState.RUNNING
@@ -69,7 +69,7 @@ _CREATED: Final = EventKind.CREATED
 
 @mypyc_attr(acyclic=True)
 class EndedJob:
-    """A recurring job that ended when it held no execution: kept for a while like one."""
+    """A recurring job that ended without executions. Retention treats it like an execution."""
 
     __slots__ = ("finished_ms", "job")
 
@@ -117,17 +117,17 @@ class Store:
         self.claims: DedupCache[RememberedClaim] = DedupCache()
         self.receipts: DedupCache[Receipt] = DedupCache()
         self.finished: Fifo[Execution | EndedJob] = Fifo()
-        """What retention drops, in the order in which it ended; dead executions apart."""
+        """Finished records in the order in which they ended, for retention. Excludes dead ones."""
         self.dead: OrderedDict[Execution, None] = OrderedDict()
         """Dead executions in the order in which they died."""
         self.finished_bytes = self.dead_bytes = 0
-        """What both count for, by `sizes.kept_bytes`."""
+        """The sizes of `finished` and `dead`, by `sizes.kept_bytes`."""
         self.catch_up_us = 0
-        """When the budget of runs of the past will be whole again, log-time in microseconds."""
+        """When the catch-up budget will be full again, in microseconds of log time."""
         self.configured: dict[str, ConfiguredQueue] = {}
         """The queues whose settings are not the default."""
         self.instructions: OrderedDict[str, tuple[str, int]] = OrderedDict()
-        """What workers are told, and the log-time since when, the oldest first."""
+        """Each worker's instruction and the log time at which it was given, oldest first."""
         # Derived from the records:
         self.pending: TimeBuckets[Execution] = TimeBuckets(_BUCKET_MS)
         self.timetables: TimeBuckets[Job] = TimeBuckets(_BUCKET_MS)
@@ -136,28 +136,30 @@ class Store:
         self.names: dict[str, Job] = {}
         """Recurring jobs by name, until their timetable ends."""
         self.paused = self.parked = 0
-        """Timetables that stand still, for either reason or both."""
+        """The numbers of paused and of parked timetables. One timetable can be both."""
         self.queues: dict[str, QueueCounts] = {}
         self.queue_names = SortedNames()
         self.configured_names = SortedNames()
         """The keys of `queues` and of `configured`."""
         self.policies: dict[RetryPolicy, RetryPolicy] = {}
-        """Policies to share: most jobs have one of a few."""
+        """Interned retry policies. Most jobs use one of a few."""
         self.dump: ChangeListener | None = None
-        """The newest dump under way; told of every change beforehand, it tells older ones."""
+        """The newest snapshot in progress. It is notified before each change, and notifies older
+        ones.
+        """
         # Only within one entry:
         self.touched: list[Execution | Job] = []
         self.reconfigured: list[str] = []
         """Queues whose settings changed."""
         self.instructed: list[str] = []
-        """Workers that were told something, or nothing any more."""
+        """Workers whose instruction changed."""
         self.events = EventBatch()
         self._next_job = 0
         self._next_token = 0
         self._next_occurrence = 0
 
     def begin_entry(self, index: int, log_time_ms: int) -> None:
-        """Enter the entry at `index`; log-time never goes back."""
+        """Start applying the entry at `index`. Log time never decreases here."""
         self.applied_index = index
         self.log_time_ms = max(self.log_time_ms, log_time_ms)
         self.touched = []
@@ -168,33 +170,34 @@ class Store:
         self._next_occurrence = self._next_job
 
     def number_job(self) -> int:
-        """A new job id."""
+        """Allocate a job id."""
         self._next_job += 1
         return self._next_job - 1
 
     def number_occurrence(self) -> int:
-        """A sequence number for an occurrence that a timetable adds.
+        """Allocate a sequence number for an occurrence of a recurring job.
 
-        It only breaks ties of due time, so the many of one entry may share the last.
+        It only breaks ties between due times, so occurrences beyond an entry's range share its last
+        number.
         """
         highest = (self.applied_index + 1) * NUMBERED_PER_ENTRY - 1
         self._next_occurrence = min(self._next_occurrence + 1, highest)
         return self._next_occurrence
 
     def number_tokens(self, count: int) -> int:
-        """The first of that many new fencing tokens, which follow each other."""
+        """Allocate `count` consecutive fencing tokens and return the first."""
         first = self._next_token
         self._next_token += count
         return first
 
     def share_policy(self, policy: RetryPolicy) -> RetryPolicy:
-        """Let jobs to come share this policy; returns it."""
+        """Intern a retry policy and return the shared instance."""
         if len(self.policies) >= _POLICIES_SHARED:
             self.policies.clear()
         return self.policies.setdefault(policy, policy)
 
     def execution(self, job_id: int, nominal_ms: int) -> Execution | None:
-        """The execution of this identity."""
+        """Look up an execution for reading."""
         job = self.jobs.get(job_id)
         if job is None:
             return None
@@ -205,26 +208,26 @@ class Store:
         return executions.get(nominal_ms)
 
     def job_to_change(self, job_id: int) -> Job | None:
-        """The job of this id, whose own record may change now."""
+        """Look up a job whose own record is about to change."""
         job = self.jobs.get(job_id)
         if self.dump is not None and job is not None:
             self.dump.keep_job(job)
         return job
 
     def execution_to_change(self, job_id: int, nominal_ms: int) -> Execution | None:
-        """The execution of this identity, which may change now, and its job with it."""
+        """Look up an execution that is about to change, together with its job."""
         execution = self.execution(job_id, nominal_ms)
         if self.dump is not None and execution is not None:
             self.dump.keep_execution(execution)
         return execution
 
     def will_change(self, execution: Execution) -> None:
-        """Say so before an execution changes that was not looked up for it."""
+        """Call this before changing an execution that was not looked up for a change."""
         if self.dump is not None:
             self.dump.keep_execution(execution)
 
     def held(self, job_id: int, nominal_ms: int, token: int) -> Execution | None:
-        """The execution of this identity, if it is leased under this token; it may change now."""
+        """Look up an execution for a change, if it is currently leased under `token`."""
         execution = self.leased.get(token)
         if (
             execution is not None
@@ -237,12 +240,12 @@ class Store:
         return None
 
     def executions_of(self, job: Job) -> list[Execution]:
-        """The kept executions of a job by nominal time."""
+        """Return a job's stored executions by nominal time."""
         executions = job.executions
         return list(executions.values()) if isinstance(executions, dict) else [executions]
 
     def add_job(self, job: Job) -> None:
-        """Add a job without executions. Its queue comes into being if need be."""
+        """Add a job without executions, creating its queue if necessary."""
         counts = self.queues.get(job.queue)
         if counts is None:
             counts = self.queues[job.queue] = QueueCounts(job.queue)
@@ -258,14 +261,14 @@ class Store:
             self.names[recurrence.name] = job
 
     def plan(self, job: Job) -> None:
-        """Have the timetable of a job moved on when its planned occurrence is due."""
+        """Index a job's timetable by the time of its next advance."""
         if job.timetable_advances:
             self.timetables.add(job.next_advance_ms, job)
         else:
             self._count_stopped(job, 1)
 
     def unplan(self, job: Job) -> None:
-        """Not so, since what it depends on is about to change."""
+        """Undo `plan`. Call this before changing anything that `plan` reads."""
         if job.timetable_advances:
             self.timetables.discard(job.next_advance_ms, job)
         else:
@@ -282,7 +285,7 @@ class Store:
     ) -> Execution:
         """Create the occurrence of `job` at `nominal_ms`, scheduled for `due_ms`.
 
-        Whoever adds many of the past says `in_order=False`, and `put_in_order` in the end.
+        To add many past occurrences, pass `in_order=False` and call `put_in_order` afterwards.
         """
         execution = Execution(job, nominal_ms, due_ms, sequence)
         recurrence = job.recurrence
@@ -307,7 +310,7 @@ class Store:
         return execution
 
     def put_in_order(self, job: Job) -> None:
-        """Have the executions of a recurring job by nominal time again."""
+        """Sort a recurring job's executions by nominal time."""
         executions = job.executions
         assert isinstance(executions, dict)
         in_order = sorted(executions.items())
@@ -315,7 +318,7 @@ class Store:
         executions.update(in_order)
 
     def lease(self, execution: Execution, token: int) -> None:
-        """Scheduled → leased under a new token, which its new attempt tells from now on."""
+        """Move a scheduled execution to leased. The caller adds the attempt with this token."""
         move(execution, _CLAIM, _LEASED)
         self.pending.discard(execution.due_ms, execution)
         self.leased[token] = execution
@@ -328,11 +331,11 @@ class Store:
         self.touched.append(execution)
 
     def reschedule(self, execution: Execution, event: TransitionEvent, due_ms: int) -> None:
-        """Back to scheduled, not to be handed out before `due_ms`, nor before it was due.
+        """Schedule an execution again for `due_ms`, but not before its previous due time.
 
-        One that would have expired by then is skipped instead.
+        If it would have expired by then, it is skipped instead.
         """
-        if execution.state is not _SCHEDULED:  # else a late report takes a backoff back
+        if execution.state is not _SCHEDULED:  # a late report may shorten a backoff
             due_ms = max(due_ms, execution.due_ms)
         if expires_by(execution, due_ms):
             self.skip_expired(execution, event)
@@ -352,7 +355,7 @@ class Store:
             self._touch_first_in_line(execution.job)
 
     def finish(self, execution: Execution, event: TransitionEvent, target: ExecutionState) -> None:
-        """To a terminal state; the job ends with it if nothing else is to come."""
+        """Move an execution to a terminal state, and complete its job if nothing remains."""
         job = execution.job
         counts = self.queues[job.queue]
         self._leave(execution, counts)
@@ -385,14 +388,14 @@ class Store:
             self.free_key_if_idle(job)
 
     def _leave_line(self, job: Job, recurrence: Recurrence, execution: Execution) -> None:
-        """An occurrence has ended: the next in line may go."""
+        """Remove an ended occurrence from its job's line, which may unblock the next."""
         del recurrence.live[execution.nominal_ms]
         if execution.state is not _DEAD:  # which may be replayed
             recurrence.begun.pop(execution.nominal_ms, None)
         self._touch_first_in_line(job)
 
     def _touch_first_in_line(self, job: Job) -> None:
-        """The line of a job has changed: who is first now may have been held back till now."""
+        """Mark a job's first occurrence as touched, because it may have been blocked until now."""
         # A cancel ends the whole line, and searching it for each occurrence would be quadratic.
         # The level decides because the number of touched records sets the pace of retention.
         if job.state is JobState.CANCELLED and self.level >= SECOND_LEVEL:
@@ -402,7 +405,7 @@ class Store:
             self.touched.append(first)
 
     def skip(self, execution: Execution, kind: OutcomeKind, reason: str) -> None:
-        """A scheduled occurrence is not to run: its record says so, and the totals."""
+        """Skip a scheduled occurrence, and record that in its reason and in the totals."""
         self.will_change(execution)
         recurrence = execution.job.recurrence
         assert recurrence is not None
@@ -413,7 +416,7 @@ class Store:
             self.count_outcomes(recurrence, kind, 1)
 
     def skip_expired(self, execution: Execution, event: TransitionEvent) -> None:
-        """An execution has expired, or will have before its next attempt: there is none."""
+        """Skip an execution that has expired, or will expire before its next attempt."""
         self.will_change(execution)
         execution.reason = EXPIRED
         self.finish(execution, event, _SKIPPED)
@@ -424,7 +427,7 @@ class Store:
             self.count_outcomes(recurrence, OutcomeKind.SKIPPED, 1)
 
     def count_outcomes(self, recurrence: Recurrence, kind: OutcomeKind, count: int) -> None:
-        """Nominal times of a timetable have no run of their own."""
+        """Add nominal times that get no run to the job's and the cluster's totals."""
         if kind is OutcomeKind.COALESCED:
             recurrence.coalesced += count
             self.counters.coalesced += count
@@ -437,7 +440,7 @@ class Store:
             self.counters.missed += count
 
     def withdraw(self, execution: Execution) -> None:
-        """Take back an occurrence whose time has not come: as if it had not been made."""
+        """Remove an occurrence that is not yet due, as if it had never been created."""
         self.will_change(execution)
         job = execution.job
         recurrence, executions = job.recurrence, job.executions
@@ -474,7 +477,7 @@ class Store:
             execution.finished_ms = 0
 
     def end_timetable(self, job: Job) -> None:
-        """No further occurrence will come."""
+        """End a job's timetable, so that it creates no further occurrence."""
         recurrence = job.recurrence
         if recurrence is not None and not recurrence.ended:
             self.unplan(job)
@@ -486,7 +489,7 @@ class Store:
                 self.finished_bytes += kept_bytes(job)
 
     def complete_if_idle(self, job: Job) -> None:
-        """Complete an active job of which nothing is to come or under way."""
+        """Complete an active job that has no current or future execution."""
         if is_idle(job):
             job.state = _COMPLETED
             if job.recurrence is not None:
@@ -495,22 +498,22 @@ class Store:
                 self.keys.release(job.id)
 
     def free_key_if_idle(self, job: Job) -> None:
-        """A key that is held until its job has ended: of a cancelled one, until its worker has."""
+        """Release a cancelled job's held idempotency key once its last execution has ended."""
         if job.idempotency_key and is_idle(job):
             self.keys.release(job.id)
 
     def purge_dead(self, execution: Execution, reason: str) -> None:
-        """Forget a dead execution."""
+        """Delete a dead execution."""
         self.events.of_execution(execution, EventKind.PURGED, why=reason)
         del self.dead[execution]
         self.dead_bytes -= kept_bytes(execution)
         self.drop_execution(execution)
 
     def drop_execution(self, execution: Execution) -> None:
-        """Forget a terminal execution that no order of retention holds any more.
+        """Delete a terminal execution that has been removed from `finished` or `dead`.
 
-        The job goes with its last execution if it has ended. Job and execution refer to
-        each other and the collector does not see them: the ring is opened here.
+        An ended job is deleted with its last execution. Job and execution refer to each other and
+        are invisible to the garbage collector, so the cycle is broken here.
         """
         if self.dump is not None:
             self.dump.keep_execution(execution)
@@ -538,7 +541,7 @@ class Store:
             self.drop_job(job)
 
     def drop_job(self, job: Job) -> None:
-        """Forget an ended job that holds no execution."""
+        """Delete an ended job that has no execution."""
         assert not job.executions
         assert job.state is not _ACTIVE
         if self.dump is not None:
@@ -556,7 +559,7 @@ class Store:
 
 
 def count_key(counts: QueueCounts, job: Job, one: int) -> None:
-    """A lease of a job with options begins (1) or ends (-1): count it by concurrency key."""
+    """Count the start (1) or end (-1) of a lease under its job's concurrency key."""
     key = job.options.concurrency_key
     if key:
         leased = counts.leased_by_key.get(key, 0) + one
@@ -567,7 +570,7 @@ def count_key(counts: QueueCounts, job: Job, one: int) -> None:
 
 
 def is_idle(job: Job) -> bool:
-    """Nothing of a job is to come or under way."""
+    """Return whether a job has no current or future execution."""
     executions = job.executions
     if type(executions) is Execution:
         return executions.state in TERMINAL
@@ -577,7 +580,7 @@ def is_idle(job: Job) -> bool:
 
 
 def _insert(executions: dict[int, Execution], execution: Execution) -> None:
-    """Add one where it belongs by nominal time, at a step for each later one: there are few."""
+    """Insert an execution by nominal time. The cost is linear in the few later ones."""
     later: list[Execution] = []
     while executions and next(reversed(executions)) > execution.nominal_ms:
         later.append(executions.popitem()[1])

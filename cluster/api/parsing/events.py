@@ -18,23 +18,23 @@ _TYPES_MEANT: dict[str, frozenset[int]] = {
     **{name: frozenset({happened}) for happened, name in TYPES.items()},
 }
 TYPE_WORDS = tuple(_TYPES_MEANT)
-"""What a query may ask for."""
+"""The values that the `type` parameter accepts."""
 _STATES_MEANT: dict[str, frozenset[int]] = {
     name: frozenset({state}) for state, name in STATES.items()
 }
 
 
 class EventFilter(msgspec.Struct, frozen=True):
-    """Which events are wanted: those to which all applies; None: whichever."""
+    """A filter on events. All conditions must match; None matches anything."""
 
     queue: str | None = None
     job: int | None = None
     types: frozenset[int] | None = None
     states: frozenset[int] | None = None
-    """Events of jobs lead to none."""
+    """Job events have no state and never match this."""
 
     def admits(self, happening: RawEvent) -> bool:
-        """Whether an event is wanted."""
+        """Return whether an event matches."""
         what, state, queue, job, *_ = happening
         return (
             (self.queue is None or queue == self.queue)
@@ -48,7 +48,7 @@ class EventFilter(msgspec.Struct, frozen=True):
 
 
 def parse_event_filter(parameters: dict[str, str]) -> EventFilter:
-    """The filter that a query asks for; raises InvalidRequest naming the parameter."""
+    """Parse the filter in a query. Raises InvalidRequest, naming the parameter."""
     return EventFilter(
         parse_queue_filter(parameters),
         parse_job_filter(parameters),
@@ -60,7 +60,7 @@ def parse_event_filter(parameters: dict[str, str]) -> EventFilter:
 def _parse_names(
     parameters: dict[str, str], name: str, known: dict[str, frozenset[int]]
 ) -> frozenset[int] | None:
-    """What a list of words, separated by commas, means together."""
+    """Parse a comma-separated list of names into the union of their values."""
     text = parameters.get(name)
     if text is None:
         return None
@@ -68,19 +68,19 @@ def _parse_names(
     for word in words:
         if word not in known:
             expected = ", ".join(known)
-            raise InvalidRequest.at(name, f"expected some of {expected}; got {word[:50]!r}")
+            raise InvalidRequest.at(name, f"expected one or more of {expected}; got {word[:50]!r}")
     return frozenset().union(*(known[word] for word in words))
 
 
 def parse_position(text: str, field: str) -> Position | None:
-    """The place that a text names; None for the oldest that is kept. Raises InvalidRequest."""
+    """Parse a stream position; None for the oldest retained event. Raises InvalidRequest."""
     if text == OLDEST:
         return None
     index, dash, place = text.partition("-")
     if _is_number(index, 16) and int(index) <= MAX_INDEX and (not dash or _is_number(place, 9)):
         return Position(int(index), int(place) + 1) if dash else behind(int(index))
     raise InvalidRequest.at(
-        field, f"expected a position of the log, an event's id or {OLDEST!r}, got {text[:50]!r}"
+        field, f"expected a log index, an event id or {OLDEST!r}, got {text[:50]!r}"
     )
 
 

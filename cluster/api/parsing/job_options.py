@@ -18,8 +18,8 @@ from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema import definitions
 
 _ONE_RUN = (
-    "it is for a job that runs once; of one that recurs, `until` ends the schedule, and"
-    " `expires_after_ms` is for each run"
+    "allowed only for a job that runs once; for a recurring job, use `until` to end the schedule"
+    " or `expires_after_ms` to limit each run"
 )
 
 
@@ -44,9 +44,9 @@ def parse_options(spec: messages.NewJob, plan: SchedulePlan, prefix: str) -> def
 def parse_changed_options(
     body: messages.JobUpdate, job: Job, plan: SchedulePlan | None
 ) -> dict[str, Any]:
-    """The parts of `operations.Change` that are about options; `plan` is the new schedule, if any.
+    """Return the option fields of a `Change`. `plan` is the new schedule, if there is one.
 
-    Raises InvalidRequest and Conflict, naming the field.
+    Raises InvalidRequest or Conflict, naming the field.
     """
     changed: dict[str, Any] = {}
     if body.requires is not msgspec.UNSET:
@@ -68,12 +68,12 @@ def parse_changed_options(
 
 
 def as_set(tags: Iterable[str]) -> tuple[str, ...]:
-    """Tags in order, each once."""
+    """Return the tags sorted and without duplicates."""
     return tuple(sorted(set(tags)))
 
 
 def weight_of_options(options: definitions.Options | None) -> int:
-    """About how many bytes options take in the log, rather more than less."""
+    """Return an upper estimate of the options' size in the log, in bytes."""
     if options is None:
         return 0
     texts = (options.concurrency_key, *options.requires, *options.tags)
@@ -85,15 +85,15 @@ def _parse_expiry(expires_at: str | int, first_ms: int, prefix: str) -> int:
     if first_ms and expires_ms <= first_ms:
         raise InvalidRequest.at(
             f"{prefix}expires_at",
-            f"the job is due at {render_timestamp(first_ms)}: it must expire later",
+            f"must be later than the job's due time, {render_timestamp(first_ms)}",
         )
-    return max(expires_ms, 1)  # 0 stands for none in the log
+    return max(expires_ms, 1)  # 0 means "never" in the log
 
 
 def _check_jitter(timetable: definitions.Timetable | None, after_ms: int, prefix: str) -> None:
     if timetable is not None and 0 < after_ms <= timetable.jitter_ms:
         raise InvalidRequest.at(
             f"{prefix}expires_after_ms",
-            f"it must exceed the schedule's jitter_ms, {timetable.jitter_ms}:"
-            " a run may be due that much after its nominal time",
+            f"must exceed the schedule's jitter_ms, {timetable.jitter_ms},"
+            " because a run may be due that long after its nominal time",
         )

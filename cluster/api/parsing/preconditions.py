@@ -1,12 +1,13 @@
-"""Conditional requests (RFC 9110, section 13): the versions that a change may come upon.
+"""Conditional requests (RFC 9110, section 13): entity tags, If-Match and If-None-Match.
 
-A job's entity tag is its version: `"3"`. By its name a job is tagged with its id too, `"17-3"`,
-for the name may have gone to another job meanwhile, whose versions count anew; `"3"` alone is
-understood there as well. A queue's settings are tagged with their version, too. Weak tags never
-match, as `If-Match` wants it.
+A job's entity tag is its version: `"3"`. A job requested by name also has its id in the tag,
+`"17-3"`, because the name may since have passed to another job whose versions start again; a plain
+`"3"` is accepted there too. A queue's settings are tagged with their version. Weak tags never
+match, as `If-Match` requires.
 
-The response to a GET also shows what changes without the version, in one of two formats, so its tag
-ends with a hash of the body: `"3.9f86d081884c7d65"`. `If-Match` compares the version alone.
+The body of a GET response also depends on the format and on state that changes without the version,
+so its tag ends with a hash of the body: `"3.9f86d081884c7d65"`. `If-Match` compares only the
+version.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ def etag_of(version: int) -> str:
 
 
 def named_etag_of(job: int, version: int) -> str:
-    """The entity tag of a job that was asked for by name."""
+    """The entity tag of a job that was requested by name."""
     return f'"{job}-{version}"'
 
 
@@ -53,16 +54,16 @@ def with_etag(request: Request, view: object, etag: str, level: int) -> HandlerR
 
 
 class Condition(msgspec.Struct, frozen=True):
-    """What `If-Match` asks for: any version of an existing job, or one of those tagged."""
+    """An `If-Match` condition: any existing version, or one of the listed tags."""
 
     tags: tuple[str, ...] | None
     """Strong tags, without the hash of a body; None: any."""
 
     def version_of(self, job: Job, *, named: bool = False) -> int | None:
-        """The version at which to change the job: 0 for any, None if no tag can be of it.
+        """Return the version that the change requires: 0 for any, None if no tag fits this job.
 
-        What is returned need not be the version of `job`: whether it still holds when the change
-        comes is for the log to say.
+        The result need not be the job's current version. The state machine checks it when the
+        change is applied.
         """
         if self.tags is None:
             return 0
@@ -78,8 +79,10 @@ class Condition(msgspec.Struct, frozen=True):
         return versions[0] if versions else None
 
     def version_among(self, present: int) -> int | None:
-        """The version at which to change settings of a queue, which are at `present`: -1 for
-        any, None if no tag can be of them. The default is at version 0."""
+        """Return the required version of a queue's settings: -1 for any, None if no tag fits.
+
+        `present` is their current version. Default settings are at version 0.
+        """
         if self.tags is None:
             return -1
         versions = [int(tag) for tag in self.tags if _SETTINGS.fullmatch(tag)]
@@ -89,7 +92,7 @@ class Condition(msgspec.Struct, frozen=True):
 
 
 def parse_if_match(request: Request) -> Condition | None:
-    """The condition of a change; None when there is none. Raises InvalidRequest."""
+    """Return the `If-Match` condition, or None. Raises InvalidRequest."""
     text = request.headers.get(IF_MATCH)
     if text is None:
         return None
@@ -97,10 +100,10 @@ def parse_if_match(request: Request) -> Condition | None:
 
 
 def parse_if_none_match(request: Request) -> bool:
-    """Whether nothing may be there yet: `If-None-Match: *`, which is all that is understood."""
+    """Return whether the request has `If-None-Match: *`. Raises InvalidRequest for other values."""
     text = request.headers.get(IF_NONE_MATCH)
     if text is not None and text != "*":
-        raise InvalidRequest.at(IF_NONE_MATCH, "expected `*`: nothing else is understood here")
+        raise InvalidRequest.at(IF_NONE_MATCH, "only `*` is supported")
     return text is not None
 
 
@@ -108,7 +111,7 @@ def reject_conditions(request: Request, *names: str) -> None:
     """Raise InvalidRequest for a condition that would be ignored."""
     for name in names or (IF_MATCH, IF_NONE_MATCH):
         if name in request.headers:
-            raise InvalidRequest.at(name, "this request can not be made conditional so")
+            raise InvalidRequest.at(name, "this endpoint does not support this header; remove it")
 
 
 def _strong_tags(text: str) -> list[str]:

@@ -1,8 +1,8 @@
-"""Schedules on the wire to instants and timetables in the log.
+"""Converts schedules in requests to the times and timetables that the log stores.
 
-The leader evaluates them when it proposes: what travels in the log are instants. A timetable is
-put into one form, whatever way its author wrote it: instants as epoch milliseconds, rising and
-each once; days as the fewest ranges; every time zone by name. `schedule_views` shows it again.
+The leader evaluates a schedule before proposing it. A timetable is normalised: times become
+distinct ascending epoch milliseconds, days become the fewest ranges, and every time zone is
+explicit. `views.schedules` converts it back.
 """
 
 # Compiled with mypyc.
@@ -31,10 +31,11 @@ Exclusion = definitions.Dates | definitions.Window
 
 
 class SchedulePlan:
-    """When a job runs, in the terms of the log.
+    """When a job runs, in log form.
 
-    `meaning` is what its author asked for, the same whenever the same request comes. A timetable
-    has its first time at `first_ms`; `over` is why nothing is to come of it: that is negative then.
+    `meaning` describes the request independently of the current time, for fingerprints. A
+    timetable's first time is `first_ms`. If it has no future time, `first_ms` is negative and
+    `over` is the error.
     """
 
     __slots__ = ("delay_ms", "first_ms", "meaning", "over", "timetable")
@@ -54,7 +55,7 @@ class SchedulePlan:
         self.over: Final = over
 
     def settled(self) -> SchedulePlan:
-        """This plan, of which something is to come; raises what `over` says."""
+        """Return this plan, or raise `over` if it has no future time."""
         if self.over is not None:
             raise self.over
         return self
@@ -64,7 +65,7 @@ _At: Final = messages.At
 _After: Final = messages.After
 _AT_ONCE: Final = SchedulePlan(("now",))
 _NEVER_MS = -1
-"""An instant that the state refuses."""
+"""A time that the state machine rejects."""
 _DATES = re.compile(r"\A(\d{4}-\d\d-\d\d)(?:/(\d{4}-\d\d-\d\d))?\Z", re.ASCII)
 _FIRST_DAY = date(1970, 1, 1).toordinal()
 _WIRE_NAMES = {
@@ -73,7 +74,7 @@ _WIRE_NAMES = {
     "start_ms": "start",
     "until_ms": "until",
 }
-"""What parts of a timetable are called on the wire, where that differs."""
+"""The API names of timetable fields, where they differ."""
 
 
 def parse_schedule(
@@ -84,15 +85,15 @@ def parse_schedule(
     after_ms: int | None = None,
     former: definitions.Timetable | None = None,
 ) -> SchedulePlan:
-    """Evaluate a schedule at `now_ms`; a timetable needs a time later than `after_ms` (now).
+    """Evaluate a schedule at `now_ms`. A timetable's first time is after `after_ms` (default: now).
 
-    An interval without an anchor takes over that of its counterpart in the `former` timetable of
-    the job, so that an edit does not push it away, and else begins now.
+    An interval without an anchor keeps the anchor of its counterpart in the job's `former`
+    timetable, so an edit does not postpone it. Otherwise it starts now.
 
-    Whether a timetable that is over is refused is left to the caller: a create may be the repeat
-    of one that made its job in time, which only the log knows.
+    The caller decides whether to reject a timetable without future times: a create may be a retry
+    of one that succeeded earlier, which only the log knows.
 
-    Raises InvalidRequest naming the part of the field `schedule` after `prefix`.
+    Raises InvalidRequest, with `prefix` before the field name.
     """
     once = parse_one_shot(schedule, prefix)
     if once is not None:
@@ -103,11 +104,11 @@ def parse_schedule(
 
 
 def parse_one_shot(schedule: messages.Schedule | None, prefix: str) -> SchedulePlan | None:
-    """The plan of a job that runs once, the same whenever it is made; None for a timetable."""
+    """Return the plan of a one-shot schedule, which needs no clock; None for a timetable."""
     if schedule is None:
         return _AT_ONCE
     if type(schedule) is _At:
-        # 0 means "no instant" in the log; the first millisecond of 1970 is as long past.
+        # 0 means "no time" in the log, and 1 is just as far in the past.
         instant_ms = parse_timestamp(schedule.time, "schedule.time", prefix) or 1
         return SchedulePlan(("at", instant_ms), instant_ms)
     if type(schedule) is _After:
@@ -116,7 +117,7 @@ def parse_one_shot(schedule: messages.Schedule | None, prefix: str) -> ScheduleP
 
 
 class _TimetableParser:
-    """Reads one timetable that stands in `field`."""
+    """Parses the timetable in the request field `field`."""
 
     def __init__(self, schedule: messages.Timetable, field: str) -> None:
         self._schedule = schedule
@@ -146,13 +147,13 @@ class _TimetableParser:
         if first_ms is not None:
             return SchedulePlan(meaning, first_ms, 0, timetable)
         field = f"{self._field}{self._limiting(timetable)}"
-        over = InvalidRequest.at(field, "the schedule names no instant from now on")
+        over = InvalidRequest.at(field, "the schedule has no future run time")
         return SchedulePlan(meaning, _NEVER_MS, 0, timetable, over)
 
-    # --- its parts ---------------------------------------------------------------------------
+    # --- parts -------------------------------------------------------------------------------
 
     def _requested_rules(self) -> Iterator[tuple[Any, ...]]:
-        """Each rule as its kind and fields; an anchor that was not given is None."""
+        """Yield each rule as its kind and fields. An omitted anchor is None."""
         match self._schedule:
             case messages.Union(schedules=rules):
                 for place, rule in enumerate(rules):
@@ -209,7 +210,7 @@ class _TimetableParser:
     def _bound(self, name: str, value: str | int | None) -> int:
         return 0 if value is None else max(parse_timestamp(value, f"{self._field}.{name}"), 1)
 
-    # --- what it names -----------------------------------------------------------------------
+    # --- evaluation --------------------------------------------------------------------------
 
     def _first(self, timetable: definitions.Timetable, after_ms: int) -> int | None:
         try:
@@ -219,7 +220,7 @@ class _TimetableParser:
             raise InvalidRequest.at(self._wire_field(error.field), error.detail) from error
 
     def _wire_field(self, field: str) -> str:
-        """A path in terms of the timetable as its author wrote it."""
+        """Translate a timetable field path to the path in the request."""
         name, bracket, rest = field.partition("[")
         if name == "schedule":
             return self._field
@@ -228,7 +229,7 @@ class _TimetableParser:
         return f"{self._field}.{_WIRE_NAMES.get(name, name)}{bracket}{rest}"
 
     def _limiting(self, timetable: definitions.Timetable) -> str:
-        """Which part most likely leaves no time: the narrowest that was given."""
+        """Return the field that most likely excludes all times: the narrowest one given."""
         if timetable.until_ms:
             return ".until"
         if timetable.exclusions:
@@ -245,7 +246,7 @@ class _TimetableParser:
 def _anchored(
     spec: Sequence[tuple[Any, ...]], now_ms: int, former: definitions.Timetable | None
 ) -> tuple[Rule, ...]:
-    """The rules; the n-th interval without an anchor takes that of the former n-th."""
+    """Build the rules. The n-th interval without an anchor takes the former n-th interval's."""
     former_rules = former.rules if former else ()
     anchors = iter([rule.anchor_ms for rule in former_rules if isinstance(rule, definitions.Every)])
     rules: list[Rule] = []
@@ -266,12 +267,12 @@ def _anchored(
 def _parse_time(value: str | int, field: str) -> int:
     time_ms = parse_timestamp(value, field)
     if time_ms > LAST_INSTANT_MS:
-        raise InvalidRequest.at(field, "timetables end with the year 9990")
+        raise InvalidRequest.at(field, "must be no later than the year 9990")
     return time_ms
 
 
 def _parse_dates(texts: Sequence[str], field: str) -> tuple[tuple[int, int], ...]:
-    """Days and ranges of days as the fewest ranges, rising."""
+    """Merge days and day ranges into the fewest ascending ranges."""
     ranges = sorted(_parse_days(text, f"{field}[{place}]") for place, text in enumerate(texts))
     merged: list[tuple[int, int]] = []
     for first, last in ranges:
@@ -291,7 +292,7 @@ def _parse_days(text: str, field: str) -> tuple[int, int]:
         first = date.fromisoformat(found[1]).toordinal()
         last = date.fromisoformat(found[2]).toordinal() if found[2] else first
     except ValueError as error:
-        raise InvalidRequest.at(field, f"{text!r} is no day of the calendar") from error
+        raise InvalidRequest.at(field, f"{text!r} is not a valid date") from error
     if first < _FIRST_DAY:
         raise InvalidRequest.at(field, "expected days from 1970 on")
     if last < first:

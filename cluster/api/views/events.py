@@ -1,4 +1,4 @@
-"""Events on the wire: which may be asked for, how each looks, and its frame in the stream."""
+"""Renders events as API messages and as Server-Sent Events frames."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ _encode = msgspec.json.Encoder().encode
 
 
 def frame_event(told: LoggedEvent) -> bytes:
-    """One event of the stream."""
+    """Encode one event as a frame."""
     view = event_view(told)
     return b"id: %b\ndata: %b\n\n" % (view.id.encode(), _encode(view))
 
 
 def frame_position(index: int) -> bytes:
-    """No event, but how far all events are told: whoever comes again goes on from there."""
+    """Encode a frame without an event. A client that reconnects resumes after `index`."""
     return b"id: %d\n\n" % index
 
 
 def event_view(told: LoggedEvent) -> messages.Event:
-    """An event as its readers see it."""
+    """Render an event."""
     what, state, queue, job, nominal_ms, token, number, other_ms, who, why = told.happening
     head: dict[str, Any] = {
         "id": f"{told.entry}-{told.place}",

@@ -51,7 +51,7 @@ _OUTCOME_NAMES: Final[dict[Outcome, OutcomeName]] = {
     Outcome.RELEASED: "released",
     Outcome.CANCELLED: "cancelled",
 }
-# Names of the module: an attribute of another one is looked up at each use.
+# Module constants: an attribute of another module would be looked up on each use.
 _Delivery: Final = messages.Delivery
 _NO_ERROR: Final = AttemptError()
 OriginName = Literal["timetable", "trigger", "backfill"]
@@ -63,14 +63,14 @@ _ORIGIN_NAMES: Final[dict[Origin, OriginName]] = {
 
 
 def execution_state(execution: Execution) -> messages.ExecutionStateName:
-    """The state by its name; a scheduled execution that was tried before shows as `retry`."""
+    """Return the API name of an execution's state: `retry` if it is scheduled after an attempt."""
     if execution.state is ExecutionState.SCHEDULED and execution.attempts_used:
         return "retry"
     return EXECUTION_STATE_NAMES[execution.state]
 
 
 def attempt_view(attempt: Attempt, form: Format) -> messages.AttemptView:
-    """One lease of an execution."""
+    """Render one attempt."""
     error = attempt.error or _NO_ERROR
     return messages.AttemptView(
         number=attempt.number,
@@ -88,7 +88,7 @@ def attempt_view(attempt: Attempt, form: Format) -> messages.AttemptView:
 
 
 def execution_view(execution: Execution, form: Format, now_ms: int) -> messages.ExecutionView:
-    """An execution with its attempts."""
+    """Render an execution with its attempts."""
     job = execution.job
     origin = None if job.recurrence is None else _ORIGIN_NAMES[origin_of(execution)]
     scheduled = execution.state is ExecutionState.SCHEDULED
@@ -113,7 +113,7 @@ def execution_view(execution: Execution, form: Format, now_ms: int) -> messages.
 
 
 def deliveries(leases: list[Lease], form: Format) -> list[messages.Delivery]:
-    """Granted leases, as their worker receives them; neighbours mostly share time and policy."""
+    """Render granted leases for their worker. Consecutive ones usually share time and policy."""
     told: list[messages.Delivery] = []
     nominal_ms, id_ending = -1, ""
     policy, max_attempts = DEFAULT_POLICY, DEFAULT_POLICY.max_attempts
@@ -146,7 +146,7 @@ def deliveries(leases: list[Lease], form: Format) -> list[messages.Delivery]:
 
 
 def render_expiry(expires_ms: int) -> str | None:
-    """When something expires; None for never, and for what lies beyond all instants."""
+    """Render an expiry time; None if there is none or it is too late to represent."""
     if not 0 < expires_ms <= messages.MAX_INSTANT_MS:
         return None
     return render_timestamp(expires_ms)

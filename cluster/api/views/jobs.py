@@ -1,4 +1,4 @@
-"""Records to views: how jobs, executions and grants look on the wire."""
+"""Converts job records to API responses."""
 
 # Compiled with mypyc.
 
@@ -37,7 +37,7 @@ _JOB_STATE_NAMES: Final[dict[JobState, JobStateName]] = {
 
 
 def job_state(job: Job) -> JobStateName:
-    """The state by its name."""
+    """Return the API name of a job's state."""
     return _JOB_STATE_NAMES[job.state]
 
 
@@ -50,7 +50,7 @@ def job_view(
     *,
     fires: int = NEXT_FIRES,
 ) -> messages.JobView:
-    """A job with its key; `fires` bounds how many instants of its timetable are computed."""
+    """Render a job. `fires` limits how many upcoming times of its timetable are computed."""
     counts: dict[str, int] = {}
     options = job.options
     for execution in executions:
@@ -95,7 +95,7 @@ def _key_view(key: IdempotencyKey) -> messages.KeyView:
 def timetable_view(
     recurrence: Recurrence, executions: Sequence[Execution]
 ) -> messages.TimetableView:
-    """How a timetable stands."""
+    """Render the status of a timetable."""
     paused = None
     if recurrence.paused_ms:
         since_at = render_timestamp(recurrence.paused_ms)
@@ -126,7 +126,7 @@ def _runs(recurrence: Recurrence, executions: Sequence[Execution]) -> int:
 
 
 def render_policy(policy: RetryPolicy) -> messages.Retry:
-    """A retry policy, as it can be sent again."""
+    """Render a retry policy in the form that requests use."""
     return messages.Retry(
         max_attempts=policy.max_attempts,
         initial_ms=policy.initial_ms,

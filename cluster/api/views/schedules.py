@@ -1,4 +1,4 @@
-"""Timetables of the log as schedules on the wire, with every default, and the times to come."""
+"""Converts stored timetables to API schedules, and lists their upcoming times."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from timeball.cluster.state.model.records import Job, JobState, Recurrence
 from timeball.cluster.state.schema import definitions
 
 NEXT_FIRES = 5
-"""How many instants of a timetable a view shows ahead."""
+"""How many upcoming times a view shows."""
 
 
 def render_timetable(timetable: definitions.Timetable) -> messages.Timetable:
-    """The schedule that is read as this timetable; a single rule stands for itself."""
+    """Render a timetable with all defaults filled in. A single rule is not wrapped in a union."""
     recurring: dict[str, Any] = {
         "start": render_optional(timetable.start_ms),
         "until": render_optional(timetable.until_ms),
@@ -69,15 +69,16 @@ def _render_days(first: int, last: int) -> str:
 
 
 def render_first_fires(timetable: definitions.Timetable, first_ms: int) -> list[str]:
-    """The nominal times of a new timetable, from the first on."""
+    """Render the first nominal times of a new timetable."""
     count = min(NEXT_FIRES, timetable.max_runs or NEXT_FIRES)
     return _render_next(timetable, first_ms - 1, count)
 
 
 def render_fires(job: Job, now_ms: int, count: int = NEXT_FIRES) -> list[str]:
-    """The nominal times of a recurring job to come: none while it stands still.
+    """Render a recurring job's upcoming nominal times; none while it is paused or parked.
 
-    A `count` of 0 asks for what is planned already, which costs nothing.
+    With a `count` of 0, only the time that is already planned is returned, and no rule is
+    evaluated.
     """
     recurrence = job.recurrence
     if recurrence is None or job.state is not JobState.ACTIVE or not recurrence.moves:
@@ -90,10 +91,10 @@ def render_fires(job: Job, now_ms: int, count: int = NEXT_FIRES) -> list[str]:
 
 
 def upcoming(job: Job, recurrence: Recurrence, now_ms: int, count: int) -> tuple[int, int]:
-    """After which nominal time what is not due yet begins, and how many of `count` may be made.
+    """Return the nominal time after which runs are not yet due, and `count` capped by `max_runs`.
 
-    Jitter shifts the whole timetable: what is due after now is nominally later than so long ago,
-    and later than the job's creation.
+    Jitter shifts the whole timetable, so that time is now minus the job's offset, but not before
+    the job's creation.
     """
     timetable, planned_ms = recurrence.timetable, recurrence.planned_ms
     after_ms = now_ms - jitter_offset(job.id, timetable.jitter_ms)
@@ -105,7 +106,7 @@ def upcoming(job: Job, recurrence: Recurrence, now_ms: int, count: int) -> tuple
 
 
 def _render_next(timetable: definitions.Timetable, after_ms: int, count: int) -> list[str]:
-    """The next times; none where the zones of this node's release cannot tell."""
+    """Render the next times; none if this node cannot evaluate the timetable's time zone."""
     try:
         return [render_timestamp(fire_ms) for fire_ms in next_fires(timetable, after_ms, count)]
     except TimetableError:

@@ -1,7 +1,7 @@
-"""What became of a recurring job's nominal times, and which come next, as people see it.
+"""Renders the outcomes of a recurring job's past nominal times, and its upcoming ones.
 
-The past is in two places: executions that are kept tell of themselves, and the job's ledger of
-the times that hold none.
+The past comes from two sources: the stored executions, and the job's history of times that have no
+execution.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ _REQUESTED: dict[Origin, FateName] = {
 def history_views(
     recurrence: Recurrence, executions: Iterable[Execution], limit: int, now_ms: int
 ) -> list[messages.FateView]:
-    """The latest `limit` fates, newest first; one that is planned is the newest of all."""
+    """Render the latest `limit` outcomes, newest first, starting with a planned occurrence."""
     told: Iterable[OccurrenceOutcome | Execution] = chain(recurrence.history, executions)
     return [
         _outcome_view(one)
@@ -87,9 +87,9 @@ def _execution_outcome_view(execution: Execution, now_ms: int) -> messages.FateV
 
 
 def upcoming_fires(job: Job, recurrence: Recurrence, now_ms: int, count: int) -> list[Fire]:
-    """The next `count` fires of a job's timetable, and what is excluded between them.
+    """Return a job's next `count` times and the excluded times between them.
 
-    None while it stands still. Raises `TimetableError`.
+    The list is empty while the job is paused or parked. Raises `TimetableError`.
     """
     if not recurrence.moves:
         return []
@@ -101,7 +101,7 @@ def upcoming_fires(job: Job, recurrence: Recurrence, now_ms: int, count: int) ->
 
 
 def fire_view(fire: Fire) -> messages.FireView:
-    """A time to come; parts of the timetable are named as on the wire."""
+    """Render an upcoming time, using the API names of timetable fields."""
     why = [
         text.replace("rules[", "schedules[").replace("exclusions[", "exclude[") for text in fire.why
     ]

@@ -1,7 +1,7 @@
-"""The cluster's budget of runs of the past, so that a long outage brings no storm.
+"""The cluster-wide rate limit on catch-up runs, which prevents a flood after a long outage.
 
-A bucket that refills by log-time, kept as one number: the instant at which it will be whole
-again (the generic cell rate algorithm of ITU-T I.371, in its virtual scheduling form).
+It is a token bucket that refills with log time, stored as one number: the time at which it will be
+full again (the generic cell rate algorithm of ITU-T I.371, in its virtual scheduling form).
 """
 
 # Compiled with mypyc.
@@ -13,11 +13,11 @@ from typing import Final
 from timeball.cluster.state.store import Store
 
 BURST_S: Final = 10
-"""The whole bucket holds the runs of so many seconds."""
+"""The bucket holds this many seconds' worth of runs."""
 
 
 def available(store: Store, now_ms: int) -> int:
-    """How many runs of the past there is room for; a rate of 0 allows any number."""
+    """Return how many catch-up runs are allowed now. A rate of 0 means no limit."""
     rate = store.settings.catch_up_per_s
     if not rate:
         return store.settings.max_pending
@@ -26,7 +26,7 @@ def available(store: Store, now_ms: int) -> int:
 
 
 def spend(store: Store, runs: int) -> None:
-    """Take that many out."""
+    """Charge the budget for `runs` catch-up runs."""
     rate = store.settings.catch_up_per_s
     if rate and runs:
         now_us = store.log_time_ms * 1_000

@@ -1,7 +1,7 @@
-"""The operations on dead letters: replay and purge.
+"""Replaying and purging dead letters.
 
-Both say which death they mean by the token of its last attempt, so that what was chosen by a
-reason is not taken for what it died of later. A repeat finds nothing more to do.
+Both operations can name the token of the last attempt. An execution that was selected by a filter,
+replayed and has died again for another reason is then left alone, and a repeat does nothing.
 """
 
 # Compiled with mypyc.
@@ -19,11 +19,11 @@ from timeball.cluster.state.schema.results import ItemResult
 from timeball.cluster.state.store import Store
 
 REQUESTED: Final = "requested"
-"""Why a dead execution is gone that somebody purged."""
+"""The event reason for a dead execution that a user purged."""
 
 
 def replay(store: Store, operation: Replay) -> list[ItemResult]:
-    """Give dead executions a new attempt budget; their attempts stay on record."""
+    """Give dead executions a new attempt budget. Their earlier attempts are kept."""
     return [_replay(store, *letter) for letter in operation.executions]
 
 
@@ -49,7 +49,7 @@ def _replay(store: Store, job_id: int, nominal_ms: int, token: int) -> ItemResul
 
 
 def purge_dead(store: Store, operation: PurgeDead) -> list[ItemResult]:
-    """Forget dead executions, as retention does with the oldest."""
+    """Delete dead executions."""
     return [_purge(store, *letter) for letter in operation.executions]
 
 
@@ -63,7 +63,7 @@ def _purge(store: Store, job_id: int, nominal_ms: int, token: int) -> ItemResult
 
 
 def _dead(store: Store, job_id: int, nominal_ms: int, token: int) -> Execution | ItemResult:
-    """The execution that is meant, or why there is nothing to do."""
+    """Return the dead execution, or the result that explains why there is none."""
     execution = store.execution_to_change(job_id, nominal_ms)
     if execution is None:
         return ItemResult.UNKNOWN

@@ -1,4 +1,4 @@
-"""The operation that skips executions which have expired before an attempt of them began."""
+"""Skipping executions that expired before a worker claimed them."""
 
 # Compiled with mypyc.
 
@@ -13,7 +13,7 @@ from timeball.cluster.state.store import Store
 
 
 def skip_expired(store: Store, operation: SkipExpired) -> list[ItemResult]:
-    """Skip each that still is scheduled and has expired by log-time."""
+    """Skip each execution that is still scheduled and has expired by log time."""
     return [_skip(store, *name) for name in operation.executions]
 
 

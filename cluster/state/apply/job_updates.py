@@ -1,7 +1,7 @@
-"""The operations that give a job another definition: update, and put by name.
+"""Changing a job's definition: update by id, and put by name.
 
-What began under a definition ends under it. What is still to begin follows the new one; the
-occurrence that is not due yet is taken back, and planned anew by the new timetable.
+An execution that has started keeps its definition until it ends. Later executions use the new one.
+If the schedule changes, the occurrence that is not yet due is withdrawn and planned again.
 """
 
 # Compiled with mypyc.
@@ -48,11 +48,11 @@ _REJECTIONS: Final = {
     CreateStatus.DRAINING: ChangeStatus.DRAINING,
     CreateStatus.INVALID: ChangeStatus.INVALID,
 }
-"""Why a put makes no new job; it has no key that could be known."""
+"""Why a put can fail to create a job. It has no idempotency key, so it is never a duplicate."""
 
 
 def update_job(store: Store, operation: UpdateJob) -> Changed:
-    """Change what the operation names of a job's definition."""
+    """Apply a partial change to a job's definition."""
     job = store.job_to_change(operation.job)
     if job is None:
         return Changed(ChangeStatus.UNKNOWN)
@@ -63,7 +63,7 @@ def update_job(store: Store, operation: UpdateJob) -> Changed:
 
 
 def put_job(store: Store, operation: PutJob) -> Changed:
-    """Give the job of this name this definition, or create it."""
+    """Replace the definition of the named job, or create the job."""
     name, new = operation.name, operation.job
     keyed = new.idempotency_key or new.key_rule is not None
     if not 0 < len(name) <= limits.MAX_QUEUE_CHARS or new.timetable is None or keyed:
@@ -117,7 +117,7 @@ def _change(store: Store, job: Job, change: Change, new_options: Options) -> Cha
 
 
 def _definition(store: Store, job: Job, change: Change) -> Definition | None:
-    """What the job is to run with; None if that is beyond the limits."""
+    """Return the changed definition; None if it exceeds the limits."""
     retry = job.retry if change.retry is None else shared_policy(store, change.retry)
     payload = job.payload if change.payload is None else change.payload
     priority = job.priority if change.priority < 0 else change.priority
@@ -180,7 +180,7 @@ def _change_one_shot(
     store.will_change(execution)
     store.pending.discard(execution.due_ms, execution)
     before_ms = execution.nominal_ms
-    if nominal_ms != before_ms:  # it is another execution now, by its identity
+    if nominal_ms != before_ms:  # the nominal time is part of the execution's identity
         store.events.of_execution(execution, EventKind.WITHDRAWN)
         execution.nominal_ms = execution.due_ms = nominal_ms
         if store.level >= SECOND_LEVEL:
@@ -219,7 +219,7 @@ def _change_recurring(
     store.touched.append(job)
     if options is not NO_OPTIONS:
         skip_expired_of(store, recurrence)
-    # Also what began and waits: another rule may let it go, or hold it back.
+    # Includes executions waiting for a retry: a new overlap rule may block or unblock them.
     store.touched.extend(
         [execution for execution in recurrence.live.values() if execution.state is _SCHEDULED]
     )
@@ -234,7 +234,7 @@ def _replan(store: Store, job: Job, recurrence: Recurrence, timetable: Timetable
 def _pin_started_definitions(
     store: Store, job: Job, recurrence: Recurrence, definition: Definition
 ) -> None:
-    """Let executions that began keep their definition; the dead, too, which may be replayed."""
+    """Let started executions keep their definition, including dead ones, which may be replayed."""
     before = Definition(job.version, job.payload, job.retry, job.priority, job.timeout_ms)
     assert isinstance(job.executions, dict)
     grown = len(definition.payload) - len(job.payload)
@@ -244,7 +244,7 @@ def _pin_started_definitions(
         ):
             recurrence.begun.setdefault(execution.nominal_ms, before)
         elif execution.state in TERMINAL:
-            # These count for the payload that their job has now.
+            # Retention charges these for the job's current payload.
             store.finished_bytes += grown
 
 

@@ -1,4 +1,4 @@
-"""The operations that begin and end jobs: create and cancel."""
+"""Creating and cancelling jobs."""
 
 # Compiled with mypyc.
 
@@ -65,15 +65,15 @@ _Fields: TypeAlias = tuple[
     Options | None,
     KeyRule | None,
 ]
-"""A `NewJob` by position: each of its fields is read some times, which here costs nothing."""
+"""The fields of `NewJob` by position. Compiled code reads a tuple faster than a struct."""
 
 _REMEMBERED: Final = (CreateStatus.CREATED, CreateStatus.DUPLICATE)
 
 
 def create_jobs(store: Store, operation: CreateJobs) -> JobsCreated:
-    """Create each job, or answer with what its key or the whole request made before.
+    """Create each job, or return the earlier result for its key or for the whole request.
 
-    A request id that belongs to something else makes nothing, and the answer holds no job.
+    If the request id belongs to a trigger, nothing is created and the result has no jobs.
     """
     request_id = operation.request_id
     if not request_id:
@@ -95,7 +95,7 @@ def create_jobs(store: Store, operation: CreateJobs) -> JobsCreated:
 
 
 def create(store: Store, new: NewJob, name: str = "") -> Created:
-    """Create one job, or answer with what its key made before."""
+    """Create one job, or return the job that holds its idempotency key."""
     settings = store.settings
     fields: _Fields = astuple(new)
     queue, _, first_ms, delay_ms, _, _, _, retry, _, key, _, options, key_rule = fields
@@ -139,7 +139,7 @@ def _may_require(store: Store, queue: str, requires: tuple[str, ...]) -> bool:
 
 
 def _known(store: Store, new: NewJob, rule: KeyRule, known: IdempotencyKey) -> Created:
-    """The answer to a create whose key another has."""
+    """Return the result of a create whose idempotency key is already held."""
     if known.fingerprint != short_fingerprint(new.fingerprint):
         return _KEY_REUSED
     if rule.reject:
@@ -152,7 +152,7 @@ def _known(store: Store, new: NewJob, rule: KeyRule, known: IdempotencyKey) -> C
 
 
 def _hold_key(store: Store, new: NewJob, rule: KeyRule, job: Job, nominal_ms: int) -> None:
-    # A window of none would be one without an end.
+    # A window of 0 would mean UNTIL_ENDED.
     window_ms = rule.window_ms or store.settings.idempotency_window_ms or 1
     record = IdempotencyKey(
         key_name(job.idempotency_key, job.queue, within_queue=rule.within_queue),
@@ -170,7 +170,7 @@ def _hold_key(store: Store, new: NewJob, rule: KeyRule, job: Job, nominal_ms: in
 
 
 def _first_nominal(store: Store, known: IdempotencyKey) -> int:
-    """The nominal time that a key's job began with; of a one-shot job the one of now."""
+    """Return the first nominal time of a key's job; for a one-shot job, the current one."""
     job = store.jobs.get(known.job)
     if job is None or job.recurrence is not None:
         return known.nominal_ms
@@ -196,7 +196,7 @@ def _add_job(store: Store, fields: _Fields, policy: RetryPolicy, nominal_ms: int
         options=options or NO_OPTIONS,
     )
     if timetable is not None:
-        # Times before the job was there are past, also such as would be due, by jitter, after it.
+        # Nominal times before the job's creation have passed, even if jitter would delay them.
         passed_ms = min(store.log_time_ms, nominal_ms - 1)
         job.recurrence = Recurrence(
             timetable, nominal_ms, name=name, made=1, fired=1, passed_ms=passed_ms
@@ -211,7 +211,7 @@ def _add_job(store: Store, fields: _Fields, policy: RetryPolicy, nominal_ms: int
 
 
 def shared_policy(store: Store, retry: RetryPolicy | None) -> RetryPolicy | None:
-    """The policy that a job is to hold, shared by all that have it; None if it is unsound."""
+    """Return the interned instance of a retry policy; None if the policy is invalid."""
     if retry is None or retry == DEFAULT_POLICY:
         return DEFAULT_POLICY
     known = store.policies.get(retry)
@@ -253,7 +253,7 @@ def _within_limits(fields: _Fields) -> bool:
 
 
 def cancel_jobs(store: Store, operation: CancelJobs) -> list[CancelStatus]:
-    """Cancel each job; the order of the log decides against a claim."""
+    """Cancel each job. Log order decides a race with a claim."""
     return [_cancel(store, job_id) for job_id in operation.jobs]
 
 

@@ -1,14 +1,13 @@
-"""The operations on leases: claim, start, the reports of holders, and expiry.
+"""Leases and fencing: claim, start, progress, success, failure, release and expiry.
 
-A report names the fencing token that it was given. It is accepted iff that token is the
-latest one granted for the execution, the execution is not terminal, and the holder has
-not already ended its hold by another report. So a late report after the lease expired,
-but before anybody else claimed, still counts; after a re-claim it is refused as stale.
-A failure or a release ends the hold: what its holder says later changes nothing.
+Every report carries a fencing token. It is accepted if and only if that token is the latest one
+granted for the execution, the execution is not terminal, and the holder has not already failed or
+released it. So a report that arrives after the lease expired is still accepted until another worker
+claims the execution. After that it is rejected as stale.
 
 A reserved lease may wait in its worker's buffer. Until it is started, releasing it keeps the
-execution's place in its queue. Its worker runs a last attempt only after the start is committed,
-so a last attempt that expires unstarted has never run, and is released instead of counted.
+execution's place in its queue. Its worker runs a last attempt only after the start is committed, so
+a last attempt that expires unstarted has never run, and is released instead of counted.
 """
 
 # Compiled with mypyc.
@@ -52,7 +51,7 @@ from timeball.cluster.state.schema.operations import (
 from timeball.cluster.state.schema.results import ItemResult
 from timeball.cluster.state.store import Store
 
-# Names of the module, since reading a member off its class takes ten times as long.
+# Module constants: reading an enum member from its class takes ten times as long.
 _SCHEDULED: Final = ExecutionState.SCHEDULED
 _LEASED: Final = ExecutionState.LEASED
 _RUNNING: Final = ExecutionState.RUNNING
@@ -64,13 +63,14 @@ _SUCCEEDED: Final = Outcome.SUCCEEDED
 _ACCEPTED: Final = ItemResult.ACCEPTED
 _DUPLICATE: Final = ItemResult.DUPLICATE
 _LATE_OUTCOMES: Final = frozenset({Outcome.OPEN, Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT})
-"""How the latest attempt may stand for its holder's report to count."""
+"""Outcomes of the latest attempt for which its holder's report is still accepted."""
 
 
 def claim(store: Store, operation: Claim) -> list[int]:
-    """Lease what is scheduled, due or nearly so, and within its queue's settings; 0 for the
-    rest. A remembered request grants
-    nothing new."""
+    """Lease the executions that are eligible, and return a token or 0 for each.
+
+    A repeated request id returns the leases that it still holds and grants nothing new.
+    """
     wanted = operation.executions
     request_id = operation.request_id
     if (
@@ -99,7 +99,7 @@ def claim(store: Store, operation: Claim) -> list[int]:
 
 
 def remembered_claim(store: Store, request_id: str) -> list[tuple[int, int, int]] | None:
-    """What this claim was granted and still holds, as (job, nominal_ms, token); None if unknown."""
+    """Return the leases (job, nominal_ms, token) that a claim still holds; None if it is unknown."""
     record = store.claims.find(request_id, store.log_time_ms, store.settings.claim_memory_ms)
     if record is None:
         return None
@@ -150,7 +150,7 @@ def _lease(
 
 
 def start(store: Store, operation: Start) -> list[ItemResult]:
-    """Leased → running, by the latest token."""
+    """Move leased executions to running."""
     return [_start(store, job, nominal_ms, token) for job, nominal_ms, token in operation.holds]
 
 
@@ -172,7 +172,7 @@ def _start(store: Store, job_id: int, nominal_ms: int, token: int) -> ItemResult
 
 
 def report_progress(store: Store, operation: ReportProgress) -> list[ItemResult]:
-    """Keep how far holders have come."""
+    """Store the latest progress of leased executions."""
     return [_report_progress(store, *item) for item in operation.items]
 
 
@@ -191,7 +191,7 @@ def _report_progress(
 
 
 def succeed(store: Store, operation: Succeed) -> list[ItemResult]:
-    """End executions with their result."""
+    """Complete executions and store their results."""
     return [_succeed(store, item) for item in operation.items]
 
 
@@ -219,7 +219,7 @@ def _succeed(store: Store, item: Success) -> ItemResult:
 
 
 def fail(store: Store, operation: Fail) -> list[ItemResult]:
-    """End attempts without success: retry later, or die."""
+    """Record failed attempts, then retry or dead-letter each execution."""
     return [_fail(store, item) for item in operation.items]
 
 
@@ -240,9 +240,9 @@ def _fail(store: Store, item: Failure) -> ItemResult:
 
 
 def _error(item: Failure) -> AttemptError | None:
-    """What a report says of its failure, cut to the limits of the state; None for nothing.
+    """Return a failure's error truncated to the limits; None if it has no details.
 
-    Of a backtrace the end is kept: it is where the error was raised.
+    The end of a backtrace is kept, because that is where the error was raised.
     """
     if not (item.error_type or item.message or item.backtrace):
         return None
@@ -254,7 +254,7 @@ def _error(item: Failure) -> AttemptError | None:
 
 
 def release(store: Store, operation: Release) -> list[ItemResult]:
-    """Give executions back: due at once, the attempt not counted."""
+    """Release leases. Each execution is due again at once, and the attempt does not count."""
     return [_release(store, job, nominal_ms, token) for job, nominal_ms, token in operation.holds]
 
 
@@ -289,7 +289,7 @@ def is_unstarted_reservation(execution: Execution) -> bool:
 
 
 def expire(store: Store, operation: Expire) -> list[ItemResult]:
-    """End leases whose time is over, unless anything committed before has ended them."""
+    """End expired leases, unless an earlier entry has already ended them."""
     return [_expire(store, *hold) for hold in operation.holds]
 
 
@@ -314,7 +314,7 @@ def _expire(store: Store, job_id: int, nominal_ms: int, token: int, timed_out: b
 
 
 def _check_report(store: Store, execution: Execution, token: int, reported: Outcome) -> ItemResult:
-    """Whether a holder's report counts; see the head of the module."""
+    """Decide whether a report is accepted, a duplicate or stale. See the module docstring."""
     if token == execution.token and token:
         outcome = execution.latest.outcome
         if outcome is reported:
@@ -333,7 +333,7 @@ def _check_report(store: Store, execution: Execution, token: int, reported: Outc
 
 
 def _stale_or_finished(execution: Execution, token: int) -> ItemResult:
-    """Why a token that holds nothing does not; 0 was never granted, so it is stale always."""
+    """Classify a token that holds no lease. Token 0 is never granted, so it is always stale."""
     latest = token == execution.token and token != 0
     return ItemResult.FINISHED if latest and execution.state in TERMINAL else ItemResult.STALE
 
@@ -346,7 +346,7 @@ def _retry_or_die(
     retry_after_ms: int = -1,
     non_retryable: bool = False,
 ) -> None:
-    """The one way on after an attempt without success, reported or not."""
+    """Retry, dead-letter or cancel an execution after a failed or expired attempt."""
     policy = retry_of(execution)
     if execution.cancel_requested:
         store.finish(execution, event, ExecutionState.CANCELLED)
@@ -371,7 +371,7 @@ def _retry_or_die(
 def _dead_reason(
     policy: RetryPolicy, execution: Execution, attempt: Attempt, non_retryable: bool
 ) -> str:
-    """Why an execution is not to be tried again (see `dead_reasons`); "" if it is."""
+    """Return why an execution must not be retried (see `dead_reasons`), or "" to retry it."""
     if non_retryable:
         return dead_reasons.NON_RETRYABLE
     error = attempt.error
@@ -385,13 +385,13 @@ def _dead_reason(
 def _close_attempt(
     store: Store, execution: Execution, outcome: Outcome, started_ms: int = 0
 ) -> Attempt:
-    """Record how the latest attempt ended; `started_ms` is what its worker says (0: nothing)."""
+    """Record how the latest attempt ended. `started_ms` comes from the worker (0: unknown)."""
     tries = execution.tries
     attempt = tries if type(tries) is Attempt else execution.latest
     attempt.outcome = outcome
     attempt.finished_ms = store.log_time_ms
     if started_ms and not attempt.started_ms:
-        # The worker's clock is its own: keep the order of events.
+        # The worker's clock may differ, so clamp its start time to keep events in order.
         attempt.started_ms = min(max(started_ms, attempt.claimed_ms), store.log_time_ms)
     return attempt
 

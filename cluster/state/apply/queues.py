@@ -1,13 +1,13 @@
-"""The settings of queues: how they change, and what they let be leased.
+"""Queue settings: changing them, and enforcing them when a lease is granted.
 
-Every bound is checked where a lease is granted, against counts that every node derives from
-the same log; so it holds over a change of leader, and no leader can forget it. The leader
-foresees them (see `dispatch.admission`) in order not to propose what would be refused.
+Every limit is checked against counts that all nodes derive from the log, so it holds across a
+leader change. The leader also predicts the limits (see `dispatch.claims.queue_limits`), to avoid
+proposing claims that would be refused.
 
-A rate limit is a token bucket, kept as a meter (ITU-T I.371, the continuous-state leaky bucket):
-each lease charges it `per_ms`, each millisecond of log-time takes `executions` off, and there is
-room for a lease while the charge stays within `burst` leases. All of it is whole numbers: no
-rounding adds up. A lease that is given back unused stays charged.
+A rate limit is a token bucket, stored as a meter (ITU-T I.371, the continuous-state leaky bucket).
+Each lease adds `per_ms` to the charge, each millisecond of log time subtracts `executions`, and a
+lease is allowed while the charge stays within `burst` leases. All arithmetic is in integers, so no
+rounding error accumulates. A lease that is released unused stays charged.
 """
 
 # Compiled with mypyc.
@@ -33,7 +33,7 @@ from timeball.cluster.state.store import Store
 
 
 def configure_queue(store: Store, operation: ConfigureQueue) -> QueueConfigured:
-    """Change what the operation names of a queue's settings. Defaults are not kept."""
+    """Apply a partial change to a queue's settings. Default settings are not stored."""
     name = operation.queue
     known = store.configured.get(name)
     version = 0 if known is None else known.version
@@ -77,8 +77,7 @@ def _changed(before: QueueSettings, change: QueueChange) -> QueueSettings:
 
 
 def _carry_over(before: ConfiguredQueue, after: ConfiguredQueue, now_ms: int) -> None:
-    """What was leased of late counts against the new rate limit, too: else each change of the
-    settings would allow another burst."""
+    """Charge recent leases to the new rate limit, so that a change allows no extra burst."""
     old, new = before.settings.rate_limit, after.settings.rate_limit
     if old is None or new is None:
         return
@@ -90,13 +89,13 @@ def _carry_over(before: ConfiguredQueue, after: ConfiguredQueue, now_ms: int) ->
 
 
 def is_draining(store: Store, queue: str) -> bool:
-    """Whether a queue takes no new jobs."""
+    """Return whether a queue rejects new jobs."""
     configured = store.configured.get(queue)
     return configured is not None and configured.settings.state == DRAINING
 
 
 def admit(store: Store, execution: Execution) -> bool:
-    """Whether the settings of its queue let an execution be leased now; if so, it is charged."""
+    """Return whether the queue's settings allow this lease now. If so, charge the rate limit."""
     job = execution.job
     configured = store.configured.get(job.queue)
     if configured is None:
@@ -120,15 +119,17 @@ def admit(store: Store, execution: Execution) -> bool:
 
 
 def rate_capacity(configured: ConfiguredQueue, now_ms: int) -> int:
-    """How many leases the rate limit of a queue has room for; it must have one."""
+    """Return how many leases a queue's rate limit allows now. The queue must have one."""
     rate = configured.settings.rate_limit
     assert rate is not None
     return (rate.burst * rate.per_ms - _charge(configured, rate, now_ms)) // rate.per_ms
 
 
 def rate_available_at_ms(configured: ConfiguredQueue, leases: int) -> int:
-    """When the rate limit of a queue will have room for so many leases, if none is granted
-    before; they must fit its burst."""
+    """Return when the rate limit will allow `leases` leases, if none is granted before then.
+
+    `leases` must not exceed the burst.
+    """
     rate = configured.settings.rate_limit
     assert rate is not None
     assert leases <= rate.burst
@@ -142,7 +143,7 @@ def _charge(configured: ConfiguredQueue, rate: RateLimit, now_ms: int) -> int:
 
 
 def has_valid_charge(configured: ConfiguredQueue, now_ms: int) -> bool:
-    """Whether what is said of its rate limit can be so, at that log-time."""
+    """Return whether a rate limit's stored charge is possible at log time `now_ms`."""
     rate = configured.settings.rate_limit
     most = 0 if rate is None else rate.burst * rate.per_ms
     return 0 <= configured.charged <= most and 0 <= configured.charged_ms <= now_ms

@@ -1,8 +1,8 @@
 """Receipts: the outcomes of administrative writes, by request id.
 
-A client that gets no response sends its request again. The receipt is written by the same
-operation as the effect, so every later leader has both or neither: the repeat changes nothing and
-gets the first outcome. Creates, triggers and claims have memories of their own (see `cache`).
+A client that gets no response sends its request again. The receipt is written by the same operation
+as the effect, so every later leader has both or neither: the repeat changes nothing and gets the
+first outcome. Creates, triggers and claims have their own caches (see `dedup`).
 """
 
 # Compiled with mypyc.
@@ -43,7 +43,7 @@ def apply_once(
 
 
 def _is_final(verdict: object) -> bool:
-    """False for a refusal after which the same request is tried again, and may then succeed."""
+    """Return False for a rejection that the client retries, because the retry may succeed."""
     if isinstance(verdict, list):
         return True
     if isinstance(verdict, Backfilled) and verdict.status is ChangeStatus.OTHER_VERSION:

@@ -1,7 +1,7 @@
-"""Forgetting: what has ended is kept for a while, up to a number and up to a size, then dropped.
+"""Retention: finished records are removed by age, count and total size.
 
-Runs within every entry, by log-time and in small steps, so every node drops the same
-records at the same entry and no entry stalls for it.
+It runs as part of every entry, by log time and in small steps. Every node therefore removes the
+same records at the same entry, and no entry stalls.
 """
 
 # Compiled with mypyc.
@@ -16,13 +16,13 @@ from timeball.cluster.state.schema.limits import INSTRUCTION_KEPT_MS, TRIM_STEP
 from timeball.cluster.state.store import EndedJob, Store
 
 RETENTION: Final = "retention"
-"""Why a dead execution is gone that nobody purged: there are too many, or too large."""
+"""The event reason for a dead execution that retention removed."""
 
 
 def trim(store: Store) -> None:
-    """Drop what is too old, too many or too large; a bounded number of records of each kind.
+    """Remove a bounded number of records of each kind that exceed a retention limit.
 
-    The bound follows what the entry itself touched, so that no rate outruns it.
+    The bound grows with the records that the entry touched, so retention keeps up at any rate.
     """
     settings = store.settings
     now_ms = store.log_time_ms

@@ -2,10 +2,10 @@
 
 A timestamp later than the present was written by a wrong clock, and the event happened at the
 present or before. So every such timestamp becomes the present. That keeps their order, and it
-ends no delay, backoff, key window or retention period early: these start again. Times that a user
-gave as instants stay, and so does the identity of every execution.
+ends no delay, backoff, key window or retention period early: these start again. Absolute times that
+a user gave are unchanged, and so is the identity of every execution.
 
-Whoever adds a log time to the state adds it here.
+Every log time that is stored in the state must be handled here.
 """
 
 # Compiled with mypyc.

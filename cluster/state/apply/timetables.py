@@ -1,4 +1,4 @@
-"""The operations on timetables: moving on, pausing, parking, and occurrences beside them."""
+"""Operations on recurring jobs: advance, pause, resume, park, trigger and backfill."""
 
 # Compiled with mypyc.
 
@@ -50,16 +50,16 @@ from timeball.cluster.state.store import Store
 
 OVERLAP: Final = "overlap"
 SUPERSEDED: Final = "superseded"
-"""Why the overlap rule left an occurrence out: another was active, or a newer one came due."""
+"""Why the overlap rule dropped an occurrence: another was active, or a newer one became due."""
 FAILURE: Final = "failure"
 """The reason of a pause by `pause_on_failure`."""
 _SCHEDULED: Final = ExecutionState.SCHEDULED
 _KINDS: Final = frozenset({OutcomeKind.COALESCED, OutcomeKind.SKIPPED, OutcomeKind.MISSED})
-"""What a planner may say of nominal times."""
+"""The outcomes that a planner may record."""
 
 
 def advance_timetables(store: Store, operation: AdvanceTimetables) -> list[AdvanceResult]:
-    """Move each timetable on, if it still stands where the planner saw it."""
+    """Advance each timetable that is still at the version and time that the planner saw."""
     return [_advance(store, item) for item in operation.items]
 
 
@@ -99,7 +99,7 @@ def _advance(store: Store, item: Advance) -> AdvanceResult:
 
 
 def _create_occurrences(store: Store, job: Job, item: Advance) -> list[Execution]:
-    """Make the occurrences of a step; which have come due, with the one that was pending."""
+    """Create a step's occurrences. Returns those that are due, including the planned one."""
     recurrence, executions = job.recurrence, job.executions
     assert recurrence is not None
     assert isinstance(executions, dict)
@@ -114,7 +114,7 @@ def _create_occurrences(store: Store, job: Job, item: Advance) -> list[Execution
         else:
             made.append(pending)
             if item.outcomes or item.caught_up:
-                store.touched.append(pending)  # it may have been held back till now
+                store.touched.append(pending)  # it may have been blocked until now
     offset_ms = jitter_offset(job.id, recurrence.timetable.jitter_ms)
     for nominal_ms in item.nominals:
         if recurrence.ran_early and _ran_early(recurrence, nominal_ms):
@@ -126,7 +126,7 @@ def _create_occurrences(store: Store, job: Job, item: Advance) -> list[Execution
             due_ms = min(nominal_ms + offset_ms, limits.MAX_TIME_MS)
             sequence = store.number_occurrence()
             made.append(store.add_execution(job, nominal_ms, due_ms, sequence))
-        elif origin_of(present) is Origin.TRIGGER:  # at this very instant, as it happens
+        elif origin_of(present) is Origin.TRIGGER:  # triggered in the same millisecond
             del recurrence.asked[nominal_ms]
     return [execution for execution in made if execution.due_ms <= store.log_time_ms]
 
@@ -148,7 +148,7 @@ def _is_valid_advance(item: Advance) -> bool:
             return False
         latest_ms = nominal_ms
     outcomes = item.outcomes if item.pending is None else (*item.outcomes, item.pending)
-    # A step that moves nothing could be applied twice: its condition would hold again.
+    # A step that does not advance could be applied twice, because its condition would still hold.
     moves = item.planned_ms > item.after_ms or item.ended
     return (
         moves
@@ -168,13 +168,13 @@ def _is_valid_outcome(outcome: OccurrenceOutcome) -> bool:
 
 
 def apply_overlap_rule(store: Store, execution: Execution) -> None:
-    """Apply the overlap rule to an occurrence that has come due, if it has not been leased."""
+    """Apply the overlap rule to an occurrence that has become due and was never leased."""
     recurrence = execution.job.recurrence
     assert recurrence is not None
     rule = recurrence.timetable.overlap
     if rule == ALLOW or execution.state is not _SCHEDULED or execution.token:
         return
-    skip_expired_of(store, recurrence)  # these are in nobody's way
+    skip_expired_of(store, recurrence)  # expired occurrences must not block this one
     if execution.state is not _SCHEDULED:
         return
     place = place_in_line(execution)
@@ -201,9 +201,9 @@ def skip_expired_of(store: Store, recurrence: Recurrence) -> None:
 
 
 def _supersede(store: Store, execution: Execution) -> None:
-    """End an occurrence, or have its worker end it, for one that has come due after it."""
+    """Skip or cancel an occurrence because a newer one has become due."""
     if origin_of(execution) is Origin.BACKFILL:
-        return  # somebody asked for each of these
+        return  # each backfilled occurrence was explicitly requested
     if execution.state is not _SCHEDULED:
         if not execution.cancel_requested:
             store.will_change(execution)
@@ -220,10 +220,10 @@ def _supersede(store: Store, execution: Execution) -> None:
 
 
 def reset_to_present(store: Store, job: Job, recurrence: Recurrence, offset_ms: int) -> None:
-    """Take back the occurrence that is not due yet, and let the timetable stand at log-time.
+    """Withdraw the occurrence that is not yet due, and move the planned time back to log time.
 
-    Times are due `offset_ms` later from now on. No nominal time that had its turn comes
-    again, and the one taken back may.
+    `offset_ms` is the jitter offset from now on. No nominal time that has been due is planned
+    again, but the withdrawn one may be.
     """
     assert isinstance(job.executions, dict)
     pending = job.executions.get(recurrence.planned_ms)
@@ -240,14 +240,14 @@ def reset_to_present(store: Store, job: Job, recurrence: Recurrence, offset_ms: 
 
 
 def _touch_unstarted(store: Store, recurrence: Recurrence) -> None:
-    """What is scheduled and was never leased may be held back, or go, for another reason now."""
+    """Mark never-leased occurrences as touched, because they may now be blocked or unblocked."""
     for execution in recurrence.live.values():
         if execution.state is _SCHEDULED and not execution.token:
             store.touched.append(execution)
 
 
 def pause_job(store: Store, operation: PauseJob) -> Changed:
-    """Make no further occurrences."""
+    """Pause a timetable."""
     job = store.job_to_change(operation.job)
     found = find_timetable(job)
     if isinstance(found, ChangeStatus):
@@ -272,7 +272,7 @@ def _pause(store: Store, job: Job, recurrence: Recurrence, reason: str) -> None:
 
 
 def died(store: Store, execution: Execution) -> None:
-    """An execution has gone to the dead letters: its job may want to be paused for it."""
+    """Pause the job of a newly dead execution, if it has `pause_on_failure`."""
     job = execution.job
     recurrence = job.recurrence
     if recurrence is not None and recurrence.timetable.pause_on_failure and recurrence.moves:
@@ -280,7 +280,7 @@ def died(store: Store, execution: Execution) -> None:
 
 
 def resume_job(store: Store, operation: ResumeJob) -> Changed:
-    """Let a timetable go on."""
+    """Resume a paused or parked timetable."""
     job = store.job_to_change(operation.job)
     found = find_timetable(job)
     if isinstance(found, ChangeStatus):
@@ -301,7 +301,7 @@ def resume_job(store: Store, operation: ResumeJob) -> Changed:
 
 
 def find_timetable(job: Job | None) -> Recurrence | ChangeStatus:
-    """The timetable of a job, if it can still be changed; else why not."""
+    """Return a job's timetable state, or the reason why it cannot be changed."""
     if job is None:
         return ChangeStatus.UNKNOWN
     if job.recurrence is None:
@@ -310,7 +310,7 @@ def find_timetable(job: Job | None) -> Recurrence | ChangeStatus:
 
 
 def park_timetables(store: Store, operation: ParkTimetables) -> list[bool]:
-    """Let timetables that fail stand still."""
+    """Park timetables that the leader cannot evaluate."""
     return [_park(store, *item) for item in operation.items]
 
 
@@ -329,7 +329,7 @@ def _park(store: Store, job_id: int, version: int, why: str) -> bool:
 
 
 def trigger_job(store: Store, operation: TriggerJob) -> Triggered:
-    """Make one occurrence now, beside the timetable."""
+    """Create one extra occurrence, due now."""
     request_id = operation.request_id
     if request_id:
         known = store.requests.find(request_id, store.log_time_ms, store.settings.request_memory_ms)
@@ -364,7 +364,7 @@ def trigger_job(store: Store, operation: TriggerJob) -> Triggered:
 
 
 def backfill_job(store: Store, operation: BackfillJob) -> Backfilled:
-    """Make occurrences of the past that are not there."""
+    """Create the given past occurrences that do not exist."""
     job = store.job_to_change(operation.job)
     recurrence = None if job is None else job.recurrence
     if job is None:
@@ -398,7 +398,7 @@ def backfill_job(store: Store, operation: BackfillJob) -> Backfilled:
 def _add_requested(
     store: Store, job: Job, recurrence: Recurrence, nominal_ms: int, origin: Origin
 ) -> Execution:
-    """Make an occurrence that the timetable does not, due at once."""
+    """Create a triggered or backfilled occurrence, due at once."""
     recurrence.asked[nominal_ms] = origin
     due_ms = max(nominal_ms, store.log_time_ms)
     sequence = store.number_occurrence()

@@ -1,8 +1,8 @@
-"""What workers are told: to claim no more, or to end.
+"""Instructions for workers: stop claiming, or exit.
 
-A worker is whoever claims under its name; the state knows of it only what it was told. That is
-forgotten `limits.INSTRUCTION_KEPT_MS` of log-time after it was last said, so that what ended long
-ago leaves nothing behind.
+A worker is identified only by the name that it claims with. An instruction is removed
+`limits.INSTRUCTION_KEPT_MS` of log time after it was last given, so workers that exited long ago
+leave nothing behind.
 """
 
 # Compiled with mypyc.
@@ -16,7 +16,7 @@ from timeball.cluster.state.store import Store
 
 
 def instruct_worker(store: Store, operation: InstructWorker) -> ChangeStatus:
-    """Tell a worker something, in the place of what it was told before."""
+    """Set or clear a worker's instruction."""
     name, instructions = operation.worker, store.instructions
     if not operation.instruction:
         if instructions.pop(name, None) is None:
@@ -33,5 +33,5 @@ def instruct_worker(store: Store, operation: InstructWorker) -> ChangeStatus:
 
 
 def is_valid_instruction(worker: str, instruction: str) -> bool:
-    """Whether there is such an instruction, and may be such a worker."""
+    """Check a worker name and an instruction."""
     return 0 < len(worker) <= limits.MAX_WORKER_CHARS and instruction in INSTRUCTIONS

@@ -1,10 +1,9 @@
-"""What the state remembers for a while: requests, claims and receipts (idempotency keys: `keys`).
+"""Deduplication of retried requests by request id: creates, triggers, claims and receipts.
 
-Each memory forgets by log-time and by size, oldest first, a bounded number per entry.
-A record that is too old counts as forgotten even before its turn to be removed, so the
-window is exact. The lookup is spread over many small dicts, because one large dict
-rebuilds in one go, on all nodes at the same entry. Which small dict a key is in
-depends on the process's string hashing; nothing that can be seen does.
+Each cache evicts by log time and by size, oldest first, a bounded number per entry. Lookups ignore
+a record that is too old even before it is evicted, so the window is exact. The lookup table is
+split into many small dicts, because one large dict would be resized all at once, on all nodes at
+the same entry. The choice of dict depends on the process's string hashing; nothing observable does.
 """
 
 # Compiled with mypyc.
@@ -25,14 +24,14 @@ _SHARDS: Final = 64
 _STATUSES: Final = {int(status): status for status in CreateStatus}
 _RECEIPT_BYTES: Final = 256
 _WIDTH: Final = 3
-"""Numbers of an answer to one job: its status, the job, its first nominal time."""
+"""Integers per job result: status, job id, first nominal time."""
 
 
 @mypyc_attr(acyclic=True)
 class Remembered:
-    """Something known by a key since a log-time (epoch ms).
+    """A cached result with its key and the log time (epoch ms) at which it was stored.
 
-    What it knows are numbers of eight bytes: there are many, and most are never asked for.
+    The result is packed as 8-byte integers, because there are many and most are never read.
     """
 
     __slots__ = ("_numbers", "key", "since_ms")
@@ -43,18 +42,18 @@ class Remembered:
         self._numbers = numbers
 
     def numbers(self) -> list[int]:
-        """What it knows."""
+        """Unpack the result."""
         numbers = self._numbers
         return [read_i64_le(numbers, at) for at in range(0, len(numbers), 8)]
 
     def weight(self) -> int:
-        """Its share of the memory's limit."""
+        """Return how much it counts toward the cache's limit."""
         raise NotImplementedError
 
 
 @mypyc_attr(acyclic=True)
 class RememberedRequest(Remembered):
-    """A request id of `CreateJobs`, or of a trigger, and the answer."""
+    """The request id and result of a `CreateJobs` or `TriggerJob`."""
 
     __slots__ = ("of_trigger",)
 
@@ -71,7 +70,7 @@ class RememberedRequest(Remembered):
         self.of_trigger = of_trigger
 
     def answer(self) -> list[Created]:
-        """The answer to each job, as it was given."""
+        """Return the original result for each job."""
         numbers = self.numbers()
         return [
             Created(_STATUSES[numbers[at]], numbers[at + 1], numbers[at + 2])
@@ -79,13 +78,13 @@ class RememberedRequest(Remembered):
         ]
 
     def weight(self) -> int:
-        """The number of jobs answered for."""
+        """Return the number of jobs."""
         return len(self._numbers) // (8 * _WIDTH)
 
 
 @mypyc_attr(acyclic=True)
 class RememberedClaim(Remembered):
-    """A request id of `Claim` and the tokens that it was granted."""
+    """The request id of a `Claim` and the tokens that it was granted."""
 
     __slots__ = ()
 
@@ -102,7 +101,7 @@ class RememberedClaim(Remembered):
 
 @mypyc_attr(acyclic=True)
 class Receipt(Remembered):
-    """A request id of `Idempotent`, and its outcome in place of numbers."""
+    """The request id and outcome of an `Idempotent` operation."""
 
     __slots__ = ("recorded",)
 
@@ -111,7 +110,7 @@ class Receipt(Remembered):
         self.recorded = recorded
 
     def weight(self) -> int:
-        """One, and more for a large verdict: about the memory that it takes."""
+        """Return 1, or more for a large result, roughly in proportion to its memory."""
         return 1 + len(self.recorded.verdict) // _RECEIPT_BYTES
 
 
@@ -119,15 +118,18 @@ R = TypeVar("R", bound=Remembered)
 
 
 def _keeping_hashes() -> dict[str, Any]:
-    """An empty dict that has the hashes of its keys at hand. One that has only ever held strings
-    fetches them from the strings, which no cache holds here, and most lookups find nothing."""
+    """Return an empty dict that stores the hashes of its keys.
+
+    A dict that has only ever held strings reads each hash from the string. That is a cache miss
+    here, and most lookups find nothing.
+    """
     shard: dict[Any, Any] = {0: None}
     del shard[0]
     return shard
 
 
 class DedupCache(Generic[R]):
-    """Records by key, forgotten oldest first."""
+    """Records by key, evicted oldest first."""
 
     __slots__ = ("_order", "_shards", "total")
 
@@ -138,7 +140,7 @@ class DedupCache(Generic[R]):
         """The sum of the weights held."""
 
     def __iter__(self) -> Iterator[R]:
-        """Those of this moment, oldest first."""
+        """Iterate over the current records, oldest first."""
         return iter(self._order)
 
     def __len__(self) -> int:
@@ -152,13 +154,13 @@ class DedupCache(Generic[R]):
         return record
 
     def add(self, record: R) -> None:
-        """Remember a record that is not older than any other; it hides one of the same key."""
+        """Add a record that is not older than any other. It shadows one with the same key."""
         self._shards[hash(record.key) % _SHARDS][record.key] = record
         self._order.append(record)
         self.total += record.weight()
 
     def trim(self, now_ms: int, window_ms: int, limit: int, steps: int) -> None:
-        """Forget what is too old or beyond `limit`, at most `steps` records."""
+        """Evict up to `steps` records that are too old or exceed `limit`."""
         order = self._order
         for _ in range(min(steps, len(order))):
             oldest = order.oldest

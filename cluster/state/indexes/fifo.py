@@ -1,8 +1,7 @@
-"""A queue whose content as of one moment can be read while it moves on.
+"""A FIFO queue that can be iterated as of one moment while it keeps changing.
 
-Items lie in blocks that are only ever appended to; taking one from the left moves a mark.
-So whoever holds the blocks of a moment holds its items, and a million of them are 16,000
-blocks.
+Items are stored in append-only blocks, and taking an item only moves an offset. A copy of the list
+of blocks is therefore a snapshot of the items, and a million items are only 16,000 blocks.
 """
 
 # Compiled with mypyc.
@@ -17,7 +16,7 @@ from typing import Final, Generic, TypeVar
 T = TypeVar("T")
 
 _BLOCK: Final = 64
-"""Items to a block; what has been taken stays in memory until the rest of its block has."""
+"""Items per block. A taken item stays in memory until its whole block is taken."""
 
 
 class Fifo(Generic[T]):
@@ -36,7 +35,7 @@ class Fifo(Generic[T]):
         return (len(self._blocks) - 1) * _BLOCK + len(self._last) - self._taken
 
     def __iter__(self) -> Iterator[T]:
-        """The items of this moment, whatever comes or goes while they are read."""
+        """Iterate over the current items, unaffected by later changes."""
         return _read(list(self._blocks), self._taken, len(self._last))
 
     def append(self, item: T) -> None:
@@ -72,9 +71,9 @@ class Fifo(Generic[T]):
         return item
 
     def take_many(self, count: int) -> list[T]:
-        """Remove the leftmost items; there must be so many.
+        """Remove and return the `count` leftmost items, which must exist.
 
-        By slices: what no cache holds is fetched side by side then, not one after the other.
+        It copies slices, so that cache misses overlap instead of following one another.
         """
         items: list[T] = []
         while len(items) < count:

@@ -1,13 +1,13 @@
-"""Idempotency keys: which job holds each, until when, and how they are forgotten.
+"""Idempotency keys: which job holds each key, for how long, and how keys are removed.
 
-A key holds for a window from its create, or until its job has ended. Windows may differ from key
-to key, and a key is never forgotten out of turn: keys lie in a queue for each power of two of their
-window, in the order of their creates, so that forgetting looks at the heads of a few queues alone.
-A key stays in memory for at most twice its window; that it is over shows at once. The lookup is
-spread over many small dicts, as in `cache`.
+A key is held either for a window after its create or until its job ends. Windows differ between
+keys, so keys are kept in one FIFO per power of two of the window, in creation order, and trimming
+looks only at the heads of those few queues. A key therefore stays in memory for at most twice its
+window, but lookups treat it as expired at the exact time. The lookup table is sharded, as in
+`dedup`.
 
-A key that holds until its job has ended goes with it. It is remembered with the job beyond that,
-since a dead letter that is replayed must hold it again.
+A key held until its job ends is released with the job. It is still stored with the job afterwards,
+because replaying a dead letter must hold it again.
 """
 
 # Compiled with mypyc.
@@ -28,17 +28,17 @@ _FINGERPRINT: Final = (1 << 60) - 1
 
 
 UNTIL_ENDED: Final = 0
-"""In place of a window: the key holds until its job has ended."""
+"""The window of a key that is held until its job ends."""
 
 KeyName = str | tuple[str, str]
-"""Under which a key is known: itself, or (queue, key) if it is known within its queue alone."""
+"""A key's lookup name: the key itself, or (queue, key) if its scope is the queue."""
 
 
 @mypyc_attr(acyclic=True)
 class IdempotencyKey:
-    """A key, when its job was created (log-time, epoch ms), and which request and job it is of.
+    """An idempotency key with its request's fingerprint and its job.
 
-    It holds for `window_ms` from `since_ms`, or `UNTIL_ENDED`.
+    It is held for `window_ms` from `since_ms` (the job's creation, in log time), or `UNTIL_ENDED`.
     """
 
     __slots__ = ("fingerprint", "job", "name", "nominal_ms", "since_ms", "window_ms")
@@ -60,52 +60,52 @@ class IdempotencyKey:
         self.window_ms = window_ms
 
     def holds(self, now_ms: int) -> bool:
-        """Whether its window is not over, or it knows none."""
+        """Return whether the key is within its window or has none."""
         return self.since_ms + self.window_ms > now_ms or self.window_ms == UNTIL_ENDED
 
 
 def key_name(key: str, queue: str, *, within_queue: bool) -> KeyName:
-    """The name under which a key is known."""
+    """Return a key's lookup name."""
     return (queue, key) if within_queue else key
 
 
 def short_fingerprint(fingerprint: bytes) -> int:
-    """What is kept of a fingerprint: its last 60 bits, a third less memory than the bytes."""
+    """Return a fingerprint's last 60 bits, which take a third less memory than the bytes."""
     return int.from_bytes(fingerprint) & _FINGERPRINT
 
 
 def window_class(window_ms: int) -> int:
-    """Keys whose windows are of one class wait in one queue."""
+    """Return the number of the FIFO for keys with this window."""
     return window_ms.bit_length()
 
 
 class IdempotencyKeys:
-    """All keys that are known, and those of kept jobs that may be held again."""
+    """All held keys, and the keys of stored jobs that may be held again."""
 
     __slots__ = ("_of_jobs", "_orders", "_shards", "held", "windowed")
 
     def __init__(self) -> None:
         self._shards: list[dict[KeyName, IdempotencyKey]] = [{} for _ in range(_SHARDS)]
         self._orders: dict[int, Fifo[IdempotencyKey]] = {}
-        """Keys with a window, by the class of it, in the order of their creates."""
+        """Keys with a window, by window class, in creation order."""
         self._of_jobs: list[dict[int, IdempotencyKey]] = [{} for _ in range(_SHARDS)]
-        """Keys that hold until their job has ended, by job, for as long as that is kept."""
+        """Keys held until their job ends, by job id, for as long as the job is stored."""
         self.windowed = 0
         """How many keys with a window are in memory."""
         self.held = 0
-        """How many keys hold until their job has ended."""
+        """How many keys are held until their job ends."""
 
     def __iter__(self) -> Iterator[IdempotencyKey]:
-        """The keys with a window of this moment: by class, and in it oldest first."""
+        """Iterate over the current keys with a window: by class, then oldest first."""
         return chain.from_iterable([iter(order) for order in self._orders.values()])
 
     def find(self, name: KeyName, now_ms: int) -> IdempotencyKey | None:
-        """What holds this name."""
+        """Return the key that holds this name, or None."""
         record = self._shards[hash(name) % _SHARDS].get(name)
         return record if record is not None and record.holds(now_ms) else None
 
     def of_job(self, job: Job, now_ms: int) -> IdempotencyKey | None:
-        """The key by which a job is known; None if it has none, or that is free again."""
+        """Return a job's key; None if it has none or no longer holds it."""
         key = job.idempotency_key
         if key:
             for within_queue in (False, True):
@@ -117,10 +117,10 @@ class IdempotencyKeys:
     # With a window.
 
     def add(self, record: IdempotencyKey) -> None:
-        """Know a key for its window; within a class of windows, jobs come in rising order.
+        """Add a key with a window. Within a window class, job ids must ascend.
 
-        Of records of one name, whichever came first to a state that is restored, the one of the
-        latest job counts, and one that is held before any: all others are over.
+        A loaded snapshot may add several records with one name in any order. A key held until its
+        job ends takes precedence, then the key of the newest job; all others have expired.
         """
         self._name(record)
         number = window_class(record.window_ms)
@@ -138,9 +138,9 @@ class IdempotencyKeys:
             shard[record.name] = record
 
     def trim(self, now_ms: int, limit: int, steps: int) -> int:
-        """Forget keys whose window is over and, beyond `limit`, those known longest.
+        """Remove expired keys, then the oldest keys beyond `limit`; at most `steps` in total.
 
-        At most `steps` of them; the answer is how many were forgotten before their time.
+        Returns how many were removed before the end of their window.
         """
         for order in self._orders.values():
             while steps and len(order) and not order.oldest.holds(now_ms):
@@ -162,10 +162,10 @@ class IdempotencyKeys:
             del shard[record.name]
 
     def rewind(self, now_ms: int) -> None:
-        """Log time has been set back, so keys that were over may hold again.
+        """Adjust keys after log time was set back, which can revive expired keys.
 
-        Of the records of one name only the one that counts (see `add`) may. Which records a node
-        could still find by name depends on when it was restored, so all are entered again.
+        Only the record that takes precedence (see `add`) may be revived. Which records a node can
+        still find by name depends on when it loaded a snapshot, so all are indexed again first.
         """
         records = list(self)
         for record in records:
@@ -177,30 +177,30 @@ class IdempotencyKeys:
     # Until the job has ended.
 
     def keep(self, record: IdempotencyKey) -> None:
-        """Remember the key of a job that holds it until it has ended, for as long as it is kept."""
+        """Store a key that is held until its job ends, for as long as the job is stored."""
         self._of_jobs[_shard(record.job)][record.job] = record
 
     def kept(self, job_id: int) -> IdempotencyKey | None:
-        """The key that a job holds until it has ended, or held."""
+        """Return the key that a job holds, or held, until its end."""
         return self._of_jobs[_shard(job_id)].get(job_id)
 
     def hold(self, record: IdempotencyKey) -> None:
-        """Let the name be held; nothing else may hold it."""
+        """Hold a name, which must be free."""
         self._shards[hash(record.name) % _SHARDS][record.name] = record
         self.held += 1
 
     def release(self, job_id: int) -> None:
-        """The job has ended: its name, if it is one of these, is free."""
+        """Free the key of a job that has ended, if it was held until then."""
         record = self.kept(job_id)
         if record is not None and self._is_held_by(record):
             self._unname(record)
             self.held -= 1
 
     def hold_again(self, job_id: int, now_ms: int) -> bool:
-        """The job begins anew, and holds its name again; False if another has it meanwhile.
+        """Hold a reopened job's key again. Returns False if another job has taken it.
 
-        The bound on held keys does not count here: dead letters, which have their own, are all
-        that may exceed it.
+        The limit on held keys does not apply here. Only dead letters can exceed it, and they have
+        their own limit.
         """
         record = self.kept(job_id)
         if record is None or self._is_held_by(record):
@@ -211,7 +211,7 @@ class IdempotencyKeys:
         return True
 
     def drop(self, job_id: int) -> None:
-        """The job is forgotten."""
+        """Remove the stored key of a job that is being removed."""
         self._of_jobs[_shard(job_id)].pop(job_id, None)
 
     def _is_held_by(self, record: IdempotencyKey) -> bool:
@@ -219,5 +219,5 @@ class IdempotencyKeys:
 
 
 def _shard(job_id: int) -> int:
-    # Ids of one entry follow each other; of entries with one job each, the lower bits are equal.
+    # Ids within an entry are consecutive; ids of single-job entries share their low bits.
     return (job_id ^ job_id >> 12) % _SHARDS

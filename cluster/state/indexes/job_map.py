@@ -1,8 +1,8 @@
-"""Jobs by id. Those that one entry of the log created stand in a row, and are found by their place.
+"""Jobs by id. The jobs that one log entry created are stored in a list and found by position.
 
-What no cache holds is dear to look up, and a dict of all jobs takes three such looks for each: at
-its index, its line and the key. Rows are gathered in shards of 32 entries, because one large dict
-rebuilds in one go, on all nodes at the same entry.
+A lookup in one dict of all jobs costs three cache misses: index, entry and key. Lists are grouped
+into shards of 32 log entries, because one large dict would be resized all at once, on all nodes at
+the same entry.
 """
 
 # Compiled with mypyc.
@@ -24,10 +24,10 @@ assert 1 << _ENTRY_BITS == NUMBERED_PER_ENTRY
 
 
 class _Row:
-    """Jobs of one entry: one behind the other from its first number on, others by id.
+    """The jobs of one log entry: a dense list from position 0, and a dict for the rest.
 
-    A job has a place of its own if none was left out before it, as when it is created. Of a
-    snapshot, in which earlier ones are gone, it has none, and takes no room for them.
+    New jobs go into the list. After a snapshot is loaded, earlier jobs of the entry may be missing;
+    the remaining ones go into the dict, so the gaps take no memory.
     """
 
     __slots__ = ("apart", "held", "places")
@@ -57,10 +57,10 @@ class _Row:
     def remove(self, job: Job) -> None:
         place = job.id & _PLACES
         if place < len(self.places):
-            assert self.places[place] is job, "a job that is here"
+            assert self.places[place] is job, "the job must be present"
             self.places[place] = None
         else:
-            assert self.apart is not None, "a job that is here"
+            assert self.apart is not None, "the job must be present"
             del self.apart[job.id]
         self.held -= 1
 
@@ -72,24 +72,24 @@ class _Row:
 
 
 class JobMap:
-    """Jobs by id. Ids are added in rising order, so the order of time is kept for free."""
+    """Jobs by id. Ids are added in ascending order, so iteration follows creation time."""
 
     __slots__ = ("_cached_row", "_count", "_entry", "_keys", "_shards")
 
     def __init__(self) -> None:
         self._shards: dict[int, dict[int, Job | _Row]] = {}
-        """By entry: a row, or the only job, which needs none."""
+        """Per shard and entry: a row, or the job itself if the entry has only one."""
         self._keys: list[int] = []
         self._count = 0
         self._entry = -1
-        """The entry whose row is at hand: what comes next mostly stands there, too."""
+        """The entry of the cached row. Consecutive lookups usually hit the same entry."""
         self._cached_row = _Row()
 
     def __len__(self) -> int:
         return self._count
 
     def get(self, job_id: int) -> Job | None:
-        """The job of this id."""
+        """Return the job with this id, or None."""
         entry = job_id >> _ENTRY_BITS
         if entry == self._entry:
             return self._cached_row.get(job_id)
@@ -105,7 +105,7 @@ class JobMap:
         return found if found.id == job_id else None
 
     def add(self, job: Job) -> None:
-        """Add a job whose id is higher than all before."""
+        """Add a job whose id is higher than all earlier ones."""
         job_id = job.id
         self._count += 1
         entry = job_id >> _ENTRY_BITS
@@ -131,7 +131,7 @@ class JobMap:
             self._entry, self._cached_row = entry, row
 
     def remove(self, job: Job) -> None:
-        """Remove a job that is here."""
+        """Remove a job, which must be present."""
         job_id = job.id
         self._count -= 1
         entry = job_id >> _ENTRY_BITS
@@ -152,19 +152,19 @@ class JobMap:
                 del self._keys[bisect_left(self._keys, key)]
 
     def shards(self) -> list[int]:
-        """The names of the shards there are, oldest jobs first."""
+        """Return the shard numbers, oldest first."""
         return list(self._keys)
 
     def entries_of(self, shard: int) -> range:
-        """The entries whose jobs a shard holds."""
+        """Return the log indexes that a shard covers."""
         return range(shard * _ENTRIES, (shard + 1) * _ENTRIES)
 
     def entry_of(self, job_id: int) -> int:
-        """The entry that created a job."""
+        """Return the log index of the entry that created a job."""
         return job_id >> _ENTRY_BITS
 
     def jobs_of(self, entry: int) -> list[Job]:
-        """The jobs that an entry created and that are here, by rising id."""
+        """Return the stored jobs that an entry created, by ascending id."""
         shard = self._shards.get(entry >> (_SHARD_BITS - _ENTRY_BITS))
         found = None if shard is None else shard.get(entry)
         if found is None:
@@ -172,7 +172,7 @@ class JobMap:
         return found.jobs() if isinstance(found, _Row) else [found]
 
     def newest_first(self, upto: int | None = None) -> Iterator[Job]:
-        """Jobs by falling id, from `upto` (inclusive) on; the map must not change meanwhile."""
+        """Yield jobs by descending id from `upto` (inclusive). The map must not change meanwhile."""
         position = len(self._keys)
         if upto is not None:
             position = bisect_left(self._keys, (upto >> _SHARD_BITS) + 1)

@@ -1,4 +1,4 @@
-"""Names in sorted order, so that a page of them costs its length and not a sort of all."""
+"""A sorted list of names, so that listing a page does not sort all of them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How long a failed execution waits before it may be claimed again."""
+"""The delay before a failed execution is retried."""
 
 # Compiled with mypyc.
 
@@ -11,15 +11,15 @@ from timeball.cluster.state.schema.definitions import EXPONENTIAL, FIXED, LINEAR
 from timeball.cluster.state.schema.limits import MAX_DURATION_MS
 
 _MAX_STEPS: Final = 1_000
-"""Growth stops after so many attempts, which bounds the size of the integers."""
+"""Exponential growth stops after this many attempts, which bounds the size of the integers."""
 
 
 def backoff_ms(policy: RetryPolicy, job: int, nominal_ms: int, attempt: int) -> int:
-    """The delay in milliseconds after the attempt of number `attempt` (from 1) failed.
+    """Return the delay in milliseconds after attempt number `attempt` (from 1) failed.
 
-    At most `max_ms`. Of that, `jitter_pct` per cent are replaced by a share that depends on
-    execution and attempt alone, so that every node computes the same instant and executions
-    that failed together return spread out: with 100 over the whole window from now on.
+    The delay is at most `max_ms`. `jitter_pct` percent of it is replaced by a hash of the execution
+    and the attempt, so every node computes the same time, and executions that failed together are
+    retried at different times. With 100 percent they spread over the whole delay.
     """
     delay = min(_plain_ms(policy, max(attempt, 1)), policy.max_ms, MAX_DURATION_MS)
     span = delay * policy.jitter_pct // 100
@@ -31,7 +31,7 @@ def backoff_ms(policy: RetryPolicy, job: int, nominal_ms: int, attempt: int) -> 
 
 
 def _plain_ms(policy: RetryPolicy, attempt: int) -> int:
-    """The delay before it is capped: the last of a list stands for all that follow."""
+    """Return the delay before capping. The last delay of a list repeats."""
     backoff = policy.backoff
     if backoff == EXPONENTIAL:
         steps = min(attempt - 1, _MAX_STEPS)

@@ -1,6 +1,6 @@
-"""Why an execution is dead: stable words, by which dead letters are also chosen.
+"""The reasons for which an execution becomes a dead letter.
 
-The table is what the protocol documents and what its filters accept.
+The strings are stable: the protocol documents them and the dead-letter filters accept them.
 """
 
 # Compiled with mypyc.
@@ -14,7 +14,7 @@ from timeball.cluster.state.model.records import Outcome
 NON_RETRYABLE: Final = "non_retryable"
 NON_RETRYABLE_ERROR: Final = "non_retryable_error"
 ATTEMPTS_EXHAUSTED: Final = "attempts_exhausted"
-"""A family: what follows after a colon tells how the last attempt ended."""
+"""A family of reasons. The part after a colon is the outcome of the last attempt."""
 
 EXHAUSTED_BY: Final[dict[Outcome, str]] = {
     outcome: f"{ATTEMPTS_EXHAUSTED}:{outcome.name.lower()}"
@@ -28,9 +28,9 @@ REASONS: Final[dict[str, str]] = {
     NON_RETRYABLE: "its worker said that trying again is no use",
     NON_RETRYABLE_ERROR: "the retry policy names the type of its error as not worth a retry",
 }
-"""Each reason, and what it says."""
+"""Each reason with its description."""
 
 
 def matches_reason(reason: str, asked: str) -> bool:
-    """Whether a reason is the one asked for, or of the family asked for."""
+    """Return whether `reason` equals `asked` or belongs to that family."""
     return reason == asked or reason.startswith(f"{asked}:")

@@ -1,7 +1,7 @@
-"""The life of an execution as a diagram, drawn from the table of transitions.
+"""Generates the execution state diagram from the transition table.
 
-``python -m timeball.cluster.state.model.diagram`` prints it. It stays interpreted, for what is
-compiled can not be run as a program.
+``python -m timeball.cluster.state.model.diagram`` prints it. The module stays interpreted because a
+compiled module cannot be run as a program.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""What one entry did to executions and jobs, in order: what the event stream is made of.
+"""The events that one log entry produces, in order. The event stream is built from them.
 
-A part of what `apply` answers, like its verdicts: equal on every node that applies the entry,
-and in the same order, whatever the node held before it was restarted. There are some for each
-execution and most are never looked at, so telling one is cheap and keeping it is nearly free.
+Every node that applies an entry produces the same events in the same order, also after a restart.
+Each execution produces several and most are never read, so they are cheap to record and to keep.
 """
 
 # Compiled with mypyc.
@@ -28,7 +27,7 @@ from timeball.cluster.state.model.transitions import TransitionEvent
 
 
 class EventKind(enum.IntEnum):
-    """What happened to an execution or to a job."""
+    """The type of an event."""
 
     CREATED = 0
     LEASED = 1
@@ -49,41 +48,41 @@ class EventKind(enum.IntEnum):
     JOB_RESUMED = 16
     JOB_PARKED = 17
     JOB_COALESCED = 18
-    """Nominal times of a timetable have no execution of their own: folded into another's …"""
+    """Nominal times of a timetable were merged into another time's execution."""
     JOB_SKIPPED = 19
-    """… left out by a pause or an exclusion …"""
+    """Nominal times were skipped by a pause or an exclusion."""
     JOB_MISSED = 20
-    """… or past, and given up."""
+    """Nominal times were in the past and were not caught up."""
     JOB_CANCELLED = 21
     JOB_COMPLETED = 22
     JOB_REOPENED = 23
-    """A dead execution of a job that had completed was replayed."""
+    """A dead execution of a completed job was replayed."""
 
 
 RawEvent = tuple[int, int, str, int, int, int, int, int, str, str]
-"""What happened (the number of a `EventKind`); then of an execution
+"""An event as a tuple. The first field is an `EventKind`. For an execution the rest is
 
     state, queue, job id, nominal time, token, latest attempt's number, due time, who, why
 
-the state being the one that it led to (an `ExecutionState`, or `RETRY`), who the worker of a
-lease or the error type of a failure. Of a job
+where state is the new state (an `ExecutionState` or `RETRY`), and who is the worker of a lease or
+the error type of a failure. For a job the rest is
 
     0, queue, job id, last nominal time, 0, version or count, first nominal time, name, why
 
-where nominal times and a count are those of an execution-less `JOB_COALESCED` and its like.
+where nominal times and a count are set for `JOB_COALESCED`, `JOB_SKIPPED` and `JOB_MISSED`.
 """
 
 _WIDTH: Final = 54
-"""Bytes of one: what and state, then five numbers and the places of three texts."""
+"""Bytes per event: kind and state, five integers, and three indexes into the string table."""
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(tuple[bytes, list[str]]).decode
 
 
 class EventBatch:
-    """What happened, in order, written down as it comes.
+    """The events of one entry, in a compact binary form.
 
-    Numbers go into bytes one behind the other and never become objects, for there are thirty of
-    them for each execution, on every node. A text is held once and goes by its place.
+    There are about thirty integers per execution on every node, so they are written straight into
+    bytes and never become objects. Each string is stored once and referenced by index.
     """
 
     __slots__ = (
@@ -98,10 +97,10 @@ class EventBatch:
     )
 
     def __init__(self) -> None:
-        """Nothing yet."""
+        """Create an empty batch."""
         self._written = BytesWriter()
         self._read = b""
-        """What was written, as of when it was last read."""
+        """A copy of the written bytes, as of the last read."""
         self._texts = [""]
         self._places = {"": 0}
         self._queue = ""
@@ -111,14 +110,14 @@ class EventBatch:
 
     @classmethod
     def unpack(cls, packed: bytes) -> EventBatch:
-        """What `pack` made bytes of."""
+        """Rebuild a batch from the result of `pack`."""
         happenings = cls()
         written, happenings._texts = _decode(packed)
         happenings._written.write(written)
         return happenings
 
     def pack(self) -> bytes:
-        """All of it, about 60 bytes each."""
+        """Serialise the batch, at about 60 bytes per event."""
         return _encode((self._written.getvalue(), self._texts))
 
     def add(
@@ -134,7 +133,7 @@ class EventBatch:
         who: str,
         why: str,
     ) -> None:
-        """Add one; see `RawEvent`."""
+        """Append an event; see `RawEvent` for the fields."""
         written = self._written
         written.append(what)
         written.append(state)
@@ -159,8 +158,8 @@ class EventBatch:
         return place
 
     def moved(self, execution: Execution, event: TransitionEvent, why: str) -> None:
-        """An execution has made a transition that ends an attempt, its life or both."""
-        if event is _SUCCEED:  # most do: no enum is hashed for them
+        """Record a transition that ends an attempt, the execution, or both."""
+        if event is _SUCCEED:  # the common case avoids hashing an enum
             self.of_execution(execution, _SUCCEEDED, "", why)
         else:
             error = error_type_of(execution) if event is TransitionEvent.FAIL else ""
@@ -169,7 +168,7 @@ class EventBatch:
     def of_execution(
         self, execution: Execution, what: EventKind, who: str = "", why: str = ""
     ) -> None:
-        """Something happened to an execution, which is now as it is after it."""
+        """Record an event of an execution. Call it after the change."""
         job, tries = execution.job, execution.tries
         retried = execution.state is _SCHEDULED and execution.attempts_used
         state: int = RETRY if retried else execution.state
@@ -181,13 +180,13 @@ class EventBatch:
         self.add(what, state, job.queue, job.id, nominal_ms, token, number, due_ms, who, why)
 
     def of_job(self, job: Job, what: EventKind, why: str = "") -> None:
-        """Something happened to a job, which is now as it is after it."""
+        """Record an event of a job. Call it after the change."""
         self.add(what, 0, job.queue, job.id, 0, 0, job.version, 0, _name_of(job), why)
 
     def of_outcome(
         self, job: Job, kind: OutcomeKind, count: int, first_ms: int, last_ms: int, why: str
     ) -> None:
-        """So many nominal times of a job have no execution of their own."""
+        """Record that `count` nominal times of a job get no execution."""
         what, name = _BY_OUTCOME[kind], _name_of(job)
         self.add(what, 0, job.queue, job.id, last_ms, 0, count, first_ms, name, why)
 
@@ -195,7 +194,7 @@ class EventBatch:
         return len(self._written) // _WIDTH
 
     def __getitem__(self, place: int) -> RawEvent:
-        """The one at a place, counted from 0."""
+        """Return the event at an index."""
         if not 0 <= place < len(self):
             raise IndexError(place)
         if len(self._read) < len(self._written):
@@ -219,12 +218,12 @@ class EventBatch:
 
 
 NO_EVENTS: Final = EventBatch()
-"""Of an entry that was not applied."""
+"""The batch of an entry that was not applied."""
 
 RETRY: Final = len(ExecutionState)
-"""The state of an execution that is scheduled again after an attempt that counts."""
+"""The state shown for an execution that is scheduled again after a counted attempt."""
 
-# Names of the module, since reading a member off its class takes ten times as long.
+# Module constants: reading an enum member from its class takes ten times as long.
 _SCHEDULED: Final = ExecutionState.SCHEDULED
 _SUCCEED: Final = TransitionEvent.SUCCEED
 _SUCCEEDED: Final = EventKind.SUCCEEDED
@@ -250,6 +249,6 @@ def _name_of(job: Job) -> str:
 
 
 def error_type_of(execution: Execution) -> str:
-    """What its latest attempt failed with; "" if its worker named nothing, or never reported."""
+    """Return the latest attempt's error type; "" if none was reported."""
     error = None if execution.tries is None else execution.latest.error
     return "" if error is None else error.error_type

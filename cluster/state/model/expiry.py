@@ -1,8 +1,7 @@
-"""When an execution expires: no attempt of it begins then or later.
+"""The time at which an execution expires. No attempt starts at or after it.
 
-What would be due then or later is skipped at once, so whatever is scheduled is due before it
-expires. What is due and gets no attempt in time is skipped by the leader, whose timer is
-derived from this.
+An execution that would become due at or after its expiry is skipped at once, so every scheduled
+execution is due before it expires. If no worker claims it in time, a timer on the leader skips it.
 """
 
 # Compiled with mypyc.
@@ -15,17 +14,17 @@ from timeball.cluster.state.model.records import Execution, Origin, origin_of
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 
 EXPIRED: Final = "expired"
-"""The reason of an execution that was skipped for this."""
+"""The reason recorded for an execution that was skipped because it expired."""
 NEVER_MS: Final = 0
 
 
 def expires_ms(execution: Execution) -> int:
-    """When an execution expires, epoch milliseconds; `NEVER_MS` for most."""
+    """Return an execution's expiry in epoch milliseconds, or `NEVER_MS`."""
     options = execution.job.options
     if options is NO_OPTIONS:
         return NEVER_MS
     at_ms, after_ms = options.expires_ms, options.expires_after_ms
-    # A backfill is asked for when its nominal time is long over.
+    # A backfill is requested long after its nominal time.
     if after_ms and origin_of(execution) is not Origin.BACKFILL:
         by_ms = execution.nominal_ms + after_ms
         return min(at_ms, by_ms) if at_ms else by_ms
@@ -33,5 +32,5 @@ def expires_ms(execution: Execution) -> int:
 
 
 def expires_by(execution: Execution, instant_ms: int) -> bool:
-    """Whether no attempt of an execution may begin at that instant."""
+    """Return whether an execution has expired at `instant_ms`."""
     return NEVER_MS < expires_ms(execution) <= instant_ms

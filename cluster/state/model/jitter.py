@@ -1,4 +1,4 @@
-"""By how much a job's occurrences come after their nominal times."""
+"""The constant offset between a recurring job's nominal times and its due times."""
 
 # Compiled with mypyc.
 
@@ -8,10 +8,10 @@ import hashlib
 
 
 def jitter_offset(job: int, jitter_ms: int) -> int:
-    """A constant share of `jitter_ms`, 0 to all of it, that depends on the job's id alone.
+    """Return an offset from 0 to `jitter_ms` that depends only on the job id.
 
-    Every node computes the same one. Being constant it spreads jobs, while the occurrences
-    of each keep their order and distances.
+    Every node computes the same value. A constant offset spreads jobs apart and keeps the order and
+    spacing of each job's occurrences.
     """
     if jitter_ms <= 0:
         return 0

@@ -1,8 +1,8 @@
-"""The overlap rule: what a recurring job's occurrences do when they come due together.
+"""The order in which overlapping occurrences of a recurring job run.
 
-An occurrence is active from its due time until it ends, retries included. Those of a job
-stand in line: what is leased first, then what began before and waits for its next attempt,
-then by due time. Unless the rule is `allow`, only the first in line may be leased.
+An occurrence is active from its due time until it ends, including retries. A job's occurrences form
+a line: leased ones first, then those waiting for a retry, then the rest by due time. Unless the
+overlap rule is `allow`, only the first in line may be leased.
 """
 
 # Compiled with mypyc.
@@ -18,7 +18,7 @@ _SCHEDULED: Final = ExecutionState.SCHEDULED
 
 
 def waits(execution: Execution) -> bool:
-    """Whether the rule holds a scheduled occurrence back: another of its job goes first."""
+    """Return whether a scheduled occurrence is blocked by another occurrence of its job."""
     recurrence = execution.job.recurrence
     if recurrence is None or len(recurrence.live) < 2 or recurrence.timetable.overlap == ALLOW:
         return False
@@ -27,7 +27,7 @@ def waits(execution: Execution) -> bool:
 
 
 def first_in_line(job: Job) -> Execution | None:
-    """Which occurrence goes first, where they go one at a time; None if there is none."""
+    """Return the occurrence that runs first; None if there is none or overlap is allowed."""
     recurrence = job.recurrence
     if recurrence is None or not recurrence.live or recurrence.timetable.overlap == ALLOW:
         return None
@@ -35,7 +35,7 @@ def first_in_line(job: Job) -> Execution | None:
 
 
 def place_in_line(execution: Execution) -> tuple[int, int, int, int]:
-    """Where an execution stands in line; no two of a job stand at the same place."""
+    """Return an execution's sort key in the line. It is unique within a job."""
     began = 1 if execution.token else 2
     rank = began if execution.state is _SCHEDULED else 0
     return rank, execution.due_ms, execution.sequence, execution.nominal_ms

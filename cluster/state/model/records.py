@@ -1,8 +1,8 @@
 """The records of the replicated state: jobs, executions and attempts.
 
-Compiled, they hold their numbers within themselves and have no header of the garbage collector
-(`acyclic`), since a node may hold millions of them; counts and timetables are fewer, and plain
-dataclasses. Only the state machine changes a record; everyone else reads.
+A node may hold millions of them. When compiled, they store integers inline and have no garbage
+collector header (`acyclic`). Counts and timetables are fewer and are plain dataclasses. Only the
+state machine changes a record.
 """
 
 # Compiled with mypyc.
@@ -30,7 +30,7 @@ from timeball.cluster.state.schema.settings import QueueSettings
 
 
 class JobState(enum.IntEnum):
-    """A job is active until it has no further occurrence and none is under way."""
+    """A job is active until it has no further occurrence and none is in progress."""
 
     ACTIVE = 0
     COMPLETED = 1
@@ -38,7 +38,7 @@ class JobState(enum.IntEnum):
 
 
 class ExecutionState(enum.IntEnum):
-    """Where one occurrence of a job stands (see `transitions`)."""
+    """The state of one occurrence of a job (see `transitions`)."""
 
     SCHEDULED = 0
     LEASED = 1
@@ -61,21 +61,20 @@ class Outcome(enum.IntEnum):
     CANCELLED = 6
 
 
-# Names of the module, since reading a member off its class takes ten times as long.
+# Module constants: reading an enum member from its class takes ten times as long.
 _OPEN: Final = Outcome.OPEN
 _ACTIVE: Final = JobState.ACTIVE
 
 
 @mypyc_attr(acyclic=True)
 class Attempt:
-    """One lease of an execution, with its outcome. Times are log-time, epoch ms (0: not yet).
+    """One lease of an execution and its outcome. Times are log time in epoch ms (0: not yet).
 
-    It is claimed when its worker may begin: at the grant, or when the execution is due, if
-    it was leased shortly before. `number` counts an execution's attempts from 1, through
-    releases and replays too. Only the latest are kept, so the first number kept tells how
-    many were dropped. `error` is None unless a worker said something: most attempts have none,
-    and stay small. `progress` is the latest that its worker said of how far it had come, in
-    MessagePack; b"": nothing. `reserved` says that its worker may buffer it (see `leases`).
+    `claimed_ms` is when the worker may start: the time of the grant, or the due time if the
+    execution was leased ahead. `number` counts from 1 and continues through releases and replays;
+    only the latest attempts are kept. `error` is None unless the worker reported one, which keeps
+    most attempts small. `progress` is the latest reported progress in MessagePack (b"": none).
+    `reserved` means that the worker may buffer the lease (see `leases`).
     """
 
     __slots__ = (
@@ -101,7 +100,7 @@ class Attempt:
         number: int = 1,
         reserved: bool = False,
     ) -> None:
-        """A lease just granted."""
+        """Create the attempt for a new lease."""
         self.token = token
         self.worker = worker
         self.lease_ms = lease_ms
@@ -117,14 +116,13 @@ class Attempt:
 
 @mypyc_attr(acyclic=True)
 class Execution:
-    """One occurrence of a job; its identity is (job id, nominal time).
+    """One occurrence of a job, identified by (job id, nominal time).
 
-    `due_ms` is the instant before which it is never handed out: the nominal time, or
-    later after a backoff. `sequence` (rising in log order) breaks ties of due time; it is
-    the job id for a job's first execution.
-    `attempts_used` counts claims against the budget of the retry policy.
-    `tries` are its attempts; most have one, which is held directly: a list for each would be an
-    object for the collector to walk.
+    It is never delivered before `due_ms`, which is the nominal time or the end of a backoff.
+    `sequence` increases in log order and breaks ties between equal due times; it is the job id for
+    a job's first execution. `attempts_used` counts claims against the retry policy's budget.
+    `tries` holds the attempts. A single attempt is stored directly, because a list per execution
+    would be one more object for the garbage collector to scan.
     """
 
     __slots__ = (
@@ -149,7 +147,7 @@ class Execution:
         sequence: int,
         state: ExecutionState = ExecutionState.SCHEDULED,
     ) -> None:
-        """One that was never claimed."""
+        """Create an execution that has not been claimed."""
         self.job = job
         self.nominal_ms = nominal_ms
         self.due_ms = due_ms
@@ -164,8 +162,7 @@ class Execution:
 
     @property
     def token(self) -> int:
-        """The latest fencing token granted, 0 before the first claim; it stays after the lease
-        ends."""
+        """The latest fencing token, also after its lease has ended; 0 before the first claim."""
         tries = self.tries
         if tries is None:
             return 0
@@ -173,7 +170,7 @@ class Execution:
 
     @property
     def attempts(self) -> tuple[Attempt, ...]:
-        """The attempts that are kept, the latest last."""
+        """The kept attempts, oldest first."""
         tries = self.tries
         if tries is None:
             return ()
@@ -181,7 +178,7 @@ class Execution:
 
     @property
     def latest(self) -> Attempt:
-        """The latest attempt, whose token is the execution's; there must be one."""
+        """The latest attempt. The execution must have been claimed."""
         tries = self.tries
         if isinstance(tries, Attempt):
             return tries
@@ -190,20 +187,20 @@ class Execution:
 
 
 class OutcomeKind(enum.IntEnum):
-    """What became of nominal times that have no record of their own (any more)."""
+    """What happened to nominal times that have no execution record."""
 
     COALESCED = 0
-    """Folded into the one run that stands for all that were missed."""
+    """Merged into the single run that replaces all missed times."""
     SKIPPED = 1
-    """Left out by rule: overlap, a pause."""
+    """Skipped by the overlap rule or a pause."""
     MISSED = 2
-    """Past, and not to be caught up."""
+    """In the past, and not caught up."""
     FIRED = 3
-    """A run of its own, whose record has been dropped since; the reason is how it ended."""
+    """It ran, and retention has removed its record. The reason is its final state."""
 
 
 class Origin(enum.IntEnum):
-    """Who asked for an occurrence."""
+    """What created an occurrence."""
 
     TIMETABLE = 0
     TRIGGER = 1
@@ -212,64 +209,65 @@ class Origin(enum.IntEnum):
 
 @dataclass(eq=False)
 class Recurrence:
-    """How far a recurring job's timetable has come, and what became of its nominal times.
+    """The progress of a recurring job's timetable, and the outcomes of its nominal times.
 
-    Each nominal time up to `planned_ms` is in one of `fired` (a run of its own, made or to
-    come), `coalesced`, `skipped` and `missed`.
+    Each nominal time up to `planned_ms` is counted in exactly one of `fired` (it has or will have
+    its own run), `coalesced`, `skipped` and `missed`.
     """
 
     timetable: Timetable
     planned_ms: int
-    """The latest nominal time that it has reached (materialised or not)."""
+    """The latest nominal time reached, with or without an execution."""
     passed_ms: int = 0
-    """The one before, whose turn has come: an edit never goes back behind it."""
+    """The previous nominal time, which has become due. An edit never goes back before it."""
     name: str = ""
-    """By which it can be put; "" for none."""
+    """The name used by `PutJob`; "" for none."""
     made: int = 0
-    """Occurrences made by the timetable, which `max_runs` bounds."""
+    """Occurrences created by the timetable, limited by `max_runs`."""
     fired: int = 0
     coalesced: int = 0
     skipped: int = 0
     missed: int = 0
     ended: bool = False
-    """No further occurrence will come."""
+    """No further occurrence will be created."""
     paused_ms: int = 0
-    """Since when it is paused, log-time (0: it is not)."""
+    """The log time at which it was paused (0: not paused)."""
     pause_reason: str = ""
     parked: str = ""
-    """Why it stands still; "" when it does not."""
+    """Why it is parked; "" if it is not."""
     skip_to_ms: int = 0
-    """Nominal times up to this fell into a pause that is over."""
+    """Nominal times up to this one fell within a pause that has ended."""
     live: dict[int, Execution] = field(default_factory=dict)
     """Executions that have not ended, by nominal time; derived from the records."""
     history: list[OccurrenceOutcome] = field(default_factory=list)
-    """What became of the latest nominal times that hold no execution, in the order written."""
+    """Outcomes of the latest nominal times without an execution, in the order recorded."""
     asked: dict[int, Origin] = field(default_factory=dict)
-    """Kept executions that the timetable did not make, by nominal time."""
+    """Kept executions that a trigger or backfill created, by nominal time."""
     begun: dict[int, Definition] = field(default_factory=dict)
-    """What kept executions that began before an edit run with, by nominal time."""
+    """The old definitions of kept executions that started before an edit, by nominal time."""
     ran_early: list[tuple[int, int]] = field(default_factory=list)
-    """Sorted ranges of nominal times to come that ran while log time was ahead (see `rewind`)."""
+    """Sorted ranges of future times that ran while log time was ahead (see `rewind`)."""
 
     @property
     def moves(self) -> bool:
-        """Whether the planner is to move it on."""
+        """Whether the planner should advance it: it has not ended and is not paused or parked."""
         return not (self.ended or self.paused_ms or self.parked)
 
 
 NOT_RECORDED: Final = -1
 """`Job.delay_ms` of a job that was due at once, or was planned before feature level 2."""
 AT_INSTANT: Final = -2
-"""`Job.delay_ms` of a job that was given an instant."""
+"""`Job.delay_ms` of a job that was scheduled for an absolute time."""
 
 
 @mypyc_attr(acyclic=True)
 class Job:
-    """A job definition: what to run, where, when and how often to try.
+    """A job definition: what to run, in which queue, when, and how often to try.
 
-    `executions` are by nominal time; a one-shot job holds its single execution directly.
-    `recurrence` is None for a one-shot job. `version` counts the definitions that it has had.
-    `delay_ms` is the delay that a one-shot job's nominal time came from; `rewind` needs it.
+    `executions` is keyed by nominal time; a one-shot job stores its single execution directly.
+    `recurrence` is None for a one-shot job. `version` increases with each edit. `delay_ms` is the
+    delay from which a one-shot job's nominal time was computed; `rewind` needs it. Optional
+    settings are in `options`, so a new one adds no attribute here.
     """
 
     __slots__ = (
@@ -305,7 +303,7 @@ class Job:
         recurrence: Recurrence | None = None,
         options: Options = NO_OPTIONS,
     ) -> None:
-        """An active job in its first version."""
+        """Create an active job at version 1."""
         self.id = id
         self.queue = queue
         self.payload = payload
@@ -330,7 +328,7 @@ class Job:
 
     @property
     def planned_ms(self) -> int:
-        """The latest nominal time that is planned, of a one-shot job its only one."""
+        """The latest planned nominal time; for a one-shot job, its only one."""
         recurrence = self.recurrence
         if recurrence is not None:
             return recurrence.planned_ms
@@ -339,7 +337,7 @@ class Job:
 
     @property
     def next_advance_ms(self) -> int:
-        """When the planned occurrence is due, and the timetable moves on."""
+        """When the planned occurrence is due and the timetable advances."""
         recurrence = self.recurrence
         assert recurrence is not None
         offset = jitter_offset(self.id, recurrence.timetable.jitter_ms)
@@ -347,19 +345,19 @@ class Job:
 
     @property
     def timetable_ended(self) -> bool:
-        """No further occurrence will come; always true for a one-shot job."""
+        """Whether no further occurrence will be created; always true for a one-shot job."""
         recurrence = self.recurrence
         return recurrence is None or recurrence.ended
 
     @property
     def timetable_advances(self) -> bool:
-        """Whether the planner is to move it on: it has not ended, is not paused or parked."""
+        """Whether the job recurs and its timetable has not ended and is not paused or parked."""
         recurrence = self.recurrence
         return recurrence is not None and recurrence.moves
 
 
 def definition_of(execution: Execution) -> Job | Definition:
-    """What an execution runs with: its job's definition, or the one that it began with."""
+    """Return an execution's definition: the job's current one, or the one it started with."""
     job = execution.job
     recurrence = job.recurrence
     if recurrence is None or not recurrence.begun:
@@ -368,25 +366,25 @@ def definition_of(execution: Execution) -> Job | Definition:
 
 
 def payload_of(execution: Execution) -> bytes:
-    """The payload that an execution runs with."""
+    """Return the payload that an execution runs with."""
     job = execution.job
     return job.payload if job.recurrence is None else definition_of(execution).payload
 
 
 def timeout_of(execution: Execution) -> int:
-    """How long one of its attempts may take, in milliseconds; 0: no bound."""
+    """Return an execution's time limit per attempt in milliseconds (0: none)."""
     job = execution.job
     return job.timeout_ms if job.recurrence is None else definition_of(execution).timeout_ms
 
 
 def retry_of(execution: Execution) -> RetryPolicy:
-    """The policy that it is tried again by."""
+    """Return an execution's retry policy."""
     job = execution.job
     return job.retry if job.recurrence is None else definition_of(execution).retry
 
 
 def origin_of(execution: Execution) -> Origin:
-    """Who asked for an execution."""
+    """Return what created an execution."""
     recurrence = execution.job.recurrence
     if recurrence is None:
         return Origin.TIMETABLE
@@ -395,9 +393,9 @@ def origin_of(execution: Execution) -> Origin:
 
 @dataclass
 class QueueCounts:
-    """How much a queue holds now, and what it has seen since it came into being.
+    """A queue's current counts and its totals.
 
-    A queue exists as long as a job of it is kept. `leased` includes running executions.
+    A queue exists while it has a stored job. `leased` includes running executions.
     """
 
     name: str
@@ -409,19 +407,19 @@ class QueueCounts:
     cancelled: int = 0
     skipped: int = 0
     total_created: int = 0
-    """Executions created, and those that came to each end, since the queue began."""
+    """This and the following totals count executions since the queue was created."""
     total_succeeded: int = 0
     total_dead: int = 0
     total_cancelled: int = 0
     total_skipped: int = 0
-    """Those withdrawn before their time among them."""
+    """Includes occurrences withdrawn before they were due."""
     leased_by_key: dict[str, int] = field(default_factory=dict)
-    """Of `leased`, those of jobs with a concurrency key, by key."""
+    """Leased executions by concurrency key, for jobs that have one."""
     requirements: dict[tuple[str, ...], int] = field(default_factory=dict)
-    """How many jobs require each set of tags; those that require nothing are not counted."""
+    """The number of jobs that require each non-empty tag set."""
 
     def count_requirements(self, requires: tuple[str, ...], one: int) -> None:
-        """A job requires these tags, or does not any more."""
+        """Add (1) or remove (-1) a job that requires these tags."""
         if requires:
             count = self.requirements.get(requires, 0) + one
             if count:
@@ -437,10 +435,10 @@ class QueueCounts:
 
 @dataclass
 class ConfiguredQueue:
-    """A queue whose settings are not the default, with or without jobs.
+    """A queue with non-default settings, with or without jobs.
 
-    What its rate limit has been charged was `charged` at `charged_ms` of log-time: each lease
-    adds `per_ms`, and each millisecond takes `executions` off again (see `queues`).
+    `charged` is the rate limit's charge at log time `charged_ms`. Each lease adds `per_ms`, and
+    each millisecond subtracts `executions` (see `queues`).
     """
 
     settings: QueueSettings
@@ -451,19 +449,19 @@ class ConfiguredQueue:
 
 @dataclass
 class Counters:
-    """Plain totals since the start of the log, the same on every node."""
+    """Totals since the start of the log, equal on every node. Snapshots store them by position."""
 
     created: int = 0
     """Executions created, of one-shot and recurring jobs."""
     duplicates: int = 0
-    """Creates answered with an earlier job: by idempotency key or by request id."""
+    """Creates that returned an earlier job, by idempotency key or request id."""
     claimed: int = 0
     succeeded: int = 0
     failed: int = 0
     expired: int = 0
     released: int = 0
     stale: int = 0
-    """Reports refused since the token no longer held, or something else had ended it."""
+    """Reports rejected because the token was stale or the execution had ended."""
     retried: int = 0
     died: int = 0
     replayed: int = 0
@@ -472,16 +470,16 @@ class Counters:
     missed: int = 0
     skipped: int = 0
     withdrawn: int = 0
-    """Occurrences taken back before their time: by a pause, or an edit of the timetable."""
+    """Occurrences withdrawn before they were due, by a pause or a schedule edit."""
     caught_up: int = 0
-    """Runs of the past that catch-up made."""
+    """Catch-up runs created."""
     purged: int = 0
-    """Dead executions that somebody had forgotten."""
+    """Dead executions deleted on request."""
     rejected: int = 0
-    """Creates refused since their idempotency key has a job, as they asked."""
+    """Creates rejected as duplicates because they asked for that."""
     keys_forgotten: int = 0
-    """Idempotency keys forgotten before their window was over, to make room for others."""
+    """Idempotency keys evicted before the end of their window."""
     skipped_expired: int = 0
-    """Executions skipped since they expired, those of timetables too."""
+    """Executions skipped because they expired, including those of timetables."""
     configured: int = 0
-    """Changes of settings of queues; each gives its queue this number as its version."""
+    """Changes of queue settings. Each change uses this number as the queue's version."""

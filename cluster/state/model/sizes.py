@@ -1,7 +1,6 @@
-"""How many items an operation has, and what an ended execution or job takes of the bytes kept.
+"""The size that retention charges for a finished execution or job.
 
-Group commit limits entries by the former; retention drops records by the latter, which is a part
-of the replicated rules.
+Retention removes records by this size, so it is part of the replicated rules.
 """
 
 # Compiled with mypyc.
@@ -13,18 +12,18 @@ from typing import Final
 from timeball.cluster.state.model.records import Attempt, Execution, Job, payload_of
 
 KEPT_RECORD: Final = 400
-"""What `kept_bytes` counts for a record without payload, result and errors."""
+"""The size of a record without payload, result and errors."""
 
 _CHARACTER: Final = 4
-"""The longest encoding of a character of text."""
+"""The maximum encoded size of one character."""
 
 
 def kept_bytes(ended: Execution | Job) -> int:
-    """What an ended execution with its job counts for, or a job that ended without one.
+    """Return the size of a finished execution with its job, or of a job that has no execution.
 
-    Its payload, result, progress and the texts of its errors, and a flat share for the rest. The
-    executions of a recurring job share its payload and yet count it each: the sum is a bound,
-    not a measure. It stays the same for as long as the record is kept and its job has this payload.
+    It is the payload, result, progress and error texts, plus a flat amount for the rest. Executions
+    of a recurring job share one payload but each is charged for it, so the sum is an upper bound.
+    The size is constant while the record is kept and the job's payload is unchanged.
     """
     if isinstance(ended, Job):
         return KEPT_RECORD + len(ended.payload)

@@ -1,7 +1,7 @@
-"""What became of a timetable's nominal times that hold no execution: a short list for each job.
+"""The bounded per-job history of nominal times that have no execution record.
 
-Neighbours of one fate are one line, so that a line stands for any number of them. How many
-there were in all is counted apart, for ever.
+Consecutive times with the same outcome are merged into one entry. All-time totals are counted
+separately, in `Recurrence`.
 """
 
 # Compiled with mypyc.
@@ -15,7 +15,7 @@ from timeball.cluster.state.schema.operations import OccurrenceOutcome
 
 
 def record_outcome(recurrence: Recurrence, outcome: OccurrenceOutcome) -> None:
-    """Add a line, or to the latest one; the oldest beyond `limits.HISTORY_KEPT` is forgotten."""
+    """Append an outcome or merge it into the last one; keep at most `limits.HISTORY_KEPT`."""
     history = recurrence.history
     if history:
         latest = history[-1]
@@ -34,7 +34,7 @@ def record_outcome(recurrence: Recurrence, outcome: OccurrenceOutcome) -> None:
 
 
 def outcome_of(execution: Execution) -> OccurrenceOutcome:
-    """What became of the nominal time of an execution that has ended."""
+    """Return the history entry for an execution that has ended."""
     kind, reason = OutcomeKind.FIRED, execution.state.name.lower()
     if execution.state is ExecutionState.SKIPPED:
         if execution.reason == EXPIRED:

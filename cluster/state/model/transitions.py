@@ -1,7 +1,7 @@
-"""The life of an execution as one table: which event moves it from where to where.
+"""The table of execution state transitions.
 
-`move` is the only code that sets `Execution.state`, and it refuses whatever the table
-does not hold. The diagram in the documentation is drawn from the same table (see `diagram`).
+`move` is the only code that sets `Execution.state`, and it rejects any transition that is not in
+the table. The state diagram in the documentation is generated from the table (see `diagram`).
 """
 
 # Compiled with mypyc.
@@ -17,7 +17,7 @@ from timeball.cluster.state.model.records import Execution, ExecutionState
 
 
 class TransitionEvent(enum.IntEnum):
-    """What happens to an execution; each is an operation of the log."""
+    """The cause of a transition."""
 
     CLAIM = 0
     START = 1
@@ -104,7 +104,7 @@ TRANSITIONS: tuple[Transition, ...] = (
 TERMINAL: Final = frozenset(
     {_SUCCEEDED, _DEAD, _CANCELLED, _SKIPPED},
 )
-"""States in which no report is accepted any more; a dead execution may be replayed."""
+"""States in which no report is accepted. A dead execution may still be replayed."""
 
 
 _EVENTS: Final = len(TransitionEvent)
@@ -116,7 +116,7 @@ def _place(source: int, event: int, target: int) -> int:
 
 
 def _legal() -> list[bool]:
-    """The table, as `move` looks it up."""
+    """Flatten the table into the list that `move` indexes."""
     legal = [False] * (_STATES * _EVENTS * _STATES)
     for row in TRANSITIONS:
         legal[_place(row.source, row.event, row.target)] = True
@@ -128,7 +128,7 @@ _LEGAL: Final = _legal()
 
 @mypyc_attr(native_class=False)
 class IllegalTransitionError(RuntimeError):
-    """The state machine tried a move that the table does not hold: a bug, never an input."""
+    """A transition that is not in the table was attempted. This is a bug, never bad input."""
 
 
 def move(execution: Execution, event: TransitionEvent, target: ExecutionState) -> None:

@@ -1,4 +1,4 @@
-"""The verdict on one job of a create. Every node makes one for each job, so it is compiled."""
+"""The result for one job of a create. Every node builds one per job, so this is compiled."""
 
 # Compiled with mypyc.
 
@@ -11,30 +11,30 @@ from mypy_extensions import mypyc_attr
 
 
 class CreateStatus(enum.IntEnum):
-    """What became of one job of a `CreateJobs`."""
+    """The outcome for one job of a `CreateJobs`."""
 
     CREATED = 0
     DUPLICATE = 1
-    """The idempotency key is known with the same fingerprint: the first job again."""
+    """The idempotency key is known with the same fingerprint; the first job is returned."""
     KEY_REUSED = 2
     """The idempotency key is known with another fingerprint; nothing was created."""
     FULL = 3
-    """The cluster holds as many pending executions, or queues, as it may."""
+    """The cluster holds the maximum number of pending executions or of queues."""
     INVALID = 4
-    """The definition is beyond the limits of the state (see `limits`); nothing was created."""
+    """The definition exceeds the limits of the state (see `limits`); nothing was created."""
     REJECTED = 5
-    """As `DUPLICATE`, but the request wants none: the job that has the key."""
+    """Like `DUPLICATE`, but the request asked for duplicates to be rejected."""
     KEYS_FULL = 6
-    """As many keys are held until their jobs end as may be; nothing was created."""
+    """The maximum number of keys is held until their jobs end; nothing was created."""
     TOO_MANY_REQUIREMENTS = 7
-    """The jobs of the queue require as many different sets of tags as they may."""
+    """The queue's jobs already require the maximum number of distinct tag sets."""
     DRAINING = 8
     """The queue is draining; nothing was created."""
 
 
 @mypyc_attr(acyclic=True)
 class Created:
-    """One job's answer: its status, job id and first nominal time (0 when none)."""
+    """The result for one job: status, job id and first nominal time (0 if none)."""
 
     __slots__ = ("job", "nominal_ms", "status")
 

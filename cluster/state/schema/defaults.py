@@ -1,6 +1,6 @@
-"""What most jobs have: one object of each for all of them, on every path into the state.
+"""Shared default values of job settings.
 
-So to tell the usual from the rest is to compare two addresses.
+Every path into the state uses these same objects, so `is` tells whether a job has the default.
 """
 
 # Compiled with mypyc.

@@ -1,20 +1,23 @@
-"""The parts of a job definition as the log and snapshots store them."""
+"""The parts of a job definition as the log and snapshots store them.
+
+All structs are positional. Add a field only at the end, with a default.
+"""
 
 from __future__ import annotations
 
 import msgspec
 
 EXPONENTIAL, LINEAR, FIXED, LIST = BACKOFFS = ("exponential", "linear", "fixed", "list")
-"""How the delays before the attempts of an execution follow each other (see `backoff`)."""
+"""How the delay grows from one attempt to the next (see `backoff`)."""
 
 
 class RetryPolicy(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """How often and how soon a failed execution is tried again.
+    """How often and how soon a failed execution is retried.
 
-    The defaults are part of the log's format: see `NewJob.retry`. Delays come from
-    `initial_ms`, by `multiplier_pct` if they grow exponentially, or from `delays_ms`; none is
-    above `max_ms`, and `jitter_pct` per cent of each are replaced by a deterministic share. A
-    failure whose error type is one of `non_retryable_errors` is the last.
+    The defaults are part of the log format (see `NewJob.retry`). Delays start at `initial_ms` and
+    grow by `multiplier_pct` if the backoff is exponential, or come from `delays_ms`. They are
+    capped at `max_ms`, and `jitter_pct` percent of each is deterministic jitter. A failure whose
+    error type is in `non_retryable_errors` is not retried.
     """
 
     max_attempts: int = 5
@@ -28,7 +31,7 @@ class RetryPolicy(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Rule(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=True):
-    """Base of what names the times of a timetable; only the planner evaluates it."""
+    """Base class of the rules that generate a timetable's times. Only the leader evaluates them."""
 
 
 class Every(Rule, frozen=True, tag=1):
@@ -46,24 +49,24 @@ class Cron(Rule, frozen=True, tag=2):
 
 
 class At(Rule, frozen=True, tag=3):
-    """Given instants (epoch milliseconds, rising)."""
+    """A fixed list of times (epoch milliseconds, ascending)."""
 
     times_ms: tuple[int, ...]
 
 
 class Exclusion(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=True):
-    """Base of what takes times out of a timetable."""
+    """Base class of the rules that remove times from a timetable."""
 
 
 class Dates(Exclusion, frozen=True, tag=1):
-    """Whole days on the calendar of a time zone: pairs of proleptic ordinals, both included."""
+    """Whole days in a time zone, as inclusive ranges of proleptic Gregorian ordinals."""
 
     days: tuple[tuple[int, int], ...]
     time_zone: str = "UTC"
 
 
 class Window(Exclusion, frozen=True, tag=2):
-    """What a cron expression matches on the wall clock: whole minutes, if it has five fields."""
+    """The wall-clock times that a cron expression matches; whole minutes if it has five fields."""
 
     expression: str
     time_zone: str = "UTC"
@@ -75,16 +78,16 @@ ALLOW, SKIP, BUFFER_ONE, CANCEL_RUNNING = OVERLAPS = (
     "buffer_one",
     "cancel_running",
 )
-"""What happens to an occurrence that comes due while another of its job is active."""
+"""What happens to an occurrence that becomes due while another of the same job is active."""
 
 
 class Timetable(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """When a recurring job runs: the times that any of `rules` names, and no exclusion covers.
+    """A recurring schedule: the times that match any of `rules` and none of `exclusions`.
 
-    Equal times of two rules are one. Times lie within `start_ms` and `until_ms` (both
-    included; 0: no bound), and `max_runs` (0: no bound) counts the occurrences made. Each is
-    due a constant part of `jitter_ms` after its nominal time (see `jitter`). The state reads
-    `jitter_ms`, `overlap` and `pause_on_failure`; the rest is the planner's.
+    A time that matches two rules counts once. `start_ms` and `until_ms` are inclusive bounds, and
+    `max_runs` limits the occurrences created; 0 means no bound. Each occurrence is due a constant
+    fraction of `jitter_ms` after its nominal time (see `jitter`). The state machine reads only
+    `jitter_ms`, `overlap` and `pause_on_failure`; the leader's planner reads the rest.
     """
 
     rules: tuple[Every | Cron | At, ...]
@@ -96,9 +99,9 @@ class Timetable(msgspec.Struct, frozen=True, array_like=True, gc=False):
     catch_up: str = "one"
     """`none`, `one` or `all`."""
     catch_up_window_ms: int = 0
-    """What was missed longer ago is not caught up (0: no bound)."""
+    """Times missed longer ago than this are not caught up (0: no bound)."""
     catch_up_limit: int = 1_000
-    """Of what `all` catches up, the newest so many."""
+    """With `all`, catch up at most this many of the newest missed times."""
     overlap: str = ALLOW
     pause_on_failure: bool = False
 
@@ -135,11 +138,11 @@ class Options(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class KeyRule(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """How an idempotency key holds, beyond what the defaults say.
+    """Non-default settings of an idempotency key.
 
-    For `window_ms` (0: the cluster's `idempotency_window_ms`), or, if `until_ended`, until its job
-    has ended. It is known in the whole cluster, or `within_queue` alone. `reject` has a duplicate
-    refused, instead of answered with the job that the key made; it counts for this request.
+    The key is held for `window_ms` (0: the cluster's `idempotency_window_ms`), or until its job
+    ends if `until_ended`. Its scope is the cluster, or the job's queue if `within_queue`. With
+    `reject`, this request is rejected if it is a duplicate, instead of returning the existing job.
     """
 
     window_ms: int = 0
@@ -149,7 +152,7 @@ class KeyRule(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class AttemptError(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What its worker said of an attempt that failed; texts of bounded length."""
+    """The error that a worker reported for a failed attempt, truncated to the limits."""
 
     error_type: str = ""
     message: str = ""
@@ -157,7 +160,7 @@ class AttemptError(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Definition(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What executions of a job run with, as it was at `version` of the job."""
+    """The settings that executions run with, as they were at `version` of the job."""
 
     version: int
     payload: bytes

@@ -1,7 +1,7 @@
-"""The bounds that `apply` itself enforces, whatever reaches it through the log.
+"""The limits that `apply` enforces on everything in the log.
 
-The edges refuse or clip earlier and say so in words; these are the last line, the
-same on every node and therefore part of the replicated rules.
+The API rejects or truncates input earlier, with an explanation. These limits are the last check.
+They are the same on every node and are therefore part of the replicated rules.
 """
 
 # Compiled with mypyc.
@@ -13,23 +13,24 @@ from typing import Final
 from timeball.cluster.state.schema.feature_levels import SECOND_LEVEL
 
 MAX_TIME_MS: Final = 253_402_300_799_999
-"""The end of the year 9999 (UTC): no instant in the state is later."""
+"""The end of the year 9999 (UTC). No timestamp in the state is later."""
 
 MAX_DURATION_MS: Final = 100 * 366 * 86_400_000
 """A hundred years: no delay, lease, timeout or backoff is longer."""
 
 MAX_LOOKAHEAD_MS: Final = 100
-"""How long before its due time, by log-time, an execution may be leased at the earliest: for
-a claim that is answered when it is due (see `dispatch.ahead`)."""
+"""How long before its due time, in log time, an execution may be leased. The claim's response is
+held until the due time (see `dispatch.claims.lease_ahead`).
+"""
 
 MAX_QUEUE_CHARS: Final = 200
 MAX_QUEUES = 100_000
-"""Queues that hold at least one kept job, at one moment."""
+"""Queues that hold at least one job."""
 MAX_CONFIGURED_QUEUES = 100_000
-"""Queues whose settings are other than the default, with or without jobs."""
+"""Queues with non-default settings, with or without jobs."""
 MAX_CONCURRENCY: Final = 1_000_000
 MAX_RATE: Final = 1_000_000
-"""Executions of a rate limit, and of its burst."""
+"""A rate limit's executions per period, and its burst."""
 MAX_RATE_PERIOD_MS: Final = 86_400_000
 MAX_PAYLOAD_BYTES: Final = 1_048_576
 MAX_RESULT_BYTES: Final = 1_048_576
@@ -39,9 +40,9 @@ MAX_KEY_CHARS: Final = 256
 MAX_FINGERPRINT_BYTES: Final = 64
 MAX_WORKER_CHARS: Final = 200
 MAX_INSTRUCTIONS = 100_000
-"""Workers that are told something."""
+"""Workers that have an instruction."""
 INSTRUCTION_KEPT_MS: Final = 86_400_000
-"""How long they are."""
+"""How long an instruction is kept."""
 MAX_ERROR_TYPE_CHARS: Final = 200
 MAX_ERROR_MESSAGE_CHARS: Final = 2_000
 MAX_BACKTRACE_CHARS: Final = 8_192
@@ -52,28 +53,28 @@ MAX_DELAYS: Final = 50
 MAX_NON_RETRYABLE_ERRORS: Final = 16
 """Error types that a retry policy names."""
 MAX_TAGS: Final = 16
-"""Tags of a job, and as many that its workers must offer."""
+"""Tags of a job, and separately the tags that it requires of a worker."""
 MAX_TAG_CHARS: Final = 64
 MAX_REQUIREMENTS = 10_000
-"""Different sets of tags that the jobs of one queue require, without the empty one."""
+"""Distinct non-empty tag sets that the jobs of one queue require."""
 MAX_OCCURRENCES_PER_ADVANCE: Final = 1_000
 MAX_SETTING: Final = 10**12
 MAX_RULES: Final = 16
-"""Of a timetable, and as many exclusions."""
+"""Rules of a timetable, and separately its exclusions."""
 MAX_TIMES: Final = 1_000
-"""Instants of one rule, and days of one exclusion."""
+"""Times in one rule, and day ranges in one exclusion."""
 MAX_EXPRESSION_CHARS: Final = 256
 MAX_REASON_CHARS: Final = 500
 MAX_CAUGHT_UP: Final = 10_000
 
 HISTORY_KEPT: Final = 100
-"""Lines of a job's ledger."""
+"""Entries in a recurring job's timetable history."""
 
 ATTEMPTS_KEPT: Final = 25
-"""Of an execution's attempts, the latest so many are kept; the numbers tell of the rest."""
+"""The latest attempts kept per execution. Attempt numbers show how many were dropped."""
 
 TRIM_STEP: Final = 256
-"""An entry trims at most so many old records of a kind, beyond as many as it touched."""
+"""Old records of each kind that one entry removes, plus one per record that it touched."""
 
 
 # These four limits were lower at feature level 1, and all nodes must refuse the same operations.

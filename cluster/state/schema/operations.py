@@ -25,10 +25,10 @@ from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, SECOND_LEV
 from timeball.cluster.state.schema.settings import ClusterSettings, QueueChange
 
 NUMBERED_PER_ENTRY = 4096
-"""An entry numbers at most this many items of any kind (jobs created, leases granted).
+"""The maximum number of jobs that one entry creates, and of leases that it grants.
 
-A number is ``index * NUMBERED_PER_ENTRY + position``: unique in the cluster, strictly
-rising with the log, and below 2**53 (safe in JSON) for two trillion entries.
+A job id or fencing token is ``index * NUMBERED_PER_ENTRY + position``. It is unique in the cluster,
+increases strictly with the log, and stays below 2**53 (safe in JSON) for two trillion entries.
 """
 
 
@@ -65,12 +65,11 @@ class AdminOperation(Operation, frozen=True):
 class NewJob(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """One job to create.
 
-    `payload` is MessagePack. The first nominal time is `first_ms` (epoch ms), or, when
-    that is 0, the entry's log-time plus `delay_ms`. `timetable` is None for a one-shot
-    job. `retry` is None for the policy of `RetryPolicy()`, which most jobs have: it is neither
-    carried nor compared for each. `idempotency_key` is "" for none; `fingerprint` identifies
-    the request behind it, by its last 60 bits. `options` and
-    `key_rule` are None for what most jobs have (see `usual`).
+    `payload` is MessagePack. The first nominal time is `first_ms` (epoch ms) or, if that is 0, the
+    entry's log time plus `delay_ms`. `timetable` is None for a one-shot job. `retry`, `options` and
+    `key_rule` are None for the defaults, so most jobs neither carry nor compare them.
+    `idempotency_key` is "" for none; the last 60 bits of `fingerprint` identify the request that
+    used it.
     """
 
     queue: str
@@ -89,10 +88,10 @@ class NewJob(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class CreateJobs(Operation, frozen=True, tag=1):
-    """Create jobs. Verdict: `JobsCreated`.
+    """Create jobs. Result: `JobsCreated`.
 
-    A repeat with the same non-empty `request_id` answers as the first did, changing
-    nothing, for as long as requests are remembered (`request_memory_ms`).
+    A repeat with the same non-empty `request_id` changes nothing and returns the first result, for
+    `request_memory_ms`.
     """
 
     ITEMS = "jobs"
@@ -103,7 +102,7 @@ class CreateJobs(Operation, frozen=True, tag=1):
 
 
 class CancelJobs(AdminOperation, frozen=True, tag=2):
-    """Cancel jobs by id. Verdict: list of `Cancelled`, one per job."""
+    """Cancel jobs by id. Result: one `CancelStatus` per job."""
 
     ITEMS = "jobs"
 
@@ -111,12 +110,12 @@ class CancelJobs(AdminOperation, frozen=True, tag=2):
 
 
 class Claim(Operation, frozen=True, tag=3):
-    """Lease executions, given as (job, nominal_ms), to a worker. Verdict: list of tokens.
+    """Lease executions, given as (job, nominal_ms), to a worker. Result: one token each.
 
-    The verdict holds the fencing token per execution, or 0 where the lease was refused (not
-    scheduled, not due within `limits.MAX_LOOKAHEAD_MS`, expired, in need of more than is `offered`, or
-    held back by its queue's settings). `request_id` is remembered for repeats. `reserve` (level 2)
-    grants reserved leases, which the worker may buffer; see `leases`.
+    The token is 0 if the lease was refused: the execution is not scheduled, is not due within
+    `limits.MAX_LOOKAHEAD_MS`, has expired, requires a tag that is not `offered`, or is blocked by
+    its queue's settings. `request_id` deduplicates retries. `reserve` (level 2) grants reserved
+    leases, which the worker may buffer; see `leases`.
     """
 
     ITEMS = "executions"
@@ -134,7 +133,7 @@ class Claim(Operation, frozen=True, tag=3):
 
 
 class Start(Operation, frozen=True, tag=4):
-    """Holders (job, nominal_ms, token) report that they run. Verdict: list of `ItemResult`."""
+    """Mark leases (job, nominal_ms, token) as running. Result: one `ItemResult` each."""
 
     ITEMS = "holds"
 
@@ -142,7 +141,7 @@ class Start(Operation, frozen=True, tag=4):
 
 
 class Success(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An execution done: its `result` (MessagePack) and when it started (0: unknown)."""
+    """A successful attempt: its `result` (MessagePack) and start time (0: unknown)."""
 
     job: int
     nominal_ms: int
@@ -152,7 +151,7 @@ class Success(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Succeed(Operation, frozen=True, tag=5):
-    """Holders report success. Verdict: list of `ItemResult`."""
+    """Complete executions. Result: one `ItemResult` each."""
 
     ITEMS = "items"
 
@@ -160,7 +159,7 @@ class Succeed(Operation, frozen=True, tag=5):
 
 
 class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An attempt failed. `retry_after_ms` of -1 leaves the delay to the retry policy."""
+    """A failed attempt. A `retry_after_ms` of -1 leaves the delay to the retry policy."""
 
     job: int
     nominal_ms: int
@@ -174,7 +173,7 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Fail(Operation, frozen=True, tag=6):
-    """Holders report failure. Verdict: list of `ItemResult`."""
+    """Record failed attempts. Result: one `ItemResult` each."""
 
     ITEMS = "items"
 
@@ -182,10 +181,10 @@ class Fail(Operation, frozen=True, tag=6):
 
 
 class Release(Operation, frozen=True, tag=7):
-    """Holders (job, nominal_ms, token) give executions back. Verdict: list of `ItemResult`.
+    """Give up leases (job, nominal_ms, token). Result: one `ItemResult` each.
 
-    A released execution is at once due again and its attempt does not count. It ends the
-    hold: no later report with that token is accepted.
+    A released execution is due again at once, and the attempt does not count. No later report with
+    that token is accepted.
     """
 
     ITEMS = "holds"
@@ -194,9 +193,9 @@ class Release(Operation, frozen=True, tag=7):
 
 
 class Expire(Operation, frozen=True, tag=8):
-    """The leader ends leases (job, nominal_ms, token, timed_out). Verdict: list of `ItemResult`.
+    """End leases (job, nominal_ms, token, timed_out). Result: one `ItemResult` each.
 
-    `timed_out` says that the attempt's `timeout_ms` ran out, not its lease.
+    `timed_out` means that the attempt exceeded `timeout_ms`; otherwise its lease expired.
     """
 
     ITEMS = "holds"
@@ -205,7 +204,7 @@ class Expire(Operation, frozen=True, tag=8):
 
 
 class OccurrenceOutcome(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What became of `count` nominal times, from first to last, that hold no execution.
+    """What happened to `count` nominal times, from first to last, that have no execution.
 
     `kind` is a `records.OutcomeKind`.
     """
@@ -218,14 +217,14 @@ class OccurrenceOutcome(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Advance(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Move one timetable on, conditionally on its version and the instant that it stands at.
+    """One step of a timetable, conditional on the job's version and planned time.
 
-    Only if the job still is at `version` and its latest planned nominal time is `after_ms`:
-    create the occurrences at `nominals` (rising, all later than `after_ms`), write down the
-    `outcomes` of the others, and stand at `planned_ms` from now on; `ended` says that the
-    timetable has no further instant. `pending` is the fate of the occurrence at `after_ms`
-    itself, if catch-up gives it none of its own. `caught_up` of the occurrences are runs of
-    the past, which the cluster's budget must have room for.
+    If the job is still at `version` and its latest planned nominal time is `after_ms`: create
+    occurrences at `nominals` (ascending, all after `after_ms`), record the `outcomes` of the other
+    times, and set the planned time to `planned_ms`. `ended` means that the timetable has no further
+    time. `pending` is the outcome of the occurrence at `after_ms` itself, if the catch-up rule
+    drops it. `caught_up` of the occurrences are catch-up runs, which are charged to the cluster's
+    budget.
     """
 
     job: int
@@ -240,7 +239,7 @@ class Advance(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class AdvanceTimetables(Operation, frozen=True, tag=9):
-    """Create the next occurrences of recurring jobs. Verdict: list of `AdvanceResult`."""
+    """Create the next occurrences of recurring jobs. Result: one `AdvanceResult` each."""
 
     ITEMS = "items"
 
@@ -248,10 +247,10 @@ class AdvanceTimetables(Operation, frozen=True, tag=9):
 
 
 class Replay(AdminOperation, frozen=True, tag=10):
-    """Give dead executions a new attempt budget. Verdict: list of `ItemResult`.
+    """Give dead executions a new attempt budget. Result: one `ItemResult` each.
 
-    Each is given as (job, nominal_ms, token). With a token only the death is meant that its
-    attempt came to, not a later one; 0 means whichever.
+    Each is given as (job, nominal_ms, token). A non-zero token must be that of the last attempt, so
+    an execution that was replayed and has died again is not affected.
     """
 
     ITEMS = "executions"
@@ -260,9 +259,9 @@ class Replay(AdminOperation, frozen=True, tag=10):
 
 
 class Lead(Operation, frozen=True, tag=11):
-    """A new leader begins: its settings become the cluster's. Verdict: None, or why not (str).
+    """Start a leader's term and adopt its settings. Result: None, or an error message.
 
-    The first operation of a leader; its duties begin once this is applied.
+    This is a leader's first operation. It starts dispatching once the operation is applied.
     """
 
     leader: str
@@ -270,10 +269,10 @@ class Lead(Operation, frozen=True, tag=11):
 
 
 class RaiseLevel(Operation, frozen=True, tag=12):
-    """Raise the cluster's feature level. Verdict: bool (raised or not).
+    """Raise the feature level from `current` to `level`. Result: whether it was raised.
 
-    Only if the state's level still is `current`, and to a higher one. Operations of the new
-    level may follow from the next entry on; a node that does not support it stops here.
+    Operations of the new level are allowed from the next entry on. A node that does not support the
+    new level halts here.
     """
 
     current: int
@@ -281,9 +280,9 @@ class RaiseLevel(Operation, frozen=True, tag=12):
 
 
 class PauseJob(AdminOperation, frozen=True, tag=13):
-    """Make no further occurrence of a recurring job. Verdict: `Changed`.
+    """Stop creating occurrences of a recurring job. Result: `Changed`.
 
-    The one that is not due yet is withdrawn; what is due, leased or in retry goes on.
+    The occurrence that is not yet due is withdrawn. Due, leased and retrying ones continue.
     """
 
     job: int
@@ -291,9 +290,9 @@ class PauseJob(AdminOperation, frozen=True, tag=13):
 
 
 class ResumeJob(AdminOperation, frozen=True, tag=14):
-    """Let a paused or parked timetable go on. Verdict: `Changed`.
+    """Resume a paused or parked timetable. Result: `Changed`.
 
-    What fell into the pause is skipped, or, with `catch_up`, dealt with by the catch-up rule.
+    Times within the pause are skipped, or handled by the catch-up rule if `catch_up` is set.
     """
 
     job: int
@@ -301,9 +300,9 @@ class ResumeJob(AdminOperation, frozen=True, tag=14):
 
 
 class TriggerJob(Operation, frozen=True, tag=15):
-    """Make one occurrence now, beside the timetable. Verdict: `Triggered`.
+    """Create one extra occurrence of a recurring job, due now. Result: `Triggered`.
 
-    A repeat with the same non-empty `request_id` answers as the first did.
+    A repeat with the same non-empty `request_id` returns the first result.
     """
 
     NEW_WORK = True
@@ -313,10 +312,10 @@ class TriggerJob(Operation, frozen=True, tag=15):
 
 
 class BackfillJob(AdminOperation, frozen=True, tag=16):
-    """Make the occurrences of past nominal times that have none. Verdict: `Backfilled`.
+    """Create occurrences for past nominal times that have none. Result: `Backfilled`.
 
-    Only if the job still is at `version`, whose timetable named them. They are due at once
-    and go one after another, unless the overlap rule allows them side by side.
+    The job must still be at `version`, from whose timetable the times were computed. The
+    occurrences are due at once and run one at a time, unless the overlap rule is `allow`.
     """
 
     ITEMS = "nominals"
@@ -328,10 +327,10 @@ class BackfillJob(AdminOperation, frozen=True, tag=16):
 
 
 class Change(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """New parts of a definition; None, or -1, for those that stay.
+    """A partial job definition. None or -1 leaves a field unchanged.
 
-    `timetable` is for recurring jobs; a one-shot job is planned anew by `first_ms` (epoch ms;
-    0: not) or `delay_ms` from the entry's log-time (-1: not).
+    `timetable` is for recurring jobs. A one-shot job is rescheduled to `first_ms` (epoch ms; 0:
+    unchanged) or to `delay_ms` after the entry's log time.
     """
 
     payload: bytes | None = None
@@ -348,9 +347,9 @@ class Change(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class UpdateJob(AdminOperation, frozen=True, tag=17):
-    """Change a job's definition, if it still is at `version` (0: at any). Verdict: `Changed`.
+    """Change a job's definition if it is at `version` (0: any). Result: `Changed`.
 
-    Executions that were leased before keep the definition that they began with.
+    Executions that have been leased keep the definition that they started with.
     """
 
     job: int
@@ -359,10 +358,10 @@ class UpdateJob(AdminOperation, frozen=True, tag=17):
 
 
 class PutJob(AdminOperation, frozen=True, tag=18):
-    """Give the recurring job of this name this definition, or create it. Verdict: `Changed`.
+    """Create the recurring job with this name, or replace its definition. Result: `Changed`.
 
-    A job that has ended has no name any more. Queue, partition key and concurrency key can not
-    change. With `only_new` one that is there stays as it is.
+    A job gives up its name when it ends. Queue, partition key and concurrency key cannot change.
+    With `only_new`, an existing job is left unchanged.
     """
 
     NEW_WORK = True
@@ -373,9 +372,9 @@ class PutJob(AdminOperation, frozen=True, tag=18):
 
 
 class ParkTimetables(Operation, frozen=True, tag=19):
-    """Stop timetables that fail: (job, version, why). Verdict: list of bool (parked or not).
+    """Stop timetables (job, version, reason) that cannot be evaluated. Result: one bool each.
 
-    Each stands still, visibly, until it is resumed or edited; the others go on.
+    A parked timetable shows the reason and stays stopped until it is resumed or edited.
     """
 
     ITEMS = "items"
@@ -384,7 +383,7 @@ class ParkTimetables(Operation, frozen=True, tag=19):
 
 
 class PurgeDead(AdminOperation, frozen=True, tag=20):
-    """Forget dead executions, given as for `Replay`. Verdict: list of `ItemResult`."""
+    """Delete dead executions, given as for `Replay`. Result: one `ItemResult` each."""
 
     ITEMS = "executions"
 
@@ -392,10 +391,9 @@ class PurgeDead(AdminOperation, frozen=True, tag=20):
 
 
 class ReportProgress(Operation, frozen=True, tag=21):
-    """How far holders have come: (job, nominal_ms, token, a value in MessagePack), the latest of
-    each. Verdict: list of `ItemResult`.
+    """Store progress (job, nominal_ms, token, MessagePack value). Result: one `ItemResult` each.
 
-    The leader's own, from heartbeats, at a bounded rate. It counts while the lease holds.
+    The leader proposes this from heartbeats, at a bounded rate. The lease must still be held.
     """
 
     ITEMS = "items"
@@ -404,7 +402,7 @@ class ReportProgress(Operation, frozen=True, tag=21):
 
 
 class ConfigureQueue(AdminOperation, frozen=True, tag=22):
-    """Change a queue's settings, if at `version` (-1: any). Verdict: `QueueConfigured`."""
+    """Change a queue's settings if they are at `version` (-1: any). Result: `QueueConfigured`."""
 
     queue: str
     version: int
@@ -412,9 +410,9 @@ class ConfigureQueue(AdminOperation, frozen=True, tag=22):
 
 
 class SkipExpired(Operation, frozen=True, tag=23):
-    """Skip executions (job, nominal_ms) that expired before an attempt. Verdict: list of `ItemResult`.
+    """Skip executions (job, nominal_ms) that have expired. Result: one `ItemResult` each.
 
-    Only those that still are scheduled, and have expired by log-time.
+    Each must still be scheduled and must have expired by log time.
     """
 
     ITEMS = "executions"
@@ -423,21 +421,20 @@ class SkipExpired(Operation, frozen=True, tag=23):
 
 
 QUIET, TERMINATE = INSTRUCTIONS = ("quiet", "terminate")
-"""What a worker can be told: to claim no more and finish what it has; and then to end."""
+"""Instructions for a worker: stop claiming and finish current jobs; or do that and then exit."""
 
 
 class InstructWorker(AdminOperation, frozen=True, tag=24):
-    """Tell the worker of this name one of `INSTRUCTIONS`, or, by "", none any more. Verdict:
-    `ChangeStatus`."""
+    """Give the named worker one of `INSTRUCTIONS`; "" clears it. Result: `ChangeStatus`."""
 
     worker: str
     instruction: str = ""
 
 
 class Idempotent(Operation, frozen=True, tag=25):
-    """Apply `operation` unless `request_id` has a receipt (see `receipts`). Verdict: `Recorded`.
+    """Apply `operation` unless `request_id` has a receipt (see `receipts`). Result: `Recorded`.
 
-    `fingerprint` identifies the request; `context` is whatever else its response needs.
+    `fingerprint` identifies the request. `context` holds anything else that its response needs.
     """
 
     LEVEL = SECOND_LEVEL
@@ -461,9 +458,9 @@ class Idempotent(Operation, frozen=True, tag=25):
 
 
 class RewindLogTime(Operation, frozen=True, tag=26):
-    """Set log time back to `to_ms`, with all that depends on it (see `rewind`). Level 2.
+    """Set log time, and every timestamp derived from it, back to `to_ms` (see `rewind`).
 
-    Verdict: the milliseconds by which it went back; 0 if it was not ahead.
+    Result: how far it went back, in milliseconds; 0 if it was not ahead.
     """
 
     LEVEL = SECOND_LEVEL
@@ -488,7 +485,7 @@ else:  # the decoder needs tagged unions
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One log entry: the leader's log-time (epoch ms) and its operations."""
+    """One log entry: the leader's log time (epoch ms) and its operations."""
 
     log_time_ms: int
     operations: list[AnyOperation]
@@ -499,20 +496,20 @@ _decoder = msgspec.msgpack.Decoder(Entry)
 
 
 def encode_operation(operation: AnyOperation) -> msgspec.Raw:
-    """Encode an operation ahead of its entry, in which this can stand for it."""
+    """Encode an operation in advance. `encode_entry` accepts the result in its place."""
     return msgspec.Raw(_encoder.encode(operation))
 
 
 def encode_entry(log_time_ms: int, operations: Sequence[AnyOperation | msgspec.Raw]) -> bytes:
-    """Encode one entry. The result is what the journal holds and every node applies."""
+    """Encode one entry, as the journal stores it and every node applies it."""
     return _encoder.encode((log_time_ms, operations))
 
 
 def decode_entry(entry: bytes) -> Entry:
-    """Decode one entry; raises `msgspec.DecodeError` for an unknown or damaged operation."""
+    """Decode one entry. Raises `msgspec.DecodeError` for an unknown or corrupt operation."""
     return _decoder.decode(entry)
 
 
 def log_time_of(entry: bytes) -> int:
-    """The log time of an encoded entry, whose operations this release need not know."""
+    """Return the log time of an encoded entry without decoding its operations."""
     return msgspec.msgpack.decode(entry, type=tuple[int, msgspec.Raw])[0]

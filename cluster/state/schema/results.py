@@ -1,7 +1,7 @@
-"""What operations answer: small values that never travel through the log.
+"""The results of applying operations. They are returned to the proposer and are never logged.
 
-Those of an `AdminOperation` are stored in receipts, and so in snapshots: their fields keep their
-places.
+Results of an `AdminOperation` are stored in receipts, and therefore in snapshots, so their fields
+must not be reordered.
 """
 
 from __future__ import annotations
@@ -16,94 +16,94 @@ from timeball.cluster.state.schema.settings import QueueSettings
 
 
 class ItemResult(enum.IntEnum):
-    """The answer to one item of a worker's report, an expiry, a replay or a purge."""
+    """The result for one item of a worker's report, an expiry, a replay or a purge."""
 
     ACCEPTED = 0
-    """The report counted; the state changed."""
+    """The report was accepted and the state changed."""
     DUPLICATE = 1
-    """The same report with the same token counted before; nothing changed."""
+    """The same report with the same token was accepted earlier; nothing changed."""
     STALE = 2
-    """The token holds nothing: another was granted since, or its holder gave it up."""
+    """The token is no longer valid: a newer one was granted, or its holder gave it up."""
     FINISHED = 3
-    """The execution is terminal with another outcome (or result) than the one reported."""
+    """The execution already ended with a different outcome or result."""
     UNKNOWN = 4
-    """No such execution: never created, or its history has been trimmed."""
+    """No such execution: it was never created, or retention has removed it."""
     NOT_DEAD = 5
-    """A replay or a purge of an execution that is not dead, or has died anew since."""
+    """Replay or purge: the execution is not dead, or has died again with a newer token."""
     JOB_CANCELLED = 6
-    """A replay of an execution whose job has been cancelled."""
+    """Replay: the job has been cancelled."""
     TOO_LARGE = 7
-    """The result is beyond the limit of the state; nothing changed."""
+    """The result exceeds the size limit; nothing changed."""
     KEY_TAKEN = 8
-    """A replay of an execution of a job that had ended, and whose key another job has by now."""
+    """Replay: the job had ended, and another job now holds its idempotency key."""
     EXPIRED = 9
-    """A replay of an execution that has expired: no attempt of it may begin any more."""
+    """Replay: the execution has expired, so no further attempt may start."""
 
 
 class CancelStatus(enum.IntEnum):
-    """What a cancel did."""
+    """The result of cancelling one job."""
 
     CANCELLED = 0
-    """No execution of the job is under way; none will ever start again."""
+    """No execution of the job is running, and none will start."""
     REQUESTED = 1
-    """An execution is leased: its worker is told at its next heartbeat."""
+    """An execution is leased. Its worker is notified at its next heartbeat."""
     FINISHED = 2
     """The job had already ended another way; nothing changed."""
     UNKNOWN = 3
 
 
 class JobsCreated(msgspec.Struct, frozen=True, gc=False):
-    """Verdict of `CreateJobs`; `repeated` when the request id had been answered before."""
+    """Result of `CreateJobs`. `repeated` is true if the request id was already known."""
 
     jobs: list[Created]
     repeated: bool = False
 
 
 class AdvanceResult(enum.IntEnum):
-    """What one step of a timetable did."""
+    """The result of one timetable step."""
 
     MOVED = 0
     STALE = 1
-    """It does not stand where the planner saw it; nothing changed."""
+    """The job's version or planned time is not what the planner saw; nothing changed."""
     NO_BUDGET = 2
-    """The cluster's budget of runs of the past has no room for it now; nothing changed."""
+    """The cluster's catch-up budget is too low at the moment; nothing changed."""
     INVALID = 3
-    """The step contradicts itself or a limit; nothing changed."""
+    """The step is inconsistent or exceeds a limit; nothing changed."""
 
 
 class ChangeStatus(enum.IntEnum):
-    """What a change of a job did."""
+    """The result of changing a job, a queue's settings or a worker's instruction."""
 
     CREATED = 0
-    """A put made a new job."""
+    """A put created a new job."""
     CHANGED = 1
     UNCHANGED = 2
-    """It was so already."""
+    """The requested state already held."""
     UNKNOWN = 3
     """No such job."""
     OTHER_VERSION = 4
-    """The job is at another version than the one asked for: at any, for a put of a new one."""
+    """The version differs from the required one, or a create-only put found an existing job."""
     ENDED = 5
     """The job has ended, or its timetable has."""
     BEGUN = 6
-    """A one-shot job that was leased before can not be planned anew."""
+    """A one-shot job that has been leased cannot be changed."""
     NOT_RECURRING = 7
     RECURRING = 8
-    """Only a one-shot job can be given an instant."""
+    """Only a one-shot job can be rescheduled to a single time."""
     FIXED = 9
-    """A put named another queue, partition key or concurrency key than the job has."""
+    """A put tried to change the queue, partition key or concurrency key."""
     INVALID = 10
-    """Beyond the limits of the state."""
+    """A value exceeds the limits of the state."""
     FULL = 11
-    """A put found no room for a new job, or settings none for another queue."""
+    """The cluster holds the maximum number of records of this kind."""
     TOO_MANY_REQUIREMENTS = 12
-    """The jobs of the queue require as many different sets of tags as they may."""
+    """The queue's jobs already require the maximum number of distinct tag sets."""
     DRAINING = 13
-    """A put would have made a new job in a queue that is draining."""
+    """A put would have created a job in a draining queue."""
 
 
 class Changed(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Verdict of a change: what it did, and the job with its version as they are now."""
+    """Result of a job change: the status, the job id and the job's current version."""
 
     status: ChangeStatus
     job: int = 0
@@ -111,7 +111,7 @@ class Changed(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class QueueConfigured(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Verdict of a change of a queue's settings: what it did, and the settings as they are now."""
+    """Result of `ConfigureQueue`: the status, and the current version and settings."""
 
     status: ChangeStatus
     version: int
@@ -119,30 +119,30 @@ class QueueConfigured(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class TriggerStatus(enum.IntEnum):
-    """What a trigger did."""
+    """The result of a trigger."""
 
     CREATED = 0
     DUPLICATE = 1
-    """The request id is known: the first execution again."""
+    """The request id is known; the first execution is returned."""
     SKIPPED = 2
-    """The overlap rule left it out; its record says so."""
+    """The overlap rule skipped the new execution."""
     UNKNOWN = 3
     ENDED = 4
     NOT_RECURRING = 5
     FULL = 6
     KEY_REUSED = 7
-    """The request id is known with another request."""
+    """The request id was used for a different request."""
 
 
 class Triggered(msgspec.Struct, frozen=True, gc=False):
-    """Verdict of a trigger: what it did, and the nominal time of the execution (0: none)."""
+    """Result of `TriggerJob`: the status and the execution's nominal time (0: none)."""
 
     status: TriggerStatus
     nominal_ms: int = 0
 
 
 class Backfilled(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Verdict of a backfill: as of a change, and which nominal times it made or found there."""
+    """Result of `BackfillJob`: the status, and the nominal times created and already present."""
 
     status: ChangeStatus
     created: Sequence[int] = ()
@@ -150,9 +150,9 @@ class Backfilled(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Recorded(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Verdict of `Idempotent`: the outcome of the first request with its id."""
+    """Result of `Idempotent`: the outcome of the first request with its id."""
 
     fingerprint: bytes
     verdict: bytes
-    """Of the wrapped operation, in MessagePack."""
+    """The result of the wrapped operation, in MessagePack."""
     context: str

@@ -1,7 +1,6 @@
-"""The settings of a cluster, as a leader writes them into the log.
+"""Cluster and queue settings as the log and snapshots store them.
 
-They are part of the log's format, as the operations are: a field is only ever added at the end,
-with a default.
+All structs are positional. Add a field only at the end, with a default.
 """
 
 from __future__ import annotations
@@ -23,32 +22,27 @@ class ClusterSettings(msgspec.Struct, frozen=True, array_like=True, gc=False):
     max_pending: int = 2_000_000
     request_memory_ms: int = 600_000
     request_memory: int = 200_000
-    """Jobs whose create request is remembered by request id, at most."""
+    """The maximum number of jobs whose create request is remembered by request id."""
     claim_memory: int = 100_000
-    """Leases whose claim is remembered by request id, at most."""
+    """The maximum number of leases whose claim is remembered by request id."""
     keep_finished_bytes: int = 268_435_456
-    """Of payloads, results and errors of what is finished; see `sizes.kept_bytes`."""
+    """Limit on payloads, results and errors of finished executions; see `sizes.kept_bytes`."""
     keep_dead_bytes: int = 268_435_456
-    """The same of dead letters."""
+    """The same limit for dead letters."""
     catch_up_per_s: int = 200
-    """Runs of the past that all timetables together may make in a second, after a burst of as
-    many as in ten."""
+    """Catch-up runs per second for all timetables together, after a burst of ten seconds' worth."""
     idempotency_max_window_ms: int = 30 * 86_400_000
-    """The longest window that a request may ask for its key."""
+    """The longest window that a request may set for its key."""
     idempotency_keys_held: int = 1_000_000
-    """Keys that hold until their job has ended, at most; a create beyond is refused."""
+    """The maximum number of keys held until their job ends. Further creates are rejected."""
 
 
 ACTIVE, PAUSED, DRAINING = QUEUE_STATES = ("active", "paused", "draining")
-"""Whether a queue hands anything out, and whether it takes new jobs: a paused one does only the
-latter, a draining one only the former."""
+"""A paused queue accepts jobs but delivers none. A draining queue delivers but accepts none."""
 
 
 class RateLimit(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """At most `executions` leases in any `per_ms`, by log-time, and `burst` at a time.
-
-    In the long run; after a pause up to `burst` are granted at once (see `queues`).
-    """
+    """A token bucket: `executions` leases per `per_ms` of log time, in bursts of up to `burst`."""
 
     executions: int
     per_ms: int
@@ -56,10 +50,10 @@ class RateLimit(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class QueueSettings(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What bounds the leases of one queue; 0, or None: nothing.
+    """The limits on one queue's leases. 0 or None means no limit.
 
-    `max_concurrency` counts the leases that are held at a time, `max_concurrency_per_key` those
-    of jobs that have the same `Options.concurrency_key`.
+    `max_concurrency` limits the leases held at a time, and `max_concurrency_per_key` those of jobs
+    with the same `Options.concurrency_key`.
     """
 
     state: str = ACTIVE
@@ -69,13 +63,13 @@ class QueueSettings(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 DEFAULT_QUEUE_SETTINGS: Final = QueueSettings()
-"""What most queues have: nothing is kept of them."""
+"""Nothing is stored for a queue with these settings."""
 
 
 class QueueChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """New parts of a queue's settings; "", -1 or None for those that stay.
+    """Partial queue settings. "", -1 or None leaves a field unchanged.
 
-    A `rate_limit` of no executions takes the limit away.
+    A `rate_limit` with zero executions removes the limit.
     """
 
     state: str = ""

@@ -1,4 +1,4 @@
-"""Whether parts of a definition keep to the limits of the state, whatever the edges let through."""
+"""Checks of definitions against `limits`. `apply` runs them whatever the API has checked."""
 
 # Compiled with mypyc.
 
@@ -25,7 +25,7 @@ from timeball.cluster.state.schema.settings import QUEUE_STATES, QueueSettings, 
 
 
 def is_valid_policy(retry: RetryPolicy) -> bool:
-    """A retry policy."""
+    """Check a retry policy."""
     return (
         1 <= retry.max_attempts <= limits.MAX_ATTEMPTS
         and 0 <= retry.initial_ms <= limits.MAX_DURATION_MS
@@ -42,7 +42,7 @@ def is_valid_policy(retry: RetryPolicy) -> bool:
 
 
 def is_valid_options(options: Options) -> bool:
-    """What few jobs ask for."""
+    """Check a job's optional settings."""
     return (
         len(options.concurrency_key) <= limits.MAX_KEY_CHARS
         and _are_tags(options.requires)
@@ -53,7 +53,7 @@ def is_valid_options(options: Options) -> bool:
 
 
 def is_valid_key_rule(rule: KeyRule, max_window_ms: int) -> bool:
-    """How an idempotency key holds."""
+    """Check the settings of an idempotency key."""
     return 0 <= rule.window_ms <= max_window_ms and not (rule.window_ms and rule.until_ended)
 
 
@@ -66,7 +66,7 @@ def _are_tags(tags: tuple[str, ...]) -> bool:
 
 
 def is_valid_queue(name: str, settings: QueueSettings) -> bool:
-    """A queue's name and settings."""
+    """Check a queue's name and settings."""
     rate = settings.rate_limit
     return (
         0 < len(name) <= limits.MAX_QUEUE_CHARS
@@ -86,7 +86,7 @@ def _is_rate(rate: RateLimit) -> bool:
 
 
 def is_valid_timetable(timetable: Timetable) -> bool:
-    """A timetable: its size and numbers. What it means is its author's and the planner's."""
+    """Check a timetable's sizes and ranges. Its rules are not evaluated here."""
     numbers = (
         (timetable.start_ms, limits.MAX_TIME_MS),
         (timetable.until_ms, limits.MAX_TIME_MS),

@@ -1,6 +1,6 @@
-"""What a dump is made of: a header, and records of each kind as they lie in the stream.
+"""The snapshot format: a header, sections of records, and an end marker.
 
-`snapshot` writes them and `restore` reads them. Fields keep their places within a `VERSION`.
+`writer` writes it and `loader` reads it. Fields keep their positions within a `VERSION`.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from timeball.cluster.state.schema.settings import ClusterSettings, QueueSetting
 MAGIC = "timeball-state"
 VERSION = 7
 ENDED_JOB = -1
-"""Stands for the nominal time where retention holds a job, not an execution."""
+"""Replaces the nominal time in a retention record that refers to a job, not an execution."""
 
 (
     HEADER,
@@ -63,20 +63,21 @@ SECTION_LEVELS: Final[dict[int, int]] = {
     CLAIMS: 1,
     RECEIPTS: 2,
 }
-"""The feature level from which a dump has each kind of record, in the order of the stream.
+"""The feature level that introduced each kind of record, in stream order.
 
-A new kind takes the next number after `END` and goes last here. The end chunk stays last."""
+A new kind takes the next unused number and goes last here. The end chunk stays last in the stream.
+"""
 
 
 def sections_at(level: int) -> list[int]:
-    """The kinds of record in a dump of a state at this feature level."""
+    """Return the kinds of record in a snapshot at this feature level."""
     return [kind for kind, needed in SECTION_LEVELS.items() if needed <= level]
 
 
 class Header(msgspec.Struct, array_like=True, frozen=True):
-    """What the stream is, where in the log it stands, and what is no record.
+    """The format version, the log position, and all state that is not a record.
 
-    Its fields keep their places for ever, so that each release can tell which level it lacks.
+    Its fields never move, so every release can report which feature level it lacks.
     """
 
     magic: str
@@ -90,7 +91,7 @@ class Header(msgspec.Struct, array_like=True, frozen=True):
 
 
 class QueueTotals(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A queue and its totals; its present counts follow from the records."""
+    """A queue's totals. Its current counts are derived from the records."""
 
     name: str
     created: int
@@ -101,7 +102,7 @@ class QueueTotals(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class ConfiguredRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The settings of a queue, as dumped."""
+    """A queue's settings."""
 
     name: str
     settings: QueueSettings
@@ -111,7 +112,7 @@ class ConfiguredRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class InstructedRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What a worker is told, as dumped."""
+    """A worker's instruction."""
 
     worker: str
     instruction: str
@@ -119,7 +120,7 @@ class InstructedRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class AttemptRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """An attempt as dumped: the fields of `Attempt`; the snapshot writes them in this order."""
+    """The fields of `Attempt`. The writer emits them in this order."""
 
     token: int
     worker: str
@@ -136,7 +137,7 @@ class AttemptRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class ExecutionRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """An execution as dumped; the snapshot writes the same fields in the same order."""
+    """The fields of `Execution`. The writer emits them in this order."""
 
     job: int
     nominal_ms: int
@@ -153,8 +154,7 @@ class ExecutionRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class RecurrenceRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """How far a recurring job has come, as dumped: the fields of `Recurrence`, less what derives
-    from the executions."""
+    """The fields of `Recurrence`, except those derived from the executions."""
 
     timetable: Timetable
     planned_ms: int
@@ -178,7 +178,7 @@ class RecurrenceRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class HeldKey(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What a job's record does not tell of a key that it holds until it has ended."""
+    """An idempotency key that is held until its job ends, without the fields of the job record."""
 
     within_queue: bool
     fingerprint: int
@@ -186,7 +186,7 @@ class HeldKey(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class KeyRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """An idempotency key with a window as dumped: the fields of `IdempotencyKey`."""
+    """The fields of an `IdempotencyKey` with a window."""
 
     name: str | tuple[str, str]
     since_ms: int
@@ -197,7 +197,7 @@ class KeyRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class CreatedRecord(msgspec.Struct, frozen=True, gc=False):
-    """One job's answer as dumped: the fields of `Created`."""
+    """The fields of `Created`."""
 
     status: CreateStatus
     job: int
@@ -205,7 +205,7 @@ class CreatedRecord(msgspec.Struct, frozen=True, gc=False):
 
 
 class RequestRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A remembered request as dumped: the fields of `RememberedRequest`."""
+    """The fields of `RememberedRequest`."""
 
     key: str
     since_ms: int
@@ -214,7 +214,7 @@ class RequestRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class ClaimRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A remembered claim as dumped: the fields of `RememberedClaim`."""
+    """The fields of `RememberedClaim`."""
 
     key: str
     since_ms: int
@@ -222,7 +222,7 @@ class ClaimRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class ReceiptRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A receipt as dumped: the fields of `Receipt`."""
+    """The fields of `Receipt`."""
 
     key: str
     since_ms: int
@@ -230,14 +230,14 @@ class ReceiptRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class JobRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A job as dumped, with the execution of a one-shot job."""
+    """The fields of `Job`, including the execution of a one-shot job."""
 
     id: int
     queue: str
     payload: bytes
     created_ms: int
     retry: RetryPolicy | None
-    """None for the default, which most have."""
+    """None for the default policy."""
     priority: int
     partition_key: str
     timeout_ms: int
@@ -245,9 +245,9 @@ class JobRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     state: JobState
     version: int
     options: Options | None
-    """None for none, which most have."""
+    """None if the job has no optional settings."""
     held_key: HeldKey | None
-    """How it holds its key, or held it, if until it has ended."""
+    """Set if the job holds, or held, its idempotency key until it ends."""
     recurrence: RecurrenceRecord | None
     execution: ExecutionRecord | None
     delay_ms: int = NOT_RECORDED
@@ -255,7 +255,7 @@ class JobRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 decode_frame = msgspec.msgpack.Decoder(tuple[int, msgspec.Raw]).decode
-"""A chunk: its kind, and the rest."""
+"""Splits a chunk into its kind and its undecoded content."""
 DECODERS: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
     kind: msgspec.msgpack.Decoder(of)
     for kind, of in (
@@ -274,4 +274,4 @@ DECODERS: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
         (END, list[int]),
     )
 }
-"""How the rest of a chunk is read, by its kind."""
+"""The decoder for each kind of chunk."""

@@ -1,4 +1,4 @@
-"""A store from its dump, checked against what the rules of the state guarantee."""
+"""Builds a store from a snapshot and checks the invariants of the state."""
 
 # Compiled with mypyc.
 
@@ -84,22 +84,22 @@ from timeball.cluster.state.store import NO_EXECUTIONS, EndedJob, Store, count_k
 _TEXTS_SHARED: Final = 10_000
 _DISMANTLED_AT_ONCE: Final = 500
 _HELD: Final = (ExecutionState.LEASED, ExecutionState.RUNNING)
-# Names of the module, since reading a member off its class takes ten times as long.
+# Module constants: reading an enum member from its class takes ten times as long.
 _SCHEDULED: Final = ExecutionState.SCHEDULED
 _ACTIVE: Final = JobState.ACTIVE
 
 
 @mypyc_attr(native_class=False)
 class LevelTooHigh(NotImplementedError):
-    """A dump is of a feature level that this release does not support; not a damage."""
+    """The snapshot is intact, but this release does not support its feature level."""
 
 
 def _refuse(why: str) -> NoReturn:
-    raise ValueError(f"state dump: {why}")
+    raise ValueError(f"invalid snapshot: {why}")
 
 
 class SnapshotLoader:
-    """Builds a store from chunks in the order in which a dump gives them."""
+    """Builds a store from the chunks of a snapshot, in stream order."""
 
     def __init__(self, supported_level: int) -> None:
         self._store = Store()
@@ -118,21 +118,24 @@ class SnapshotLoader:
         self._ended_jobs = 0
 
     def add(self, chunk: bytes) -> None:
-        """Take the next chunk. Raises `ValueError` if it is damaged, out of place or not sound,
-        and `LevelTooHigh` if the dump is for a newer release."""
+        """Add the next chunk.
+
+        Raises `ValueError` if it is corrupt, out of order or invalid, and `LevelTooHigh` if the
+        snapshot needs a newer release.
+        """
         try:
             self._chunk(chunk)
         except (msgspec.DecodeError, RecursionError) as error:
-            raise ValueError(f"state dump: {error}") from error
+            raise ValueError(f"invalid snapshot: {error}") from error
 
     def _chunk(self, data: bytes) -> None:
         kind, raw = decode_frame(data)
         if kind not in DECODERS:
             _refuse(f"unknown kind of chunk {kind}")
-        # Jobs and executions come in turns, and each execution after its job.
+        # Job and execution chunks alternate; each execution follows its job.
         went_back = END != kind < self._kind and (kind, self._kind) != (JOBS, EXECUTIONS)
         if went_back or self._kind == END or kind == self._kind == HEADER:
-            _refuse(f"chunk of kind {kind} is out of place")
+            _refuse(f"chunk of kind {kind} is out of order")
         if (kind == HEADER) is not (self._kind == -1):
             _refuse("the header must come first, and once")
         self._kind = kind
@@ -188,19 +191,19 @@ class SnapshotLoader:
                 store.claims.add(_granted(claim))
 
     def store(self) -> Store:
-        """The store, once all chunks are there. Raises `ValueError` if it is not whole or sound."""
+        """Return the finished store. Raises `ValueError` if it is incomplete or inconsistent."""
         store = self._store
         if self._kind != END:
-            _refuse("the end is missing")
+            _refuse("the end marker is missing")
         if self._finished != len(store.finished) or self._dead != len(store.dead):
-            _refuse("ended executions and the order of retention do not agree")
+            _refuse("finished executions do not match the retention list")
         if not all(counts.jobs for counts in store.queues.values()):
-            _refuse("a queue without jobs")
+            _refuse("a queue has no jobs")
         for job in self._recurring:
             self._check_whole(job)
             self._ended_jobs -= not job.executions and job.timetable_ended
         if self._ended_jobs:
-            _refuse("ended jobs and the order of retention do not agree")
+            _refuse("ended jobs do not match the retention list")
         store.leased = dict(sorted(store.leased.items()))
         return store
 
@@ -212,22 +215,22 @@ class SnapshotLoader:
         kept = job.executions
         assert isinstance(kept, dict)
         if not (recurrence.asked.keys() <= kept.keys() and recurrence.begun.keys() <= kept.keys()):
-            _refuse(f"job {job.id} tells of executions that it does not hold")
+            _refuse(f"job {job.id} refers to executions that it does not have")
         self._hold_key(job)
 
     def _refuse_idle(self, job: Job) -> NoReturn:
-        _refuse(f"job {job.id} is active, and nothing is to come")
+        _refuse(f"job {job.id} is active but has no current or future execution")
 
     def _header(self, header: Header) -> None:
         if header.magic != MAGIC:
-            _refuse("not a dump of Timeball's state")
+            _refuse("not a Timeball snapshot")
         if header.level > self._supported_level:
             raise LevelTooHigh(
                 f"the state is at feature level {header.level}; this release supports level"
-                f" {self._supported_level}: run one here that supports level {header.level}"
+                f" {self._supported_level}: upgrade this node to one that supports level {header.level}"
             )
         if header.version != VERSION:
-            _refuse(f"version {header.version} is not {VERSION}")
+            _refuse(f"format version is {header.version}, expected {VERSION}")
         if header.applied_index < 0 or not 0 <= header.log_time_ms <= limits.MAX_TIME_MS:
             _refuse("position or log-time is out of range")
         store = self._store
@@ -239,14 +242,14 @@ class SnapshotLoader:
         self._counts = dict.fromkeys(sections_at(header.level), 0)
         store.settings = header.settings
         if len(header.counters) > len(fields(Counters)):
-            _refuse("totals that are not known here")
+            _refuse("the header has counters that this release does not know")
         store.counters = Counters(*header.counters)
         store.catch_up_us = header.catch_up_us
         self._highest_number = (header.applied_index + 1) * NUMBERED_PER_ENTRY - 1
 
     def _queue(self, totals: QueueTotals) -> None:
         if totals.name in self._store.queues:
-            _refuse(f"queue {totals.name!r} comes twice")
+            _refuse(f"queue {totals.name!r} appears twice")
         self._store.queue_names.add(totals.name)
         self._store.queues[totals.name] = QueueCounts(
             totals.name,
@@ -269,7 +272,7 @@ class SnapshotLoader:
             or not 0 < record.version <= store.counters.configured
             or not has_valid_charge(configured, store.log_time_ms)
         ):
-            _refuse(f"the settings of queue {record.name!r} are not sound")
+            _refuse(f"the settings of queue {record.name!r} are invalid")
         store.configured[record.name] = configured
         store.configured_names.add(record.name)
 
@@ -281,29 +284,29 @@ class SnapshotLoader:
             or not self._last_instruction_ms <= record.since_ms <= store.log_time_ms
             or len(store.instructions) >= limits.MAX_INSTRUCTIONS
         ):
-            _refuse(f"what worker {record.worker!r} is told is not sound")
+            _refuse(f"the instruction for worker {record.worker!r} is invalid")
         self._last_instruction_ms = record.since_ms
         store.instructions[record.worker] = (record.instruction, record.since_ms)
 
     def _job(self, record: JobRecord) -> None:
         recurrence, execution = record.recurrence, record.execution
         if not self._last_job < record.id <= self._highest_number:
-            _refuse(f"job id {record.id} does not rise within the log")
+            _refuse(f"job id {record.id} is out of order or beyond the log position")
         if record.queue not in self._store.queues:
-            _refuse(f"job {record.id} is of no known queue")
+            _refuse(f"job {record.id} belongs to an unknown queue")
         if (recurrence is None) is (execution is None):
             _refuse(f"job {record.id} is neither one-shot nor recurring")
         if recurrence is not None:
             self._check_time(recurrence.planned_ms)
             if recurrence.name and recurrence.name in self._store.names:
-                _refuse(f"the name {recurrence.name!r} comes twice")
+                _refuse(f"the name {recurrence.name!r} appears twice")
             if not recurrence.ended and record.state is not JobState.ACTIVE:
                 _refuse(f"job {record.id} has ended, and its timetable has not")
         self._check_time(record.created_ms)
         if record.options is not None and not is_valid_options(record.options):
-            _refuse(f"job {record.id} has no sound options")
+            _refuse(f"job {record.id} has invalid options")
         if record.version < 1:
-            _refuse(f"job {record.id} has no version {record.version}")
+            _refuse(f"job {record.id} has the invalid version {record.version}")
         self._last_job = record.id
         job = Job(
             record.id,
@@ -335,16 +338,16 @@ class SnapshotLoader:
             self._recurring.append(job)
 
     def _policy(self, record: JobRecord) -> RetryPolicy:
-        """The policy that a job shares with the others that have it."""
+        """Return the interned retry policy of a job record."""
         policy = shared_policy(self._store, record.retry)
         if policy is None:
-            _refuse(f"job {record.id} has no sound retry policy")
+            _refuse(f"job {record.id} has an invalid retry policy")
         return policy
 
     def _occurrence(self, record: ExecutionRecord) -> None:
         job = self._store.jobs.get(record.job)
         if job is None or not isinstance(job.executions, dict) or job.recurrence is None:
-            _refuse(f"execution {record.job}-{record.nominal_ms} is of no recurring job")
+            _refuse(f"execution {record.job}-{record.nominal_ms} belongs to no recurring job")
         latest = next(reversed(job.executions), -1)
         if record.nominal_ms <= latest:
             _refuse(f"execution {record.job}-{record.nominal_ms} is out of order")
@@ -365,7 +368,7 @@ class SnapshotLoader:
         return execution
 
     def _tries(self, records: list[AttemptRecord] | None) -> Attempt | tuple[Attempt, ...] | None:
-        """Attempts as an execution holds them."""
+        """Convert attempt records to the form of `Execution.tries`."""
         if records is None:
             return None
         attempts = tuple([self._attempt(record) for record in records])
@@ -387,7 +390,7 @@ class SnapshotLoader:
         self._check_time(record.due_ms)
         self._check_time(record.finished_ms)
         if not 0 < record.sequence <= self._highest_number:
-            _refuse(f"execution {record.job}-{record.nominal_ms} was never created")
+            _refuse(f"execution {record.job}-{record.nominal_ms} has an invalid sequence number")
         attempts = record.attempts
         if attempts is None:
             valid = record.token == 0 and record.state not in _HELD
@@ -444,7 +447,7 @@ class SnapshotLoader:
             ):
                 ended = None
         if ended is None or ended.finished_ms != finished_ms or finished_ms < previous:
-            _refuse(f"retention holds {job_id}-{nominal_ms}, which has not ended so")
+            _refuse(f"the retention entry for {job_id}-{nominal_ms} does not match its record")
         store.finished.append(ended)
         store.finished_bytes += kept_bytes(ended.job if isinstance(ended, EndedJob) else ended)
 
@@ -452,9 +455,9 @@ class SnapshotLoader:
         store = self._store
         execution = store.execution(*place)
         if execution is None or execution.state is not ExecutionState.DEAD:
-            _refuse(f"retention holds {place[0]}-{place[1]}, which is not dead")
+            _refuse(f"dead letter {place[0]}-{place[1]} is not a dead execution")
         if execution in store.dead or execution.finished_ms < self._last_death_ms:
-            _refuse(f"retention holds {place[0]}-{place[1]} out of order")
+            _refuse(f"dead letter {place[0]}-{place[1]} is out of order")
         self._last_death_ms = execution.finished_ms
         store.dead[execution] = None
         store.dead_bytes += kept_bytes(execution)
@@ -500,7 +503,7 @@ class SnapshotLoader:
 
     def _past(self, since_ms: int) -> None:
         if since_ms > self._store.log_time_ms:
-            _refuse("something is remembered from the future")
+            _refuse("a key or request id is dated after the snapshot's log time")
 
     def _share(self, text: str) -> str:
         if len(self._texts) >= _TEXTS_SHARED:
@@ -517,21 +520,21 @@ def _request(record: RequestRecord) -> RememberedRequest:
     try:
         return RememberedRequest(record.key, record.since_ms, answer, record.of_trigger)
     except ValueError:
-        _refuse(f"the answer to request {record.key!r} is none")
+        _refuse(f"the stored result of request {record.key!r} is invalid")
 
 
 def _granted(record: ClaimRecord) -> RememberedClaim:
     try:
         return RememberedClaim(record.key, record.since_ms, record.tokens)
     except ValueError:
-        _refuse(f"claim {record.key!r} was granted what is no token")
+        _refuse(f"claim {record.key!r} has an invalid token")
 
 
 def dismantle(store: Store) -> Iterator[None]:
-    """Take apart a store that nobody reads any more, a little at each step.
+    """Free a store that is no longer used, in small steps.
 
-    To let go of it in one go would take long; and jobs and their executions refer to each
-    other, unseen by the collector.
+    Freeing it at once would stall the node. Jobs and executions also form reference cycles that the
+    garbage collector cannot see.
     """
     number = 0
     for shard in store.jobs.shards():

@@ -1,15 +1,14 @@
-"""The state as a stream of bytes, as of one position of the log, while the state goes on.
+"""Writes a snapshot of the state at one log position, while later entries are applied.
 
-A dump is a header, chunks of records and an end that counts them, each a MessagePack
-``[kind, …]``. It holds everything that later behaviour depends on, in an order that is
-the same on every node, so equal states dump to equal bytes. Indexes are not in it:
-`restore` derives them anew.
+A snapshot is a header, chunks of records, and an end chunk that counts them. Each chunk is the
+MessagePack array ``[kind, content]``. It contains everything that later behaviour depends on, in
+the same order on every node, so equal states give equal bytes. Indexes are left out; `loader`
+rebuilds them.
 
-The jobs are read in the order of their ids, a bounded number for each chunk, and entries
-may be applied between two chunks. So whoever is about to change a job or an execution
-says so first, and the dump keeps its record as it was, unless it is in the stream
-already or is younger than the dump. The other collections are held as they were when the
-dump began, at a cost that does not follow the number of jobs.
+Jobs are read in id order, a bounded number per chunk, and entries may be applied between chunks.
+The store therefore notifies the writer before it changes a job or an execution, and the writer
+saves a copy of the record unless it has already been written or is newer than the snapshot. The
+other collections are captured at the start, at a cost that does not depend on the number of jobs.
 """
 
 # Compiled with mypyc.
@@ -62,7 +61,7 @@ from timeball.cluster.state.store import NO_EXECUTIONS, ChangeListener, EndedJob
 
 RECORDS_PER_CHUNK = 250
 BYTES_PER_CHUNK = 262_144
-"""A chunk ends with the record that reaches either; a node pauses for one chunk at a time."""
+"""A chunk ends when it reaches either limit. A node pauses for one chunk at a time."""
 _encode = msgspec.msgpack.Encoder().encode
 _CHUNK_HEAD: Final = Layout(">BBBI")
 _PAIR, _ARRAY_32 = 0x92, 0xDD
@@ -148,35 +147,35 @@ def _key_fields(key: IdempotencyKey) -> tuple[Any, ...]:
 
 
 def _place(ended: Execution | EndedJob) -> tuple[int, int, int]:
-    """What never changes of what has ended, even when it is dropped."""
+    """Return the fields of a finished record that never change, even after it is removed."""
     if isinstance(ended, EndedJob):
         return ended.job.id, ENDED_JOB, ended.finished_ms
     return ended.job.id, ended.nominal_ms, ended.finished_ms
 
 
 class SnapshotWriter(ChangeListener):
-    """The state at the position where the dump began: an iterator of chunks.
+    """An iterator over the chunks of a snapshot, as of the position at which it was created.
 
-    Reads what `store` holds as it goes on: it must be attached while anything
-    may change, so that it is told beforehand (see `Store.job_to_change`).
+    Call `attach` before the store changes, so that the writer is notified of changes (see
+    `Store.job_to_change`).
     """
 
     def __init__(self, store: Store) -> None:
-        """Begin at the store's present position."""
+        """Start a snapshot at the store's current position."""
         super().__init__()
         self._store = store
         self._level = store.level
         """Decides the format. The level of the store may rise while the dump is being read."""
         self._end = (store.applied_index + 1) * NUMBERED_PER_ENTRY
-        """Jobs and executions of this position have lower numbers, later ones have not."""
+        """Jobs and executions in the snapshot have lower numbers than this; later ones do not."""
         self._reading = -1
-        """The job whose record was the last to be read."""
+        """The id of the last job written."""
         self._open = -1
         """The job whose executions are being read, or will be next; -1 when none are."""
         self._jobs: dict[int, dict[int, bytes]] = {}
         """Records of jobs that changed before they were read, by entry and id."""
         self._executions: dict[int, dict[int, bytes]] = {}
-        """The same of executions of recurring jobs, by job and nominal time."""
+        """The same for executions of recurring jobs, by job and nominal time."""
         self._chunks = self._stream()
         self._header = _encode(
             (
@@ -221,7 +220,7 @@ class SnapshotWriter(ChangeListener):
         return self
 
     def __next__(self) -> bytes:
-        """The next chunk, at the cost of reading its records."""
+        """Encode and return the next chunk."""
         try:
             return next(self._chunks)
         except StopIteration:
@@ -229,7 +228,7 @@ class SnapshotWriter(ChangeListener):
             raise
 
     def close(self) -> None:
-        """End here; the state need not tell its changes any more."""
+        """Stop the snapshot and detach from the store."""
         self._chunks.close()
         if self._store.dump is self:
             self._store.dump = self.older
@@ -240,23 +239,23 @@ class SnapshotWriter(ChangeListener):
             newer = newer.older
 
     def read_ahead(self) -> None:
-        """Read the rest into memory now, older dumps too: a change comes that cannot be told."""
+        """Encode the rest now, in older snapshots too, before a change that touches every record."""
         self._chunks = _each(list(self._chunks))
         if self.older is not None:
             self.older.read_ahead()
 
     def attach(self) -> None:
-        """Be told of every change of the store from now on, until `close`."""
+        """Receive the store's change notifications until `close`."""
         self.older, self._store.dump = self._store.dump, self
 
     def reads(self, store: Store) -> bool:
-        """Whether this is a dump of that store."""
+        """Return whether this is a snapshot of `store`."""
         return self._store is store
 
-    # What is about to change.
+    # Change notifications.
 
     def keep_job(self, job: Job) -> None:
-        """Keep the record of a job as it is, if it is still to be read."""
+        """Save a copy of a job's record, if it has yet to be written."""
         if self.older is not None:
             self.older.keep_job(job)
         job_id = job.id
@@ -266,7 +265,7 @@ class SnapshotWriter(ChangeListener):
                 kept[job_id] = _job_record(job, self._store.keys)
 
     def keep_execution(self, execution: Execution) -> None:
-        """Keep the record of an execution, and of its job, likewise."""
+        """Save a copy of an execution's record and its job's, if they have yet to be written."""
         if self.older is not None:
             self.older.keep_execution(execution)
         job = execution.job
@@ -346,7 +345,7 @@ class SnapshotWriter(ChangeListener):
             if record is None:
                 execution = executions.get(nominal_ms)
                 if execution is None or execution.sequence >= self._end:
-                    continue  # of a later position
+                    continue  # created after the snapshot began
                 record = _execution_record(execution)
             yield EXECUTIONS, record
         del self._executions[job_id]
@@ -357,17 +356,17 @@ def _each(chunks: list[bytes]) -> Generator[bytes, None, None]:
 
 
 def _merged(numbers: list[int], kept: Mapping[int, bytes]) -> list[int]:
-    """The numbers of both, rising as those that are present do."""
+    """Merge the keys of `kept` into the ascending list `numbers`."""
     if not kept:
         return numbers
     present = set(numbers)
     gone = sorted(number for number in kept if number not in present)
-    # Sorting two runs that rise is merging them.
+    # Sorting two ascending runs is a linear merge.
     return sorted(numbers + gone) if gone else numbers
 
 
 def _batches(records: Iterable[tuple[int, bytes]]) -> Iterator[dict[int, list[bytes]]]:
-    """Records in bounded numbers, by kind; lower kinds, on which higher ones build, first."""
+    """Group records into bounded batches by kind. Lower kinds come first: higher ones need them."""
     batch: dict[int, list[bytes]] = {}
     count = size = 0
     for kind, record in records:
@@ -382,12 +381,12 @@ def _batches(records: Iterable[tuple[int, bytes]]) -> Iterator[dict[int, list[by
 
 
 def new_digest() -> hashlib.blake2b:
-    """The hash that the chunks of a dump go into."""
+    """Return a new hash object for the chunks of a snapshot."""
     return hashlib.blake2b(digest_size=32)
 
 
 def digest(store: Store) -> str:
-    """BLAKE2b over a dump that nothing interrupts, in hex."""
+    """Return the BLAKE2b hash of an uninterrupted snapshot, in hex."""
     total = new_digest()
     for chunk in SnapshotWriter(store):
         total.update(chunk)
