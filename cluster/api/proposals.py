@@ -9,12 +9,9 @@ from typing import Any, Final
 
 from timeball.cluster.raft.group_commit import GroupCommit
 from timeball.cluster.runtime.promise import Promise
-from timeball.cluster.state.model.sizes import count_items
 from timeball.cluster.state.schema.operations import (
-    BEGINNING,
     AnyOperation,
     encode_operation,
-    unwrapped,
 )
 
 _OVERHEAD_BYTES: Final = 256
@@ -58,9 +55,9 @@ class Proposals:
         self._commit.submit(
             operation,
             proposal,
-            weight=count_items(operation),
+            weight=operation.item_count(),
             size=len(encoded) + _OVERHEAD_BYTES,
-            is_new_work=isinstance(unwrapped(operation), BEGINNING),
+            is_new_work=operation.is_new_work(),
             encoded=encoded,
         )
         return proposal

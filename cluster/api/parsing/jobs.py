@@ -1,4 +1,4 @@
-"""The definition of a job as it is asked for, in the terms of the log; and jobs by their path."""
+"""Converts job definitions in requests to log operations, and resolves job ids in paths."""
 
 # Compiled with mypyc.
 
@@ -25,18 +25,18 @@ from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema import definitions, operations
 from timeball.cluster.state.schema.defaults import DEFAULT_KEY_RULE, DEFAULT_POLICY
 
-# Names of the module: an attribute of another one is looked up at each use.
+# Module constants: an attribute of another module would be looked up on each use.
 _NewJob: Final = operations.NewJob
 _DEFAULT_RETRY: Final = messages.NewJob().retry
-"""Of a job that says nothing of retries: the default itself, so nothing has to be compared."""
+"""The default object itself, so a job without a retry policy is recognised by identity."""
 _MIN_PLAUSIBLE_MS: Final[int] = EPOCH_SECONDS.stop
 _SMALL_BYTES: Final = 1_024
-"""A payload up to this is read in no time."""
+"""A payload up to this size takes negligible time to parse."""
 _OVERHEAD_BYTES: Final = 1_024
 _RULE_BYTES: Final = 350
-"""Of a rule or an exclusion at most, besides its times or days…"""
+"""The maximum size of a rule or an exclusion, without its times or days."""
 _TIME_BYTES: Final = 9
-"""… of which each takes this."""
+"""The size of one time or day."""
 
 
 _Fields: TypeAlias = tuple[
@@ -50,20 +50,18 @@ _Fields: TypeAlias = tuple[
     str | None,
     messages.Idempotency | None,
     str | int | None,
-    str,
-    tuple[str, ...],
-    tuple[str, ...],
-    int | None,
 ]
-"""A `messages.NewJob` by position: to read its fields one by one costs more than the rest."""
+"""The fields of `messages.NewJob` by position. Compiled code reads a tuple faster than a struct."""
+_FIRST_OPTION: Final = 10
+"""The fields of `messages.JobOptions` start here. Only `job_options` knows them one by one, and
+all their defaults are false."""
 
 
 @mypyc_attr(acyclic=True)
 class ParsedJob:
-    """The operation for one job; `over` says why the state will refuse to create it anew.
+    """One job in log form. `over` is the error to return if its schedule has no future time.
 
-    That the timetable is over is no reason not to ask: the request may be the repeat of one that
-    made its job in time.
+    Such a job is still proposed, because the request may be a retry of one that created it in time.
     """
 
     __slots__ = ("job", "over", "recurs", "slow", "warnings", "weight")
@@ -81,15 +79,15 @@ class ParsedJob:
         self.weight: Final = weight
         """See `weight_of`."""
         self.slow: Final = recurs or weight > _OVERHEAD_BYTES + _SMALL_BYTES
-        """Whether to build another like it may take long."""
+        """Whether parsing a similar job may take long."""
         self.over: Final = over
         self.warnings: Final = warnings
 
 
 class JobParser:
-    """Makes the operations for the jobs of one request, each from what it asks for.
+    """Parses the jobs of one request.
 
-    `request_id` and `key` are what the request itself says, beside its jobs.
+    `request_id` and `key` are the request's own id and idempotency key.
     """
 
     def __init__(self, services: Services, request_id: str = "", key: str = "") -> None:
@@ -97,18 +95,19 @@ class JobParser:
         self._key: Final = key
         self._repeatable: Final = bool(request_id)
         self._now_ms: int | None = None
-        """The present, once a timetable has asked for it: one for all."""
+        """The current time, read once for all timetables of the request."""
         self._queue: str | None = None
-        """The one asked for last, which the cluster serves: most requests name one."""
+        """The last queue that was checked. Most requests name only one."""
 
     def build(
         self, spec: messages.NewJob, prefix: str, former: definitions.Timetable | None = None
     ) -> ParsedJob:
-        """The operation for one job, which may have had another timetable before.
+        """Convert one job. `former` is its previous timetable, if it is being replaced.
 
-        Raises InvalidRequest, NotFound or TooLarge, naming the field after `prefix`.
+        Raises InvalidRequest, NotFound or TooLarge, with `prefix` before the field name.
         """
-        fields: _Fields = astuple(spec)
+        all_fields: tuple[Any, ...] = astuple(spec)
+        fields: _Fields = all_fields[:_FIRST_OPTION]
         (
             queue,
             value,
@@ -120,10 +119,6 @@ class JobParser:
             own_key,
             idempotency,
             expires_at,
-            concurrency_key,
-            requires,
-            tags,
-            expires_after_ms,
         ) = fields
         key = self._key or own_key or ""
         if queue != self._queue:
@@ -138,16 +133,16 @@ class JobParser:
             if self._now_ms is None:
                 self._now_ms = self._services.now_ms()
             plan = parse_schedule(schedule, prefix, self._now_ms, former=former)
-        if not (self._repeatable or key):  # else the log can tell whether it is a repeat
+        if not (self._repeatable or key):  # otherwise it may be a retry, which the log decides
             plan.settled()
         policy = parse_retry_policy(retry, prefix)
         options = None
-        if requires or tags or concurrency_key or expires_after_ms or expires_at is not None:
+        if expires_at is not None or any(all_fields[_FIRST_OPTION:]):
             options = parse_options(spec, plan, prefix)
         payload = pack_value(value, "payload", prefix)
         request_hash = b""
         if key:
-            given = () if options is None else (options,)
+            given = () if options is None else (options.stored(),)
             request_hash = fingerprint(
                 queue, value, plan.meaning, priority, partition_key, policy, timeout_ms, *given
             )
@@ -177,16 +172,16 @@ class JobParser:
 def _parse_key_rule(
     spec: messages.Idempotency, field: str, key: str, max_ms: int
 ) -> definitions.KeyRule | None:
-    """How a key is to hold, in the terms of the log; None for the default."""
+    """Convert the settings of an idempotency key to log form; None for the default."""
     if not key:
-        raise InvalidRequest.at(field, "it goes with an idempotency key")
+        raise InvalidRequest.at(field, "requires an idempotency key; set `idempotency_key`")
     until_ended = spec.until == "job_ends"
     window_ms = spec.window_ms or 0
     if window_ms and until_ended:
-        detail = "a key that holds until its job has ended has no window"
+        detail = "cannot be combined with until=job_ends; set only one of them"
         raise InvalidRequest.at(f"{field}.window_ms", detail)
     if window_ms > max_ms:
-        detail = f"the cluster allows for {max_ms} ms at most (idempotency_max_window_ms)"
+        detail = f"must be at most {max_ms} ms (the cluster's idempotency_max_window_ms)"
         raise InvalidRequest.at(f"{field}.window_ms", detail)
     within_queue, reject = spec.scope == "queue", spec.on_duplicate == "reject"
     rule = definitions.KeyRule(window_ms, within_queue, reject, until_ended)
@@ -194,9 +189,9 @@ def _parse_key_rule(
 
 
 def parse_retry_policy(retry: messages.Retry, prefix: str) -> definitions.RetryPolicy | None:
-    """The policy in the terms of the log; None for the default.
+    """Convert a retry policy to log form; None for the default.
 
-    Raises InvalidRequest, naming the field after `prefix`, for parts that contradict each other.
+    Raises InvalidRequest, with `prefix` before the field name, if its fields conflict.
     """
     if retry is _DEFAULT_RETRY:
         return None
@@ -213,18 +208,18 @@ class _Contradiction(NamedTuple):
 
 @functools.lru_cache(maxsize=1024)
 def _policy(retry: messages.Retry) -> definitions.RetryPolicy | _Contradiction | None:
-    """Most jobs have one of a few policies."""
+    """Convert a policy. The result is cached because most jobs use one of a few."""
     if retry.backoff != definitions.LIST:
         if retry.delays_ms:
-            return _Contradiction("delays_ms", 'they go with the backoff "list" alone')
+            return _Contradiction("delays_ms", 'allowed only with backoff "list"')
         max_ms = retry.initial_ms
     elif not retry.delays_ms:
-        return _Contradiction("delays_ms", 'the backoff "list" needs at least one delay')
+        return _Contradiction("delays_ms", 'backoff "list" needs at least one delay')
     else:
         max_ms = max(retry.delays_ms)
     if max_ms > retry.max_ms:
         return _Contradiction(
-            "max_ms", f"the policy has a delay of {max_ms} ms, and {retry.max_ms} caps it"
+            "max_ms", f"must be at least the policy's delay of {max_ms} ms, got {retry.max_ms}"
         )
     policy = definitions.RetryPolicy(
         retry.max_attempts,
@@ -240,7 +235,7 @@ def _policy(retry: messages.Retry) -> definitions.RetryPolicy | _Contradiction |
 
 
 def weight_of(job: operations.NewJob) -> int:
-    """About how many bytes a job takes in the log, rather more than less."""
+    """Return an upper estimate of a job's size in the log, in bytes."""
     weight = len(job.payload) + _OVERHEAD_BYTES + weight_of_options(job.options)
     if job.retry is not None:
         weight += sum(4 * len(name) for name in job.retry.non_retryable_errors)
@@ -255,7 +250,7 @@ def weight_of(job: operations.NewJob) -> int:
 
 
 def parse_job_id(request: Request) -> int:
-    """The job that the path names; raises NotFound for what can name none."""
+    """Return the job id in the path. Raises NotFound if it is malformed."""
     try:
         return decode_job_id(request.parameters["job_id"])
     except ValueError as error:
@@ -263,9 +258,9 @@ def parse_job_id(request: Request) -> int:
 
 
 async def find_job(services: Services, request: Request) -> Job:
-    """The job that the path names, as the leader has it; raises NotFound.
+    """Return the job in the path, on the leader.
 
-    That it is not there is said only once it is certain that this node leads.
+    Raises NotFound, but only after confirming that this node is still the leader.
     """
     job_id = parse_job_id(request)
     job = services.state.job(job_id)

@@ -99,7 +99,7 @@ def claim(store: Store, operation: Claim) -> list[int]:
 
 
 def remembered_claim(store: Store, request_id: str) -> list[tuple[int, int, int]] | None:
-    """Return the leases (job, nominal_ms, token) that a claim still holds; None if it is unknown."""
+    """Return the leases (job, nominal_ms, token) that a claim still holds; None if unknown."""
     record = store.claims.find(request_id, store.log_time_ms, store.settings.claim_memory_ms)
     if record is None:
         return None

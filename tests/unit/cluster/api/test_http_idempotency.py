@@ -7,9 +7,9 @@ from timeball.cluster.state.schema.definitions import RetryPolicy
 from timeball.cluster.state.schema.operations import (
     BackfillJob,
     Change,
+    Idempotent,
     RaiseLevel,
     UpdateJob,
-    unwrapped,
 )
 
 HOURLY = {"type": "every", "interval_ms": 3_600_000}
@@ -200,9 +200,9 @@ async def test_a_backfill_is_planned_again_under_its_id_after_an_edit(desk):
     write = (await writes(desk))["backfill"]
 
     def edit(operation):
-        assert isinstance(unwrapped(operation), BackfillJob)
+        assert isinstance(operation.operation, BackfillJob)
         desk.before = lambda _: None
-        desk.log.apply(UpdateJob(unwrapped(operation).job, 0, Change(priority=1)))
+        desk.log.apply(UpdateJob(operation.operation.job, 0, Change(priority=1)))
 
     desk.before = edit
     assert (await send(desk, write)).body["created"]
@@ -236,7 +236,7 @@ async def test_below_level_two_a_write_is_proposed_as_before_and_not_marked(desk
     desk.log.machine.load(list(StateMachine().dump()))
     reply = await send(desk, ("POST", "/v1/queues/q/pause", None, {}))
     assert (reply.status, MARK in reply.headers) == (200, False)
-    assert unwrapped(desk.proposed[-1]) is desk.proposed[-1]
+    assert not isinstance(desk.proposed[-1], Idempotent)
 
 
 async def test_a_repeated_trigger_says_that_its_run_was_skipped(desk):
