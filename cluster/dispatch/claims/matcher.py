@@ -53,7 +53,7 @@ class _BoundClaim:
     It takes the place of a future, whose callbacks would run a turn of the loop later.
     """
 
-    __slots__ = ("_claims", "_settled", "gate", "taken", "waiter")
+    __slots__ = ("_claims", "_settled", "limiter", "taken", "waiter")
 
     def __init__(
         self,
