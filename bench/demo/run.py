@@ -6,18 +6,16 @@ ends the processes in every case, and checks the recorded history.
 
 from __future__ import annotations
 
-import os
-import platform
 import time
 from collections.abc import Callable
-from contextlib import AsyncExitStack, suppress
-from importlib.metadata import version
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import msgspec
 
 from timeball.bench.demo.expectations import Expectation, judge
 from timeball.bench.demo.scenario import Scenario
+from timeball.bench.harness.machine import machine, versions
 from timeball.bench.harness.polling import final_answers, node_observer
 from timeball.bench.harness.recording_client import RecordingClient
 from timeball.bench.verify.checkers import Finding, check
@@ -25,7 +23,6 @@ from timeball.bench.verify.history import Recorder, read_history
 from timeball.bench.verify.metrics import Figures, measure
 from timeball.bench.verify.run import Run
 from timeball.cluster.dev.local_cluster import LocalCluster
-from timeball.cluster.monitoring import build_info
 
 MIN_EXECUTIONS = 500
 FAILOVER_LIMIT_MS = 1_500
@@ -115,40 +112,3 @@ async def run_demo(folder: Path, tell: Callable[[str], None]) -> Outcome:
         run=run,
         seconds=round(time.monotonic() - began, 1),
     )
-
-
-def versions() -> dict[str, str]:
-    """The versions of what the figures depend on."""
-    packages = ("timeball", "pysyncobj", "aiohttp", "msgspec", "uvloop")
-    return {
-        "python": platform.python_version(),
-        "core": build_info.core(),
-        "allocator": build_info.allocator(),
-        **{name: version(name) for name in packages},
-    }
-
-
-def machine() -> dict[str, str | int]:
-    """The machine that the figures were measured on."""
-    return {
-        "system": f"{platform.system()} {platform.release()}",
-        "architecture": platform.machine(),
-        "processor": _processor(),
-        "cores": _cores(),
-        "memory_mb": os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") // 2**20,
-    }
-
-
-def _cores() -> int:
-    if hasattr(os, "sched_getaffinity"):
-        return len(os.sched_getaffinity(0))
-    return os.cpu_count() or 1
-
-
-def _processor() -> str:
-    with suppress(OSError):
-        for line in Path("/proc/cpuinfo").read_text("utf-8").splitlines():
-            name, _, value = line.partition(":")
-            if name.strip() == "model name":
-                return value.strip()
-    return platform.processor() or "unknown"

@@ -8,16 +8,18 @@ the processors the run itself used and how much others did.
 from __future__ import annotations
 
 import os
+import platform
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from timeball.bench.demo.run import machine, versions
 from timeball.bench.harness.probes import TICKS_S
+from timeball.cluster.monitoring import build_info
 from timeball.cluster.raft.storage.filesystem import make_durable
 
 LOOPS = 200_000
@@ -83,6 +85,43 @@ def describe(speed: Speed) -> dict[str, Any]:
             "load_after": round(os.getloadavg()[0], 2),
         },
     }
+
+
+def versions() -> dict[str, str]:
+    """The versions of what the figures depend on."""
+    packages = ("timeball", "pysyncobj", "aiohttp", "msgspec", "uvloop")
+    return {
+        "python": platform.python_version(),
+        "core": build_info.core(),
+        "allocator": build_info.allocator(),
+        **{name: version(name) for name in packages},
+    }
+
+
+def machine() -> dict[str, str | int]:
+    """The machine that the figures were measured on."""
+    return {
+        "system": f"{platform.system()} {platform.release()}",
+        "architecture": platform.machine(),
+        "processor": _processor(),
+        "cores": _cores(),
+        "memory_mb": os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") // 2**20,
+    }
+
+
+def _cores() -> int:
+    if hasattr(os, "sched_getaffinity"):
+        return len(os.sched_getaffinity(0))
+    return os.cpu_count() or 1
+
+
+def _processor() -> str:
+    with suppress(OSError):
+        for line in Path("/proc/cpuinfo").read_text("utf-8").splitlines():
+            name, _, value = line.partition(":")
+            if name.strip() == "model name":
+                return value.strip()
+    return platform.processor() or "unknown"
 
 
 def _loop() -> None:

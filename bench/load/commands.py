@@ -13,7 +13,7 @@ import click
 import msgspec
 
 from timeball.bench.harness.console import until_signalled
-from timeball.bench.load import scenarios as benches
+from timeball.bench.load import scenarios
 from timeball.bench.load.driver import Observed, RunFailed, Show
 from timeball.bench.load.generator_process import GeneratorFailed
 from timeball.bench.load.plot import PlotUnavailable, plot
@@ -107,7 +107,7 @@ _SHARED: dict[str, Callable[[Command], Command]] = {
     "claim": click.option(
         "--claim",
         type=click.IntRange(1, 1_000),
-        help=f"Most executions in a claim.  [default: {benches.CLAIM}, or 1 with --batch 1]",
+        help=f"Most executions in a claim.  [default: {scenarios.CLAIM}, or 1 with --batch 1]",
     ),
     "executions": click.option(
         "--executions",
@@ -162,7 +162,7 @@ def fire_lag(json_path: Path | None, plot_path: Path | None, **given: Any) -> No
 
     With --client library, the lag ends when the task's function starts.
     """
-    _run_and_plot("Fire lag", benches.fire_lag, given, json_path, plot_path)
+    _run_and_plot("Fire lag", scenarios.fire_lag, given, json_path, plot_path)
 
 
 @bench.command()
@@ -194,28 +194,28 @@ def peak(json_path: Path | None, plot_path: Path | None, **given: Any) -> None:
     """The highest steady rate that is held: rising rates, then halving, each on a new cluster."""
     if given["lowest"] > given["highest"]:
         raise click.BadParameter("--from is higher than --to")
-    _run_and_plot("Peak", benches.peak, given, json_path, plot_path)
+    _run_and_plot("Peak", scenarios.peak, given, json_path, plot_path)
 
 
 @bench.command()
 @_options("executions", "submitters", "batch", "urls")
 def submit(json_path: Path | None, **given: Any) -> None:
     """Creates a second, as fast as they are answered."""
-    _finish("Submit", _run(benches.submit, given), json_path)
+    _finish("Submit", _run(scenarios.submit, given), json_path)
 
 
 @bench.command()
 @_options("executions", "workers", "batch", "claim", "urls")
 def claim(json_path: Path | None, **given: Any) -> None:
     """Leases a second out of a backlog."""
-    _finish("Claim", _run(benches.claim, given), json_path)
+    _finish("Claim", _run(scenarios.claim, given), json_path)
 
 
 @bench.command()
 @_options("executions", "workers", "batch", "claim", "urls")
 def burst(json_path: Path | None, **given: Any) -> None:
     """All executions due on one instant: the time until all are in workers' hands."""
-    _finish("Burst", _run(benches.burst, given), json_path)
+    _finish("Burst", _run(scenarios.burst, given), json_path)
 
 
 @bench.command()
@@ -240,7 +240,7 @@ def scale(json_path: Path | None, plot_path: Path | None, **given: Any) -> None:
 def failover(json_path: Path | None, plot_path: Path | None, **given: Any) -> None:
     """The gaps that workers see while leaders are killed (every 10 s, unless said otherwise)."""
     given["kill_leader_every_s"] = given["kill_leader_every_s"] or 10.0
-    _run_and_plot("Fail-over", benches.failover, given, json_path, plot_path)
+    _run_and_plot("Fail-over", scenarios.failover, given, json_path, plot_path)
 
 
 @bench.command()
@@ -262,7 +262,9 @@ def wheel(json_path: Path | None, entries: tuple[int, ...]) -> None:
 
 def _run_and_plot(
     title: str,
-    measure: Callable[[Path, benches.Options, Show], Coroutine[Any, Any, tuple[Figures, Observed]]],
+    measure: Callable[
+        [Path, scenarios.Options, Show], Coroutine[Any, Any, tuple[Figures, Observed]]
+    ],
     given: dict[str, Any],
     json_path: Path | None,
     plot_path: Path | None,
@@ -277,10 +279,11 @@ def _run_and_plot(
 
 
 def _run(
-    measure: Callable[[Path, benches.Options, Show], Coroutine[Any, Any, T]], given: dict[str, Any]
+    measure: Callable[[Path, scenarios.Options, Show], Coroutine[Any, Any, T]],
+    given: dict[str, Any],
 ) -> T:
     urls = [url.strip() for url in given.pop("urls", "").split(",") if url.strip()]
-    options = benches.Options(urls=urls, **given)
+    options = scenarios.Options(urls=urls, **given)
     if options.client == "library" and options.claim is not None:
         raise click.UsageError("--claim requires --client raw: a Worker sizes its own claims")
     if options.client == "raw" and options.concurrency is not None:

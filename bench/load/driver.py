@@ -287,19 +287,19 @@ class _Run:
         go_ms = await self._begin_work(start_ms, hold_workers_ms)
         await self._until(first - SCRAPE_AHEAD_S * 1000, start_ms, last)
         # A cluster that is overloaded answers late, which must not shift the window.
-        node_observer = asyncio.create_task(self._ask())
+        sampling = asyncio.create_task(self._ask())
         beside = [asyncio.create_task(self._kill_leaders(kill_leader_every_s, first, last))]
         if snapshots:
-            beside.append(asyncio.create_task(self._take_snapshots(node_observer, first, last)))
+            beside.append(asyncio.create_task(self._take_snapshots(sampling, first, last)))
         try:
             await self._until(first, start_ms, last)
             began = self._moment()
             await self._until(last, start_ms, last)
             ended = self._moment()
-            before, metrics_before = await node_observer
+            before, metrics_before = await sampling
             await asyncio.gather(*beside)
         finally:
-            for task in (node_observer, *beside):
+            for task in (sampling, *beside):
                 task.cancel()
         await asyncio.sleep(SCRAPE_AHEAD_S)
         metrics_after = await driver.metrics()

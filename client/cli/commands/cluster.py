@@ -10,7 +10,7 @@ from click.core import ParameterSource
 from msgspec import UNSET
 
 from timeball.client.cli import output
-from timeball.client.cli.commands import replace_node as replacing
+from timeball.client.cli.commands import replace_node
 from timeball.client.cli.context import CliContext, consistency_options, with_client
 from timeball.client.messages import ClusterView, QueueDetails, QueueView
 
@@ -88,13 +88,13 @@ def replace(cli: CliContext, name: str, wait_s: int) -> None:
     1 if they can not, or if the node does not vote in time.
     """
     before = cli.call(lambda client: client.replacement(name))
-    refusal = replacing.refusal(before)
+    refusal = replace_node.refusal(before)
     if refusal is not None:
         raise click.ClickException(refusal)
-    click.echo(replacing.advice(before), err=True)
+    click.echo(replace_node.advice(before), err=True)
     try:
-        after = cli.call(lambda client: replacing.watch(client, before, wait_s, _tell))
-    except replacing.NotInTime as error:
+        after = cli.call(lambda client: replace_node.watch(client, before, wait_s, _tell))
+    except replace_node.NotInTime as error:
         raise click.ClickException(str(error)) from error
     cli.show(after, lambda: f"{name} votes")
 

@@ -22,8 +22,7 @@ from timeball.client.cli.context import CliContext, consistency_options, limit_o
 from timeball.client.cli.options.documents import read_json
 from timeball.client.cli.options.duration import DURATION
 from timeball.client.cli.options.idempotency import describe_key, key_options
-from timeball.client.cli.options.job import describe_job_options, job_options
-from timeball.client.cli.options.job_selector import with_job_id
+from timeball.client.cli.options.job import describe_job_options, job_options, with_job_id
 from timeball.client.cli.options.retry import apply_retry_options, describe_retry, retry_options
 from timeball.client.cli.options.schedule import (
     describe,

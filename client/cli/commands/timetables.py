@@ -9,7 +9,7 @@ import click
 
 from timeball.client.cli import output
 from timeball.client.cli.context import CliContext, consistency_options, with_client
-from timeball.client.cli.options.job_selector import with_job_id
+from timeball.client.cli.options.job import with_job_id
 from timeball.client.cli.options.schedule import describe, parse_timestamp
 from timeball.client.messages import (
     FateView,

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from timeball.bench.load import scenarios as benches
+from timeball.bench.load import scenarios
 from timeball.bench.load.driver import RunFailed
 from timeball.bench.load.plot import plot
 from timeball.bench.load.render import failures
@@ -87,7 +87,7 @@ async def test_failover_as_users_run_it_loses_nothing_and_measures_the_gap() -> 
 async def test_fire_lag_in_each_mode(
     cluster: LocalCluster, tmp_path: Path, other: dict[str, Any]
 ) -> None:
-    figures, observed = await benches.fire_lag(tmp_path, tiny(cluster, **other), show)
+    figures, observed = await scenarios.fire_lag(tmp_path, tiny(cluster, **other), show)
     assert clean(figures)
     assert figures["executions"] == 200
     assert figures["account"]["delivered"] == figures["account"]["accepted"] == 300
@@ -107,7 +107,7 @@ async def test_each_node_takes_a_snapshot_in_the_measured_window(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
     options = tiny(cluster, seconds=3.0, workers=1, snapshot_meanwhile=True)
-    figures, _ = await benches.fire_lag(tmp_path, options, show)
+    figures, _ = await scenarios.fire_lag(tmp_path, options, show)
     assert clean(figures)
     assert figures["snapshots"]["taken"] == 3
     assert figures["snapshots"]["seconds_max"] > 0
@@ -117,7 +117,7 @@ async def test_the_peak_is_searched_for_and_each_rate_told(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
     options = tiny(cluster, lowest=100.0, highest=150.0, p99_ms=60_000.0, workers=1)
-    figures, observed = await benches.peak(tmp_path, options, show)
+    figures, observed = await scenarios.peak(tmp_path, options, show)
     assert clean(figures)
     assert set(NAMED) <= set(figures)
     tried = figures["probes"]
@@ -132,10 +132,10 @@ async def test_the_peak_is_searched_for_and_each_rate_told(
 
 async def test_submit_and_claim(cluster: LocalCluster, tmp_path: Path) -> None:
     (tmp_path / "submit").mkdir()
-    submitted = await benches.submit(tmp_path / "submit", tiny(cluster), show)
+    submitted = await scenarios.submit(tmp_path / "submit", tiny(cluster), show)
     assert (submitted["jobs"], submitted["refused"]) == (300, 0)
     assert submitted["jobs_per_s"] > 0
-    claimed = await benches.claim(tmp_path, tiny(cluster), show)
+    claimed = await scenarios.claim(tmp_path, tiny(cluster), show)
     assert clean(claimed)
     assert claimed["executions"] == 300
     assert claimed["leases_per_s"] > 0
@@ -144,7 +144,7 @@ async def test_submit_and_claim(cluster: LocalCluster, tmp_path: Path) -> None:
 async def test_a_burst_comes_in_the_order_of_creation(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
-    figures = await benches.burst(tmp_path, tiny(cluster), show)
+    figures = await scenarios.burst(tmp_path, tiny(cluster), show)
     assert clean(figures)
     assert figures["executions"] == 300
     assert figures["out_of_order"] == 0
@@ -155,7 +155,7 @@ async def test_what_a_full_cluster_refuses_is_counted_and_nothing_is_lost(tmp_pa
     full = LocalCluster.in_directory(tmp_path / "nodes", limits={"max_pending": 50})
     async with full as cluster:
         options = tiny(cluster, mode="preloaded", workers=1)
-        figures, _ = await benches.fire_lag(tmp_path, options, show)
+        figures, _ = await scenarios.fire_lag(tmp_path, options, show)
     assert failures(figures) == []
     account = figures["account"]
     assert (account["acknowledged"], account["accepted"], figures["lost"]) == (50, 50, 0)
@@ -189,6 +189,6 @@ async def test_what_cannot_be_measured_is_said(cluster: LocalCluster, tmp_path: 
     with pytest.raises(RunFailed, match="started here"):
         await scale(tmp_path, tiny(cluster), show)
     with pytest.raises(RunFailed, match="can be killed"):
-        await benches.fire_lag(tmp_path, tiny(cluster, kill_leader_every_s=1.0), show)
+        await scenarios.fire_lag(tmp_path, tiny(cluster, kill_leader_every_s=1.0), show)
     with pytest.raises(RunFailed, match="say how often"):
-        await benches.failover(tmp_path, tiny(cluster), show)
+        await scenarios.failover(tmp_path, tiny(cluster), show)

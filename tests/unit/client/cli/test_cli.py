@@ -8,9 +8,8 @@ from importlib.metadata import EntryPoint, version
 import pytest
 from click.testing import CliRunner
 
-from timeball.client.cli import app as group
-from timeball.client.cli import main, output
-from timeball.client.cli.commands import replace_node as replacing
+from timeball.client.cli import app, main, output
+from timeball.client.cli.commands import replace_node
 from timeball.client.cli.options.duration import DURATION
 
 CREATED = {"status": "created", "job_id": "7", "next_fires": ["2026-01-01T00:00:00Z"]}
@@ -262,7 +261,7 @@ def replacement(**differing):
 
 
 def replace(kit, monkeypatch, *views, wait="60", options=()):
-    monkeypatch.setattr(replacing, "POLL_S", 0.001)
+    monkeypatch.setattr(replace_node, "POLL_S", 0.001)
     with kit.serving() as peer:
         for view in views:
             peer.then("/v1/cluster/nodes/b", kit.Answer(200, view))
@@ -333,7 +332,7 @@ def test_the_version_is_the_distributions() -> None:
 
 
 def test_commands_of_other_parts_are_found(monkeypatch) -> None:
-    entry = EntryPoint("hello", "timeball.client.cli.commands.cluster:cluster", group.COMMANDS)
+    entry = EntryPoint("hello", "timeball.client.cli.commands.cluster:cluster", app.COMMANDS)
     _install(monkeypatch, entry)
     assert "hello" in call("--help").stdout
     assert "nodes and queues" in call("hello", "--help").stdout
@@ -341,7 +340,7 @@ def test_commands_of_other_parts_are_found(monkeypatch) -> None:
 
 @pytest.mark.parametrize("target", ["timeball_absent.commands:x", "timeball.client.cli:absent"])
 def test_a_command_whose_part_is_missing_says_so_in_one_line(monkeypatch, target) -> None:
-    _install(monkeypatch, EntryPoint("server", target, group.COMMANDS))
+    _install(monkeypatch, EntryPoint("server", target, app.COMMANDS))
     assert call("--help").exit_code == 0
     result = call("server", "--config", "x", "positional")
     assert result.exit_code == 2
@@ -353,7 +352,7 @@ def _install(monkeypatch, entry) -> None:
     from importlib.metadata import EntryPoints
 
     installed = EntryPoints([entry])
-    monkeypatch.setattr(group, "entry_points", lambda **wanted: installed.select(**wanted))
+    monkeypatch.setattr(app, "entry_points", lambda **wanted: installed.select(**wanted))
 
 
 @pytest.mark.parametrize(

@@ -17,8 +17,7 @@ import pytest
 from timeball.client import ExecutionContext
 from timeball.client.errors import LeaseLost
 from timeball.client.messages import Delivery
-from timeball.client.runners import CommandRunner, command
-from timeball.client.runners import process_group as child
+from timeball.client.runners import CommandRunner, command, process_group
 from timeball.client.runners.command import (
     CommandFailed,
     CommandNotNow,
@@ -253,7 +252,7 @@ async def test_what_a_command_leaves_in_the_background_ends_with_it(tmp_path: Pa
 
 async def test_who_leaves_the_group_holds_nothing_up(tmp_path: Path, monkeypatch) -> None:
     """It has the output in its hands, for ever; what was written before is the result."""
-    monkeypatch.setattr(child, "OUTPUT_DRAIN_S", 0.2)
+    monkeypatch.setattr(process_group, "OUTPUT_DRAIN_S", 0.2)
     leaves = (
         "import os, time; os.setsid(); "
         f"print(os.getpid(), file=open('{tmp_path}/left', 'w'), flush=True); time.sleep(600)"
@@ -300,7 +299,7 @@ async def test_nothing_stays_open_or_unreaped(started) -> None:
 async def test_a_command_that_can_not_start_leaves_nothing(monkeypatch, started) -> None:
     before = open_files()
     with monkeypatch.context() as patched:
-        patched.setattr(child, "SHELL", "/there/is/no/shell")
+        patched.setattr(process_group, "SHELL", "/there/is/no/shell")
         with pytest.raises(FileNotFoundError):
             await CommandRunner("true")(context())
 

@@ -6,8 +6,7 @@ import msgspec
 import pytest
 
 from timeball.client.messages import MAX_PAYLOAD_BYTES, Delivery
-from timeball.client.runners import execution_env as facts
-from timeball.client.runners import http_status as replies
+from timeball.client.runners import execution_env, http_status
 from timeball.client.runners.output import MAX_OUTPUT_BYTES, Tail, result_of, tail_text
 from timeball.client.runners.throttle import MAX_PAUSE_MS, Throttle
 from timeball.client.runners.timeouts import Timeouts, attempt_timeouts
@@ -26,7 +25,7 @@ def delivery(**fields) -> Delivery:
 
 
 def test_the_environment_tells_every_fact() -> None:
-    assert facts.environment(delivery()) == {
+    assert execution_env.environment(delivery()) == {
         "TIMEBALL_EXECUTION_ID": "7-1764480000000",
         "TIMEBALL_JOB_ID": "7",
         "TIMEBALL_QUEUE": "mail",
@@ -41,29 +40,29 @@ def test_the_environment_tells_every_fact() -> None:
 
 
 def test_headers_tell_every_fact() -> None:
-    told = facts.headers(delivery(idempotency_key="night 7"))
+    told = execution_env.headers(delivery(idempotency_key="night 7"))
     assert told["Idempotency-Key"] == "night%207"
     assert told["Timeball-Execution-Id"] == "7-1764480000000"
     assert told["Timeball-Token"] == "4097"
-    assert len(told) == len(facts.FIELDS)
+    assert len(told) == len(execution_env.FIELDS)
 
 
 def test_a_fact_that_no_environment_can_hold_is_named() -> None:
-    with pytest.raises(facts.NotTold, match="TIMEBALL_IDEMPOTENCY_KEY"):
-        facts.environment(delivery(idempotency_key="a\0b"))
+    with pytest.raises(execution_env.NotTold, match="TIMEBALL_IDEMPOTENCY_KEY"):
+        execution_env.environment(delivery(idempotency_key="a\0b"))
 
 
 def test_no_two_keys_become_one_header() -> None:
     keys = ["é", "%C3%A9", "a b", "a%20b", "a+b", "a\r\nb", "a", "A", "a\0"]
-    told = [facts.encode_header_value(key) for key in keys]
+    told = [execution_env.encode_header_value(key) for key in keys]
     assert len(set(told)) == len(keys)
     assert all(text.isascii() and text.isprintable() and " " not in text for text in told)
 
 
 def test_a_payload_without_json_is_refused_for_good() -> None:
-    assert facts.payload_json({"a": [1, None, b"x"]}) == b'{"a":[1,null,"eA=="]}'
-    with pytest.raises(facts.NotTold, match="no form in JSON"):
-        facts.payload_json({(1, 2): 3})
+    assert execution_env.payload_json({"a": [1, None, b"x"]}) == b'{"a":[1,null,"eA=="]}'
+    with pytest.raises(execution_env.NotTold, match="no form in JSON"):
+        execution_env.payload_json({(1, 2): 3})
 
 
 # --- results ---------------------------------------------------------------------------------
@@ -201,19 +200,19 @@ WALL_MS = 1_764_480_000_000
         ("0", 0),
         ("120", 120_000),
         (" 7 ", 7_000),
-        ("9" * 400, replies.MAX_RETRY_AFTER_MS),
+        ("9" * 400, http_status.MAX_RETRY_AFTER_MS),
         ("Sun, 30 Nov 2025 05:21:30 GMT", 90_000),
         ("Sun, 30 Nov 2025 05:19:00 GMT", 0),
-        ("Sun, 30 Nov 9999 05:19:00 GMT", replies.MAX_RETRY_AFTER_MS),
+        ("Sun, 30 Nov 9999 05:19:00 GMT", http_status.MAX_RETRY_AFTER_MS),
         ("Sun, 99 Nov 2025 05:19:00 GMT", 777),
     ],
 )
 def test_retry_after(header, expected) -> None:
-    assert replies.retry_after(header, WALL_MS, 777) == expected
+    assert http_status.retry_after(header, WALL_MS, 777) == expected
 
 
-def outcome_of(status, body=b"", *, cut=False, location="", fatal=replies.FATAL_STATUSES):
-    return replies.outcome_of(
+def outcome_of(status, body=b"", *, cut=False, location="", fatal=http_status.FATAL_STATUSES):
+    return http_status.outcome_of(
         status, body, cut=cut, retry_after_ms=5, location=location, fatal=frozenset(fatal)
     )
 
@@ -227,30 +226,30 @@ def test_a_success_gives_its_body() -> None:
 
 @pytest.mark.parametrize("status", [429, 503])
 def test_a_busy_server_sets_the_next_attempt(status) -> None:
-    with pytest.raises(replies.ServerBusy, match=f"status {status}: no") as raised:
+    with pytest.raises(http_status.ServerBusy, match=f"status {status}: no") as raised:
         outcome_of(status, b"no")
     assert raised.value.after_ms == 5
 
 
-@pytest.mark.parametrize("status", sorted(replies.FATAL_STATUSES))
+@pytest.mark.parametrize("status", sorted(http_status.FATAL_STATUSES))
 def test_what_is_wrong_with_the_request_is_for_good(status) -> None:
-    with pytest.raises(replies.RequestRefused):
+    with pytest.raises(http_status.RequestRefused):
         outcome_of(status)
 
 
 @pytest.mark.parametrize("status", [401, 403, 404, 408, 409, 423, 500, 501, 502, 504])
 def test_what_may_pass_is_a_failure(status) -> None:
-    with pytest.raises(replies.RequestFailed, match=f"status {status}: why"):
+    with pytest.raises(http_status.RequestFailed, match=f"status {status}: why"):
         outcome_of(status, b"why")
 
 
 def test_the_user_chooses_what_is_for_good() -> None:
-    with pytest.raises(replies.RequestRefused):
+    with pytest.raises(http_status.RequestRefused):
         outcome_of(404, fatal={404})
-    with pytest.raises(replies.RequestFailed):
+    with pytest.raises(http_status.RequestFailed):
         outcome_of(400, fatal={404})
 
 
 def test_a_redirect_is_named_and_not_followed() -> None:
-    with pytest.raises(replies.RequestFailed, match="redirect to /there"):
+    with pytest.raises(http_status.RequestFailed, match="redirect to /there"):
         outcome_of(302, location="/there")
