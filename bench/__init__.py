@@ -1,1 +1,1 @@
-"""The harness behind the headline figures, and the demo."""
+"""The demo, load tests and fault injection behind `timeball demo` and `timeball bench`."""

@@ -32,25 +32,26 @@ bench.add_command(hangups)
 bench.add_command(timetables)
 
 LIMIT_S = 60.0
-"""A demo that takes longer is stopped: its machine is too slow, or something hangs."""
+"""A demo that takes longer is stopped: the machine is too slow, or something hangs."""
 EXIT_BROKEN = 1
 EXIT_INTERRUPTED = 130
 
 _FORESEEN = (WaitTimedOut, NodeFailed, TimeballError)
-"""What ends a demo without a defect of the demo itself."""
+"""Errors that are reported in one line, because they are not bugs in the demo."""
 
 
 @click.command()
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object on stdout instead.")
+@click.option("--json", "as_json", is_flag=True, help="Print the report as one JSON object.")
 @click.option(
     "--keep",
     type=click.Path(file_okay=False, path_type=Path),
-    help="Keep logs, data and histories in this new or empty folder.",
+    help="Keep logs, data and recorded histories in this new or empty directory.",
 )
 def demo(as_json: bool, keep: Path | None) -> None:
-    """Run three nodes and three workers through a minute of failures, and prove what held.
+    """Run three nodes and three workers through a series of failures, and verify the guarantees.
 
-    Ends with 0 when every promise held and every planned failure happened, else with 1.
+    Takes under a minute. Exits with 0 if every guarantee held and every planned failure occurred,
+    and with 1 otherwise.
     """
     if keep is not None:
         keep.mkdir(parents=True, exist_ok=True)
@@ -69,7 +70,7 @@ def _run(folder: Path, tell: Callable[[str], None]) -> Outcome:
     try:
         return asyncio.run(until_signalled(_in_time(folder, tell)))
     except (asyncio.CancelledError, KeyboardInterrupt):
-        click.echo("Interrupted; every process is ended.", err=True)
+        click.echo("Interrupted; all processes have been stopped.", err=True)
         sys.exit(EXIT_INTERRUPTED)
     except (ExceptionGroup, *_FORESEEN) as error:
         foreseen = list(leaf_exceptions(error))
@@ -87,7 +88,7 @@ async def _in_time(folder: Path, tell: Callable[[str], None]) -> Outcome:
             return await run_demo(folder, tell)
     except TimeoutError as error:
         what = f"the end of the demo within {LIMIT_S:g} s" if limit.expired() else "a ready cluster"
-        raise WaitTimedOut(f"not seen in time: {what}") from error
+        raise WaitTimedOut(f"timed out waiting for {what}") from error
 
 
 @contextmanager

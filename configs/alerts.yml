@@ -16,7 +16,7 @@ groups:
           severity: warning
         annotations:
           summary: "The wall clock of {{ $labels.instance }} has stepped by half a second or more."
-          description: "The cluster follows a step only if a majority of its clocks makes it. The node's log gives the size."
+          description: "The cluster follows a step only if a majority of its clocks make it. The node's log gives the size."
       - alert: TimeballLogTimeAhead
         expr: timeball_log_time_ahead_seconds > 2
         for: 1m
@@ -34,7 +34,7 @@ groups:
           severity: warning
         annotations:
           summary: "The queue {{ $labels.queue }} has been paused for a day."
-          description: "Its jobs wait, and new ones join them. timeball queue resume lets them go."
+          description: "Its jobs are accumulating. Run timeball queue resume to deliver them."
   - name: timeball-timetables
     rules:
       - alert: TimeballTimetableParked
@@ -42,8 +42,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $value }} timetables have failed and stand still."
-          description: "GET /v1/jobs/{job_id}/explain tells the error. Edit the job, or resume it once the cause is gone; all others go on."
+          summary: "{{ $value }} recurring jobs are parked after a scheduling error."
+          description: "timeball job explain shows the error. Update the job, or fix the cause and resume it. Other jobs are unaffected."
       - alert: TimeballZoneDataDiffers
         expr: count(count by (version) (timeball_zone_data_info)) > 1
         for: 1h
@@ -51,4 +51,4 @@ groups:
           severity: warning
         annotations:
           summary: "Nodes have different time zone data."
-          description: "What is planned stands in the log, so nodes agree; but the next leader may plan other instants for zones whose rules changed in between. Install one release on all."
+          description: "Planned times are replicated, so nodes agree on them, but the next leader may plan different times for zones whose rules changed. Install the same tzdata version on all nodes."

@@ -1,1 +1,1 @@
-"""Chaos: a cluster of real processes under load and faults, and checkers over what was seen."""
+"""`timeball bench chaos`: injects faults into a real cluster under load and checks the history."""

@@ -1,4 +1,4 @@
-"""The checkers of chaos, beside those of every run: what only faults and status reads show."""
+"""Checkers specific to chaos runs: recovery, node exits, logged errors and status reads."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ def check_recovery(run: Run) -> Finding:
         if struck.number not in overcome:
             case.violated(
                 f"fault {struck.number}",
-                f"{struck.kind} of {', '.join(struck.targets)} at {struck.at_us} us, and the"
-                " cluster did not come round",
+                f"{struck.kind} of {', '.join(struck.targets)} at {struck.at_us} us, and the "
+                "cluster did not recover",
             )
     return case.finding()
 
@@ -40,9 +40,11 @@ def check_ended(run: Run) -> Finding:
     for ended in run.of(NodeEnded):
         case.examined += 1
         if ended.asked is None:
-            case.violated(ended.node, f"ended by itself at {ended.at_us} us, code {ended.code}")
+            case.violated(
+                ended.node, f"exited unexpectedly at {ended.at_us} us with code {ended.code}"
+            )
         elif ended.asked == "terminate" and ended.code != 0:
-            case.violated(ended.node, f"was asked to end and did so with code {ended.code}")
+            case.violated(ended.node, f"exited with code {ended.code} after SIGTERM")
     return case.finding()
 
 
@@ -74,7 +76,7 @@ def check_reads(run: Run) -> Finding:
                 _compare(case, before, read)
             before = read
         if job_id not in acknowledged:
-            case.violated(job_id, "a status was asked for of a job that nobody was told of")
+            case.violated(job_id, "a status was read for a job that was never acknowledged")
     return case.finding()
 
 
@@ -88,9 +90,9 @@ def _compare(case: Case, before: StatusRead, read: StatusRead) -> None:
     if read.applied_index == before.applied_index:
         case.violated(read.job_id, f"two states at one index: {told}")
     elif read.state is None:
-        case.violated(read.job_id, f"known, and unknown later: {told}")
+        case.violated(read.job_id, f"found, but not found later: {told}")
     elif before.state in FINAL_STATES:
-        case.violated(read.job_id, f"over, and not over later: {told}")
+        case.violated(read.job_id, f"finished, but unfinished later: {told}")
 
 
 RULES: dict[str, Checker] = {

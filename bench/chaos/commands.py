@@ -34,43 +34,48 @@ WIDTH = 140
     type=click.FloatRange(min=0.1, max=10_000),
     default=3.0,
     show_default=True,
-    help="How long faults strike.",
+    help="How long to inject faults.",
 )
-@click.option("--seed", type=click.IntRange(min=0), help="Repeats a schedule of faults.")
+@click.option(
+    "--seed",
+    type=click.IntRange(min=0),
+    help="Random seed. It reproduces the order of faults, but not their exact timing.",
+)
 @click.option(
     "--rate",
     type=click.FloatRange(min=1, max=2_000),
     default=60.0,
     show_default=True,
-    help="One-shot jobs a second.",
+    help="One-shot jobs submitted per second.",
 )
 @click.option(
     "--faults",
     default=",".join(KINDS),
-    help="The kinds that strike, with commas between.  [default: all]",
+    help="Fault kinds to inject, separated by commas.  [default: all]",
 )
 @click.option(
     "--keep",
     type=click.Path(file_okay=False, path_type=Path),
-    help="Keep every round's logs, data and histories under this new or empty folder.",
+    help="Keep every round's logs, data and recorded histories in this new or empty directory.",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object on stdout instead.")
+@click.option("--json", "as_json", is_flag=True, help="Print the report as one JSON object.")
 def chaos(
     minutes: float, seed: int | None, rate: float, faults: str, keep: Path | None, as_json: bool
 ) -> None:
-    """Break a real cluster under load in every way, and check what its users saw.
+    """Inject process and network faults into a local cluster under load, and verify the guarantees.
 
-    Ends with 1 when a promise was broken; the nodes' logs, data and the recorded history of
-    that round are kept, and named. The seed repeats the schedule of faults, not the exact
-    interleaving.
+    Exits with 1 if a guarantee was violated, and prints where the logs, data and recorded history
+    of that round are kept.
     """
     kinds = [kind.strip() for kind in faults.split(",") if kind.strip()]
     for kind in kinds:
         if kind not in KINDS:
             known = ", ".join(KINDS)
-            raise click.BadParameter(f"{kind!r} is none of {known}", param_hint="--faults")
+            raise click.BadParameter(
+                f"unknown fault kind {kind!r}; choose from {known}", param_hint="--faults"
+            )
     if not kinds:
-        raise click.BadParameter("names no kind", param_hint="--faults")
+        raise click.BadParameter("specify at least one fault kind", param_hint="--faults")
     if keep is not None:
         keep = keep.absolute()
         keep.mkdir(parents=True, exist_ok=True)
@@ -99,7 +104,7 @@ def _run(
     try:
         return asyncio.run(until_signalled(_rounds(seconds, seed, rate, kinds, keep, tell)))
     except (asyncio.CancelledError, KeyboardInterrupt):
-        click.echo("Interrupted; every process is ended.", err=True)
+        click.echo("Interrupted; all processes have been stopped.", err=True)
         sys.exit(EXIT_INTERRUPTED)
     except (NodeFailed, TimeoutError) as error:
         click.echo(f"FAILED: {type(error).__name__}: {error}", err=True)

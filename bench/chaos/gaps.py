@@ -1,9 +1,8 @@
-"""Gaps around faults, as workers saw them.
+"""Measures the delivery gaps that faults cause, as workers observed them.
 
-The gap of a fault is the time from its instant to the first delivery of something that fell due
-after it: the first fire by whoever leads then. Where no majority was left it is counted from the
-healing (the start of the nodes' processes included). The silence is the longest time without any
-delivery until the fault was overcome.
+A fault's gap runs from its injection to the first delivery of a job that became due after it. If
+the fault left no majority, the gap is counted from the repair and includes process start-up. The
+silence is the longest time without any delivery before the cluster recovered.
 """
 
 from __future__ import annotations

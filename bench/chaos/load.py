@@ -1,8 +1,8 @@
-"""The load that faults fall into: submitters, workers that suffer too, zombies, status readers.
+"""The load of a chaos run: submitters, faulty workers, zombie workers and status readers.
 
-Something is due every few milliseconds whatever becomes of creates meanwhile, for most jobs are
-submitted seconds ahead. Everybody reaches the cluster over the clients' links. What is drawn at
-random comes from the run's seed; when things happen depends on the cluster.
+Most jobs are submitted seconds ahead, so one is due every few milliseconds even while creates fail.
+All clients connect through the client proxies. Random choices come from the run's seed; their
+timing depends on the cluster.
 """
 
 from __future__ import annotations
@@ -238,7 +238,9 @@ class WorkerPool:
             await self._hire()
         for worker in self._workers:
             watch.follow(worker.history)
-            await watch.event(f"{worker.name} at work", WorkerReady, _ready(worker.name), START_S)
+            await watch.event(
+                f"{worker.name} to start working", WorkerReady, _ready(worker.name), START_S
+            )
 
     async def _hire(self) -> None:
         self._hired += 1

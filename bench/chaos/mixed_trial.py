@@ -1,4 +1,4 @@
-"""The trial of chaos proper: a mixture of all kinds of use, under faults of every kind."""
+"""The trial that `timeball bench chaos` runs: a mixed workload under every kind of fault."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
-"""The nemesis: carries out one fault after another, and waits for the cluster to come round.
+"""The nemesis: injects one fault after another, and waits for the cluster to recover.
 
-Each fault strikes, stands for a while, and is healed; once nothing is broken any more, every node
-must become ready and one must lead and serve, or the fault is never overcome, which a checker
-finds. Faults that have an instant of their own strike then, though another may still stand.
-Everything that is done is recorded, each event right after the deed.
+Each fault is injected, held for a while and healed. Once no fault is active, every node must become
+ready and one must serve as leader; otherwise a checker reports a violation. Faults with a fixed
+time are injected then, even if another is still active. Every action is recorded immediately after
+it is taken.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ class Nemesis:
                 await self._until(at_ms)
                 late = self._recorder.clock_us() // 1000 > at_ms + LATE_MS
                 if leader is None or self._recovering or late:
-                    self._tell(f"{fault.kind} is left out: the cluster has yet to come round")
+                    self._tell(f"skipping {fault.kind}: the cluster has not recovered yet")
                     continue
                 tasks.add(asyncio.create_task(self._inflict(fault, leader)))
             await asyncio.gather(*tasks)
@@ -191,7 +191,7 @@ class Nemesis:
             async with asyncio.timeout(OVERCOME_S):
                 code = await self._cluster.wait(name)
         except TimeoutError:
-            raise NotRecovered(f"{name} does not end by SIGTERM") from None
+            raise NotRecovered(f"{name} did not exit after SIGTERM") from None
         self._recorder.record(
             NodeEnded(**self._recorder.stamp(), node=name, code=code, asked=asked)
         )
@@ -224,7 +224,7 @@ class Nemesis:
             leader=leader,
         )
         self._recorder.record(event)
-        self._tell(f"{fault.kind} {', '.join(targets)} for {fault.hold_s:g} s ({leader} led)")
+        self._tell(f"{fault.kind} {', '.join(targets)} for {fault.hold_s:g} s (leader: {leader})")
 
     async def _healed(self, fault: Fault) -> None:
         self._recorder.record(FaultHealed(**self._recorder.stamp(), number=fault.number))
@@ -290,4 +290,4 @@ def _cut_by(fault: Fault, leader: str, followers: list[str]) -> tuple[list[str],
         case "cut_clients":
             return [leader], _between(leader, [CLIENTS])
         case _:
-            raise AssertionError(f"no such kind of fault: {fault.kind}")
+            raise AssertionError(f"unknown fault kind: {fault.kind}")

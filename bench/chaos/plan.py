@@ -1,8 +1,8 @@
-"""Which faults strike, and in which order: drawn from a seed, so that a seed repeats them.
+"""Draws the sequence of faults from a seed, so that a run can be repeated.
 
-The kinds come in decks: each deck holds every kind as often as its weight says, shuffled, so
-that a long run meets all of them and a short one no kind twice. A seed fixes the order, the
-lengths and the choice among candidates; who leads when a fault strikes is up to the cluster.
+Fault kinds are dealt from shuffled decks that hold each kind according to its weight. A long run
+therefore meets every kind, and a short one repeats few. The seed fixes the order, the durations and
+the choice among candidate nodes, but not which node is the leader at the time.
 """
 
 from __future__ import annotations
@@ -49,18 +49,18 @@ KINDS: dict[str, Kind] = {
     "pause_follower": Kind("SIGSTOP to a follower, shorter than an election", 0.1, 0.35),
     "freeze_follower": Kind("SIGSTOP to a follower, longer than leases", 3.0, 5.0),
     "isolate_leader": Kind(
-        "leader cut from its peers, in silence; clients reach it", 2.0, 5.0, deposes=True
+        "leader partitioned from its peers; clients still reach it", 2.0, 5.0, deposes=True
     ),
-    "refuse_leader": Kind("leader's links to its peers broken and refused", 2.0, 4.0, deposes=True),
-    "vanish_leader": Kind("leader cut from peers and clients, in silence", 2.0, 5.0, deposes=True),
-    "isolate_follower": Kind("follower cut from its peers, in silence", 2.0, 5.0),
-    "mute_leader": Kind("nothing that the leader sends reaches its peers", 2.0, 4.0, deposes=True),
-    "deaf_leader": Kind("nothing that its peers send reaches the leader", 2.0, 4.0),
-    "one_way_link": Kind("one way between two nodes is cut", 2.0, 4.0),
-    "cut_link": Kind("leader and one follower cut from each other", 2.0, 4.0),
-    "cut_clients": Kind("clients cut from the leader, which keeps its peers", 2.0, 4.0),
-    "slow_links": Kind("20 to 60 ms on every way between nodes", 2.0, 4.0),
-    "lossy_links": Kind("packets lost and links breaking between nodes", 2.0, 4.0),
+    "refuse_leader": Kind("leader's peer connections reset and refused", 2.0, 4.0, deposes=True),
+    "vanish_leader": Kind("leader partitioned from peers and clients", 2.0, 5.0, deposes=True),
+    "isolate_follower": Kind("follower partitioned from its peers", 2.0, 5.0),
+    "mute_leader": Kind("leader's outgoing peer traffic dropped", 2.0, 4.0, deposes=True),
+    "deaf_leader": Kind("leader's incoming peer traffic dropped", 2.0, 4.0),
+    "one_way_link": Kind("traffic between two nodes dropped in one direction", 2.0, 4.0),
+    "cut_link": Kind("leader partitioned from one follower", 2.0, 4.0),
+    "cut_clients": Kind("leader partitioned from clients, but not from peers", 2.0, 4.0),
+    "slow_links": Kind("20 to 60 ms of delay between all nodes", 2.0, 4.0),
+    "lossy_links": Kind("packet loss and connection resets between nodes", 2.0, 4.0),
     "stop_leader": Kind("SIGTERM to the leader", 0.5, 2.0),
     "rolling_restart": Kind("SIGTERM and restart, one node after another", 0.0, 0.0),
 }

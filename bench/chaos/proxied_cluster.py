@@ -1,8 +1,8 @@
-"""A local cluster whose nodes reach one another, and whose clients reach them, over proxies.
+"""A local cluster in which all peer and client traffic passes through proxies.
 
-Each node has a configuration of its own: its own addresses are true, and those of its peers
-are the proxies' between the two, for Raft and for what it forwards over HTTP alike. Who looks
-on (`LocalCluster.url`) asks the nodes directly, and sees what no client could.
+Each node has its own configuration, with its real addresses for itself and proxy addresses for its
+peers, for both Raft and forwarded HTTP. The harness (`LocalCluster.url`) connects directly, so it
+can observe nodes that clients cannot reach.
 """
 
 from __future__ import annotations

@@ -1,17 +1,16 @@
-"""Links that can be broken: TCP proxies between named parties, with a rule for each direction.
+"""TCP proxies between named parties, with a fault rule for each direction.
 
-Whoever dials another party dials a proxy, which dials on. A connection carries both directions,
-and either side may have dialled it; so what becomes of bytes depends not on the proxy but on
-the *way* that they go, from one party to another:
+Either side may have opened a connection, and it carries traffic both ways. A rule therefore applies
+to a direction from one party to another, not to a proxy:
 
-    silent    nothing arrives and nobody is told; what was sent waits, as TCP's own repeats would,
-              and arrives if the way opens while the connection stands
-    refused   connections are broken at once, and new ones too
-    delay     everything comes later, by a fixed and a random part
-    loss      TCP loses nothing: a lost packet holds up all behind it until it is sent again, so
-              a share of what passes is held up for that long; and a share breaks the connection
+    silent    nothing arrives and no error is raised; data is held, as TCP would retransmit it,
+              and delivered if the rule is lifted while the connection is still open
+    refused   existing and new connections are reset at once
+    delay     data is delayed by a fixed and a random amount
+    loss      a share of the data is held for a retransmission timeout, delaying all behind it,
+              and a share resets the connection
 
-A new connection needs both ways. Held bytes are bounded: then the sender's TCP has to wait.
+A new connection needs both directions. Held data is bounded; beyond that the sender blocks.
 """
 
 from __future__ import annotations
@@ -77,7 +76,7 @@ class Direction:
         if rule == CLEAR:
             return 0.0
         if rule.broken and self._rng.random() < rule.broken:
-            raise ConnectionResetError("the link broke, as its rule says")
+            raise ConnectionResetError("connection reset by a fault rule")
         delay_ms = rule.delay_ms + rule.jitter_ms * self._rng.random()
         if rule.lost and self._rng.random() < rule.lost:
             delay_ms += rule.repeat_ms

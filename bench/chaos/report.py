@@ -1,4 +1,4 @@
-"""The report of a run of chaos: gaps by kind of fault, what was checked, and the verdict last."""
+"""The report of a chaos run: gaps by fault kind, the rules checked, and the verdict."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     seconds: float
     violations: int
     failover: Spread | None
-    """The first fires after losses of a leader."""
+    """The first fires after leader failures."""
     failover_goal_ms: int
     faults: dict[str, Spread]
     broken: dict[str, int]
@@ -111,7 +111,7 @@ def render(report: Report, rounds: Sequence[RoundResult], console: Console) -> N
         over = report.failover
         met = "met" if over.p99_ms <= report.failover_goal_ms else "MISSED"
         console.print(
-            f"first fire after {over.count} losses of a leader: p50 {over.p50_ms:.0f} ms,"
+            f"first fire after {over.count} leader failures: p50 {over.p50_ms:.0f} ms,"
             f" p99 {over.p99_ms:.0f} ms, max {over.max_ms:.0f} ms"
             f" (goal: p99 ≤ {report.failover_goal_ms} ms, {met})"
         )
@@ -130,7 +130,7 @@ def _faults_table(found: Sequence[Gap]) -> Table:
     table.add_column("n", justify="right")
     for name in ("p50", "p99", "max", "silence p50", "max"):
         table.add_column(name, justify="right")
-    table.add_column("what is done", style="dim")
+    table.add_column("fault", style="dim")
     for kind, those in _by_kind(found).items():
         fires = spread(_first_fires(those))
         silences = spread([gap.silence_ms for gap in those if gap.silence_ms is not None])
@@ -140,14 +140,14 @@ def _faults_table(found: Sequence[Gap]) -> Table:
         if silences is not None:
             figures[3:] = [f"{ms:.0f}" for ms in (silences.p50_ms, silences.max_ms)]
         healing = KINDS[kind].gap_from == "healing"
-        what = KINDS[kind].what + (" (first fire from the healing)" if healing else "")
+        what = KINDS[kind].what + (" (first fire counted from the repair)" if healing else "")
         table.add_row(kind, str(len(those)), *figures, what)
     return table
 
 
 def rules_table(examined: Mapping[str, int], broken: Mapping[str, int]) -> Table:
     """What each checker looked at, and how often its rule was broken."""
-    table = Table(title="What was checked", box=box.SIMPLE, title_justify="left")
+    table = Table(title="Rules checked", box=box.SIMPLE, title_justify="left")
     table.add_column("rule")
     table.add_column("examined", justify="right")
     table.add_column("violations", justify="right")

@@ -1,6 +1,6 @@
-"""One round of chaos: a fresh cluster, load, faults, quiet, and the checkers' judgement.
+"""Runs one chaos round: start a cluster, apply load and faults, let it settle, and check it.
 
-What the load is, what strikes it and what must hold is the round's trial.
+The round's `Trial` defines the load, the faults and the rules to check.
 """
 
 from __future__ import annotations
@@ -153,7 +153,7 @@ class RoundRunner:
             async with asyncio.timeout(END_S):
                 await asyncio.gather(*tasks)
         except TimeoutError as error:
-            raise NotRecovered("the load does not end: a request is never answered") from error
+            raise NotRecovered("the load did not stop: a request never got a response") from error
 
     async def _settle(self, nodes: Nodes) -> None:
         self._tell("waiting for the last executions")

@@ -1,7 +1,7 @@
-"""The failures that the demo plans: whether each really happened and was really survived.
+"""Verifies that each failure the demo plans actually occurred and was survived.
 
-A run in which nothing failed proves little. So the demo fails, too, when one of its own
-faults did not strike where it should, and each judgement here says what was seen.
+A run without failures proves little, so the demo also fails if one of its faults missed its target.
+Each expectation reports what was observed.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ def _outcomes(view: ExecutionView) -> list[str]:
 def _flaky(run: Run) -> tuple[bool, str]:
     wanted = ["failed"] * workload.FLAKY_FAILURES + ["succeeded"]
     views = _executions(run, workload.FLAKY)
-    seen = "; ".join(" → ".join(_outcomes(view)) for view in views) or "it never ran"
+    seen = "; ".join(" → ".join(_outcomes(view)) for view in views) or "the job never ran"
     return bool(views) and all(_outcomes(view) == wanted for view in views), seen
 
 
@@ -74,7 +74,7 @@ def _poison(run: Run) -> tuple[bool, str]:
         if replay is not None and replay.status == "replayed":
             seen = f"dead after {outcomes.count('failed')} attempts, replayed, then {view.state}"
             return outcomes == wanted and view.state == "succeeded", seen
-    return False, "it was never dead and replayed"
+    return False, "the job was not dead-lettered and replayed"
 
 
 def _worker_killed(run: Run) -> tuple[bool, str]:
@@ -87,8 +87,8 @@ def _worker_killed(run: Run) -> tuple[bool, str]:
             if held and again:
                 took_ms = (again[0].at_us - kill.at_us) // 1000
                 seen = (
-                    f"{kill.process} died holding it; {again[0].source} got it"
-                    f" {took_ms} ms later; {view.state}"
+                    f"{kill.process} died while running it; redelivered to {again[0].source} "
+                    f"{took_ms} ms later; {view.state}"
                 )
                 return view.state == "succeeded", seen
     return False, "no execution was redelivered from a killed worker"
@@ -129,12 +129,12 @@ def _leader_killed(run: Run) -> tuple[bool, str]:
         leaders = [s for s in run.of(LeaderObserved) if s.at_us > kill.at_us]
         gap = failover_gap(run, kill)
         if not leaders or gap is None:
-            return False, f"{kill.process} died, and nobody took over"
+            return False, f"{kill.process} died and no node took over"
         start, end = gap
         due = [d for d in run.of(Delivered) if start <= d.due_ms * 1000 <= end]
         seen = (
-            f"{kill.process} died, {leaders[0].leader} leads term {leaders[0].term};"
-            f" {len(due)} executions fell due in {(end - start) // 1000} ms of silence"
+            f"{kill.process} died, {leaders[0].leader} leads term {leaders[0].term}; {len(due)} "
+            f"executions became due in the {(end - start) // 1000} ms gap"
         )
         return len(due) >= LOAD_OVER_FAILOVER, seen
     return False, "no leader was killed"
@@ -149,9 +149,9 @@ def _leader_returned(run: Run) -> tuple[bool, str]:
         view = next((node for node in run.final.nodes if node.node == kill.process), None)
         if returned and view is not None:
             highest = max(node.applied_index for node in run.final.nodes)
-            seen = f"{kill.process} stands at entry {view.applied_index} of {highest}"
+            seen = f"{kill.process} applied entry {view.applied_index} of {highest}"
             return view.applied_index == highest, seen
-    return False, "it did not come back"
+    return False, "the node did not rejoin"
 
 
 def _all_kinds(run: Run) -> tuple[bool, str]:
@@ -167,10 +167,10 @@ _PLAN: dict[str, tuple[str, Callable[[Run], tuple[bool, str]]]] = {
     "every_kind_ran": ("Jobs of every kind ran", _all_kinds),
     "leader_killed": ("Leader killed (SIGKILL) under load", _leader_killed),
     "leader_returned": ("Killed leader restarted and caught up", _leader_returned),
-    "worker_killed": ("Worker killed (SIGKILL) in mid-job", _worker_killed),
+    "worker_killed": ("Worker killed (SIGKILL) during a job", _worker_killed),
     "worker_stopped": ("Worker stopped past its lease, completes late", _zombie),
     "job_failed_twice": ("Job fails twice before it succeeds", _flaky),
-    "job_poisoned": ("Poison job goes dead, is replayed", _poison),
+    "job_poisoned": ("Failing job is dead-lettered, then replayed", _poison),
     "job_created_twice": ("Same job created twice, one idempotency key", _keyed),
     "job_cancelled": ("Job cancelled before it is due", _cancelled),
 }

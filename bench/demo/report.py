@@ -1,4 +1,4 @@
-"""The demo's table: what a person wants to know, in the order in which they want to know it."""
+"""Renders the demo's report: guarantees, failures survived, measurements and the verdict."""
 
 from __future__ import annotations
 
@@ -8,19 +8,20 @@ from rich.panel import Panel
 from rich.table import Table
 from rich.text import Text
 
-from timeball.bench.demo.run import FAILOVER_LIMIT_MS, Outcome, machine, versions
+from timeball.bench.demo.run import FAILOVER_LIMIT_MS, Outcome
+from timeball.bench.harness.machine import machine, versions
 from timeball.bench.verify.metrics import Lag
 
 PROMISES = {
     "lost": ("Nothing acknowledged is lost", "jobs and reports"),
     "early": ("Nothing is delivered before its time", "deliveries"),
-    "double_accepted": ("One accepted completion for an execution", "completions"),
-    "stale_accepted": ("An old fencing token never counts", "late reports"),
+    "double_accepted": ("One accepted completion per execution", "completions"),
+    "stale_accepted": ("A stale fencing token is always rejected", "late reports"),
     "missed_occurrences": ("Every nominal time has its execution", "nominal times"),
     "duplicate_occurrences": ("No nominal time has two executions", "executions"),
-    "duplicate_jobs": ("A repeated create makes no second job", "creates"),
+    "duplicate_jobs": ("A repeated create adds no second job", "creates"),
     "tokens": ("Fencing tokens are unique and only rise", "grants"),
-    "undelivered": ("Everything due is delivered in the end", "executions"),
+    "undelivered": ("Everything due is eventually delivered", "executions"),
     "replicas": ("All nodes hold the same state", "nodes' hashes"),
 }
 """Each checker's rule in a reader's words, and what it counts."""
@@ -55,8 +56,8 @@ def render(outcome: Outcome, console: Console) -> None:
     else:
         executions = outcome.figures.executions
         console.print(
-            f"[bold green]PASSED[/] {executions} executions: none lost, none early, "
-            "none accepted twice, no occurrence missed or made twice."
+            f"[bold green]PASSED[/] {executions} executions: none lost, none early, none accepted "
+            "twice, no occurrence missed or duplicated."
         )
 
 
@@ -108,10 +109,10 @@ def _metrics(outcome: Outcome) -> Table:
     table.add_column(ratio=1)
     gap = figures.failover_gap_ms
     rows = [
-        ("Fire lag, steady (outside of the faults)", _lag(figures.fire_lag_steady_ms)),
+        ("Fire lag, steady state (faults excluded)", _lag(figures.fire_lag_steady_ms)),
         ("Fire lag, all first attempts (faults included)", _lag(figures.fire_lag_ms)),
         (
-            f"Fail-over gap (allowed: {FAILOVER_LIMIT_MS} ms)",
+            f"Failover gap (limit: {FAILOVER_LIMIT_MS} ms)",
             "none" if gap is None else f"{gap:.0f} ms, last delivery → next",
         ),
         ("Executions · deliveries", f"{figures.executions} · {figures.deliveries}"),
@@ -128,7 +129,7 @@ def _metrics(outcome: Outcome) -> Table:
     ]
     for name, value in rows:
         table.add_row("", name, value)
-    table.caption = "Fire lag: from the due instant to the committed lease in the worker's hands."
+    table.caption = "Fire lag: time from a job's due time until a worker has its committed lease."
     table.caption_justify = "left"
     return table
 

@@ -1,7 +1,7 @@
-"""The demo: a cluster, three workers, a story of failures, and the proof that all held.
+"""Runs the demo: a cluster, three workers, a series of failures, and verification.
 
-`run_demo` starts the processes, lets the story run, asks every node for its final state,
-ends the processes in every case, and checks the recorded history.
+`run_demo` starts the processes, runs the scenario, collects each node's final state, always stops
+the processes, and checks the recorded history.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ CLIENT = "client"
 
 
 class Outcome(msgspec.Struct, frozen=True, kw_only=True):
-    """What came of a demo: the findings of the checkers, the planned failures, the figures."""
+    """The result of a demo: checker findings, planned failures and measurements."""
 
     findings: dict[str, Finding]
     planned: list[Expectation]
@@ -48,17 +48,19 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
             for violation in finding.violations
         ]
         reasons += [
-            f"{rule}: the checker had nothing to look at"
+            f"{rule}: the checker examined nothing"
             for rule, finding in self.findings.items()
             if not finding.examined
         ]
         reasons += [f"{p.name}: {p.what}: {p.seen}" for p in self.planned if not p.survived]
         figures = self.figures
         if figures.executions < MIN_EXECUTIONS:
-            reasons.append(f"only {figures.executions} executions, not {MIN_EXECUTIONS}")
+            reasons.append(
+                f"only {figures.executions} executions ran; expected at least {MIN_EXECUTIONS}"
+            )
         if figures.failover_gap_ms is None or figures.failover_gap_ms > FAILOVER_LIMIT_MS:
             reasons.append(
-                f"the fail-over took {figures.failover_gap_ms} ms, not at most {FAILOVER_LIMIT_MS}"
+                f"failover took {figures.failover_gap_ms} ms; the limit is {FAILOVER_LIMIT_MS} ms"
             )
         return reasons
 

@@ -1,7 +1,7 @@
-"""The demo's story: load all along, and one failure after another.
+"""The demo's scenario: continuous load, with one failure after another.
 
-Each step waits for what it has caused to be *seen* (in a worker's history, or in a node's
-answer) before the next begins; only the load follows the clock.
+Each step waits until its effect is observed, in a worker's history or a node's response, before the
+next begins. Only the load follows the clock.
 """
 
 from __future__ import annotations
@@ -107,7 +107,7 @@ class Scenario:
 
     async def _kill_worker(self) -> None:
         execution, victim = await self._started(workload.CRASH)
-        self._tell(f"SIGKILL to {victim.name} in mid-job")
+        self._tell(f"SIGKILL to {victim.name} during a job")
         victim.send("kill")
         await victim.wait()
         await self._add_worker()
@@ -126,7 +126,7 @@ class Scenario:
         self._tell(f"{again.source} works on it; SIGCONT to {victim.name}, which completes it late")
         victim.send("continue")
         await self.watch.event(
-            "the answer to the late report",
+            "the response to the late report",
             ReportAnswered,
             lambda e: e.execution_id == execution and e.source == victim.name,
             STEP_S,
@@ -136,7 +136,7 @@ class Scenario:
     async def _replay_poison(self) -> None:
         self._tell("Waiting for the poison job to die")
         dead = await self._first_dead()
-        self._tell("Curing and replaying the dead letter")
+        self._tell("Fixing the handler and replaying the dead letter")
         self._cure.touch()
         (answer,) = await self._client.replay([dead.execution_id])
         if answer.status != "replayed":
@@ -176,7 +176,9 @@ class Scenario:
         self.workers[name] = worker
         self.watch.follow(worker.history)
         await worker.start(self._cluster.urls, self._cure, LEASE_MS)
-        await self.watch.event(f"{name} at work", WorkerReady, lambda e: e.source == name, STEP_S)
+        await self.watch.event(
+            f"{name} to start working", WorkerReady, lambda e: e.source == name, STEP_S
+        )
 
     async def _one(self, label: str, job: NewJob | None = None) -> str:
         (created,) = await self._client.submit(label, [job or workload.job(label)], single=True)

@@ -33,7 +33,7 @@ from timeball.cluster.runtime.open_files import raise_open_files_limit
     type=click.IntRange(min=FACTOR),
     help="The larger of the two counts. Default: 5,000 to 50,000, by dimension.",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object on stdout instead.")
+@click.option("--json", "as_json", is_flag=True, help="Print the report as one JSON object.")
 def growth(dimensions: Sequence[str], count: int | None, as_json: bool) -> None:
     """Multiply queues, keys, workers and more by ten; print CPU time, memory and loop stalls.
 

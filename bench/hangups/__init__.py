@@ -1,1 +1,1 @@
-"""Pollers that hang up: what their claims leave behind, and for how long."""
+"""`timeball bench hangups`: checks that disconnecting pollers leave no leases behind."""

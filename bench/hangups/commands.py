@@ -23,27 +23,27 @@ _FORESEEN = (NodeFailed, TimeballError, TimeoutError)
     type=click.IntRange(min=1, max=5_000),
     default=1_000,
     show_default=True,
-    help="Pollers that hang up each second.",
+    help="Number of pollers that disconnect each second.",
 )
 @click.option(
     "--seconds",
     type=click.IntRange(min=1, max=3_600),
     default=60,
     show_default=True,
-    help="How many seconds; each has a wave of pollers of its own.",
+    help="Duration of the run. Each second has a new wave of pollers.",
 )
 @click.option(
     "--jobs",
     type=click.IntRange(min=1, max=10_000),
     default=200,
     show_default=True,
-    help="Jobs created each second.",
+    help="Jobs created per second.",
 )
 def hangups(pollers: int, seconds: int, jobs: int) -> None:
-    """Have pollers hang up each second while jobs come in; print one JSON object on stdout.
+    """Disconnect long-polling workers while jobs arrive, and check that no lease is left behind.
 
-    Ends with 1 when a lease outlived its poller by a second, an attempt was used up, a claim waits
-    at the end, a job was not done, or a node's memory grew.
+    Prints one JSON object. Exits with 1 if a lease outlived its poller by a second, an attempt was
+    consumed, a claim is still waiting at the end, a job did not complete, or a node's memory grew.
     """
     with (
         tempfile.TemporaryDirectory(prefix="timeball-hangups-") as folder,

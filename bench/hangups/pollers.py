@@ -1,7 +1,6 @@
-"""Pollers that ask for work and hang up before they have taken the answer.
+"""Pollers that send a claim and disconnect without reading the response.
 
-They speak over bare sockets: a client library would read the answer as soon as it comes, and has
-then taken it.
+They use raw sockets, because a client library would read the response as soon as it arrived.
 """
 
 from __future__ import annotations

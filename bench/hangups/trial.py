@@ -1,8 +1,8 @@
-"""The trial: waves of pollers that hang up while jobs come in, and what is left of each wave.
+"""Runs waves of disconnecting pollers while jobs arrive, and checks what each wave leaves behind.
 
-Jobs are completed by workers that live. Of a wave nothing may be leased a second after its last
-poller has hung up. In the end every job is done, at its first attempt: a lease that was left
-behind would outlast the run, and an attempt that was used up would be counted in the delivery.
+Healthy workers complete the jobs. One second after a wave's last poller disconnects, none of its
+leases may remain. At the end, every job must have completed on its first attempt: an orphaned lease
+would outlast the run, and a consumed attempt would show in the delivery.
 """
 
 from __future__ import annotations
@@ -81,18 +81,24 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
         """Why the trial failed, one sentence each; empty when it succeeded."""
         left = sum(self.left_by_wave.values())
         found = [
-            (left, f"{left} leases had no living holder a second after their pollers hung up"),
-            (self.attempts_burnt, f"{self.attempts_burnt} attempts were used up by pollers"),
-            (self.expired, f"{self.expired} leases ended by their length"),
-            (self.waiting_claims, f"{self.waiting_claims} claims wait at the end"),
-            (self.leased, f"{self.leased} executions are leased at the end"),
-            (self.created - self.completed, f"{self.completed} of {self.created} jobs were done"),
-            (self.refused, f"{self.refused} pollers found no connection"),
+            (left, f"{left} leases were still held one second after their pollers disconnected"),
+            (
+                self.attempts_burnt,
+                (f"{self.attempts_burnt} attempts were consumed by disconnected pollers"),
+            ),
+            (self.expired, f"{self.expired} leases expired"),
+            (self.waiting_claims, f"{self.waiting_claims} claims were still waiting at the end"),
+            (self.leased, f"{self.leased} executions were still leased at the end"),
+            (
+                self.created - self.completed,
+                (f"only {self.completed} of {self.created} jobs completed"),
+            ),
+            (self.refused, f"{self.refused} pollers could not connect"),
             (
                 self.overslept >= self.pollers * self.waves,
-                "every poller was woken too late: nothing was tried in time",
+                "inconclusive: every poller disconnected too late",
             ),
-            (not self.given_back, "no poller was ever granted anything: nothing was tried"),
+            (not self.given_back, "inconclusive: no poller was ever granted a lease"),
         ]
         reasons = [text for wrong, text in found if wrong]
         return reasons + [

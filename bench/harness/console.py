@@ -1,4 +1,4 @@
-"""What commands that run processes share: telling what happens, and ending in order."""
+"""Progress output and orderly shutdown for commands that start processes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ EXIT_INTERRUPTED = 130
 
 @contextmanager
 def progress_printer() -> Iterator[Callable[[str], None]]:
-    """Show on stderr what happens: a live line at a terminal, a line for each step elsewhere."""
+    """Yield a function that reports progress on stderr: live on a terminal, else line by line."""
     console = Console(stderr=True)
     if not console.is_terminal:
         yield lambda text: click.echo(text, err=True)
@@ -38,7 +38,7 @@ def progress_printer() -> Iterator[Callable[[str], None]]:
 
 
 async def until_signalled(running: Coroutine[Any, Any, T]) -> T:
-    """Run; an interrupt or a terminal's end cancels it in order, a second one faster."""
+    """Await `running`. SIGINT, SIGTERM or SIGHUP cancels it; a second signal cuts cleanup short."""
     main = asyncio.current_task()
     assert main is not None
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
@@ -55,7 +55,7 @@ def run_or_exit(
     try:
         return asyncio.run(until_signalled(running))
     except (asyncio.CancelledError, KeyboardInterrupt):
-        tell("Interrupted; every process is ended.")
+        tell("Interrupted; all processes have been stopped.")
         sys.exit(EXIT_INTERRUPTED)
     except Exception as error:
         errors = list(leaf_exceptions(error))
@@ -67,7 +67,7 @@ def run_or_exit(
 
 
 def leaf_exceptions(error: BaseException) -> Iterator[BaseException]:
-    """The exceptions that a group is made of, or the one that is none."""
+    """Yield the exceptions in a group, recursively, or the error itself if it is not a group."""
     if isinstance(error, BaseExceptionGroup):
         for inner in error.exceptions:
             yield from leaf_exceptions(inner)

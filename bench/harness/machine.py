@@ -1,8 +1,8 @@
-"""The machine that a figure is of: how fast it is at the moment, and who else uses it.
+"""Describes the machine that a result was measured on: hardware, versions, speed and other load.
 
-A figure of a shared or throttled machine says little by itself. Each bench therefore
-measures a fixed piece of Python work and a disk sync before it begins, and tells how much of
-the processors the run itself used and how much others did.
+A result from a shared or throttled machine means little without this context. Each benchmark
+therefore times a fixed Python loop and a disk sync before it starts, and reports how much CPU time
+the run and other processes used.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ class Speed(msgspec.Struct, frozen=True):
     """How fast the machine was before the run."""
 
     loop_ns: float
-    """One turn of an empty-handed Python loop, the best of a few rounds."""
+    """One iteration of a trivial Python loop; the best of a few rounds."""
     fdatasync_ms: dict[str, float]
-    """Of 8 KiB appended, in the folder that the nodes write to."""
+    """Syncing an 8 KiB append, in the directory that the nodes write to."""
     load: float
 
 
 class Processors(msgspec.Struct, frozen=True):
-    """All processors of the machine so far, in seconds."""
+    """Cumulative CPU time of the whole machine, in seconds."""
 
     busy_s: float
     stolen_s: float
@@ -47,7 +47,7 @@ class Processors(msgspec.Struct, frozen=True):
 
 
 def measure_speed(folder: Path) -> Speed:
-    """Take a quarter of a second to see how fast processor and disk are."""
+    """Measure CPU and disk speed. Takes about a quarter of a second."""
     load = round(os.getloadavg()[0], 2)
     loop_ns = min(_timed(_loop) for _ in range(ROUNDS)) / LOOPS
     path = folder / "sync-speed"
@@ -64,7 +64,7 @@ def measure_speed(folder: Path) -> Speed:
 
 
 def read_processors() -> Processors | None:
-    """Read them from /proc; None on a system without it."""
+    """Read the machine's CPU time from /proc; None on a system without it."""
     try:
         fields = Path("/proc/stat").read_text("utf-8").split("\n", 1)[0].split()[1:]
     except OSError:

@@ -1,4 +1,4 @@
-"""Looking on while a run goes on: the workers' growing histories and each node's own view."""
+"""Observes a run in progress by polling the workers' histories and each node's status."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ async def poll_until(what: str, look: Callable[[], T | None], timeout_s: float) 
                 await asyncio.sleep(POLL_S)
             return seen
     except TimeoutError:
-        raise WaitTimedOut(f"not seen within {timeout_s:g} s: {what}") from None
+        raise WaitTimedOut(f"timed out after {timeout_s:g} s waiting for {what}") from None
 
 
 async def in_time(what: str, seeing: Awaitable[T], timeout_s: float) -> T:
@@ -54,7 +54,7 @@ async def in_time(what: str, seeing: Awaitable[T], timeout_s: float) -> T:
         async with asyncio.timeout(timeout_s):
             return await seeing
     except TimeoutError:
-        raise WaitTimedOut(f"not seen within {timeout_s:g} s: {what}") from None
+        raise WaitTimedOut(f"timed out after {timeout_s:g} s waiting for {what}") from None
 
 
 class Watch:
@@ -119,7 +119,7 @@ class Nodes:
                 while (view := await self._first_leader(above_term)) is None:  # noqa: ASYNC110
                     await asyncio.sleep(POLL_S)
         except TimeoutError:
-            raise WaitTimedOut(f"no node leads within {timeout_s:g} s") from None
+            raise WaitTimedOut(f"no leader was elected within {timeout_s:g} s") from None
         self._observed(view)
         return view
 
@@ -161,7 +161,7 @@ class Nodes:
                     return
                 await asyncio.sleep(POLL_S)
 
-        await in_time(f"{name} with all that was committed", look(), timeout_s)
+        await in_time(f"{name} to apply all committed entries", look(), timeout_s)
 
     async def idle(self, timeout_s: float) -> None:
         """Wait until no execution is scheduled, leased or running anywhere; raises NotSeen."""
@@ -173,7 +173,7 @@ class Nodes:
                     return
                 await asyncio.sleep(IDLE_POLL_S)
 
-        await in_time("the end of all executions", look(), timeout_s)
+        await in_time("all executions to finish", look(), timeout_s)
 
     def _observed(self, view: ClusterView) -> None:
         self._recorder.record(

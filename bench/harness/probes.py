@@ -1,4 +1,4 @@
-"""What is read from outside of the processes: CPU time, memory, and the nodes' own metrics."""
+"""Reads the CPU time and memory of processes, and scrapes the nodes' metrics."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A client that writes down everything it sees, before anybody acts on it."""
+"""A client that records every response before its caller can act on it."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""One worker process of the demo, or of chaos: ``python -m timeball.bench.harness.worker_main``.
+"""The worker process of the demo and of chaos runs.
 
-It runs the client library's own `Worker` and records all that it sees. What a handler does
-depends on the label in the job's payload; most do nothing, quickly, and a few misbehave on
-purpose so that the cluster can show what it does about it.
+Run as ``python -m timeball.bench.harness.worker_main``. It runs the client library's `Worker` and
+records everything it sees. The label in a job's payload selects the handler: most return at once,
+and a few misbehave on purpose to exercise the cluster's response.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class Handlers:
         )
         match label:
             case workload.FLAKY if context.attempt <= workload.FLAKY_FAILURES:
-                raise ConnectionError(f"attempt {context.attempt} meets a service that is down")
+                raise ConnectionError(f"attempt {context.attempt}: a required service is down")
             case workload.POISON if not self._cure.exists():
                 raise Poisoned("the template of this invoice is broken")
             case workload.CRASH if context.attempt == 1:
@@ -100,7 +100,7 @@ async def work(urls: list[str], name: str, history: Path, cure: Path, lease_ms: 
 
 
 @click.command()
-@click.option("--urls", required=True, help="The nodes, with commas between.")
+@click.option("--urls", required=True, help="Node URLs, separated by commas.")
 @click.option("--name", required=True)
 @click.option("--history", required=True, type=click.Path(path_type=Path))
 @click.option("--cure", required=True, type=click.Path(path_type=Path))

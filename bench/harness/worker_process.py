@@ -1,7 +1,6 @@
-"""The worker processes of a run: started, signalled and ended by their process ids.
+"""Starts, signals and stops the worker processes of a run.
 
-Each runs in its own session, so that a Ctrl-C at the terminal reaches the harness alone,
-which then ends them in order.
+Each runs in its own session, so Ctrl-C reaches only the harness, which then stops them in order.
 """
 
 from __future__ import annotations

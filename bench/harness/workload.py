@@ -1,6 +1,6 @@
-"""The demo's jobs: what is submitted, under which labels, and what each asks of its worker.
+"""The demo's jobs, and the labels that select their handlers.
 
-A payload is ``{"label": …}``; the worker (`demo_worker`) looks only at the label.
+A payload is ``{"label": …}``; the worker (`worker_main`) reads only the label.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Load and its measurement: lean generators, exact accounting, one driver for every bench."""
+"""Load benchmarks: lightweight generators, exact accounting, and one driver for all of them."""

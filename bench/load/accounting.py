@@ -1,7 +1,7 @@
-"""The account of a run: the generators' records merged, execution by execution.
+"""Merges the generators' records and accounts for every execution.
 
-Exact, whatever the number: every execution that the cluster acknowledged must have one
-accepted completion, and only one, and nothing may have come before its time.
+Each acknowledged execution must have exactly one accepted completion, and none may be delivered
+early. The check is exact, not sampled.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The commands `timeball bench …`."""
+"""The load benchmarks of `timeball bench`."""
 
 from __future__ import annotations
 
@@ -35,7 +35,10 @@ _FORESEEN = (RunFailed, GeneratorFailed, NodeFailed, PlotUnavailable, TimeoutErr
 
 @click.group()
 def bench() -> None:
-    """Measure a cluster of three nodes on this machine, fsync on (or the one at --urls)."""
+    """Run benchmarks and fault tests on a local three-node cluster, with fsync enabled.
+
+    Commands that have --urls can use an existing cluster instead.
+    """
 
 
 def _options(*names: str) -> Callable[[Command], Command]:
@@ -55,14 +58,14 @@ _SHARED: dict[str, Callable[[Command], Command]] = {
         type=click.FloatRange(min=1, max=1_000_000),
         default=1_000.0,
         show_default=True,
-        help="Executions due in a second.",
+        help="Executions due per second.",
     ),
     "seconds": click.option(
         "--seconds",
         type=click.FloatRange(min=0.5, max=86_400),
         default=10.0,
         show_default=True,
-        help="Length of the measured window.",
+        help="Duration of the measurement.",
     ),
     "warmup": click.option(
         "--warmup",
@@ -70,14 +73,14 @@ _SHARED: dict[str, Callable[[Command], Command]] = {
         type=click.FloatRange(min=0.5, max=600),
         default=3.0,
         show_default=True,
-        help="Seconds of the same load before it; not measured, but checked.",
+        help="Seconds of load before the measurement. Checked for correctness, but not measured.",
     ),
     "mode": click.option(
         "--mode",
         type=click.Choice(["steady", "preloaded"]),
         default="steady",
         show_default=True,
-        help="Submit while firing, or everything before the first is due.",
+        help="steady: submit jobs during the run. preloaded: submit all before the first is due.",
     ),
     "client": click.option(
         "--client",
@@ -93,62 +96,70 @@ _SHARED: dict[str, Callable[[Command], Command]] = {
         help="With --client library: the concurrency of each Worker.  [default: the Worker's own]",
     ),
     "workers": click.option(
-        "--workers", type=click.IntRange(1, 64), default=2, show_default=True, help="Processes."
+        "--workers",
+        type=click.IntRange(1, 64),
+        default=2,
+        show_default=True,
+        help="Number of worker processes.",
     ),
     "submitters": click.option(
-        "--submitters", type=click.IntRange(1, 64), default=1, show_default=True, help="Processes."
+        "--submitters",
+        type=click.IntRange(1, 64),
+        default=1,
+        show_default=True,
+        help="Number of submitter processes.",
     ),
     "batch": click.option(
         "--batch",
         type=click.IntRange(1, 1_000),
-        help="Jobs in a POST; 1: unbatched, with one execution in a claim, too.  [default: what"
-        " comes in 10 ms, at least 100]",
+        help="Jobs per create request. 1 disables batching, also for claims.  [default: 10 ms "
+        "worth of jobs, at least 100]",
     ),
     "claim": click.option(
         "--claim",
         type=click.IntRange(1, 1_000),
-        help=f"Most executions in a claim.  [default: {scenarios.CLAIM}, or 1 with --batch 1]",
+        help=f"Maximum executions per claim.  [default: {scenarios.CLAIM}, or 1 with --batch 1]",
     ),
     "executions": click.option(
         "--executions",
         type=click.IntRange(1, 20_000_000),
         default=10_000,
         show_default=True,
-        help="How many.",
+        help="Number of executions.",
     ),
     "pending": click.option(
         "--pending",
         type=click.IntRange(0, 20_000_000),
         default=0,
         show_default=True,
-        help="Other jobs that are pending meanwhile, due far ahead.",
+        help="Number of additional jobs that stay pending throughout, due far in the future.",
     ),
     "kill": click.option(
         "--kill-leader-every",
         "kill_leader_every_s",
         type=click.FloatRange(min=0, max=86_400),
         default=0.0,
-        help="SIGKILL whoever leads, every so many seconds, and restart it.",
+        help="Kill the leader (SIGKILL) and restart it at this interval, in seconds.",
     ),
     "snapshot": click.option(
         "--snapshot-meanwhile",
         is_flag=True,
-        help="Have each node take a snapshot in the measured window; fail if none was taken.",
+        help="Make each node take a snapshot during the measurement; fail if none was taken.",
     ),
     "urls": click.option(
-        "--urls", default="", help="Use the cluster of these nodes, with commas between."
+        "--urls", default="", help="Use an existing cluster: node URLs, separated by commas."
     ),
     "plot": click.option(
         "--plot",
         "plot_path",
         type=click.Path(dir_okay=False, writable=True, path_type=Path),
-        help="Draw lag over time and the percentile curve into this PNG file.",
+        help="Plot lag over time and the percentile curve to this PNG file.",
     ),
     "json": click.option(
         "--json",
         "json_path",
         type=click.Path(dir_okay=False, writable=True, allow_dash=True, path_type=Path),
-        help="Write one JSON object to this file; `-`: to stdout, in place of the table.",
+        help="Write the results as JSON to this file, or with `-` to stdout instead of the table.",
     ),
 }
 _LOAD = ("rate", "seconds", "warmup", "mode", "workers", "submitters", "batch", "claim", "pending")
@@ -158,7 +169,7 @@ _CLIENT = ("client", "concurrency")
 @bench.command("fire-lag")
 @_options(*_LOAD, *_CLIENT, "kill", "snapshot", "urls", "plot")
 def fire_lag(json_path: Path | None, plot_path: Path | None, **given: Any) -> None:
-    """Fire lag of an open loop: due instant to the committed lease in a worker's hands.
+    """Measure fire lag at a fixed rate: the time from a job's due time until a worker has it.
 
     With --client library, the lag ends when the task's function starts.
     """
@@ -171,7 +182,7 @@ def fire_lag(json_path: Path | None, plot_path: Path | None, **given: Any) -> No
     type=click.FloatRange(min=0.1),
     default=25.0,
     show_default=True,
-    help="A rate is held while the p99 of its fire lag is no higher.",
+    help="A rate counts as sustained if its p99 fire lag is at most this many milliseconds.",
 )
 @click.option(
     "--from",
@@ -179,7 +190,7 @@ def fire_lag(json_path: Path | None, plot_path: Path | None, **given: Any) -> No
     type=click.FloatRange(min=1, max=1_000_000),
     default=10_000.0,
     show_default=True,
-    help="The first rate, executions a second.",
+    help="First rate to try, in executions per second.",
 )
 @click.option(
     "--to",
@@ -187,11 +198,11 @@ def fire_lag(json_path: Path | None, plot_path: Path | None, **given: Any) -> No
     type=click.FloatRange(min=1, max=1_000_000),
     default=60_000.0,
     show_default=True,
-    help="The highest rate that is tried.",
+    help="Highest rate to try, in executions per second.",
 )
 @_options("seconds", "warmup", "workers", "submitters", "batch", "claim", *_CLIENT, "urls", "plot")
 def peak(json_path: Path | None, plot_path: Path | None, **given: Any) -> None:
-    """The highest steady rate that is held: rising rates, then halving, each on a new cluster."""
+    """Find the highest sustainable rate. Each rate is tried on a new cluster."""
     if given["lowest"] > given["highest"]:
         raise click.BadParameter("--from is higher than --to")
     _run_and_plot("Peak", scenarios.peak, given, json_path, plot_path)
@@ -200,21 +211,21 @@ def peak(json_path: Path | None, plot_path: Path | None, **given: Any) -> None:
 @bench.command()
 @_options("executions", "submitters", "batch", "urls")
 def submit(json_path: Path | None, **given: Any) -> None:
-    """Creates a second, as fast as they are answered."""
+    """Measure how many jobs per second can be created."""
     _finish("Submit", _run(scenarios.submit, given), json_path)
 
 
 @bench.command()
 @_options("executions", "workers", "batch", "claim", "urls")
 def claim(json_path: Path | None, **given: Any) -> None:
-    """Leases a second out of a backlog."""
+    """Measure how many executions per second can be claimed from a backlog."""
     _finish("Claim", _run(scenarios.claim, given), json_path)
 
 
 @bench.command()
 @_options("executions", "workers", "batch", "claim", "urls")
 def burst(json_path: Path | None, **given: Any) -> None:
-    """All executions due on one instant: the time until all are in workers' hands."""
+    """Make all executions due at the same time, and measure how long delivering them takes."""
     _finish("Burst", _run(scenarios.burst, given), json_path)
 
 
@@ -226,19 +237,19 @@ def burst(json_path: Path | None, **given: Any) -> None:
     type=click.IntRange(0, 20_000_000),
     default=100_000,
     show_default=True,
-    help="One-shot jobs that are pending, due far ahead.",
+    help="Number of pending one-shot jobs, due far in the future.",
 )
-@click.option("--keyed", is_flag=True, help="Measure jobs with idempotency keys, too.")
+@click.option("--keyed", is_flag=True, help="Also measure jobs with idempotency keys.")
 @_options(*(name for name in _LOAD if name != "pending"), "plot")
 def scale(json_path: Path | None, plot_path: Path | None, **given: Any) -> None:
-    """Many pending executions: memory, fire lag beside them, snapshots, stalls, restarts."""
+    """Measure memory, fire lag, snapshots and restarts with many pending executions."""
     _run_and_plot("Scale", measure_scale, given, json_path, plot_path)
 
 
 @bench.command()
 @_options(*_LOAD, *_CLIENT, "kill", "plot")
 def failover(json_path: Path | None, plot_path: Path | None, **given: Any) -> None:
-    """The gaps that workers see while leaders are killed (every 10 s, unless said otherwise)."""
+    """Kill the leader repeatedly (by default every 10 s), and measure the gaps in delivery."""
     given["kill_leader_every_s"] = given["kill_leader_every_s"] or 10.0
     _run_and_plot("Fail-over", scenarios.failover, given, json_path, plot_path)
 
@@ -250,11 +261,11 @@ def failover(json_path: Path | None, plot_path: Path | None, **given: Any) -> No
     multiple=True,
     default=(10_000, 100_000, 1_000_000),
     show_default=True,
-    help="How many timers are held; may be repeated.",
+    help="Number of timers. Repeatable.",
 )
 @_options()
 def wheel(json_path: Path | None, entries: tuple[int, ...]) -> None:
-    """The timing wheel against a heap and a sorted list, in this process alone."""
+    """Compare the timing wheel with a heap and a sorted list. Starts no cluster."""
     with progress_display() as show:
         figures = compare_wheels(entries, show)
     _finish("Wheel", figures, json_path)
@@ -295,7 +306,7 @@ def _run(
         ):
             return asyncio.run(until_signalled(measure(Path(folder), options, show)))
     except (asyncio.CancelledError, KeyboardInterrupt):
-        click.echo("Interrupted; every process is ended.", err=True)
+        click.echo("Interrupted; all processes have been stopped.", err=True)
         sys.exit(EXIT_INTERRUPTED)
     except _FORESEEN as error:
         click.echo(f"FAILED: {type(error).__name__}: {error}", err=True)
@@ -303,7 +314,7 @@ def _run(
 
 
 def _finish(title: str, figures: Figures, json_path: Path | None) -> None:
-    """Print the figures, and end with 1 when something was early, lost or accepted twice."""
+    """Print the results, and exit with 1 if an execution was early, lost or accepted twice."""
     report = msgspec.json.format(msgspec.json.encode(figures), indent=2)
     if json_path is not None and str(json_path) == "-":
         click.echo(report)

@@ -1,8 +1,7 @@
-"""The one driver behind all benches: a cluster, load generators, a window that is measured.
+"""The driver of all load benchmarks: runs a cluster and generators, and measures one window.
 
-The cluster's nodes, the workers, the submitters and this driver are separate processes. The
-driver fixes the start, looks at the processes when the measured window begins and ends, and
-otherwise stays out of the way; no process outlives it.
+Nodes, workers, submitters and the driver are separate processes. The driver sets the start time,
+samples the processes at both ends of the window, and is otherwise idle. No process outlives it.
 """
 
 from __future__ import annotations
@@ -160,7 +159,7 @@ class Driver:
                     self.core = view.core or "unknown"
                     return view
             await asyncio.sleep(LOOK_S)
-        raise RunFailed("no node leads")
+        raise RunFailed("the cluster has no leader")
 
     async def _view(self, url: str) -> ClusterView | None:
         try:
@@ -234,7 +233,7 @@ class Driver:
         one in the window. Raises GeneratorFailed or RunFailed.
         """
         if kill_leader_every_s and self.cluster is None:
-            raise RunFailed("only nodes that were started here can be killed")
+            raise RunFailed("cannot kill nodes of an external cluster; omit --urls")
         self._runs += 1
         folder = self.folder / f"run-{self._runs}"
         folder.mkdir()
@@ -344,7 +343,9 @@ class _Run:
             self._driver.show(f"Submitting ({done:,})", done / self._plan.total)
             await asyncio.sleep(LOOK_S)
         if self._workers and _now_ms() > start_ms:
-            raise RunFailed("the first execution was due before all were submitted: give more time")
+            raise RunFailed(
+                "the first execution became due before all were submitted; preloading was too slow"
+            )
 
     async def _until(self, instant_ms: float, start_ms: int, end_ms: int) -> None:
         while (left_ms := instant_ms - time.time_ns() / 1e6) > 0:

@@ -1,4 +1,4 @@
-"""The driver's end of its load generators: started, told what to do, and ended in every case."""
+"""Starts, controls and always stops a load-generator process on behalf of the driver."""
 
 from __future__ import annotations
 

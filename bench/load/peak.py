@@ -1,8 +1,8 @@
-"""The highest steady rate: which rates are tried, and when one counts as held.
+"""Searches for the highest sustainable rate.
 
-Each rate is tried on a cluster of its own (unless one is given): what an overloaded probe
-leaves behind, a backlog, leases that run out and the journal of all that, would disturb the
-next. Rates rise by steps until one is not held; then the gap is halved.
+Rates rise in steps until one is not sustained; the search then bisects. Each rate runs on a new
+cluster (unless one is given), because the backlog, expiring leases and journal of an overloaded run
+would distort the next.
 """
 
 from __future__ import annotations

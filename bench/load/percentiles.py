@@ -1,4 +1,4 @@
-"""Percentiles of lags, from HDR histograms with three significant digits."""
+"""Lag percentiles, from HDR histograms with three significant digits."""
 
 from __future__ import annotations
 

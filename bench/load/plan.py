@@ -1,8 +1,8 @@
-"""The plan of a run: what is due when, who submits it and how, fixed before anything starts.
+"""The plan of a run, fixed in advance: what is due when, and how it is submitted.
 
-Executions are numbered. The due instant of each number follows from the plan and the start
-alone, so nothing that the cluster or a generator does can shift it: the load is an open
-loop, and a stall shows up as the lag of everything that was due during it.
+Executions are numbered, and each due time follows from the plan and the start time alone. Neither
+the cluster nor a generator can shift it. The load is thus an open loop: a stall shows up as lag for
+everything that was due during it.
 """
 
 from __future__ import annotations

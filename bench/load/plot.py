@@ -1,4 +1,4 @@
-"""The picture of a run: lag over time, and the percentile curve."""
+"""Plots a run: lag over time, and the percentile curve."""
 
 from __future__ import annotations
 
@@ -151,7 +151,7 @@ def _draw_curve(axes: Any, observed: Observed) -> None:
     axes.set_xticks([_place(p) for p in marked], [f"{p:g} %" for p in marked])
     axes.minorticks_off()
     axes.set_title(f"Percentiles of {lags.count:,} executions, ms", fontsize=10, loc="left")
-    axes.set_xlabel("share of executions that were no later", fontsize=9)
+    axes.set_xlabel("percentile", fontsize=9)
     axes.set_xlim(1, 1.3 * max(places, default=2.0))
     axes.set_ylim(0, 1.12 * max(values, default=1.0))
 

@@ -1,4 +1,4 @@
-"""What is shown on stderr while a bench runs: a bar at a terminal, a line a step elsewhere."""
+"""Shows a benchmark's progress on stderr: a bar on a terminal, otherwise one line per step."""
 
 from __future__ import annotations
 

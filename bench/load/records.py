@@ -1,7 +1,7 @@
-"""What load generators write down: flat arrays, no line per execution.
+"""What load generators record, stored in flat arrays.
 
-Each generator holds its own and writes them to one file when it stops; the driver merges
-them (`accounting`). An execution takes 35 bytes, an hour at 10,000/s about a gigabyte.
+Each generator writes its arrays to one file when it stops, and `accounting` merges them. An
+execution takes 35 bytes, so an hour at 10,000/s takes about a gigabyte.
 """
 
 from __future__ import annotations

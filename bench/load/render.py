@@ -1,4 +1,4 @@
-"""The table of a bench, for people; everything else stands in the JSON object."""
+"""Renders a benchmark's main results as a table. The JSON output has all of them."""
 
 from __future__ import annotations
 

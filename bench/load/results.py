@@ -1,4 +1,4 @@
-"""The figures of a run: what `timeball bench` prints as one JSON object."""
+"""Computes the results of a run, which `timeball bench` prints as one JSON object."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a large number of pending executions costs: memory, snapshots, stalls and restarts."""
+"""Measures the cost of many pending executions: memory, snapshots, loop stalls and restarts."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ async def scale(folder: Path, options: Options, show: Show) -> tuple[Figures, Ob
 async def _weigh(driver: Driver, options: Options) -> Figures:
     """Have the jobs pending, and tell their memory."""
     if driver.cluster is None:
-        raise RunFailed("memory and restarts are measured of nodes that were started here")
+        raise RunFailed("memory and restarts cannot be measured on an external cluster")
     empty, before = driver.usage(), await driver.metrics()
     began = time.monotonic()
     await fill(driver, options)

@@ -1,4 +1,4 @@
-"""What each bench of a cluster does with the driver: its plan, its run, its figures."""
+"""The cluster benchmarks: each builds a plan, runs it with the driver, and computes results."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ def make_plan(driver: Driver, options: Options, **other: object) -> Plan:
     }
     plan = msgspec.convert(fields, Plan)
     if plan.total > MAX_EXECUTIONS:
-        raise RunFailed(f"{plan.total} executions are more than {MAX_EXECUTIONS}")
+        raise RunFailed(f"{plan.total} executions exceed the maximum of {MAX_EXECUTIONS}")
     return plan
 
 
@@ -302,7 +302,7 @@ def _correctness(observed: Observed) -> Figures:
 async def failover(folder: Path, options: Options, show: Show) -> tuple[Figures, Observed]:
     """The open loop while leaders are killed: the gaps that workers see."""
     if not options.kill_leader_every_s:
-        raise RunFailed("a fail-over bench kills leaders: say how often")
+        raise RunFailed("the failover benchmark requires --kill-leader-every")
     figures, observed = await fire_lag(folder, options, show)
     if not observed.kills:
         raise RunFailed("the window ended before a leader was killed")

@@ -1,7 +1,7 @@
-"""The timing wheel against a heap and a sorted list, on one and the same work.
+"""Compares the timing wheel with a heap and a sorted list on the same workload.
 
-Each holds a number of timers, due over an hour; a fifth is cancelled, as leases are that
-end in time; the rest fires in steps of one millisecond's worth of timers at a time.
+Each holds timers that are due over an hour. A fifth are cancelled, like leases that complete in
+time. The rest fire in steps of one millisecond's worth of timers.
 """
 
 from __future__ import annotations

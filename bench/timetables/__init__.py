@@ -1,1 +1,1 @@
-"""Timetables under faults that strike on the full second: no nominal time missing, none twice."""
+"""`timeball bench timetables`: checks recurring jobs while the leader fails at their fire times."""

@@ -1,7 +1,7 @@
-"""What must hold of timetables under catch-up `one`, beside what must hold of every run.
+"""Checkers specific to recurring jobs with the catch-up rule `one`.
 
-The evidence is what workers recorded, and the cluster's listings in the end. What should have
-happened is the reference's arithmetic.
+They compare the workers' recorded history and the cluster's final listings with the nominal times
+that `reference` computes.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ def check_accounted(run: Run) -> Finding:
         if not creation.sent_us // 1000 <= created_ms <= creation.acked_us // 1000:
             case.violated(
                 view.job_id,
-                f"says it was created at {created_ms} ms, but was asked for at {creation.sent_us}"
-                f" us and acknowledged at {creation.acked_us} us",
+                f"reports creation at {created_ms} ms, but was requested at {creation.sent_us} us "
+                f"and acknowledged at {creation.acked_us} us",
             )
         for nominal in sorted(set(ledger.ran) - set(ledger.named)):
-            case.violated(f"{view.job_id}-{nominal}", "ran, and its timetable names no such time")
+            case.violated(f"{view.job_id}-{nominal}", "ran at a time that is not in its schedule")
         missing = [nominal for nominal in ledger.named if nominal not in ledger.ran]
         if len(missing) != counts.coalesced:
             case.violated(
@@ -51,7 +51,8 @@ def check_accounted(run: Run) -> Finding:
             case.violated(view.job_id, f"counts {counts.missed} times as missed: `one` misses none")
         if view.state != "completed" or view.next_fires:
             case.violated(
-                view.job_id, f"has come to its end, yet is {view.state}, next: {view.next_fires}"
+                view.job_id,
+                f"its schedule has ended, but it is {view.state}, next: {view.next_fires}",
             )
     return case.finding()
 
@@ -80,7 +81,9 @@ def check_once(run: Run) -> Finding:
                 case.violated(subject, f"ran as {len(ids)} executions: {ids}")
             tokens = {token for execution in ids for token in accepted[execution]}
             if len(tokens) > 1:
-                case.violated(subject, f"completions under the tokens {sorted(tokens)} count")
+                case.violated(
+                    subject, f"completions were accepted for several tokens: {sorted(tokens)}"
+                )
             winners = {a.token for v in views for a in v.attempts if a.outcome == "succeeded"}
             known = tokens or {token for execution in ids for token in sent[execution]}
             if not winners or not winners <= known:
@@ -98,7 +101,7 @@ def _renamed(run: Run, case: Case) -> None:
     for delivery in run.of(Delivered):
         view = run.executions.get(delivery.execution_id)
         if view is None:
-            case.violated(delivery.execution_id, "was delivered, and is not listed")
+            case.violated(delivery.execution_id, "was delivered, but is not listed")
         elif instant_ms(view.nominal_at) != delivery.nominal_ms:
             case.violated(
                 delivery.execution_id,

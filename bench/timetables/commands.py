@@ -33,43 +33,45 @@ WIDTH = 140
     type=click.FloatRange(min=0.2, max=120),
     default=10.0,
     show_default=True,
-    help="How long the timetables run.",
+    help="How long the recurring jobs run.",
 )
-@click.option("--seed", type=click.IntRange(min=0), help="Repeats the strikes.")
+@click.option(
+    "--seed", type=click.IntRange(min=0), help="Random seed. It reproduces the sequence of faults."
+)
 @click.option(
     "--each-second",
     type=click.IntRange(min=1, max=500),
     default=20,
     show_default=True,
-    help="Timetables that beat each second.",
+    help="Number of jobs that fire every second.",
 )
 @click.option(
     "--each-minute",
     type=click.IntRange(min=0, max=500),
     default=20,
     show_default=True,
-    help="Timetables that beat each minute.",
+    help="Number of jobs that fire every minute.",
 )
 @click.option(
     "--spacing",
     type=click.Choice(["5", "6", "10", "12", "15", "20", "30", "60"]),
     default=str(SPACING_S),
     show_default=True,
-    help="Seconds from one strike to the next.",
+    help="Seconds between faults.",
 )
 @click.option(
     "--pause",
     type=click.FloatRange(min=3, max=60),
     default=PAUSE_S,
     show_default=True,
-    help="Seconds for which a leader is stopped.",
+    help="Seconds for which a paused leader stays stopped (SIGSTOP).",
 )
 @click.option(
     "--keep",
     type=click.Path(file_okay=False, path_type=Path),
-    help="Keep logs, data and histories in this new or empty folder.",
+    help="Keep logs, data and recorded histories in this new or empty directory.",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object on stdout instead.")
+@click.option("--json", "as_json", is_flag=True, help="Print the report as one JSON object.")
 def timetables(
     minutes: float,
     seed: int | None,
@@ -80,11 +82,11 @@ def timetables(
     keep: Path | None,
     as_json: bool,
 ) -> None:
-    """Strike the leader at the instants that timetables name, and check that none is lost.
+    """Fail the leader just as recurring jobs fire, and check that each occurrence runs once.
 
-    It is killed, stopped or cut off by turns, 100 ms before a full second or upon it. Ends with 1
-    when a nominal time is missing, came twice or came early, or another promise was broken; then
-    the nodes' logs, data and the recorded history are kept, and named.
+    The leader is killed, paused or partitioned in turn, either on a full second or 100 ms before
+    it. Exits with 1 if an occurrence is missing, duplicated or early, or another guarantee was
+    violated, and prints where the logs, data and recorded history are kept.
     """
     if keep is not None:
         keep = keep.absolute()
@@ -115,7 +117,7 @@ def _run(
     try:
         done = asyncio.run(until_signalled(storm.execute(1)))
     except (asyncio.CancelledError, KeyboardInterrupt):
-        click.echo("Interrupted; every process is ended.", err=True)
+        click.echo("Interrupted; all processes have been stopped.", err=True)
         sys.exit(EXIT_INTERRUPTED)
     except (NodeFailed, TimeoutError) as error:
         click.echo(f"FAILED: {type(error).__name__}: {error}", err=True)

@@ -1,8 +1,8 @@
-"""When faults strike the leader of timetables: at the very instants that these name.
+"""Schedules leader faults at the exact times when recurring jobs fire.
 
-A strike falls on each mark of the wall clock that is a multiple of the spacing, by turns 100 ms
-before it and upon it, so that over the minutes both meet the full minute: :59.9 when the next
-occurrence is about to be due, :00.0 when it is being granted and its timetable moves on.
+A fault is injected at each wall-clock multiple of the spacing, alternately 100 ms before it and
+exactly on it. Over several minutes both variants meet the full minute: at :59.9 the next occurrence
+is about to be due, and at :00.0 it is being granted while its schedule advances.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""How late occurrences were, by the fault that stood when they fell due."""
+"""Groups the lag of occurrences by the fault that was active at their due time."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Which timetables run, and which nominal times they name, by arithmetic alone.
+"""Defines the recurring jobs of the trial, and computes their nominal times arithmetically.
 
-Every timetable here beats once a second or once a minute, on the full one; whatever its form and
-its time zone, for clocks everywhere differ from UTC by whole minutes. So its nominal times are
-the multiples of its period, and nobody has to read a cron expression to know them.
+Every job fires on each full second or each full minute. That holds in any time zone, because all
+UTC offsets are whole minutes. Its nominal times are thus the multiples of its period, and no cron
+expression has to be parsed.
 """
 
 from __future__ import annotations

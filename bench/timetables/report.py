@@ -1,4 +1,4 @@
-"""The report of timetables under faults: how late, what is accounted for, and the verdict last."""
+"""The report of `timeball bench timetables`: lag by fault, occurrence counts and the verdict."""
 
 from __future__ import annotations
 
@@ -111,14 +111,14 @@ def render(report: Report, done: RoundResult, console: Console) -> None:
     console.print(_lags_table(report))
     console.print(rules_table(report.examined, report.broken))
     console.print(
-        f"{report.seconds:g} s, seed {report.seed}: {report.strikes} strikes,"
-        f" {report.strikes_before} of them just before a full second and"
-        f" {report.strikes - report.strikes_before} upon one"
+        f"{report.seconds:g} s, seed {report.seed}: {report.strikes} faults, "
+        f"{report.strikes_before} just before a full second and "
+        f"{report.strikes - report.strikes_before} exactly on one"
     )
     console.print(
-        f"{report.timetables} timetables named {report.nominal_times} times:"
-        f" {report.fired} fired, {report.coalesced} coalesced, {report.missed} missed;"
-        f" longest silence {report.longest_silence_ms:.0f} ms"
+        f"{report.timetables} recurring jobs had {report.nominal_times} nominal times: "
+        f"{report.fired} fired, {report.coalesced} coalesced, {report.missed} missed; longest "
+        f"silence {report.longest_silence_ms:.0f} ms"
     )
     for violation in done.violations[:SHOWN]:
         text = f"{violation.rule}: {violation.subject}: {violation.detail}"
@@ -130,14 +130,14 @@ def render(report: Report, done: RoundResult, console: Console) -> None:
 
 def _lags_table(report: Report) -> Table:
     table = Table(
-        title="From the nominal time to a worker, ms, by the fault that stood then",
+        title="Lag from nominal time to delivery in ms, by active fault",
         box=box.SIMPLE,
         title_justify="left",
     )
     table.add_column("fault")
     for name in ("strikes", "occurrences", "p50", "p99", "max", "longest silence"):
         table.add_column(name, justify="right")
-    table.add_column("what is done", style="dim")
+    table.add_column("fault", style="dim")
     for kind, row in report.lags.items():
         figures = ["0", "–", "–", "–"]
         if row.lag is not None:
@@ -145,6 +145,6 @@ def _lags_table(report: Report) -> Table:
             figures = [str(row.lag.count), *(f"{ms:.1f}" for ms in spans)]
         silence = "–" if row.silence_ms is None else f"{row.silence_ms:.0f}"
         strikes = str(row.strikes) if kind in KINDS else "–"
-        what = KINDS[kind].what if kind in KINDS else "nothing is broken"
+        what = KINDS[kind].what if kind in KINDS else "no fault"
         table.add_row(kind, strikes, *figures, silence, what)
     return table

@@ -1,4 +1,4 @@
-"""The trial of timetables: many that beat alike, workers that complete, faults on the mark."""
+"""The recurring-jobs trial: many jobs that fire together, workers, and precisely timed faults."""
 
 from __future__ import annotations
 

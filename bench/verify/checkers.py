@@ -1,10 +1,10 @@
-"""The checkers: what must hold of every run, whatever failed during it.
+"""Checks the guarantees that must hold in every run, whatever faults occurred.
 
-Each reads a `Run` (the recorded history and the cluster's final answers) and returns a
-`Finding`: how many things it looked at and every violation with its evidence. They know
-nothing of the cluster's inside, so the cluster cannot make them agree with itself.
+Each checker reads a `Run` (the recorded history and the cluster's final state) and returns a
+`Finding`: how many items it examined, and every violation with its evidence. Checkers know nothing
+of the cluster's internals, so a bug there cannot hide itself.
 
-A checker that looked at nothing has proved nothing: `examined` says so.
+A checker that examined nothing has proved nothing; `examined` shows that.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ def check_lost(run: Run) -> Finding:
         if creation.job_id not in run.jobs:
             case.violated(creation.job_id, f"acknowledged at {creation.acked_us} us, now unknown")
         elif not run.executions_by_job.get(creation.job_id) and not _may_have_none(run, creation):
-            case.violated(creation.job_id, "acknowledged, and has no execution")
+            case.violated(creation.job_id, "acknowledged, but has no execution")
     _completions_lost(run, case)
     _cancels_lost(run, case)
     _replays_lost(run, case)
@@ -92,7 +92,7 @@ def _completions_lost(run: Run, case: Case) -> None:
         tokens = {attempt.token: attempt.outcome for attempt in view.attempts}
         for answer in accepted:
             if answer.token not in tokens:
-                case.violated(execution_id, f"no attempt left of accepted token {answer.token}")
+                case.violated(execution_id, f"no attempt has the accepted token {answer.token}")
             elif answer.kind == "complete" and (
                 view.state != "succeeded" or tokens[answer.token] != "succeeded"
             ):
@@ -138,7 +138,7 @@ def _replays_lost(run: Run, case: Case) -> None:
         )
         expired = view is not None and view.reason == "expired"
         if view is None or (view.state in ("dead", "skipped") and not later and not expired):
-            case.violated(replay.execution_id, "replay acknowledged, and never tried again")
+            case.violated(replay.execution_id, "replay acknowledged, but never attempted again")
 
 
 def check_early(run: Run) -> Finding:
@@ -321,7 +321,9 @@ def check_duplicate_jobs(run: Run) -> Finding:
     unasked = sorted(set(run.jobs) - set(run.creations))
     if len(unasked) > unanswered:
         for job_id in unasked:
-            case.violated(job_id, f"a job that nobody asked for; {unanswered} creates unanswered")
+            case.violated(
+                job_id, f"a job that no client submitted; {unanswered} creates got no response"
+            )
     return case.finding()
 
 
@@ -371,9 +373,9 @@ def check_undelivered(run: Run) -> Finding:
             if instant_ms(view.due_at) <= settled_ms:
                 case.violated(view.execution_id, f"due at {view.due_at} and still {view.state}")
         elif view.state in ("leased", "running"):
-            case.violated(view.execution_id, f"still {view.state} when all should be over")
+            case.violated(view.execution_id, f"still {view.state} at the end of the run")
         elif view.state == "succeeded" and view.execution_id not in run.deliveries:
-            case.violated(view.execution_id, "succeeded, and no worker ever received it")
+            case.violated(view.execution_id, "succeeded, but no worker ever received it")
     return case.finding()
 
 
@@ -383,7 +385,7 @@ def check_replicas(run: Run) -> Finding:
     nodes = run.final.nodes
     case.examined = len(nodes)
     if len(nodes) != run.final.expected_nodes:
-        case.violated("cluster", f"{len(nodes)} of {run.final.expected_nodes} nodes answered")
+        case.violated("cluster", f"{len(nodes)} of {run.final.expected_nodes} nodes responded")
     if len({node.applied_index for node in nodes}) > 1:
         standing = {node.node: node.applied_index for node in nodes}
         case.violated("cluster", f"applied indexes differ: {standing}")
@@ -392,7 +394,7 @@ def check_replicas(run: Run) -> Finding:
         case.violated("cluster", f"state digests differ at one index: {digests}")
     for node in nodes:
         if not isinstance(node.state_digest, str):
-            case.violated(node.node, "answered without a state digest")
+            case.violated(node.node, "responded without a state digest")
     return case.finding()
 
 

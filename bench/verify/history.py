@@ -1,12 +1,12 @@
-"""The recorded history: what clients, workers and the demo itself saw, as typed events.
+"""The recorded history: what clients, workers and the harness observed, as typed events.
 
-Every process appends to its own file, one JSON object a line, each written by one
-unbuffered `write` *before* the process acts on what it records: a SIGKILL loses nothing
-that the process had already let others see. `read_history` merges the files in order of
-time; all writers share one machine, so their wall clocks are comparable.
+Each process appends to its own file, one JSON object per line. A line is written with one
+unbuffered `write` *before* the process acts on it, so SIGKILL cannot lose anything that others may
+have observed. `read_history` merges the files by time; all writers run on one machine, so their
+wall clocks are comparable.
 
-Instants are epoch microseconds (`…_us`) where this harness measures, and epoch
-milliseconds (`…_ms`) where they come from the protocol.
+Timestamps are epoch microseconds (`…_us`) when the harness measures them, and epoch milliseconds
+(`…_ms`) when they come from the protocol.
 """
 
 from __future__ import annotations

@@ -1,10 +1,9 @@
-"""Figures of a run, measured from the recorded history where a worker stands.
+"""Computes a run's measurements from the recorded history, as workers experienced them.
 
-Fire lag is the time from the due instant of an execution to the moment when a worker had
-the answer to its claim in hand: the whole way over the wheel, the log's commit on a
-majority of disks and the network. It is given twice, and each says what it covers: over
-**all** first attempts, and over the **steady** ones alone, due outside of the windows in
-which the run itself had broken something.
+Fire lag is the time from an execution's due time until a worker has the claim response. It includes
+the timing wheel, the commit on a majority of disks, and the network. It is reported twice: over
+**all** first attempts, and over the **steady** ones, which were due outside the windows of injected
+faults.
 """
 
 from __future__ import annotations

@@ -1,10 +1,9 @@
-"""Nominal times enumerated the slow way, independent of the planner that is being checked.
+"""Enumerates nominal times by brute force, independently of the planner under test.
 
-A checker must not ask the code under test what should have happened: an interval is
-arithmetic, and a cron expression is tried against every single second. Only what the
-demo and the fault tests use is understood: no restriction of days or months, and UTC but for
-expressions of every hour and minute, to which the zone does not matter: clocks everywhere differ
-from UTC by whole minutes.
+An interval is plain arithmetic, and a cron expression is matched against every second. Only what
+the demo and the fault tests use is supported: no day or month restrictions, and UTC only. The
+exception is expressions that match every hour and minute, for which the zone is irrelevant, because
+all UTC offsets are whole minutes.
 """
 
 from __future__ import annotations

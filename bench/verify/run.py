@@ -1,7 +1,6 @@
-"""A finished run, indexed: the recorded history and the cluster's final answers.
+"""Indexes a finished run: its recorded history and the cluster's final state.
 
-Checkers and metrics read a run and nothing else. They know the protocol, and nothing of
-how the cluster works inside.
+Checkers and metrics read only this. They know the protocol, but not the cluster's internals.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The command line `timeball`."""
+"""The `timeball` command line."""
 
 from timeball.client.cli.app import main
 

@@ -1,8 +1,8 @@
-"""The group `timeball`: its own commands, and those that other installed parts bring along.
+"""The `timeball` command group: built-in commands, and those registered as entry points.
 
-Commands which need more than the client (a node, the demo) are entry points of the group
-"timeball.commands". They are imported when somebody asks for them, so the client stays
-light, and their absence is one clear line.
+Commands that need the server packages (`server`, `demo`) are entry points in the group
+"timeball.commands". They are imported on demand, so the client stays light. If their dependencies
+are missing, the command prints what to install.
 """
 
 from __future__ import annotations
@@ -25,20 +25,20 @@ COMMANDS = "timeball.commands"
 
 
 class NotInstalled(click.ClickException):
-    """A command was asked for whose part is not installed."""
+    """The command needs a package that is not installed."""
 
     exit_code = 2
 
 
 class LazyGroup(click.Group):
-    """A group that also offers the commands among the installed entry points."""
+    """A group that also offers the commands registered as entry points."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """List own and installed commands."""
+        """List built-in and entry-point commands."""
         return sorted({*super().list_commands(ctx), *entry_points(group=COMMANDS).names})
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """Give an own command, or import an installed one."""
+        """Return a built-in command, or import one from its entry point."""
         own = super().get_command(ctx, cmd_name)
         if own is not None:
             return own
@@ -57,15 +57,15 @@ def _load(entry: EntryPoint) -> click.Command:
 
 
 def _missing(name: str, why: str) -> click.Command:
-    """Make the command that says what to install."""
-    hint = "needs more than the client: pip install 'timeball[server]'"
+    """Build a placeholder command that reports what to install."""
+    hint = "requires the server extra: pip install 'timeball[server]'"
 
-    def tell() -> None:
+    def fail() -> None:
         raise NotInstalled(f"`timeball {name}` {hint} ({why})")
 
     return click.Command(
         name,
-        callback=tell,
+        callback=fail,
         short_help=f"({hint})",
         context_settings={"ignore_unknown_options": True, "allow_extra_args": True},
     )

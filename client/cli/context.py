@@ -1,4 +1,4 @@
-"""What every command that asks a cluster shares: where it is, how to answer, how to fail."""
+"""Options and error handling shared by all commands that call a cluster."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ T = TypeVar("T")
 
 
 class CliContext(NamedTuple):
-    """A cluster's address, and the form in which the answer is wanted."""
+    """The cluster to call and the output format, as given on the command line."""
 
     urls: list[str]
     timeout_ms: int
     as_json: bool
 
     def call(self, request: Callable[[Client], Awaitable[T]]) -> T:
-        """Ask the cluster; a refusal ends the command with one line and exit code 1."""
+        """Run `request` with a client. An API error ends the command with exit code 1."""
 
         async def run() -> T:
             async with Client(self.urls, timeout_ms=self.timeout_ms) as client:
@@ -46,7 +46,7 @@ class CliContext(NamedTuple):
             raise click.ClickException(format_error(error)) from error
 
     def collect(self, listing: Callable[[Client, int], AsyncIterator[T]], limit: int) -> list[T]:
-        """Ask for the first `limit` items of a listing, which is given the size of its pages."""
+        """Return the first `limit` items of `listing`, which takes a client and a page size."""
 
         async def take(client: Client) -> list[T]:
             items: list[T] = []
@@ -61,7 +61,7 @@ class CliContext(NamedTuple):
         return self.call(take)
 
     def show(self, response: object, text: Callable[[], str]) -> None:
-        """Print the answer: as JSON if asked for, else as text for people."""
+        """Print `response` as JSON if --json was given, and the result of `text` otherwise."""
         click.echo(output.as_json(response) if self.as_json else text())
 
 
@@ -70,14 +70,14 @@ def _show_warning(message: Warning | str, *_source: Any, **_stream: Any) -> None
 
 
 def format_error(error: TimeballError) -> str:
-    """Say in one line what went wrong, with the fields if the detail does not name them."""
+    """Format an error as one line, adding field errors that its detail does not mention."""
     fields = [f"{item.field}: {item.detail}" for item in error.errors]
     missing = [field for field in fields if field.split(":")[0] not in error.detail]
     return " ".join("; ".join([error.detail or error.title, *missing]).split())
 
 
 def url_option(command: Callable[P, None]) -> Callable[P, None]:
-    """Give a command the option that says where the cluster is, as its parameter `urls`."""
+    """Add --url to a command, passed as its `urls` parameter."""
     return click.option(
         "--url",
         "urls",
@@ -85,12 +85,12 @@ def url_option(command: Callable[P, None]) -> Callable[P, None]:
         envvar="TIMEBALL_URLS",
         default=DEFAULT_URLS,
         show_default=", ".join(DEFAULT_URLS),
-        help="A node's URL; repeat it, or separate by commas. [env: TIMEBALL_URLS]",
+        help="URL of a node. Repeat, or separate URLs with commas. [env: TIMEBALL_URLS]",
     )(command)
 
 
 def parse_node_urls(urls: Sequence[str]) -> list[str]:
-    """Parse what `url_option` was given."""
+    """Parse the values of --url. Raises `click.BadParameter` for an invalid URL."""
     try:
         return parse_urls(",".join(urls))
     except ValueError as error:
@@ -98,7 +98,7 @@ def parse_node_urls(urls: Sequence[str]) -> list[str]:
 
 
 def with_client(command: Callable[Concatenate[CliContext, P], None]) -> Callable[P, None]:
-    """Give a command the options that say where the cluster is."""
+    """Add the connection options and --json, and pass the command a `CliContext`."""
 
     @url_option
     @click.option(
@@ -106,9 +106,10 @@ def with_client(command: Callable[Concatenate[CliContext, P], None]) -> Callable
         type=Milliseconds(1, 3_600_000),
         default=10_000,
         show_default=True,
-        help="How long to try.",
+        help="Time limit for each request, including retries: milliseconds, or a duration such "
+        "as 5s.",
     )
-    @click.option("--json", "as_json", is_flag=True, help="Answer in JSON.")
+    @click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
     @functools.wraps(command)
     def wrapped(*args: P.args, **kwargs: P.kwargs) -> None:
         urls = cast("tuple[str, ...]", kwargs.pop("urls"))
@@ -121,40 +122,41 @@ def with_client(command: Callable[Concatenate[CliContext, P], None]) -> Callable
 
 
 def require_utf8(parameters: Mapping[str, object]) -> None:
-    """Refuse what the shell passed on that is no text: it reaches us as lone surrogates."""
+    """Reject arguments that are not valid UTF-8, which Python decodes to lone surrogates."""
     for name, value in parameters.items():
         for text in value if isinstance(value, tuple) else (value,):
             try:
                 str(text).encode()
             except UnicodeEncodeError as error:
                 hint = name.replace("_", "-")
-                raise click.BadParameter("this is not UTF-8 text", param_hint=hint) from error
+                raise click.BadParameter("the value is not valid UTF-8", param_hint=hint) from error
 
 
 def consistency_options(command: Callable[P, None]) -> Callable[P, None]:
-    """Give a command the options of a read, by the names that the client's methods have."""
+    """Add --consistency and --min-index, named like the client's keyword arguments."""
     consistency = click.option(
         "--consistency",
         type=click.Choice(get_args(Consistency)),
         default="applied",
         show_default=True,
-        help="applied: what the node asked has applied; strong: all that anybody was answered.",
+        help="applied: read the node's local state, which may lag. strong: include every "
+        "acknowledged write.",
     )
     min_index = click.option(
         "--min-index",
         type=click.IntRange(0, MAX_INDEX),
         default=0,
-        help="Wait until the node has applied this position of the log.",
+        help="Wait until the node has applied the log up to this index before reading.",
     )
     return consistency(min_index(command))
 
 
 def limit_option(command: Callable[P, None]) -> Callable[P, None]:
-    """Give a listing its length."""
+    """Add --limit to a list command."""
     return click.option(
         "--limit",
         type=click.IntRange(1, 100_000),
         default=50,
         show_default=True,
-        help="Most lines, newest first.",
+        help="Maximum number of rows. The newest come first.",
     )(command)

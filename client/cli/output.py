@@ -1,4 +1,4 @@
-"""Answers as text for people: aligned columns, no colours, nothing to install; or as JSON."""
+"""Formats responses as plain text in aligned columns, or as JSON."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ EMPTY_CELL = "-"
 
 
 def as_json(response: object) -> str:
-    """Render an answer as indented JSON."""
+    """Render a response as indented JSON."""
     return msgspec.json.format(msgspec.json.encode(response), indent=2).decode()
 
 
@@ -23,30 +23,32 @@ def table(
     *,
     notes: Iterable[Sequence[str]] = (),
 ) -> str:
-    """Align rows under their headings; numbers to the right. The notes of a row stand below it."""
+    """Align rows under their headings, with numbers on the right and notes below their row."""
     lines = [[_cell(value) for value in row] for row in rows]
     if not lines:
-        return "nothing"
+        return "no results"
     numeric = [all(_is_number(line[i]) for line in lines) for i in range(len(headings))]
     widths = [max(map(_width, column)) for column in zip(headings, *lines, strict=True)]
     notes_below = iter(((), *notes))
-    told: list[str] = []
+    rendered: list[str] = []
     for line in ([heading.upper() for heading in headings], *lines):
         cells = zip(line, widths, numeric, strict=True)
-        told.append("  ".join(_pad(cell, width, right) for cell, width, right in cells).rstrip())
-        told.extend(f"    {printable(note)}" for note in next(notes_below, ()))
-    return "\n".join(told)
+        rendered.append(
+            "  ".join(_pad(cell, width, right) for cell, width, right in cells).rstrip()
+        )
+        rendered.extend(f"    {printable(note)}" for note in next(notes_below, ()))
+    return "\n".join(rendered)
 
 
 def key_values(pairs: Iterable[tuple[str, object]]) -> str:
-    """Align names and values, one a line; a value that is None or empty is left out."""
+    """Render one aligned name and value per line, omitting None and empty values."""
     shown = [(name, value) for name, value in pairs if value not in (None, "", [], {})]
     width = max((_width(name) for name, _ in shown), default=0)
     return "\n".join(f"{_pad(name, width, False)}  {_value(value)}" for name, value in shown)
 
 
 def block(heading: str, text: str) -> str:
-    """Render a text of several lines, set in, below its heading."""
+    """Render multi-line text, indented under a heading."""
     return "\n".join([heading, *(f"  {printable(line)}" for line in text.splitlines())])
 
 
@@ -71,7 +73,7 @@ def _cell(value: object) -> str:
 
 
 def printable(text: str) -> str:
-    """Escape what could move the cursor or break the line."""
+    """Escape characters that could move the cursor or break the line."""
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
 
 

@@ -1,4 +1,4 @@
-"""Runners: handlers for workers without code, which run a command or call a URL."""
+"""Ready-made handlers that run a shell command or call a webhook for each execution."""
 
 from timeball.client.runners.command import CommandRunner
 from timeball.client.runners.webhook import WebhookRunner

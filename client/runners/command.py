@@ -1,12 +1,13 @@
-"""The runner of commands: one child process for each execution, whose exit code is the outcome.
+"""The command runner: one child process per execution, whose exit code is the outcome.
 
-exit 0           success: what it wrote is the result
-exit 75          failure (EX_TEMPFAIL): the next attempt comes after `retry_after_ms`
-exit 65, …       failure for good (`fatal`): no further attempt
-any other        failure: the retry policy decides
-by a signal      failure, which says so
-out of time      failure: the process group was ended
-cancelled, lease lost, worker stops: the process group is ended
+exit 0           success; standard output is the result
+exit 75          failure (EX_TEMPFAIL); retried after `retry_after_ms`
+exit 65          permanent failure (configurable with `fatal`); not retried
+any other        failure; the job's retry policy applies
+signal           failure; the message names the signal
+timeout          failure; the process group is stopped
+
+The process group is also stopped on cancellation, lease loss and worker shutdown.
 """
 
 from __future__ import annotations
@@ -32,32 +33,40 @@ EX_TEMPFAIL = 75
 FATAL_EXITS = frozenset({65})
 """sysexits.h: EX_DATAERR, the input is wrong."""
 STOP_GRACE_MS = 800
-"""Of a worker that stops, the grace for commands: shorter than the worker waits for them."""
+"""Grace period during worker shutdown. It is shorter than the worker's wait for handlers."""
 MAX_QUOTED_CHARACTERS = 1_800
-"""Characters of the standard error that a message quotes."""
+"""How much of standard error a failure message quotes."""
 
 
 class CommandFailed(Exception):
-    """The command ended with an exit code that says so, or by a signal."""
+    """The command exited with a non-zero code or was killed by a signal."""
 
 
 class CommandTimedOut(Exception):
-    """The command took longer than its attempt may take."""
+    """The command exceeded the attempt's time limit."""
 
 
 class CommandRefused(NonRetryable):
-    """The command ended with an exit code that says: no retry will mend it."""
+    """The command exited with one of the `fatal` codes, so it is not retried."""
 
 
 class CommandNotNow(RetryLater):
-    """The command ended with exit code 75."""
+    """The command exited with code 75 to request a later retry."""
 
 
 class CommandRunner:
-    """The handler that runs `command` in a shell for each execution.
+    """A handler that runs a shell command for each execution.
 
-    `timeout_ms` bounds an attempt beside the job's own. Of a group that is to end, the
-    processes have `grace_ms` after SIGTERM before SIGKILL.
+    Args:
+        command: Run with `/bin/sh -c`. It receives the payload as JSON on standard input.
+        timeout_ms: Time limit per attempt (milliseconds or a timedelta). The job's own limit also
+            applies.
+        grace_ms: Time between SIGTERM and SIGKILL when the command is stopped.
+        retry_after_ms: Retry delay after exit code 75.
+        fatal: Exit codes that fail the execution permanently.
+
+    Raises:
+        ValueError: The command is empty, or a duration or `fatal` code is invalid.
     """
 
     def __init__(
@@ -70,10 +79,12 @@ class CommandRunner:
         fatal: Collection[int] = FATAL_EXITS,
     ) -> None:
         if not command.strip() or "\0" in command:
-            raise ValueError("the command is a text for the shell, and not empty")
+            raise ValueError("the command must not be empty or contain a NUL character")
         wrong = sorted(code for code in fatal if not 1 <= code <= 255 or code == EX_TEMPFAIL)
         if wrong:
-            raise ValueError(f"exit codes for good are 1 to 255 but {EX_TEMPFAIL}, got {wrong[0]}")
+            raise ValueError(
+                f"a fatal exit code must be 1 to 255 and not {EX_TEMPFAIL}, got {wrong[0]}"
+            )
         self._command = command
         self._timeout_ms = None if timeout_ms is None else duration_ms(timeout_ms, "timeout_ms")
         self._grace_ms = duration_ms(grace_ms, "grace_ms")
@@ -81,31 +92,35 @@ class CommandRunner:
         self._fatal = frozenset(fatal)
 
     async def __call__(self, context: ExecutionContext) -> Any:
-        """Run the command for an execution; its result."""
+        """Run the command for one execution and return its output as the result."""
         delivery = context.delivery
-        bound = attempt_timeouts(delivery.timeout_ms, self._timeout_ms, self._grace_ms)
+        timeouts = attempt_timeouts(delivery.timeout_ms, self._timeout_ms, self._grace_ms)
         child = ProcessGroup.start(
             self._command,
             {**os.environ, **environment(delivery)},
             payload_json(delivery.payload) + b"\n",
         )
         try:
-            await self._run(child, context, bound)
+            await self._run(child, context, timeouts)
             code = await child.collect()
         finally:
             child.close()
         log.info("%s, attempt %d: %s", delivery.execution_id, delivery.attempt, describe(code))
         return self._outcome(code, child)
 
-    async def _run(self, child: ProcessGroup, context: ExecutionContext, bound: Timeouts) -> None:
-        """Wait for the end of the command, or bring it about."""
+    async def _run(
+        self, child: ProcessGroup, context: ExecutionContext, timeouts: Timeouts
+    ) -> None:
+        """Wait for the command to exit, stopping it on timeout or cancellation."""
         try:
-            async with asyncio.timeout(None if bound.run_ms is None else bound.run_ms / 1_000):
+            async with asyncio.timeout(
+                None if timeouts.run_ms is None else timeouts.run_ms / 1_000
+            ):
                 await child.ended()
         except TimeoutError:
-            await child.end(bound.grace_ms)
+            await child.end(timeouts.grace_ms)
             await child.collect()
-            how = f"ended after {bound.run_ms} ms, its time was over"
+            how = f"timed out after {timeouts.run_ms} ms"
             raise CommandTimedOut(_with_stderr(how, child)) from None
         except asyncio.CancelledError:
             stops = not (context.lost.is_set() or context.cancelled.is_set())
@@ -115,20 +130,20 @@ class CommandRunner:
     def _outcome(self, code: int, child: ProcessGroup) -> object:
         if code == 0:
             return result_of(child.output.kept, child.output.dropped)
-        told = _with_stderr(describe(code), child)
+        message = _with_stderr(describe(code), child)
         if code == EX_TEMPFAIL:
-            raise CommandNotNow(self._retry_after_ms, told)
+            raise CommandNotNow(self._retry_after_ms, message)
         if code in self._fatal:
-            raise CommandRefused(told)
-        raise CommandFailed(told)
+            raise CommandRefused(message)
+        raise CommandFailed(message)
 
 
 def describe(code: int) -> str:
-    """Say how a process ended: `code` is its exit code, or the negative number of a signal."""
+    """Describe an exit: `code` is the exit code, or the negated number of a signal."""
     if code < 0:
         return f"killed by {_name(-code)}"
     if 128 < code < 160:
-        return f"exit code {code}, as the shell tells of {_name(code - 128)}"
+        return f"exit code {code} (the shell's code for {_name(code - 128)})"
     return f"exit code {code}"
 
 
@@ -138,5 +153,5 @@ def _name(number: int) -> str:
 
 
 def _with_stderr(how: str, child: ProcessGroup) -> str:
-    words = tail_text(child.stderr.kept, MAX_QUOTED_CHARACTERS)
-    return f"{how}: {words}" if words else how
+    stderr = tail_text(child.stderr.kept, MAX_QUOTED_CHARACTERS)
+    return f"{how}: {stderr}" if stderr else how

@@ -1,4 +1,4 @@
-"""What a runner tells about an execution: one table, as environment variables and as headers."""
+"""Passes an execution's details to a command (environment variables) or a webhook (headers)."""
 
 from __future__ import annotations
 
@@ -22,56 +22,58 @@ FIELDS = (
     "timeout_ms",
     "idempotency_key",
 )
-"""The fields of a `Delivery` that are told, in this order."""
+"""The fields of a `Delivery` that are passed on, in this order."""
 
 IDEMPOTENCY_HEADER = "Idempotency-Key"
-"""The header that others know; the other facts have `Timeball-…` headers."""
+"""The conventional header name. The other fields use `Timeball-*` headers."""
 
 _PLAIN = "".join(chr(code) for code in range(0x21, 0x7F) if chr(code) != "%")
 
 
 class NotTold(NonRetryable):
-    """The execution can not be told to a command or a server: no attempt will."""
+    """The execution cannot be passed to a command or webhook, so it is not retried."""
 
 
 def environment(delivery: Delivery) -> dict[str, str]:
-    """Tell the facts as environment variables, such as TIMEBALL_EXECUTION_ID."""
-    told = {f"TIMEBALL_{name.upper()}": str(getattr(delivery, name)) for name in FIELDS}
-    for name, value in told.items():
+    """Return the fields as environment variables, such as TIMEBALL_EXECUTION_ID."""
+    variables = {f"TIMEBALL_{name.upper()}": str(getattr(delivery, name)) for name in FIELDS}
+    for name, value in variables.items():
         if "\0" in value:
-            raise NotTold(f"{name} would hold a NUL character, which no environment can")
-    return told
+            raise NotTold(
+                f"cannot set {name}: an environment variable cannot contain a NUL character"
+            )
+    return variables
 
 
 def headers(delivery: Delivery) -> dict[str, str]:
-    """Tell the facts as headers, such as Timeball-Execution-Id and Idempotency-Key."""
+    """Return the fields as headers, such as Timeball-Execution-Id and Idempotency-Key."""
     return {header_name(name): encode_header_value(str(getattr(delivery, name))) for name in FIELDS}
 
 
-def header_name(fact: str) -> str:
-    """Give the header that tells a fact."""
-    if fact == "idempotency_key":
+def header_name(field: str) -> str:
+    """Return the name of the header that carries a field."""
+    if field == "idempotency_key":
         return IDEMPOTENCY_HEADER
-    return "Timeball-" + "-".join(word.capitalize() for word in fact.split("_"))
+    return "Timeball-" + "-".join(word.capitalize() for word in field.split("_"))
 
 
 def encode_header_value(text: str) -> str:
-    """Write a text so that any header can carry it, and no two texts alike.
+    """Encode text as a header value, reversibly.
 
-    What is not visible ASCII becomes percent-encoded UTF-8; so does the percent sign.
+    The percent sign, and anything that is not visible ASCII, becomes percent-encoded UTF-8.
     """
     return quote(text, safe=_PLAIN)
 
 
 def payload_json(payload: object) -> bytes:
-    """Write the payload as JSON; byte strings as Base64. Raises `NotTold` if it has no JSON."""
+    """Encode the payload as JSON, with bytes as Base64. Raises `NotTold` if that is impossible."""
     try:
         return msgspec.json.encode(payload)
     except (TypeError, ValueError, RecursionError) as error:
-        raise NotTold(f"the payload has no form in JSON: {error}") from error
+        raise NotTold(f"the payload cannot be encoded as JSON: {error}") from error
 
 
 def reserved_headers() -> Mapping[str, str]:
-    """Name the headers that a runner sets itself, in lower case."""
+    """Return the headers that the runner sets itself, keyed by lower-case name."""
     own = ("Content-Type", "Content-Length", "Transfer-Encoding", "Accept-Encoding", "Host")
     return {name.lower(): name for name in (*own, *map(header_name, FIELDS))}

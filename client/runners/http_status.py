@@ -1,9 +1,9 @@
-"""What a server's reply to a runner means for the execution.
+"""Maps a webhook's HTTP status to the outcome of the execution.
 
-2xx              success: the body is the result
-429, 503         failure: slow down; the next attempt comes after its `Retry-After`
-400, 410, …      failure for good (`fatal`): the request would be wrong again
-any other        failure: the retry policy decides; redirects too, which are not followed
+2xx              success; the body is the result
+429, 503         failure; slow down, and retry after `Retry-After`
+400, 410, …      permanent failure (`fatal`); the same request would fail again
+any other        failure; the job's retry policy applies. Redirects are not followed.
 """
 
 from __future__ import annotations
@@ -14,25 +14,26 @@ from timeball.client.handlers.context import NonRetryable, RetryLater
 from timeball.client.runners.output import result_of, tail_text
 
 FATAL_STATUSES = frozenset({400, 405, 410, 411, 413, 414, 415, 422, 431})
-"""These speak of the request, which is the same at every attempt. Others among 4xx speak of
-what may change meanwhile: a secret (401, 403), a deployment (404), somebody else (409, 423)."""
+"""Statuses that reject the request itself, which is the same on every attempt. Other 4xx depend on
+things that may change: credentials (401, 403), a deployment (404), other clients (409, 423).
+"""
 SLOW_DOWN = frozenset({429, 503})
 MAX_RETRY_AFTER_MS = 24 * 3_600_000
-"""A server that asks for more is asked again after a day."""
+"""Longer `Retry-After` values are capped to this."""
 MAX_QUOTED_CHARACTERS = 1_000
-"""Characters of the body that a message quotes."""
+"""How much of the response body a failure message quotes."""
 
 
 class RequestFailed(Exception):
-    """The server answered with a status that is no success."""
+    """The server responded with a status other than 2xx."""
 
 
 class RequestRefused(NonRetryable):
-    """The server answered with a status that says: no retry will mend it."""
+    """The server responded with one of the `fatal` statuses, so the request is not retried."""
 
 
 class ServerBusy(RetryLater):
-    """The server answered 429 or 503."""
+    """The server responded with 429 or 503."""
 
 
 def outcome_of(
@@ -44,26 +45,26 @@ def outcome_of(
     location: str,
     fatal: frozenset[int],
 ) -> object:
-    """Give the result, or raise what the status stands for.
+    """Return the result for a 2xx status, or raise the exception for any other.
 
-    `cut` tells that there was more of the body, which was not read.
+    `cut` is true if the body was truncated.
     """
     if 200 <= status < 300:
         return result_of(body) if not cut else f"[cut] {body.decode('utf-8', 'ignore')}"
-    told = f"status {status}"
+    message = f"status {status}"
     if 300 <= status < 400:
-        told += f", a redirect to {location or 'nowhere'}, which is not followed"
-    if words := tail_text(body, MAX_QUOTED_CHARACTERS):
-        told += f": {words}"
+        message += f", a redirect to {location or 'nowhere'}, which is not followed"
+    if quoted := tail_text(body, MAX_QUOTED_CHARACTERS):
+        message += f": {quoted}"
     if status in SLOW_DOWN:
-        raise ServerBusy(retry_after_ms, told)
+        raise ServerBusy(retry_after_ms, message)
     if status in fatal:
-        raise RequestRefused(told)
-    raise RequestFailed(told)
+        raise RequestRefused(message)
+    raise RequestFailed(message)
 
 
 def retry_after(header: str, wall_ms: int, default_ms: int) -> int:
-    """Read `Retry-After`: seconds, or a date by the wall clock; without either, `default_ms`."""
+    """Parse `Retry-After` (seconds or a date) into milliseconds; `default_ms` if it is invalid."""
     text = header.strip()
     if text.isascii() and text.isdigit():
         return min(int(text[:9]) * 1_000, MAX_RETRY_AFTER_MS)

@@ -1,4 +1,4 @@
-"""The result that an output becomes: its JSON value, or its text, within what the cluster keeps."""
+"""Converts a command's or webhook's output into a job result within the size limit."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ import msgspec
 from timeball.client.messages import MAX_PAYLOAD_BYTES
 
 MAX_OUTPUT_BYTES = MAX_PAYLOAD_BYTES - 256
-"""Of an output, so many bytes are kept; the rest of a result is for the mark that says so."""
+"""How much output is kept. The remainder of a result's size is for the truncation marker."""
 
 
 def result_of(output: bytes, dropped: int = 0) -> object:
-    """Make a result of an output, of which `dropped` bytes were not kept.
+    """Convert output, of which `dropped` bytes were discarded, into a result.
 
-    JSON becomes its value, if the cluster can keep it; any other output its text, with a mark
-    where something is missing; no output nothing.
+    JSON becomes its value if it fits. Other output becomes text, with a marker if it was truncated.
+    Empty output becomes None.
     """
     if dropped == 0:
         if not output.strip():
@@ -38,13 +38,13 @@ def _text(output: bytes, dropped: int) -> str:
 
 
 def tail_text(output: bytes, characters: int) -> str:
-    """Give the end of an output as text, for a message."""
+    """Return the last `characters` of the output as text, for a failure message."""
     text = output.decode("utf-8", "replace").strip()
     return text if len(text) <= characters else "…" + text[-(characters - 1) :]
 
 
 class Tail:
-    """The last bytes of a stream: bounded, however much comes."""
+    """Keeps the last `limit` bytes of a stream."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
@@ -52,7 +52,7 @@ class Tail:
         self.dropped = 0
 
     def add(self, data: bytes) -> None:
-        """Take what came, and let go of what is too old."""
+        """Append data, discarding the oldest bytes beyond the limit."""
         self._kept += data
         if (excess := len(self._kept) - self._limit) > 0:
             del self._kept[:excess]
@@ -60,5 +60,5 @@ class Tail:
 
     @property
     def kept(self) -> bytes:
-        """What is kept."""
+        """The retained bytes."""
         return bytes(self._kept)

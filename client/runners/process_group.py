@@ -1,12 +1,12 @@
-"""A child process in a process group of its own, of which nothing is left when it has ended.
+"""Runs a shell command in its own process group, and leaves no process of the group behind.
 
-    start ──▶ runs ──▶ first process ends ──▶ rest of the group killed ──▶ output read to its end
-                └ end(grace): SIGTERM to the group, SIGKILL after the grace
+    start ──▶ running ──▶ shell exits ──▶ rest of the group killed ──▶ output drained
+                └ end(grace): SIGTERM to the group, SIGKILL after the grace period
 
-On Linux the first process is watched through a descriptor (pidfd) and reaped last of all: until
-then the number of its group can belong to nobody else, so no signal ever goes astray. Without pidfd
-a thread reaps the first process and kills the rest of the group immediately afterwards. The number
-stays reserved while the group has members; an empty group's could only be reused in that instant.
+On Linux the shell is watched through a pidfd and reaped last. Until then its process group id
+cannot be reused, so no signal reaches an unrelated process. Without pidfd, a thread reaps the shell
+and kills the rest of the group immediately afterwards. The id stays reserved while the group has
+members; an empty group's id could only be reused in that instant.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ from timeball.client.runners.output import MAX_OUTPUT_BYTES, Tail
 log = logging.getLogger("timeball.runners")
 
 MAX_STDERR_BYTES = 16 * 1024
-"""Of the standard error, so many bytes are kept."""
+"""How much of the end of standard error is kept."""
 OUTPUT_DRAIN_S = 1.0
-"""How long output may stay open when the group is gone: in the hands of who left the group."""
+"""How long to wait for pipes that are held open by a process that left the group."""
 REAP_S = 1.0
-"""How long a killed process may take to be gone when there is no time to wait for it."""
+"""How long `close` blocks for a killed process to exit."""
 READ_BYTES = 64 * 1024
 SHELL = "/bin/sh"
 _UNAVAILABLE = (errno.ENOSYS, errno.EPERM)
@@ -40,7 +40,7 @@ _UNAVAILABLE = (errno.ENOSYS, errno.EPERM)
 
 
 class ProcessGroup:
-    """A shell command that runs. `output` and `stderr` are what it wrote last, bounded."""
+    """A running shell command. `output` and `stderr` hold the end of what it wrote."""
 
     def __init__(self, process: subprocess.Popen[bytes]) -> None:
         self.output = Tail(MAX_OUTPUT_BYTES)
@@ -52,7 +52,7 @@ class ProcessGroup:
 
     @classmethod
     def start(cls, command: str, environment: Mapping[str, str], stdin: bytes) -> Self:
-        """Start a command with this on its standard input. Raises OSError."""
+        """Start `command` with `stdin` as its standard input. Raises OSError."""
         with _input_file(stdin) as file:
             process = subprocess.Popen(
                 [SHELL, "-c", command],
@@ -71,13 +71,13 @@ class ProcessGroup:
         return child
 
     async def ended(self) -> None:
-        """Wait until the first process has ended."""
+        """Wait until the shell has exited."""
         await self._ended.wait()
 
     async def collect(self) -> int:
-        """Of a child that has ended, end what it left and read what it wrote; its exit code.
+        """After the shell has exited, kill the rest of the group and drain the output.
 
-        The code is negative for the signal that ended it.
+        Returns the exit code, or the negated number of the signal that killed the shell.
         """
         self._signal(signal.SIGKILL)
         with contextlib.suppress(TimeoutError):
@@ -88,7 +88,7 @@ class ProcessGroup:
         return self._process.returncode
 
     async def end(self, grace_ms: int) -> None:
-        """Have the group end: by SIGTERM, and by SIGKILL after the grace."""
+        """Stop the group with SIGTERM, and with SIGKILL after `grace_ms`."""
         self._signal(signal.SIGTERM)
         self._signal(signal.SIGCONT)
         with contextlib.suppress(TimeoutError):
@@ -98,7 +98,7 @@ class ProcessGroup:
         await self._ended.wait()
 
     def close(self) -> None:
-        """Leave nothing behind, at once; also in the middle of everything else."""
+        """Kill the group and release all resources immediately. Safe to call in any state."""
         if self._process.returncode is None:
             self._signal(signal.SIGKILL)
             with contextlib.suppress(subprocess.TimeoutExpired):
@@ -123,7 +123,7 @@ class ProcessGroup:
             threading.Thread(target=self._reap, args=(loop,), daemon=True).start()
 
     def _reap(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Wait for the first process in this thread, then kill the rest of its group."""
+        """Wait for the shell in this thread, then kill the rest of its group."""
         self._process.wait()
         self._signal_group(signal.SIGKILL)
         with contextlib.suppress(RuntimeError):  # the loop is closed, so nothing waits
@@ -134,7 +134,7 @@ class ProcessGroup:
         self._ended.set()
 
     def _signal(self, number: signal.Signals) -> None:
-        """Signal the whole group, which exists until its first process is reaped."""
+        """Signal the whole group, which exists until the shell is reaped."""
         if self._process.returncode is None:
             self._signal_group(number)
 
@@ -144,11 +144,13 @@ class ProcessGroup:
         except ProcessLookupError:
             return  # the group is empty
         except PermissionError:
-            log.warning("process group %d belongs to another user", self._process.pid)
+            log.warning(
+                "cannot signal process group %d: it belongs to another user", self._process.pid
+            )
 
 
 class _Pipe:
-    """The reading end of a pipe, whose last bytes go to a tail; `closed` when it has ended."""
+    """Reads a pipe into a `Tail`, and sets `closed` at end of file."""
 
     def __init__(self, file: IO[bytes], tail: Tail) -> None:
         self.closed = asyncio.Event()
@@ -158,7 +160,7 @@ class _Pipe:
         asyncio.get_running_loop().add_reader(file.fileno(), self._read)
 
     def close(self) -> None:
-        """Read no more."""
+        """Stop reading."""
         if not self.closed.is_set():
             asyncio.get_running_loop().remove_reader(self._file.fileno())
             self._file.close()
@@ -184,7 +186,7 @@ def _linux_descriptor(function: str, argument: int | str) -> int:
 
 
 def _input_file(data: bytes) -> IO[bytes]:
-    """Put the data in a nameless file, in memory if possible: the child need not read it."""
+    """Write `data` to an anonymous file, in memory if possible, so the child need not read it."""
     fd = _linux_descriptor("memfd_create", "payload")
     file = os.fdopen(fd, "w+b") if fd >= 0 else tempfile.TemporaryFile()  # noqa: SIM115
     file.write(data)

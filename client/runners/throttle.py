@@ -1,49 +1,50 @@
-"""How fast a runner sends to a server that says when it is too much: pure, with `now_ms` given.
+"""Adapts the webhook runner's concurrency to a server that signals overload. Reads no clock.
 
-    429 or 503     nothing is sent until the server's time is over; half as many at once after it
-    success        one more at once, up to the most
+    429 or 503     send nothing until Retry-After has passed, then halve the concurrency
+    success        raise the concurrency by one, up to the maximum
 
-So a server that is busy gets less work, and the executions wait in the cluster, where others
-may take them, since the runner's slots are full.
+A busy server therefore gets less work. The runner's slots stay full, so further executions wait in
+the cluster, where other workers can claim them.
 """
 
 from __future__ import annotations
 
 MAX_PAUSE_MS = 60_000
-"""Longest time without a request, whatever the server says: then it is asked again."""
+"""The longest pause between requests, whatever Retry-After says."""
 
 
 class Throttle:
-    """How many requests may be under way, and from which instant of the monotonic clock on."""
+    """Tracks how many requests may be in flight, and when (monotonic ms) sending may resume."""
 
-    def __init__(self, most: int) -> None:
-        self.most = most
-        self.window = most
+    def __init__(self, max_window: int) -> None:
+        self.max_window = max_window
+        self.window = max_window
         self.in_flight = 0
         self.open_ms = 0
 
     def wait_ms(self, now_ms: int) -> int | None:
-        """Tell when a request may be sent: 0 now, after so long, or None when another has ended."""
+        """Return the wait before the next request: 0 to send now, None to await a free slot."""
         if self.open_ms > now_ms:
             return self.open_ms - now_ms
         return 0 if self.in_flight < self.window else None
 
     def sent(self) -> None:
-        """Take note that a request is under way."""
+        """Record that a request is in flight."""
         self.in_flight += 1
 
     def ended(self) -> None:
-        """Take note that a request has ended, however."""
+        """Record that a request has finished, with any outcome."""
         self.in_flight -= 1
 
     def succeeded(self) -> None:
-        """Take note of a success."""
-        self.window = min(self.most, self.window + 1)
+        """Record a successful response."""
+        self.window = min(self.max_window, self.window + 1)
 
     def back_off(self, now_ms: int, pause_ms: int) -> None:
-        """Take note that the server wants to be left alone for a while.
+        """Record that the server asked for a pause.
 
-        Refusals of what was sent before the first one was seen count once.
+        Rejections that arrive during a pause do not halve the concurrency again: their requests
+        were sent before it began.
         """
         if self.open_ms <= now_ms:
             self.window = max(1, self.window // 2)

@@ -1,8 +1,8 @@
-"""How long an attempt may take: ended here in time for its end to be told.
+"""Computes when a runner must stop an attempt so that its report still arrives in time.
 
-The cluster ends an attempt at the job's `timeout_ms`, counted from its claim, and may give the
-execution to another worker at once. So a runner ends its attempt earlier by what it needs to
-end it and to report why: then no two attempts run at the same time, and the report counts.
+The cluster ends an attempt at the job's `timeout_ms`, counted from the claim, and may then deliver
+the execution to another worker at once. A runner therefore stops earlier, by the time it needs to
+stop the attempt and report why. No two attempts overlap, and the report is accepted.
 """
 
 from __future__ import annotations
@@ -10,23 +10,23 @@ from __future__ import annotations
 from typing import NamedTuple
 
 REPORT_MS = 1_000
-"""Time for a report to be answered; of a short `timeout_ms`, a tenth."""
+"""Time reserved for the report; at most a tenth of the job's timeout."""
 _PART = 5
-"""Of a short `timeout_ms`, at most this part of it is set aside for ending and reporting."""
+"""At most 1/_PART of the job's timeout is reserved for stopping and reporting."""
 
 
 class Timeouts(NamedTuple):
-    """`run_ms`: after so long the attempt is ended (None: never). `grace_ms`: to end by itself."""
+    """The attempt is stopped after `run_ms` (None: never) and killed `grace_ms` later."""
 
     run_ms: int | None
     grace_ms: int
 
 
 def attempt_timeouts(timeout_ms: int, own_ms: int | None, grace_ms: int) -> Timeouts:
-    """Set the limits of an attempt.
+    """Compute the timeouts of one attempt.
 
-    `timeout_ms` is the job's (0: none), `own_ms` the runner's own (None: none), `grace_ms` how
-    long the runner waits between asking the attempt to end and ending it.
+    `timeout_ms` is the job's limit (0: none) and `own_ms` the runner's (None: none). `grace_ms` is
+    the time between asking the attempt to stop and killing it.
     """
     if timeout_ms == 0:
         return Timeouts(own_ms, grace_ms)

@@ -1,7 +1,7 @@
-"""The runner of webhooks: one POST for each execution, whose status is the outcome.
+"""The webhook runner: one POST per execution, whose response status is the outcome.
 
-The payload is the body, in JSON; the facts are headers, among them the fencing token and an
-`Idempotency-Key` that is the same at every attempt. What a reply means stands in `replies`.
+The body is the payload as JSON. Headers carry the execution's details, including the fencing token
+and an `Idempotency-Key` that is the same on every attempt. `http_status` interprets the response.
 """
 
 from __future__ import annotations
@@ -35,14 +35,14 @@ from timeball.client.times import Duration, duration_ms
 log = logging.getLogger("timeball.runners")
 
 TIMEOUT_MS = 30_000
-"""How long a request may take, unless told otherwise."""
+"""The default time limit for a request."""
 CONNECT_TIMEOUT_MS = 10_000
 _TOKEN = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 _VALUE = re.compile(r"[\t\x20-\x7e]*")
 
 
 class RequestTimedOut(Exception):
-    """The server did not answer within the time of an attempt."""
+    """The server did not respond within the attempt's time limit."""
 
 
 class RequestBroken(Exception):
@@ -59,12 +59,24 @@ def _now_ms() -> int:
 
 
 class WebhookRunner:
-    """The handler that sends each execution to `url`; use it as an asynchronous context manager.
+    """A handler that posts each execution to a URL. Use it as an async context manager.
 
-    `timeout_ms` bounds a request beside the job's own timeout. `most` requests are under way at
-    once, fewer while the server asks to slow down; `retry_after_ms` is for a server that does
-    not say how long. An https server is verified against `ca_file`, or the system's authorities.
     Redirects are not followed, and no proxy is used.
+
+    Args:
+        url: An http or https URL without credentials or a fragment.
+        most: Maximum number of requests in flight; lowered while the server signals overload.
+        timeout_ms: Time limit per request (milliseconds or a timedelta). The job's own limit also
+            applies.
+        retry_after_ms: Retry delay after a 429 or 503 response without `Retry-After`.
+        fatal: Statuses that fail the execution permanently.
+        extra_headers: Headers to add to every request.
+        ca_file: PEM file of CA certificates that verify the server. Default: the system's.
+        wall_clock_ms: Returns epoch milliseconds; used for `Retry-After` dates.
+
+    Raises:
+        ValueError: The URL, a header, a duration or a `fatal` status is invalid.
+        OSError: `ca_file` cannot be loaded.
     """
 
     def __init__(
@@ -84,7 +96,9 @@ class WebhookRunner:
         check_headers(self._extra)
         wrong = sorted(code for code in fatal if not 300 <= code <= 599 or code in SLOW_DOWN)
         if wrong:
-            raise ValueError(f"statuses for good are 300 to 599 but 429 and 503, got {wrong[0]}")
+            raise ValueError(
+                f"a fatal status must be 300 to 599 and not 429 or 503, got {wrong[0]}"
+            )
         self._timeout_ms = duration_ms(timeout_ms, "timeout_ms")
         self._retry_after_ms = duration_ms(retry_after_ms, "retry_after_ms")
         self._fatal = frozenset(fatal)
@@ -98,7 +112,7 @@ class WebhookRunner:
         self._session = aiohttp.ClientSession(
             # A server may close an idle connection just as the next request leaves.
             connector=aiohttp.TCPConnector(
-                limit=self._throttle.most, ssl=self._trust, force_close=True
+                limit=self._throttle.max_window, ssl=self._trust, force_close=True
             ),
             cookie_jar=aiohttp.DummyCookieJar(),
             trust_env=False,
@@ -111,10 +125,10 @@ class WebhookRunner:
             await self._session.close()
 
     async def __call__(self, context: ExecutionContext) -> Any:
-        """Send an execution; its result."""
+        """Post one execution and return the response body as the result."""
         delivery = context.delivery
         body = payload_json(delivery.payload)
-        told = {
+        request_headers = {
             **self._extra,
             **headers(delivery),
             "Content-Type": "application/json",
@@ -126,9 +140,9 @@ class WebhookRunner:
         run_ms = self._timeout_ms if by_ms is None else min(self._timeout_ms, by_ms - _now_ms())
         try:
             async with asyncio.timeout(run_ms / 1_000):
-                return await self._send(body, told)
+                return await self._send(body, request_headers)
         except TimeoutError:
-            raise RequestTimedOut(f"no whole answer within {run_ms} ms") from None
+            raise RequestTimedOut(f"no complete response within {run_ms} ms") from None
         except (aiohttp.ClientError, OSError) as error:
             raise RequestBroken(f"{type(error).__name__}: {error}") from error
         finally:
@@ -136,12 +150,12 @@ class WebhookRunner:
             async with self._freed:
                 self._freed.notify_all()
 
-    async def _send(self, body: bytes, told: Mapping[str, str]) -> object:
-        assert self._session is not None, "a runner is entered before it is used"
+    async def _send(self, body: bytes, request_headers: Mapping[str, str]) -> object:
+        assert self._session is not None, "use the runner in an `async with` block"
         async with self._session.post(
             self._url,
             data=body,
-            headers=told,
+            headers=request_headers,
             allow_redirects=False,
             timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_MS / 1_000),
         ) as response:
@@ -156,7 +170,11 @@ class WebhookRunner:
             if cut:
                 response.close()
         if status in SLOW_DOWN:
-            log.warning("status %d: nothing is sent for up to %d ms", status, after_ms)
+            log.warning(
+                "webhook responded with status %d; pausing requests for up to %d ms",
+                status,
+                after_ms,
+            )
             self._throttle.back_off(_now_ms(), after_ms)
         elif 200 <= status < 300:
             self._throttle.succeeded()
@@ -165,11 +183,14 @@ class WebhookRunner:
         )
 
     async def _wait_for_slot(self, by_ms: int | None) -> None:
-        """Wait until a request may be sent; with `by_ms`, for no longer than the attempt lasts."""
+        """Wait until the throttle allows a request. Raises `ServerBusy` if not before `by_ms`."""
         while (wait_ms := self._throttle.wait_ms(_now_ms())) != 0:
             left_ms = None if by_ms is None else by_ms - _now_ms()
             if left_ms is not None and left_ms <= (wait_ms or 0):
-                raise ServerBusy(wait_ms or self._retry_after_ms, "the server asked for less")
+                raise ServerBusy(
+                    wait_ms or self._retry_after_ms,
+                    "request not sent: the server is being given time to recover from overload",
+                )
             bounds = [bound for bound in (wait_ms, left_ms) if bound is not None]
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(min(bounds) / 1_000 if bounds else None), self._freed:
@@ -178,7 +199,7 @@ class WebhookRunner:
 
 
 def parse_url(text: str) -> URL:
-    """Parse the URL of a server; raises ValueError, which says what is wrong with it."""
+    """Parse a webhook URL. Raises ValueError with the reason if it is unusable."""
     try:
         url = URL(text)
     except ValueError:  # not quoted: it may hold a password
@@ -186,26 +207,32 @@ def parse_url(text: str) -> URL:
     if url.scheme not in ("http", "https") or not url.host:
         raise ValueError(f"not an http or https URL: {text!r}")
     if url.user is not None or url.password is not None:
-        raise ValueError("a URL holds no user and password: send them in a header")
+        raise ValueError(
+            "the URL must not contain a user name or password; send credentials in a header"
+        )
     if url.fragment:
-        raise ValueError(f"a fragment is not sent to any server: {text!r}")
+        raise ValueError(f"the URL must not contain a fragment (#...): {text!r}")
     return url
 
 
 def check_headers(given: Mapping[str, str]) -> None:
-    """Raise ValueError for a header that can not be sent, or that the runner sets itself."""
+    """Raise ValueError for a header that is invalid or that the runner sets itself."""
     reserved = reserved_headers()
     for name, value in given.items():
         if not _TOKEN.fullmatch(name):
-            raise ValueError(f"not the name of a header: {name!r}")
+            raise ValueError(f"invalid header name: {name!r}")
         if name.lower() in reserved:
-            raise ValueError(f"{reserved[name.lower()]} is set for each execution")
+            raise ValueError(
+                f"the header {reserved[name.lower()]} is set by the runner and cannot be overridden"
+            )
         if not _VALUE.fullmatch(value):
-            raise ValueError(f"the value of {name} holds what no header can")
+            raise ValueError(
+                f"the value of the header {name} may contain only printable ASCII characters"
+            )
 
 
 async def _bounded(response: aiohttp.ClientResponse) -> tuple[bytes, bool]:
-    """Read as much of a body as a result may hold; and whether there was more."""
+    """Read the body up to the result size limit. Returns it and whether it was truncated."""
     body = bytearray()
     async for chunk in response.content.iter_any():
         body += chunk

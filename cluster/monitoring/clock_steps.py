@@ -1,8 +1,7 @@
-"""Whether the wall clock steps: every node compares it with the monotonic one, once a second.
+"""Detects wall clock steps by comparing it with the monotonic clock once a second.
 
-What is due follows the wall clock, so a step matters on a leader; on a follower it will as soon as
-that leads. Nothing is set right here: log-time never goes back, and who is told of a step raises
-an alarm.
+Due times follow the wall clock, so a step matters on the leader, and on a follower once it leads.
+This module corrects nothing: it only reports the step so that an alert can fire.
 """
 
 from __future__ import annotations
@@ -12,11 +11,11 @@ from typing import Any, Protocol
 
 PERIOD_S = 1.0
 STEP_MS = 500
-"""A wall clock that leaves the monotonic one by less between two looks is being slewed."""
+"""A smaller change between two checks is treated as slewing."""
 
 
 class Loop(Protocol):
-    """An event loop, as far as it is needed."""
+    """The part of an event loop that the monitor uses."""
 
     def time(self) -> float: ...
 
@@ -24,24 +23,24 @@ class Loop(Protocol):
 
 
 class ClockStepMonitor:
-    """Tells `stepped(step_ms)` of each step of the wall clock; negative: back."""
+    """Calls `stepped(step_ms)` for each step of the wall clock (negative: backwards)."""
 
     def __init__(self, wall_clock_ms: Callable[[], int], stepped: Callable[[int], None]) -> None:
         self._wall_clock_ms = wall_clock_ms
         self._stepped = stepped
         self._loop: Loop | None = None
         self._ahead_ms = 0
-        """Of the wall clock, to the monotonic one."""
+        """The wall clock minus the monotonic clock."""
         self._timer: Any = None
 
     def start(self, loop: Loop) -> None:
-        """Begin to watch, by the clock of a loop that runs."""
+        """Start monitoring, using a running loop's clock."""
         self._loop = loop
         self._ahead_ms = self._measure(loop)
         self._timer = loop.call_later(PERIOD_S, self._check)
 
     def stop(self) -> None:
-        """Watch no more."""
+        """Stop monitoring."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

@@ -1,7 +1,7 @@
-"""A histogram that takes equal observations at once, for distributions of the hot path.
+"""A cheap histogram for the hot path, which can record many equal values in one call.
 
-prometheus_client's own takes several microseconds an observation, much of what a whole
-execution may cost; here one costs a binary search. Rendered as the same metric family.
+An observation in prometheus_client takes several microseconds, a large share of an execution's
+total cost. Here it takes one binary search. The exported format is the same.
 """
 
 from __future__ import annotations
@@ -14,13 +14,10 @@ from prometheus_client.registry import Collector
 
 
 class BatchHistogram(Collector):
-    """Counts milliseconds into buckets that are shown in seconds.
-
-    A value equal to a bound belongs to that bound's bucket ("less or equal").
-    """
+    """Records milliseconds, and exports buckets in seconds. Upper bounds are inclusive."""
 
     def __init__(self, name: str, text: str, bounds_s: Sequence[float]) -> None:
-        """`bounds_s` must rise; the bucket beyond the last is added."""
+        """`bounds_s` must be ascending. The +Inf bucket is added."""
         assert list(bounds_s) == sorted(bounds_s)
         self._name = name
         self._text = text

@@ -1,7 +1,7 @@
-"""How long the event loop is held up: by how much a timer that should ring rings late.
+"""Measures event loop lag: how late a periodic timer fires.
 
-Everything of a node runs in one loop, so a turn that takes long delays heartbeats, fires
-and answers alike.
+A node runs everything in one loop, so a slow iteration delays heartbeats, deliveries and responses
+alike.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 PERIOD_S = 0.01
-"""A stall is seen if it covers an end of this; longer ones always are, to within it."""
+"""The timer's period. Every longer stall is detected, and measured to within one period."""
 WINDOW_S = 60
 
 
 class Loop(Protocol):
-    """An event loop, as far as it is watched."""
+    """The part of an event loop that the monitor uses."""
 
     def time(self) -> float: ...
 
@@ -24,7 +24,7 @@ class Loop(Protocol):
 
 
 class LoopLagMonitor:
-    """Tells of every ring of its timer, and keeps the longest stall of each recent second."""
+    """Reports the lag of each timer tick, and keeps the maximum of each recent second."""
 
     def __init__(self) -> None:
         self._loop: Loop | None = None
@@ -33,15 +33,15 @@ class LoopLagMonitor:
         self._worst: deque[tuple[int, float]] = deque()
         """(second, longest stall in it), oldest first; seconds without a stall are left out."""
         self.observe_ms: list[Callable[[float], None]] = []
-        """Called every `PERIOD_S` with by how much the timer rang late, in milliseconds."""
+        """Called every `PERIOD_S` with the timer's lag in milliseconds."""
 
     def start(self, loop: Loop) -> None:
-        """Begin to watch a loop that runs."""
+        """Start monitoring a running loop."""
         self._loop = loop
         self._wait(loop)
 
     def stop(self) -> None:
-        """Watch no more; what was seen can still be read."""
+        """Stop monitoring. Past measurements remain readable."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

@@ -25,14 +25,14 @@ _SLICE: Final = 250
 """Queues, and sets of requirements in them, that are read in one turn of the loop."""
 
 _REPLICATED: Final = {
-    "scheduled_executions": "Executions that wait for their due time or a claim",
-    "leased_executions": "Executions that workers hold",
+    "scheduled_executions": "Executions waiting for their due time or a worker",
+    "leased_executions": "Executions currently leased to workers",
     "dead_executions": "Dead letters",
     "paused_queue": "1 while the queue is paused",
 }
 _LEADER_ONLY: Final = {
-    "ready_executions": "Due executions that wait for a claim",
-    "waiting_claims": "Claims that wait for work",
+    "ready_executions": "Due executions waiting for a worker (leader only)",
+    "waiting_claims": "Long-polling claims waiting for work (leader only)",
 }
 
 
@@ -95,20 +95,21 @@ class QueueMetrics(Collector):
                 yield _family(metric, self._texts[metric], "queue", depths)
         yield _family(
             "oldest_due_age_seconds",
-            "How long the oldest due execution has waited",
+            "Age of the oldest due execution that is waiting for a worker, in seconds (leader "
+            "only)",
             "queue",
             {label: max(self._now_ms - due, 0) / 1000 for label, due in self._oldest_ms.items()},
         )
         yield _family(
             "configured_queues",
-            "Queues that have settings of their own, by their state",
+            "Queues that have custom settings, by state",
             "state",
             self._states,
         )
         if self._dispatcher is not None:
             yield _family(
                 "held_back_queues",
-                "Queues in which due executions wait for what a setting allows, by the setting",
+                "Queues whose due executions are held back by a setting, by reason (leader only)",
                 "reason",
                 self._held_back,
             )

@@ -1,9 +1,8 @@
-"""How the driver and its load generators talk: lines over the standard streams.
+"""The line protocol between the driver and its load generators, over standard streams.
 
-The driver says ``go START_MS`` and ``stop``; a generator says ``ready``, ``progress COUNT``,
-``sent`` (a submitter whose last create is answered) and ``done`` (its record is written). A
-generator whose driver is gone reads the end of its input and ends: none is left behind,
-whatever ends the driver.
+The driver sends ``go START_MS`` and ``stop``. A generator sends ``ready``, ``progress COUNT``,
+``sent`` (a submitter's last create has a response) and ``done`` (its record is written). A
+generator exits at end of input, so none outlives the driver, however the driver ends.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
-"""A lean HTTP/1.1 client for load generators: one request at a time over a kept connection.
+"""A minimal HTTP/1.1 client for load generators: one request at a time per connection.
 
-A generator that spends more on a request than the server does measures itself. This one
-knows only what the load needs: POST and GET with a length-delimited body. `LeaderConnection` keeps a
-connection to whichever node leads and repeats a request whose outcome is unknown, which the
-protocol makes safe through request ids and tokens.
+A generator that spends more CPU time on a request than the server does would measure itself, so
+this client supports only GET and POST with a Content-Length. `LeaderConnection` follows the leader
+and retries requests whose outcome is unknown, which request ids and fencing tokens make safe.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""What both kinds of submitter share: when each batch is sent, and the record of its outcome.
+"""Logic shared by both submitters: when each batch is sent, and recording its outcome.
 
-In steady mode each batch has its instant, and is sent then whether earlier ones are answered or
-not. In preloaded mode a fixed number of batches is in flight.
+In steady mode each batch is sent at its planned time, whether or not earlier ones have a response.
+In preloaded mode a fixed number of batches is in flight.
 """
 
 from __future__ import annotations

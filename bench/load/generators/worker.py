@@ -1,7 +1,7 @@
-"""One worker process under load: ``python -m timeball.bench.load.generators.worker PLAN NUMBER``.
+"""The raw worker process: ``python -m timeball.bench.load.generators.worker PLAN NUMBER``.
 
-Several claims wait at the same time; what arrives is stamped when its answer is decoded,
-when a handler could begin, and completed in batches, several of them under way at once.
+It keeps several claims waiting. A delivery is timestamped once its response is decoded, which is
+when a handler could start. Completions are sent in batches, several at a time.
 """
 
 from __future__ import annotations

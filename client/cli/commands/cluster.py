@@ -1,4 +1,4 @@
-"""`timeball cluster …`: the state of nodes and queues; snapshots; new disks; log time."""
+"""`timeball cluster`: cluster status, snapshots, disk replacement and log-time repair."""
 
 from __future__ import annotations
 
@@ -19,16 +19,20 @@ MAX_QUEUES = 100_000
 
 
 @click.group(invoke_without_command=True)
-@click.option("--digest", is_flag=True, help="Add the hash of the applied state.")
+@click.option(
+    "--digest", is_flag=True, help="Also show a hash of the node's state, to compare replicas."
+)
 @consistency_options
 @with_client
 def cluster(cli: CliContext, /, digest: bool, **read_options: Any) -> None:
-    """Show the cluster's nodes and queues, as the answering node sees them."""
+    """Show the status of the cluster's nodes and queues, as seen by the responding node."""
     context = click.get_current_context()
     if context.invoked_subcommand is not None:
         for name in context.params:
             if context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
-                raise click.UsageError(f"options come after {context.invoked_subcommand!r}")
+                raise click.UsageError(
+                    f"put options after the subcommand {context.invoked_subcommand!r}"
+                )
         return
     view = cli.call(lambda client: client.cluster(digest=digest, **read_options))
     cli.show(view, lambda: _text(view, _leader_counts(cli, view, read_options)))
@@ -53,18 +57,21 @@ def _leader_counts(
 @cluster.command()
 @with_client
 def snapshot(cli: CliContext) -> None:
-    """Have the node at --url write a snapshot now. Exit code 1 if it is writing one already."""
+    """Start a snapshot on the node at --url.
+
+    Exits with 1 if that node is already writing a snapshot.
+    """
     begun = cli.call(lambda client: client.take_snapshot())
-    cli.show(begun, lambda: f"{begun.node} writes a snapshot of position {begun.index}")
+    cli.show(begun, lambda: f"node {begun.node} started a snapshot at log index {begun.index}")
 
 
 @cluster.command("repair-time")
 @with_client
 def repair_time(cli: CliContext) -> None:
-    """Set log time back to the present, after wrong clocks have moved it ahead.
+    """Reset log time to the present after wrong clocks have moved it ahead.
 
-    Correct the clocks first. No job is lost or run again; delays and backoffs that began while log
-    time was ahead start again. The cluster pauses for about a second. Safe to repeat.
+    Correct the clocks first. No job is lost or run again. Delays and retry backoffs that began
+    while log time was ahead start over. The cluster pauses for about a second. Safe to repeat.
     """
     repaired = cli.call(lambda client: client.repair_time())
     text = f"log time was set back by {timedelta(seconds=repaired.rewound_ms // 1000)}"
@@ -78,28 +85,31 @@ def repair_time(cli: CliContext) -> None:
     type=click.IntRange(1, 86_400),
     default=900,
     show_default=True,
-    help="How long to wait until the node votes.",
+    help="Seconds to wait for the node to become a voter.",
 )
 @with_client
 def replace(cli: CliContext, name: str, wait_s: int) -> None:
-    """Watch over node NAME while it gets an empty disk, until it votes again.
+    """Guide the replacement of node NAME's disk, and wait until the node votes again.
 
-    Says first whether the others can spare it and what to do; changes nothing itself. Exit code
-    1 if they can not, or if the node does not vote in time.
+    Checks that the other nodes form a quorum, prints the steps to take, and reports progress. The
+    command itself changes nothing. Exits with 1 if the others do not form a quorum or the node does
+    not become a voter in time.
     """
     before = cli.call(lambda client: client.replacement(name))
-    refusal = replace_node.refusal(before)
-    if refusal is not None:
-        raise click.ClickException(refusal)
-    click.echo(replace_node.advice(before), err=True)
+    blocker = replace_node.replacement_blocker(before)
+    if blocker is not None:
+        raise click.ClickException(blocker)
+    click.echo(replace_node.replacement_steps(before), err=True)
     try:
-        after = cli.call(lambda client: replace_node.watch(client, before, wait_s, _tell))
-    except replace_node.NotInTime as error:
+        after = cli.call(
+            lambda client: replace_node.wait_for_replacement(client, before, wait_s, _report)
+        )
+    except replace_node.ReplacementTimedOut as error:
         raise click.ClickException(str(error)) from error
-    cli.show(after, lambda: f"{name} votes")
+    cli.show(after, lambda: f"node {name} is a voter")
 
 
-def _tell(line: str) -> None:
+def _report(line: str) -> None:
     click.echo(line, err=True)
 
 
@@ -110,7 +120,7 @@ def _text(view: ClusterView, counts: dict[str, QueueDetails]) -> str:
             ("cluster", view.cluster),
             ("leader", view.leader or "none"),
             ("term", view.term),
-            ("answered by", f"{view.node} ({view.role}), version {view.version}{core}"),
+            ("responding node", f"{view.node} ({view.role}), version {view.version}{core}"),
             ("committed", view.commit_index),
             ("applied", view.applied_index),
             ("feature level", view.feature_level),
@@ -125,9 +135,9 @@ def _text(view: ClusterView, counts: dict[str, QueueDetails]) -> str:
             "node",
             "url",
             "role",
-            "disk",
+            "status",
             "connected",
-            "match",
+            "log index",
             "last contact ms",
             "level",
             "skew ms",

@@ -1,4 +1,4 @@
-"""`timeball dead …`: look at dead letters, replay and purge them."""
+"""`timeball dead`: list, replay and purge dead letters."""
 
 from __future__ import annotations
 
@@ -17,26 +17,37 @@ from timeball.client.messages import DeadReason, Purged, Replayed
 P = ParamSpec("P")
 
 _FILTERS = (
-    click.option("--queue", help="Of this queue only."),
-    click.option("--job", help="Of this job only."),
-    click.option("--error-type", help='Whose last attempt failed with exactly this; "" for none.'),
-    click.option("--reason", type=click.Choice(get_args(DeadReason)), help="Dead for this reason."),
-    click.option("--died-after", help="Dead since then or later: ISO 8601 or epoch ms."),
-    click.option("--died-before", help="Dead since before then: ISO 8601 or epoch ms."),
+    click.option("--queue", help="Only dead letters in this queue."),
+    click.option("--job", help="Only dead letters of the job with this id."),
+    click.option(
+        "--error-type",
+        help='Only those whose last attempt failed with this error type ("" for no error type).',
+    ),
+    click.option(
+        "--reason",
+        type=click.Choice(get_args(DeadReason)),
+        help="Only those that died for this reason.",
+    ),
+    click.option(
+        "--died-after", help="Only those that died at or after this time (ISO 8601 or epoch ms)."
+    ),
+    click.option(
+        "--died-before", help="Only those that died before this time (ISO 8601 or epoch ms)."
+    ),
 )
 
 
 def _filter_options(command: Callable[P, None]) -> Callable[P, None]:
-    """Give a command the options that choose dead letters, as its parameter `chosen`."""
+    """Add the dead-letter filters to a command, passed as its `filters` parameter."""
 
     @functools.wraps(command)
     def wrapped(*args: P.args, **kwargs: P.kwargs) -> None:
-        chosen: dict[str, Any] = {}
+        filters: dict[str, Any] = {}
         for name in ("queue", "job", "error_type", "reason", "died_after", "died_before"):
             value = kwargs.pop(name)
             if value is not None:
-                chosen[name] = parse_timestamp(str(value)) if name.startswith("died_") else value
-        kwargs["chosen"] = chosen
+                filters[name] = parse_timestamp(str(value)) if name.startswith("died_") else value
+        kwargs["filters"] = filters
         command(*args, **kwargs)
 
     for option in reversed(_FILTERS):
@@ -45,11 +56,15 @@ def _filter_options(command: Callable[P, None]) -> Callable[P, None]:
 
 
 def _selection_options(command: Callable[P, None]) -> Callable[P, None]:
-    """Give a command what says which dead letters it moves, by name or by filters."""
+    """Add the arguments that select dead letters, by id or by filter."""
     for option in (
-        click.option("--yes", is_flag=True, help="Do not ask."),
-        click.option("--limit", type=click.IntRange(1), help="Of those chosen, the newest."),
-        click.option("--all", "everything", is_flag=True, help="All dead letters."),
+        click.option("--yes", is_flag=True, help="Do not prompt for confirmation."),
+        click.option(
+            "--limit",
+            type=click.IntRange(1),
+            help="Act on at most this many matching dead letters, newest first.",
+        ),
+        click.option("--all", "everything", is_flag=True, help="Select all dead letters."),
         _filter_options,
         click.argument("execution_ids", nargs=-1),
     ):
@@ -59,7 +74,7 @@ def _selection_options(command: Callable[P, None]) -> Callable[P, None]:
 
 @click.group()
 def dead() -> None:
-    """Look at dead letters, replay and purge them."""
+    """List, replay and purge dead letters: executions that failed permanently."""
 
 
 @dead.command(name="list")
@@ -67,10 +82,10 @@ def dead() -> None:
 @limit_option
 @consistency_options
 @with_client
-def list_dead(cli: CliContext, /, chosen: dict[str, Any], limit: int, **read_options: Any) -> None:
-    """List dead executions, newest first."""
+def list_dead(cli: CliContext, /, filters: dict[str, Any], limit: int, **read_options: Any) -> None:
+    """List dead letters, newest first."""
     views = cli.collect(
-        lambda client, page_size: client.dead(page_size=page_size, **chosen, **read_options), limit
+        lambda client, page_size: client.dead(page_size=page_size, **filters, **read_options), limit
     )
     cli.show(views, lambda: executions_table(views))
 
@@ -82,21 +97,22 @@ def replay(
     cli: CliContext,
     /,
     execution_ids: tuple[str, ...],
-    chosen: dict[str, Any],
+    filters: dict[str, Any],
     everything: bool,
     limit: int | None,
     yes: bool,
 ) -> None:
-    """Give dead executions a new attempt budget: those named, or all that the options choose.
+    """Run dead letters again, with a fresh set of attempts.
 
-    Exit code 1 if one that was named was not dead.
+    Select them by EXECUTION_IDS, by filter options, or with --all. Exits with 1 if a given
+    execution is not a dead letter.
     """
     if execution_ids:
-        _reject_filters(chosen, everything, limit)
+        _reject_filters(filters, everything, limit)
         _show_results(cli, cli.call(lambda client: client.replay(execution_ids)), "replayed")
         return
-    _confirm("Replay", chosen, everything, limit, yes)
-    count = cli.call(lambda client: client.replay_matching(limit=limit, **chosen))
+    _confirm("Replay", filters, everything, limit, yes)
+    count = cli.call(lambda client: client.replay_matching(limit=limit, **filters))
     cli.show({"replayed": count}, lambda: f"{count} replayed")
 
 
@@ -107,21 +123,22 @@ def purge(
     cli: CliContext,
     /,
     execution_ids: tuple[str, ...],
-    chosen: dict[str, Any],
+    filters: dict[str, Any],
     everything: bool,
     limit: int | None,
     yes: bool,
 ) -> None:
-    """Forget dead executions for good: those named, or all that the options choose.
+    """Delete dead letters permanently.
 
-    Exit code 1 if one that was named was not dead.
+    Select them by EXECUTION_IDS, by filter options, or with --all. Exits with 1 if a given
+    execution is not a dead letter.
     """
     if execution_ids:
-        _reject_filters(chosen, everything, limit)
+        _reject_filters(filters, everything, limit)
         _show_results(cli, cli.call(lambda client: client.purge(execution_ids)), "purged")
         return
-    _confirm("Purge", chosen, everything, limit, yes)
-    count = cli.call(lambda client: client.purge_matching(limit=limit, **chosen))
+    _confirm("Purge", filters, everything, limit, yes)
+    count = cli.call(lambda client: client.purge_matching(limit=limit, **filters))
     cli.show({"purged": count}, lambda: f"{count} purged")
 
 
@@ -133,21 +150,22 @@ def _show_results(cli: CliContext, responses: Sequence[Replayed | Purged], done:
         raise click.ClickException(f"{refused} of {len(responses)} were not {done}")
 
 
-def _reject_filters(chosen: dict[str, Any], everything: bool, limit: int | None) -> None:
-    if chosen or everything or limit is not None:
-        raise click.UsageError("name executions, or choose them by options: not both")
+def _reject_filters(filters: dict[str, Any], everything: bool, limit: int | None) -> None:
+    if filters or everything or limit is not None:
+        raise click.UsageError("execution ids cannot be combined with filters, --all or --limit")
 
 
 def _confirm(
-    verb: str, chosen: dict[str, Any], everything: bool, limit: int | None, yes: bool
+    verb: str, filters: dict[str, Any], everything: bool, limit: int | None, yes: bool
 ) -> None:
-    """Ask before many are moved at once; what chooses nothing by mistake is refused."""
-    if bool(chosen) is everything:
+    """Confirm a bulk operation. Selecting everything requires an explicit --all."""
+    if bool(filters) is everything:
         raise click.UsageError(
-            "name executions, choose them by options such as --queue, or give --all instead"
+            "select dead letters in exactly one way: execution ids, filters such as --queue, or "
+            "--all"
         )
     which = ", ".join(
-        f"{name.replace('_', ' ')} {value or 'none'}" for name, value in chosen.items()
+        f"{name.replace('_', ' ')} {value or 'none'}" for name, value in filters.items()
     )
     which = f" ({which})" if which else ""
     count = "all dead letters" if limit is None else f"the newest {limit} dead letters"

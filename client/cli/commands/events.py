@@ -1,4 +1,4 @@
-"""`timeball events`: what happens to executions and jobs, as it happens."""
+"""`timeball events`: print job and execution events."""
 
 from __future__ import annotations
 
@@ -13,23 +13,25 @@ from timeball.client.cli import output
 from timeball.client.cli.context import CliContext, with_client
 from timeball.client.messages import OLDEST, Event, EventType
 
-_NOUNS = ("execution", "job")
+_CATEGORIES = ("execution", "job")
 
 
 @click.command()
-@click.option("--follow", is_flag=True, help="Go on with what happens from now on.")
-@click.option("--after", help='Behind this event id or position of the log, or "oldest".')
-@click.option("--queue", help="Of this queue only.")
-@click.option("--job", help="Of this job and its executions only.")
+@click.option("--follow", is_flag=True, help="Keep printing new events as they occur.")
+@click.option("--after", help='Start after this event id or log index, or at "oldest".')
+@click.option("--queue", help="Only events in this queue.")
+@click.option("--job", help="Only events of the job with this id and its executions.")
 @click.option(
     "--type",
     "types",
     multiple=True,
-    type=click.Choice([*_NOUNS, *get_args(EventType)]),
+    type=click.Choice([*_CATEGORIES, *get_args(EventType)]),
     metavar="TYPE",
-    help="Such as execution.failed, or job for all that begin so; repeat it.",
+    help="Only this event type (execution.failed) or category (job, execution). Repeatable.",
 )
-@click.option("--state", "states", multiple=True, help="That led to this state; repeat it.")
+@click.option(
+    "--state", "states", multiple=True, help="Only events that led to this state. Repeatable."
+)
 @with_client
 def events(
     cli: CliContext,
@@ -41,23 +43,23 @@ def events(
     types: tuple[str, ...],
     states: tuple[str, ...],
 ) -> None:
-    """Tell what happens to executions and jobs, one line each; with --json one object each.
+    """Print job and execution events, one per line (with --json, one object per line).
 
-    Without --follow it ends when it has told all that a node still keeps, or all since --after;
-    with --follow it begins with what happens now, or behind --after, and goes on until Ctrl-C.
+    Without --follow, prints the events that the node still holds in memory, or those after --after,
+    and exits. With --follow, prints new events, or those after --after, until Ctrl-C.
     """
     if after is None and not follow:
         after = OLDEST
 
-    async def tell(client: Client) -> None:
-        told = client.events(
+    async def print_events(client: Client) -> None:
+        stream = client.events(
             after=after, queue=queue, job=job, types=types, states=states, follow=follow
         )
-        async with aclosing(told) as events:
+        async with aclosing(stream) as events:
             async for event in events:
                 click.echo(msgspec.json.encode(event) if cli.as_json else _line(event))
 
-    cli.call(tell)
+    cli.call(print_events)
 
 
 def _line(event: Event) -> str:
@@ -70,5 +72,5 @@ def _line(event: Event) -> str:
         event.error_type,
         event.reason,
     ]
-    told = [event.at, event.id, event.queue, subject, event.type, *filter(None, notes)]
-    return "  ".join(output.printable(part) for part in told)
+    parts = [event.at, event.id, event.queue, subject, event.type, *filter(None, notes)]
+    return "  ".join(output.printable(part) for part in parts)

@@ -1,4 +1,4 @@
-"""`timeball execution …`: look at executions and their attempts."""
+"""`timeball execution`: inspect executions and their attempts."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from timeball.client.messages import ExecutionView
 
 @click.group()
 def execution() -> None:
-    """Look at executions and their attempts."""
+    """Inspect executions (the individual runs of jobs) and their attempts."""
 
 
 @execution.command()
@@ -28,12 +28,17 @@ def get(cli: CliContext, /, execution_id: str, **read_options: Any) -> None:
 
 
 @execution.command(name="list")
-@click.option("--queue")
-@click.option("--job", help="Of this job only.")
-@click.option("--state", help="scheduled, retry, leased, running, succeeded, dead, …")
-@click.option("--tag", help="Of jobs that have this tag.")
-@click.option("--due-after", help="Due then or later: ISO 8601 or epoch ms.")
-@click.option("--due-before", help="Due before then: ISO 8601 or epoch ms.")
+@click.option("--queue", help="Only executions in this queue.")
+@click.option("--job", help="Only executions of the job with this id.")
+@click.option(
+    "--state",
+    help="Only executions in this state, such as scheduled, retry, running, succeeded or dead.",
+)
+@click.option("--tag", help="Only executions of jobs with this tag.")
+@click.option(
+    "--due-after", help="Only executions due at or after this time (ISO 8601 or epoch ms)."
+)
+@click.option("--due-before", help="Only executions due before this time (ISO 8601 or epoch ms).")
 @limit_option
 @consistency_options
 @with_client
@@ -123,7 +128,7 @@ def _format_details(view: ExecutionView) -> str:
 
 
 def _backtrace(view: ExecutionView) -> list[str]:
-    """Render where the latest attempt that tells it failed."""
+    """Render the backtrace of the latest attempt that has one."""
     for attempt in reversed(view.attempts):
         if attempt.backtrace:
             return [output.block(f"backtrace of attempt {attempt.number}", attempt.backtrace)]

@@ -1,4 +1,4 @@
-"""`timeball job …`: create, look at, change and cancel jobs."""
+"""`timeball job`: create, inspect, update and cancel jobs."""
 
 from __future__ import annotations
 
@@ -44,29 +44,42 @@ T = TypeVar("T")
 
 @click.group()
 def job() -> None:
-    """Create, look at, change and cancel jobs."""
+    """Create, inspect, update and cancel jobs."""
 
 
 @job.command()
-@click.option("--queue", default="default", show_default=True)
+@click.option("--queue", default="default", show_default=True, help="Queue to submit the job to.")
 @click.option(
-    "--payload", default="null", help="What the worker gets: JSON, @FILE, or @- for standard input."
+    "--payload",
+    default="null",
+    help="Data passed to the worker: JSON, @FILE, or @- for standard input.",
 )
 @schedule_options
 @click.option(
-    "--name", help="Of a recurring job: create it, or have the job of this name be changed to this."
+    "--name",
+    help="Unique name of a recurring job. Creates the job, or updates the job that has this name.",
 )
-@click.option("--priority", type=click.IntRange(0, 9), default=5, show_default=True)
-@click.option("--partition-key", default="", help="Work of one key shares a partition.")
+@click.option(
+    "--priority",
+    type=click.IntRange(0, 9),
+    default=5,
+    show_default=True,
+    help="Among due jobs in a queue, higher priorities are delivered first.",
+)
+@click.option(
+    "--partition-key",
+    default="",
+    help="Partitions of a queue take turns, so one key's backlog does not delay other keys.",
+)
 @retry_options
 @click.option(
-    "--attempt-timeout", "attempt_timeout_ms", type=DURATION, help="Longest time for one attempt."
+    "--attempt-timeout", "attempt_timeout_ms", type=DURATION, help="Time limit for each attempt."
 )
 @key_options
 @click.option(
     "--concurrency-key",
     default="",
-    help="Of the jobs of one key only so many run at a time, by the queue's settings.",
+    help="Jobs with the same key share the queue's --max-concurrency-per-key limit.",
 )
 @job_options
 @with_client
@@ -76,23 +89,23 @@ def create(
     payload: str,
     schedule: Schedule | None,
     name: str | None,
-    retrying: dict[str, Any],
+    retry_changes: dict[str, Any],
     attempt_timeout_ms: int | None,
-    keyed: dict[str, Any],
-    demands: dict[str, Any],
+    idempotency: dict[str, Any],
+    options: dict[str, Any],
     **definition: Any,
 ) -> None:
-    """Create a job; without a schedule it is due at once."""
+    """Create a job. Without a schedule option it is due immediately."""
     definition.update(
         payload=read_json(payload, "--payload"),
-        retry=apply_retry_options(Retry(), retrying),
+        retry=apply_retry_options(Retry(), retry_changes),
         timeout_ms=attempt_timeout_ms,
-        **demands,
+        **options,
     )
     if name is not None:
-        _put(cli, name, schedule, keyed, definition)
+        _put(cli, name, schedule, idempotency, definition)
         return
-    created = cli.call(lambda client: client.create(schedule=schedule, **keyed, **definition))
+    created = cli.call(lambda client: client.create(schedule=schedule, **idempotency, **definition))
     cli.show(created, lambda: _created(created))
 
 
@@ -100,37 +113,39 @@ def _put(
     cli: CliContext,
     name: str,
     schedule: Schedule | None,
-    keyed: dict[str, Any],
+    idempotency: dict[str, Any],
     definition: dict[str, Any],
 ) -> None:
-    if keyed:
-        raise click.UsageError("--name and --key exclude each other")
+    if idempotency:
+        raise click.UsageError("--name and --key are mutually exclusive")
     if not isinstance(schedule, Timetable):
-        raise click.UsageError("--name goes with a schedule that recurs, such as --cron or --every")
+        raise click.UsageError("--name requires a recurring schedule, such as --cron or --every")
     if "expires_at" in definition:
-        raise click.UsageError("--name goes with --expires-after, not with --expires-at")
+        raise click.UsageError("--expires-at cannot be used with --name; use --expires-after")
     timetable = schedule
     response = cli.call(lambda client: client.put_job(name, schedule=timetable, **definition))
     cli.show(response, lambda: format_change(response))
 
 
 @job.command()
-@click.option("--payload", help="What the worker gets: JSON, @FILE, or @- for standard input.")
+@click.option("--payload", help="Data passed to the worker: JSON, @FILE, or @- for standard input.")
 @schedule_options
-@click.option("--priority", type=click.IntRange(0, 9))
+@click.option(
+    "--priority",
+    type=click.IntRange(0, 9),
+    help="Among due jobs in a queue, higher priorities are delivered first.",
+)
 @retry_options
 @click.option(
-    "--attempt-timeout", "attempt_timeout_ms", type=DURATION, help="Longest time for one attempt."
+    "--attempt-timeout", "attempt_timeout_ms", type=DURATION, help="Time limit for each attempt."
 )
-@click.option("--no-attempt-timeout", is_flag=True, help="No bound for the time of an attempt.")
+@click.option("--no-attempt-timeout", is_flag=True, help="Remove the time limit for attempts.")
 @job_options
-@click.option("--no-requires", is_flag=True, help="Any worker may get it.")
-@click.option("--no-tags", is_flag=True, help="It has no tags.")
+@click.option("--no-requires", is_flag=True, help="Remove all worker requirements.")
+@click.option("--no-tags", is_flag=True, help="Remove all tags.")
+@click.option("--no-expiry", is_flag=True, help="Remove --expires-at and --expires-after.")
 @click.option(
-    "--no-expiry", is_flag=True, help="It expires neither at an instant nor after a time."
-)
-@click.option(
-    "--if-version", type=click.IntRange(1), help="Only if nobody changed it since this version."
+    "--if-version", type=click.IntRange(1), help="Update only if the job is still at this version."
 )
 @with_client
 @with_job_id
@@ -141,32 +156,32 @@ def update(
     payload: str | None,
     schedule: Schedule | None,
     priority: int | None,
-    retrying: dict[str, Any],
+    retry_changes: dict[str, Any],
     attempt_timeout_ms: int | None,
     no_attempt_timeout: bool,
-    demands: dict[str, Any],
+    options: dict[str, Any],
     no_requires: bool,
     no_tags: bool,
     no_expiry: bool,
     if_version: int | None,
 ) -> None:
-    """Change a job; what is not given stays, and a new schedule replaces the whole old one."""
+    """Update a job. Omitted settings are unchanged; a new schedule replaces the old one."""
     if no_attempt_timeout and attempt_timeout_ms is not None:
-        raise click.UsageError("--attempt-timeout and --no-attempt-timeout exclude each other")
+        raise click.UsageError("--attempt-timeout and --no-attempt-timeout are mutually exclusive")
     given: dict[str, Any] = {
         "payload": UNSET if payload is None else read_json(payload, "--payload"),
         "schedule": _or_unset(schedule),
         "priority": _or_unset(priority),
         "timeout_ms": None if no_attempt_timeout else _or_unset(attempt_timeout_ms),
-        **_updated_options(demands, no_requires, no_tags, no_expiry),
+        **_updated_options(options, no_requires, no_tags, no_expiry),
     }
-    if not retrying and all(value is UNSET for value in given.values()):
-        raise click.UsageError("nothing to change: give an option such as --payload or --cron")
+    if not retry_changes and all(value is UNSET for value in given.values()):
+        raise click.UsageError("nothing to update: specify an option such as --payload or --cron")
 
     async def change(client: Client) -> JobChanged:
-        if not retrying:
+        if not retry_changes:
             return await client.update_job(job_id, **given, if_version=if_version)
-        return await _with_retry(client, job_id, retrying, given, if_version)
+        return await _with_retry(client, job_id, retry_changes, given, if_version)
 
     response = cli.call(change)
     cli.show(response, lambda: format_change(response))
@@ -175,32 +190,35 @@ def update(
 async def _with_retry(
     client: Client,
     job_id: str,
-    retrying: dict[str, Any],
+    retry_changes: dict[str, Any],
     given: dict[str, Any],
     if_version: int | None,
 ) -> JobChanged:
-    """Change parts of a retry policy, which is changed as a whole: read it, and hold it."""
+    """Merge changes into the current retry policy, which the API replaces as a whole.
+
+    The update is conditional on the version that was read, so a concurrent change is not lost.
+    """
     view = await client.job(job_id, consistency="strong")
-    retry = apply_retry_options(view.retry, retrying)
+    retry = apply_retry_options(view.retry, retry_changes)
     version = view.version if if_version is None else if_version
     return await client.update_job(job_id, **given, retry=retry, if_version=version)
 
 
 def _updated_options(
-    demands: dict[str, Any], no_requires: bool, no_tags: bool, no_expiry: bool
+    options: dict[str, Any], no_requires: bool, no_tags: bool, no_expiry: bool
 ) -> dict[str, Any]:
-    """Take what is given, and empty what is to be taken away."""
-    nothing: dict[str, Any] = {}
+    """Combine the given options with those that a --no-* flag clears."""
+    cleared: dict[str, Any] = {}
     if no_requires:
-        nothing["requires"] = ()
+        cleared["requires"] = ()
     if no_tags:
-        nothing["tags"] = ()
+        cleared["tags"] = ()
     if no_expiry:
-        nothing.update(expires_at=None, expires_after_ms=None)
-    if both := sorted(nothing.keys() & demands.keys()):
+        cleared.update(expires_at=None, expires_after_ms=None)
+    if both := sorted(cleared.keys() & options.keys()):
         option = both[0].removesuffix("_ms").replace("_", "-").replace("tags", "tag")
-        raise click.UsageError(f"--{option} and its --no-… exclude each other")
-    return {**demands, **nothing}
+        raise click.UsageError(f"--{option} cannot be combined with the --no-* flag that clears it")
+    return {**options, **cleared}
 
 
 def _or_unset(value: T | None) -> T | UnsetType:
@@ -218,11 +236,13 @@ def get(cli: CliContext, job_id: str, /, **read_options: Any) -> None:
 
 
 @job.command(name="list")
-@click.option("--queue")
-@click.option("--state", help="active, completed or cancelled.")
-@click.option("--tag", help="Those that have this tag.")
-@click.option("--created-after", help="Created then or later: ISO 8601 or epoch ms.")
-@click.option("--created-before", help="Created before then: ISO 8601 or epoch ms.")
+@click.option("--queue", help="Only jobs in this queue.")
+@click.option("--state", help="Only jobs in this state: active, completed or cancelled.")
+@click.option("--tag", help="Only jobs with this tag.")
+@click.option(
+    "--created-after", help="Only jobs created at or after this time (ISO 8601 or epoch ms)."
+)
+@click.option("--created-before", help="Only jobs created before this time (ISO 8601 or epoch ms).")
 @limit_option
 @consistency_options
 @with_client
@@ -257,14 +277,14 @@ def list_jobs(
 @with_client
 @with_job_id
 def cancel(cli: CliContext, job_id: str) -> None:
-    """Cancel a job: nothing of it will start again."""
+    """Cancel a job. No further attempt starts, and workers that are running it are notified."""
     response = cli.call(lambda client: client.cancel(job_id))
-    told = {
+    messages = {
         "cancelled": "is cancelled",
-        "requested": "is being cancelled: a worker still holds an execution and will be told",
-        "finished": "had ended before: nothing changed",
+        "requested": "is being cancelled: the worker that is running it will be notified",
+        "finished": "had already finished and was not changed",
     }
-    cli.show(response, lambda: f"job {response.job_id} {told[response.status]}")
+    cli.show(response, lambda: f"job {response.job_id} {messages[response.status]}")
 
 
 def _created(created: JobCreated) -> str:
@@ -308,12 +328,12 @@ def _state(view: JobView) -> str:
     if timetable is not None and timetable.paused is not None:
         return f"{view.state} (paused)"
     if timetable is not None and timetable.parked is not None:
-        return f"{view.state} (stands still)"
+        return f"{view.state} (parked)"
     return _outcome(view)
 
 
 def _outcome(view: JobView) -> str:
-    """Say how a job ended: `completed` alone would also describe one that died."""
+    """Describe how a job ended: `completed` alone would also describe one that died."""
     counts = {state: count for state, count in view.execution_counts.items() if count}
     if view.state != "completed" or not counts:
         return view.state

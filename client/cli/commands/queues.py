@@ -1,4 +1,4 @@
-"""`timeball queue …`: how queues stand; pause, drain and bound them."""
+"""`timeball queue`: inspect, pause, drain and limit queues."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from timeball.client.cli.options.duration import DURATION, format_duration
 from timeball.client.messages import QueueDetails, RateLimit
 
 NONE = "none"
-"""What takes a bound away."""
+"""The option value that removes a limit."""
 
 
 @click.group()
 def queue() -> None:
-    """Look at queues; pause, drain and bound them."""
+    """Inspect, pause, drain and limit queues."""
 
 
 class LimitType(click.ParamType[int]):
-    """A number of executions, or none; becomes 0 for none."""
+    """A number of executions, or "none", which converts to 0."""
 
     name = "number|none"
 
@@ -37,14 +37,14 @@ class LimitType(click.ParamType[int]):
         if text == NONE:
             return 0
         if re.fullmatch(r"[1-9][0-9]{0,6}", text) is None or int(text) > 1_000_000:
-            self.fail(f"{text!r} is neither a number from 1 to 1000000 nor {NONE}", param, ctx)
+            self.fail(f"expected a number from 1 to 1000000 or {NONE!r}, got {text!r}", param, ctx)
         return int(text)
 
 
 class RateType(click.ParamType[RateLimit]):
-    """So many executions in a length of time, such as 100/1s; no executions stand for none."""
+    """A rate such as 100/1s, or "none", which converts to a rate of 0 executions."""
 
-    name = "number/length|none"
+    name = "count/duration|none"
 
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
@@ -57,7 +57,9 @@ class RateType(click.ParamType[RateLimit]):
             return _NO_RATE
         number, slash, length = text.partition("/")
         if not slash or re.fullmatch(r"[1-9][0-9]{0,6}", number) is None:
-            self.fail(f"{text!r} is neither a rate such as 100/1s or 5/1m nor {NONE}", param, ctx)
+            self.fail(
+                f"expected a rate such as 100/1s or 5/1m, or {NONE!r}, got {text!r}", param, ctx
+            )
         length = f"1{length}" if length.isalpha() else length  # 100/s
         return RateLimit(executions=int(number), per_ms=DURATION.convert(length, param, ctx))
 
@@ -67,7 +69,11 @@ _NO_RATE = RateLimit(executions=0)
 
 @queue.command("list")
 @click.option(
-    "--limit", type=click.IntRange(1, 100_000), default=100, show_default=True, help="Most lines."
+    "--limit",
+    type=click.IntRange(1, 100_000),
+    default=100,
+    show_default=True,
+    help="Maximum number of rows.",
 )
 @consistency_options
 @with_client
@@ -84,7 +90,7 @@ def list_queues(cli: CliContext, /, limit: int, **read_options: Any) -> None:
 @consistency_options
 @with_client
 def show(cli: CliContext, /, name: str, **read_options: Any) -> None:
-    """Show a queue: its settings, and what it holds."""
+    """Show a queue's settings and execution counts."""
     response = cli.call(lambda client: client.queue(name, **read_options))
     cli.show(response, lambda: _format_details(response))
 
@@ -93,7 +99,7 @@ def _if_version(command: Any) -> Any:
     return click.option(
         "--if-version",
         type=click.IntRange(0),
-        help="Only if the settings still are at this version.",
+        help="Apply the change only if the queue's settings are still at this version.",
     )(command)
 
 
@@ -102,7 +108,7 @@ def _if_version(command: Any) -> Any:
 @_if_version
 @with_client
 def pause(cli: CliContext, name: str, if_version: int | None) -> None:
-    """Hand nothing out; jobs are still taken, and what workers hold goes on."""
+    """Stop delivering jobs. The queue still accepts new jobs, and running jobs continue."""
     response = cli.call(lambda client: client.pause_queue(name, if_version=if_version))
     cli.show(response, lambda: _format_details(response))
 
@@ -112,7 +118,7 @@ def pause(cli: CliContext, name: str, if_version: int | None) -> None:
 @_if_version
 @with_client
 def drain(cli: CliContext, name: str, if_version: int | None) -> None:
-    """Take no new jobs, and work off what is there."""
+    """Reject new jobs, and keep delivering the existing ones."""
     response = cli.call(lambda client: client.drain_queue(name, if_version=if_version))
     cli.show(response, lambda: _format_details(response))
 
@@ -122,22 +128,29 @@ def drain(cli: CliContext, name: str, if_version: int | None) -> None:
 @_if_version
 @with_client
 def resume(cli: CliContext, name: str, if_version: int | None) -> None:
-    """Let a paused or draining queue take jobs and hand them out; its limits stay."""
+    """Make a paused or draining queue accept and deliver jobs again. Limits are unchanged."""
     response = cli.call(lambda client: client.resume_queue(name, if_version=if_version))
     cli.show(response, lambda: _format_details(response))
 
 
 @queue.command("set")
 @click.argument("name")
-@click.option("--max-concurrency", type=LimitType(), help="Executions that workers hold at a time.")
 @click.option(
-    "--max-concurrency-per-key", type=LimitType(), help="The same of jobs with one concurrency key."
+    "--max-concurrency",
+    type=LimitType(),
+    help="Maximum number of executions running at once, across all workers.",
 )
-@click.option("--rate", type=RateType(), help="Executions handed out in a length of time: 100/1s.")
+@click.option(
+    "--max-concurrency-per-key",
+    type=LimitType(),
+    help="Maximum number of executions running at once for each concurrency key.",
+)
+@click.option("--rate", type=RateType(), help="Maximum delivery rate, such as 100/1s or 5/1m.")
 @click.option(
     "--burst",
     type=click.IntRange(1, 1_000_000),
-    help="With --rate: so many at once after a pause. Default: as many as the rate's number.",
+    help="With --rate: executions that may be delivered at once after an idle period. Default: "
+    "the number in --rate.",
 )
 @_if_version
 @with_client
@@ -150,11 +163,16 @@ def set_limits(
     burst: int | None,
     if_version: int | None,
 ) -> None:
-    """Bound what a queue hands out; "none" takes a bound away, and what is not given stays."""
+    """Set a queue's concurrency and rate limits.
+
+    The value "none" removes a limit. Omitted limits are unchanged.
+    """
     if burst is not None and (rate is None or rate is _NO_RATE):
-        raise click.UsageError("--burst goes with a --rate")
+        raise click.UsageError("--burst requires a --rate other than 'none'")
     if (max_concurrency, max_concurrency_per_key, rate) == (None, None, None):
-        raise click.UsageError("nothing to set: give --max-concurrency, …-per-key or --rate")
+        raise click.UsageError(
+            "nothing to set: specify --max-concurrency, --max-concurrency-per-key or --rate"
+        )
     limit: RateLimit | UnsetType | None = UNSET
     if rate is not None:
         limit = None

@@ -23,11 +23,11 @@ from timeball.client.runners.webhook import parse_url
 from timeball.client.worker import Worker
 
 LEASE_MS = (500, 3_600_000)
-"""What the cluster grants."""
+"""The shortest and longest lease that the cluster grants."""
 
 
 class WorkerOptions(NamedTuple):
-    """How a worker is to work."""
+    """The settings passed to `Worker`."""
 
     urls: list[str]
     queue: str
@@ -39,21 +39,26 @@ class WorkerOptions(NamedTuple):
 
 
 @click.command()
-@click.option("--queue", default="default", show_default=True)
-@click.option("--exec", "command", metavar="COMMAND", help="Run this in a shell.")
-@click.option("--http", "target", metavar="URL", help="Send this a POST.")
+@click.option("--queue", default="default", show_default=True, help="Queue to claim jobs from.")
+@click.option(
+    "--exec", "command", metavar="COMMAND", help="Shell command to run for each execution."
+)
+@click.option(
+    "--http", "target", metavar="URL", help="URL to send a POST request to for each execution."
+)
 @click.option(
     "--concurrency",
     type=click.IntRange(1, 10_000),
     default=4,
     show_default=True,
-    help="How many executions at a time.",
+    help="Maximum number of executions running at once.",
 )
 @click.option(
     "--timeout",
     "timeout_ms",
     type=DURATION,
-    help="Longest time for one attempt, beside the job's own. [--http: 30s]",
+    help="Time limit for each attempt. The job's own limit also applies. [default: 30s with "
+    "--http, none with --exec]",
 )
 @click.option(
     "--retry-after",
@@ -61,7 +66,7 @@ class WorkerOptions(NamedTuple):
     type=DURATION,
     default="30s",
     show_default=True,
-    help="Until the next attempt after exit code 75, or a 429 or 503 that names no time.",
+    help="Retry delay after exit code 75, or after a 429 or 503 response without Retry-After.",
 )
 @click.option(
     "--fatal",
@@ -69,25 +74,31 @@ class WorkerOptions(NamedTuple):
     type=int,
     multiple=True,
     metavar="CODE",
-    help="An exit code, or a status, after which there is no further attempt; repeat it. "
-    "[--exec: 65; --http: what speaks of the request]",
+    help="Exit code or HTTP status that fails the job permanently, without retries. Repeatable. "
+    "[default: 65 with --exec; 400, 405, 410, 411, 413, 414, 415, 422 and 431 with --http]",
 )
 @click.option(
     "--kill-grace",
     "grace_ms",
     type=DURATION,
-    help="With --exec: from SIGTERM to SIGKILL, when a command is to end. [5s]",
+    help="With --exec: time between SIGTERM and SIGKILL when a command is stopped. [default: 5s]",
 )
-@click.option("--header", "headers", multiple=True, help="With --http: 'Name: value'; repeat it.")
+@click.option(
+    "--header",
+    "headers",
+    multiple=True,
+    help="With --http: extra request header, as 'Name: value'. Repeatable.",
+)
 @click.option(
     "--headers-file",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="With --http: a file of headers, one a line, with # comments; keeps secrets out of ps.",
+    help="With --http: file of extra headers, one per line, with # comments. Keeps secrets out "
+    "of the process list.",
 )
 @click.option(
     "--ca",
     type=click.Path(dir_okay=False),
-    help="With --http: verify the server by these authorities, in PEM.",
+    help="With --http: PEM file of CA certificates to verify the webhook server with.",
 )
 @click.option(
     "--lease",
@@ -95,7 +106,7 @@ class WorkerOptions(NamedTuple):
     type=DURATION,
     default="10s",
     show_default=True,
-    help="How long after the end of this machine others may take its executions.",
+    help="Lease duration. If this worker dies, its jobs are redelivered after this long.",
 )
 @click.option(
     "--drain",
@@ -103,16 +114,16 @@ class WorkerOptions(NamedTuple):
     type=DURATION,
     default="30s",
     show_default=True,
-    help="At SIGTERM: how long what runs may go on. A second one ends it.",
+    help="How long running jobs may continue after SIGTERM. A second SIGTERM stops them.",
 )
-@click.option("--name", help="What attempts call this worker. [host, process and chance]")
+@click.option("--name", help="Worker name, recorded with each attempt. [default: host-pid-random]")
 @click.option(
     "--tag",
     "tags",
     multiple=True,
-    help="What it offers to jobs that require something; repeat it.",
+    help="Capability of this worker, matched against a job's --requires. Repeatable.",
 )
-@click.option("--quiet", is_flag=True, help="Log no line for each execution.")
+@click.option("--quiet", is_flag=True, help="Do not log a line for each execution.")
 @url_option
 def worker(
     urls: Sequence[str],
@@ -127,22 +138,25 @@ def worker(
     tags: tuple[str, ...],
     **options: Any,
 ) -> None:
-    """Run a command, or call a URL, for each execution of a queue.
+    """Run a command, or call a URL, for each execution in a queue.
 
-    The payload comes as JSON, on the standard input or as the body. The environment variables
-    TIMEBALL_EXECUTION_ID, _JOB_ID, _QUEUE, _TOKEN, _ATTEMPT, _MAX_ATTEMPTS, _NOMINAL_MS, _DUE_MS,
-    _TIMEOUT_MS and _IDEMPOTENCY_KEY, or headers of such names, tell the rest. Exit code 0, or a
-    status of 2xx, is success, and the output its result. It ends in good order at SIGTERM.
+    The job's payload is passed as JSON, on standard input or as the request body. Details of the
+    execution are passed in the environment variables TIMEBALL_EXECUTION_ID, _JOB_ID, _QUEUE,
+    _TOKEN, _ATTEMPT, _MAX_ATTEMPTS, _NOMINAL_MS, _DUE_MS, _TIMEOUT_MS and _IDEMPOTENCY_KEY, or in
+    the corresponding HTTP headers.
+
+    Exit code 0 or a 2xx status means success, and the output becomes the job's result. On SIGTERM
+    the worker finishes its running jobs and exits.
     """
     require_utf8({"queue": queue, "exec": command, "http": target, "name": name, "tag": tags})
     if not LEASE_MS[0] <= lease_ms <= LEASE_MS[1]:
-        raise click.BadParameter("a lease is 500ms to 1h long", param_hint="--lease")
+        raise click.BadParameter("the lease must be between 500ms and 1h", param_hint="--lease")
     if (command is None) == (target is None):
-        raise click.UsageError("give --exec COMMAND or --http URL, and not both")
+        raise click.UsageError("specify exactly one of --exec COMMAND and --http URL")
     settings = WorkerOptions(
         parse_node_urls(urls), queue, concurrency, lease_ms, drain_ms, name, tags
     )
-    _log(quiet)
+    _configure_logging(quiet)
     if command is not None:
         runner: CommandRunner | WebhookRunner = _command_runner(command, **options)
     else:
@@ -159,8 +173,8 @@ async def _work(settings: WorkerOptions, runner: CommandRunner | WebhookRunner) 
         runner if isinstance(runner, WebhookRunner) else nullcontext(runner)
     )
     async with Client(settings.urls) as client, entered as handler:
-        told = f"working on queue {settings.queue!r}, {settings.concurrency} at a time"
-        click.echo(told, err=True)
+        message = f"working on queue {settings.queue!r}, {settings.concurrency} at a time"
+        click.echo(message, err=True)
         await Worker(
             client,
             settings.queue,
@@ -175,21 +189,21 @@ async def _work(settings: WorkerOptions, runner: CommandRunner | WebhookRunner) 
 def _command_runner(
     command: str, *, grace_ms: int | None, fatal: tuple[int, ...], **options: Any
 ) -> CommandRunner:
-    _refuse(options, "goes with --http", "headers", "headers_file", "ca")
-    chosen = {key: options[key] for key in ("timeout_ms", "retry_after_ms")}
+    _reject_options(options, "requires --http", "headers", "headers_file", "ca")
+    keywords = {key: options[key] for key in ("timeout_ms", "retry_after_ms")}
     if grace_ms is not None:
-        chosen["grace_ms"] = grace_ms
+        keywords["grace_ms"] = grace_ms
     if fatal:
-        chosen["fatal"] = fatal
+        keywords["fatal"] = fatal
     try:
-        return CommandRunner(command, **chosen)
+        return CommandRunner(command, **keywords)
     except ValueError as error:
         raise click.UsageError(str(error)) from error
 
 
 def _webhook_runner(
     url: str,
-    most: int,
+    concurrency: int,
     *,
     timeout_ms: int | None,
     retry_after_ms: int,
@@ -199,24 +213,26 @@ def _webhook_runner(
     ca: str | None,
     **options: Any,
 ) -> WebhookRunner:
-    _refuse(options, "goes with --exec", "grace_ms")
+    _reject_options(options, "requires --exec", "grace_ms")
     try:
         parse_url(url)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--http") from error
-    chosen: dict[str, Any] = {"retry_after_ms": retry_after_ms, "ca_file": ca}
+    keywords: dict[str, Any] = {"retry_after_ms": retry_after_ms, "ca_file": ca}
     if timeout_ms is not None:
-        chosen["timeout_ms"] = timeout_ms
+        keywords["timeout_ms"] = timeout_ms
     if fatal:
-        chosen["fatal"] = fatal
+        keywords["fatal"] = fatal
     try:
         return WebhookRunner(
-            url, most=most, extra_headers=read_headers(headers, headers_file), **chosen
+            url, most=concurrency, extra_headers=read_headers(headers, headers_file), **keywords
         )
     except ValueError as error:
         raise click.UsageError(str(error)) from error
     except OSError as error:
-        why = "it holds no PEM certificate" if isinstance(error, ssl.SSLError) else error.strerror
+        why = (
+            "it contains no PEM certificate" if isinstance(error, ssl.SSLError) else error.strerror
+        )
         raise click.BadParameter(f"cannot read {ca!r}: {why}", param_hint="--ca") from error
 
 
@@ -236,21 +252,21 @@ def read_headers(given: Sequence[str], file: Path | None) -> dict[str, str]:
             continue
         name, colon, value = line.partition(":")
         if not colon:
-            raise ValueError(f"{place}: a header is written 'Name: value'")
+            raise ValueError(f"{place}: expected a header in the form 'Name: value'")
         if name.strip().lower() in map(str.lower, headers):
             raise ValueError(f"{place}: the header {name.strip()} is given twice")
         headers[name.strip()] = value.strip()
     return headers
 
 
-def _refuse(options: dict[str, Any], why: str, *names: str) -> None:
+def _reject_options(options: dict[str, Any], why: str, *names: str) -> None:
     shown = {"grace_ms": "--kill-grace", "headers": "--header", "headers_file": "--headers-file"}
     for name in names:
         if options.get(name) not in (None, ()):
             raise click.UsageError(f"{shown.get(name, '--' + name)} {why}")
 
 
-def _log(quiet: bool) -> None:
+def _configure_logging(quiet: bool) -> None:
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s", level=logging.WARNING)
     logging.getLogger("timeball.runners").setLevel(logging.WARNING if quiet else logging.INFO)
     logging.getLogger("timeball.worker").addFilter(_without_runner_traceback)

@@ -1,4 +1,4 @@
-"""`timeball schedule …`: look at schedules before they are anybody's."""
+"""`timeball schedule`: preview schedules without creating a job."""
 
 from __future__ import annotations
 
@@ -18,24 +18,38 @@ from timeball.client.messages import Schedule, SchedulePreviewed
 
 @click.group()
 def schedule() -> None:
-    """Look at schedules without creating anything."""
+    """Preview schedules without creating a job."""
 
 
 @schedule.command()
 @schedule_options
-@click.option("--from", "later_than", help="Fires after this: ISO 8601 or epoch ms. [default: now]")
-@click.option("--count", type=click.IntRange(1, 100), default=5, show_default=True)
+@click.option(
+    "--from",
+    "later_than",
+    help="Show fire times after this time (ISO 8601 or epoch ms). [default: now]",
+)
+@click.option(
+    "--count",
+    type=click.IntRange(1, 100),
+    default=5,
+    show_default=True,
+    help="Number of fire times to show.",
+)
 @with_client
 def preview(
     cli: CliContext, /, schedule: Schedule | None, later_than: str | None, count: int
 ) -> None:
-    """Show when a schedule fires: local and UTC time, and what is unusual about it."""
+    """Show a schedule's next fire times in local time and UTC, with notes on unusual ones."""
     if schedule is None:
-        raise click.UsageError("which schedule? give --cron, --every, --at, --after or --schedule")
-    asked = schedule
+        raise click.UsageError(
+            "no schedule given: specify --cron, --every, --at, --after or --schedule"
+        )
+    requested = schedule
     response = cli.call(
         lambda client: client.preview_schedule(
-            asked, after=None if later_than is None else parse_timestamp(later_than), count=count
+            requested,
+            after=None if later_than is None else parse_timestamp(later_than),
+            count=count,
         )
     )
     cli.show(response, lambda: _previewed(response))

@@ -1,4 +1,4 @@
-"""`timeball job pause`, `resume`, `trigger`, `backfill`, `explain`: what recurring jobs can do."""
+"""`timeball job` commands for recurring jobs: pause, resume, trigger, backfill and explain."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from timeball.client.messages import (
 
 
 @click.command()
-@click.option("--reason", default="", help="Why, for those who find it paused.")
+@click.option("--reason", default="", help="Note to show with the paused job.")
 @with_client
 @with_job_id
 def pause(cli: CliContext, job_id: str, reason: str) -> None:
-    """Make no further run of a recurring job; what is due or under way goes on."""
+    """Stop scheduling new runs of a recurring job. Runs that are due or running continue."""
     response = cli.call(lambda client: client.pause_job(job_id, reason=reason))
     cli.show(response, lambda: format_change(response))
 
@@ -38,12 +38,13 @@ def pause(cli: CliContext, job_id: str, reason: str) -> None:
     type=click.Choice(get_args(MissedInPause)),
     default="skip",
     show_default=True,
-    help="For what fell into the pause; catch_up: by the schedule's catch-up rule.",
+    help="What to do with runs missed during the pause: skip them, or apply the job's --catch-up "
+    "rule.",
 )
 @with_client
 @with_job_id
 def resume(cli: CliContext, job_id: str, missed: MissedInPause) -> None:
-    """Let a paused timetable, or one that stands still after an error, go on."""
+    """Resume a recurring job that is paused, or parked after an error."""
     response = cli.call(lambda client: client.resume_job(job_id, missed=missed))
     cli.show(response, lambda: format_change(response))
 
@@ -52,23 +53,25 @@ def resume(cli: CliContext, job_id: str, missed: MissedInPause) -> None:
 @with_client
 @with_job_id
 def trigger(cli: CliContext, job_id: str) -> None:
-    """Run a recurring job once now; its timetable stays as it is."""
+    """Run a recurring job once now, without changing its schedule."""
     response = cli.call(lambda client: client.trigger_job(job_id))
-    told = {
-        "created": f"runs now: execution {response.execution_id}",
-        "duplicate": f"runs already: execution {response.execution_id}",
-        "skipped": "does not run: another run is active, and its overlap rule skips this one",
+    messages = {
+        "created": f"was triggered: execution {response.execution_id}",
+        "duplicate": f"was already triggered: execution {response.execution_id}",
+        "skipped": "was skipped by its overlap rule, because another run is active",
     }
-    cli.show(response, lambda: f"job {response.job_id} {told[response.status]}")
+    cli.show(response, lambda: f"job {response.job_id} {messages[response.status]}")
 
 
 @click.command()
-@click.option("--start", required=True, help="The first nominal time: ISO 8601 or epoch ms.")
-@click.option("--until", required=True, help="The last nominal time: ISO 8601 or epoch ms.")
+@click.option(
+    "--start", required=True, help="Start of the range, inclusive (ISO 8601 or epoch ms)."
+)
+@click.option("--until", required=True, help="End of the range, inclusive (ISO 8601 or epoch ms).")
 @with_client
 @with_job_id
 def backfill(cli: CliContext, job_id: str, start: str, until: str) -> None:
-    """Run the nominal times of a past range that have no execution."""
+    """Run a recurring job for each scheduled time in a past range that has no execution."""
     response = cli.call(
         lambda client: client.backfill_job(
             job_id, start=parse_timestamp(start), until=parse_timestamp(until)
@@ -83,20 +86,20 @@ def backfill(cli: CliContext, job_id: str, start: str, until: str) -> None:
     type=click.IntRange(1, 1_000),
     default=20,
     show_default=True,
-    help="Most past fates, newest first.",
+    help="Maximum number of history rows. The newest come first.",
 )
 @click.option(
     "--fires",
     type=click.IntRange(0, 100),
     default=5,
     show_default=True,
-    help="How many of the next fires.",
+    help="Number of upcoming fire times to show.",
 )
 @consistency_options
 @with_client
 @with_job_id
 def explain(cli: CliContext, job_id: str, /, limit: int, fires: int, **read_options: Any) -> None:
-    """Show what became of a recurring job's last nominal times, and which come next, and why."""
+    """Show the outcome of a recurring job's past scheduled times, and its next fire times."""
     response = cli.call(
         lambda client: client.explain_job(job_id, limit=limit, fires=fires, **read_options)
     )
@@ -104,7 +107,7 @@ def explain(cli: CliContext, job_id: str, /, limit: int, fires: int, **read_opti
 
 
 def format_change(response: JobChanged) -> str:
-    """Render the answer to a change of a job."""
+    """Render the response to a job update."""
     return output.key_values(
         [
             ("job", response.job_id),
@@ -116,7 +119,7 @@ def format_change(response: JobChanged) -> str:
 
 
 def fires_table(fires: Sequence[FireView]) -> str:
-    """Render times to come: on the wall clock, as UTC, when due, and below it what is unusual."""
+    """Render upcoming fire times in local time and UTC, with notes below unusual ones."""
     return output.table(
         ["local", "time zone", "utc", "due", "runs"],
         [
@@ -130,7 +133,7 @@ def fires_table(fires: Sequence[FireView]) -> str:
 def describe_timetable(
     view: TimetableView, counts: Mapping[str, int] | None = None
 ) -> list[tuple[str, object]]:
-    """Say how a timetable stands, as facts; `counts` are its executions by state."""
+    """Return a recurring job's status as (name, value) pairs; `counts` is executions by state."""
     paused = view.paused
     reason = f" ({paused.reason})" if paused is not None and paused.reason else ""
     runs = view.runs
@@ -138,9 +141,9 @@ def describe_timetable(
         runs = max(0, view.fired - counts.get("scheduled", 0))
     return [
         ("paused", None if paused is None else f"since {paused.since_at}{reason}"),
-        ("stands still", view.parked),
-        ("timetable", "has ended" if view.ended else None),
-        ("planned to", view.planned_at),
+        ("parked", view.parked),
+        ("recurrence", "ended" if view.ended else None),
+        ("planned until", view.planned_at),
         ("runs so far", runs),
         ("not run", {"coalesced": view.coalesced, "skipped": view.skipped, "missed": view.missed}),
     ]
@@ -173,9 +176,9 @@ def _explained(response: JobExplained) -> str:
 
 def _history_table(past: Sequence[FateView]) -> str:
     if not past:
-        return "no past yet"
+        return "no history yet"
     return output.table(
-        ["from", "to", "count", "fate", "state", "execution", "reason"],
+        ["from", "to", "count", "outcome", "state", "execution", "reason"],
         [
             (
                 fate.first_at,
@@ -192,4 +195,4 @@ def _history_table(past: Sequence[FateView]) -> str:
 
 
 def _next(fires: Sequence[FireView]) -> str:
-    return fires_table(fires) if fires else "nothing to come"
+    return fires_table(fires) if fires else "no upcoming runs"

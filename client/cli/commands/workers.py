@@ -1,4 +1,4 @@
-"""`timeball workers …`: tell running workers to claim no more, or to end."""
+"""`timeball workers`: quiet, resume or terminate running workers remotely."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from timeball.client.messages import WorkerDetails
 
 @click.group()
 def workers() -> None:
-    """Tell running workers, by name, to claim no more or to end."""
+    """Quiet, resume or terminate running workers by name."""
 
 
 @workers.command()
@@ -21,7 +21,7 @@ def workers() -> None:
 @consistency_options
 @with_client
 def show(cli: CliContext, /, name: str, **read_options: Any) -> None:
-    """Show what a worker is told."""
+    """Show the current instruction (quiet or terminate) for worker NAME."""
     response = cli.call(lambda client: client.worker(name, **read_options))
     cli.show(response, lambda: _format_details(response))
 
@@ -30,7 +30,7 @@ def show(cli: CliContext, /, name: str, **read_options: Any) -> None:
 @click.argument("name")
 @with_client
 def quiet(cli: CliContext, name: str) -> None:
-    """Claim no more, finish what it has, and stay."""
+    """Make worker NAME stop claiming jobs. It finishes its current jobs and keeps running."""
     response = cli.call(lambda client: client.quiet_worker(name))
     cli.show(response, lambda: _format_details(response))
 
@@ -39,7 +39,7 @@ def quiet(cli: CliContext, name: str) -> None:
 @click.argument("name")
 @with_client
 def terminate(cli: CliContext, name: str) -> None:
-    """Claim no more, finish what it has, and end, as on SIGTERM."""
+    """Make worker NAME finish its current jobs and exit, as on SIGTERM."""
     response = cli.call(lambda client: client.terminate_worker(name))
     cli.show(response, lambda: _format_details(response))
 
@@ -48,7 +48,7 @@ def terminate(cli: CliContext, name: str) -> None:
 @click.argument("name")
 @with_client
 def resume(cli: CliContext, name: str) -> None:
-    """Take back what it is told: a quiet worker claims again."""
+    """Clear the instruction for worker NAME, so that a quiet worker claims jobs again."""
     response = cli.call(lambda client: client.resume_worker(name))
     cli.show(response, lambda: _format_details(response))
 

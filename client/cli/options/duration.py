@@ -1,4 +1,4 @@
-"""Durations on the command line: numbers with units, as in 1h30m, or ISO 8601, as in PT5M."""
+"""Parses and formats durations: numbers with units (1h30m) or ISO 8601 (PT5M)."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ DURATION = Duration()
 
 
 def format_duration(length_ms: int) -> str:
-    """Say a length in the largest unit that it is a whole number of, as it could be typed."""
+    """Format a duration in the largest unit that divides it, in the form that options accept."""
     for unit, unit_ms in sorted(UNITS_MS.items(), key=lambda item: -item[1]):
         if length_ms and length_ms % unit_ms == 0:
             return f"{length_ms // unit_ms}{unit}"

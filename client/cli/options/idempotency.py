@@ -1,4 +1,4 @@
-"""Idempotency keys on the command line: the options that give one, and the words that tell one."""
+"""Command-line options for idempotency keys, and their display."""
 
 from __future__ import annotations
 
@@ -18,39 +18,47 @@ _RULE = {
     "key_until": "until",
     "on_duplicate": "on_duplicate",
 }
-"""The fields of a rule by their parameters."""
+"""Maps each option's parameter name to its `Idempotency` field."""
 
 _OPTIONS = (
-    click.option("--key", help="Idempotency key: the same key makes no second job while it holds."),
     click.option(
-        "--key-window", "key_window_ms", type=DURATION, help="How long the key holds. [1 day]"
+        "--key",
+        help="Idempotency key. While it is valid, submitting the same key again creates no "
+        "second job.",
+    ),
+    click.option(
+        "--key-window",
+        "key_window_ms",
+        type=DURATION,
+        help="How long the key stays valid. [default: 1d]",
     ),
     click.option(
         "--key-until",
         type=click.Choice(get_args(KeyUntil)),
-        help="Until when: `job_ends` is for at most one job of the key at a time. [window_ends]",
+        help="When the key is released: after --key-window, or when the job ends (at most one "
+        "unfinished job per key). [default: window_ends]",
     ),
     click.option(
         "--key-scope",
         type=click.Choice(get_args(KeyScope)),
-        help="Where the key is known. [cluster]",
+        help="Whether the key is unique across the cluster or within the queue. [default: cluster]",
     ),
     click.option(
         "--on-duplicate",
         type=click.Choice(get_args(OnDuplicate)),
-        help="Show the job that has the key, or fail. [return]",
+        help="If the key is in use: return the existing job, or fail. [default: return]",
     ),
 )
 
 
 def key_options(command: Callable[P, None]) -> Callable[P, None]:
-    """Give a command the options of a key, as its parameter `keyed`: the fields of a create."""
+    """Add the key options to a command, passed as `idempotency`: keywords for `Client.create`."""
 
     @functools.wraps(command)
     def wrapped(*args: P.args, **kwargs: P.kwargs) -> None:
         given = {field: kwargs.pop(name) for name, field in _RULE.items()}
         rule = {field: value for field, value in given.items() if value is not None}
-        kwargs["keyed"] = _keyed(kwargs.pop("key"), rule)
+        kwargs["idempotency"] = _create_arguments(kwargs.pop("key"), rule)
         command(*args, **kwargs)
 
     for option in reversed(_OPTIONS):
@@ -58,27 +66,27 @@ def key_options(command: Callable[P, None]) -> Callable[P, None]:
     return wrapped
 
 
-def _keyed(key: object, rule: dict[str, Any]) -> dict[str, Any]:
+def _create_arguments(key: object, rule: dict[str, Any]) -> dict[str, Any]:
     if key is None:
         if rule:
             raise click.UsageError(
-                "--key-window, --key-until, --key-scope and --on-duplicate go with --key"
+                "--key-window, --key-until, --key-scope and --on-duplicate require --key"
             )
         return {}
     if "window_ms" in rule and rule.get("until") == "job_ends":
-        raise click.UsageError("--key-window and --key-until job_ends exclude each other")
+        raise click.UsageError("--key-window and --key-until job_ends are mutually exclusive")
     if rule.get("window_ms") == 0:
-        raise click.UsageError("--key-window must be longer than nothing")
+        raise click.UsageError("--key-window must be greater than 0")
     return {"idempotency_key": key} | ({"idempotency": Idempotency(**rule)} if rule else {})
 
 
 def describe_key(view: JobView) -> list[tuple[str, str | None]]:
-    """Facts about the key of a job: itself, and how it holds."""
+    """Return a job's idempotency key and its validity as (name, value) pairs."""
     held = view.idempotency
     holds = None
     if held is not None:
-        until = f"until {held.expires_at}" if held.expires_at else "until the job has ended"
+        until = f"until {held.expires_at}" if held.expires_at else "until the job ends"
         holds = f"{until}, in this queue" if held.scope == "queue" else until
     elif view.idempotency_key:
-        holds = "no more"
-    return [("idempotency key", view.idempotency_key), ("key holds", holds)]
+        holds = "no longer"
+    return [("idempotency key", view.idempotency_key), ("key valid", holds)]

@@ -1,4 +1,4 @@
-"""What few jobs ask for, on the command line: keys, requirements, tags and expiry."""
+"""Command-line options that select a job, and that set its requirements, tags and expiry."""
 
 from __future__ import annotations
 
@@ -18,34 +18,41 @@ P = ParamSpec("P")
 _FIELDS = ("requires", "tags", "expires_at", "expires_after_ms")
 _OPTIONS = (
     click.option(
-        "--requires", multiple=True, metavar="TAG", help="What a worker must offer; repeat it."
+        "--requires",
+        multiple=True,
+        metavar="TAG",
+        help="Deliver only to workers that have this tag. Repeatable.",
     ),
     click.option(
-        "--tag", "tags", multiple=True, metavar="TAG", help="To find the job by; repeat it."
+        "--tag",
+        "tags",
+        multiple=True,
+        metavar="TAG",
+        help="Label to filter job and execution lists by. Repeatable.",
     ),
     click.option(
         "--expires-at",
-        help="Skip it if no attempt has begun by this instant: ISO 8601 or epoch ms.",
+        help="Skip the job if it has not started by this time (ISO 8601 or epoch ms).",
     ),
     click.option(
         "--expires-after",
         "expires_after_ms",
         type=DURATION,
-        help="Skip each run of which no attempt has begun so long after its nominal time.",
+        help="Skip any run that has not started this long after its scheduled time.",
     ),
 )
 
 
 def job_options(command: Callable[P, None]) -> Callable[P, None]:
-    """Give a command these options, as its parameter `demands`: those given."""
+    """Add the requirement, tag and expiry options. Those given are passed as `options`."""
 
     @functools.wraps(command)
     def wrapped(*args: P.args, **kwargs: P.kwargs) -> None:
         given: dict[str, Any] = {name: kwargs.pop(name) for name in _FIELDS}
-        demands = {name: value for name, value in given.items() if value not in (None, ())}
-        if "expires_at" in demands:
-            demands["expires_at"] = parse_timestamp(demands["expires_at"])
-        kwargs["demands"] = demands
+        options = {name: value for name, value in given.items() if value not in (None, ())}
+        if "expires_at" in options:
+            options["expires_at"] = parse_timestamp(options["expires_at"])
+        kwargs["options"] = options
         command(*args, **kwargs)
 
     for option in reversed(_OPTIONS):
@@ -54,7 +61,7 @@ def job_options(command: Callable[P, None]) -> Callable[P, None]:
 
 
 def describe_job_options(view: JobView) -> list[tuple[str, object]]:
-    """Name and value of what a job asks for."""
+    """Return a job's optional settings as (name, value) pairs."""
     after_ms = view.expires_after_ms
     return [
         ("concurrency key", view.concurrency_key),
@@ -72,10 +79,10 @@ _CONSISTENCY_PARAMETERS = ("consistency", "min_index")
 def with_job_id(
     command: Callable[Concatenate[CliContext, str, P], None],
 ) -> Callable[Concatenate[CliContext, P], None]:
-    """Give a command the job that it is about, by its id or its name, as an id."""
+    """Add JOB_ID and --name to a command, and pass it the selected job's id."""
 
     @click.argument("job_id", required=False)
-    @click.option("--name", "job_name", help="The job by its name, instead of JOB_ID.")
+    @click.option("--name", "job_name", help="Select the job by name instead of JOB_ID.")
     @functools.wraps(command)
     def wrapped(cli: CliContext, /, *args: P.args, **kwargs: P.kwargs) -> None:
         job_id = cast("str | None", kwargs.pop("job_id"))
@@ -84,13 +91,13 @@ def with_job_id(
             read_options = _lookup_consistency(kwargs)
             job_id = cli.call(lambda client: client.job_by_name(name, **read_options)).job_id
         elif name is not None or job_id is None:
-            raise click.UsageError("give a JOB_ID or a --name")
+            raise click.UsageError("specify exactly one of JOB_ID and --name")
         command(cli, job_id, *args, **kwargs)
 
     return wrapped
 
 
 def _lookup_consistency(parameters: Mapping[str, object]) -> dict[str, Any]:
-    """Tell how freshly to look the name up: as a read asks for; for what acts, as it is now."""
+    """Choose how to resolve a name: as the read options specify, or strongly for a write."""
     given = {name: parameters[name] for name in _CONSISTENCY_PARAMETERS if name in parameters}
     return given or {"consistency": "strong"}

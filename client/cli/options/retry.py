@@ -1,4 +1,4 @@
-"""Retry policies on the command line: the options that make one, and the words that tell one."""
+"""Command-line options for retry policies, and their display."""
 
 from __future__ import annotations
 
@@ -19,43 +19,46 @@ _OPTIONS = (
     click.option(
         "--max-attempts",
         type=click.IntRange(1, 10_000),
-        help=f"How often it is started at most. [{Retry().max_attempts}]",
+        help=f"Maximum number of attempts, including the first. [default: {Retry().max_attempts}]",
     ),
     click.option(
         "--backoff",
         type=click.Choice(get_args(BackoffName)),
-        help="How delays before retries follow each other. [exponential]",
+        help="How the delay changes from one retry to the next. [default: exponential]",
     ),
     click.option(
         "--retry-delay",
         "retry_delays",
         type=DURATION,
         multiple=True,
-        help="The first delay; given several times, the delays of a list. [1s]",
+        help="Delay before the first retry. Repeat it to list the delay for each retry. "
+        "[default: 1s]",
     ),
-    click.option("--retry-cap", "max_ms", type=DURATION, help="The longest delay. [1h]"),
+    click.option(
+        "--retry-cap", "max_ms", type=DURATION, help="Maximum delay between attempts. [default: 1h]"
+    ),
     click.option(
         "--retry-jitter",
         "jitter_pct",
         type=click.IntRange(0, 100),
-        help="Per cent of each delay that are left to chance. [20]",
+        help="Percentage of each retry delay that is randomized. [default: 20]",
     ),
     click.option(
         "--non-retryable",
         "non_retryable_errors",
         multiple=True,
-        help="An error type that is not worth a retry.",
+        help="Error type that fails the job permanently, without retries. Repeatable.",
     ),
 )
 
 
 def retry_options(command: Callable[P, None]) -> Callable[P, None]:
-    """Give a command the options of a policy, as its parameter `retrying`: those given."""
+    """Add the retry options to a command. Those given are passed as `retry_changes`."""
 
     @functools.wraps(command)
     def wrapped(*args: P.args, **kwargs: P.kwargs) -> None:
         given = {name: kwargs.pop(name) for name in (*_FIELDS, "retry_delays")}
-        kwargs["retrying"] = {
+        kwargs["retry_changes"] = {
             name: value for name, value in given.items() if value not in (None, ())
         }
         command(*args, **kwargs)
@@ -65,16 +68,19 @@ def retry_options(command: Callable[P, None]) -> Callable[P, None]:
     return wrapped
 
 
-def apply_retry_options(retry: Retry, retrying: dict[str, Any]) -> Retry:
-    """Make the policy that the options ask for out of the one that there is.
+def apply_retry_options(retry: Retry, retry_changes: dict[str, Any]) -> Retry:
+    """Return `retry` with the given options applied.
 
-    Several delays are a list. One that is longer than the cap raises it, if it was not given.
+    Several delays select the list backoff. A delay above the cap raises the cap, unless --retry-cap
+    was given.
     """
-    fields = {name: retrying[name] for name in _FIELDS if name in retrying}
-    delays: tuple[int, ...] = retrying.get("retry_delays", ())
+    fields = {name: retry_changes[name] for name in _FIELDS if name in retry_changes}
+    delays: tuple[int, ...] = retry_changes.get("retry_delays", ())
     backoff = fields.setdefault("backoff", "list" if len(delays) > 1 else retry.backoff)
     if len(delays) > 1 and backoff != "list":
-        raise click.UsageError(f"several --retry-delay make a list, not --backoff {backoff}")
+        raise click.UsageError(
+            f"several --retry-delay values require --backoff list, not --backoff {backoff}"
+        )
     if backoff != "list":
         fields["delays_ms"] = ()
     elif delays:
@@ -86,14 +92,14 @@ def apply_retry_options(retry: Retry, retrying: dict[str, Any]) -> Retry:
 
 
 def describe_retry(retry: Retry) -> list[tuple[str, object]]:
-    """Name and value of what people want to know of a policy."""
+    """Return a retry policy as (name, value) pairs."""
     match retry.backoff:
         case "exponential":
             growth = retry.multiplier_pct / 100
-            delays = f"{format_duration(retry.initial_ms)}, then {growth:g} times the one before"
+            delays = f"{format_duration(retry.initial_ms)}, multiplied by {growth:g} each time"
         case "linear":
             first = format_duration(retry.initial_ms)
-            delays = f"{first}, then {first} longer than the one before"
+            delays = f"{first}, increased by {first} each time"
         case "fixed":
             delays = f"always {format_duration(retry.initial_ms)}"
         case "list":

@@ -1,4 +1,4 @@
-"""Schedules on the command line: the options that make one, and the words that tell one."""
+"""Command-line options for schedules, and their display."""
 
 from __future__ import annotations
 
@@ -33,80 +33,98 @@ P = ParamSpec("P")
 
 _OPTIONS = (
     click.option(
-        "--at", multiple=True, help="At an instant: ISO 8601 with an offset, or epoch ms."
+        "--at",
+        multiple=True,
+        help="Run at this time (ISO 8601 with a UTC offset, or epoch ms). Repeatable.",
     ),
     click.option(
-        "--after", type=DURATION, help="Once, this long from now: 500ms, 5s, 1h30m, 1w, PT5M."
+        "--after",
+        type=DURATION,
+        help="Run once after this delay, such as 500ms, 5s, 1h30m, 1w or PT5M.",
     ),
-    click.option("--every", type=DURATION, multiple=True, help="Again and again, this far apart."),
-    click.option("--anchor", help="The instant that --every counts from. [default: the creation]"),
+    click.option(
+        "--every", type=DURATION, multiple=True, help="Run repeatedly at this interval. Repeatable."
+    ),
+    click.option(
+        "--anchor",
+        help="Time that --every intervals are counted from. [default: the job's creation]",
+    ),
     click.option(
         "--cron",
         multiple=True,
-        help="By the wall clock: five fields, or six with the seconds first, or @daily and such.",
+        help="Run on a cron expression: five fields, six with seconds first, or a macro such as "
+        "@daily. Repeatable.",
     ),
     click.option(
         "--time-zone",
         "--tz",
         "time_zone",
-        help="The wall clock of --cron and --exclude-…, an IANA name. [default: UTC]",
+        help="IANA time zone for --cron, --exclude-date and --exclude-window. [default: UTC]",
     ),
-    click.option("--start", help="The first instant allowed: ISO 8601 or epoch ms."),
-    click.option("--until", help="The last instant allowed: ISO 8601 or epoch ms."),
-    click.option("--max-runs", type=click.IntRange(1, 10**9), help="The end after so many runs."),
+    click.option("--start", help="Do not run before this time (ISO 8601 or epoch ms)."),
+    click.option("--until", help="Do not run after this time (ISO 8601 or epoch ms)."),
+    click.option("--max-runs", type=click.IntRange(1, 10**9), help="Stop after this many runs."),
     click.option(
         "--jitter",
         "jitter_ms",
         type=DURATION,
-        help="Delay all runs of the job by one constant part of this.",
+        help="Delay every run by the same pseudo-random offset of up to this duration, to spread "
+        "jobs out.",
     ),
     click.option(
         "--exclude-date",
         "exclude_dates",
         multiple=True,
-        help="No run on a day: 2026-12-25, or 2026-12-24/2026-12-26.",
+        help="Skip runs on a date (2026-12-25) or in a range (2026-12-24/2026-12-26). Repeatable.",
     ),
     click.option(
         "--exclude-window",
         "exclude_windows",
         multiple=True,
-        help="No run at a time that this cron expression matches: '* 0-5 * * *'.",
+        help="Skip runs at times that match this cron expression, such as '* 0-5 * * *'. "
+        "Repeatable.",
     ),
     click.option(
-        "--catch-up", type=click.Choice(get_args(CatchUp)), help="For what was missed. [one]"
+        "--catch-up",
+        type=click.Choice(get_args(CatchUp)),
+        help="Which runs to make up for after an outage: none, the latest one, or all. [default: "
+        "one]",
     ),
     click.option(
         "--catch-up-window",
         "catch_up_window_ms",
         type=DURATION,
-        help="What was missed longer ago is not caught up.",
+        help="Do not make up for runs that were missed longer ago than this.",
     ),
     click.option(
         "--catch-up-limit",
         type=click.IntRange(1, 10_000),
-        help="Of what --catch-up all runs, the newest so many. [1000]",
+        help="With --catch-up all: make up for at most this many of the latest runs. [default: "
+        "1000]",
     ),
     click.option(
         "--overlap",
         type=click.Choice(get_args(Overlap)),
-        help="For a run that comes due while another one is active. [allow]",
+        help="What to do when a run is due while the previous one is still active. [default: "
+        "allow]",
     ),
     click.option(
         "--pause-on-failure",
         is_flag=True,
         default=None,
-        help="Pause when a run goes to the dead letters.",
+        help="Pause the job when one of its runs becomes a dead letter.",
     ),
     click.option(
         "--schedule",
         "schedule_json",
-        help="The whole schedule instead, as in the protocol: JSON or @FILE.",
+        help="The complete schedule in the API's format, as JSON or @FILE. Replaces all other "
+        "schedule options.",
     ),
 )
 
 
 class ScheduleOptions(NamedTuple):
-    """The options of a schedule as they were given; what was not is None, or empty."""
+    """The schedule options as given. An omitted option is None or empty."""
 
     at: tuple[str, ...]
     after: int | None
@@ -128,7 +146,7 @@ class ScheduleOptions(NamedTuple):
     schedule_json: str | None
 
     def names(self, *fields: str) -> list[str]:
-        """Name the options among these that were given (default: among all)."""
+        """Return the option names of those `fields` that were given (default: all fields)."""
         return [
             _option(field)
             for field in fields or self._fields
@@ -137,7 +155,7 @@ class ScheduleOptions(NamedTuple):
 
 
 def schedule_options(command: Callable[P, None]) -> Callable[P, None]:
-    """Give a command the options that make a schedule, as its parameter `schedule`."""
+    """Add the schedule options to a command, passed as its `schedule` parameter."""
 
     @functools.wraps(command)
     def wrapped(*args: P.args, **kwargs: P.kwargs) -> None:
@@ -153,10 +171,10 @@ def schedule_options(command: Callable[P, None]) -> Callable[P, None]:
 
 
 def build_schedule(given: ScheduleOptions) -> Schedule | None:
-    """Make the schedule that the options ask for; None when none of them was given.
+    """Build the schedule that the options describe, or None if none was given.
 
-    Several of --at, --every and --cron make a union. A combination that says nothing is a
-    usage error, which names the options.
+    Several of --at, --every and --cron form a union. An invalid combination raises a usage error
+    that names the options.
     """
     if given.schedule_json is not None:
         return _from_json(given)
@@ -180,7 +198,7 @@ def build_schedule(given: ScheduleOptions) -> Schedule | None:
 
 
 def parse_timestamp(text: str) -> str | int:
-    """Read an instant: epoch milliseconds, or a text that the node is to understand.
+    """Return epoch milliseconds as an integer, and any other text for the server to parse.
 
     A number that is plausible only as epoch seconds is a usage error.
     """
@@ -194,10 +212,10 @@ def parse_timestamp(text: str) -> str | int:
 
 
 def describe(schedule: Schedule | None) -> str:
-    """Say a schedule in a few words."""
+    """Summarize a schedule in one line."""
     match schedule:
         case None:
-            return "at once"
+            return "immediately"
         case At(time=time):
             return f"at {time}"
         case After(delay_ms=delay_ms):
@@ -209,7 +227,7 @@ def describe(schedule: Schedule | None) -> str:
 
 
 def details(schedule: Schedule | None) -> list[tuple[str, object]]:
-    """Say what else a timetable asks for, as facts; what is the default is left out."""
+    """Return a recurring schedule's other settings as (name, value) pairs."""
     if not isinstance(schedule, Recurring):
         return []
     limit = f", at most {schedule.catch_up_limit}" if schedule.catch_up == "all" else ""
@@ -248,15 +266,17 @@ def _recurring(given: ScheduleOptions) -> list[str]:
 
 def _check(given: ScheduleOptions, first: list[str]) -> None:
     if given.after is not None and len(first) > 1:
-        raise click.UsageError(f"{' and '.join(first)} exclude each other")
+        raise click.UsageError(f"{' and '.join(first)} are mutually exclusive")
     if given.anchor is not None and not given.every:
-        raise click.UsageError("--anchor goes with --every")
+        raise click.UsageError("--anchor requires --every")
     zoned = given.names("cron", "exclude_dates", "exclude_windows")
     if given.time_zone is not None and not zoned:
-        raise click.UsageError("--time-zone goes with --cron or --exclude-…")
+        raise click.UsageError("--time-zone requires --cron, --exclude-date or --exclude-window")
     common = _recurring(given)
     if common and (not first or given.after is not None):
-        raise click.UsageError(f"{' and '.join(common)} go with --every, --cron or --at")
+        raise click.UsageError(
+            f"{' and '.join(common)} can only be used with --every, --cron or --at"
+        )
 
 
 def _rules(given: ScheduleOptions) -> list[EveryRule | CronRule | AtRule]:
@@ -270,7 +290,7 @@ def _rules(given: ScheduleOptions) -> list[EveryRule | CronRule | AtRule]:
 
 
 def _common(given: ScheduleOptions) -> dict[str, Any]:
-    """Make the fields that all timetables have, of the options that were given."""
+    """Build the fields that all recurring schedules share from the given options."""
     exclude: list[DatesExcluded | WindowExcluded] = []
     if given.exclude_dates:
         exclude.append(DatesExcluded(list(given.exclude_dates), given.time_zone))
@@ -294,7 +314,7 @@ def _from_json(given: ScheduleOptions) -> Schedule:
     assert given.schedule_json is not None
     others = given.names(*(field for field in ScheduleOptions._fields if field != "schedule_json"))
     if others:
-        raise click.UsageError(f"--schedule says it all: {' and '.join(others)} can not be added")
+        raise click.UsageError(f"--schedule cannot be combined with {' or '.join(others)}")
     return cast("Schedule", read_json(given.schedule_json, "--schedule", Schedule))
 
 

@@ -1,4 +1,4 @@
-"""Tiny versions of every bench: they run, and what must never be is not. No speed is asserted."""
+"""A tiny run of every benchmark completes without violations. No speed is asserted."""
 
 from __future__ import annotations
 
@@ -186,9 +186,9 @@ async def test_scale_weighs_pending_executions_and_restarts(tmp_path: Path) -> N
 
 
 async def test_what_cannot_be_measured_is_said(cluster: LocalCluster, tmp_path: Path) -> None:
-    with pytest.raises(RunFailed, match="started here"):
+    with pytest.raises(RunFailed, match="external cluster"):
         await scale(tmp_path, tiny(cluster), show)
-    with pytest.raises(RunFailed, match="can be killed"):
+    with pytest.raises(RunFailed, match="cannot kill nodes"):
         await scenarios.fire_lag(tmp_path, tiny(cluster, kill_leader_every_s=1.0), show)
-    with pytest.raises(RunFailed, match="say how often"):
+    with pytest.raises(RunFailed, match="requires --kill-leader-every"):
         await scenarios.failover(tmp_path, tiny(cluster), show)

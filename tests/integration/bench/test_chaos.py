@@ -1,4 +1,4 @@
-"""Chaos as its users run it: a short storm, and what a damaged cluster looks like to it."""
+"""`timeball bench chaos` passes on a healthy cluster and detects a faulty one."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_an_unknown_fault_is_named(tmp_path: Path) -> None:
         [*COMMAND, "--faults", "meteor"], capture_output=True, text=True, timeout=30
     )
     assert done.returncode == 2
-    assert "'meteor' is none of kill_leader" in done.stderr
+    assert "unknown fault kind 'meteor'; choose from kill_leader" in done.stderr
 
 
 def test_a_folder_with_files_is_not_written_to(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Timetables under faults, as users run it: the leader is struck at their very instants."""
+"""A short `timeball bench timetables`: the leader fails just as recurring jobs fire."""
 
 from __future__ import annotations
 

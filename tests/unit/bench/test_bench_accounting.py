@@ -1,4 +1,4 @@
-"""The account of a run: each rule by the record that breaks it."""
+"""Each accounting rule detects a record that violates it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The lean connection: answers in pieces, lost connections, leaders that change."""
+"""The load generators' HTTP client: fragmented responses, lost connections, leader changes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Percentiles, buckets and gaps: what is told is never better than what was seen."""
+"""Reported percentiles, buckets and gaps are never better than the observations."""
 
 from __future__ import annotations
 

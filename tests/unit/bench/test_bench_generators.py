@@ -1,4 +1,4 @@
-"""Worker and submitter against lines that a test answers: what they send, gather and repeat."""
+"""What the raw worker and submitter send, batch and retry, against scripted connections."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The search for the highest rate: it rises, halves the gap, and says why a rate is not held."""
+"""The peak-rate search steps up, bisects, and reports why a rate was not sustained."""
 
 from __future__ import annotations
 

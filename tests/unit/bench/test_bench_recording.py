@@ -1,4 +1,4 @@
-"""The recording client: what it writes down is what happened on the wire."""
+"""The recording client's history matches what happened on the wire."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The schedule of faults: repeated by its seed, and complete."""
+"""The fault schedule is reproducible from its seed and covers every kind."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Links that are broken on purpose: each rule does to bytes what it says."""
+"""Each fault rule of the TCP proxies has the documented effect on traffic."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The report of chaos: what it sums up, and what a node's configuration shows it."""
+"""The chaos report's summary, and the proxied configuration of each node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The checkers of chaos see damaged histories, and the gaps of faults are measured rightly."""
+"""The chaos checkers detect bad histories, and fault gaps are measured correctly."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The figures of a run, and what makes a demo fail, from small histories written by hand."""
+"""A run's measurements and the demo's pass criteria, on small hand-made histories."""
 
 from __future__ import annotations
 
@@ -185,7 +185,7 @@ def test_a_broken_rule_or_one_that_saw_nothing_fails_the_demo(rule: str) -> None
     assert failed.failures == [f"{rule}: 1-1: why"]
     assert json.loads(failed.as_json())[rule] == 1
     (reason,) = outcome(findings={**good, rule: Finding(rule, 0, [])}).failures
-    assert "nothing to look at" in reason
+    assert "examined nothing" in reason
 
 
 def test_a_failure_that_did_not_happen_fails_the_demo() -> None:
@@ -211,4 +211,4 @@ def test_the_table_shows_every_promise_and_says_why_a_demo_failed() -> None:
     assert "PASSED" in text.getvalue()
     render(outcome(findings=check(run_of())), Console(file=text, width=120))
     assert "FAILED" in text.getvalue()
-    assert "0 of 3 nodes answered" in text.getvalue()
+    assert "0 of 3 nodes responded" in text.getvalue()

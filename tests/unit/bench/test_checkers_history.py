@@ -1,4 +1,4 @@
-"""The history survives the death of its writer, and nominal times are enumerated rightly."""
+"""The history survives its writer being killed, and nominal times are enumerated correctly."""
 
 from __future__ import annotations
 

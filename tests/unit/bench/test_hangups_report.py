@@ -1,4 +1,4 @@
-"""What a trial with pollers that hang up makes of what it saw."""
+"""The violations that `timeball bench hangups` derives from its observations."""
 
 from __future__ import annotations
 
@@ -34,15 +34,15 @@ def test_a_good_trial_breaks_nothing() -> None:
 @pytest.mark.parametrize(
     ("bad", "said"),
     [
-        ({"left_by_wave": {"ghost-7": 2, "ghost-9": 1}}, "3 leases had no living holder"),
-        ({"attempts_burnt": 4}, "4 attempts were used up"),
-        ({"expired": 1}, "1 leases ended by their length"),
-        ({"waiting_claims": 5}, "5 claims wait"),
-        ({"leased": 1}, "1 executions are leased"),
-        ({"completed": 11_999}, "11999 of 12000 jobs were done"),
-        ({"refused": 1}, "1 pollers found no connection"),
-        ({"given_back": 0}, "nothing was tried"),
-        ({"overslept": 60_000}, "nothing was tried in time"),
+        ({"left_by_wave": {"ghost-7": 2, "ghost-9": 1}}, "3 leases were still held"),
+        ({"attempts_burnt": 4}, "4 attempts were consumed"),
+        ({"expired": 1}, "1 leases expired"),
+        ({"waiting_claims": 5}, "5 claims were still waiting"),
+        ({"leased": 1}, "1 executions were still leased"),
+        ({"completed": 11_999}, "11999 of 12000 jobs completed"),
+        ({"refused": 1}, "1 pollers could not connect"),
+        ({"given_back": 0}, "ever granted a lease"),
+        ({"overslept": 60_000}, "disconnected too late"),
         ({"rss_mb": {"c": Memory(60.0, 90.0)}}, "node c grew from 60.0 to 90.0 MiB"),
     ],
 )

@@ -1,4 +1,4 @@
-"""The report of timetables: what it sums up, and that its last line is the verdict."""
+"""The recurring-jobs report: its summary, and the verdict on its last line."""
 
 from __future__ import annotations
 

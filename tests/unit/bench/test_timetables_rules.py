@@ -1,4 +1,4 @@
-"""The checkers of timetables see damaged histories: doubled, missing, early, wrongly folded."""
+"""The recurring-job checkers detect duplicated, missing, early and wrongly coalesced runs."""
 
 from __future__ import annotations
 
@@ -253,7 +253,7 @@ class TestDoubled:
     ) -> None:
         story.completed("1-7000", 999, 7_500, verdict)
         assert "once" in broken(story)
-        assert "completions under the tokens" in told(story, "once")
+        assert "accepted for several tokens" in told(story, "once")
 
     def test_a_twin_that_only_a_worker_saw(self, story: Story) -> None:
         story.delivered("1", 7_000, "twin", 7_040)
@@ -262,7 +262,7 @@ class TestDoubled:
     def test_a_minute_runs_twice_as_if_it_were_two(self, story: Story) -> None:
         story.fires("3", 60_100, name="twin")
         assert broken(story) == {"duplicate_occurrences", "accounted"}
-        assert "names no such time" in told(story, "accounted")
+        assert "not in its schedule" in told(story, "accounted")
 
     def test_a_repeat_whose_first_answer_was_lost_is_none(self, story: Story) -> None:
         (view,) = story.executions["1", 7_000]
@@ -310,7 +310,7 @@ class TestMissing:
         story.forget("1", 63_000, 64_000, 65_000)
         story.change_job("1", state="active", next_fires=[rfc(63_000)])
         assert "accounted" in broken(story)
-        assert "has come to its end" in told(story, "accounted")
+        assert "its schedule has ended" in told(story, "accounted")
 
     def test_a_beat_between_the_create_and_its_answer_counts_if_it_ran(self, story: Story) -> None:
         """The create came to the leader before the beat, or after it: both are right."""
@@ -331,7 +331,7 @@ class TestMissing:
         story.forget("1", 1_000)
         story.change_job("1", created_at=rfc(1_100))
         assert "accounted" in broken(story)
-        assert "says it was created at" in told(story, "accounted")
+        assert "reports creation at" in told(story, "accounted")
 
 
 class TestEarly:

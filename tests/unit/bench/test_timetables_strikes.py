@@ -1,4 +1,4 @@
-"""Strikes fall on the mark, by turns before it and upon it; the reference knows every beat."""
+"""Faults are timed on or just before a full second, and the reference lists every fire time."""
 
 from __future__ import annotations
 
@@ -212,7 +212,7 @@ async def test_a_cluster_that_has_yet_to_come_round_is_not_struck() -> None:
 
     await nemesis(cluster, Leaders(cluster.asked), notes, told.append).strike(faults())
     assert notes.faults() == [("struck", 1), ("healed", 1), ("overcome", 1)]
-    assert told[-1] == "freeze_leader is left out: the cluster has yet to come round"
+    assert told[-1] == "skipping freeze_leader: the cluster has not recovered yet"
 
 
 async def test_a_strike_that_is_late_is_left_out() -> None:
@@ -220,7 +220,7 @@ async def test_a_strike_that_is_late_is_left_out() -> None:
     early = (T0 - 21, fault(1, "isolate_leader", 0.0)[1])
     await nemesis(Cluster(), Leaders(), notes, told.append).strike([early])
     assert notes.faults() == []
-    assert "left out" in told[-1]
+    assert "skipping" in told[-1]
 
 
 async def test_a_cluster_that_does_not_come_round_ends_the_strikes(

@@ -85,10 +85,10 @@ def test_a_key_comes_with_how_it_holds(kit) -> None:
 @pytest.mark.parametrize(
     ("words", "why"),
     [
-        ("--key-window 1h", "go with --key"),
-        ("--key k --key-window 1h --key-until job_ends", "exclude each other"),
-        ("--key k --key-window 0s", "longer than nothing"),
-        ("--key k --name n --every 1h", "--name and --key exclude"),
+        ("--key-window 1h", "require --key"),
+        ("--key k --key-window 1h --key-until job_ends", "mutually exclusive"),
+        ("--key k --key-window 0s", "greater than 0"),
+        ("--key k --name n --every 1h", "--name and --key are mutually exclusive"),
     ],
 )
 def test_a_key_rule_that_can_not_be_is_refused_here(words, why) -> None:
@@ -100,11 +100,11 @@ def test_a_key_rule_that_can_not_be_is_refused_here(words, why) -> None:
 @pytest.mark.parametrize(
     ("key", "told"),
     [
-        (None, "no more"),
+        (None, "no longer"),
         ({"scope": "cluster", "until": "window_ends", "expires_at": "2026-…"}, "until 2026-…"),
         (
             {"scope": "queue", "until": "job_ends", "expires_at": None},
-            "until the job has ended, in this queue",
+            "until the job ends, in this queue",
         ),
     ],
 )
@@ -114,7 +114,7 @@ def test_a_job_tells_how_its_key_holds(kit, key, told) -> None:
         peer.then("/v1/jobs/7", kit.Answer(200, view))
         shown = call("job", "get", "7", url=peer.url)
     assert shown.exit_code == 0, shown.output
-    assert f"key holds        {told}" in shown.stdout
+    assert f"key valid        {told}" in shown.stdout
 
 
 @pytest.mark.parametrize(
@@ -203,7 +203,7 @@ def test_a_cancel_tells_what_it_did(kit) -> None:
     with kit.serving() as peer:
         peer.then("/v1/jobs/7/cancel", kit.Answer(200, {"job_id": "7", "status": "requested"}))
         result = call("job", "cancel", "7", url=peer.url)
-    assert "worker still holds" in result.stdout
+    assert "will be notified" in result.stdout
 
 
 def test_an_execution_is_shown_with_its_attempts_and_nothing_moves_the_cursor(kit) -> None:
@@ -246,10 +246,10 @@ def test_a_snapshot_is_asked_for(kit) -> None:
         peer.then("/v1/cluster/snapshot", kit.Answer(202, {"node": "b", "index": 12}))
         result = call("cluster", "snapshot", url=peer.url)
         misplaced = call("cluster", "--url", peer.url, "snapshot")
-    assert result.stdout == "b writes a snapshot of position 12\n"
+    assert result.stdout == "node b started a snapshot at log index 12\n"
     assert len(peer.seen) == 1
     assert (peer.seen[0].method, misplaced.exit_code) == ("POST", 2)
-    assert "after 'snapshot'" in misplaced.stderr
+    assert "after the subcommand 'snapshot'" in misplaced.stderr
 
 
 def replacement(**differing):
@@ -283,23 +283,25 @@ def test_the_replacement_of_a_node_is_watched_until_it_votes(kit, monkeypatch) -
         replacement(**new, match_index=70),
         replacement(incarnation=2),
     )
-    assert (result.exit_code, result.stdout) == (0, "b votes\n")
+    assert (result.exit_code, result.stdout) == (0, "node b is a voter\n")
     assert result.stderr.splitlines() == [
-        "a, c vote and can spare b. Now stop b, put an empty data folder in its place, and start b "
-        "with the same configuration",
-        "b still votes with the disk that it had",
+        (
+            "nodes a, c form a quorum without b. Now stop b, replace its data directory with an "
+            "empty one, and start b with the same configuration"
+        ),
+        "b is still a voter with its old disk",
         "b is down",
-        "b is connected, and has not answered yet",
-        "b joins: 40 % of a snapshot has arrived",
-        "b joins: holds 70 % of the log",
-        "b votes",
+        "b is connected but has not responded yet",
+        "b is joining: received 40 % of a snapshot",
+        "b is joining: has 70 % of the log",
+        "b is a voter",
     ]
 
 
 def test_a_node_that_was_replaced_before_is_watched_too(kit, monkeypatch) -> None:
     joining = replacement(standing="joining", incarnation=2)
     result = replace(kit, monkeypatch, joining, joining, replacement(incarnation=2))
-    assert (result.exit_code, result.stderr.splitlines()[0]) == (0, "b has a new disk already")
+    assert (result.exit_code, result.stderr.splitlines()[0]) == (0, "node b already has a new disk")
     dead = replacement(connected=False, standing=None, incarnation=None)
     result = replace(kit, monkeypatch, dead, replacement(), options=["--json"])
     assert (result.exit_code, json.loads(result.stdout)) == (0, replacement())
@@ -308,7 +310,7 @@ def test_a_node_that_was_replaced_before_is_watched_too(kit, monkeypatch) -> Non
 def test_a_node_that_the_others_can_not_spare_is_not_to_be_replaced(kit, monkeypatch) -> None:
     result = replace(kit, monkeypatch, replacement(voters=["a"]))
     assert result.exit_code == 1
-    assert "2 members must vote and be in touch, but 1 do (a)" in result.stderr
+    assert "needs 2 other reachable voters, but there are 1 (a)" in result.stderr
 
 
 def test_a_replacement_that_takes_too_long_is_a_failure_that_says_how_far_it_is(
@@ -317,7 +319,7 @@ def test_a_replacement_that_takes_too_long_is_a_failure_that_says_how_far_it_is(
     slow = replacement(standing="joining", incarnation=2, match_index=5)
     result = replace(kit, monkeypatch, replacement(), slow, wait="1")
     assert result.exit_code == 1
-    assert "after 1 s; the last: b joins: holds 5 % of the log" in result.stderr
+    assert "within 1 s; last status: b is joining: has 5 % of the log" in result.stderr
 
 
 def test_several_urls_may_be_given(kit) -> None:
@@ -366,7 +368,7 @@ def test_durations(text, expected) -> None:
 def test_tables_align_also_wide_characters() -> None:
     text = output.table(["name", "n"], [("東京", 5), ("a", None), ("b", 120)])
     assert text.splitlines() == ["NAME    N", "東京    5", "a       -", "b     120"]
-    assert output.table(["a"], []) == "nothing"
+    assert output.table(["a"], []) == "no results"
     assert output.table(["a"], [("x" * 100,)]).splitlines()[1] == "x" * 59 + "…"
 
 

@@ -1,4 +1,4 @@
-"""The command line takes durations, files and instants as people write them."""
+"""The command line accepts durations, files and timestamps as people write them."""
 
 import re
 
@@ -77,6 +77,6 @@ def test_a_headers_file_may_have_a_byte_order_mark_and_comments(tmp_path):
     file.write_bytes(text.encode("utf-8-sig"))
     assert read_headers(["X-A: 1"], file) == {"X-A": "1", "Authorization": "Bearer a#b"}
     file.write_text("# first\nBearer secret\n")
-    with pytest.raises(ValueError, match="headers, line 2: a header is written") as caught:
+    with pytest.raises(ValueError, match="headers, line 2: expected a header") as caught:
         read_headers([], file)
     assert "secret" not in str(caught.value)

@@ -17,8 +17,8 @@ def policy_of(words, former=None):
 
     @click.command()
     @retry_options
-    def command(retrying):
-        made.append(apply_retry_options(former or Retry(), retrying))
+    def command(retry_changes):
+        made.append(apply_retry_options(former or Retry(), retry_changes))
 
     result = CliRunner().invoke(command, words)
     return (made[0] if made else None), result
@@ -67,15 +67,15 @@ def test_options_change_a_policy_and_leave_the_rest(words, former, retry) -> Non
 def test_several_delays_are_no_other_backoff() -> None:
     made, result = policy_of(["--backoff", "fixed", "--retry-delay", "1s", "--retry-delay", "2s"])
     assert (made, result.exit_code) == (None, 2)
-    assert "make a list, not --backoff fixed" in result.output
+    assert "require --backoff list, not --backoff fixed" in result.output
 
 
 @pytest.mark.parametrize(
     ("retry", "told"),
     [
-        (Retry(), "1s, then 2 times the one before; at most 1h"),
-        (Retry(multiplier_pct=150), "1s, then 1.5 times the one before; at most 1h"),
-        (Retry(backoff="linear"), "1s, then 1s longer than the one before; at most 1h"),
+        (Retry(), "1s, multiplied by 2 each time; at most 1h"),
+        (Retry(multiplier_pct=150), "1s, multiplied by 1.5 each time; at most 1h"),
+        (Retry(backoff="linear"), "1s, increased by 1s each time; at most 1h"),
         (Retry(backoff="fixed", initial_ms=90_000), "always 90s; at most 1h"),
         (Retry(backoff="list", delays_ms=(0, 60_000)), "0s, 1m; at most 1h"),
     ],

@@ -115,17 +115,17 @@ def test_the_options_of_a_schedule(kit, words, schedule) -> None:
     ("words", "named"),
     [
         (["--after", "1s", "--at", "5"], "--at and --after"),
-        (["--after", "1s", "--max-runs", "2"], "--max-runs go with"),
-        (["--overlap", "skip"], "--overlap go with"),
-        (["--anchor", "5", "--cron", "@daily"], "--anchor goes with --every"),
-        (["--every", "1s", "--tz", "UTC"], "--time-zone goes with"),
+        (["--after", "1s", "--max-runs", "2"], "--max-runs can only be used with"),
+        (["--overlap", "skip"], "--overlap can only be used with"),
+        (["--anchor", "5", "--cron", "@daily"], "--anchor requires --every"),
+        (["--every", "1s", "--tz", "UTC"], "--time-zone requires"),
         (["--every", "1s", "--overlap", "forbid"], "--overlap"),
         (["--every", "1s", "--max-runs", "0"], "--max-runs"),
         (["--schedule", "{"], "--schedule"),
         (["--schedule", '{"type": "every", "interval_ms": 500, "x": 1}'], "x"),
         (["--schedule", '{"type": "after", "delay_ms": 5}', "--jitter", "1s"], "--jitter"),
-        (["--name", "x"], "--name goes with"),
-        (["--name", "x", "--after", "1s"], "--name goes with"),
+        (["--name", "x"], "--name requires"),
+        (["--name", "x", "--after", "1s"], "--name requires"),
         (["--name", "x", "--every", "1s", "--key", "k"], "--name and --key"),
     ],
 )
@@ -171,8 +171,8 @@ def test_one_number_of_the_retry_policy_changes_and_the_others_stay(kit) -> None
 @pytest.mark.parametrize(
     ("words", "named"),
     [
-        ([], "nothing to change"),
-        (["--attempt-timeout", "1s", "--no-attempt-timeout"], "exclude each other"),
+        ([], "nothing to update"),
+        (["--attempt-timeout", "1s", "--no-attempt-timeout"], "mutually exclusive"),
         (["--if-version", "0", "--priority", "1"], "--if-version"),
     ],
 )
@@ -250,7 +250,7 @@ def test_explain_tells_how_it_stands_what_was_and_what_comes(kit) -> None:
 def test_explain_of_what_has_neither_past_nor_future(kit) -> None:
     answer = {**EXPLAINED, "past": [], "next": []}
     result, _ = answered(kit, "/v1/jobs/7/explain", answer, "job", "explain", "7")
-    assert result.stdout.split("\n\n")[1:] == ["no past yet", "nothing to come\n"]
+    assert result.stdout.split("\n\n")[1:] == ["no history yet", "no upcoming runs\n"]
 
 
 def test_explain_in_json_is_the_answer(kit) -> None:
@@ -310,7 +310,7 @@ def test_a_job_is_told_by_id_or_name_and_not_by_both() -> None:
     for words in ([], ["7", "--name", "nightly"]):
         result = call("job", "pause", *words)
         assert result.exit_code == 2
-        assert "a JOB_ID or a --name" in result.stderr
+        assert "exactly one of JOB_ID and --name" in result.stderr
 
 
 def test_a_job_is_shown_with_its_timetable(kit) -> None:
@@ -326,14 +326,14 @@ def test_a_list_tells_names_and_what_is_paused(kit) -> None:
     page = {"jobs": [JOB, parked], "cursor": None, "applied_index": 1}
     result, _ = answered(kit, "/v1/jobs", page, "job", "list")
     assert "active (paused)" in result.stdout
-    assert "active (stands still)" in result.stdout
+    assert "active (parked)" in result.stdout
     assert "nightly" in result.stdout
 
 
 def test_schedules_in_words() -> None:
     rules = [EveryRule(60_000), CronRule("0 9 * * *"), AtRule([5]), AtRule([1, 2, 3])]
     for schedule, words in (
-        (None, "at once"),
+        (None, "immediately"),
         (At(5), "at 5"),
         (After(1_500), "after 1500ms"),
         (Every(86_400_000), "every 1d"),

@@ -1,4 +1,4 @@
-"""The runner of commands: real processes, whose ends are waited for, not timed."""
+"""The command runner, with real processes. Tests wait for exits instead of timing them."""
 
 from __future__ import annotations
 
@@ -124,7 +124,7 @@ async def test_output_without_end_is_bounded() -> None:
         ("echo no such host >&2; exit 3", CommandFailed, "exit code 3: no such host"),
         ("exit 1", CommandFailed, "exit code 1"),
         ("kill -SEGV $$", CommandFailed, "killed by SIGSEGV"),
-        ("(exit 137)", CommandFailed, "exit code 137, as the shell tells of SIGKILL"),
+        ("(exit 137)", CommandFailed, "exit code 137 (the shell's code for SIGKILL)"),
         ("exit 65", CommandRefused, "exit code 65"),
         ("echo busy >&2; exit 75", CommandNotNow, "exit code 75: busy"),
         ("/there/is/no/such/program", CommandFailed, "exit code 127: "),
@@ -165,13 +165,13 @@ async def test_what_can_not_be_told_starts_nothing(tmp_path: Path) -> None:
 
 async def test_a_command_out_of_time_is_ended_and_may_say_something(tmp_path: Path) -> None:
     script = f"trap 'echo interrupted >&2; exit 0' TERM; echo $$ > {tmp_path}/pid; sleep 600 & wait"
-    with pytest.raises(CommandTimedOut, match=r"ended after 300 ms.*: interrupted"):
+    with pytest.raises(CommandTimedOut, match=r"timed out after 300 ms.*: interrupted"):
         await CommandRunner(script, timeout_ms=300, grace_ms=20_000)(context())
     assert is_gone(int(text_of(tmp_path / "pid")))
 
 
 async def test_the_jobs_own_timeout_counts_too() -> None:
-    with pytest.raises(CommandTimedOut, match="ended after 400 ms"):
+    with pytest.raises(CommandTimedOut, match="timed out after 400 ms"):
         await CommandRunner("sleep 600", grace_ms=20_000)(context(timeout_ms=500))
 
 
@@ -331,12 +331,12 @@ async def test_many_commands_run_at_once() -> None:
 @pytest.mark.parametrize(
     ("text", "options", "message"),
     [
-        ("", {}, "not empty"),
-        (" ", {}, "not empty"),
-        ("a\0b", {}, "for the shell"),
+        ("", {}, "must not be empty"),
+        (" ", {}, "must not be empty"),
+        ("a\0b", {}, "NUL character"),
         ("true", {"fatal": [0]}, "got 0"),
         ("true", {"fatal": [65, 256]}, "got 256"),
-        ("true", {"fatal": [75]}, "but 75"),
+        ("true", {"fatal": [75]}, "and not 75"),
     ],
 )
 def test_wrong_settings_are_refused(text, options, message) -> None:

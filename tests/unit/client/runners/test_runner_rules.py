@@ -1,4 +1,4 @@
-"""What runners tell and understand: facts, results, limits, pace and replies."""
+"""The runners' pure parts: execution details, results, timeouts, throttling and statuses."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_no_two_keys_become_one_header() -> None:
 
 def test_a_payload_without_json_is_refused_for_good() -> None:
     assert execution_env.payload_json({"a": [1, None, b"x"]}) == b'{"a":[1,null,"eA=="]}'
-    with pytest.raises(execution_env.NotTold, match="no form in JSON"):
+    with pytest.raises(execution_env.NotTold, match="cannot be encoded as JSON"):
         execution_env.payload_json({(1, 2): 3})
 
 

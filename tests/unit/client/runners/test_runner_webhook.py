@@ -1,4 +1,4 @@
-"""The runner of webhooks against a server on loopback, in virtual time."""
+"""The webhook runner against a loopback server, in virtual time."""
 
 from __future__ import annotations
 
@@ -159,7 +159,7 @@ def test_who_can_not_wait_for_a_busy_server_is_tried_again_later(kit) -> None:
             with pytest.raises(ServerBusy):
                 await runner(context())
             before = now()
-            with pytest.raises(ServerBusy, match="asked for less") as raised:
+            with pytest.raises(ServerBusy, match="recover from overload") as raised:
                 await runner(context(timeout_ms=10_000))
             assert now() == before
             assert 29_000 <= raised.value.after_ms <= 30_000
@@ -286,12 +286,12 @@ def test_a_payload_without_json_is_not_sent(kit) -> None:
         ("ftp://a/b", {}, "not an http or https URL"),
         ("/path", {}, "not an http or https URL"),
         ("http://", {}, "URL"),
-        ("http://ann:secret@a/", {}, "no user and password"),
+        ("http://ann:secret@a/", {}, "must not contain a user name"),
         ("http://a/#b", {}, "fragment"),
         ("http://a/", {"fatal": [429]}, "got 429"),
         ("http://a/", {"fatal": [200]}, "got 200"),
-        ("http://a/", {"extra_headers": {"a b": "c"}}, "not the name of a header: 'a b'"),
-        ("http://a/", {"extra_headers": {"A": "b\r\nC: d"}}, "the value of A"),
+        ("http://a/", {"extra_headers": {"a b": "c"}}, "invalid header name: 'a b'"),
+        ("http://a/", {"extra_headers": {"A": "b\r\nC: d"}}, "the value of the header A"),
         ("http://a/", {"extra_headers": {"idempotency-key": "x"}}, "Idempotency-Key is set"),
     ],
 )

@@ -1,4 +1,4 @@
-"""The clock watch tells each step of the wall clock, with its direction (TIMR-07)."""
+"""The clock step monitor reports each step of the wall clock, with its direction."""
 
 from __future__ import annotations
 

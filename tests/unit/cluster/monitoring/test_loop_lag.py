@@ -1,4 +1,4 @@
-"""The stall watch tells the longest hold-up of the last minute, and forgets older ones."""
+"""The loop lag monitor reports the longest stall of the last minute, and forgets older ones."""
 
 from __future__ import annotations
 
