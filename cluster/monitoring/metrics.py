@@ -1,7 +1,7 @@
-"""Prometheus metrics of one node, in a registry of its own.
+"""A node's Prometheus metrics, in a registry of its own.
 
-Most are read from the parts when they are scraped, which costs the hot path nothing; only
-what is a distribution is observed as it happens. The figures by queue are in `queue_metrics`.
+Most values are read at scrape time, which costs the hot path nothing. Only distributions are
+observed as they happen. Per-queue metrics are in `queue_metrics`.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ LAG_BUCKETS_S = (
     *(0.006, 0.007, 0.008, 0.009, 0.01, 0.0125, 0.015, 0.02, 0.025, 0.05, 0.1, 0.25, 0.5),
     *(1.0, 2.5, 5.0, 15.0, 60.0, 300.0),
 )
-"""Fine where the design's goals lie; a share of a millisecond is seen where it is observed."""
+"""Finest between 0.5 and 25 ms, where the latency goals lie."""
 STALL_BUCKETS_S = (
     *(0.001, 0.002, 0.003, 0.004, 0.005, 0.006, 0.008, 0.01, 0.0125, 0.015, 0.0175, 0.02),
     *(0.025, 0.03, 0.04, 0.05, 0.075, 0.1, 0.15, 0.25, 0.5, 1.0, 2.5, 10.0),
@@ -48,27 +48,31 @@ _ENTRIES_AWAITED = 100
 """A scrape waits for a node to catch up if it is at most so many entries behind."""
 _TOTALS = {
     "created": "Executions created",
-    "duplicates": "Creates answered with an earlier job",
-    "rejected": "Creates refused, as they asked, because their idempotency key has a job",
-    "keys_forgotten": "Idempotency keys forgotten before their window was over, for want of room",
+    "duplicates": "Create requests that returned an existing job",
+    "rejected": (
+        "Create requests rejected because their idempotency key was in use (on_duplicate=reject)"
+    ),
+    "keys_forgotten": (
+        "Idempotency keys evicted before their window ended because the key limit was reached"
+    ),
     "claimed": "Leases granted",
     "succeeded": "Executions that succeeded",
     "failed": "Attempts reported as failed",
-    "expired": "Leases that ran out",
-    "released": "Executions given back",
-    "stale": "Reports refused because the token was not the latest",
-    "retried": "Attempts after which another was scheduled",
+    "expired": "Leases that expired",
+    "released": "Executions that workers released without finishing them",
+    "stale": "Worker reports rejected because of a stale fencing token",
+    "retried": "Attempts that were followed by a retry",
     "died": "Executions that became dead letters",
-    "replayed": "Dead letters given a new budget",
-    "purged": "Dead letters forgotten on request",
+    "replayed": "Dead letters replayed",
+    "purged": "Dead letters purged",
     "cancelled": "Executions cancelled",
-    "coalesced": "Nominal times folded into another",
-    "missed": "Nominal times given up",
-    "skipped": "Nominal times left out by the overlap rule, a pause or expiry",
+    "coalesced": "Missed times of recurring jobs that were merged into one catch-up run",
+    "missed": "Times of recurring jobs that were missed and not caught up",
+    "skipped": "Times of recurring jobs skipped by the overlap rule, a pause or expiry",
     "skipped_expired": "Executions skipped because they expired before an attempt",
-    "withdrawn": "Occurrences taken back before their time, by a pause or an edit",
-    "caught_up": "Runs of the past that catch-up made",
-    "configured": "Changes of the settings of queues",
+    "withdrawn": "Planned occurrences withdrawn before their due time by a pause or an update",
+    "caught_up": "Catch-up runs created for missed times",
+    "configured": "Changes to queue settings",
 }
 
 
@@ -95,7 +99,7 @@ class MeasuredGroup(Protocol):
 
 
 class MetricsSource(Protocol):
-    """What a scrape reads from a node."""
+    """The parts of a node that a scrape reads."""
 
     @property
     def group(self) -> MeasuredGroup: ...
@@ -117,31 +121,33 @@ class MetricsSource(Protocol):
 
 
 class Metrics:
-    """What one node measures."""
+    """The metrics of one node."""
 
     def __init__(self, node: MetricsSource) -> None:
         self._node = node
         self._totals = _TotalsCollector(node)
         self.registry = CollectorRegistry()
         self.commit = BatchHistogram(
-            "timeball_commit_seconds", "From a proposal to its verdict", LAG_BUCKETS_S
+            "timeball_commit_seconds",
+            "Time from proposing a write until it is committed and applied, in seconds",
+            LAG_BUCKETS_S,
         )
         self.registry.register(self.commit)
         self.journal_sync_s = Histogram(
             "timeball_journal_sync_seconds",
-            "One sync of the journal",
+            "Duration of journal fsyncs in seconds",
             buckets=SYNC_BUCKETS_S,
             registry=self.registry,
         )
         self.loop_stall = BatchHistogram(
             "timeball_loop_stall_seconds",
-            "By how much a timer of the event loop that should ring rings late",
+            "Event loop lag in seconds",
             STALL_BUCKETS_S,
         )
         self.registry.register(self.loop_stall)
         self._clock_steps_s = Histogram(
             "timeball_clock_step_seconds",
-            "Steps of the wall clock, by size",
+            "Size of wall clock steps in seconds",
             buckets=(0.5, 1.0, 10.0, 60.0, 3600.0),
             registry=self.registry,
         )
@@ -150,7 +156,7 @@ class Metrics:
         self.registry.register(self._totals)
 
     async def scrape(self) -> bytes:
-        """All metrics in the Prometheus text format."""
+        """Return all metrics in the Prometheus text format."""
         node = self._node
         await self._totals.confirm()
         dispatcher = node.group.dispatcher if node.group.serving else None
@@ -159,87 +165,90 @@ class Metrics:
         return generate_latest(self.registry) + generate_latest(queues)
 
     def clock_stepped(self, step_ms: int) -> None:
-        """The wall clock stepped (negative: back)."""
+        """Log and count a step of the wall clock (negative: backwards)."""
         _log.warning("the wall clock stepped by %d ms", step_ms)
         self._clock_steps_s.observe(abs(step_ms) / 1000)
 
 
 class DispatchInstruments(Instruments):
-    """What the leader's dispatcher tells."""
+    """Records the measurements that the leader's dispatcher reports."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
         self._fire_lag = BatchHistogram(
             "timeball_fire_lag_seconds",
-            "From the due time of an execution to the answer with its committed lease",
+            "Time from an execution's due time until the claim response with its lease, in seconds",
             LAG_BUCKETS_S,
         )
         self._wheel_lag = BatchHistogram(
             "timeball_wheel_lag_seconds",
-            "From a due time to the ready queue, or to the answer with a lease granted ahead",
+            "Time from an execution's due time until it is ready, or its lease-ahead response is "
+            "sent, in seconds",
             LAG_BUCKETS_S,
         )
         registry.register(self._fire_lag)
         registry.register(self._wheel_lag)
         self._refused = Counter(
-            "timeball_claims_refused", "Leases refused by the log", registry=registry
+            "timeball_claims_refused",
+            "Leases rejected at commit because the execution was no longer available",
+            registry=registry,
         )
         self._unused = Counter(
             "timeball_unused_released",
-            "Leases given back because their claim was gone",
+            "Leases released because the claiming worker had disconnected",
             registry=registry,
         )
         self._taken_over = Counter(
             "timeball_leases_taken_over",
-            "Leases of earlier leaders that this one gave their whole length again",
+            "Leases inherited from a previous leader and renewed for their full duration",
             registry=registry,
         )
         self._parked = Counter(
             "timeball_timetables_parked",
-            "Timetables that failed and stand still",
+            "Times a recurring job was parked after a scheduling error",
             registry=registry,
         )
         self._failed = Counter(
             "timeball_dispatch_proposals_failed",
-            "Items of the leader's own operations that failed and are proposed again",
+            "Items in the leader's internal operations that failed to commit and are retried",
             labelnames=("kind",),
             registry=registry,
         )
 
     def observe_wheel(self, lag_ms: int, count: int) -> None:
-        """Something was made available."""
+        """Record the lag of executions that became ready."""
         self._wheel_lag.observe_ms(lag_ms, count)
 
     def observe_claim(self, lag_ms: int, count: int) -> None:
-        """The granted are counted by the replicated state."""
+        """Record the fire lag of delivered executions."""
         self._fire_lag.observe_ms(lag_ms, count)
 
     def leases_refused(self, count: int) -> None:
-        """Something else had the execution by then."""
+        """Count leases that the log rejected because the execution had changed."""
         self._refused.inc(count)
 
     def unused_released(self, count: int) -> None:
-        """A claim was gone before its answer."""
+        """Count leases released because their claim had disconnected."""
         self._unused.inc(count)
 
     def leases_taken_over(self, count: int) -> None:
-        """This node has become the leader."""
+        """Count leases inherited from the previous leader."""
         self._taken_over.inc(count)
 
     def timetable_parked(self, job: int) -> None:  # noqa: ARG002
-        """A timetable failed; the planner has logged which, and why."""
+        """Count a parked recurring job. The planner has logged the cause."""
         self._parked.inc()
 
     def proposal_failed(self, kind: str, items: int) -> None:
-        """An operation of the leader's own failed."""
+        """Count the items of a failed internal operation."""
         self._failed.labels(kind).inc(items)
 
 
 class _TotalsCollector(Collector):
-    """The counters of the replicated state: the same on every node at one position.
+    """The counters of the replicated state, which are equal on all nodes at one log index.
 
-    A node that starts replays its log, or is filled by the leader, so it passes through totals
-    lower than those it has exported before. Prometheus would take that for a reset and count the
-    replay as new work. So they are left out until the node has caught up once; after that they
+    A starting node replays its log or catches up from the leader, so it passes through totals lower
+    than those it exported before. Prometheus would treat that as a reset and count the replay as
+    new work. The totals are therefore omitted until the node has caught up once; after that they
     only rise.
     """
 
@@ -271,7 +280,7 @@ class _TotalsCollector(Collector):
 
 
 class _NodeCollector(Collector):
-    """Reads a node when it is scraped."""
+    """Reads a node's gauges and counters at scrape time."""
 
     def __init__(self, node: MetricsSource) -> None:
         self._node = node
@@ -292,12 +301,12 @@ class _NodeCollector(Collector):
         clock = self._node.guarded_clock
         yield GaugeMetricFamily(
             "timeball_clock_skew_seconds",
-            "How far this node's wall clock is ahead of the cluster's time (negative: behind)",
+            "This node's wall clock minus the cluster's time, in seconds",
             value=clock.error_ms / 1000,
         )
         peers = GaugeMetricFamily(
             "timeball_peer_clock_skew_seconds",
-            "How far a peer's wall clock is ahead of this node's time (negative: behind)",
+            "A peer's wall clock minus this node's time, in seconds",
             labels=("peer",),
         )
         for peer in self._node.group.consensus.peers():
@@ -310,64 +319,94 @@ class _NodeCollector(Collector):
         stats = consensus.stats
         now_ms = self._node.wall_clock_ms()
         gauges = {
-            "raft_term": ("The term", consensus.term),
-            "raft_leader": ("1 while this node leads", consensus.role == "leader"),
+            "raft_term": ("Current Raft term", consensus.term),
+            "raft_leader": ("1 if this node is the Raft leader", consensus.role == "leader"),
             "raft_serving": (
-                "1 while this node leads and does its duties",
+                "1 if this node is the leader and is dispatching jobs",
                 self._node.group.serving,
             ),
-            "raft_voter": ("1 while this node's disk counts", consensus.standing == "voter"),
+            "raft_voter": ("1 if this node is a voting member", consensus.standing == "voter"),
             "raft_members_without_vote": (
-                "Members, this one too, whose disks are known not to count",
+                "Members, including this node, that are known to have no vote yet",
                 sum(peer.standing in ("blank", "joining") for peer in consensus.peers())
                 + (consensus.standing != "voter"),
             ),
-            "raft_quorum_seen": ("1 while a majority is in touch", consensus.quorum_seen),
+            "raft_quorum_seen": (
+                "1 if this node is in contact with a quorum",
+                consensus.quorum_seen,
+            ),
             "raft_peers_connected": (
-                "Other members that this node has a connection to",
+                "Peers that this node is connected to",
                 sum(peer.connected for peer in consensus.peers()),
             ),
-            "reads_waiting": ("Reads that wait for a position", consensus.waiting_reads),
-            "raft_commit_index": ("The committed position", consensus.commit_index),
-            "raft_applied_index": ("The applied position", consensus.applied_index),
+            "reads_waiting": (
+                "Reads waiting for a log index to be applied",
+                consensus.waiting_reads,
+            ),
+            "raft_commit_index": ("Highest committed log index", consensus.commit_index),
+            "raft_applied_index": ("Highest applied log index", consensus.applied_index),
             "raft_applied_lag": (
-                "Committed entries that wait to be applied",
+                "Committed log entries not yet applied",
                 consensus.known_commit_index - consensus.applied_index,
             ),
-            "raft_snapshot_index": ("The newest snapshot's position", stats.last_snapshot_index),
+            "raft_snapshot_index": ("Log index of the latest snapshot", stats.last_snapshot_index),
             "raft_snapshot_under_way": (
                 "1 while a snapshot is being written",
                 stats.snapshot_under_way,
             ),
-            "raft_snapshot_bytes": ("Size of the latest snapshot", stats.last_snapshot_bytes),
-            "raft_snapshot_seconds": ("Time of the latest snapshot", stats.last_snapshot_s),
-            "disk_free_bytes": ("Room on the disk of the data directory", consensus.free_bytes),
+            "raft_snapshot_bytes": (
+                "Size of the latest snapshot in bytes",
+                stats.last_snapshot_bytes,
+            ),
+            "raft_snapshot_seconds": (
+                "Duration of the latest snapshot in seconds",
+                stats.last_snapshot_s,
+            ),
+            "disk_free_bytes": (
+                "Free space on the data directory's disk in bytes",
+                consensus.free_bytes,
+            ),
             "disk_low": (
-                "1 while the disk has too little room to lead on",
+                "1 if free disk space is too low for this node to be the leader",
                 consensus.room != "plenty",
             ),
-            "disk_full": ("1 while nothing is written to the journal", consensus.room == "full"),
+            "disk_full": (
+                "1 if the disk is full and journal writes have stopped",
+                consensus.room == "full",
+            ),
             "loop_stall_seconds_max": (
-                "Longest hold-up of the event loop in the last minute",
+                "Maximum event loop lag in the last minute, in seconds",
                 self._node.stalls.longest_s(),
             ),
-            "proposals_pending": ("Operations that wait for an entry", commit.pending),
+            "proposals_pending": (
+                "Operations waiting to be batched into a log entry",
+                commit.pending,
+            ),
             "log_time_ahead_seconds": (
-                "How far log time is ahead of this node's time",
+                "Log time minus this node's time, in seconds",
                 (self._node.group.state.log_time_ms - now_ms) / 1000,
             ),
         }
         counters = {
-            "raft_elections": ("Elections that this node stood in", stats.elections),
-            "raft_leaderships": ("Terms that this node led", stats.leaderships),
-            "raft_read_rounds": ("Rounds of messages for strong reads", stats.read_rounds),
-            "raft_entries_applied": ("Entries applied", stats.entries_applied),
+            "raft_elections": ("Elections in which this node was a candidate", stats.elections),
+            "raft_leaderships": ("Terms in which this node was the leader", stats.leaderships),
+            "raft_read_rounds": ("ReadIndex rounds performed for strong reads", stats.read_rounds),
+            "raft_entries_applied": ("Log entries applied", stats.entries_applied),
             "raft_snapshots_taken": ("Snapshots written", stats.snapshots_taken),
-            "raft_snapshots_installed": ("Snapshots taken over", stats.snapshots_installed),
-            "raft_snapshot_failures": ("Snapshots that failed", stats.snapshot_failures),
+            "raft_snapshots_installed": (
+                "Snapshots received from the leader and installed",
+                stats.snapshots_installed,
+            ),
+            "raft_snapshot_failures": (
+                "Snapshots that could not be written",
+                stats.snapshot_failures,
+            ),
             "journal_bytes": ("Bytes written to the journal", stats.journal_bytes),
-            "commit_entries": ("Entries proposed by this node", commit.entries),
-            "commit_operations": ("Operations in them", commit.operations),
+            "commit_entries": ("Log entries proposed by this node", commit.entries),
+            "commit_operations": (
+                "Operations in the log entries proposed by this node",
+                commit.operations,
+            ),
         }
         for name, (text, value) in gauges.items():
             yield GaugeMetricFamily(f"timeball_{name}", text, value=float(value))
@@ -378,11 +417,13 @@ class _NodeCollector(Collector):
         """Gauges of the replicated state."""
         state = self._node.group.state
         yield GaugeMetricFamily(
-            "timeball_pending_executions", "Executions that wait", value=float(len(state.pending))
+            "timeball_pending_executions",
+            "Executions waiting for their due time or a worker",
+            value=float(len(state.pending)),
         )
         held = GaugeMetricFamily(
             "timeball_idempotency_keys",
-            "Idempotency keys in memory, by what they hold until",
+            "Idempotency keys in memory, by when they are released",
             labels=["until"],
         )
         held.add_metric(["window_ends"], float(state.windowed_keys))
@@ -390,17 +431,17 @@ class _NodeCollector(Collector):
         yield held
         yield GaugeMetricFamily(
             "timeball_paused_timetables",
-            "Timetables that are paused",
+            "Recurring jobs that are paused",
             value=float(state.paused_timetables),
         )
         yield GaugeMetricFamily(
             "timeball_parked_timetables",
-            "Timetables that failed and stand still until they are resumed or edited",
+            "Recurring jobs that are parked after a scheduling error, until resumed or updated",
             value=float(state.parked_timetables),
         )
         zone_data = GaugeMetricFamily(
             "timeball_zone_data_info",
-            "1; the label tells the time zone data that this node plans by",
+            "Always 1. The label is the version of this node's time zone data.",
             labels=["version"],
         )
         zone_data.add_metric([data_version()], 1.0)
@@ -413,19 +454,21 @@ class _NodeCollector(Collector):
         build.add_metric([build_info.version(), build_info.core(), build_info.allocator()], 1.0)
         yield build
         yield GaugeMetricFamily(
-            "timeball_feature_level", "The feature level of the state", value=float(state.level)
+            "timeball_feature_level", "The cluster's active feature level", value=float(state.level)
         )
 
     def _requests(self) -> Iterator[Metric]:
         answered = CounterMetricFamily(
-            "timeball_http_requests", "Answers given", labels=("method", "route", "status")
+            "timeball_http_requests",
+            "HTTP responses sent, by method, route and status",
+            labels=("method", "route", "status"),
         )
         for (method, route, status), count in self._node.response_counts.items():
             answered.add_metric((method, route, str(status)), float(count))
         yield answered
         yield GaugeMetricFamily(
             "timeball_http_open_requests",
-            "Requests that are being answered",
+            "HTTP requests in flight",
             value=float(self._node.open_requests),
         )
 
@@ -433,12 +476,15 @@ class _NodeCollector(Collector):
         history = self._node.group.event_log
         counts = history.counts
         gauges = {
-            "event_streams": ("Clients that this node tells events to", counts.open),
+            "event_streams": ("Open event streams", counts.open),
             "event_history_events": ("Events kept in memory", history.events),
         }
         counters = {
-            "events_sent": ("Events told to clients", counts.sent),
-            "event_streams_cut_off": ("Streams whose client was too slow", counts.cut_off),
+            "events_sent": ("Events sent to event streams", counts.sent),
+            "event_streams_cut_off": (
+                "Event streams closed because the client was too slow",
+                counts.cut_off,
+            ),
         }
         for name, (text, value) in gauges.items():
             yield GaugeMetricFamily(f"timeball_{name}", text, value=float(value))

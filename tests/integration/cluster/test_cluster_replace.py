@@ -111,8 +111,8 @@ async def test_a_node_with_an_empty_disk_joins_under_load_and_nothing_is_lost(
             stderr=asyncio.subprocess.PIPE,
         )
         assert command.stderr is not None
-        assert b"can spare" in await asyncio.wait_for(command.stderr.readline(), LIMIT_S)
-        assert b"still votes" in await asyncio.wait_for(command.stderr.readline(), LIMIT_S)
+        assert b"form a quorum" in await asyncio.wait_for(command.stderr.readline(), LIMIT_S)
+        assert b"is still a voter" in await asyncio.wait_for(command.stderr.readline(), LIMIT_S)
         await cluster.kill(name)
         empty(cluster, name)
         await load.more()
@@ -121,7 +121,7 @@ async def test_a_node_with_an_empty_disk_joins_under_load_and_nothing_is_lost(
                 await asyncio.sleep(0.05)
         await cluster.restart(name)
         out, told = await asyncio.wait_for(command.communicate(), LIMIT_S)
-        assert (command.returncode, out) == (0, f"{name} votes\n".encode()), told
+        assert (command.returncode, out) == (0, f"node {name} is a voter\n".encode()), told
         after = await client.replacement(name)
         assert after.standing == "voter"
         assert after.incarnation != before.incarnation
