@@ -451,8 +451,7 @@ def _check_level(index: int, entry: Entry, level: int, supported: int) -> str | 
         ):
             return (
                 f"entry {index} raises the cluster to feature level {operation.level}; this"
-                f" release supports level {supported}: run one here that supports"
-                f" level {operation.level}"
+                f" release supports level {supported}: upgrade this node"
             )
     return None
 

@@ -1,4 +1,4 @@
-"""The queue in blocks against a list."""
+"""The block-based FIFO against a list."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Jobs by id, in rows and apart, against a plain dict."""
+"""The job map against a plain dict."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
-"""A dump is of one position, whatever is applied while it is read.
+"""A snapshot shows one log position, whatever is applied while it is read.
 
-Random lives of a state with something of everything, in which entries and chunks of a
-dump come in random turns. What the dump gives must be, byte for byte, what a dump gave
-that nothing interrupted, and must load to a state of the same digest.
+Random entries and snapshot chunks are interleaved. The result must equal an uninterrupted snapshot
+byte for byte, and must load to a state with the same digest.
 """
 
 from __future__ import annotations

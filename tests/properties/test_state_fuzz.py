@@ -1,8 +1,7 @@
-"""RAFT-08: whatever reaches `apply`, it answers, and a halt changes nothing.
+"""`apply` never raises, whatever its input, and a halt changes nothing.
 
-Garbage bytes, damaged entries and well-formed operations with hostile values. A halt
-must leave the state as it was; anything else must leave a state that can be dumped,
-loaded and used.
+Inputs are random bytes, corrupt entries and well-formed operations with extreme values. Unless it
+halts, the state must still be possible to snapshot, load and use.
 """
 
 from __future__ import annotations
@@ -177,7 +176,7 @@ def test_every_operation_is_fuzzed():
 
 @given(st.lists(st.binary(max_size=60), max_size=5))
 def test_a_garbage_dump_is_refused(chunks):
-    with pytest.raises(ValueError, match="state dump"):
+    with pytest.raises(ValueError, match="invalid snapshot"):
         StateMachine().load(chunks)
 
 

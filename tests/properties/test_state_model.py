@@ -1,8 +1,8 @@
-"""The state machine against a dumb model: dicts, lists and the rules in plain words.
+"""The state machine against a simple reference model.
 
-Random operations, several to an entry, with stale and invented tokens. The model says
-each verdict beforehand; after each entry everything that both hold is compared. A second
-replica applies the same entries, and is restored from a dump of the first now and then.
+Entries hold several random operations, some with stale or invented tokens. The model predicts each
+result, and both states are compared after each entry. A second replica applies the same entries and
+sometimes loads a snapshot of the first.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Operations count by their items, and are the same bytes whenever they are encoded."""
+"""Operations count their items correctly and always encode to the same bytes."""
 
 from __future__ import annotations
 

@@ -172,7 +172,7 @@ class JobMap:
         return found.jobs() if isinstance(found, _Row) else [found]
 
     def newest_first(self, upto: int | None = None) -> Iterator[Job]:
-        """Yield jobs by descending id from `upto` (inclusive). The map must not change meanwhile."""
+        """Yield jobs by descending id from `upto` (inclusive). The map must not change."""
         position = len(self._keys)
         if upto is not None:
             position = bisect_left(self._keys, (upto >> _SHARD_BITS) + 1)

@@ -227,7 +227,7 @@ class SnapshotLoader:
         if header.level > self._supported_level:
             raise LevelTooHigh(
                 f"the state is at feature level {header.level}; this release supports level"
-                f" {self._supported_level}: upgrade this node to one that supports level {header.level}"
+                f" {self._supported_level}: upgrade this node"
             )
         if header.version != VERSION:
             _refuse(f"format version is {header.version}, expected {VERSION}")

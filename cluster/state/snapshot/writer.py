@@ -239,7 +239,7 @@ class SnapshotWriter(ChangeListener):
             newer = newer.older
 
     def read_ahead(self) -> None:
-        """Encode the rest now, in older snapshots too, before a change that touches every record."""
+        """Encode the rest now, in older snapshots too, before a change to every record."""
         self._chunks = _each(list(self._chunks))
         if self.older is not None:
             self.older.read_ahead()

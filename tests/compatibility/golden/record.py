@@ -1,8 +1,7 @@
-"""Records a journal that holds something of everything, and what it must come to.
+"""Records a journal that uses every operation, and the state that it must produce.
 
-Each release keeps the journals of those before it, and replays them to the same state. Run
-`python tests/compatibility/golden/record.py` to record the journal of the highest feature level.
-The journal of a released level is never recorded again.
+Run `python tests/compatibility/golden/record.py` to record the journal of the highest feature
+level. The journal of a released level is never recorded again.
 """
 
 from __future__ import annotations

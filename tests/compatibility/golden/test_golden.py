@@ -1,7 +1,7 @@
-"""OPER-03: journals that earlier releases recorded are replayed to the same state by this one.
+"""Journals recorded by earlier releases replay to the same state in this one.
 
-A journal here is never recorded anew. If its outcome changes, clusters whose nodes run this
-release and the one before would come to different states.
+A released journal is never recorded again. If its outcome changed, the nodes of a cluster would
+diverge during an upgrade.
 """
 
 from __future__ import annotations

@@ -86,7 +86,7 @@ RULES = (
         "expired-in-the-way",
         "What has expired holds up no later occurrence, and makes none give way.",
         f"{TIMETABLES}::apply_overlap_rule",
-        "    skip_expired_of(store, recurrence)  # these are in nobody's way\n",
+        "    skip_expired_of(store, recurrence)  # expired occurrences must not block this one\n",
         "",
         ["test_what_has_expired_is_in_nobodys_way"],
     ),

@@ -113,8 +113,8 @@ def test_oper_03_a_raise_beyond_its_release_stops_the_node_and_names_both_levels
     digest = machine.digest()
     applied = apply(machine, 1, RaiseLevel(1, 3))
     assert applied.halt == (
-        "entry 1 raises the cluster to feature level 3; this release supports level 1: run one"
-        " here that supports level 3"
+        "entry 1 raises the cluster to feature level 3; this release supports level 1: upgrade"
+        " this node"
     )
     assert machine.digest() == digest
     stale = StateMachine(supported_level=1)

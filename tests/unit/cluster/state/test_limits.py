@@ -1,4 +1,4 @@
-"""What the edge lets through, the state takes: their limits agree."""
+"""The state machine accepts everything that the API accepts: their limits agree."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Dead letters: why they are dead, and how they are replayed and purged."""
+"""Dead letters: their reasons, replay and purge."""
 
 from __future__ import annotations
 

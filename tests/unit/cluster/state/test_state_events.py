@@ -1,4 +1,4 @@
-"""What `apply` tells of an entry: each transition once, in order, on any node."""
+"""The events of an entry: each transition once, in order, and the same on every node."""
 
 from __future__ import annotations
 

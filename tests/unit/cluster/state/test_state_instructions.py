@@ -1,4 +1,4 @@
-"""What workers are told, and for how long."""
+"""Worker instructions and their retention."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Changes of a job's definition: update and put. What began keeps what it began with."""
+"""Updating and putting jobs. Executions that have started keep their definition."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Leases: who may hold an execution, whose report counts, and how often it is tried."""
+"""Leases: who holds an execution, whose report is accepted, and how it is retried."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Applying entries: order, log-time, settings, and what stops a node."""
+"""Applying entries: order, log time, settings, and what halts a node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Options in the state: expiry, at or after which no attempt begins, and requirements."""
+"""Optional job settings in the state machine: expiry and required tags."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A downstream outage fails very many jobs at once: how they return, and what it costs the log."""
+"""Many jobs fail at once: their retries spread out, at a bounded cost in the log."""
 
 from __future__ import annotations
 

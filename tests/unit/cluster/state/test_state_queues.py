@@ -1,4 +1,4 @@
-"""The settings of queues: what they let be leased, and how they change."""
+"""Queue settings: how they limit leases, and how they change."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What has ended is kept for a while and up to a number, then leaves nothing behind."""
+"""Retention keeps finished records by age, count and size, then removes them completely."""
 
 from __future__ import annotations
 

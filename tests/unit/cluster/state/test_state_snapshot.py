@@ -1,4 +1,4 @@
-"""The state as bytes and back: everything, the same everywhere, and nothing unsound."""
+"""Snapshots are complete and equal on every node, and invalid ones are rejected."""
 
 from __future__ import annotations
 
@@ -158,7 +158,7 @@ def test_a_dump_that_is_not_whole_changes_nothing(full):
     loading = other.loading()
     for chunk in list(full.machine.dump())[:-1]:
         loading.add(chunk)
-    with pytest.raises(ValueError, match="state dump: the end is missing"):
+    with pytest.raises(ValueError, match="invalid snapshot: the end marker is missing"):
         loading.finish()
     assert other.digest() == StateMachine().digest()
 
@@ -175,13 +175,13 @@ def test_a_dump_that_is_cut_or_shuffled_is_refused_and_the_old_state_stays(full)
     other = StateMachine()
     before = other.digest()
     for at in range(len(chunks)):
-        with pytest.raises(ValueError, match="state dump"):
+        with pytest.raises(ValueError, match="invalid snapshot"):
             other.load(chunks[:at] + chunks[at + 1 :])
-        with pytest.raises(ValueError, match="state dump"):
+        with pytest.raises(ValueError, match="invalid snapshot"):
             other.load(chunks[:at])
-        with pytest.raises(ValueError, match="state dump"):
+        with pytest.raises(ValueError, match="invalid snapshot"):
             other.load([*chunks[:at], chunks[at], *chunks[at:]])
-        with pytest.raises(ValueError, match="state dump"):
+        with pytest.raises(ValueError, match="invalid snapshot"):
             other.load([*chunks[:at], chunks[at][:-1], *chunks[at + 1 :]])
     assert other.digest() == before
 
@@ -249,5 +249,5 @@ def in_state(records, state):
 def test_a_state_that_the_rules_can_not_reach_is_refused(full, kind, change):
     full.pass_ms(1)
     full.cancel(full.create())
-    with pytest.raises(ValueError, match="state dump"):
+    with pytest.raises(ValueError, match="invalid snapshot"):
         StateMachine().load(altered(full.machine, kind, change))

@@ -1,4 +1,4 @@
-"""Timetables in the state: moving on, fates, overlap, pauses, and occurrences beside them."""
+"""Recurring jobs in the state machine: advancing, overlap, pause, trigger and backfill."""
 
 from __future__ import annotations
 

@@ -1,0 +1,37 @@
+"""Code that unpacks a struct by position agrees with the struct's field order."""
+
+from __future__ import annotations
+
+import msgspec
+
+from timeball.client import messages
+from timeball.cluster.api.parsing import jobs as parser
+from timeball.cluster.state.schema import definitions, operations
+
+
+def test_the_log_s_new_job_has_the_fields_that_create_unpacks():
+    expected = (
+        "queue payload first_ms delay_ms timetable priority partition_key retry timeout_ms"
+        " idempotency_key fingerprint options key_rule"
+    )
+    assert " ".join(operations.NewJob.__struct_fields__) == expected
+
+
+def test_a_requested_job_has_the_fields_that_the_parser_unpacks_and_then_its_options():
+    fields = messages.NewJob.__struct_fields__
+    expected = (
+        "queue payload schedule priority partition_key retry timeout_ms idempotency_key"
+        " idempotency expires_at"
+    )
+    assert " ".join(fields[: parser._FIRST_OPTION]) == expected
+    assert not any(msgspec.structs.astuple(messages.NewJob())[parser._FIRST_OPTION :])
+
+
+def test_a_later_option_is_stored_only_when_it_is_set():
+    class Later(definitions.Options, frozen=True):
+        owner: str = ""
+
+    released = ("", (), ("a",), 0, 0)
+    assert definitions.Options(tags=("a",)).stored() == released
+    assert Later(tags=("a",)).stored() == released
+    assert Later(tags=("a",), owner="me").stored() == (*released, "me")
