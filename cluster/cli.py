@@ -95,7 +95,10 @@ def server(config: Path, name: str) -> None:
     _log_to_stderr(settings, name)
     for warning in settings.warnings:
         _log.warning("%s: %s", settings.path, warning)
-    sys.exit(uvloop.run(_serve(settings, name)))
+    try:
+        sys.exit(uvloop.run(_serve(settings, name)))
+    except ConfigError as error:
+        raise WrongConfiguration(str(error)) from error
 
 
 async def _serve(settings: Settings, name: str) -> int:
@@ -125,8 +128,6 @@ async def _run_node(settings: Settings, name: str, timers: Timers) -> int:
         raise UnusableFiles(str(error)) from error
     except Halted as error:
         raise Stopped(str(error)) from error
-    except ConfigError as error:
-        raise WrongConfiguration(str(error)) from error
     except OSError as error:
         raise _unusable_data_dir(error, settings, name) from error
     return await node.run()

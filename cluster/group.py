@@ -33,6 +33,7 @@ from timeball.cluster.raft.interface import Member
 from timeball.cluster.raft.observer import Applied, Observer
 from timeball.cluster.raft.storage.filesystem import Disk
 from timeball.cluster.raft.transport.interface import Network
+from timeball.cluster.raft.transport.tls import PeerTls
 from timeball.cluster.runtime.timers import Timers
 from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.schema import operations
@@ -65,6 +66,7 @@ class RaftGroup(Observer):
         member: Callable[[StateMachine], Member] | None,
         dispatch: DispatchSettings,
         timers: Timers | None,
+        tls: PeerTls | None,
     ) -> None:
         """`halted` is called if consensus stops itself. See `Node` for the other arguments."""
         self._settings = settings
@@ -97,6 +99,7 @@ class RaftGroup(Observer):
                 network=network,
                 disk=disk,
                 clocks=Clocks(guarded_clock, self._latest_log_time_ms),
+                tls=tls,
             )
         # Observes before the group commit does: a caller that gets a result may read its events.
         self.event_log = EventLog(

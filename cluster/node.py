@@ -25,6 +25,7 @@ from timeball.cluster.monitoring import build_info
 from timeball.cluster.monitoring.clock_steps import ClockStepMonitor
 from timeball.cluster.monitoring.loop_lag import LoopLagMonitor
 from timeball.cluster.monitoring.metrics import Metrics
+from timeball.cluster.monitoring.tls_metrics import TlsMetrics
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.guarded_clock import GuardedClock
 from timeball.cluster.raft.interface import Member
@@ -33,6 +34,7 @@ from timeball.cluster.raft.transport.interface import Network
 from timeball.cluster.runtime.memory import configure_gc
 from timeball.cluster.runtime.timers import Timers
 from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.tls import NodeTls
 
 _log = logging.getLogger(__name__)
 
@@ -79,6 +81,9 @@ class Node:
         self._stop_requested = asyncio.Event()
         self.stalls = LoopLagMonitor()
         self.metrics = Metrics(self)
+        self.tls = None if settings.tls is None else NodeTls(settings, name)
+        if self.tls is not None:
+            self.metrics.registry.register(TlsMetrics(self.tls))
         self.clocks = ClockStepMonitor(wall_clock_ms, self.metrics.clock_stepped)
         self.stalls.observe_ms.append(self.metrics.loop_stall.observe_ms)
         self.group = group = RaftGroup(
@@ -95,6 +100,7 @@ class Node:
             member=member,
             dispatch=dispatch,
             timers=timers,
+            tls=self.tls,
         )
         self.forwarder = Forwarder(group.leader_url, self.me.http_url)
         self.application = ApiApplication(
@@ -149,6 +155,8 @@ class Node:
             await self._close()
             raise
         configure_gc()
+        if self.tls is not None:
+            self.tls.start()
         self.stalls.start(asyncio.get_running_loop())
         self.clocks.start(asyncio.get_running_loop())
         _log.info(
@@ -191,6 +199,8 @@ class Node:
         await self._close()
 
     async def _close(self) -> None:
+        if self.tls is not None:
+            self.tls.stop()
         self.stalls.stop()
         self.clocks.stop()
         self.group.end_waits()

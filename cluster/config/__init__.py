@@ -8,7 +8,7 @@ from timeball.cluster.config.address import Address
 from timeball.cluster.config.errors import ConfigError
 from timeball.cluster.config.loader import load_settings, parse_settings
 from timeball.cluster.config.schema import Limits, Process
-from timeball.cluster.config.settings import NodeSettings, Settings
+from timeball.cluster.config.settings import NodeSettings, Settings, TlsFiles
 
 __all__ = [
     "Address",
@@ -17,6 +17,7 @@ __all__ = [
     "NodeSettings",
     "Process",
     "Settings",
+    "TlsFiles",
     "load_settings",
     "parse_settings",
 ]

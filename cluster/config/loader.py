@@ -90,18 +90,20 @@ def _convert(document: dict[str, Any], path: Path) -> ConfigFile:
 
 
 def _build(file: ConfigFile, path: Path) -> Settings:
+    https = file.tls is not None and file.tls.dials_tls
     return Settings(
         path=path.absolute(),
         name=file.name,
         secret=_read_secret(file, path),
-        nodes=tuple(_node(path, index, node) for index, node in enumerate(file.nodes)),
+        nodes=tuple(_node(path, index, node, https) for index, node in enumerate(file.nodes)),
         queues=None if file.queues is None else frozenset(file.queues),
         limits=file.limits,
         process=file.process,
+        tls=file.tls,
     )
 
 
-def _node(path: Path, index: int, table: NodeTable) -> NodeSettings:
+def _node(path: Path, index: int, table: NodeTable, https: bool) -> NodeSettings:
     def address(key: str, text: str, default_port: int | None = None) -> Address:
         try:
             if default_port is None:
@@ -120,6 +122,7 @@ def _node(path: Path, index: int, table: NodeTable) -> NodeSettings:
         http=http,
         raft_listen=listen("raft_listen", table.raft_listen, raft),
         http_listen=listen("http_listen", table.http_listen, http),
+        https=https,
     )
 
 

@@ -62,6 +62,26 @@ class Process(Table, frozen=True):
     drain_ms: Annotated[int, Meta(ge=0, le=60_000)] = 3_000
 
 
+class Tls(Table, frozen=True):
+    """`[tls]`: certificates for HTTP and Raft. In each path, `{node}` is the node's name."""
+
+    ca_file: FilePath = "ca.pem"
+    cert_file: FilePath = "certs/{node}.pem"
+    key_file: FilePath = "certs/{node}.key"
+    mode: Literal["accept", "prefer", "require"] = "require"
+    """A running cluster moves to TLS with one rolling restart per value, in this order."""
+
+    @property
+    def accepts_plain(self) -> bool:
+        """Whether the node's ports also accept connections without TLS."""
+        return self.mode != "require"
+
+    @property
+    def dials_tls(self) -> bool:
+        """Whether the node uses TLS to connect to other nodes."""
+        return self.mode != "accept"
+
+
 class NodeTable(Table, frozen=True):
     """`[[nodes]]`: one member of the cluster."""
 
@@ -82,3 +102,4 @@ class ConfigFile(Table, frozen=True):
     queues: list[QueueName] | None = None
     limits: Limits = Limits()
     process: Process = Process()
+    tls: Tls | None = None

@@ -3,12 +3,21 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
 from timeball.cluster.config.address import Address
 from timeball.cluster.config.errors import ConfigError
-from timeball.cluster.config.schema import Limits, Process
+from timeball.cluster.config.schema import Limits, Process, Tls
+
+
+class TlsFiles(NamedTuple):
+    """The paths of one node's TLS files."""
+
+    ca_file: Path
+    cert_file: Path
+    key_file: Path
 
 
 class NodeSettings(msgspec.Struct, frozen=True):
@@ -19,6 +28,7 @@ class NodeSettings(msgspec.Struct, frozen=True):
     http: Address
     raft_listen: Address | None = None
     http_listen: Address | None = None
+    https: bool = False
 
     @property
     def raft_bind(self) -> Address:
@@ -33,7 +43,7 @@ class NodeSettings(msgspec.Struct, frozen=True):
     @property
     def http_url(self) -> str:
         """The base URL of the node's API."""
-        return f"http://{self.http}"
+        return f"{'https' if self.https else 'http'}://{self.http}"
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
@@ -47,6 +57,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """The only queues that the cluster serves, or None for any."""
     limits: Limits
     process: Process
+    tls: Tls | None = None
     warnings: tuple[str, ...] = ()
     """Probable mistakes that do not prevent a start, each as ``key: explanation``."""
 
@@ -61,6 +72,12 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     def data_dir(self, node: str) -> Path:
         """Return a node's data directory."""
         return self.path.parent / self.process.data_dir.replace("{node}", node)
+
+    def tls_files(self, node: str) -> TlsFiles:
+        """Return the paths of a node's TLS files. The configuration must have `[tls]`."""
+        assert self.tls is not None
+        paths = (self.tls.ca_file, self.tls.cert_file, self.tls.key_file)
+        return TlsFiles(*(self.path.parent / path.replace("{node}", node) for path in paths))
 
     def raft_addresses(self, own_name: str) -> dict[str, tuple[str, int]]:
         """Map `own_name` to the address that it listens on, and each peer to the one to dial."""

@@ -62,7 +62,11 @@ def _validate_nodes(settings: Settings) -> None:
 def _validate_secret(settings: Settings) -> None:
     if len(settings.secret) >= MIN_SECRET_CHARACTERS:
         return
+    if settings.tls is not None and not settings.tls.accepts_plain:
+        return  # certificates replace the secret
     remedy = f"set secret or secret_file to at least {MIN_SECRET_CHARACTERS} characters"
+    if settings.tls is not None:
+        remedy += ', or set tls.mode to "require"'
     for node in settings.nodes:
         for address in (node.raft_bind, node.http_bind):
             if not address.is_loopback:

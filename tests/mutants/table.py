@@ -21,6 +21,7 @@ from mutants.raft import (
     read_rules,
     space_rules,
     storage_rules,
+    tls_rules,
     writer_rules,
 )
 from mutants.state import (
@@ -48,6 +49,7 @@ MUTANTS = (
     *flow_rules.RULES,
     *writer_rules.RULES,
     *peer_rules.RULES,
+    *tls_rules.RULES,
     *read_rules.RULES,
     *state_rules.RULES,
     *key_rules.RULES,

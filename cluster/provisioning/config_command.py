@@ -12,6 +12,7 @@ from timeball.cluster.config.address import Address
 from timeball.cluster.config.errors import ConfigError
 from timeball.cluster.config.loader import load_settings
 from timeball.cluster.config.settings import Settings
+from timeball.cluster.tls import NodeTls
 
 
 class InvalidConfig(click.ClickException):
@@ -68,6 +69,8 @@ def check(file: Path | None, option: Path | None, node: str | None, strict: bool
 
 def _check_node(settings: Settings, name: str) -> None:
     settings.node(name)
+    if settings.tls is not None:
+        NodeTls(settings, name)
     directory = settings.data_dir(name)
     # A node creates its directory, so the nearest existing one decides.
     existing = next(filter(os.path.exists, (directory, *directory.parents)))
@@ -81,6 +84,7 @@ def _check_node(settings: Settings, name: str) -> None:
 def _summary(settings: Settings) -> Iterator[tuple[str, str]]:
     yield "cluster", settings.name
     yield "queues", "any" if settings.queues is None else ", ".join(sorted(settings.queues))
+    yield "tls", "off" if settings.tls is None else settings.tls.mode
     for node in settings.nodes:
         yield "node", node.name
         yield "  http", node.http_url + _listening(node.http, node.http_bind)

@@ -1,0 +1,38 @@
+"""Command line options that `timeball init` and `timeball cert` share."""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+
+import click
+
+_DNS_NAME = re.compile(r"(?!.{254})([\w-]{1,63}\.)*(?!\d+\.?\Z)[\w-]{1,63}\.?", re.ASCII)
+
+
+def parse_host(text: str) -> str:
+    """Return a DNS name or an IP address without brackets. Raises click.BadParameter."""
+    host = text.strip()
+    try:
+        address = ipaddress.ip_address(host.removeprefix("[").removesuffix("]"))
+    except ValueError:
+        if _DNS_NAME.fullmatch(host):
+            return host
+        raise click.BadParameter(
+            f"{text!r} is not a DNS name or an IP address; give the host alone, in ASCII, "
+            "without a scheme, port or wildcard"
+        ) from None
+    if address.is_unspecified:
+        raise click.BadParameter(f"{text!r} means all interfaces; give an address to connect to")
+    return str(address)
+
+
+extra_hosts = click.option(
+    "--host",
+    "hosts",
+    multiple=True,
+    metavar="HOST",
+    callback=lambda _context, _option, values: [parse_host(value) for value in values],
+    help="Another DNS name or IP address for the certificates, such as a load balancer's. "
+    "Repeatable.",
+)

@@ -1,0 +1,116 @@
+"""The TLS contexts of a running node, reloaded when their files change.
+
+The files are polled by content, which also works when they are swapped through symbolic links, as
+Kubernetes does. New files take effect only if they pass every check together. Until then the
+previous contexts stay in use. Established connections are not affected by a reload.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import ssl
+from pathlib import Path
+
+from cryptography import x509
+
+from timeball.cluster.config import ConfigError, Settings
+from timeball.cluster.tls.credentials import load_credentials
+from timeball.cluster.tls.identity import identity_mismatch
+from timeball.cluster.tls.pem import CertificateError
+
+_log = logging.getLogger(__name__)
+
+POLL_S = 1.0
+
+
+class NodeTls:
+    """One node's TLS configuration. Ask it for a context for each new connection."""
+
+    def __init__(self, settings: Settings, name: str) -> None:
+        """Load and check the node's files. `settings` must have `[tls]`. Raises ConfigError."""
+        assert settings.tls is not None
+        self._settings = settings
+        self._name = name
+        self.accepts_plain = settings.tls.accepts_plain
+        self.dials_tls = settings.tls.dials_tls
+        self._loaded = self._read_files()
+        try:
+            self._credentials = load_credentials(settings, name)
+        except CertificateError as error:
+            raise ConfigError(settings.path, "tls", str(error)) from error
+        self.reload_error: str | None = None
+        """Why the files on disk are not the ones in use, or None."""
+        self._task: asyncio.Task[None] | None = None
+
+    def http_server_context(self) -> ssl.SSLContext:
+        """Return the context of the HTTP listener. It requests no client certificate."""
+        return self._credentials.http_server
+
+    def client_context(self) -> ssl.SSLContext:
+        """Return the context for HTTPS requests to other nodes. It verifies CA and host name."""
+        return self._credentials.http_client
+
+    def raft_context(self, *, server_side: bool) -> ssl.SSLContext:
+        """Return a mutual TLS context. The caller must also call `peer_mismatch`."""
+        return self._credentials.raft_server if server_side else self._credentials.raft_client
+
+    def peer_mismatch(self, certificate: bytes, peer: str) -> str | None:
+        """Explain why a verified DER certificate does not belong to `peer`; None if it does."""
+        try:
+            parsed = x509.load_der_x509_certificate(certificate)
+            return identity_mismatch(parsed, self._settings.name, self._settings.node(peer))
+        except (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType) as error:
+            return f"it cannot be parsed: {error}"
+
+    @property
+    def expiry_s(self) -> dict[str, float]:
+        """When the "node" certificate in use and its "ca" expire, in seconds since the epoch."""
+        credentials = self._credentials
+        return {"node": credentials.expiry.timestamp(), "ca": credentials.ca_expiry.timestamp()}
+
+    def start(self) -> None:
+        """Start watching the files."""
+        self._task = asyncio.create_task(self._watch())
+
+    def stop(self) -> None:
+        """Stop watching the files. Safe to call twice."""
+        if self._task is not None:
+            self._task.cancel()
+
+    async def _watch(self) -> None:
+        while True:
+            await asyncio.sleep(POLL_S)
+            await asyncio.to_thread(self.reload)
+
+    def reload(self) -> None:
+        """Switch to the files on disk if they have changed and are valid; otherwise log why not."""
+        content = self._read_files()
+        if content == self._loaded:
+            self.reload_error = None
+            return
+        try:
+            credentials = load_credentials(self._settings, self._name)
+        except CertificateError as error:
+            if str(error) != self.reload_error:
+                _log.warning("node %s: keeping the previous TLS files: %s", self._name, error)
+            self.reload_error = str(error)
+            return
+        if self._read_files() != content:
+            return  # still being written: the contexts may mix two versions
+        self._credentials, self._loaded, self.reload_error = credentials, content, None
+        _log.info(
+            "node %s: reloaded the TLS files; the certificate expires on %s",
+            self._name,
+            f"{credentials.expiry:%Y-%m-%d}",
+        )
+
+    def _read_files(self) -> list[bytes | None]:
+        return [_content(path) for path in self._settings.tls_files(self._name)]
+
+
+def _content(path: Path) -> bytes | None:
+    try:
+        return path.read_bytes()
+    except OSError:
+        return None
