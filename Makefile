@@ -1,4 +1,5 @@
 # Every target needs only python3 and make, and `test`, `wheel` and `core` a C compiler too.
+# `test` also installs `programs`, with the package managers that tests/support/programs.py names.
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
@@ -30,7 +31,7 @@ SEEDS ?= 200
 FIRST ?= 0
 
 .PHONY: demo wheel core core-0 core-1 test test-fast test-all test-lowest check lint types layers \
-	format simulate chaos timetables mutants cost record-release pins clean
+	format simulate chaos timetables mutants cost record-release pins programs clean
 
 demo: $(SERVER) $(EVERYDAY_CORE)
 	$(BIN)/timeball demo
@@ -55,10 +56,14 @@ test-fast: $(TOOLS) $(EVERYDAY_CORE)
 	$(PYTEST) $(PARALLEL) -m "not slow"
 
 # CPU-bound tests; then tests in real time, which mostly wait; then those that generate load.
-test-all: $(TOOLS) $(FAST_CORE)
+test-all: $(TOOLS) $(FAST_CORE) programs
 	$(PYTEST) $(PARALLEL) -m "not realtime$(if $(filter core-0,$(FAST_CORE)), and not compiles)"
 	$(PYTEST) --numprocesses 3 --dist loadfile -m "realtime and not alone"
 	$(PYTEST) -m alone
+
+# External programs that slow tests run, such as Prometheus: pinned, and cached in build/programs.
+programs: | $(BIN)/python
+	$(BIN)/python tests/support/programs.py
 
 # The quick tests against the lowest version of each dependency that pyproject.toml allows.
 test-lowest: core-0

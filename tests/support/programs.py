@@ -1,0 +1,112 @@
+"""Installs the external programs that slow tests run, pinned, under build/programs.
+
+`make programs` installs all of them, and `program` installs a missing one on first use. Nothing
+outside build/ is changed, and no privileges are needed. If a package cannot be installed, a program
+of the same name on PATH is used.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from typing import Literal, NamedTuple
+
+CACHE = Path(__file__).resolve().parents[2] / "build" / "programs"
+
+
+class Package(NamedTuple):
+    source: Literal["debian", "conda-forge"]
+    name: str
+    version: str
+    """For Debian, the upstream version: its archive drops revisions that a fix has replaced."""
+
+    @property
+    def directory(self) -> Path:
+        return CACHE / f"{self.name}-{self.version}"
+
+
+_PROMETHEUS = Package("debian", "prometheus", "2.42.0")  # conda-forge's build lacks promtool
+
+PROGRAMS = {
+    "prometheus": (_PROMETHEUS, "usr/bin/prometheus"),
+    "promtool": (_PROMETHEUS, "usr/bin/promtool"),
+}
+"""Each program's package, and its path in the package."""
+
+
+class NotInstallable(Exception):
+    """A package could not be installed; the message says why."""
+
+
+def program(name: str) -> Path:
+    """Return the path of a program in `PROGRAMS`, installing it first if necessary."""
+    package, path = PROGRAMS[name]
+    try:
+        _install(package)
+    except NotInstallable as error:
+        if found := shutil.which(name):
+            return Path(found)
+        raise NotInstallable(
+            f"the tests need {name}, but {package.name} {package.version} could not be installed "
+            f"from {package.source}: {error}\n"
+            f"Install {name} yourself and put it on PATH, or run `make test-fast`, which does not "
+            "need it."
+        ) from None
+    return package.directory / path
+
+
+def _install(package: Package) -> None:
+    CACHE.mkdir(parents=True, exist_ok=True)
+    complete = package.directory / ".complete"
+    with (CACHE / ".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # tests run in parallel
+        if complete.exists():
+            return
+        shutil.rmtree(package.directory, ignore_errors=True)
+        if package.source == "debian":
+            _unpack_debian(package)
+        else:
+            _run(
+                *("micromamba", "create", "--yes", "--quiet", "--prefix", str(package.directory)),
+                *("--override-channels", "--channel", "conda-forge"),
+                f"{package.name}={package.version}",
+            )
+        complete.touch()
+
+
+def _unpack_debian(package: Package) -> None:
+    """Download one package, without its dependencies, using package lists of our own."""
+    lists = CACHE / "apt-lists"
+    (lists / "partial").mkdir(parents=True, exist_ok=True)
+    options = ("-o", f"Dir::State::Lists={lists}", "-o", "Dir::Cache=" + str(lists / "partial"))
+    _run("apt-get", *options, "update")
+    rows = _run("apt-cache", *options, "madison", package.name).splitlines()
+    offered = [row.split("|")[1].strip() for row in rows]
+    matching = [version for version in offered if version.startswith(package.version)]
+    if not matching:
+        raise NotInstallable(f"this system offers {', '.join(offered) or 'no version'}")
+    _run("apt-get", *options, "download", f"{package.name}={matching[0]}")
+    for archive in CACHE.glob(f"{package.name}_*.deb"):
+        _run("dpkg-deb", "--extract", str(archive), str(package.directory))
+        archive.unlink()
+    shutil.rmtree(lists)
+
+
+def _run(*command: str) -> str:
+    if shutil.which(command[0]) is None:
+        raise NotInstallable(f"{command[0]} is not on PATH")
+    done = subprocess.run(command, cwd=CACHE, capture_output=True, text=True, check=False)
+    if done.returncode != 0:
+        raise NotInstallable(f"{command[0]} failed: {done.stderr.strip()[-1_000:]}")
+    return done.stdout
+
+
+if __name__ == "__main__":
+    try:
+        for each in PROGRAMS:
+            print(program(each))
+    except NotInstallable as error:
+        sys.exit(str(error))
