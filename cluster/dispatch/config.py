@@ -62,10 +62,12 @@ class DispatchSettings(msgspec.Struct, frozen=True, kw_only=True):
             if getattr(self, name) < least:
                 raise ValueError(f"{name} must be at least {least}")
         if self.lookahead_span_max_ms < self.lookahead_span_ms:
-            raise ValueError("lead_span_most_ms must be at least lead_span_ms")
+            raise ValueError("lookahead_span_max_ms must be at least lookahead_span_ms")
         if self.lookahead_ms > MAX_LOOKAHEAD_MS:
-            raise ValueError(f"lead_ms must be at most {MAX_LOOKAHEAD_MS}, or leases are refused")
+            raise ValueError(
+                f"lookahead_ms must be at most {MAX_LOOKAHEAD_MS}, or leases are refused"
+            )
         if self.horizon_ms <= self.max_sleep_ms:
-            raise ValueError("horizon_ms must exceed longest_wait_ms, or executions come late")
+            raise ValueError("horizon_ms must exceed max_sleep_ms, or executions come late")
         if self.catch_up_step > self.items_per_operation:
             raise ValueError("catch_up_step must not exceed items_per_operation")

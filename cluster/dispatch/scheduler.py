@@ -19,6 +19,7 @@ from timeball.cluster.dispatch.claims.queue_limits import QueueLimits
 from timeball.cluster.dispatch.claims.ready import ReadyWork
 from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.dispatch.expirer import Expirer
+from timeball.cluster.dispatch.hooks import SchedulerHooks
 from timeball.cluster.dispatch.interfaces import Commit, Instruments
 from timeball.cluster.dispatch.lag import count_by_lag
 from timeball.cluster.dispatch.leases.tracker import HELD, LeaseTracker
@@ -29,7 +30,6 @@ from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.overlap import waits
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
-from timeball.cluster.state.schema.limits import MAX_LOOKAHEAD_MS
 from timeball.wheel import Timer, TimingWheel
 
 Item: TypeAlias = Execution | Job
@@ -40,7 +40,7 @@ _RUNNING: Final = ExecutionState.RUNNING
 _FEW_RECORDS: Final = 4
 
 
-class Scheduler:
+class Scheduler(SchedulerHooks):
     """The dispatch of one leadership, from `start` to `close`."""
 
     def __init__(
@@ -83,13 +83,11 @@ class Scheduler:
             on_work_ready=self._on_work_ready, earlier=self._wake_at, wake=self._wake_now,
         )  # fmt: skip
         self.claims = ClaimMatcher(
-            state, self.ready, self.limits, self.leases, commit, timers, settings, instruments,
-            now_ms=self.now_ms, foresee=self._bind_ahead, let_go=self._let_go,
-            derive=self.applied, earlier=self._wake_by, look_ahead=self._claim_came,
-        )  # fmt: skip
+            state, self.ready, self.limits, self.leases, commit, timers, settings, instruments, self
+        )
         self.expirer = Expirer(
             commit, timers, settings, instruments,
-            now_ms=max(self.now_ms(), 0), remove=self._remove_expired, reschedule=self.applied,
+            now_ms=max(self.now_ms(), 0), remove=self._remove_expired, reschedule=self.reschedule,
         )  # fmt: skip
         self.planner = Planner(
             state, commit, timers, settings, instruments,
@@ -180,28 +178,11 @@ class Scheduler:
                 yield bound
             # While log-time is ahead of the clock, nobody can say when the next is due.
             if wall_ms >= log_time_ms and self.claims.count:
-                until_ms = now_ms + self._lookahead_ms()
-                span_ms = self._span_ms()
+                until_ms = now_ms + self.claims.ahead.lookahead_ms()
+                span_ms = self.claims.ahead.span_ms()
                 self._looked_ahead_to_ms = until_ms - span_ms
                 upcoming = self._upcoming(now_ms, until_ms)
                 yield from self.claims.bind_ahead(upcoming, now_ms, until_ms, span_ms, room)
-
-    def _busy(self) -> float:
-        """0 while entries are up to a quarter full, 1 from three quarters on."""
-        return min(max(2 * self._commit.load - 0.5, 0.0), 1.0)
-
-    def _lookahead_ms(self) -> int:
-        """How long before its due time an execution may be leased."""
-        growth = self._settings.lookahead_growth * self._busy()
-        return min(round(self._settings.lookahead_ms * (1 + growth)), MAX_LOOKAHEAD_MS)
-
-    def _span_ms(self) -> int:
-        """How far apart the due times of what is leased to one claim ahead of time may lie.
-
-        The first waits for the last, so it is no further than need be unless the node is busy.
-        """
-        least, most = self._settings.lookahead_span_ms, self._settings.lookahead_span_max_ms
-        return least + round((most - least) * self._busy())
 
     def _upcoming(self, now_ms: int, until_ms: int) -> Iterator[list[Execution]]:
         """What comes due by then, instant by instant; nothing while more is due now."""
@@ -216,7 +197,7 @@ class Scheduler:
                 if instant:
                     yield instant
 
-    def _bind_ahead(self, executions: Sequence[Execution]) -> None:
+    def reserve(self, executions: Sequence[Execution]) -> None:
         """A claim under way has them before they are due."""
         for execution in executions:
             timer = self._places[execution]
@@ -286,11 +267,15 @@ class Scheduler:
         """Have what has expired no more be ready; False if a claim has it."""
         return execution not in self._places or self._remove(execution)
 
-    def _let_go(self, executions: Sequence[Execution]) -> None:
+    def unbind(self, executions: Sequence[Execution]) -> None:
         """A claim under way has them no more."""
         if not self._closed:
             for execution in executions:
                 del self._places[execution]
+
+    def reschedule(self, executions: Sequence[Execution]) -> None:
+        """Schedule executions again according to their current state."""
+        self.applied(executions)
 
     def _schedule_timetable(self, job: Job) -> None:
         self._withdraw(job)
@@ -406,7 +391,7 @@ class Scheduler:
     def _arm(self, now_ms: int, monotonic_ms: int, *, soon: bool = False) -> None:
         """See that the next tick comes when there is something to do, or to look at."""
         if soon or self._to_load or self.planner.has_due:
-            self._wake_by(monotonic_ms)
+            self.wake_by(monotonic_ms)
             return
         if self._wakeup is not None and self._wake_at_ms <= monotonic_ms + 1:
             return  # nothing that lies ahead can be sooner
@@ -422,7 +407,7 @@ class Scheduler:
         for expiry_ms in (self.leases.next_expiry_ms(), self.claims.next_deadline_ms()):
             if expiry_ms is not None:
                 at_ms = min(at_ms, expiry_ms)
-        self._wake_by(at_ms)
+        self.wake_by(at_ms)
 
     def _next_due_ms(self, now_ms: int) -> int | None:
         """When the wheel has something, be it to lease ahead; the log is woken for that."""
@@ -430,7 +415,7 @@ class Scheduler:
         if due_ms is None or due_ms <= self._looked_ahead_to_ms:
             return due_ms
         # What the span lets wait is leased together with what comes next.
-        lookahead_ms = max(self._lookahead_ms() - self._span_ms(), 0)
+        lookahead_ms = max(self.claims.ahead.lookahead_ms() - self.claims.ahead.span_ms(), 0)
         look_ms = due_ms - lookahead_ms
         if look_ms < self._ended_at_ms + lookahead_ms:
             look_ms += lookahead_ms // 2  # the next report probably comes by then: share its entry
@@ -440,7 +425,7 @@ class Scheduler:
             self._commit.wake()
         return due_ms
 
-    def _claim_came(self) -> None:
+    def retry_lease_ahead(self) -> None:
         """What was passed over for want of a claim may be leased ahead now."""
         self._looked_ahead_to_ms = 0
         due_ms = self._next_due_ms(self.now_ms())
@@ -452,12 +437,12 @@ class Scheduler:
 
     def _wake_at(self, due_ms: int) -> None:
         """Have a tick at an instant of the clock of due times."""
-        self._wake_by(self._timers.monotonic_ms() + due_ms - self.now_ms())
+        self.wake_by(self._timers.monotonic_ms() + due_ms - self.now_ms())
 
     def _wake_now(self) -> None:
-        self._wake_by(self._timers.monotonic_ms())
+        self.wake_by(self._timers.monotonic_ms())
 
-    def _wake_by(self, at_ms: int) -> None:
+    def wake_by(self, at_ms: int) -> None:
         """Have a tick at an instant of the monotonic clock, at the latest."""
         if self._closed:
             return

@@ -8,18 +8,29 @@ take, who goes first is decided when it is ready.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections import OrderedDict
+from collections.abc import Container, Iterable, Iterator
 from heapq import heappop, heappush
 from typing import Final
 
+from timeball.cluster.dispatch.claims.queue_limits import QueueLimiter, QueueLimits
+from timeball.cluster.dispatch.claims.ready import ReadyWork
+from timeball.cluster.dispatch.claims.waiter_queue import WaiterQueue
 from timeball.cluster.dispatch.claims.waiters import Waiter
-from timeball.cluster.dispatch.leases.tracker import Lease
+from timeball.cluster.dispatch.config import DispatchSettings
+from timeball.cluster.dispatch.hooks import SchedulerHooks
+from timeball.cluster.dispatch.interfaces import Commit
+from timeball.cluster.dispatch.leases.tracker import HELD, Lease, LeaseTracker
+from timeball.cluster.runtime.timers import Timers
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
+from timeball.cluster.state.schema.limits import MAX_LOOKAHEAD_MS
 
 _CLOCK_STEP_TOLERANCE_MS: Final = 100
 """How much later than by the monotonic clock an answer may be due by the wall clock: one that is
 set back by less is waited for."""
+KEEP_LAST_MS: Final = 2_000
+"""How long a queue keeps its last claim for work that is due immediately."""
 
 
 def group_by_queue(upcoming: Iterable[list[Execution]], most: int) -> dict[str, list[Execution]]:
@@ -133,3 +144,157 @@ class HeldResponses:
     def take_all(self) -> list[Waiter]:
         """Take out every claim, whenever it would have been due."""
         return [waiter for waiter, _ in self.due(max(self._dues_ms, default=0))]
+
+
+class LoneClaims:
+    """The claims that were leased ahead as the last of their queue. Times are monotonic."""
+
+    def __init__(self) -> None:
+        self.bound: dict[str, Waiter] = {}
+        self._kept_until_ms: OrderedDict[str, int] = OrderedDict()
+        """Queues that keep their last claim, in the order in which that ends."""
+
+    def allows(self, queue: str, now_ms: int) -> bool:
+        """Whether the last claim of a queue may be leased ahead."""
+        return queue not in self.bound and self._kept_until_ms.get(queue, now_ms) <= now_ms
+
+    def keep_last(self, queue: str, now_ms: int) -> None:
+        """Keep the last claim of a queue for `KEEP_LAST_MS`."""
+        kept = self._kept_until_ms
+        kept[queue] = now_ms + KEEP_LAST_MS
+        kept.move_to_end(queue)
+        while next(iter(kept.values())) <= now_ms:
+            kept.popitem(last=False)
+
+    def forget(self, waiter: Waiter) -> None:
+        """A claim is answered, or waits again."""
+        if self.bound and self.bound.get(waiter.request.queue) is waiter:
+            del self.bound[waiter.request.queue]
+
+
+class LeaseAhead:
+    """Chooses what to lease before it is due, and holds the responses until it is."""
+
+    def __init__(
+        self,
+        waiters: WaiterQueue,
+        ready: ReadyWork,
+        limits: QueueLimits,
+        leases: LeaseTracker,
+        commit: Commit,
+        timers: Timers,
+        settings: DispatchSettings,
+        scheduler: SchedulerHooks,
+    ) -> None:
+        self._waiters = waiters
+        self._ready = ready
+        self._limits = limits
+        self._leases = leases
+        self._commit = commit
+        self._timers = timers
+        self._settings = settings
+        self._scheduler = scheduler
+        self.lone = LoneClaims()
+        self.held = HeldResponses()
+
+    def lookahead_ms(self) -> int:
+        """How long before its due time an execution may be leased."""
+        growth = self._settings.lookahead_growth * self._busy()
+        return min(round(self._settings.lookahead_ms * (1 + growth)), MAX_LOOKAHEAD_MS)
+
+    def span_ms(self) -> int:
+        """How far apart the due times of what is leased to one claim ahead of time may lie.
+
+        The first waits for the last, so it is no further than need be unless the node is busy.
+        """
+        least, most = self._settings.lookahead_span_ms, self._settings.lookahead_span_max_ms
+        return least + round((most - least) * self._busy())
+
+    def _busy(self) -> float:
+        """0 while entries are up to a quarter full, 1 from three quarters on."""
+        return min(max(2 * self._commit.load - 0.5, 0.0), 1.0)
+
+    def assign(
+        self,
+        upcoming: Iterable[list[Execution]],
+        now_ms: int,
+        until_ms: int,
+        span_ms: int,
+        room: int,
+        with_ready_work: Container[str],
+    ) -> Iterator[tuple[Waiter, list[Execution], QueueLimiter | None]]:
+        """Assign at most `room` executions that come due by `until_ms` to waiting claims.
+
+        `upcoming` has one list per due time, in order. Executions within `span_ms` go to one
+        claim. Queues in `with_ready_work` are skipped, because ready work goes first.
+        """
+        monotonic_ms = self._timers.monotonic_ms()
+        for queue, executions in group_by_queue(upcoming, room).items():
+            depth = self._waiters.depth(queue)
+            if depth > 1:
+                self.lone.keep_last(queue, monotonic_ms)
+            lone = depth == 1 and self.may_bind_lone(queue)
+            if (lone or depth > 1) and queue not in with_ready_work:
+                limiter = self._limits.limiter(queue)
+                if limiter is not None:
+                    executions = self._limits.ahead(limiter, executions, now_ms)
+                waiters = self._waiters.first_n(queue, 1 if lone else depth - 1)
+                most = self._settings.max_executions_per_claim
+                for waiter, taken in assign_to_claims(waiters, executions, until_ms, span_ms, most):
+                    self._scheduler.reserve(taken)
+                    if limiter is not None:
+                        limiter.bind(taken)
+                    if lone:
+                        self.lone.bound[queue] = waiter
+                    yield waiter, taken, limiter
+
+    def may_bind_lone(self, queue: str) -> bool:
+        """Whether the only waiting claim of a queue may be leased ahead.
+
+        Never in a queue with settings: a recalled lease has still used up its rate limit.
+        """
+        allowed = self.lone.allows(queue, self._timers.monotonic_ms())
+        return allowed and self._limits.limiter(queue) is None
+
+    def hold(self, waiter: Waiter, leases: list[Lease], due_ms: int, now_ms: int) -> bool:
+        """Hold a granted claim's response until `due_ms`. Return whether it is a lone claim."""
+        by_ms = self._timers.monotonic_ms() + due_ms - now_ms
+        self.held.put(due_ms, by_ms, waiter, leases)
+        self._scheduler.wake_by(by_ms)
+        if self.lone.bound.get(waiter.request.queue) is not waiter:
+            return False
+        waiter.early = leases
+        return True
+
+    def recall_lone(self, queue: str) -> Waiter | None:
+        """Release the leases of a queue's lone claim if earlier work has become ready.
+
+        Returns that claim, which must get an empty response. Its worker then claims again and
+        receives the jobs in due order.
+        """
+        if queue not in self.lone.bound:
+            return None
+        waiter = self.lone.bound[queue]
+        leases = waiter.early
+        if not leases or leases[0].execution.due_ms <= self._scheduler.now_ms():
+            return None
+        if self._ready.has(queue, waiter.request.offered):
+            self.lone.keep_last(queue, self._timers.monotonic_ms())
+            for lease in leases:
+                self._leases.release_undelivered(lease.execution, lease.token)
+            leases.clear()  # `held` has the same list
+            return waiter
+        return None
+
+    def still_wanted(self, leases: list[Lease]) -> list[Lease]:
+        """Those that still hold; what was cancelled before it was due goes to nobody."""
+        wanted: list[Lease] = []
+        for lease in leases:
+            execution = lease.execution
+            if execution.token != lease.token or execution.state not in HELD:
+                continue
+            if execution.cancel_requested:
+                self._leases.release_undelivered(execution, lease.token)
+            else:
+                wanted.append(lease)
+        return wanted

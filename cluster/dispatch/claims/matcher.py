@@ -17,20 +17,19 @@ it is the only one (see `lone_claims`).
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final
 
 from timeball.cluster.dispatch.claims.lease_ahead import (
-    HeldResponses,
-    assign_to_claims,
-    group_by_queue,
+    LeaseAhead,
 )
-from timeball.cluster.dispatch.claims.lone_claims import LoneClaims
 from timeball.cluster.dispatch.claims.queue_limits import QueueLimiter, QueueLimits
 from timeball.cluster.dispatch.claims.ready import ReadyWork
-from timeball.cluster.dispatch.claims.waiters import ClaimRequest, Listener, Waiter, WaiterQueue
+from timeball.cluster.dispatch.claims.waiter_queue import WaiterQueue
+from timeball.cluster.dispatch.claims.waiters import ClaimRequest, Listener, Waiter
 from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.dispatch.errors import NotServing, TooManyClaims
+from timeball.cluster.dispatch.hooks import SchedulerHooks
 from timeball.cluster.dispatch.interfaces import Commit, Instruments
 from timeball.cluster.dispatch.lag import count_by_lag
 from timeball.cluster.dispatch.leases.tracker import HELD, Lease, LeaseTracker
@@ -119,18 +118,8 @@ class ClaimMatcher:
         timers: Timers,
         settings: DispatchSettings,
         instruments: Instruments,
-        *,
-        now_ms: Callable[[], int],
-        foresee: Callable[[Sequence[Execution]], None],
-        let_go: Callable[[Sequence[Execution]], None],
-        derive: Callable[[Sequence[Execution]], None],
-        earlier: Callable[[int], None],
-        look_ahead: Callable[[], None],
+        scheduler: SchedulerHooks,
     ) -> None:
-        """`now_ms` is the present for due times. `foresee` is told of executions that are
-        bound ahead of time, `let_go` of those that were bound to a claim and are no more;
-        then `derive` places those anew whose claim came to nothing. `earlier` is told of a
-        deadline on the monotonic clock, `look_ahead` of a lone claim that may be leased ahead."""
         self._state = state
         self._ready = ready
         self._limits = limits
@@ -139,19 +128,15 @@ class ClaimMatcher:
         self._timers = timers
         self._settings = settings
         self._instruments = instruments
-        self._now_ms = now_ms
-        self._foresee = foresee
-        self._let_go = let_go
-        self._derive = derive
-        self._earlier = earlier
-        self._look_ahead = look_ahead
-        self._lone = LoneClaims()
-        self._waiters = WaiterQueue(timers.monotonic_ms(), earlier)
+        self._scheduler = scheduler
+        self._waiters = WaiterQueue(timers.monotonic_ms(), scheduler.wake_by)
+        self.ahead = LeaseAhead(
+            self._waiters, ready, limits, leases, commit, timers, settings, scheduler
+        )
         self._by_request: dict[str, Waiter] = {}
         """Claims that are not answered yet, in line or not, which repeats join."""
         self._matched: OrderedDict[str, None] = OrderedDict()
         """Queues with work that a claim in line may take, the one whose turn it is first."""
-        self._held = HeldResponses()
         self._lags_ms: list[int] = []
         """Of what was due when it was granted in this turn; told together in the next."""
         self._closed = False
@@ -224,19 +209,13 @@ class ClaimMatcher:
         """There is more ready work in a queue: wake the log if a claim waits that may take it."""
         if self._waiters.first(queue, self._ready.sets_of(queue)) is not None:
             self._match(queue)
-        elif queue in self._lone.bound:
-            self._yield_to_ready(self._lone.bound[queue])
+        else:
+            self._yield_to_ready(queue)
 
-    def _yield_to_ready(self, waiter: Waiter) -> None:
-        """Answer a lone claim with nothing if there is work that is due before what it was leased
-        ahead. Its worker claims again, and so gets the jobs in due order."""
-        request, leases = waiter.request, waiter.early
-        if not leases or leases[0].execution.due_ms <= self._now_ms():
-            return
-        if self._ready.has(request.queue, request.offered):
-            self._lone.keep_last(request.queue, self._timers.monotonic_ms())
-            self.release_undelivered(leases)
-            leases.clear()  # the same list waits in `_held`
+    def _yield_to_ready(self, queue: str) -> None:
+        """Respond with nothing to a queue's lone claim if earlier work has become ready."""
+        waiter = self.ahead.recall_lone(queue)
+        if waiter is not None:
             self._respond(waiter, [])
 
     def dismiss(self, workers: Collection[str]) -> None:
@@ -258,7 +237,7 @@ class ClaimMatcher:
         if not self._ready.has(request.queue, request.offered):
             return False
         limiter = self._limits.limiter(request.queue)
-        return limiter is None or limiter.room(self._now_ms()) > 0
+        return limiter is None or limiter.room(self._scheduler.now_ms()) > 0
 
     def bind(self, now_ms: int, room: int) -> Iterator[tuple[Claim, int, Proposer]]:
         """Bind waiting claims to ready work for one entry, one operation each, at most `room`
@@ -304,33 +283,10 @@ class ClaimMatcher:
         span_ms: int,
         room: int,
     ) -> Iterator[tuple[Claim, int, Proposer]]:
-        """Bind claims to at most `room` executions that come due up to `until_ms`, given by
-        instant in that order, those of `span_ms` to one; one of each queue's claims is left
-        waiting, unless `LoneClaims` allows otherwise."""
-        monotonic_ms = self._timers.monotonic_ms()
-        for queue, executions in group_by_queue(upcoming, room).items():
-            depth = self._waiters.depth(queue)
-            if depth > 1:
-                self._lone.keep_last(queue, monotonic_ms)
-            lone = depth == 1 and self._may_bind_lone(queue)
-            if (lone or depth > 1) and queue not in self._matched:  # else what is ready goes first
-                limiter = self._limits.limiter(queue)
-                if limiter is not None:
-                    executions = self._limits.ahead(limiter, executions, now_ms)
-                waiters = self._waiters.first_n(queue, 1 if lone else depth - 1)
-                most = self._settings.max_executions_per_claim
-                for waiter, taken in assign_to_claims(waiters, executions, until_ms, span_ms, most):
-                    self._foresee(taken)
-                    if limiter is not None:
-                        limiter.bind(taken)
-                    if lone:
-                        self._lone.bound[queue] = waiter
-                    yield self._bind_claim(waiter, taken, limiter)
-
-    def _may_bind_lone(self, queue: str) -> bool:
-        """Not in a queue with settings: a lease that is given back has used up its rate limit."""
-        allowed = self._lone.allows(queue, self._timers.monotonic_ms())
-        return allowed and self._limits.limiter(queue) is None
+        """Bind claims to executions that are not due yet; see `LeaseAhead.assign`."""
+        assigned = self.ahead.assign(upcoming, now_ms, until_ms, span_ms, room, self._matched)
+        for waiter, taken, limiter in assigned:
+            yield self._bind_claim(waiter, taken, limiter)
 
     def _bind_claim(
         self, waiter: Waiter, taken: list[Execution], limiter: QueueLimiter | None
@@ -350,7 +306,7 @@ class ClaimMatcher:
 
     def let_go(self, taken: list[Execution], limiter: QueueLimiter | None) -> None:
         """A bound claim has its verdict."""
-        self._let_go(taken)
+        self._scheduler.unbind(taken)
         if limiter is not None:
             self._limits.let_go(limiter, taken)
 
@@ -389,8 +345,8 @@ class ClaimMatcher:
     def deliver_due(self, now_ms: int) -> None:
         """Answer the claims whose executions, leased ahead of time, are due by now."""
         lags_ms: list[int] = []
-        for waiter, granted in self._held.due(now_ms):
-            leases = self._still_wanted(granted)
+        for waiter, granted in self.ahead.held.due(now_ms):
+            leases = self.ahead.still_wanted(granted)
             lags_ms += [now_ms - one.execution.due_ms for one in leases]
             self._respond(waiter, leases)
         if lags_ms:
@@ -400,7 +356,7 @@ class ClaimMatcher:
 
     def next_due_ms(self) -> int | None:
         """When to call `deliver_due` next."""
-        return self._held.next_due_ms()
+        return self.ahead.held.next_due_ms()
 
     def _deliver(self, waiter: Waiter, leases: list[Lease]) -> None:
         """Answer a claim with its leases, as soon as all of their executions are due."""
@@ -409,7 +365,7 @@ class ClaimMatcher:
         for one in leases:
             if one.answers <= 0:
                 due_ms = max(due_ms, one.execution.due_ms)
-        now_ms = self._now_ms()
+        now_ms = self._scheduler.now_ms()
         if due_ms <= now_ms:
             if not self._lags_ms:
                 self._timers.call_soon(self._report_lags)
@@ -417,36 +373,18 @@ class ClaimMatcher:
             self._respond(waiter, leases)
         elif self._closed:
             self._fail(waiter, _undelivered_grant_error())
-        else:
-            by_ms = self._timers.monotonic_ms() + due_ms - now_ms
-            self._held.put(due_ms, by_ms, waiter, leases)
-            self._earlier(by_ms)
-            if self._lone.bound.get(waiter.request.queue) is waiter:
-                waiter.early = leases
-                self._yield_to_ready(waiter)
+        elif self.ahead.hold(waiter, leases, due_ms, now_ms):
+            self._yield_to_ready(waiter.request.queue)
 
     def _report_lags(self) -> None:
         for lag_ms, count in count_by_lag(self._lags_ms):
             self._instruments.observe_claim(lag_ms, count)
         self._lags_ms.clear()
 
-    def _still_wanted(self, leases: list[Lease]) -> list[Lease]:
-        """Those that still hold; what was cancelled before it was due goes to nobody."""
-        wanted: list[Lease] = []
-        for lease in leases:
-            execution = lease.execution
-            if execution.token != lease.token or execution.state not in HELD:
-                continue
-            if execution.cancel_requested:
-                self._leases.release_undelivered(execution, lease.token)
-            else:
-                wanted.append(lease)
-        return wanted
-
     def expire(self, now_ms: int, limit: int) -> bool:
         """Answer those whose time is over by the monotonic clock, with nothing; True when more
         may be over. To be called after `deliver_due`."""
-        for waiter, leases in self._held.overdue(now_ms):
+        for waiter, leases in self.ahead.held.overdue(now_ms):
             self.release_undelivered(leases)
             self._respond(waiter, [])
         timed_out = self._waiters.timed_out(now_ms, limit)
@@ -466,7 +404,7 @@ class ClaimMatcher:
             self._waiters.leave(waiter)
             self._fail(waiter, NotServing("this node leads no more"))
         self._matched.clear()
-        for waiter in self._held.take_all():
+        for waiter in self.ahead.held.take_all():
             self._fail(waiter, _undelivered_grant_error())
 
     def _remember(self, request: ClaimRequest) -> Waiter:
@@ -479,12 +417,12 @@ class ClaimMatcher:
     def _wait(self, waiter: Waiter, *, first: bool = False) -> None:
         """A claim has no work, or none any more, and gets in line for it."""
         queue = waiter.request.queue
-        self._lone.forget(waiter)
+        self.ahead.lone.forget(waiter)
         self._waiters.join(waiter, first=first)
         if self._ready.has(queue, waiter.request.offered):
             self._match(queue)
-        elif self._may_bind_lone(queue):
-            self._look_ahead()
+        elif self.ahead.may_bind_lone(queue):
+            self._scheduler.retry_lease_ahead()
 
     def _match(self, queue: str) -> None:
         limiter = self._limits.limiter(queue)
@@ -509,7 +447,7 @@ class ClaimMatcher:
 
     def _requeue(self, executions: Sequence[Execution]) -> None:
         if executions and not self._closed:
-            self._derive(executions)
+            self._scheduler.reschedule(executions)
 
     def _try_again(self, waiter: Waiter) -> None:
         """Nothing was granted: those whose time is not over wait on, in front of the others."""
@@ -548,7 +486,7 @@ class ClaimMatcher:
     def _finish(self, waiter: Waiter) -> list[Listener]:
         """Forget a claim; those who are still to be told."""
         listeners, waiter.listeners = waiter.listeners, []  # they name it in turn: a ring
-        self._lone.forget(waiter)
+        self.ahead.lone.forget(waiter)
         request_id = waiter.request.request_id
         if self._by_request.get(request_id) is waiter:
             del self._by_request[request_id]

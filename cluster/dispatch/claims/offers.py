@@ -13,13 +13,11 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Collection, Iterable
 from heapq import heappop, heappush
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TypeAlias
 
+from timeball.cluster.dispatch.claims.waiters import Waiter
 from timeball.cluster.state.model.records import Execution
 from timeball.wheel import ReadySets
-
-if TYPE_CHECKING:
-    from timeball.cluster.dispatch.claims.waiters import Waiter
 
 _Tags: TypeAlias = tuple[str, ...]
 _Line: TypeAlias = "OrderedDict[Waiter, None]"

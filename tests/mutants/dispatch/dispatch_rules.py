@@ -3,7 +3,8 @@
 from mutants.mutant import Mutant
 
 CLAIMS = "cluster/dispatch/claims/matcher.py"
-WAITING = "cluster/dispatch/claims/waiters.py"
+WAITING = "cluster/dispatch/claims/waiter_queue.py"
+AHEAD = "cluster/dispatch/claims/lease_ahead.py"
 DUTY = "cluster/dispatch/scheduler.py"
 LEASES = "cluster/dispatch/leases/tracker.py"
 
@@ -35,8 +36,8 @@ RULES = (
     Mutant(
         "lone-claim-overtakes",
         "A lone claim that was leased ahead gives way to a job that is due earlier.",
-        f"{CLAIMS}::ClaimMatcher._yield_to_ready",
-        "if self._ready.has(request.queue, request.offered):",
+        f"{AHEAD}::LeaseAhead.recall_lone",
+        "if self._ready.has(queue, waiter.request.offered):",
         "if False:",
         ["test_a_lone_claim_gives_way_to_a_job_that_is_due_earlier"],
     ),
@@ -101,7 +102,7 @@ RULES = (
     Mutant(
         "cancelled-is-handed-out",
         "What is cancelled before it is due goes to nobody.",
-        f"{CLAIMS}::ClaimMatcher._still_wanted",
+        f"{AHEAD}::LeaseAhead.still_wanted",
         "if execution.cancel_requested:",
         "if False:",
         ["test_what_is_cancelled_before_it_is_due_goes_to_nobody"],

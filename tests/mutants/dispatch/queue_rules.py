@@ -272,7 +272,7 @@ FORESIGHT = (
     Mutant(
         "ahead-of-time-there-are-no-limits",
         "What is leased ahead of time keeps to the settings.",
-        f"{CLAIMS}::ClaimMatcher.bind_ahead",
+        "cluster/dispatch/claims/lease_ahead.py::LeaseAhead.assign",
         "if limiter is not None:\n                    executions",
         "if False:\n                    executions",
         ["test_what_is_leased_ahead_of_time_keeps_to_the_settings"],

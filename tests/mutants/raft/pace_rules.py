@@ -13,7 +13,7 @@ RULES = (
     Mutant(
         "lead-never-grows",
         "A busy leader leases further ahead.",
-        "cluster/dispatch/scheduler.py::Scheduler._lookahead_ms",
+        "cluster/dispatch/claims/lease_ahead.py::LeaseAhead.lookahead_ms",
         "(1 + growth)",
         "1",
         ["test_the_busier_the_log_the_longer_the_lead"],

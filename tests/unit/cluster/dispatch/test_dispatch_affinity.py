@@ -176,7 +176,9 @@ class Model:
 async def test_claims_and_work_meet_as_two_plain_lists_would(
     world, seed, offers_scanned, monkeypatch
 ) -> None:
-    monkeypatch.setattr("timeball.cluster.dispatch.claims.waiters.OFFERS_SCANNED", offers_scanned)
+    monkeypatch.setattr(
+        "timeball.cluster.dispatch.claims.waiter_queue.OFFERS_SCANNED", offers_scanned
+    )
     rng = Random(seed)
     await world.lead(2, lookahead_ms=0, lookahead_span_ms=0)
     model = Model()

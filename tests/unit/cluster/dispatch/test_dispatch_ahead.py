@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from timeball.cluster.dispatch.claims.lone_claims import KEEP_LAST_MS
+from timeball.cluster.dispatch.claims.lease_ahead import KEEP_LAST_MS
 from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.raft.errors import OutcomeUnknown, Overloaded
 from timeball.cluster.state.model.records import ExecutionState, Outcome
@@ -38,7 +38,7 @@ def at_rest(world):
         world.dispatcher.live_leases
         or world.dispatcher.waiting_claims()
         or scheduler.claims._by_request
-        or scheduler.claims._held
+        or scheduler.claims.ahead.held
         or scheduler._places
     )
 
@@ -463,7 +463,7 @@ async def test_what_is_cancelled_before_it_is_due_goes_to_nobody(world):
 async def test_what_is_taken_back_before_it_is_due_goes_to_the_next_claim(world):
     """As by the withdrawal of the claim that a node has forwarded."""
     hold, first, second = await leased_ahead(world)
-    (instant,) = world.dispatcher._scheduler.claims._held._groups.values()
+    (instant,) = world.dispatcher._scheduler.claims.ahead.held._groups.values()
     ((_, (lease,)),) = instant.answers
     await world.release(lease)
     await world.pass_ms(10)

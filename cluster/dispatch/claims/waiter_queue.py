@@ -1,0 +1,190 @@
+"""The line of waiting claims of each queue, with their deadlines."""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from heapq import merge
+from itertools import islice
+from operator import attrgetter
+from typing import Final, TypeAlias
+
+from timeball.cluster.dispatch.claims.offers import OfferIndex
+from timeball.cluster.dispatch.claims.waiters import Listener, Waiter
+from timeball.cluster.state.model.records import Execution
+from timeball.wheel import ReadySets, TimingWheel
+
+_Group: TypeAlias = OrderedDict[Waiter, None]
+"""Claims of one queue that offer the same, in line."""
+
+
+_NO_GROUPS: Final[dict[frozenset[str], _Group]] = {}
+
+OFFERS_SCANNED = 16
+"""With more different offers than this, a queue's claims are indexed until none waits."""
+
+
+class WaiterQueue:
+    """Claims without work, first come first served in each queue, among those that may take what
+    there is: so those that offer the same stand together."""
+
+    def __init__(self, monotonic_ms: int, earlier: Callable[[int], None]) -> None:
+        """`earlier` is told of each new deadline on the monotonic clock."""
+        self._queues: dict[str, dict[frozenset[str], _Group]] = {}
+        self._indexes: dict[str, OfferIndex] = {}
+        self._by_worker: dict[str, dict[Waiter, None]] = {}
+        self._deadlines: TimingWheel[tuple[Waiter, Listener]] = TimingWheel(monotonic_ms)
+        self._earlier = earlier
+        self.count = 0
+        """Claims, over all queues."""
+        self._first_place = self._last_place = 0
+
+    @property
+    def listening(self) -> int:
+        """Those who listen for the answers of all these claims."""
+        return len(self._deadlines)
+
+    def __contains__(self, queue: str) -> bool:
+        return queue in self._queues
+
+    def __iter__(self) -> Iterator[Waiter]:
+        for groups in self._queues.values():
+            for waiters in groups.values():
+                yield from waiters
+
+    def depth(self, queue: str) -> int:
+        """Claims that wait for work of a queue."""
+        if queue in self._indexes:
+            return len(self._indexes[queue].line)
+        return sum(map(len, self._queues.get(queue, _NO_GROUPS).values()))
+
+    def wants(self, queue: str, requires: Collection[str], holder: str) -> bool:
+        """Whether a worker other than `holder` waits for work with these requirements."""
+        if queue in self._indexes:
+            return any(
+                one.request.worker != holder and one.request.offered.issuperset(requires)
+                for one in self._indexes[queue].candidates(requires)
+            )
+        for offered, waiters in self._queues.get(queue, _NO_GROUPS).items():
+            if offered.issuperset(requires):
+                for waiter in waiters:
+                    if waiter.request.worker != holder:
+                        return True
+        return False
+
+    def of_worker(self, worker: str) -> list[Waiter]:
+        """The claims of one worker, in all queues."""
+        return list(self._by_worker.get(worker, ()))
+
+    def offers(self, queue: str) -> Collection[frozenset[str]]:
+        """What the claims that wait for work of a queue offer."""
+        return self._queues.get(queue, _NO_GROUPS).keys()
+
+    def first(self, queue: str, ready: ReadySets[Execution] | None) -> Waiter | None:
+        """Whose turn it is among the claims that offer enough for some of the queue's `ready`."""
+        if ready is None:
+            return None
+        if queue in self._indexes:
+            return self._indexes[queue].first(ready)
+        first: Waiter | None = None
+        for offered, waiters in self._queues.get(queue, _NO_GROUPS).items():
+            waiter = next(iter(waiters))
+            if (first is None or waiter.place < first.place) and ready.has(offered):
+                first = waiter
+        return first
+
+    def first_n(self, queue: str, count: int) -> Iterator[Waiter]:
+        """The first `count` claims of a queue, in the order of their turns."""
+        return islice(self._in_order(queue), count)
+
+    def _in_order(self, queue: str) -> Iterable[Waiter]:
+        if queue in self._indexes:
+            return self._indexes[queue].line
+        groups = list(self._queues.get(queue, _NO_GROUPS).values())
+        return groups[0] if len(groups) == 1 else merge(*groups, key=attrgetter("place"))
+
+    def join(self, waiter: Waiter, *, first: bool = False) -> None:
+        """A claim begins to wait, behind all others of its queue or before them."""
+        request = waiter.request
+        groups = self._queues.setdefault(request.queue, {})
+        waiters = groups.get(request.offered)
+        if waiters is None:
+            waiters = groups[request.offered] = OrderedDict()
+        waiters[waiter] = None
+        if first:
+            waiters.move_to_end(waiter, last=False)
+            self._first_place -= 1
+            waiter.place = self._first_place
+        else:
+            self._last_place += 1
+            waiter.place = self._last_place
+        if request.queue in self._indexes:
+            self._indexes[request.queue].join(waiter, first=first)
+        elif len(groups) > OFFERS_SCANNED:
+            self._indexes[request.queue] = OfferIndex(self._in_order(request.queue))
+        self._by_worker.setdefault(request.worker, {})[waiter] = None
+        waiter.in_line = True
+        self.count += 1
+        for listener in waiter.listeners:
+            self._set_timer(waiter, listener)
+
+    def leave(self, waiter: Waiter) -> None:
+        """A claim waits no more; its listeners stay with it."""
+        request = waiter.request
+        groups = self._queues[request.queue]
+        waiters = groups[request.offered]
+        del waiters[waiter]
+        if not waiters:
+            del groups[request.offered]
+            if not groups:
+                del self._queues[request.queue]
+        if request.queue in self._indexes:
+            self._indexes[request.queue].leave(waiter)
+            if not groups:
+                del self._indexes[request.queue]
+        of_worker = self._by_worker[request.worker]
+        del of_worker[waiter]
+        if not of_worker:
+            del self._by_worker[request.worker]
+        waiter.in_line = False
+        self.count -= 1
+        for listener in waiter.listeners:
+            self._cancel_timer(listener)
+
+    def listen(self, waiter: Waiter, listener: Listener) -> None:
+        """One more awaits the answer of a claim, wherever that stands."""
+        waiter.listeners.append(listener)
+        if waiter.in_line:
+            self._set_timer(waiter, listener)
+
+    def unlisten(self, waiter: Waiter, listener: Listener) -> bool:
+        """One does not any more; True when it was the last one of a claim in line, which has
+        left the line then."""
+        waiter.listeners.remove(listener)
+        self._cancel_timer(listener)
+        if waiter.listeners or not waiter.in_line:
+            return False
+        self.leave(waiter)
+        return True
+
+    def timed_out(self, now_ms: int, limit: int) -> Sequence[tuple[Waiter, Listener]]:
+        """Listeners whose time is over, each told once, `limit` at most."""
+        fired = self._deadlines.advance(now_ms, limit)
+        for _, listener in fired:
+            listener.timer = None
+        return fired
+
+    def next_deadline_ms(self) -> int | None:
+        """When to ask `timed_out` next."""
+        return self._deadlines.next_expiry()
+
+    def _set_timer(self, waiter: Waiter, listener: Listener) -> None:
+        listener.timer = self._deadlines.insert(listener.deadline_ms, (waiter, listener))
+        self._earlier(listener.deadline_ms)
+
+    def _cancel_timer(self, listener: Listener) -> None:
+        if listener.timer is not None:
+            self._deadlines.cancel(listener.timer)
+            listener.timer = None
