@@ -1,7 +1,7 @@
-"""A result that comes later, for one who waits: a future without the loop (decision 0011).
+"""A single-waiter future that bypasses the event loop (decision 0011).
 
-Whoever watches is told in the very call that settles it, and whoever is to settle it in the very
-call in which it is abandoned.
+The watcher is notified within the call that settles the promise. Likewise, the producer is notified
+within the call that abandons it.
 """
 
 # Compiled with mypyc.
@@ -19,17 +19,17 @@ T = TypeVar("T")
 
 @trait
 class Watcher:
-    """Who waits for a promise."""
+    """Waits for a promise."""
 
     __slots__ = ()
 
     def settled(self) -> None:
-        """It has its result. Called in the midst of another's work, so it must not raise."""
+        """Called when the promise settles, from within the producer's work. Must not raise."""
         raise NotImplementedError
 
 
 class Promise(Generic[T]):
-    """Settled once, with a result or an error; to be watched, or awaited, by one."""
+    """Settled once, with a result or an error. Watched or awaited by one waiter."""
 
     __slots__ = ("_done", "_error", "_result", "_watcher")
 
@@ -40,40 +40,43 @@ class Promise(Generic[T]):
         self._watcher: Watcher | None = None
 
     def done(self) -> bool:
-        """Whether it is settled; that it was abandoned does not settle it."""
+        """Return whether the promise is settled. Abandoning it does not settle it."""
         return self._done
 
     def set_result(self, result: T) -> None:
-        """Settle it."""
+        """Settle the promise with a result."""
         self._result = result
         self._settle()
 
     def set_exception(self, error: BaseException) -> None:
-        """Settle it with what `result` is to raise."""
+        """Settle the promise with an error, which `result` raises."""
         self._error = error
         self._settle()
 
     def result(self) -> T:
-        """What it was settled with, returned or raised; to be taken once."""
+        """Return the result or raise the error. Call at most once."""
         assert self._done, "it is not settled yet"
         if self._error is not None:
             raise self._take_error()
         return cast(T, self._result)
 
     def watch(self, watcher: Watcher) -> None:
-        """Tell `watcher` when it is settled: at once, if it is."""
-        assert self._watcher is None, "one waits for it"
+        """Notify `watcher` when the promise settles, or at once if it has."""
+        assert self._watcher is None, "a promise has one waiter"
         if self._done:
             watcher.settled()
         else:
             self._watcher = watcher
 
     def abandon(self) -> None:
-        """Who waited will not take the result, be it there already or not. Said once."""
+        """Signal that the waiter no longer wants the result, even if it is already set.
+
+        Call at most once.
+        """
         self._watcher = None
 
     async def wait(self) -> T:
-        """The result, for a coroutine; one that is cancelled abandons it."""
+        """Await the result. Cancelling the caller abandons the promise."""
         if not self._done:
             sleeper = _Sleeper()
             self.watch(sleeper)
@@ -88,8 +91,11 @@ class Promise(Generic[T]):
         return self.wait().__await__()
 
     def _take_error(self) -> BaseException:
-        """Kept, it would be in a ring with its traceback; and that would grow with each of the
-        promises that share it."""
+        """Remove and return the error.
+
+        If kept, it would form a reference cycle with its traceback, which would also grow with each
+        promise that shares the error.
+        """
         error, self._error = self._error, None
         assert error is not None
         return error.with_traceback(None)
@@ -103,7 +109,7 @@ class Promise(Generic[T]):
 
 
 class _Sleeper(Watcher):
-    """A coroutine that waits."""
+    """Wakes a waiting coroutine."""
 
     __slots__ = ("woken",)
 

@@ -287,7 +287,7 @@ async def test_a_malformed_claim_of_a_client_that_leaves_has_nothing_to_withdraw
         claiming.cancel()
         await asyncio.gather(claiming, return_exceptions=True)
         await asyncio.sleep(0)
-    assert "a claim can hold nothing" in caplog.text
+    assert "not withdrawing a malformed claim" in caplog.text
     assert len(leader.heads) == 1
 
 
