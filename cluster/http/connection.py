@@ -97,6 +97,7 @@ class Connection(Watcher):
         "_transport",
         "_undelivered",
         "_unparsed",
+        "before_watched_write",
         "peer",
     )
 
@@ -107,6 +108,8 @@ class Connection(Watcher):
         self._transport: asyncio.Transport
         self.peer = ""
         """The key under which this connection is counted; see `peer_key`."""
+        self.before_watched_write: Callable[[], None] | None = None
+        """Called before writing a response whose loss must be reported. Set by the TLS layer."""
         self._current: PendingResponse | EagerTask | None = None
         """What is producing the current response, or writing it if that takes time."""
         self._keep_alive = False
@@ -137,8 +140,7 @@ class Connection(Watcher):
         self._transport = cast(asyncio.Transport, transport)  # uvloop's does not inherit it
         self.peer = peer_key(transport.get_extra_info("peername"))
         if reason := self._server.admit(self):
-            self._parser.reject(HttpError(HTTPStatus.SERVICE_UNAVAILABLE, reason))
-            self._start_responding()
+            self.reject(HttpError(HTTPStatus.SERVICE_UNAVAILABLE, reason))
         else:
             self._wait_for_input()
 
@@ -209,9 +211,28 @@ class Connection(Watcher):
     def abort(self) -> None:
         """Close the connection and discard what has not been sent."""
         if self._undelivered is not None and self._transport.get_write_buffer_size():
-            self._undelivered()
-            self._undelivered = None
+            self.report_undelivered()
         self._transport.abort()
+
+    # --- called by the TLS layer -------------------------------------------------------------
+
+    def reject(self, error: HttpError) -> None:
+        """Respond with an error and end the connection, unless it is ending already."""
+        if not self._parser.closed:
+            self._parser.reject(error)
+            self._start_responding()
+
+    def report_undelivered(self) -> None:
+        """Report that the client has not seen the last response."""
+        undelivered, self._undelivered = self._undelivered, None
+        if undelivered is not None:
+            undelivered()
+
+    def stop_watching(self) -> None:
+        """Decide now whether the last response was delivered. A later reset means nothing."""
+        if self._undelivered is not None and self._was_reset(None):
+            self.report_undelivered()
+        self._undelivered = None
 
     # --- reading -----------------------------------------------------------------------------
 
@@ -261,8 +282,7 @@ class Connection(Watcher):
 
     def _time_out_body(self) -> None:
         late = bad_request("body", f"did not arrive within {BODY_DEADLINE_S:.0f} s")
-        self._parser.reject(late)
-        self._start_responding()
+        self.reject(late)
 
     # --- responding --------------------------------------------------------------------------
 
@@ -369,6 +389,8 @@ class Connection(Watcher):
             return
         # Only the next request proves that the client has read this response.
         self._undelivered = response.undelivered
+        if response.undelivered is not None and self.before_watched_write is not None:
+            self.before_watched_write()
         self._responded_at = self._loop.time()
         head = self._head(request, response, keep_alive)
         if request.method == "HEAD" or not response.body:

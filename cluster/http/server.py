@@ -16,6 +16,7 @@ from timeball.cluster.http.connection import Connection, ConnectionOwner
 from timeball.cluster.http.head_cache import HeadCache
 from timeball.cluster.http.interface import Application
 from timeball.cluster.http.parser import RequestParser
+from timeball.cluster.http.tls import ServerTls, TlsLayer
 from timeball.cluster.runtime.open_files import raise_open_files_limit
 
 _log = logging.getLogger(__name__)
@@ -46,6 +47,7 @@ class HttpServer(ConnectionOwner):
         *,
         wall_clock_ms: Callable[[], int] | None = None,
         connections_per_peer: int = CONNECTIONS_PER_PEER,
+        tls: ServerTls | None = None,
     ) -> None:
         """Without a clock, responses have no Date header (RFC 9110, section 6.6.1)."""
         self.application = application
@@ -55,6 +57,7 @@ class HttpServer(ConnectionOwner):
         """No new connections are accepted, and open ones close after their current response."""
         self._host = host
         self._port = port
+        self._tls = tls
         self._wall_clock_ms = wall_clock_ms
         self._socket: socket.socket | None = None
         self._listeners: list[asyncio.Server] = []
@@ -91,6 +94,8 @@ class HttpServer(ConnectionOwner):
             self._listeners.append(listener)
 
     def _make_connection(self) -> asyncio.BaseProtocol:
+        if self._tls is not None:
+            return TlsLayer(Connection(self), self._tls)
         return cast(asyncio.BaseProtocol, Connection(self))  # compiled, so it cannot inherit
 
     async def stop_accepting(self) -> None:

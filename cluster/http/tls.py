@@ -1,0 +1,258 @@
+"""TLS between a TCP socket and an HTTP connection, with the `ssl` module's memory buffers.
+
+The event loop's own TLS transport is not used, for three reasons:
+
+- The first byte decides between TLS and plain HTTP, so one port can serve both during a migration,
+  and can explain the mistake to a plain client afterwards.
+- The TCP connection stays visible. `Connection` detects an undelivered response by a half-close
+  followed by a reset, and the loop's transport would close the socket before that reset arrives.
+- A connection counts against the server's limits from its first packet, not from its handshake.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import fcntl
+import logging
+import ssl
+import sys
+import termios
+from collections.abc import Callable, Iterable
+from typing import Any, NamedTuple, cast
+
+from timeball.cluster.http.connection import Connection
+from timeball.cluster.http.interface import bad_request
+
+_log = logging.getLogger(__name__)
+
+HANDSHAKE_DEADLINE_S = 10.0
+"""From the first byte to the end of the handshake. Before that, the idle deadline applies."""
+RECORD_BYTES = 16_384
+"""The most plaintext in one TLS record."""
+_HANDSHAKE_RECORD = 0x16
+"""The first byte that a TLS client sends. No HTTP method begins with it."""
+
+
+class ServerTls(NamedTuple):
+    """How a listener uses TLS."""
+
+    context: Callable[[], ssl.SSLContext]
+    """Called for each connection, so that a renewed certificate needs no restart."""
+    accepts_plain: bool
+
+
+class TlsLayer(asyncio.Transport, asyncio.Protocol):
+    """The protocol of one socket, and the transport of its `Connection`."""
+
+    def __init__(self, connection: Connection, tls: ServerTls) -> None:
+        super().__init__()
+        self._connection = connection
+        self._tls = tls
+        self._socket: asyncio.Transport
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
+        self._ssl: ssl.SSLObject | None = None
+        """None until the first byte arrives, and for a plain client."""
+        self._established = False
+        self._handshake_timer: asyncio.TimerHandle | None = None
+        self._early_output = b""
+        """An error response that is waiting for the handshake."""
+        self._input_ended = False
+        self._output_ended = False
+        self._watching = False
+        """The last response must not be lost, and the client has sent no request since."""
+        self._input_preceded_response = False
+
+    # --- called by the socket's transport ----------------------------------------------------
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._socket = cast(asyncio.Transport, transport)
+        self._connection.connection_made(self)
+
+    def data_received(self, data: bytes) -> None:
+        if self._ssl is None:
+            if self._established or data[0] != _HANDSHAKE_RECORD:
+                self._receive_plain(data)
+                return
+            self._ssl = self._tls.context().wrap_bio(self._incoming, self._outgoing, True)
+            loop = asyncio.get_running_loop()
+            self._handshake_timer = loop.call_later(HANDSHAKE_DEADLINE_S, self._socket.abort)
+        if self._input_ended:
+            return
+        self._incoming.write(data)
+        try:
+            if self._established or self._handshake(self._ssl):
+                self._decrypt(self._ssl)
+        except ssl.SSLError as error:
+            # Not a warning: anyone who can reach the port could fill the log.
+            _log.debug("TLS error from %s: %s", self._connection.peer, error)
+            self._flush()  # the alert that tells the client why
+            self._socket.abort()
+
+    def eof_received(self) -> bool:
+        if not self._established:
+            return False
+        self._end_input()
+        return True
+
+    def pause_writing(self) -> None:
+        self._connection.pause_writing()
+
+    def resume_writing(self) -> None:
+        self._connection.resume_writing()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._stop_handshake_timer()
+        self._connection.before_watched_write = None
+        self._connection.connection_lost(exc)
+        # The two refer to each other, and a node practically never collects old reference cycles.
+        del self._connection
+
+    # --- called by the connection ------------------------------------------------------------
+
+    def write(self, data: bytes | bytearray | memoryview) -> None:
+        if not self._established:
+            self._early_output += data
+        elif self._ssl is None:
+            self._socket.write(data)
+        elif not self._socket.is_closing():
+            # In parts, because a memory buffer never shrinks.
+            rest = memoryview(data)
+            while rest:
+                rest = rest[self._ssl.write(rest[: 4 * RECORD_BYTES]) :]
+                self._socket.write(self._outgoing.read())
+
+    def writelines(self, list_of_data: Iterable[bytes | bytearray | memoryview]) -> None:
+        for data in list_of_data:
+            self.write(data)
+
+    def write_eof(self) -> None:
+        if self._established:
+            # A client that reads the response and closes would leave close_notify unread. Its
+            # kernel would then send a reset, which is the sign of an undelivered response.
+            if not self._watching:
+                self._send_close_notify()
+            self._output_ended = True
+            self._socket.write_eof()
+
+    def close(self) -> None:
+        if self._established and not (self.is_closing() or self.get_write_buffer_size()):
+            self._connection.stop_watching()  # close_notify may provoke a reset
+            self._send_close_notify()
+        self._socket.close()
+
+    def abort(self) -> None:
+        self._socket.abort()
+
+    def is_closing(self) -> bool:
+        return self._socket.is_closing()
+
+    def get_write_buffer_size(self) -> int:
+        return self._socket.get_write_buffer_size()
+
+    def pause_reading(self) -> None:
+        self._socket.pause_reading()
+
+    def resume_reading(self) -> None:
+        self._socket.resume_reading()
+
+    def get_extra_info(self, name: str, default: Any = None) -> Any:
+        return self._socket.get_extra_info(name, default)
+
+    # --- input -------------------------------------------------------------------------------
+
+    def _receive_plain(self, data: bytes) -> None:
+        if not self._established:
+            self._establish()
+            if not self._tls.accepts_plain:
+                error = bad_request("request", "this port requires TLS: use https://, not http://")
+                self._connection.reject(error)
+        self._connection.data_received(data)
+
+    def _handshake(self, tls: ssl.SSLObject) -> bool:
+        """Continue the handshake. Returns whether it is complete."""
+        try:
+            tls.do_handshake()
+        except ssl.SSLWantReadError:
+            self._flush()
+            return False
+        self._flush()
+        self._stop_handshake_timer()
+        self._connection.before_watched_write = self._watch
+        self._establish()
+        return True
+
+    def _establish(self) -> None:
+        self._established = True
+        if self._early_output:
+            self.write(self._early_output)
+
+    def _decrypt(self, tls: ssl.SSLObject) -> None:
+        parts: list[bytes] = []
+        closed = False
+        try:
+            while self._incoming.pending and not closed:
+                part = tls.read(RECORD_BYTES)
+                parts.append(part)
+                closed = not part
+        except ssl.SSLWantReadError:
+            pass  # the rest of the record is still to come
+        except ssl.SSLZeroReturnError:
+            closed = True
+        self._flush()
+        preceded, self._input_preceded_response = self._input_preceded_response, False
+        if data := b"".join(parts):
+            self._watching = False
+            self._connection.data_received(data)
+        if closed:
+            # A client that closes gracefully reads and discards a response that crosses its
+            # close_notify, so there is no reset. It shows in the order of the two instead.
+            if self._watching and (preceded or self._unacknowledged_bytes()):
+                self._connection.report_undelivered()
+            self._end_input()
+
+    def _end_input(self) -> None:
+        if not self._input_ended:
+            self._input_ended = True
+            if not self._connection.eof_received():
+                self.close()
+
+    def _stop_handshake_timer(self) -> None:
+        if self._handshake_timer is not None:
+            self._handshake_timer.cancel()
+            self._handshake_timer = None
+
+    # --- output ------------------------------------------------------------------------------
+
+    def _flush(self) -> None:
+        if self._outgoing.pending:
+            data = self._outgoing.read()
+            if not (self._output_ended or self._socket.is_closing()):
+                self._socket.write(data)
+
+    def _send_close_notify(self) -> None:
+        if self._ssl is not None and not self._output_ended:
+            with contextlib.suppress(ssl.SSLError):  # the client's close_notify is not awaited
+                self._ssl.unwrap()
+            self._flush()
+            self._output_ended = True
+
+    # --- responses that must not be lost -----------------------------------------------------
+
+    def _watch(self) -> None:
+        """Note whether the client sent something, maybe close_notify, before this response."""
+        self._watching = True
+        self._input_preceded_response = self._queued_bytes(termios.FIONREAD) > 0
+
+    def _unacknowledged_bytes(self) -> int:
+        """Count what the client had not received when it sent its latest packet."""
+        return self.get_write_buffer_size() + self._queued_bytes(termios.TIOCOUTQ)
+
+    def _queued_bytes(self, request: int) -> int:
+        """Return the length of one of the socket's kernel queues, or 0 if it is not available."""
+        try:
+            length = fcntl.ioctl(self._socket.get_extra_info("socket").fileno(), request, bytes(4))
+        except (OSError, ValueError):
+            return 0
+        return int.from_bytes(length, sys.byteorder)
