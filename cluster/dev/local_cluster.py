@@ -13,6 +13,7 @@ import random
 import secrets
 import signal
 import socket
+import ssl
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -24,6 +25,7 @@ import msgspec
 from timeball.client.messages import ClusterView
 from timeball.cluster.config import ConfigError, Settings, load_settings
 from timeball.cluster.log_time import MAX_AHEAD_MS
+from timeball.cluster.tls import create_certificates
 
 LOOPBACK = "127.0.0.1"
 START_S = 20.0
@@ -71,9 +73,13 @@ def write_config(
     cluster: str = "dev",
     queues: Sequence[str] | None = None,
     limits: Mapping[str, int] | None = None,
-    process: Mapping[str, str | int] | None = None,
+    process: Mapping[str, str | int | Sequence[str]] | None = None,
+    tls: Mapping[str, str] | None = None,
 ) -> None:
-    """Write a configuration for nodes on loopback, with a random secret."""
+    """Write a configuration for nodes on loopback, with a random secret.
+
+    With `tls`, the keys of the `[tls]` table, it also writes a CA and the nodes' certificates.
+    """
     lines = [f'name = "{cluster}"', f'secret = "{secrets.token_urlsafe(32)}"']
     if queues is not None:
         lines.append(f"queues = {_toml(list(queues))}")
@@ -81,16 +87,19 @@ def write_config(
         lines += ["", "[[nodes]]", f'name = "{name}"']
         lines += [f'raft = "{LOOPBACK}:{raft}"', f'http = "{LOOPBACK}:{http}"']
     for table, values in (
-        ("limits", limits),
+        ("limits", limits or None),
+        ("tls", tls),
         ("process", {"data_dir": "{node}", **(process or {})}),
     ):
-        if values:
+        if values is not None:
             lines += ["", f"[{table}]"]
             lines += [f"{key} = {_toml(value)}" for key, value in values.items()]
     path.parent.mkdir(parents=True, exist_ok=True)
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     with os.fdopen(descriptor, "w", encoding="utf-8") as file:
         file.write("\n".join(lines) + "\n")
+    if tls is not None:
+        create_certificates(load_settings(path))
 
 
 def _toml(value: Any) -> str:
@@ -135,6 +144,18 @@ class LocalCluster:
     def urls(self) -> list[str]:
         """The base URLs of all nodes, running or not."""
         return [node.http_url for node in self.settings.nodes]
+
+    @property
+    def ca_file(self) -> Path | None:
+        """The CA that clients must trust, or None without TLS."""
+        return None if self.settings.tls is None else self.settings.tls_files(self.names[0]).ca_file
+
+    def session(self, timeout_s: float = 30.0) -> aiohttp.ClientSession:
+        """Return a new HTTP session that the nodes accept. The caller closes it."""
+        trust = self.ca_file is None or ssl.create_default_context(cafile=self.ca_file)
+        return aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(ssl=trust), timeout=aiohttp.ClientTimeout(timeout_s)
+        )
 
     def url(self, name: str) -> str:
         """Return the base URL of one node."""
@@ -303,7 +324,7 @@ class LocalCluster:
 
     async def _get(self, url: str) -> bytes | None:
         if self._session is None:
-            self._session = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=2.0))
+            self._session = self.session(timeout_s=2.0)
         try:
             async with self._session.get(url) as response:
                 body = await response.read()

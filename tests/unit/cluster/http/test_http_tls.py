@@ -1,0 +1,246 @@
+"""The TLS layer on real sockets: requests, plain clients, slow handshakes and lost responses."""
+
+import asyncio
+import contextlib
+import socket
+import ssl
+import struct
+
+import pytest
+import uvloop
+
+from support.certificates import tls_settings
+from timeball.cluster.api.app import ApiApplication, GroupAccess
+from timeball.cluster.api.forwarding.forwarder import Forwarder
+from timeball.cluster.api.router import Route
+from timeball.cluster.dev.local_cluster import LOOPBACK, free_ports
+from timeball.cluster.http import tls as tls_module
+from timeball.cluster.http.messages import Response
+from timeball.cluster.http.server import HttpServer
+from timeball.cluster.http.tls import ServerTls
+from timeball.cluster.tls import NodeTls, create_certificates
+
+pytestmark = pytest.mark.filterwarnings("ignore:Overriding the .event_loop_policy. fixture")
+GRANT = b"GET /grant HTTP/1.1\r\n\r\n"
+ECHO = b"POST /echo HTTP/1.1\r\nContent-Length: %d\r\n\r\n%b"
+
+
+@pytest.fixture(params=[asyncio.DefaultEventLoopPolicy, uvloop.EventLoopPolicy])
+def event_loop_policy(request):
+    return request.param()
+
+
+class Site:
+    """A server whose /grant is a long poll with a response that must not be lost."""
+
+    def __init__(self, directory, **options):
+        self.settings = tls_settings(directory, mode=options.pop("mode", "require"))
+        self.tls = NodeTls(self.settings, "a")
+        (self.port,) = free_ports(1)
+        self.asked, self.go = asyncio.Event(), asyncio.Event()
+        self.before_response = lambda: None
+        self.body = b"lease"
+        self.story = []
+        routes = [
+            Route(method="GET", pattern="/grant", handler=self._grant, plain=True),
+            Route(method="POST", pattern="/echo", handler=self._echo, plain=True),
+        ]
+        group = GroupAccess(
+            serving=lambda: True,
+            has_space=lambda: True,
+            applied_index=lambda: 1,
+            forwarder=Forwarder(lambda: None, "https://here"),
+        )
+        tls = ServerTls(self.tls.http_server_context, self.tls.accepts_plain)
+        self.server = HttpServer(
+            ApiApplication(routes, group), LOOPBACK, self.port, tls=tls, **options
+        )
+        self._sockets = []
+
+    async def __aenter__(self):
+        self.server.bind()
+        await self.server.start()
+        return self
+
+    async def __aexit__(self, *_):
+        for each in self._sockets:
+            each.close()
+        await self.server.stop()
+
+    async def _echo(self, request):
+        return Response(200, request.body)
+
+    async def _grant(self, request):
+        request.long_poll = True
+        self.asked.set()
+        try:
+            await self.go.wait()
+        except asyncio.CancelledError:
+            self.story.append("cancelled")
+            raise
+        self.before_response()
+        return Response(200, self.body, undelivered=lambda: self.story.append("undelivered"))
+
+    def plain(self):
+        self._sockets.append(socket.create_connection((LOOPBACK, self.port), timeout=20))
+        self._sockets[-1].setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        return self._sockets[-1]
+
+    async def connect(self, host="a.test"):
+        wrap = self.tls.client_context().wrap_socket
+        self._sockets.append(await asyncio.to_thread(wrap, self.plain(), server_hostname=host))
+        return self._sockets[-1]
+
+    async def waiting(self, request=GRANT):
+        client = await self.connect()
+        client.sendall(request)
+        await self.asked.wait()
+        return client
+
+    async def all_closed(self):
+        assert await self.server._wait_until(lambda: not self.server._connections, 20)
+
+
+async def receive(client, end):
+    """Read until the data ends with `end`, or until the connection does."""
+
+    def read():
+        data = b""
+        while not data.endswith(end) and (part := client.recv(1 << 20)):
+            data += part
+        return data
+
+    return await asyncio.to_thread(read)
+
+
+def notify_close(client):
+    """Send close_notify without reading anything, and keep the socket open."""
+    client.setblocking(False)
+    with contextlib.suppress(ssl.SSLError):
+        client.unwrap()
+    client.settimeout(20)
+
+
+def reset(client):
+    client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    client.close()
+
+
+def half_close(client):
+    client.shutdown(socket.SHUT_WR)
+
+
+async def test_large_and_pipelined_requests_cross_tls_intact(tmp_path):
+    body = bytes(range(256)) * 2_000 + b"first"
+    async with Site(tmp_path) as site:
+        client = await site.connect()
+        await asyncio.to_thread(client.sendall, ECHO % (len(body), body) + ECHO % (4, b"last"))
+        received = await receive(client, b"last")
+        assert body + b"HTTP/1.1 200" in received
+
+
+async def test_a_plain_request_to_a_tls_port_is_explained_and_not_handled(tmp_path):
+    async with Site(tmp_path) as site:
+        client = site.plain()
+        client.sendall(GRANT)
+        site.go.set()
+        received = await receive(client, b"}")
+        assert received.startswith(b"HTTP/1.1 400")
+        assert b"this port requires TLS: use https://" in received
+        assert not site.asked.is_set()
+
+
+@pytest.mark.parametrize("mode", ["accept", "prefer"])
+async def test_one_port_serves_both_protocols_during_a_migration(tmp_path, mode):
+    async with Site(tmp_path, mode=mode) as site:
+        for client in (site.plain(), await site.connect()) * 2:
+            client.sendall(ECHO % (4, b"\x16bcd"))
+            assert (await receive(client, b"bcd")).startswith(b"HTTP/1.1 200")
+
+
+async def test_a_slow_handshake_is_cut_off_and_a_finished_one_is_not(tmp_path, monkeypatch):
+    async with Site(tmp_path) as site:
+        finished = await site.connect()
+        monkeypatch.setattr(tls_module, "HANDSHAKE_DEADLINE_S", 0.05)
+        slow = site.plain()
+        slow.sendall(b"\x16\x03\x01")
+        with contextlib.suppress(ConnectionResetError):
+            assert await receive(slow, b"never") == b""
+        finished.sendall(ECHO % (2, b"ok"))
+        assert (await receive(finished, b"ok")).startswith(b"HTTP/1.1 200")
+        assert [each._transport._handshake_timer for each in site.server._connections] == [None]
+
+
+async def test_failed_handshakes_leave_no_connection_and_no_log_line(tmp_path, caplog):
+    async with Site(tmp_path) as site:
+        with pytest.raises(ssl.SSLCertVerificationError):
+            await site.connect("b.test")
+        garbage = site.plain()
+        garbage.sendall(b"\x16\x03\x01\x00\x04junk")
+        with contextlib.suppress(ConnectionResetError):
+            await receive(garbage, b"never")
+        await site.all_closed()
+    assert not caplog.records
+
+
+async def test_a_connection_counts_against_the_limit_before_its_handshake(tmp_path):
+    async with Site(tmp_path, connections_per_peer=1) as site:
+        site.plain()
+        assert b"too many connections from" in await receive(await site.connect(), b"}")
+
+
+async def test_new_connections_get_a_renewed_certificate_and_old_ones_continue(tmp_path):
+    async with Site(tmp_path) as site:
+        old = await site.connect()
+        create_certificates(site.settings)
+        site.tls.reload()
+        new = await site.connect()
+        assert new.getpeercert(True) != old.getpeercert(True)
+        for client in (old, new):
+            client.sendall(ECHO % (2, b"ok"))
+            assert (await receive(client, b"ok")).startswith(b"HTTP/1.1 200")
+
+
+@pytest.mark.parametrize("leave", [ssl.SSLSocket.close, reset, notify_close, half_close])
+async def test_a_long_poll_over_tls_is_cancelled_when_its_client_leaves(tmp_path, leave):
+    async with Site(tmp_path) as site:
+        leave(await site.waiting())
+        await site.all_closed()
+        assert site.story == ["cancelled"]
+
+
+@pytest.mark.parametrize("leave", [ssl.SSLSocket.close, reset, notify_close])
+async def test_a_tls_response_that_crosses_the_clients_close_is_undelivered(tmp_path, leave):
+    async with Site(tmp_path) as site:
+        client = await site.waiting()
+        site.before_response = lambda: leave(client)
+        site.go.set()
+        await site.all_closed()
+        assert site.story == ["undelivered"]
+
+
+async def test_close_notify_before_the_whole_response_has_arrived_means_undelivered(tmp_path):
+    async with Site(tmp_path) as site:
+        site.body = bytes(16 << 20)
+        client = await site.waiting()
+        site.go.set()
+        await asyncio.to_thread(client.recv, 1)
+        notify_close(client)
+        async with asyncio.timeout(10):
+            while not site.story:  # noqa: ASYNC110
+                await asyncio.sleep(0.005)
+        assert site.story == ["undelivered"]
+
+
+@pytest.mark.parametrize("request_", [GRANT, b"GET /grant HTTP/1.1\r\nConnection: close\r\n\r\n"])
+@pytest.mark.parametrize("notify", [False, True])
+async def test_a_tls_response_that_was_read_is_never_called_undelivered(tmp_path, request_, notify):
+    async with Site(tmp_path) as site:
+        client = await site.waiting(request_)
+        site.go.set()
+        assert (await receive(client, b"lease")).startswith(b"HTTP/1.1 200")
+        if notify:
+            notify_close(client)
+        client.close()
+        await site.all_closed()
+        assert site.story == []
