@@ -43,7 +43,7 @@ from timeball.cluster.raft.interface import Proposer, Replica
 from timeball.cluster.raft.observer import Applied, Observer
 from timeball.cluster.raft.proposal_queue import Proposal, ProposalQueue, WrittenEntry
 
-Verdict: TypeAlias = "asyncio.Future[object]"
+ResultFuture: TypeAlias = "asyncio.Future[object]"
 Source: TypeAlias = Callable[[int, int], Iterable[tuple[Any, int, Proposer]]]
 Encode: TypeAlias = Callable[[int, Sequence[Any]], bytes]
 Objection: TypeAlias = Callable[[Any], ConsensusError | None]
@@ -190,12 +190,12 @@ class GroupCommit(Observer):
         size: int = 256,
         as_of_ms: int = 0,
         is_new_work: bool = False,
-    ) -> Verdict:
+    ) -> ResultFuture:
         """Propose an operation and return a future for its result; see `submit`.
 
         Cancelling the future withdraws the operation unless it is already written.
         """
-        waiter: Verdict = asyncio.get_running_loop().create_future()
+        waiter: ResultFuture = asyncio.get_running_loop().create_future()
         self.submit(
             op, waiter, weight=weight, size=size, as_of_ms=as_of_ms, is_new_work=is_new_work
         )
@@ -467,11 +467,11 @@ class GroupCommit(Observer):
         written = self._in_flight.popleft()
         self._measure(written)
         assert written.term == term, "another leader's entry has taken the place of ours"
-        verdicts = applied.results
-        assert len(verdicts) == len(written.proposals), "one verdict for each operation"
-        for proposal, waiter in zip(written.proposals, verdicts, strict=True):
+        results = applied.results
+        assert len(results) == len(written.proposals), "one result for each operation"
+        for proposal, result in zip(written.proposals, results, strict=True):
             if not proposal.waiter.done():
-                proposal.waiter.set_result(waiter)
+                proposal.waiter.set_result(result)
         self._schedule()
 
     def _measure(self, written: WrittenEntry) -> None:

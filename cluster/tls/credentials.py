@@ -65,8 +65,11 @@ def load_credentials(settings: Settings, name: str) -> Credentials:
         _handshake(credentials.http_client, credentials.http_server, node.http.host.rstrip("."))
     except ssl.SSLCertVerificationError as error:
         raise CertificateError(_explain(error, files, node.http.host)) from error
-    except OSError as error:
-        raise CertificateError(f"{files.cert_file} or its key cannot be used: {error}") from error
+    except (OSError, ValueError) as error:
+        raise CertificateError(
+            f"OpenSSL rejects {files.cert_file} or {files.key_file} ({error}); check that both "
+            "are PEM files with LF or CRLF line endings, and that an RSA key has at least 2048 bits"
+        ) from error
     return credentials
 
 

@@ -9,8 +9,8 @@ different moments never add up to a majority. The node's time is the first of th
 3. the most cautious of a majority's clocks;
 4. its own clock as it was at the start, if the rest of the majority runs a release without probes.
 
-Without any of them the node does not stand for election. A node whose wall clock differs from its
-time is *skewed*. It hands leadership over, and stands for election only if no other node wins.
+Without any of them the node does not run for election. A node whose wall clock differs from its
+time is *skewed*. It hands leadership over, and runs for election only if no other node wins.
 Decision 0027 has the reasons.
 """
 
@@ -108,9 +108,9 @@ class ClockMonitor:
         return report is None or not report.skewed
 
     def may_campaign(self, now: float) -> bool:
-        """Whether to stand for election now that the timeout has passed.
+        """Whether to run for election now that the timeout has passed.
 
-        A skewed node lets the others try first. It may hold the only complete log, so it stands in
+        A skewed node lets the others try first. It may hold the only complete log, so it runs in
         the end, and then leads by its time, not by its wall clock.
         """
         if not self._has_time:

@@ -358,9 +358,9 @@ class Leadership:
             return
         with engine.guard():
             for peer, progress in self._progress.items():
-                told = progress.commit_sent >= index
+                notified = progress.commit_sent >= index
                 ready = progress.state is REPLICATING and engine.connected(peer)
-                if ready and not told and not self._lacks_entries_for(progress):
+                if ready and not notified and not self._lacks_entries_for(progress):
                     self._send_empty(peer, progress)
             if engine.commit_index > index:
                 self._expect_notice(engine.commit_index)

@@ -216,8 +216,8 @@ def _later_batch(raw: bytes, offset: int, index: int) -> int | None:
 
 
 def _is_head(head: bytes) -> bool:
-    sound = len(head) == _SEGMENT.size and head[: len(MAGIC)] == MAGIC
-    return sound and crc32(head[:-4]) == int.from_bytes(head[-4:], "big")
+    valid = len(head) == _SEGMENT.size and head[: len(MAGIC)] == MAGIC
+    return valid and crc32(head[:-4]) == int.from_bytes(head[-4:], "big")
 
 
 class Journal:

@@ -71,7 +71,7 @@ def _read_head(path: Path, file: DiskFile) -> SnapshotPosition:
 
 
 def _read_chunks(path: Path, file: DiskFile) -> Iterator[bytes]:
-    """The chunks of a file, each verified; Damaged at the first fault, also a missing end."""
+    """The chunks of a file, each verified; Corrupted at the first fault, also a missing end."""
     offset = _HEAD.size
     total = 0
     chunks = 0
@@ -112,16 +112,16 @@ class Snapshot:
         self.size = file.size()
 
     def chunks(self) -> Iterator[bytes]:
-        """What `StateMachine.dump` gave, each chunk verified; Damaged if the file is not whole."""
+        """What `StateMachine.dump` gave, each chunk verified; Corrupted if the file is not whole."""
         return _read_chunks(self.path, self._file)
 
     def verify(self) -> None:
-        """Read all of it; Damaged if it is not whole."""
+        """Read all of it; Corrupted if it is not whole."""
         for _ in self.chunks():
             pass
 
     def read(self, offset: int, length: int) -> bytes:
-        """A piece of the file itself, for sending; Damaged when it cannot be read."""
+        """A piece of the file itself, for sending; Corrupted when it cannot be read."""
         return _read(self.path, self._file, offset, length)
 
     def close(self) -> None:
@@ -286,7 +286,7 @@ class SnapshotStore:
         self._incoming.append(data)
 
     def incoming_snapshot(self) -> Snapshot:
-        """The received file as a snapshot, to be verified by reading it; or Damaged.
+        """The received file as a snapshot, to be verified by reading it; or Corrupted.
 
         `incoming_publish` or `incoming_drop` must follow.
         """
