@@ -15,5 +15,6 @@ FIRST_LEVEL: Final = 1
 """The level of an empty state."""
 SECOND_LEVEL: Final = 2
 """Code that is new at this level checks `level >= SECOND_LEVEL` and otherwise works as before."""
-SUPPORTED_LEVEL: Final = SECOND_LEVEL
+THIRD_LEVEL: Final = 3
+SUPPORTED_LEVEL: Final = THIRD_LEVEL
 """The highest level that this release supports."""
