@@ -1,4 +1,4 @@
-"""What users import: wire types, clients and the worker."""
+"""The public Python API: clients, the worker, tasks, message types and exceptions."""
 
 from timeball.client import aliases
 from timeball.client.api.base import DEFAULT_URLS

@@ -1,28 +1,28 @@
-"""The exception tree: every way in which a request can fail.
+"""The exceptions that a request can raise.
 
     TimeballError
-    ├── InvalidRequest          400/422  the request itself is wrong; names the fields
-    │   ├── TooLarge            413      body, batch, payload or result over its limit
-    │   └── KeyReused           422      idempotency key known with another request
+    ├── InvalidRequest          400/422  the request is invalid; `errors` names the fields
+    │   ├── TooLarge            413      a body, batch, payload or result exceeds its limit
+    │   └── KeyReused           422      the idempotency key was used for a different request
     ├── NotFound                404      no such job, execution, queue or route
     ├── MethodNotAllowed        405
-    ├── UnsupportedMediaType    415      neither JSON nor MessagePack
+    ├── UnsupportedMediaType    415      the body is neither JSON nor MessagePack
     ├── NotAcceptable           406
-    ├── Conflict                409      the state of the thing forbids it
+    ├── Conflict                409      not allowed in the resource's current state
     │   ├── LeaseLost           409      the fencing token is not the latest
-    │   ├── DuplicateJob        409      the idempotency key has a job, and no other was wanted
-    │   └── QueueDraining       409      the queue takes no new jobs
-    ├── EventsGone              410      the events after that position are not kept any more
-    ├── PreconditionFailed      412      If-Match or If-None-Match does not hold
-    ├── Overloaded              429/503  a limit is reached; repeat after `retry_after_ms`
-    ├── Unavailable             503      no leader serves now; certainly not applied
-    ├── NotCaughtUp             503      the node has not applied what the read asks for
-    ├── StorageFull             507      the disks have no room left; certainly not applied
-    ├── OutcomeUnknown          503      may or may not have been applied; safe to repeat
+    │   ├── DuplicateJob        409      a job with this idempotency key exists
+    │   └── QueueDraining       409      the queue accepts no new jobs
+    ├── EventsGone              410      the requested events are no longer retained
+    ├── PreconditionFailed      412      If-Match or If-None-Match failed
+    ├── Overloaded              429/503  a limit was reached; retry after `retry_after_ms`
+    ├── Unavailable             503      no leader is available; not applied
+    ├── NotCaughtUp             503      the node is behind the index that the read requires
+    ├── StorageFull             507      the disks are full; not applied
+    ├── OutcomeUnknown          503      may or may not have been applied; safe to retry
     └── InternalError           500
 
-Each class carries its HTTP status and its problem type; nodes render a raised one as
-a problem document (RFC 9457) and the client raises the same class from that document.
+Each class has an HTTP status and a problem type. A node renders the exception as a problem document
+(RFC 9457), and the client raises the same class from that document.
 """
 
 from __future__ import annotations
@@ -38,11 +38,21 @@ PROBLEM_PREFIX = "urn:timeball:problem:"
 
 
 class TimeballError(Exception):
-    """Base of all; `detail` says what was wrong, where, and what would be right."""
+    """Base class of all request errors.
+
+    Attributes:
+        detail: What went wrong and how to fix it.
+        errors: The invalid fields, if any.
+        http_status: The status of the response.
+        retry_after_ms: How long the cluster asks the caller to wait before a retry; 0 if unknown.
+        leader: The leader's URL, if the node named it.
+        job_id: The conflicting job, if any.
+        outcome: "not_applied" if the request certainly had no effect, "unknown" if it may have.
+    """
 
     status: ClassVar[int] = 500
     code: ClassVar[str] = "internal-error"
-    title: ClassVar[str] = "Something failed inside the node"
+    title: ClassVar[str] = "Internal server error"
     outcome: ClassVar[Literal["", "not_applied", "unknown"]] = ""
 
     def __init__(
@@ -79,7 +89,7 @@ class TimeballError(Exception):
 
 
 class InvalidRequest(TimeballError):
-    """The request is wrong and would be wrong again; `errors` names the fields."""
+    """The request is invalid, so a retry would fail too. `errors` names the fields."""
 
     status = 400
     code = "invalid-request"
@@ -88,12 +98,12 @@ class InvalidRequest(TimeballError):
 
     @classmethod
     def at(cls, field: str, detail: str) -> InvalidRequest:
-        """Make the error for one field."""
+        """Create the error for one invalid field."""
         return cls(f"{field}: {detail}", errors=[FieldError(field=field, detail=detail)])
 
 
 class TooLarge(InvalidRequest):
-    """A body, batch, payload or result is over its limit."""
+    """A body, batch, payload or result exceeds its size limit."""
 
     status = 413
     code = "too-large"
@@ -101,7 +111,7 @@ class TooLarge(InvalidRequest):
 
 
 class KeyReused(InvalidRequest):
-    """The idempotency key is known with another request."""
+    """The idempotency key was already used for a different request."""
 
     status = 422
     code = "idempotency-key-reused"
@@ -118,25 +128,25 @@ class NotFound(TimeballError):
 
     @classmethod
     def at(cls, field: str, detail: str) -> NotFound:
-        """Make the error for the field that names the missing thing."""
+        """Create the error for a field that refers to something that does not exist."""
         return cls(f"{field}: {detail}", errors=[FieldError(field=field, detail=detail)])
 
 
 class MethodNotAllowed(TimeballError):
-    """The route exists, with other methods."""
+    """The path exists but does not support this HTTP method."""
 
     status = 405
     code = "method-not-allowed"
     title = "The method is not allowed here"
     outcome = "not_applied"
     allow: str = ""
-    """What the header `Allow` says."""
+    """The value of the `Allow` header."""
 
     @classmethod
     def among(cls, method: str, allowed: Iterable[str]) -> MethodNotAllowed:
-        """Make the error for a path that takes other methods."""
+        """Create the error for a path that supports only the `allowed` methods."""
         allow = ", ".join(sorted(allowed))
-        error = cls(f"{method[:40]} is no method of this path, which takes {allow}")
+        error = cls(f"method {method[:40]} is not allowed on this path; allowed: {allow}")
         error.allow = allow
         return error
 
@@ -160,58 +170,58 @@ class UnsupportedMediaType(TimeballError):
 
 
 class Conflict(TimeballError):
-    """The state of the thing forbids what was asked."""
+    """The request is not allowed in the resource's current state."""
 
     status = 409
     code = "conflict"
-    title = "The state forbids it"
+    title = "The request conflicts with the current state"
     outcome = "not_applied"
 
 
 class LeaseLost(Conflict):
-    """The fencing token is not the latest granted: the lease was lost."""
+    """The lease was lost: its fencing token is no longer the latest."""
 
     code = "lease-lost"
     title = "The lease was lost"
 
 
 class QueueDraining(Conflict):
-    """The queue is draining: it takes no new jobs until it is resumed."""
+    """The queue is draining and accepts no new jobs until it is resumed."""
 
     code = "queue-draining"
-    title = "The queue takes no new jobs"
+    title = "The queue is not accepting new jobs"
 
     @classmethod
     def at(cls, field: str, detail: str) -> QueueDraining:
-        """Make the error for the field that names the queue."""
+        """Create the error for the field that names the queue."""
         return cls(f"{field}: {detail}", errors=[FieldError(field=field, detail=detail)])
 
 
 class DuplicateJob(Conflict):
-    """The idempotency key has a job, `job_id`, and the create asked for no other."""
+    """The job `job_id` has this idempotency key, and the request asked to reject duplicates."""
 
     code = "duplicate-job"
-    title = "The idempotency key has a job already"
+    title = "A job with this idempotency key already exists"
 
 
 class EventsGone(TimeballError):
-    """The node does not keep the events after that position (any more): read the state anew.
+    """The requested events are no longer retained. Read the current state and follow from there.
 
-    `oldest_index` is the position behind which it keeps all.
+    The node retains all events after the log index `oldest_index`.
     """
 
     status = 410
     code = "events-gone"
-    title = "The events after that position are not kept any more"
+    title = "The requested events are no longer retained"
     outcome = "not_applied"
     oldest_index: int | None = None
 
     @classmethod
     def before(cls, oldest_index: int, newest_index: int) -> EventsGone:
-        """Make the error of a node that keeps what lies between the two."""
+        """Create the error of a node that retains the events between these two log indexes."""
         error = cls(
-            f"only events after position {oldest_index} are kept: read the state anew, and "
-            f"go on after {newest_index}"
+            f"only events after log index {oldest_index} are retained; read the current state, "
+            f"then follow events after {newest_index}"
         )
         error.oldest_index = oldest_index
         return error
@@ -222,52 +232,52 @@ class EventsGone(TimeballError):
 
 
 class PreconditionFailed(TimeballError):
-    """The thing is not as `If-Match` or `If-None-Match` says: somebody else changed it."""
+    """`If-Match` or `If-None-Match` failed: the resource is not at the expected version."""
 
     status = 412
     code = "precondition-failed"
-    title = "It is not at the version asked for"
+    title = "The resource is not at the expected version"
     outcome = "not_applied"
 
 
 class Overloaded(TimeballError):
-    """A limit is reached and nothing was done; repeat after `retry_after_ms`."""
+    """A limit was reached and the request was not applied. Retry after `retry_after_ms`."""
 
     status = 503
     code = "overloaded"
-    title = "The cluster is at its limit"
+    title = "The cluster is overloaded"
     outcome = "not_applied"
 
 
 class Unavailable(TimeballError):
-    """No leader serves at the moment; certainly not applied."""
+    """No leader could be reached. The request was not applied."""
 
     status = 503
     code = "no-leader"
-    title = "No leader serves at the moment"
+    title = "No leader is available"
     outcome = "not_applied"
 
 
 class NotCaughtUp(TimeballError):
-    """The node has not applied in time what a read asks for; another may have."""
+    """The node did not reach the log index that a read requires in time. Another node may have."""
 
     status = 503
     code = "not-caught-up"
-    title = "This node has not applied that far"
+    title = "This node has not caught up"
     outcome = "not_applied"
 
 
 class StorageFull(TimeballError):
-    """The node has no room on its disk, and none that has leads; certainly not applied."""
+    """The leader's disk is full and no node with free space took over. Nothing was applied."""
 
     status = 507
     code = "storage-full"
-    title = "The disk has no room left"
+    title = "The disk is full"
     outcome = "not_applied"
 
 
 class OutcomeUnknown(TimeballError):
-    """The write may or may not have been applied; repeat it with the same request id."""
+    """The write may or may not have been applied. Retry it with the same request id."""
 
     status = 503
     code = "outcome-unknown"
@@ -276,7 +286,7 @@ class OutcomeUnknown(TimeballError):
 
 
 class InternalError(TimeballError):
-    """A defect of the node; its log tells more."""
+    """An unexpected error in the node; see its log."""
 
     outcome = "unknown"
 
@@ -308,7 +318,7 @@ _CLASSES: dict[str, type[TimeballError]] = {
 
 
 def from_problem(problem: Problem) -> TimeballError:
-    """Make the exception that a problem document stands for."""
+    """Convert a problem document to its exception."""
     kind = _CLASSES.get(problem.type, TimeballError)
     error = kind(
         problem.detail or problem.title,

@@ -1,4 +1,4 @@
-"""Middleware: async functions around every handler of a worker, or every create of a client.
+"""Middleware: async functions that wrap a worker's handlers or a client's creates.
 
     async def timed(context, call_next):
         began = time.monotonic()
@@ -9,8 +9,8 @@
 
     Worker(client, "mail", send, middleware=[timed])
 
-The first one is the outermost. One may hand on another value than it was given, call on more
-than once or not at all, change the result, and raise; what it raises counts as the handler's.
+The first middleware is the outermost. It may pass on a different value, call `call_next` several
+times or not at all, and change the result. An exception that it raises counts as the handler's.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ Made = TypeVar("Made")
 
 Handle = Callable[[ExecutionContext], Awaitable[object]]
 HandlerMiddleware = Callable[[ExecutionContext, Handle], Awaitable[object]]
-"""Around a handler, in the worker's loop, wherever the handler itself runs."""
+"""Wraps a handler. It runs in the worker's event loop, wherever the handler itself runs."""
 
 Create = Callable[[NewJob], Awaitable[JobCreated]]
 CreateMiddleware = Callable[[NewJob, Create], Awaitable[JobCreated]]
-"""Around `Client.create`, and so around `Task.submit`."""
+"""Wraps `Client.create`, and therefore `Task.submit`."""
 
 CreateMany = Callable[[Sequence[NewJob]], Awaitable[list[JobCreated]]]
 CreateManyMiddleware = Callable[[Sequence[NewJob], CreateMany], Awaitable[list[JobCreated]]]
@@ -39,9 +39,9 @@ CreateManyMiddleware = Callable[[Sequence[NewJob], CreateMany], Awaitable[list[J
 def for_create_many(
     middleware: CreateMiddleware,
 ) -> Callable[[CreateManyMiddleware], CreateManyMiddleware]:
-    """Decorate the function that stands in for `middleware` around `create_many`.
+    """Return a decorator that registers the batch form of `middleware`, for `create_many`.
 
-    `create_many`, and so `Task.submit_many`, skips middleware that has no such function.
+    `create_many` and `Task.submit_many` skip middleware that has no batch form.
     """
 
     def register(function: CreateManyMiddleware) -> CreateManyMiddleware:
@@ -60,7 +60,7 @@ def chain(
     middleware: Sequence[Callable[[Given, Callable[[Given], Awaitable[Made]]], Awaitable[Made]]],
     last: Callable[[Given], Awaitable[Made]],
 ) -> Callable[[Given], Awaitable[Made]]:
-    """Make one function of all, the first outermost."""
+    """Compose middleware around `last` into one function; the first is the outermost."""
     for one in reversed(middleware):
         last = _before(one, last)
     return last

@@ -1,10 +1,10 @@
-"""Encodes the arguments of a task so that they arrive as they were sent, or refuses them.
+"""Encodes and decodes the arguments of a task, and rejects any that would not arrive unchanged.
 
-Arguments travel as JSON-compatible values, and their annotations turn them back. An annotation
-such as `Any` or `Sequence[int]` does not say enough for that: bytes would arrive as a string, a
-tuple as a list. So a submit decodes its own arguments and compares them with the originals.
-Where a standard type was lost, it adds a *type hint*, ``[type, argument, step, ...]``, which the
-worker applies after decoding. Any other difference refuses the submit.
+Arguments travel as JSON-compatible values, and their annotations convert them back. An annotation
+such as `Any` or `Sequence[int]` is not specific enough for that: bytes would arrive as a string, a
+tuple as a list. So a submit decodes its own arguments and compares them with the originals. Where a
+standard type was lost, it adds a *type hint*, ``[type, argument, step, ...]``, which the worker
+applies after decoding. Any other difference rejects the submit.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ TypeHint = list[str | int]
 _Path = tuple[str | int, ...]
 
 MAX_DEPTH = 62
-"""Of one argument: a payload may be nested 64 deep, and the envelope takes two levels."""
+"""Maximum nesting of one argument: a payload may be 64 levels deep, and the envelope uses two."""
 
 _CONTAINERS: dict[str, type] = {kind.__name__: kind for kind in (list, tuple, set, frozenset)}
 _SCALARS: dict[str, type] = {

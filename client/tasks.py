@@ -1,13 +1,13 @@
-"""Tasks: functions whose calls are jobs, with arguments checked by their annotations.
+"""The `@task` decorator: typed Python functions whose calls run as jobs.
 
     @task(queue="mail", retry=Retry(max_attempts=3))
     async def send(to: str, copies: int = 1) -> str: ...
 
-    await send.submit(client, to="ann")             # a job
-    await send("ann")                               # a plain call, as in tests
+    await send.submit(client, to="ann")             # creates a job
+    await send("ann")                               # calls the function directly
     await Worker(client, tasks=[send]).run()        # runs the jobs
 
-A task's job has an `Envelope` as its payload, so programs in other languages can make one, too.
+The job's payload is an `Envelope`, which programs in other languages can also create.
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ CallArguments = Mapping[str, Any] | tuple[Any, ...]
 class Envelope(msgspec.Struct, frozen=True, omit_defaults=True):
     """The payload of a task's job: the task's name and its arguments by name.
 
-    `headers` carry what belongs to the call but is no argument, such as a trace. `types` restore
-    the Python types that annotations do not name, such as bytes in a `dict[str, Any]`.
+    `headers` carry metadata of the call, such as a trace context. `types` restore Python types that
+    the annotations do not specify, such as bytes in a `dict[str, Any]`.
     """
 
     task: str
@@ -56,9 +56,9 @@ class Envelope(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class UnknownTask(Exception):
-    """The worker has no task of the name that the payload carries: an attempt that failed.
+    """The worker has no task with the name in the payload.
 
-    It is tried again by the retry policy, for a newer worker may know it.
+    The attempt fails and is retried by the retry policy, because a newer worker may have the task.
     """
 
 
@@ -67,7 +67,7 @@ Options = CreateKeywords
 
 
 class Task(Generic[P, R]):
-    """A function whose calls can be submitted as jobs; made by `task`."""
+    """A function whose calls can be submitted as jobs. Create one with the `task` decorator."""
 
     def __init__(
         self,
@@ -98,16 +98,16 @@ class Task(Generic[P, R]):
         return self.__qualname__  # pickled by name, as functions are
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Call the function here and now."""
+        """Call the function directly, without creating a job."""
         return self.function(*args, **kwargs)
 
     @property
     def queue(self) -> str:
-        """The queue of its jobs."""
+        """The queue that the task's jobs are submitted to."""
         return self.options.get("queue", "default")
 
     def with_options(self, **options: Unpack[Options]) -> Task[P, R]:
-        """Make the same task with other options: ``send.with_options(priority=9).submit(…)``."""
+        """Return a copy with other job options: ``send.with_options(priority=9).submit(…)``."""
         changed: Task[P, R] = object.__new__(type(self))
         # The copy shares the handler, which a worker process imports by the original's name.
         vars(changed).update(vars(self), options={**self.options, **_checked(options, self.name)})
@@ -122,12 +122,13 @@ class Task(Generic[P, R]):
     def submit(self, client: SyncClient, /, *args: P.args, **kwargs: P.kwargs) -> JobCreated: ...
 
     def submit(self, client: Client | SyncClient, /, *args: P.args, **kwargs: P.kwargs) -> Any:
-        """Create a job that calls the function with these arguments; to be awaited or not, as
-        the client's `create`.
+        """Create a job that calls the function with these arguments. Await it with a `Client`.
 
-        Raises TypeError for arguments that the function does not take, `InvalidRequest` (naming
-        the argument) for a value that its annotation does not allow or that would not arrive as
-        it is, and what `create` raises.
+        Raises:
+            TypeError: The arguments do not match the function's signature.
+            InvalidRequest: An argument does not match its annotation, or would not arrive
+                unchanged.
+            TimeballError: As for `Client.create`.
         """
         return client.create(payload=self.envelope(*args, **kwargs), **self.options)
 
@@ -142,11 +143,11 @@ class Task(Generic[P, R]):
     ) -> list[JobCreated]: ...
 
     def submit_many(self, client: Client | SyncClient, calls: Iterable[CallArguments], /) -> Any:
-        """Create one job per call, up to 1,000 per request; to be awaited or not, as `submit`.
+        """Create one job per call, up to 1,000 per request. Await it with a `Client`.
 
         Each call is a dict of keyword arguments or a tuple of positional ones. All calls are
-        checked before any is sent: this raises as `submit`, with a note that names the call.
-        Returns and raises as the client's `create_many`.
+        validated before any is sent; an invalid one raises as in `submit`, with a note that gives
+        its index. Otherwise this returns and raises like `Client.create_many`.
         """
         options: dict[str, Any] = {k: v for k, v in self.options.items() if v is not None}
         for unique in options.keys() & {"idempotency_key", "request_id"}:
@@ -164,7 +165,7 @@ class Task(Generic[P, R]):
         return client.create_many(jobs)
 
     def envelope(self, /, *args: P.args, **kwargs: P.kwargs) -> Envelope:
-        """Make the payload of a call; raises as `submit`."""
+        """Return the payload for a call with these arguments. Validates them like `submit`."""
         plain, types = self._parameters.encode(args, kwargs)
         return Envelope(self.name, plain, types=types)
 
@@ -215,13 +216,18 @@ def task(
     run_in: RunIn | None = None,
     **options: Unpack[Options],
 ) -> Any:
-    """Make a task of a function: ``@task``, or ``@task(queue=…, retry=…)`` with `Options`.
+    """Turn a function into a `Task`: ``@task``, or ``@task(queue=…, retry=…)``.
 
-    Each parameter is annotated with a type that msgspec can check. `name` (by default the
-    function's) goes into the payloads: it must stay the same while jobs wait. `run_in` is where
-    a worker runs it, as of a handler.
+    Args:
+        function: A plain or async function whose parameters have types that msgspec can decode.
+        name: The name stored in each job. Default: the function's name. Do not change it while jobs
+            are pending.
+        run_in: "loop", "thread" or "process". Default: the event loop for an async function, else a
+            thread.
+        **options: Defaults for the task's jobs: the arguments of `Client.create`, except `payload`.
 
-    Raises TypeError for a function that can not be a task, naming the parameter.
+    Raises:
+        TypeError: The function cannot be a task; the message names the parameter.
     """
 
     def make(function: Callable[..., Any]) -> Task[..., Any]:
@@ -231,7 +237,7 @@ def task(
 
 
 class TaskRoute:
-    """Finds the task that a payload names."""
+    """Selects the task of one queue that a payload names."""
 
     def __init__(self, queue: str, tasks: Sequence[Task[..., Any]]) -> None:
         self._queue = queue
@@ -239,14 +245,16 @@ class TaskRoute:
 
     @classmethod
     def by_queue(cls, tasks: Sequence[Task[..., Any]]) -> dict[str, TaskRoute]:
-        """Make the routes of some tasks. Raises ValueError when two of a queue share a name."""
+        """Return a route per queue. Raises ValueError if two tasks of a queue share a name."""
         queues: dict[str, dict[str, Task[..., Any]]] = {}
         for each in tasks:
             if not isinstance(each, Task):
-                raise TypeError(f"not a task: {each!r}; a handler is given with its queue")
+                raise TypeError(
+                    f"not a task: {each!r}; decorate it with @task, or use Worker.serve"
+                )
             named = queues.setdefault(each.queue, {})
             if each.name in named:
-                raise ValueError(f"two tasks of the queue {each.queue!r} are named {each.name!r}")
+                raise ValueError(f"two tasks of queue {each.queue!r} are named {each.name!r}")
             check_importable(each.handling, f"the task {each.name!r}")
             named[each.name] = each
         return {queue: cls(queue, list(named.values())) for queue, named in queues.items()}
@@ -258,19 +266,20 @@ class TaskRoute:
             name = envelope_of(payload).task  # raises, with the reason
         if name not in self._tasks:
             known = ", ".join(sorted(self._tasks))
-            raise UnknownTask(f"{name!r} is not a task of this worker for the queue "
-                              f"{self._queue!r}, which has {known}")  # fmt: skip
+            raise UnknownTask(
+                f"this worker has no task {name!r} for queue {self._queue!r}; it has: {known}"
+            )
         return self._tasks[name].handling
 
 
 def envelope_of(payload: object) -> Envelope:
-    """Read a payload as a task's. Raises `InvalidArguments`."""
+    """Decode a payload as an `Envelope`. Raises `InvalidArguments`."""
     try:
         return msgspec.convert(payload, Envelope)
     except msgspec.ValidationError as error:
         field, detail = explain(error, Envelope, payload)
         raise InvalidArguments(
-            f"the payload is not a task's ({field or 'payload'}: {detail}); create the job with "
+            f"the payload is not a task call ({field or 'payload'}: {detail}); create the job with "
             'task.submit, or with the payload {"task": name, "args": {...}}'
         ) from None
 

@@ -1,6 +1,6 @@
-"""Converts Python's time types to what requests carry: instants, milliseconds and zone names.
+"""Converts Python's time types to their wire forms: timestamps, milliseconds and zone names.
 
-Conversion happens in the client, so it works with nodes of any release.
+The client does the conversion, so it works with nodes of any release.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _SEQUENCES = (list, tuple)
 
 
 class ScheduleWarning(UserWarning):
-    """A schedule is valid but probably misread. Issued before the request is sent."""
+    """A schedule is valid but probably not what was meant. Issued before the request is sent."""
 
 
 def duration_ms(value: Duration | float, field: str) -> int:
@@ -51,7 +51,7 @@ def duration_ms(value: Duration | float, field: str) -> int:
 
 
 def instant(value: Time, field: str) -> str | int:
-    """Return an instant as a request carries it.
+    """Return a timestamp in its wire form.
 
     Raises `InvalidRequest` for a datetime without a time zone, a date, and a number that is
     plausible only as epoch seconds.
@@ -128,7 +128,7 @@ def encode_time(value: object) -> object:
 
 
 def query_value(name: str, value: Any) -> Any:
-    """Convert a query parameter if it is an instant. Raises `InvalidRequest`."""
+    """Convert a query parameter if it is a timestamp. Raises `InvalidRequest`."""
     return instant(value, name) if name in INSTANT_FIELDS else value
 
 
@@ -136,9 +136,9 @@ _Convert = Callable[[Any, str], Any]
 
 
 def _duration(value: Any, field: str) -> Any:
-    """Convert a duration and refuse an instant; the node explains any other wrong value."""
+    """Convert a duration and reject a timestamp; the node explains any other wrong value."""
     if isinstance(value, date):
-        remedy = "; for an instant use At(...)" if field.endswith("schedule.delay_ms") else ""
+        remedy = "; for a timestamp use At(...)" if field.endswith("schedule.delay_ms") else ""
         raise InvalidRequest.at(
             field, f"expected milliseconds or a timedelta, got a {type(value).__name__}{remedy}"
         )
@@ -174,8 +174,8 @@ def _schedule(value: Any, field: str) -> Any:
     if isinstance(value, date | timedelta | str | int | float):
         raise InvalidRequest.at(
             field,
-            f"expected a schedule, got a value of type {type(value).__name__}; use At(...) for an "
-            "instant, After(...) for a delay, Every(...) for an interval or Cron(...) for a cron "
+            f"expected a schedule, got a value of type {type(value).__name__}; use At(...) for a "
+            "timestamp, After(...) for a delay, Every(...) for an interval or Cron(...) for a cron "
             "expression",
         )
     return _nested(value, field)

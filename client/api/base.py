@@ -1,4 +1,4 @@
-"""How a client calls: where the cluster is, how long to try, what has been seen, how to ask."""
+"""`BaseClient`: node URLs, timeouts, request ids and the request path shared by all methods."""
 
 from __future__ import annotations
 
@@ -35,21 +35,21 @@ from timeball.client.transport.sse import ResponseStream
 T = TypeVar("T")
 
 DEFAULT_URLS = ("http://127.0.0.1:7001", "http://127.0.0.1:7002", "http://127.0.0.1:7003")
-"""Where `timeball dev` serves."""
+"""The addresses of `timeball dev`."""
 MAX_URLS = 32
 _UUID_FIXED_BITS = 0xF << 76 | 0x3 << 62
 _UUID_VERSION_4 = 0x4 << 76 | 0x2 << 62
 
 
 class Transport(Protocol):
-    """What takes a flow's steps; see `timeball.client.transport`."""
+    """Performs the I/O of a request flow; see `timeball.client.transport`."""
 
     async def drive(self, steps: Steps[T]) -> T:
-        """Take a flow to its end: its value or its exception."""
+        """Run a flow; return its value or raise its exception."""
         ...
 
     async def open(self, send: Send) -> ResponseStream | Reply | NoReply:
-        """Send a request for a stream; anything but a success is read whole."""
+        """Send a request for a stream. An error response is read completely."""
         ...
 
     async def close(self) -> None:
@@ -63,7 +63,7 @@ def loop_ms() -> int:
 
 
 class BaseClient:
-    """What the requests of all nouns share; `Client` documents it for users."""
+    """State and helpers shared by the methods of all resources; see `Client` for the arguments."""
 
     def __init__(
         self,
@@ -82,7 +82,7 @@ class BaseClient:
         self.timeout_ms = duration_ms(timeout_ms, "timeout_ms")
         self.attempt_timeout_ms = duration_ms(attempt_timeout_ms, "attempt_timeout_ms")
         if self.timeout_ms < 1 or self.attempt_timeout_ms < 1 or connections < 1:
-            raise ValueError("timeout_ms, attempt_timeout_ms and connections are at least 1")
+            raise ValueError("timeout_ms, attempt_timeout_ms and connections must be at least 1")
         self.rng = rng or SystemRandom()
         self.read_your_writes = read_your_writes
         self.surroundings = surroundings or Environment()
@@ -100,10 +100,11 @@ class BaseClient:
 
     @seen_index.setter
     def seen_index(self, index: int) -> None:
+        """The highest log index that this client has seen in a response."""
         self._policy.seen.value = index
 
     def __enter__(self) -> NoReturn:
-        raise TypeError("Client is asynchronous: write `async with`, or use SyncClient")
+        raise TypeError("Client is asynchronous: use `async with`, or use SyncClient")
 
     def __exit__(self, *_: object) -> None:
         """Never called; `with` looks it up before it calls `__enter__`."""
@@ -124,7 +125,7 @@ class BaseClient:
         await self._transport.close()
 
     def new_request_id(self) -> str:
-        """Make a request id: 128 random bits as a version-4 UUID in hexadecimal."""
+        """Return a new request id: a random version-4 UUID in hexadecimal."""
         self._check_fork()
         return f"{self.rng.getrandbits(128) & ~_UUID_FIXED_BITS | _UUID_VERSION_4:032x}"
 
@@ -162,10 +163,10 @@ class BaseClient:
 
 
 def read_call(path: str, response_type: type[T], query: Mapping[str, Time | None]) -> Call[T]:
-    """Make a GET. `seen_index` in the query is a position that the client has seen itself.
+    """Build a GET request. `seen_index` in the query is a log index that this client has seen.
 
-    A strong read is always at least that fresh, so it may stand in. It cannot stand in for the
-    caller's own `min_index`, which may lie in the future.
+    A strong read is always at least that fresh, so it can serve as a fallback. It cannot replace
+    the caller's own `min_index`, which may be in the future.
     """
     given = {name: query_value(name, value) for name, value in query.items() if value is not None}
     seen_index, min_index = given.pop("seen_index", 0), given.get("min_index", 0)
@@ -181,7 +182,7 @@ def parse_urls(urls: Sequence[str] | str) -> list[str]:
     given = urls.split(",") if isinstance(urls, str) else urls
     bases = [text.strip().rstrip("/") for text in given if text.strip()]
     if not 1 <= len(bases) <= MAX_URLS:
-        raise ValueError(f"a client takes 1 to {MAX_URLS} URLs, got {len(bases)}")
+        raise ValueError(f"expected 1 to {MAX_URLS} node URLs, got {len(bases)}")
     for base in bases:
         _check_url(base)
     return bases
@@ -189,7 +190,7 @@ def parse_urls(urls: Sequence[str] | str) -> list[str]:
 
 def _check_url(base: str) -> None:
     if "@" in base.partition("://")[2].partition("/")[0]:  # not quoted: it may hold a password
-        raise ValueError("a node's URL cannot hold a user name or password")
+        raise ValueError("a node URL must not contain a user name or password")
     try:
         url = URL(base)
         host = (url.raw_host or "").encode("idna")
@@ -198,7 +199,7 @@ def _check_url(base: str) -> None:
     if not host or url.scheme not in ("http", "https"):
         raise ValueError(f"not an http or https URL: {base!r}; write it as {DEFAULT_URLS[0]}")
     if url.query_string or url.fragment:
-        raise ValueError(f"a node's URL is scheme, host, port and an optional path: {base!r}")
+        raise ValueError(f"a node URL must not have a query or a fragment: {base!r}")
 
 
 def segment(text: str) -> str:

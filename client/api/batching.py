@@ -1,8 +1,8 @@
-"""Creates in batches: those that come within a moment go as one request.
+"""Combines concurrent `create` calls into batch requests.
 
-Each caller gets its own answer, as if it had asked alone; the batch has one request id, so it is
-as repeatable as a single create. When the cluster refuses a batch whole, for one of its jobs is
-wrong, the batch is cut in two until the wrong one stands alone.
+Each caller gets its own result. A batch has one request id, so it is as safe to retry as a single
+create. If the cluster rejects a whole batch because one job is invalid, the batch is split in half
+repeatedly until that job is isolated.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, JobCreated, NewJ
 from timeball.client.transport.flow import encode_request
 
 MAX_WAITING = 10_000
-"""Creates that wait to be sent or answered; further callers wait for their turn."""
+"""Maximum number of creates that are queued or in flight; further callers wait."""
 MAX_IN_FLIGHT = 4
-"""Batches under way at a time: what comes meanwhile makes larger ones."""
+"""Maximum number of batches in flight. Jobs that arrive meanwhile form larger batches."""
 _MAX_BATCH_BYTES = MAX_BODY_BYTES - 4 * 1024
 _INTERRUPTED = "the request for this job was interrupted; the job may have been created"
 
@@ -32,7 +32,7 @@ class _PendingJob(NamedTuple):
 
 
 class CreateBatcher:
-    """Gathers jobs for `gather_ms` and creates them by `send`, at most `MAX_BATCH` at a time."""
+    """Collects jobs for `gather_ms`, then passes them to `send`, up to `MAX_BATCH` at a time."""
 
     def __init__(
         self,
@@ -58,7 +58,7 @@ class CreateBatcher:
             return await future
 
     async def close(self) -> None:
-        """Have all that waits sent and answered."""
+        """Send all queued jobs and wait for their results."""
         while self._gathering is not None or self._sending:
             gathering = [] if self._gathering is None else [self._gathering]
             await asyncio.wait([*gathering, *self._sending])
@@ -105,7 +105,7 @@ class CreateBatcher:
             for job in batch:
                 if not job.future.done():
                     job.future.set_exception(error)
-        except BaseException:  # a defect, or the loop's end: nobody waits for ever
+        except BaseException:  # a bug, or the loop is closing: do not leave callers waiting
             for job in batch:
                 if not job.future.done():
                     job.future.set_exception(errors.OutcomeUnknown(_INTERRUPTED))

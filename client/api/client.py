@@ -1,4 +1,4 @@
-"""The asynchronous client: every request of the protocol as a typed method."""
+"""`Client`, the asynchronous client, with the methods for jobs, executions and the cluster."""
 
 from __future__ import annotations
 
@@ -29,34 +29,44 @@ from timeball.client.transport.scopes import PerLoop, PerProcess
 from timeball.client.transport.sse import EventFollower, stream_query
 
 MAX_WAIT_S = 20
-"""Of one request: what a node may be silent for before another is asked."""
+"""Maximum duration of one long poll of `wait`, so that a silent node is eventually replaced."""
 
 
 class Client(DeadLetterCalls, QueueCalls, TimetableCalls, WorkerCalls):
-    """A client of one cluster. Any node serves any request; the client finds one that does.
+    """An asyncio client for one cluster. It retries requests and fails over between nodes.
 
-    Every write carries a request id made here, or a fencing token, so an attempt whose outcome
-    is unknown is repeated on another node without a second effect.
-    `timeout_ms` bounds a call with all its attempts, `attempt_timeout_ms` one attempt; time
-    that a claim asks the node to wait comes on top. Calls raise the exceptions of
-    `timeball.client.errors`: `Unavailable` and `Overloaded` when certainly nothing happened,
-    `OutcomeUnknown` when something may have.
+    Use ``async with Client(urls) as client``, or call `close`. Event loops, threads and forked
+    processes may share a client; each loop gets its own connections.
 
-    Any node serves reads. A read shows everything that this client has written or read before:
-    `seen_index` is the highest log position that it has seen, and a node that is behind catches
-    up first. `read_your_writes=False` accepts older state instead. A read with
-    `consistency="strong"` also shows what was acknowledged to any other client before it began;
-    one with `min_index` shows what was written up to that position.
+    Every write carries a request id or a fencing token, so a retry never applies it twice. All
+    methods raise the exceptions of `timeball.client.errors`. When the time runs out, `Unavailable`
+    and `Overloaded` mean that nothing was applied, and `OutcomeUnknown` that the write may have
+    been.
 
-    `connections` limits the requests in flight. Heartbeats and reports have a second allowance
-    of that size, and long polls (`wait`, a claim with `wait_ms`) count against neither.
+    A duration (`…_ms`) is milliseconds or a timedelta. A timestamp is an aware datetime, ISO 8601
+    with an offset, or epoch milliseconds. Read methods take `consistency="strong"` to include
+    everything acknowledged to any client before the read began, and `min_index` to include
+    everything up to that log index.
 
-    `gather_creates_ms` sends creates that come within so many milliseconds as one request: for
-    programs that call `create` concurrently. Each call has its own answer; one that brings a
-    request id is sent alone. `middleware` is called around each `create`, the first outermost.
+    Args:
+        urls: Base URLs of any nodes of the cluster, as a sequence or a comma-separated string.
+        timeout_ms: Time limit of a call, including all retries. A long poll's `wait_ms` is added.
+        attempt_timeout_ms: Time limit of one attempt.
+        connections: Maximum number of requests in flight. Heartbeats and reports have a separate
+            limit of the same size. Long polls count against neither.
+        read_your_writes: Make every read include all that this client has written or read before
+            (`seen_index`); a node that is behind catches up first. False accepts older state.
+        gather_creates_ms: Combine concurrent `create` calls within this time (0 to 1000) into one
+            request. Each call gets its own result. A call with a `request_id` is sent alone.
+        middleware: Functions that wrap each `create`; the first is the outermost.
+        backoff: Bounds of the pauses between retries.
+        rng: For tests: the source of request ids and jitter.
+        now_ms: For tests: the monotonic clock.
+        transport: For tests: replaces the network.
+        surroundings: For tests: the wall clock and other defaults of this client's workers.
 
-    Use as ``async with Client(urls) as client``, or call `close`. Several event loops, threads
-    and forked processes may share a client: each loop gets its own connections.
+    Raises:
+        ValueError: A URL or a limit is invalid.
     """
 
     def __init__(
@@ -93,11 +103,11 @@ class Client(DeadLetterCalls, QueueCalls, TimetableCalls, WorkerCalls):
         if gather_creates_ms is not None:
             gather_ms = duration_ms(gather_creates_ms, "gather_creates_ms")
             if not 0 <= gather_ms <= 1_000:
-                raise ValueError(f"gather_creates_ms is 0 to 1000, got {gather_ms}")
+                raise ValueError(f"gather_creates_ms must be 0 to 1000, got {gather_ms}")
             self._batchers = PerLoop(lambda: CreateBatcher(self._create_batch, gather_ms))
 
     async def close(self) -> None:
-        """Send the creates that this loop has gathered, and close all connections."""
+        """Send this event loop's pending batched creates, then close all connections."""
         if self._batchers is not None:
             await self._batchers.get().close()
         await super().close()
@@ -112,14 +122,30 @@ class Client(DeadLetterCalls, QueueCalls, TimetableCalls, WorkerCalls):
         request_id: str | None = None,
         **options: Unpack[CreateKeywords],
     ) -> messages.JobCreated:
-        """Create one job; the fields are those of `NewJob` (`timeout_ms` bounds an attempt).
+        """Create one job.
 
-        Only workers that offer all that it `requires` get it; `tags` are for finding it. It is
-        skipped when no attempt has begun by `expires_at` (ISO 8601 with an offset, or epoch
-        milliseconds) or `expires_after_ms` after its nominal time; no retry begins then either.
+        Args:
+            payload: JSON-compatible data for the handler, at most 64 KiB.
+            queue: The queue that workers claim it from.
+            schedule: `At`, `After`, `Every`, `Cron` or `Union`. Default: run now.
+            priority: 0 to 9; higher runs first.
+            partition_key: Jobs with different keys share the queue fairly.
+            retry: The retry policy. Default: `Retry()`.
+            timeout_ms: Time limit of each attempt. Default: none.
+            idempotency_key: Creates with the same key make only one job.
+            idempotency: The scope and lifetime of that key, and how a duplicate is treated.
+            concurrency_key: Groups jobs for the queue's `max_concurrency_per_key`.
+            requires: Tags that a worker must have to receive the job.
+            tags: Labels for finding the job with `jobs`.
+            expires_at: For a one-time job: no attempt starts at or after this timestamp.
+            expires_after_ms: No attempt starts this long after the nominal time, or later.
+            request_id: Lets the cluster recognise a repeat of this call. Default: random.
 
-        Raises `InvalidRequest` (naming the fields), `KeyReused`, `DuplicateJob` (only where
-        `idempotency` asks for it), `Overloaded`.
+        Raises:
+            InvalidRequest: A value is invalid; `errors` names the fields.
+            KeyReused: The idempotency key was used for a different request.
+            DuplicateJob: The key has a job, and `idempotency` rejects duplicates.
+            Overloaded: The cluster or the queue is at a limit.
         """
         fields = job_fields(options, CreateKeywords.__annotations__, "create()")
         job = NewJob(payload=payload, **fields)
@@ -140,10 +166,10 @@ class Client(DeadLetterCalls, QueueCalls, TimetableCalls, WorkerCalls):
         return await chain(self._middleware, last)(job)
 
     async def create_many(self, jobs: Sequence[NewJob]) -> list[messages.JobCreated]:
-        """Create any number of jobs, one result per job in order.
+        """Create any number of jobs, and return one result per job, in order.
 
-        More than fit one request are sent as several, one after the other: when a later one
-        is refused, the jobs of the earlier ones exist, and a note on the exception says so.
+        Jobs that do not fit into one request are sent in consecutive requests. If a later request
+        fails, the jobs of the earlier ones exist, and a note on the exception says how many.
         """
         return await chain(around_create_many(self._middleware), self._create_many)(jobs)
 
@@ -155,8 +181,8 @@ class Client(DeadLetterCalls, QueueCalls, TimetableCalls, WorkerCalls):
             except TimeballError as error:
                 if results:
                     error.add_note(
-                        f"The first {len(results)} jobs were answered before; "
-                        f"positions in the error count from jobs[{len(results)}]."
+                        f"The first {len(results)} jobs were already submitted; "
+                        f"indexes in this error are relative to jobs[{len(results)}]."
                     )
                 raise
         return results
@@ -164,7 +190,7 @@ class Client(DeadLetterCalls, QueueCalls, TimetableCalls, WorkerCalls):
     async def job(
         self, job_id: str, *, consistency: Consistency = "applied", min_index: int = 0
     ) -> messages.JobView:
-        """Read a job. Raises `NotFound`."""
+        """Return the job with this id. Raises `NotFound`."""
         fresh = self._freshness(consistency, min_index)
         return await self._get(f"/v1/jobs/{segment(job_id)}", messages.JobView, **fresh)
 
@@ -180,10 +206,18 @@ class Client(DeadLetterCalls, QueueCalls, TimetableCalls, WorkerCalls):
         consistency: Consistency = "applied",
         min_index: int = 0,
     ) -> AsyncIterator[messages.JobView]:
-        """Iterate over jobs, newest first, page by page. Raises `NotFound` for the queue.
+        """Iterate over the jobs that match all given filters, newest first.
 
-        Those created at `created_after` or later, and before `created_before`, each an instant as
-        text or epoch milliseconds. Each page is as fresh as asked for when it is read.
+        Args:
+            queue: Only jobs of this queue.
+            state: "active", "completed" or "cancelled".
+            tag: Only jobs with this tag.
+            created_after: Inclusive lower bound on the creation time.
+            created_before: Exclusive upper bound on the creation time.
+            page_size: Jobs per request. `consistency` and `min_index` apply to each page.
+
+        Raises:
+            NotFound: The cluster does not serve `queue`.
         """
         query = {
             "queue": queue,
@@ -205,8 +239,7 @@ class Client(DeadLetterCalls, QueueCalls, TimetableCalls, WorkerCalls):
     async def cancel(self, job_id: str) -> messages.JobCancelled:
         """Cancel a job. Raises `NotFound`.
 
-        When the answer to a first attempt was lost, the repeat may say "finished" for what
-        the first one cancelled.
+        If the first response was lost, the retry may return "finished" for a job that it cancelled.
         """
         path = f"/v1/jobs/{segment(job_id)}/cancel"
         return await self._call(Call("POST", path, messages.JobCancelled))
@@ -216,7 +249,7 @@ class Client(DeadLetterCalls, QueueCalls, TimetableCalls, WorkerCalls):
     async def execution(
         self, execution_id: str, *, consistency: Consistency = "applied", min_index: int = 0
     ) -> messages.ExecutionView:
-        """Read an execution with its attempts. Raises `NotFound`."""
+        """Return an execution with its attempts. Raises `NotFound`."""
         path = f"/v1/executions/{segment(execution_id)}"
         fresh = self._freshness(consistency, min_index)
         return await self._get(path, messages.ExecutionView, **fresh)
@@ -224,11 +257,11 @@ class Client(DeadLetterCalls, QueueCalls, TimetableCalls, WorkerCalls):
     async def wait(
         self, execution_id: str, *, wait_ms: Duration = 30_000
     ) -> messages.ExecutionView:
-        """Wait until an execution has ended, at most `wait_ms`: its view then, ended or not.
+        """Wait up to `wait_ms` for an execution to end, and return it whether or not it has.
 
-        A dead execution has ended: `state` tells what became of it, `result` what its worker
-        returned. The node keeps the request until it is so; one that fails leaves the wait to
-        another. Any number of waits may be open. Raises `NotFound`.
+        Check `state` for the outcome ("dead" counts as ended) and `result` for the handler's return
+        value. This is a long poll that fails over to another node. Any number of waits may be open.
+        Raises `NotFound`.
         """
         by_ms = self._policy.now_ms() + duration_ms(wait_ms, "wait_ms")
         path = f"/v1/executions/{segment(execution_id)}"
@@ -262,11 +295,20 @@ class Client(DeadLetterCalls, QueueCalls, TimetableCalls, WorkerCalls):
         consistency: Consistency = "applied",
         min_index: int = 0,
     ) -> AsyncIterator[messages.ExecutionView]:
-        """Iterate over executions, newest first. Raises `NotFound` for the queue or job.
+        """Iterate over the executions that match all given filters, newest first.
 
-        Those due at `due_after` or later, and before `due_before`, each an instant as text or
-        epoch milliseconds: an execution that has ended was due for its latest attempt. Each
-        page is as fresh as asked for when it is read.
+        Args:
+            queue: Only executions of this queue.
+            job: Only executions of the job with this id.
+            state: Only executions in this state, such as "running".
+            tag: Only executions of jobs with this tag.
+            due_after: Inclusive lower bound on the due time. For an execution that has ended, this
+                is the due time of its last attempt.
+            due_before: Exclusive upper bound on the due time.
+            page_size: Executions per request. `consistency` and `min_index` apply to each page.
+
+        Raises:
+            NotFound: The queue or the job does not exist.
         """
         query = {
             "queue": queue,
@@ -296,13 +338,24 @@ class Client(DeadLetterCalls, QueueCalls, TimetableCalls, WorkerCalls):
         tags: Sequence[str] = (),
         prefetch: bool = False,
     ) -> messages.Claimed:
-        """Lease at most `max_executions` due executions, waiting up to `wait_ms` for the first.
+        """Lease due executions. Most programs use `Worker` instead.
 
-        Executions that require something come only if it is among the `tags` offered.
-        `prefetch` asks for reserved leases, which may wait in a buffer; see `Claimed`.
+        The leases start before this call returns, so measure them on a monotonic clock from the
+        moment of the call.
 
-        Leases run from before this call returns: measure them from the moment of the call,
-        on a monotonic clock. Raises `NotFound` for the queue.
+        Args:
+            worker: The worker's name, which is recorded in each attempt.
+            queue: The queue to claim from.
+            max_executions: The most executions to lease, up to 1,000.
+            wait_ms: How long to wait for the first execution, up to 60 s.
+            lease_ms: The lease duration, 500 ms to 1 h.
+            request_id: A repeat with the same id returns the same leases. Default: random.
+            timeout_ms: Overrides the client's `timeout_ms`.
+            tags: The worker's tags. A job is delivered only if they include all that it requires.
+            prefetch: Request reserved leases, which may wait in a buffer; see `Claimed`.
+
+        Raises:
+            NotFound: The cluster does not serve `queue`.
         """
         claim = messages.Claim(
             queue=queue,
@@ -329,7 +382,7 @@ class Client(DeadLetterCalls, QueueCalls, TimetableCalls, WorkerCalls):
     async def withdraw_claims(
         self, request_ids: Sequence[str], *, timeout_ms: Duration | None = None
     ) -> list[messages.Report]:
-        """Release what is still held under the request ids of claims that were cancelled."""
+        """Release any leases that were granted to the cancelled claims with these request ids."""
         results: list[messages.Report] = []
         for batch in in_batches(request_ids):
             call = Call(
@@ -344,25 +397,28 @@ class Client(DeadLetterCalls, QueueCalls, TimetableCalls, WorkerCalls):
         return results
 
     async def start(self, items: Sequence[messages.Hold]) -> list[messages.Report]:
-        """Report that work has begun (optional for short work)."""
+        """Report that attempts have started (optional for short work). Returns one result each."""
         return await self._report("start", items)
 
     async def complete(
         self, items: Sequence[messages.Success], *, timeout_ms: Duration | None = None
     ) -> list[messages.Report]:
-        """Report successes. "unknown" in the answer to a repeat means: finished long ago."""
+        """Report successful attempts, and return one result per item, in order.
+
+        For a repeated report, "unknown" means that the execution ended and is no longer retained.
+        """
         return await self._report("complete", items, timeout_ms)
 
     async def fail(
         self, items: Sequence[messages.Failure], *, timeout_ms: Duration | None = None
     ) -> list[messages.Report]:
-        """Report failed attempts; the retry policy decides what follows."""
+        """Report failed attempts, which the retry policy then handles. Returns one result each."""
         return await self._report("fail", items, timeout_ms)
 
     async def release(
         self, items: Sequence[messages.Hold], *, timeout_ms: Duration | None = None
     ) -> list[messages.Report]:
-        """Give executions back: due again at once, and the attempt does not count."""
+        """Return executions to their queue without using an attempt. Returns one result each."""
         return await self._report("release", items, timeout_ms)
 
     async def heartbeat(
@@ -371,10 +427,9 @@ class Client(DeadLetterCalls, QueueCalls, TimetableCalls, WorkerCalls):
         *,
         timeout_ms: Duration | None = None,
     ) -> list[messages.Heartbeat]:
-        """Extend leases; one answer per item, in order. A `Beat` may carry progress.
+        """Extend leases, and return one result per item, in order. A `Beat` may carry progress.
 
-        A lease runs `lease_remaining_ms` from before this call returns: measure it from the
-        moment of the call.
+        Measure `lease_remaining_ms` from the moment of the call, not from its return.
         """
         results: list[messages.Heartbeat] = []
         for batch in in_batches(items):
@@ -386,7 +441,7 @@ class Client(DeadLetterCalls, QueueCalls, TimetableCalls, WorkerCalls):
             results.extend((await self._call(call, timeout_ms)).results)
         return results
 
-    # --- what happens --------------------------------------------------------------------------
+    # --- events ------------------------------------------------------------------------------
 
     async def events(
         self,
@@ -398,18 +453,26 @@ class Client(DeadLetterCalls, QueueCalls, TimetableCalls, WorkerCalls):
         states: Sequence[str] = (),
         follow: bool = True,
     ) -> AsyncGenerator[messages.Event, None]:
-        """Iterate over what happens to executions and jobs, each event once and in order.
+        """Iterate over the state changes of executions and jobs, each once and in order.
 
-        `after` is where to begin: behind an event's id, a position of the log such as
-        `seen_index`, or "oldest" for all that is kept; None: with what happens from now on. When
-        a node fails, another one goes on; `timeout_ms` bounds the search for it, and a node that
-        says nothing for 15 s is left. `types` (such as "execution.failed", or "job" for all that
-        begin so) and `states` (such as "dead") choose. Without `follow` it ends when all has
-        been told.
+        If a node fails or is silent for 15 s, the stream continues on another; the client's
+        `timeout_ms` limits each reconnect. To leave early, close the iterator
+        (`contextlib.aclosing`).
 
-        Raises `EventsGone` when no node keeps the events after that position any more, `after` an
-        interruption too: read the state anew. Raises `Unavailable` or `Overloaded` when no node
-        could be found. Close it when you leave it early (`contextlib.aclosing`).
+        Args:
+            after: Start after this event id or log index (such as `seen_index`). "oldest" starts at
+                the oldest retained event. Default: now.
+            queue: Only events of this queue.
+            job: Only events of the job with this id.
+            types: Only these types, such as "execution.failed", or prefixes, such as "job".
+            states: Only events that leave an execution in one of these states, such as "dead".
+            follow: If False, stop after the latest event instead of waiting for more.
+
+        Raises:
+            EventsGone: No node retains the next event. This can also happen after a reconnect. Read
+                the current state and follow from there.
+            Unavailable: No node could be reached.
+            Overloaded: The nodes accept no more streams.
         """
         query = stream_query(after, queue, job, tuple(types), tuple(states), follow)
         following = EventFollower(self._transport, self._policy, query, self.timeout_ms)
@@ -422,16 +485,16 @@ class Client(DeadLetterCalls, QueueCalls, TimetableCalls, WorkerCalls):
     async def cluster(
         self, *, digest: bool = False, consistency: Consistency = "applied", min_index: int = 0
     ) -> messages.ClusterView:
-        """Read the cluster as the answering node sees it; `digest` adds the state's hash."""
+        """Return the cluster's state as one node sees it. `digest` adds a hash of that state."""
         query = {"digest": "true" if digest else None, **self._freshness(consistency, min_index)}
         return await self._get("/v1/cluster", messages.ClusterView, **query)
 
     async def replacement(self, node: str) -> messages.Replacement:
-        """Read how far a node with a new disk has come; raises NotFound for one that is none."""
+        """Return the catch-up progress of a node with a new disk. Raises `NotFound`."""
         return await self._get(f"/v1/cluster/nodes/{segment(node)}", messages.Replacement)
 
     async def repair_time(self) -> messages.TimeRepaired:
-        """Set the cluster's log time back to the present, if wrong clocks have moved it ahead.
+        """Move the cluster's log time back to the present after wrong clocks pushed it ahead.
 
         Safe to repeat. Raises `Conflict` while the clocks disagree or a node is not upgraded.
         """
@@ -441,9 +504,9 @@ class Client(DeadLetterCalls, QueueCalls, TimetableCalls, WorkerCalls):
         )
 
     async def take_snapshot(self) -> messages.SnapshotBegun:
-        """Have a node write a snapshot: with several URLs, whichever answers.
+        """Make the responding node write a snapshot. To choose the node, use a single URL.
 
-        Raises `Conflict` while it writes one already.
+        Raises `Conflict` if that node is already writing one.
         """
         call = Call("POST", "/v1/cluster/snapshot", messages.SnapshotBegun, writes=False)
         return await self._call(call)
@@ -477,15 +540,15 @@ class Client(DeadLetterCalls, QueueCalls, TimetableCalls, WorkerCalls):
 
 
 _Held = messages.Hold | messages.Success | messages.Failure
-"""What a report is made of."""
+"""One item of a report request."""
 
 
 def _expand_minimal(
     reported: list[messages.Report], items: Sequence[_Held]
 ) -> list[messages.Report]:
-    """The reports on all items of a batch, from a minimal answer: it leaves out what was accepted.
+    """Return one result per item from a minimal response, which omits accepted reports.
 
-    A node of an earlier release answers in full.
+    A node of an earlier release responds in full.
     """
     if reported and reported[0].place is None:
         return reported

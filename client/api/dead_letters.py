@@ -1,4 +1,4 @@
-"""The calls of dead letters: list, replay and purge, by name or by what they died of."""
+"""Client methods that list, replay and purge dead letters, by id or by filter."""
 
 from __future__ import annotations
 
@@ -14,12 +14,7 @@ from timeball.client.transport.flow import Call, Repeat, encode_request, in_batc
 
 
 class DeadLetterCalls(BaseClient):
-    """What can be asked of dead letters; part of `Client`.
-
-    They are chosen by `queue`, `job`, `error_type` (of the last attempt, exactly; "" for none),
-    `reason`, and when they died: at `died_after` or later, and before `died_before`, each an
-    ISO 8601 instant with an offset or epoch milliseconds. All that is given must apply.
-    """
+    """The dead-letter methods of `Client`."""
 
     async def dead(
         self,
@@ -34,9 +29,19 @@ class DeadLetterCalls(BaseClient):
         consistency: Consistency = "applied",
         min_index: int = 0,
     ) -> AsyncIterator[messages.ExecutionView]:
-        """Iterate over dead letters, newest first. Raises `NotFound` for the queue.
+        """Iterate over the dead letters that match all given filters, newest first.
 
-        Each page is as fresh as asked for when it is read.
+        Args:
+            queue: Only dead letters of this queue.
+            job: Only dead letters of the job with this id.
+            error_type: The exact error type of the last attempt; "" for none.
+            reason: Why the execution is dead, such as "attempts_exhausted".
+            died_after: Inclusive lower bound on the time of death.
+            died_before: Exclusive upper bound on the time of death.
+            page_size: Dead letters per request. `consistency` and `min_index` apply to each page.
+
+        Raises:
+            NotFound: The cluster does not serve `queue`.
         """
         query: dict[str, Time | None] = {
             "queue": queue,
@@ -51,10 +56,10 @@ class DeadLetterCalls(BaseClient):
             yield execution
 
     async def replay(self, execution_ids: Sequence[str]) -> list[messages.Replayed]:
-        """Give dead executions a new attempt budget; one answer per id, in order.
+        """Run dead executions again with a new attempt budget. Returns one result per id.
 
-        Below feature level 2, a retry after a lost response may say "not_dead" for what the
-        first attempt replayed.
+        Below feature level 2, a retry after a lost response may return "not_dead" for an execution
+        that the first attempt replayed.
         """
         results: list[messages.Replayed] = []
         for batch in in_batches(execution_ids):
@@ -64,10 +69,10 @@ class DeadLetterCalls(BaseClient):
         return results
 
     async def purge(self, execution_ids: Sequence[str]) -> list[messages.Purged]:
-        """Forget dead executions; one answer per id, in order.
+        """Delete dead executions. Returns one result per id, in order.
 
-        Below feature level 2, a retry after a lost response may say "unknown" for what the
-        first attempt purged.
+        Below feature level 2, a retry after a lost response may return "unknown" for an execution
+        that the first attempt purged.
         """
         results: list[messages.Purged] = []
         for batch in in_batches(execution_ids):
@@ -87,11 +92,12 @@ class DeadLetterCalls(BaseClient):
         died_before: Time | None = None,
         limit: int | None = None,
     ) -> int:
-        """Replay all that is dead now and matches, or the newest `limit`; returns how many.
+        """Replay all matching dead letters, or the newest `limit`, and return how many.
 
-        What dies while this goes on is left alone, also what was replayed and died again. A
-        call that failed midway, which a note on its exception tells, can be made again. Dead
-        letters of cancelled jobs stay. Raises `NotFound` for the queue.
+        The filters are those of `dead`. Executions that die during the call are not replayed,
+        including those that it replayed itself. Dead letters of cancelled jobs are left in place.
+        If the call fails partway, a note on the exception gives the count so far, and it is safe to
+        call again. Raises `NotFound` if the cluster does not serve `queue`.
         """
         selection = DeadSelection(
             queue=queue,
@@ -114,9 +120,9 @@ class DeadLetterCalls(BaseClient):
         died_before: Time | None = None,
         limit: int | None = None,
     ) -> int:
-        """Forget all that is dead now and matches, or the newest `limit`; returns how many.
+        """Delete all matching dead letters, or the newest `limit`, and return how many.
 
-        As with `replay_matching`; given nothing, this empties the dead letters.
+        Without filters this deletes every dead letter. Otherwise it works like `replay_matching`.
         """
         selection = DeadSelection(
             queue=queue,
@@ -129,11 +135,11 @@ class DeadLetterCalls(BaseClient):
         return await self._move("purge", selection, limit)
 
     async def _move(self, verb: str, selection: DeadSelection, limit: int | None) -> int:
-        """Go through a selection page by page, from the newest of now to older ones."""
+        """Replay or purge a selection page by page, starting with its newest dead letter."""
         newest = await self._newest(selection)
         if newest is None:
             return 0
-        # A page that is repeated, for its answer was lost, must not meet what died since.
+        # A page that is retried after a lost response must not match executions that died since.
         chosen = {**_given(selection), "died_before": newest}
         moved = matched = 0
         cursor: str | None = None
@@ -150,7 +156,7 @@ class DeadLetterCalls(BaseClient):
             try:
                 page = await self._call(call)
             except TimeballError as error:
-                error.add_note(f"{moved} dead letters of earlier pages were moved before.")
+                error.add_note(f"{moved} dead letters were already processed before this error.")
                 raise
             moved += page.moved
             matched += page.matched
@@ -159,7 +165,7 @@ class DeadLetterCalls(BaseClient):
         return moved
 
     async def _newest(self, selection: DeadSelection) -> str | None:
-        """Tell up to when the newest of a selection had died; None when there is nothing in it."""
+        """Return the time just after the newest match died; None if nothing matches."""
         query: dict[str, Time | None] = {**_given(selection), "limit": 1}
         query["job"] = query.pop("job_id", None)
         async for letter in self._execution_pages("/v1/dead", query, "strong", 0):

@@ -1,4 +1,4 @@
-"""What surrounds a client and its workers: the wall clock, and what else a test replaces."""
+"""Defaults that a worker takes from its client, so that the virtual cluster can replace them."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import NamedTuple
 
 GATHER_MS = 2
-"""How long reports are gathered, unless told otherwise."""
+"""The default time for which a worker collects reports into one batch."""
 
 
 def wall_ms() -> int:
@@ -17,10 +17,10 @@ def wall_ms() -> int:
 
 
 class Environment(NamedTuple):
-    """What a worker takes from its client unless told otherwise; a test hands in its own.
+    """A worker's wall clock, report batching time, and hook for work outside the event loop.
 
-    `elsewhere` is entered around each handler that runs in a thread or a process, since the
-    event loop does not see that work.
+    The worker enters `elsewhere` around each handler that runs in a thread or a process, because
+    the event loop cannot see that work.
     """
 
     wall_clock_ms: Callable[[], int] = wall_ms

@@ -45,7 +45,7 @@ _TAG_FIELDS = frozenset(name for name, default in _DEFAULTS.items() if default =
 def as_tags(field: str, given: Sequence[str]) -> tuple[str, ...]:
     """Return tags as a tuple. Raises TypeError, naming `field`, for a single string."""
     if isinstance(given, str):
-        raise TypeError(f"{field} takes a sequence of tags, such as [{given!r}], not one text")
+        raise TypeError(f"{field} takes a sequence of tags, such as [{given!r}], not a string")
     return tuple(given)
 
 

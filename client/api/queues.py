@@ -1,4 +1,4 @@
-"""The calls of queues: how they stand, and what bounds what they hand out."""
+"""Client methods that read and configure queues."""
 
 from __future__ import annotations
 
@@ -13,21 +13,12 @@ from timeball.client.transport.flow import Call, encode_request
 
 
 class QueueCalls(BaseClient):
-    """What can be asked of queues; part of `Client`.
-
-    A change says how the settings are to be, so it is safe to repeat, and is repeated on another
-    node when an answer was lost. With `if_version` it is made only if nobody changed the settings
-    since they were at that version (0: the default); it raises `PreconditionFailed` else, and
-    `OutcomeUnknown` when a cluster below feature level 2 cannot tell whether an earlier attempt of
-    the call changed them. Changes raise
-    `NotFound` for a queue that the cluster does not serve, `InvalidRequest` for the name of none,
-    and `Overloaded` when too many queues have settings.
-    """
+    """The queue methods of `Client`. Every change sets absolute values, so it is safe to retry."""
 
     async def queue(
         self, name: str, *, consistency: Consistency = "applied", min_index: int = 0
     ) -> messages.QueueDetails:
-        """Read a queue. One that no job has used yet is empty and has default settings."""
+        """Return a queue's settings and counts. An unused queue is empty, with default settings."""
         fresh = self._freshness(consistency, min_index)
         return await self._get(f"/v1/queues/{segment(name)}", messages.QueueDetails, **fresh)
 
@@ -38,7 +29,7 @@ class QueueCalls(BaseClient):
         consistency: Consistency = "applied",
         min_index: int = 0,
     ) -> AsyncIterator[messages.QueueDetails]:
-        """Iterate over the queues that hold jobs, have settings or are configured, by name."""
+        """Iterate, by name, over the queues that have jobs or settings or are configured."""
         cursor: str | None = None
         while True:
             fresh = self._freshness(consistency, min_index)
@@ -53,7 +44,10 @@ class QueueCalls(BaseClient):
     async def put_queue(
         self, name: str, settings: messages.QueueSettings, *, if_version: int | None = None
     ) -> messages.QueueDetails:
-        """Give a queue all its settings; `QueueSettings()` is the default, which bounds nothing."""
+        """Replace all settings of a queue. `QueueSettings()` removes all limits.
+
+        `if_version` and the exceptions are those of `update_queue`.
+        """
         return await self._configure("PUT", name, "", encode_request(settings), if_version)
 
     async def update_queue(
@@ -66,9 +60,25 @@ class QueueCalls(BaseClient):
         rate_limit: RateLimit | UnsetType | None = UNSET,
         if_version: int | None = None,
     ) -> messages.QueueDetails:
-        """Change some settings of a queue; None takes a bound away.
+        """Change the given settings of a queue. None removes a limit.
 
-        They hold at once, for what is handed out from then on: leases that are held go on.
+        The change applies to new deliveries immediately. Existing leases are not affected.
+
+        Args:
+            name: The queue's name.
+            state: "active", "paused" or "draining".
+            max_concurrency: The most executions that may be leased at once.
+            max_concurrency_per_key: The same, for each `concurrency_key`.
+            rate_limit: The maximum delivery rate.
+            if_version: Apply only if the settings are at this version (0 for the defaults).
+
+        Raises:
+            PreconditionFailed: The settings are at another version.
+            OutcomeUnknown: Below feature level 2, an earlier attempt of this call may have changed
+                the version.
+            NotFound: The cluster does not serve the queue.
+            InvalidRequest: The name or a value is invalid.
+            Overloaded: Too many queues have settings.
         """
         update = messages.QueueUpdate(
             state=state,
@@ -81,19 +91,28 @@ class QueueCalls(BaseClient):
     async def pause_queue(
         self, name: str, *, if_version: int | None = None
     ) -> messages.QueueDetails:
-        """Let a queue hand nothing out. It takes jobs, and leases that are held go on."""
+        """Stop deliveries from a queue. It still accepts jobs, and existing leases continue.
+
+        `if_version` and the exceptions are those of `update_queue`.
+        """
         return await self._configure("POST", name, "/pause", None, if_version)
 
     async def drain_queue(
         self, name: str, *, if_version: int | None = None
     ) -> messages.QueueDetails:
-        """Let a queue take no new jobs, and hand out what is there."""
+        """Make a queue reject new jobs while it delivers the existing ones.
+
+        `if_version` and the exceptions are those of `update_queue`.
+        """
         return await self._configure("POST", name, "/drain", None, if_version)
 
     async def resume_queue(
         self, name: str, *, if_version: int | None = None
     ) -> messages.QueueDetails:
-        """Let a paused or draining queue take jobs and hand them out; its limits stay."""
+        """Make a paused or draining queue active again. Its limits are kept.
+
+        `if_version` and the exceptions are those of `update_queue`.
+        """
         return await self._configure("POST", name, "/resume", None, if_version)
 
     async def _configure(

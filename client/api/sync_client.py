@@ -1,9 +1,8 @@
-"""The synchronous client: the calls of `Client`, each taken to its end before it returns.
+"""`SyncClient`: the methods of `Client` as blocking calls.
 
-No call is written twice. A method of `Client` waits for nothing but its transport, and the
-transport here never waits for a loop; so one step of the method's coroutine takes it to its end.
-`blocking` makes a method of that, and gives it the parameters and the result of the original,
-for people and for type checkers. A test sees to it that no method is missing.
+No method is written twice. A `Client` method awaits only its transport, and the synchronous
+transport never suspends, so one step runs the coroutine to completion. The `blocking` descriptor
+does that and keeps the method's signature and docstring. A test checks that no method is missing.
 """
 
 from __future__ import annotations
@@ -27,8 +26,8 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class blocking(Generic[P, T]):  # noqa: N801 - used as a decorator is
-    """A method of `Client` as one of `SyncClient`."""
+class blocking(Generic[P, T]):  # noqa: N801 - named like a decorator
+    """Wraps a coroutine method of `Client` as a blocking method of `SyncClient`."""
 
     def __init__(self, method: Callable[Concatenate[Client, P], Coroutine[Any, Any, T]]) -> None:
         self.method = method
@@ -49,8 +48,8 @@ class blocking(Generic[P, T]):  # noqa: N801 - used as a decorator is
         return _described(call, self.method)
 
 
-class iterating(Generic[P, T]):  # noqa: N801 - used as a decorator is
-    """A method of `Client` that iterates, as one of `SyncClient`."""
+class iterating(Generic[P, T]):  # noqa: N801 - named like a decorator
+    """Wraps an async iterator method of `Client` as an iterator method of `SyncClient`."""
 
     def __init__(self, method: Callable[Concatenate[Client, P], AsyncIterator[T]]) -> None:
         self.method = method
@@ -83,14 +82,18 @@ class iterating(Generic[P, T]):  # noqa: N801 - used as a decorator is
 
 
 class SyncClient:
-    """A client for programs without an event loop; safe to share between threads and across forks.
+    """A blocking client for programs without an event loop. Safe across threads and forks.
 
-    Options, calls, rules and exceptions are those of `Client`: ``SyncClient.create.__doc__`` is
-    its text. A call blocks its thread, at most `timeout_ms` (and what a claim asks the node to
-    wait). Connections are kept alive: at most `connections` idle ones. Inside a running event
-    loop a call works, but blocks that loop. `middleware` may await nothing but `call_next`.
+    It has the arguments, methods and exceptions of `Client`, except `gather_creates_ms`. A call
+    blocks its thread for at most `timeout_ms`, plus the `wait_ms` of a long poll. It works inside a
+    running event loop, but blocks that loop. Use ``with SyncClient(urls) as client``, or call
+    `close`.
 
-    Use as ``with SyncClient(urls) as client``, or call `close`.
+    Args:
+        connections: Maximum number of idle connections that are kept open.
+        middleware: As for `Client`, but it may await nothing except `call_next`.
+        monotonic_ms: For tests: the monotonic clock, in milliseconds.
+        pause: For tests: sleeps for a number of seconds.
     """
 
     def __init__(
@@ -133,18 +136,18 @@ class SyncClient:
         self.close()
 
     def __aenter__(self) -> NoReturn:
-        raise TypeError("SyncClient is not asynchronous: write `with`, or use Client")
+        raise TypeError("SyncClient is not asynchronous: use `with`, or use Client")
 
     async def __aexit__(self, *_: object) -> None:
         """Never called; `async with` looks it up before it calls `__aenter__`."""
 
     @property
     def seen_index(self) -> int:
-        """The highest position of the log that this client was told."""
+        """The highest log index that this client has seen in a response."""
         return self.stepped.seen_index
 
     def new_request_id(self) -> str:
-        """Make a request id: 128 random bits as a version-4 UUID in hexadecimal."""
+        """Return a new request id: a random version-4 UUID in hexadecimal."""
         return self.stepped.new_request_id()
 
     close = blocking(Client.close)
@@ -217,7 +220,7 @@ def _bound_signature(method: Callable[..., object]) -> inspect.Signature:
 
 
 async def _close(items: AsyncIterator[Any]) -> None:
-    """End an iteration that may be half way, with what it holds open."""
+    """Close an iterator that may be unfinished, and release its connection."""
     if isinstance(items, AsyncGenerator):
         await items.aclose()
 

@@ -1,4 +1,4 @@
-"""The calls of recurring jobs: change, pause, resume, trigger, backfill, and ask why and when."""
+"""Client methods that update, pause, trigger, backfill and explain jobs, and preview schedules."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from timeball.client.transport.flow import Call, Repeat, encode_request
 
 
 class TimetableCalls(BaseClient):
-    """What can be asked of jobs that have a timetable; part of `Client`.
+    """The methods of `Client` for changing jobs and for recurring schedules.
 
-    Every write carries a request id, and is retried on another node when its response is lost.
-    It takes effect once and returns the first outcome. Below feature level 2 the retry may say
-    "unchanged" (a backfill: `existing`) for what the first attempt did.
+    Every write carries a request id, so a retry after a lost response takes effect once and returns
+    the first result. Below feature level 2 the retry may report the first attempt's work as
+    "unchanged" (for a backfill, as `existing`).
     """
 
     async def update_job(
@@ -38,17 +38,23 @@ class TimetableCalls(BaseClient):
         expires_after_ms: Duration | UnsetType | None = UNSET,
         if_version: int | None = None,
     ) -> messages.JobChanged:
-        """Change parts of a job's definition; what is not given stays as it is.
+        """Change the given fields of a job; they mean the same as in `create`.
 
-        Executions that have begun keep what they began with; those to come follow the new
-        definition. With `if_version`, only if nobody changed the job since it was at that
-        version. `timeout_ms` bounds an attempt (None: no bound). `requires`, `tags` and expiry
-        count at once for all that is not leased; `expires_at` is for a job that runs once.
+        Executions that have started keep the old definition. Changes to `requires`, `tags` and
+        expiry apply immediately to every execution that is not leased. None removes a timeout or an
+        expiry.
 
-        Raises `InvalidRequest` (naming the fields), `NotFound`, `Conflict` (the job has ended,
-        or is of the other kind), `PreconditionFailed` (it is at another version), and
-        `OutcomeUnknown` when it may be so by an earlier attempt of this call, whose answer
-        was lost: read the job.
+        Args:
+            job_id: The job's id.
+            if_version: Apply only if the job is at this version.
+
+        Raises:
+            InvalidRequest: A value is invalid; `errors` names the fields.
+            NotFound: The job does not exist.
+            Conflict: The job has ended, or the schedule would change between one-time and
+                recurring.
+            PreconditionFailed: The job is at another version.
+            OutcomeUnknown: An earlier attempt of this call may have been applied. Read the job.
         """
         update = messages.JobUpdate(
             payload=payload,
@@ -81,15 +87,23 @@ class TimetableCalls(BaseClient):
         if_version: int | None = None,
         **options: Unpack[JobKeywords],
     ) -> messages.JobChanged:
-        """Have the recurring job of this name be so: create it, or change it to this.
+        """Create the recurring job with this name, or update it to match these arguments.
 
-        A program may do this at each start: the answer says "unchanged" when it was so.
-        Queue, partition key and concurrency key of a job can not change. A name is free again
-        when its job has ended. With `if_version`, only if there is a job at that version.
+        It is safe to call at every program start: the status is "unchanged" if nothing differs. The
+        name becomes free when its job ends. The job's fields mean the same as in `create`.
 
-        Raises `InvalidRequest` (naming the fields), `NotFound` for the queue, `Conflict`
-        (another queue or key), `PreconditionFailed` and `OutcomeUnknown` as
-        `update_job`, `Overloaded`.
+        Args:
+            name: 1 to 64 letters, digits, '_', '.' or '-'; unique in the cluster.
+            schedule: `Every`, `Cron` or `Union`.
+            if_version: Apply only if the job exists at this version.
+
+        Raises:
+            InvalidRequest: A value is invalid; `errors` names the fields.
+            NotFound: The cluster does not serve the queue.
+            Conflict: The queue, partition key or concurrency key differs; these cannot change.
+            PreconditionFailed: The job is at another version.
+            OutcomeUnknown: An earlier attempt of this call may have been applied. Read the job.
+            Overloaded: The cluster is at a limit.
         """
         fields = job_fields(options, JobKeywords.__annotations__, "put_job()")
         for field, value in fields.items():
@@ -109,36 +123,37 @@ class TimetableCalls(BaseClient):
     async def job_by_name(
         self, name: str, *, consistency: Consistency = "applied", min_index: int = 0
     ) -> messages.JobView:
-        """Read the recurring job of this name. Raises `NotFound`."""
+        """Return the recurring job with this name. Raises `NotFound`."""
         fresh = self._freshness(consistency, min_index)
         return await self._get(f"/v1/jobs/by-name/{segment(name)}", messages.JobView, **fresh)
 
     async def pause_job(self, job_id: str, *, reason: str = "") -> messages.JobChanged:
-        """Make no further occurrence of a recurring job, until it is resumed.
+        """Stop creating occurrences of a recurring job until it is resumed.
 
-        What is due, leased or in retry goes on. Raises `NotFound`, `Conflict` (it has ended,
-        or does not recur).
+        Executions that are already due, leased or waiting for a retry continue. `reason` is shown
+        with the job. Raises `NotFound`, or `Conflict` if the job has ended or is not recurring.
         """
         return await self._change(job_id, "pause", messages.PauseRequest(reason))
 
     async def resume_job(
         self, job_id: str, *, missed: messages.MissedInPause = "skip"
     ) -> messages.JobChanged:
-        """Let a paused timetable, or one that stands still after an error, go on.
+        """Resume a recurring job that was paused, or parked after an error.
 
-        What fell into the pause is skipped, or with "catch_up" goes by the schedule's
-        catch-up rule. Raises `NotFound`, `Conflict` (it has ended, or does not recur).
+        `missed` is "skip" to drop the occurrences within the pause, or "catch_up" to apply the
+        schedule's catch-up policy. Raises `NotFound`, or `Conflict` if the job has ended or is not
+        recurring.
         """
         return await self._change(job_id, "resume", messages.ResumeRequest(missed))
 
     async def trigger_job(
         self, job_id: str, *, request_id: str | None = None
     ) -> messages.JobTriggered:
-        """Run a recurring job once now, beside its timetable, which stays as it is.
+        """Run a recurring job once now, without changing its schedule.
 
-        "skipped" when the overlap rule leaves the run out. The same request id (default: one
-        made for this call) never makes a second run. Raises `NotFound`, `Conflict` (it is
-        cancelled, or does not recur), `Overloaded`.
+        The status is "skipped" if the overlap policy prevents the run. Calls with the same
+        `request_id` (default: random) create only one run. Raises `NotFound`, `Overloaded`, or
+        `Conflict` if the job is cancelled or not recurring.
         """
         return await self._call(
             Call(
@@ -153,11 +168,11 @@ class TimetableCalls(BaseClient):
     async def backfill_job(
         self, job_id: str, *, start: Time, until: Time
     ) -> messages.JobBackfilled:
-        """Run the nominal times of a past range (both ends included) that have no execution.
+        """Run the past occurrences from `start` to `until` (inclusive) that have no execution.
 
-        Instants are ISO 8601 with an offset, or epoch milliseconds. They are due at once, one
-        after another unless the overlap rule is "allow". Raises `InvalidRequest` (the range is
-        not past, or names too many), `NotFound`, `Conflict`, `Overloaded`.
+        They are due immediately, and run one at a time unless the overlap policy is "allow". Raises
+        `NotFound`, `Conflict`, `Overloaded`, or `InvalidRequest` if the range is not in the past or
+        has too many occurrences.
         """
         body = encode_request(
             messages.BackfillRequest(instant(start, "start"), instant(until, "until"))
@@ -174,10 +189,9 @@ class TimetableCalls(BaseClient):
         consistency: Consistency = "applied",
         min_index: int = 0,
     ) -> messages.JobExplained:
-        """Read what became of the last nominal times of a recurring job, and which come next.
+        """Return a recurring job's last `limit` outcomes and its next `fires` occurrences.
 
-        `limit` is of past fates, newest first, `fires` of those to come. Raises `NotFound`,
-        `Conflict` (it does not recur).
+        Raises `NotFound`, or `Conflict` if the job is not recurring.
         """
         path = f"/v1/jobs/{segment(job_id)}/explain"
         fresh = self._freshness(consistency, min_index)
@@ -186,10 +200,10 @@ class TimetableCalls(BaseClient):
     async def preview_schedule(
         self, schedule: Schedule, *, after: Time | None = None, count: int = 5
     ) -> messages.SchedulePreviewed:
-        """Ask when a schedule fires, and why then, without creating anything.
+        """Return the next `count` occurrences of a schedule, without creating a job.
 
-        Fires are strictly later than `after` (ISO 8601 with an offset, or epoch milliseconds;
-        default: now). Raises `InvalidRequest`, naming the fields.
+        They are strictly later than `after` (default: now). Raises `InvalidRequest`, which names
+        the invalid fields.
         """
         after = None if after is None else instant(after, "after")
         preview = messages.SchedulePreview(schedule=schedule, after=after, count=count)

@@ -1,4 +1,4 @@
-"""The calls of workers: what they are told, whoever runs them and wherever."""
+"""Client methods that instruct workers to go quiet, terminate or resume."""
 
 from __future__ import annotations
 
@@ -9,33 +9,38 @@ from timeball.client.transport.flow import Call
 
 
 class WorkerCalls(BaseClient):
-    """What workers can be told; part of `Client`.
+    """The worker methods of `Client`.
 
-    A worker is known by the name that it claims under; nobody checks that there is one. What it
-    is told holds until it is resumed, or for a day, for every program of that name. It gets no
-    more executions from then on, and learns why with its next heartbeat or claim: at once, if one
-    waits. All of this is safe to repeat, and is repeated on another node when an answer was lost.
-    Raises `InvalidRequest` for the name of none, and `Overloaded` when too many workers are told
-    something.
+    An instruction applies to every worker that claims under the given name; the name is not
+    checked. It lasts until `resume_worker`, or for a day. The worker gets no more executions, and
+    learns why from its next heartbeat or claim, immediately if a claim is waiting. Instructions are
+    safe to retry. They raise `InvalidRequest` for an invalid name, and `Overloaded` if too many
+    workers have instructions.
     """
 
     async def worker(
         self, name: str, *, consistency: Consistency = "applied", min_index: int = 0
     ) -> messages.WorkerDetails:
-        """Read what a worker is told."""
+        """Return the current instruction for the worker with this name."""
         fresh = self._freshness(consistency, min_index)
         return await self._get(f"/v1/workers/{segment(name)}", messages.WorkerDetails, **fresh)
 
     async def quiet_worker(self, name: str) -> messages.WorkerDetails:
-        """Tell a worker to claim no more and to finish what it has. It stays, to be resumed."""
+        """Make a worker stop claiming and finish its work. It stays up and can be resumed.
+
+        The instruction lasts until `resume_worker`, or for a day.
+        """
         return await self._instruct(name, "quiet")
 
     async def terminate_worker(self, name: str) -> messages.WorkerDetails:
-        """Tell a worker to claim no more, to finish what it has, and to end, as on SIGTERM."""
+        """Make a worker stop claiming, finish its work and exit, as on SIGTERM.
+
+        The instruction lasts until `resume_worker`, or for a day.
+        """
         return await self._instruct(name, "terminate")
 
     async def resume_worker(self, name: str) -> messages.WorkerDetails:
-        """Take back what a worker is told; one that has ended does not come back."""
+        """Clear a worker's instruction. This does not restart a worker that has exited."""
         return await self._instruct(name, "resume")
 
     async def _instruct(self, name: str, verb: str) -> messages.WorkerDetails:

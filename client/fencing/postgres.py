@@ -1,14 +1,14 @@
-"""Fences in PostgreSQL: the mark and the write in one transaction, over any DB-API driver.
+"""Fencing for PostgreSQL: the marker row and your writes share one transaction.
 
-Written for psycopg 3, whose asynchronous connections have `fenced_async` and `once_async`; any
-driver will do whose parameters are written ``%s`` and whose `rowcount` tells what was changed.
-The isolation level is yours: above READ COMMITTED a concurrent holder meets the driver's
-serialization error instead of a refusal, and nothing is written either way.
+Written for psycopg 3; use `fenced_async` and `once_async` with its asynchronous connections. Any
+DB-API driver with ``%s`` parameters and an accurate `rowcount` works. You choose the isolation
+level: above READ COMMITTED, a concurrent holder gets the driver's serialization error instead of
+`StaleToken`. Nothing is written in either case.
 
-A connection has one transaction, so each concurrent block needs its own connection. Blocks may
-be nested. A block must leave commit and rollback to `fenced` or `once`, and catch a database
-error only outside a savepoint of its own (``with connection.transaction():``). Each of these
-mistakes raises an exception.
+A connection has one transaction, so each concurrent block needs its own connection. Blocks may be
+nested. A block must leave commit and rollback to `fenced` or `once`, and catch a database error
+only outside a savepoint of its own (``with connection.transaction():``). Each of these mistakes
+raises an exception.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ TABLES: tuple[LiteralString, ...] = (
     )
     """,
 )
-"""The tables, for a migration."""
+"""The statements that create the tables, for use in a migration."""
 
 _ONE_AT_A_TIME: LiteralString = (
     "SELECT pg_advisory_xact_lock(hashtext('timeball.client.fencing.create_tables'))"
@@ -77,7 +77,7 @@ _owners: dict[int, object] = {}
 
 
 class Cursor(Protocol):
-    """What is used of a DB-API cursor."""
+    """The part of a DB-API cursor that this module uses."""
 
     @property
     def rowcount(self) -> int:
@@ -90,7 +90,7 @@ class Cursor(Protocol):
 
 
 class Connection(Protocol):
-    """What is used of a DB-API connection."""
+    """The part of a DB-API connection that this module uses."""
 
     @property
     def autocommit(self) -> bool:
@@ -98,20 +98,20 @@ class Connection(Protocol):
         ...
 
     def cursor(self) -> Any:
-        """Make a `Cursor`."""
+        """Create a `Cursor`."""
         ...
 
     def commit(self) -> None:
-        """End the transaction and keep what it wrote."""
+        """Commit the transaction."""
         ...
 
     def rollback(self) -> None:
-        """End the transaction and drop what it wrote."""
+        """Roll back the transaction."""
         ...
 
 
 class AsyncConnection(Protocol):
-    """What is used of a `psycopg.AsyncConnection`."""
+    """The part of a `psycopg.AsyncConnection` that this module uses."""
 
     @property
     def autocommit(self) -> bool:
@@ -119,20 +119,20 @@ class AsyncConnection(Protocol):
         ...
 
     def cursor(self) -> Any:
-        """Make a cursor whose `execute` is awaited."""
+        """Create a cursor whose `execute` is awaited."""
         ...
 
     def commit(self) -> Awaitable[None]:
-        """End the transaction and keep what it wrote."""
+        """Commit the transaction."""
         ...
 
     def rollback(self) -> Awaitable[None]:
-        """End the transaction and drop what it wrote."""
+        """Roll back the transaction."""
         ...
 
 
 def create_tables(connection: Connection) -> None:
-    """Create the tables unless they exist; at any time, by any number of workers."""
+    """Create the marker tables if they do not exist. Safe to call concurrently."""
     with _transaction(connection, "create_tables") as cursor:
         cursor.execute(_ONE_AT_A_TIME)
         for statement in TABLES:
@@ -140,11 +140,11 @@ def create_tables(connection: Connection) -> None:
 
 
 def hold(cursor: Cursor, resource: str, token: int) -> None:
-    """Hold `resource` as the holder of `token`, in the transaction that the cursor is in.
+    """Fence `resource` with `token` in the cursor's current transaction.
 
-    For those who begin and commit by themselves; the write must be in the same transaction.
-    Raises `StaleToken` when a newer token has written to the resource. Until the transaction
-    ends, other holders of the resource wait.
+    Use this if you manage the transaction yourself; your writes must be in the same one. Other
+    holders of the resource wait until it ends. Raises `StaleToken` if a newer token has written to
+    the resource.
     """
     cursor.execute(_FENCE, (resource, token))
     check(_changed(cursor), resource, token)
@@ -152,12 +152,14 @@ def hold(cursor: Cursor, resource: str, token: int) -> None:
 
 @contextmanager
 def fenced(connection: Connection, resource: str, token: int) -> Iterator[None]:
-    """Write to `resource` as the holder of `token`: committed at the end, or nothing of it.
+    """Run a block in a transaction that commits only if `token` is the newest for `resource`.
 
-    Raises `StaleToken`, before the block, when a newer token has written to the resource. The
-    same token may write any number of times. Other holders of the resource wait until the
-    block ends. What was written before the block in a transaction that is still open has the
-    block's fate. Raises ValueError on a connection in autocommit mode: use `hold` there.
+    The same token may write any number of times. Other holders of the resource wait until the block
+    ends. Uncommitted writes from before the block commit or roll back with it.
+
+    Raises:
+        StaleToken: A newer token has written to the resource. The block does not run.
+        ValueError: The connection is in autocommit mode; use `hold`.
     """
     with _transaction(connection, resource) as cursor:
         hold(cursor, resource, token)
@@ -166,11 +168,11 @@ def fenced(connection: Connection, resource: str, token: int) -> Iterator[None]:
 
 @contextmanager
 def once(connection: Connection, key: str) -> Iterator[bool]:
-    """Do an effect once for `key`: gives True the first time, False when it is done already.
+    """Run a block in a transaction, yielding True only if none has committed for `key` before.
 
-    What the block writes is committed together with the mark; when the block raises, neither
-    is. Somebody at the same key waits until the block ends. With an execution's
-    `idempotency_key`, its attempts do the effect once between them.
+    The block's writes commit together with the marker; if the block raises, neither does. A
+    concurrent block with the same key waits. Pass an execution's `idempotency_key` to apply a side
+    effect once across all its attempts.
     """
     with _transaction(connection, key) as cursor:
         cursor.execute(_ONCE, (key,))
@@ -181,7 +183,7 @@ def once(connection: Connection, key: str) -> Iterator[bool]:
 async def fenced_async(
     connection: AsyncConnection, resource: str, token: int
 ) -> AsyncIterator[None]:
-    """Do as `fenced` does, on an asynchronous connection."""
+    """Like `fenced`, for an asynchronous connection."""
     async with _transaction_async(connection, resource) as cursor:
         await cursor.execute(_FENCE, (resource, token))
         check(await _changed_async(cursor), resource, token)
@@ -190,17 +192,17 @@ async def fenced_async(
 
 @asynccontextmanager
 async def once_async(connection: AsyncConnection, key: str) -> AsyncIterator[bool]:
-    """Do as `once` does, on an asynchronous connection."""
+    """Like `once`, for an asynchronous connection."""
     async with _transaction_async(connection, key) as cursor:
         await cursor.execute(_ONCE, (key,))
         yield await _changed_async(cursor) == 1
 
 
 def forget(connection: Connection, *, older_than_s: int) -> int:
-    """Delete marks that are older than this many seconds; how many there were.
+    """Delete markers older than `older_than_s` seconds, and return how many were deleted.
 
-    Only what is older than any worker could still be at, and any execution be replayed from:
-    a mark that is gone refuses nothing.
+    A deleted marker protects nothing. Choose an age longer than any worker could be delayed and any
+    dead letter could wait for a replay.
     """
     cursors = [connection.cursor() for _ in _FORGET]
     with _transaction(connection, "forget"):
@@ -273,8 +275,8 @@ def _exclusive(connection: Connection | AsyncConnection, name: str) -> Iterator[
     """Reserve a connection for this task or thread; yield whether this is its outermost block."""
     if connection.autocommit:
         raise ValueError(
-            "the connection is in autocommit mode, so mark and write would be two transactions: "
-            "begin one yourself and call hold(cursor, …) in it"
+            "the connection is in autocommit mode, so the marker and your write would not share a "
+            "transaction: begin one yourself and call hold(cursor, …) in it"
         )
     try:
         task = asyncio.current_task()

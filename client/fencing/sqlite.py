@@ -1,10 +1,11 @@
-"""Fences in SQLite: the mark and the write in one transaction of the standard library's `sqlite3`.
+"""Fencing for SQLite (`sqlite3`): the marker row and your writes share one transaction.
 
-The tables live beside your own, in the same file: otherwise no transaction can hold both.
+The marker tables must be in the same database file as your own, so that one transaction covers
+both.
 
-A block must leave commit and rollback to `fenced` or `once`, which also rules out
-``with connection:`` and `executescript` inside it. Both enforce that through the connection's
-trace callback, so one that you have set is removed.
+A block must leave commit and rollback to `fenced` or `once`, which also rules out ``with
+connection:`` and `executescript` inside it. Both enforce that through the connection's trace
+callback, so they remove any callback that you have set.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ TABLES = (
     )
     """,
 )
-"""The tables, for a migration; `at` is in epoch seconds."""
+"""The statements that create the tables, for use in a migration. `at` is in epoch seconds."""
 
 _FENCE = """
     INSERT INTO timeball_fences (resource, token) VALUES (?, ?)
@@ -46,7 +47,7 @@ _FORGET = (
 
 
 def create_tables(connection: sqlite3.Connection) -> None:
-    """Create the tables unless they exist; at any time, by any number of workers."""
+    """Create the marker tables if they do not exist. Safe to call concurrently."""
     with _transaction(connection):
         for statement in TABLES:
             connection.execute(statement)
@@ -54,14 +55,16 @@ def create_tables(connection: sqlite3.Connection) -> None:
 
 @contextmanager
 def fenced(connection: sqlite3.Connection, resource: str, token: int) -> Iterator[None]:
-    """Write to `resource` as the holder of `token`: committed at the end, or nothing of it.
+    """Run a block in a transaction that commits only if `token` is the newest for `resource`.
 
-    Raises `StaleToken`, before the block, when a newer token has written to the resource. The
-    same token may write any number of times. Nobody else writes to the database until the
-    block ends. Raises ValueError when a transaction is open already.
+    The same token may write any number of times. Other writers to the database wait until the block
+    ends.
 
-    If the block ends the transaction itself, its later writes are refused, and this raises
-    `StaleToken` if a newer token has written since, else RuntimeError.
+    Raises:
+        StaleToken: A newer token has written to the resource. The block does not run.
+        ValueError: A transaction is already open.
+        RuntimeError: The block ended the transaction itself, so its later writes were rejected. If
+            a newer token has written since, `StaleToken` is raised instead.
     """
     try:
         with _transaction(connection):
@@ -77,13 +80,13 @@ def fenced(connection: sqlite3.Connection, resource: str, token: int) -> Iterato
 
 @contextmanager
 def once(connection: sqlite3.Connection, key: str) -> Iterator[bool]:
-    """Do an effect once for `key`: gives True the first time, False when it is done already.
+    """Run a block in a transaction, yielding True only if none has committed for `key` before.
 
-    What the block writes is committed together with the mark; when the block raises, neither
-    is. With an execution's `idempotency_key`, its attempts do the effect once between them.
+    The block's writes commit together with the marker; if the block raises, neither does. Pass an
+    execution's `idempotency_key` to apply a side effect once across all its attempts.
 
     If the block commits or rolls back, nothing is kept and this raises RuntimeError: an early
-    commit would mark the effect as done before it is.
+    commit would mark the side effect as done before it is.
     """
     with _transaction(connection):
         first = connection.execute(_ONCE, (key,)).rowcount == 1
@@ -92,10 +95,10 @@ def once(connection: sqlite3.Connection, key: str) -> Iterator[bool]:
 
 
 def forget(connection: sqlite3.Connection, *, older_than_s: int) -> int:
-    """Delete marks that are older than this many seconds; how many there were.
+    """Delete markers older than `older_than_s` seconds, and return how many were deleted.
 
-    Only what is older than any worker could still be at, and any execution be replayed from:
-    a mark that is gone refuses nothing.
+    A deleted marker protects nothing. Choose an age longer than any worker could be delayed and any
+    dead letter could wait for a replay.
     """
     with _transaction(connection):
         return sum(connection.execute(sql, (older_than_s,)).rowcount for sql in _FORGET)

@@ -1,4 +1,4 @@
-"""What a handler is given, and what it may raise to steer the next attempt."""
+"""`ExecutionContext`, which a handler receives, and the exceptions that control its retries."""
 
 from __future__ import annotations
 
@@ -17,24 +17,28 @@ from timeball.client.times import Duration, duration_ms
 
 
 class RetryLater(Exception):
-    """Raised by a handler: the attempt failed; try again after `after_ms`, not by the policy."""
+    """Raise this in a handler to fail the attempt and retry after `after_ms`.
+
+    The delay (milliseconds or a timedelta, not negative) replaces the retry policy's. The attempt
+    still counts towards `max_attempts`.
+    """
 
     def __init__(self, after_ms: Duration, message: str = "") -> None:
         after_ms = duration_ms(after_ms, "after_ms")
         if after_ms < 0:
-            raise ValueError(f"after_ms is at least 0, got {after_ms}")
+            raise ValueError(f"after_ms must be at least 0, got {after_ms}")
         super().__init__(message or f"try again after {after_ms} ms")
         self.after_ms = after_ms
 
 
 class NonRetryable(Exception):
-    """Raised by a handler: the attempt failed and no other will do better."""
+    """Raise this in a handler to make the execution a dead letter without further attempts."""
 
 
 class ExecutionCancelled(Exception):
-    """Raised by `ExecutionContext.raise_if_cancelled`: the job was cancelled, or the worker stops.
+    """The job was cancelled or the worker is stopping; see `ExecutionContext.raise_if_cancelled`.
 
-    A handler that lets it pass has its execution released, and no attempt is used.
+    If the handler lets it propagate, the execution is released and the attempt does not count.
     """
 
 
@@ -43,7 +47,7 @@ _lock = threading.Lock()
 
 
 class Signal:
-    """An event that happens once. Any thread or event loop can check it and wait for it."""
+    """A one-time event that any thread or event loop can check and wait for."""
 
     __slots__ = ("_callbacks", "_is_set")
 
@@ -55,11 +59,11 @@ class Signal:
         return self._is_set
 
     def is_set(self) -> bool:
-        """Whether it has happened."""
+        """Return whether the signal is set."""
         return self._is_set
 
     def set(self) -> None:
-        """Wake all waiters (the worker does this)."""
+        """Set the signal and wake all waiters. The worker calls this."""
         with _lock:
             self._is_set = True
             callbacks, self._callbacks = self._callbacks, []
@@ -67,14 +71,14 @@ class Signal:
             callback()
 
     async def wait(self) -> None:
-        """Wait in an event loop until it happens."""
+        """Wait in an event loop until the signal is set."""
         if not self._is_set:
             event = asyncio.Event()
             with self.calling(partial(post, asyncio.get_running_loop(), event.set)):
                 await event.wait()
 
     def wait_in_thread(self, timeout_ms: Duration | None = None) -> bool:
-        """Block this thread until it happens. Return False if `timeout_ms` passes first."""
+        """Block this thread until the signal is set. Return False if `timeout_ms` passes first."""
         timeout_s = None if timeout_ms is None else duration_ms(timeout_ms, "timeout_ms") / 1_000
         event = threading.Event()
         with self.calling(event.set):
@@ -107,21 +111,21 @@ def _ignore() -> None:
 
 
 class ExecutionContext:
-    """One delivery in the hands of its handler.
+    """One attempt of an execution, as its handler sees it.
 
-    For effects outside, use `idempotency_key` (the same on every attempt) and `token` (the
-    fencing token: rising with every grant, so a store can refuse an older holder).
+    To protect side effects, use `idempotency_key` (the same on every attempt) or `token` (the
+    fencing token, which increases with every lease so that a store can reject an older holder).
 
-    Three signals tell a handler to end; each is true once it happened (``if context.lost:``):
+    Three signals ask a handler to stop. Each is truthy once set (``if context.lost:``):
 
-    `lost`       somebody else may hold the execution, or its `timeout_ms` is over: nothing it
-                 does counts any more, and `error` says why
-    `cancelled`  the job was cancelled while it ran
-    `stopping`   the worker stops and its grace is over
+    `lost`       the lease was lost or `timeout_ms` has passed; the outcome will be ignored, and
+                 `error` gives the reason
+    `cancelled`  the job was cancelled
+    `stopping`   the worker is stopping and its grace period has ended
 
-    `interrupted` is true with any of them. The task of an async handler is cancelled then. A
-    thread can not be: its handler calls `raise_if_cancelled` now and then. A process is told,
-    and ended after a grace.
+    `interrupted` is set with any of them. An async handler is then cancelled. A thread cannot be
+    cancelled, so a plain handler should call `raise_if_cancelled` regularly. A process is notified,
+    and killed after a grace period.
     """
 
     __slots__ = (
@@ -136,7 +140,7 @@ class ExecutionContext:
         self.packed_progress: bytes | None = None
         """The latest progress, in MessagePack (for the worker)."""
         self.tell_progress: Callable[[], None] = _ignore
-        """Called after each change of it, in any thread (the worker sets this)."""
+        """Called in any thread after each change of the progress. The worker sets this."""
         self._signals: dict[str, Signal] | None = None
 
     def _signal(self, name: str) -> Signal:
@@ -169,12 +173,18 @@ class ExecutionContext:
         return self._signal("interrupted")
 
     def progress(self, value: Any) -> None:
-        """Tell how far this attempt has come, for people who look at the execution.
+        """Publish this attempt's progress, which is shown with the execution.
 
-        `value` is anything that JSON has, at most 1 KiB of it: ``40``, ``{"rows": 12_000}``. The
-        latest one rides on the next heartbeat, within a second or so, and on all after it; call
-        this as often as you like, from any thread. What is told right before the end may not be
-        seen any more. Raises TypeError and ValueError for what can not be sent.
+        Call it as often as you like, from any thread. The latest value is sent with every
+        heartbeat, the first time within about a second. A value set just before the handler ends
+        may not be sent.
+
+        Args:
+            value: JSON-compatible data of at most 1 KiB, such as ``40`` or ``{"rows": 12_000}``.
+
+        Raises:
+            TypeError: The value is not JSON-compatible.
+            ValueError: It is too large, too deeply nested, or contains NaN or infinity.
         """
         self.set_packed_progress(pack_progress(value))
 
@@ -185,17 +195,17 @@ class ExecutionContext:
 
     @property
     def execution_id(self) -> str:
-        """The occurrence, the same on every attempt."""
+        """The id of the execution; the same on every attempt."""
         return self.delivery.execution_id
 
     @property
     def job_id(self) -> str:
-        """The job that it is an occurrence of."""
+        """The id of the execution's job."""
         return self.delivery.job_id
 
     @property
     def queue(self) -> str:
-        """The queue that it came from."""
+        """The name of the job's queue."""
         return self.delivery.queue
 
     @property
@@ -210,38 +220,38 @@ class ExecutionContext:
 
     @property
     def attempt(self) -> int:
-        """The number of this attempt, from 1."""
+        """The number of this attempt, starting at 1."""
         return self.delivery.attempt
 
     @property
     def max_attempts(self) -> int:
-        """How many attempts there can be."""
+        """The number of attempts that the retry policy allows."""
         return self.delivery.max_attempts
 
     @property
     def nominal_ms(self) -> int:
-        """The instant that the schedule names, in epoch milliseconds."""
+        """The scheduled time of this execution, in epoch milliseconds."""
         return self.delivery.nominal_ms
 
     @property
     def idempotency_key(self) -> str:
-        """A key for effects outside, the same on every attempt of this occurrence."""
+        """A key for deduplicating side effects; the same on every attempt of this execution."""
         return self.delivery.idempotency_key
 
     def raise_if_lost(self) -> None:
-        """Raise `LeaseLost` if the lease is lost: call it before an effect outside."""
+        """Raise `LeaseLost` if the lease is lost. Call this before a side effect."""
         if self.error is not None:
             raise self.error
 
     def raise_if_cancelled(self) -> None:
-        """Raise `LeaseLost` or `ExecutionCancelled` if the handler is to end; from any thread."""
+        """Raise `LeaseLost` or `ExecutionCancelled` if the handler should stop. Thread-safe."""
         self.raise_if_lost()
         if not self.is_interrupted:
             return
         if self.cancelled:
             raise ExecutionCancelled("the job was cancelled")
         if self.stopping:
-            raise ExecutionCancelled("the worker stops")
+            raise ExecutionCancelled("the worker is stopping")
 
     def lose(self, why: str) -> None:
         """Mark the lease as lost (the worker does this)."""
@@ -254,7 +264,7 @@ class ExecutionContext:
         self._interrupt(self.cancelled)
 
     def stop(self) -> None:
-        """Tell that the worker stops (the worker does this)."""
+        """Signal that the worker is stopping (the worker does this)."""
         self._interrupt(self.stopping)
 
     def _interrupt(self, reason: Signal) -> None:
@@ -268,11 +278,11 @@ CURRENT: ContextVar[ExecutionContext] = ContextVar("timeball_execution")
 
 
 def current_execution() -> ExecutionContext:
-    """Tell what is being handled here: in a handler or task, of whichever kind.
+    """Return the context of the running handler or task: async, in a thread or in a process.
 
-    Raises RuntimeError outside of one. A thread that a handler starts by itself has none.
+    Raises RuntimeError outside a handler, including in a thread that the handler started itself.
     """
     try:
         return CURRENT.get()
     except LookupError:
-        raise RuntimeError("current_execution() is for handlers: nothing is handled here") from None
+        raise RuntimeError("current_execution() was called outside a handler or task") from None

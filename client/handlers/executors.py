@@ -1,8 +1,8 @@
-"""Handlers: what kinds there are, and where each runs.
+"""Validates a handler and decides where it runs.
 
 async def …                       "loop"     a task in the worker's event loop
 def …                             "thread"   a thread of a bounded pool
-def …, by run_in="process"        "process"  a process of its own
+def …, with run_in="process"      "process"  a separate process
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from timeball.client.handlers.context import CURRENT, ExecutionContext
 RunIn = Literal["loop", "thread", "process"]
 
 Handler = Callable[[ExecutionContext], Any]
-"""A function of one `ExecutionContext`, async or plain. What it returns is kept as the result."""
+"""A plain or async function that takes an `ExecutionContext`. Its return value is stored."""
 
 
 class HandlerSpec(NamedTuple):
@@ -28,17 +28,19 @@ class HandlerSpec(NamedTuple):
 
 
 def handling(function: Handler, run_in: RunIn | None, what: str = "the handler") -> HandlerSpec:
-    """Decide where a handler runs; raises TypeError or ValueError when it can not run there."""
+    """Decide where a handler runs. Raises TypeError or ValueError if it cannot run there."""
     if not callable(function):
-        raise TypeError(f"{what} is a function of one ExecutionContext, got {function!r}")
+        raise TypeError(
+            f"{what} must be a function that takes an ExecutionContext, got {function!r}"
+        )
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise TypeError(f"{what} is a generator, so its body would never run: replace `yield`")
     if run_in is None:
         run_in = "loop" if is_async(function) else "thread"
     if run_in not in get_args(RunIn):
-        raise ValueError(f"run_in is 'loop', 'thread' or 'process', got {run_in!r}")
+        raise ValueError(f"run_in must be 'loop', 'thread' or 'process', got {run_in!r}")
     if run_in == "loop" and not is_async(function):
-        raise TypeError(f"{what} is a plain function, which would stop the loop: run it in a "
+        raise TypeError(f"{what} is a plain function, which would block the loop: run it in a "
                         "'thread' or a 'process', or make it an async function")  # fmt: skip
     if run_in != "loop" and is_async(function):
         raise TypeError(f"{what} is an async function: it runs in the 'loop', not in a {run_in!r}")
@@ -46,20 +48,20 @@ def handling(function: Handler, run_in: RunIn | None, what: str = "the handler")
 
 
 def is_async(function: Callable[..., object]) -> bool:
-    """Whether a function, or an object that can be called, is async."""
-    call = getattr(function, "__call__", None)  # noqa: B004 - its kind matters, not its being
+    """Return whether a function or callable object is async."""
+    call = getattr(function, "__call__", None)  # noqa: B004 - inspected, not a callable check
     return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(call)
 
 
 def check_importable(chosen: HandlerSpec, what: str = "the handler") -> HandlerSpec:
-    """Give a handler back; raises TypeError if its process could not import it."""
+    """Return `chosen`. Raises TypeError if it runs in a process that could not import it."""
     if chosen.run_in == "process":
         try:
             pickle.dumps(chosen.function)
         except (pickle.PicklingError, AttributeError, TypeError) as error:
             raise TypeError(
-                f"{what} can not run in a process, which must be able to import it: define it at "
-                f"the top of a module ({error})"
+                f"{what} cannot run in a process because it is not importable: define it at "
+                f"the top level of a module ({error})"
             ) from error
     return chosen
 

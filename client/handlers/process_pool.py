@@ -174,5 +174,5 @@ class _Process:
         code = self._process.exitcode
         if code is not None and code < 0:
             name = {number.value: number.name for number in signal.Signals}.get(-code)
-            return f"the handler's process was ended by {name or f'signal {-code}'}"
+            return f"the handler's process was killed by {name or f'signal {-code}'}"
         return f"the handler's process ended with exit code {code}"

@@ -1,6 +1,7 @@
-"""What a handler tells of how far it has come, checked before it rides on a heartbeat.
+"""Validates and encodes a handler's progress before it is added to a heartbeat.
 
-Heartbeats of many leases share a request: what the node would refuse must not get into one.
+Heartbeats of many leases share one request, so a value that the node would reject must never get
+into it.
 """
 
 from __future__ import annotations
@@ -20,18 +21,18 @@ _PLAIN = (type(None), bool, int, float, str, bytes, datetime)
 
 
 def pack_progress(value: object) -> bytes:
-    """Encode a value as MessagePack.
+    """Encode a progress value as MessagePack.
 
-    Raises TypeError for what JSON does not have (but bytes and datetimes, which become text
-    there), and ValueError for what is too large, too deep, or no number.
+    Raises TypeError for a value that is not JSON-compatible (bytes and datetimes are allowed), and
+    ValueError for one that is too large, too deeply nested, NaN or infinite.
     """
     try:
         packed = encode_request(value)
     except InvalidRequest as error:
-        raise TypeError(f"the progress: {error}") from error
+        raise TypeError(f"invalid progress: {error}") from error
     if len(packed) > MAX_PROGRESS_BYTES:
         raise ValueError(
-            f"the progress takes {len(packed)} bytes as MessagePack, at most {MAX_PROGRESS_BYTES}"
+            f"progress is {len(packed)} bytes as MessagePack; the limit is {MAX_PROGRESS_BYTES}"
         )
     _check(msgspec.msgpack.decode(packed), _MAX_DEPTH)
     return packed
@@ -39,13 +40,13 @@ def pack_progress(value: object) -> bytes:
 
 def _check(value: Any, depth: int) -> None:
     if isinstance(value, float) and not math.isfinite(value):
-        raise ValueError(f"the progress holds {value}, which is not a number")
+        raise ValueError(f"progress contains {value}, which is not a finite number")
     if isinstance(value, dict | list):
         if not depth:
-            raise ValueError(f"the progress is nested more than {_MAX_DEPTH} deep")
+            raise ValueError(f"progress is nested more than {_MAX_DEPTH} deep")
         if isinstance(value, dict) and not all(isinstance(key, str) for key in value):
-            raise TypeError("the keys of a map in the progress must be text")
+            raise TypeError("dict keys in progress must be strings")
         for inner in value.values() if isinstance(value, dict) else value:
             _check(inner, depth - 1)
     elif not isinstance(value, _PLAIN):
-        raise TypeError(f"the progress holds a {type(value).__name__}, which JSON does not have")
+        raise TypeError(f"progress contains a {type(value).__name__}, which is not a JSON type")

@@ -1,10 +1,9 @@
-"""Wire types: one definition per message, shared by nodes, clients and workers.
+"""Request and response types, shared by nodes, clients and workers.
 
-JSON and MessagePack carry the same structures. Requests refuse unknown fields by
-name; answers may gain fields, which older clients ignore. Instants are RFC 3339
-strings in views that people read (`…_at`) and integers of epoch milliseconds on the
-worker path (`…_ms`). Identifiers are opaque strings; a fencing token is an integer
-below 2**53 that only ever rises.
+JSON and MessagePack carry the same structures. A request with an unknown field is rejected.
+Responses may gain fields, which older clients ignore. Timestamps are RFC 3339 strings in views
+(`…_at`) and epoch milliseconds in the worker protocol (`…_ms`). Ids are opaque strings. A fencing
+token is an integer below 2**53 that only increases.
 """
 
 from timeball.client.messages.base import *

@@ -1,4 +1,4 @@
-"""Limits, names and small types that messages share."""
+"""Base classes, limits and field types shared by all messages."""
 
 from __future__ import annotations
 
@@ -9,38 +9,40 @@ import msgspec
 from msgspec import Meta
 
 MAX_PAYLOAD_BYTES = 64 * 1024
-"""Largest payload of a job and result of an execution, as MessagePack."""
+"""Maximum size of a job's payload or an execution's result, encoded as MessagePack."""
 MAX_PROGRESS_BYTES = 1_024
-"""Largest progress of an attempt, as MessagePack."""
+"""Maximum size of an attempt's progress, encoded as MessagePack."""
 MAX_BATCH = 1_000
-"""Most items in one batch request, and most executions in one claim."""
+"""Maximum number of items in a batch request, and of executions in a claim."""
 MAX_BODY_BYTES = 4 * 1024 * 1024
-"""Largest request body."""
+"""Maximum size of a request body."""
 MAX_ERROR_TYPE = 200
 MAX_ERROR_MESSAGE = 2_000
 MAX_BACKTRACE = 8_192
-"""Longer error texts of an attempt are clipped, with a mark, rather than refused: a backtrace at
-its beginning, the others at their end."""
+"""Longer error texts are truncated with a marker, not rejected.
+
+A backtrace loses its beginning; an error type or message loses its end.
+"""
 MAX_DELAY_MS = 100 * 366 * 86_400_000
 MAX_INSTANT_MS = 253_402_300_799_999
-"""The end of the year 9999: the horizon of `at` and `after`."""
+"""The end of the year 9999: the latest time that `at` and `after` can name."""
 MAX_INDEX = 2**53 - 1
-"""The highest position of the log that a read can ask for."""
+"""The highest log index that a read can request."""
 
 QUEUE_NAME = r"\A[A-Za-z0-9][A-Za-z0-9_.-]{0,63}\Z"
 NAME_RULE = "a name of 1 to 64 letters, digits, '_', '.' or '-' that starts with a letter or digit"
 """`QUEUE_NAME` in words."""
 QueueName = Annotated[str, Meta(pattern=QUEUE_NAME)]
 NamedQueue = Annotated[str, Meta(max_length=64, extra_json_schema={"pattern": QUEUE_NAME})]
-"""A `QueueName` of which a node matches the pattern once, however many jobs name it."""
+"""A `QueueName` whose pattern a node checks once per distinct name, not once per job."""
 Key = Annotated[str, Meta(min_length=1, max_length=255)]
-"""An idempotency key, or such: any text, compared character by character."""
+"""An idempotency key: any text, compared exactly."""
 KeyScope = Literal["cluster", "queue"]
-"""Where an idempotency key is known: anywhere, or in the queue of its job."""
+"""Where an idempotency key is unique: in the whole cluster, or in the job's queue."""
 KeyUntil = Literal["window_ends", "job_ends"]
-"""How long an idempotency key holds."""
+"""How long an idempotency key stays reserved."""
 OnDuplicate = Literal["return", "reject"]
-"""What a create is answered whose idempotency key has a job: that job, or a refusal."""
+"""Whether a create with a known idempotency key returns the existing job or is rejected."""
 RequestId = Annotated[str, Meta(min_length=1, max_length=64)]
 WorkerName = Annotated[str, Meta(min_length=1, max_length=128)]
 Token = Annotated[int, Meta(ge=1, le=2**53 - 1)]
@@ -52,19 +54,19 @@ Instant = (
     Annotated[str, Meta(extra_json_schema={"maxLength": 64, "examples": ["2030-01-01T09:00:00Z"]})]
     | Annotated[int, Meta(extra_json_schema={"minimum": 0, "maximum": MAX_INSTANT_MS})]
 )
-"""ISO 8601 with an offset, or epoch milliseconds; a node reads it, and says what is wrong."""
+"""A timestamp: ISO 8601 with an offset, or epoch milliseconds. The node validates it."""
 Time = str | int | datetime
-"""An instant as the client takes it: an `Instant`, or an aware datetime."""
+"""A timestamp argument of the client: an `Instant`, or an aware datetime."""
 Duration = int | timedelta
-"""A duration as the client takes it: milliseconds, or a timedelta."""
+"""A duration argument of the client: milliseconds, or a timedelta."""
 IntervalMs = Annotated[int, Meta(ge=100, le=MAX_DELAY_MS)]
 CatchUp = Literal["none", "one", "all"]
-"""What becomes of what was missed: nothing, one run for all of it, or a run each."""
+"""How many runs make up for missed occurrences: none, one in total, or one for each."""
 Overlap = Literal["allow", "skip", "buffer_one", "cancel_running"]
-"""What happens to an occurrence that comes due while another of its job is active."""
+"""What happens to an occurrence that becomes due while the previous one is still active."""
 MissedInPause = Literal["skip", "catch_up"]
 BackoffName = Literal["exponential", "linear", "fixed", "list"]
-"""How the delays before retries follow each other."""
+"""How the delay grows from one retry to the next."""
 DeadReason = Literal[
     "attempts_exhausted",
     "attempts_exhausted:failed",
@@ -73,9 +75,9 @@ DeadReason = Literal[
     "non_retryable",
     "non_retryable_error",
 ]
-"""Why an execution is dead; the first stands for the three that begin with it."""
+"""Why an execution is dead. As a filter, the first value matches the three that extend it."""
 Consistency = Literal["applied", "strong"]
-"""How fresh a read is at least; see the protocol, "Reads"."""
+"""The minimum freshness of a read; see "Reads" in the protocol reference."""
 
 
 ExecutionStateName = Literal[
@@ -83,34 +85,34 @@ ExecutionStateName = Literal[
 ]
 
 ENDED = frozenset({"succeeded", "dead", "cancelled", "skipped"})
-"""States that an execution does not leave by itself."""
+"""The final states. Only a replay moves an execution out of one."""
 
 
 class Request(msgspec.Struct, frozen=True, forbid_unknown_fields=True, gc=False):
-    """Base of everything that a client sends.
+    """Base class of all request bodies.
 
-    Messages are trees, so reference counting alone frees them; the collector would walk
-    thousands of them at a time.
+    Messages contain no reference cycles, so they opt out of garbage collector tracking, which would
+    otherwise traverse thousands of them at a time.
     """
 
 
 class Answer(msgspec.Struct, frozen=True, gc=False):
-    """Base of everything that a node answers."""
+    """Base class of all response bodies."""
 
 
 class FieldError(Answer, frozen=True):
-    """One thing wrong with a request: where, and what would be right."""
+    """One invalid field of a request, and what is expected there."""
 
     field: str
     detail: str
 
 
 class Problem(Answer, frozen=True, omit_defaults=True, kw_only=True):
-    """A problem document (RFC 9457).
+    """An error response (RFC 9457).
 
-    `type` is stable and listed in the protocol; `outcome` says whether a failed write may
-    have happened ("unknown") or certainly has not ("not_applied"). `job_id` is the job that stands
-    in the way.
+    `type` is stable and listed in the protocol reference. `outcome` says whether a failed write may
+    have been applied ("unknown") or certainly was not ("not_applied"). `job_id` is the conflicting
+    job, if there is one.
     """
 
     type: str
@@ -123,4 +125,4 @@ class Problem(Answer, frozen=True, omit_defaults=True, kw_only=True):
     leader: str = ""
     job_id: str = ""
     oldest_index: int | None = None
-    """Behind which events are kept."""
+    """Events after this log index are still retained."""

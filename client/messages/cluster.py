@@ -1,4 +1,4 @@
-"""The cluster, its nodes and queues."""
+"""Messages that describe the cluster, its nodes and its queue depths."""
 
 from __future__ import annotations
 
@@ -9,10 +9,11 @@ from msgspec import UNSET, UnsetType
 from timeball.client.messages.base import Answer
 
 Standing = Literal["blank", "joining", "voter"]
+"""The member status of a node: empty disk, catching up, or allowed to vote."""
 
 
 class NodeView(Answer, frozen=True):
-    """A node as the answering node sees it."""
+    """One node, as seen by the responding node."""
 
     name: str
     http_url: str
@@ -21,35 +22,35 @@ class NodeView(Answer, frozen=True):
     match_index: int | None
     last_contact_ms: int | None
     standing: Standing | None = None
-    """What its disk counts for; None when it has not said so."""
+    """Its member status; None if it has not reported one."""
     supported_level: int | None = None
-    """The highest feature level of its release: each tells its own, a leader that of all."""
+    """The highest feature level that it supports. A follower knows only its own."""
     clock_skew_ms: int | None = None
-    """How far its wall clock is ahead of the answering node's time; None if not measured."""
+    """How far its wall clock is ahead of the responding node's time; None if not measured."""
 
 
 class Replacement(Answer, frozen=True, kw_only=True):
-    """How far a node with a new disk has come, as the leader sees it."""
+    """The catch-up progress of a node whose disk was replaced, as seen by the leader."""
 
     node: str
     connected: bool
     standing: Standing | None
     incarnation: int | None
-    """The number of its disk; a new disk has another. None while the leader has not heard it."""
+    """Identifies its disk: a new disk has a new number. None until the node contacts the leader."""
     match_index: int
-    """What its disk is known to hold…"""
+    """The highest log index known to be on its disk."""
     commit_index: int
-    """… of what is committed."""
+    """The highest committed log index."""
     snapshot_percent: int | None
-    """How much of the snapshot that it is being sent has arrived; None while there is none."""
+    """Progress of the snapshot transfer to it; None if there is no transfer."""
     quorum: int
-    """How many members must vote for anything to be committed."""
+    """The number of voters needed to commit an entry."""
     voters: list[str]
-    """The other members that vote and are in touch."""
+    """The other voters that are connected."""
 
 
 class QueueView(Answer, frozen=True):
-    """A queue's depth: replicated counts, and what only the leader knows (else None)."""
+    """The depth of a queue. Figures that only the leader knows are null on other nodes."""
 
     name: str
     scheduled: int
@@ -58,17 +59,17 @@ class QueueView(Answer, frozen=True):
     oldest_due_ms: int | None
     waiting_claims: int | None
     skipped: int = 0
-    """Occurrences left out by rule, or taken back, since the queue began."""
+    """Occurrences that were skipped by policy or withdrawn since the queue was created."""
 
 
 class ClusterView(Answer, frozen=True, kw_only=True):
-    """The cluster as the answering node sees it."""
+    """The state of the cluster, as seen by the responding node."""
 
     cluster: str
     node: str
     version: str
     core: str | None = None
-    """The build that the answering node runs: "compiled" or "interpreted"."""
+    """The build that the responding node runs: "compiled" or "interpreted"."""
     role: Literal["leader", "follower", "candidate"]
     serving: bool
     leader: str | None
@@ -77,31 +78,29 @@ class ClusterView(Answer, frozen=True, kw_only=True):
     applied_index: int
     log_time_ms: int
     feature_level: int = 1
-    """Which operations may be used; it rises once every node supports a higher one."""
+    """Determines which features are enabled. It rises once every node supports a higher level."""
     state_digest: str | UnsetType = UNSET
     nodes: list[NodeView]
     queues: list[QueueView]
     totals: dict[str, int]
     obstacle: str | None = None
-    """What keeps the node from voting, or the cluster from a leader, in a sentence.
-
-    Also that log time is ahead."""
+    """Explains why the node cannot vote or the cluster has no leader, or that log time is ahead."""
     log_time_ahead_ms: int = 0
-    """How far log time is ahead of the answering node's time; 0 if it is not."""
+    """How far log time is ahead of the responding node's time; 0 if it is not."""
     clock_warning: str | None = None
-    """Names the nodes whose wall clocks disagree with the cluster's time, in a sentence."""
+    """Names the nodes whose wall clocks disagree with the cluster's time."""
 
 
 class SnapshotBegun(Answer, frozen=True, kw_only=True):
-    """A node has begun to write a snapshot; `index` is the log position that it covers."""
+    """A node has started to write a snapshot that covers the log up to `index`."""
 
     node: str
     index: int
 
 
 class TimeRepaired(Answer, frozen=True):
-    """Log time is not ahead of the leader's clock any more."""
+    """The response to a time repair: log time is no longer ahead of the leader's clock."""
 
     rewound_ms: int
-    """How far this request set it back; 0 if it was not ahead, or was repaired already."""
+    """How far this request moved log time back; 0 if it was not ahead."""
     log_time_ms: int

@@ -1,4 +1,4 @@
-"""Dead letters: giving them a new attempt budget, and forgetting them."""
+"""Messages that replay and purge dead letters."""
 
 from __future__ import annotations
 
@@ -22,16 +22,16 @@ DeadIds = Annotated[list[str], Meta(min_length=1, max_length=MAX_BATCH)]
 
 
 class Replay(Request, frozen=True):
-    """Give dead executions a new attempt budget; their history stays."""
+    """A request to run dead executions again with a new attempt budget. Their history is kept."""
 
     execution_ids: DeadIds
 
 
 class Replayed(Answer, frozen=True):
-    """What a replay did to one execution.
+    """The result of replaying one execution.
 
-    "expired": no attempt of it may begin any more. "key_taken": its job had ended, and another
-    has its idempotency key by now.
+    "expired": its expiry time has passed. "key_taken": its job had ended, and another job now has
+    its idempotency key.
     """
 
     execution_id: str
@@ -39,36 +39,36 @@ class Replayed(Answer, frozen=True):
 
 
 class ReplayAnswers(Answer, frozen=True):
-    """The answers to a replay, in order."""
+    """The results of a replay, in request order."""
 
     results: list[Replayed]
 
 
 class Purge(Request, frozen=True):
-    """Forget dead executions."""
+    """A request to delete dead executions."""
 
     execution_ids: DeadIds
 
 
 class Purged(Answer, frozen=True):
-    """What a purge did to one execution."""
+    """The result of purging one execution."""
 
     execution_id: str
     status: Literal["purged", "not_dead", "unknown"]
 
 
 class PurgeAnswers(Answer, frozen=True):
-    """The answers to a purge, in order."""
+    """The results of a purge, in request order."""
 
     results: list[Purged]
 
 
 class DeadSelection(Request, frozen=True, kw_only=True):
-    """Dead letters to which all that is given here applies; the newest `limit` of them.
+    """Selects the newest `limit` dead letters that match all given filters.
 
-    `error_type` is that of the last attempt, exactly ("" for none). `died_after` (included) and
-    `died_before` (not included) are ISO 8601 instants with an offset, or epoch milliseconds.
-    `cursor` goes on where a former answer ended.
+    `error_type` must equal the error type of the last attempt ("" for none). `died_after`
+    (inclusive) and `died_before` (exclusive) are ISO 8601 timestamps with an offset, or epoch
+    milliseconds. `cursor` continues from a previous response.
     """
 
     queue: NamedQueue | None = None
@@ -82,11 +82,11 @@ class DeadSelection(Request, frozen=True, kw_only=True):
 
 
 class DeadMoved(Answer, frozen=True, omit_defaults=True):
-    """What became of a page of a selection: how many were found, and how many of these moved.
+    """The result for one page of a selection: how many matched, and how many were processed.
 
-    The others had left the dead letters meanwhile, or are not replayed: they have expired, their
-    job was cancelled, or its idempotency key is another job's by now. `cursor` leads to the next
-    page; None: there are no more.
+    The rest had already left the dead letters, or cannot be replayed: they expired, their job was
+    cancelled, or another job now has their idempotency key. `cursor` selects the next page; it is
+    null on the last one.
     """
 
     matched: int

@@ -1,4 +1,4 @@
-"""What happened to executions and jobs, as the event stream tells it."""
+"""Messages of the event stream."""
 
 from __future__ import annotations
 
@@ -32,26 +32,26 @@ EventType = Literal[
     "job.completed",
     "job.reopened",
 ]
-"""Each is explained in the protocol."""
+"""The protocol reference describes each type."""
 
 OLDEST = "oldest"
-"""Stands for the place behind which a node keeps everything."""
+"""The stream position just before the oldest event that a node retains."""
 
 
 class Event(Answer, frozen=True, kw_only=True, omit_defaults=True):
-    """One thing that happened. Its id tells its place in the log; ids rise as they come.
+    """One state change. `id` is its position in the log; ids increase along the stream.
 
-    Events of an execution have `execution_id` and those that follow up to `error_type`, as far as
-    they apply; `state` is the one that it is in now, None when it is gone. Events of a job have
-    `version` and `name`; those that tell of nominal times without an execution have their
-    `count`, and the first and the last of them.
+    Execution events have the fields from `execution_id` to `error_type`, where they apply. `state`
+    is the execution's new state, and is absent if it was deleted. Job events have `version` and
+    `name`. Events about occurrences that got no execution have `count`, `first_nominal_at` and
+    `last_nominal_at`.
     """
 
     id: str
     type: str
-    """An `EventType`, or one that a newer node knows."""
+    """An `EventType`, or a type that was added in a later release."""
     at: str
-    """Log-time."""
+    """The log time of the change."""
     queue: str
     job_id: str
     execution_id: str | None = None

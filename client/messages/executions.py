@@ -1,4 +1,4 @@
-"""Executions, as people see them."""
+"""Views of executions and their attempts."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from timeball.client.messages.base import Answer, ExecutionStateName
 
 
 class AttemptView(Answer, frozen=True):
-    """One lease of an execution, with its outcome."""
+    """One attempt: a lease of an execution to a worker, and its outcome."""
 
     number: int
     worker: str
@@ -25,11 +25,11 @@ class AttemptView(Answer, frozen=True):
     message: str
     backtrace: str = ""
     progress: Any = None
-    """The latest that its worker said of how far it had come; null: nothing."""
+    """The latest progress that the worker reported; None if it reported none."""
 
 
 class ExecutionView(Answer, frozen=True):
-    """One occurrence of a job. `retry` is a scheduled execution that has been tried before."""
+    """One run of a job, with its attempts. The state `retry` means waiting for another attempt."""
 
     execution_id: str
     job_id: str
@@ -37,7 +37,7 @@ class ExecutionView(Answer, frozen=True):
     state: ExecutionStateName
     reason: str
     origin: Literal["timetable", "trigger", "backfill"] | None
-    """Who asked for an occurrence of a recurring job."""
+    """What created this execution of a recurring job."""
     nominal_at: str
     due_at: str
     due: bool
@@ -48,7 +48,7 @@ class ExecutionView(Answer, frozen=True):
     result: Any
     attempts: list[AttemptView]
     expires_at: str | None = None
-    """No attempt begins then or later."""
+    """No attempt starts at or after this time."""
 
 
 class ExecutionList(Answer, frozen=True, omit_defaults=True):

@@ -1,4 +1,4 @@
-"""What is done to jobs: changes, pauses, triggers, backfills; and why they ran when they did."""
+"""Messages that update, pause, trigger, backfill and explain jobs, and preview schedules."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from timeball.client.messages.schedules import Retry, Schedule, Timetable
 
 
 class JobUpdate(Request, frozen=True, kw_only=True):
-    """New parts of a job's definition; what is left out stays as it is.
+    """A partial update of a job. Omitted fields keep their values.
 
-    What an execution began with it keeps to its end; those to come follow the new definition.
-    Requirements, tags and expiry are the job's own, at any moment: of what is not leased, all
-    follows them. `expires_at` is for a job that runs once; None takes away what there was.
+    An execution that has started keeps the old definition; later ones use the new one. Changes to
+    `requires`, `tags` and expiry apply immediately to every execution that is not leased.
+    `expires_at` is only for one-time jobs. Null removes a timeout or an expiry.
     """
 
     payload: Any = UNSET
@@ -59,7 +59,7 @@ class JobUpdate(Request, frozen=True, kw_only=True):
 
 
 class JobPut(JobOptions, frozen=True, kw_only=True):
-    """The whole definition of a recurring job that has a name: created, or changed to this."""
+    """The complete definition of a named recurring job, which is created or updated to match."""
 
     queue: NamedQueue = "default"
     payload: Any = None
@@ -71,7 +71,7 @@ class JobPut(JobOptions, frozen=True, kw_only=True):
 
 
 class JobChanged(Answer, frozen=True, omit_defaults=True):
-    """The answer to an update, a put, a pause or a resume."""
+    """The response to an update, put, pause or resume of a job."""
 
     status: Literal["created", "changed", "unchanged"]
     job_id: str
@@ -82,24 +82,27 @@ class JobChanged(Answer, frozen=True, omit_defaults=True):
 
 
 class PauseRequest(Request, frozen=True):
-    """Why a timetable is paused, for those who find it so."""
+    """A request to pause a recurring job. `reason` is shown to anyone who reads the job."""
 
     reason: Annotated[str, Meta(max_length=500)] = ""
 
 
 class ResumeRequest(Request, frozen=True):
-    """What becomes of the nominal times that fell into the pause: skipped, or caught up by the
-    schedule's catch-up rule."""
+    """A request to resume a recurring job.
+
+    `missed` decides what happens to occurrences that fell within the pause: they are skipped, or
+    handled by the schedule's `catch_up` policy.
+    """
 
     missed: MissedInPause = "skip"
 
 
 class TriggerRequest(Request, frozen=True):
-    """The body of a trigger, which need not have one: there is nothing to say."""
+    """The optional body of a trigger request. It has no fields."""
 
 
 class JobTriggered(Answer, frozen=True):
-    """The answer to a trigger; "skipped" by the overlap rule."""
+    """The response to a trigger. "skipped" means that the overlap policy prevented the run."""
 
     status: Literal["created", "duplicate", "skipped"]
     job_id: str
@@ -107,14 +110,14 @@ class JobTriggered(Answer, frozen=True):
 
 
 class BackfillRequest(Request, frozen=True):
-    """The range of past nominal times to run, both ends included."""
+    """The range of past nominal times to run. Both ends are inclusive."""
 
     start: Instant
     until: Instant
 
 
 class JobBackfilled(Answer, frozen=True, omit_defaults=True):
-    """Which executions a backfill made, and which of the range were there already."""
+    """The ids of the executions that a backfill created, and of those that already existed."""
 
     job_id: str
     created: list[str]
@@ -124,8 +127,12 @@ class JobBackfilled(Answer, frozen=True, omit_defaults=True):
 
 
 class FireView(Answer, frozen=True):
-    """A nominal time to come: as UTC, on the wall clock of the rule that names it, and when it
-    is due, with the jitter. `why` tells what is unusual about it; `excluded`: it will not run."""
+    """An upcoming occurrence of a schedule.
+
+    `nominal_at` is its scheduled time in UTC, and `local` the same time in `time_zone`. `due_at`
+    includes jitter. If `excluded` is true, it will not run. `why` explains anything unusual, such
+    as a daylight saving time change.
+    """
 
     nominal_at: str
     local: str
@@ -136,9 +143,10 @@ class FireView(Answer, frozen=True):
 
 
 class FateView(Answer, frozen=True):
-    """What became of `count` nominal times, from first to last.
+    """The outcome (`fate`) of `count` consecutive occurrences, from `first_at` to `last_at`.
 
-    `fired` ones have an execution (`state` is its state) as long as it is kept.
+    A `fired` occurrence has an `execution_id` and a `state` for as long as its execution is
+    retained.
     """
 
     first_at: str
@@ -151,7 +159,7 @@ class FateView(Answer, frozen=True):
 
 
 class JobExplained(Answer, frozen=True):
-    """Why a recurring job ran when it did, and when it will: past fates, newest first."""
+    """The past outcomes of a recurring job, newest first, and its upcoming occurrences."""
 
     job_id: str
     state: Literal["active", "completed", "cancelled"]
@@ -164,16 +172,16 @@ class JobExplained(Answer, frozen=True):
 
 
 class SchedulePreview(Request, frozen=True, kw_only=True):
-    """A schedule to look at, without creating anything."""
+    """A request to list the next `count` occurrences of a schedule without creating a job."""
 
     schedule: Schedule
     after: Instant | None = None
-    """Fires strictly later than this; default: now."""
+    """Only occurrences strictly later than this are listed. Default: now."""
     count: Annotated[int, Meta(ge=1, le=100)] = 5
 
 
 class SchedulePreviewed(Answer, frozen=True, omit_defaults=True):
-    """The schedule as it is understood, with every default, and its next fires."""
+    """The parsed schedule with all defaults filled in, and its next occurrences."""
 
     schedule: Schedule
     fires: list[FireView]

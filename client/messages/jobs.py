@@ -1,4 +1,4 @@
-"""Jobs: creating them, and how they look."""
+"""Messages that create, read and cancel jobs."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ from timeball.client.messages.schedules import Retry, Schedule
 
 
 class Idempotency(Request, frozen=True):
-    """How the idempotency key of a job holds, and what a request is answered that comes later.
+    """How long and where a job's idempotency key is reserved, and how a duplicate is treated.
 
-    The key holds `until` its window ends (`window_ms` from the create; None: the cluster's
-    `idempotency_window_ms`), or until its job has ended and nothing of it is under way. It is known
-    in the whole cluster, or in the job's queue alone. `on_duplicate` is about this request: it is
-    answered with the job that has the key, or refused (`DuplicateJob`).
+    With `until="window_ends"` the key is reserved for `window_ms` after the create (default: the
+    cluster's `idempotency_window_ms`). With `until="job_ends"` it is reserved until the job has
+    ended and no worker holds it. `scope` is the whole cluster or the job's queue. `on_duplicate`
+    applies to this request: return the existing job, or reject the request (`DuplicateJob`).
     """
 
     window_ms: Annotated[int, Meta(ge=1, le=MAX_DELAY_MS)] | None = None
@@ -53,11 +53,12 @@ class Idempotency(Request, frozen=True):
 
 
 class NewJob(JobOptions, frozen=True, omit_defaults=True):
-    """A job to create. Without a schedule it is due at once.
+    """A job to create. Without a schedule it is due immediately.
 
-    `idempotency` says how its `idempotency_key` holds, where the defaults do not fit.
-    `expires_at` is for a job that runs once: an ISO 8601 instant with an offset, or epoch
-    milliseconds. With `expires_after_ms` too, the earlier of both counts.
+    `priority` is 0 to 9; higher runs first. Jobs with different `partition_key`s share their queue
+    fairly. `timeout_ms` limits each attempt. `idempotency` overrides the defaults for
+    `idempotency_key`. `expires_at` is only for one-time jobs: an ISO 8601 timestamp with an offset,
+    or epoch milliseconds. If `expires_after_ms` is also set, the earlier time applies.
     """
 
     queue: NamedQueue = "default"
@@ -90,14 +91,14 @@ class NewJob(JobOptions, frozen=True, omit_defaults=True):
 
 
 class NewJobs(Request, frozen=True):
-    """A batch of jobs. The request id makes an unknown outcome safe to repeat."""
+    """A batch of jobs to create. `request_id` makes the request safe to retry."""
 
     jobs: Annotated[list[NewJob], Meta(min_length=1, max_length=MAX_BATCH)]
     request_id: RequestId | None = None
 
 
 class JobCreated(Answer, frozen=True, omit_defaults=True):
-    """What became of one job of a create."""
+    """The result of creating one job."""
 
     status: Literal["created", "duplicate", "refused"]
     job_id: str = ""
@@ -105,46 +106,51 @@ class JobCreated(Answer, frozen=True, omit_defaults=True):
     next_fires: list[str] = msgspec.field(default_factory=list)
     problem: Problem | None = None
     place: int | None = None
-    """Of a batch, from 0: where the answer does not hold all of it."""
+    """The job's zero-based position in the batch. Set only in a minimal response."""
     warnings: list[str] = msgspec.field(default_factory=list)
     """Input that was accepted but probably does not mean what was intended."""
 
 
 class JobsCreated(Answer, frozen=True):
-    """The answer to a batch create: one result per job in order, or if a minimal one is preferred,
-    those that were not created."""
+    """The response to a batch create: one result per job, in request order.
+
+    With `Prefer: return=minimal` it lists only the jobs that were not created.
+    """
 
     results: list[JobCreated]
     applied_index: int
 
 
 class Paused(Answer, frozen=True):
-    """Since when a timetable makes no occurrences, and why."""
+    """When and why a recurring job was paused."""
 
     since_at: str
     reason: str
 
 
 class TimetableView(Answer, frozen=True):
-    """How a recurring job's timetable stands. Each nominal time up to `planned_at` is in one
-    of `fired` (a run of its own, made or to come), `coalesced`, `skipped` and `missed`."""
+    """The status of a recurring schedule.
+
+    Every occurrence up to `planned_at` is counted in exactly one of `fired` (it has or will have
+    its own run), `coalesced`, `skipped` and `missed`.
+    """
 
     name: str | None
     planned_at: str
     ended: bool
     paused: Paused | None
     parked: str | None
-    """Why it stands still, if it failed: resume or edit it."""
+    """The error that stopped the schedule, if any. Resume or update the job to continue."""
     fired: int
     coalesced: int
     skipped: int
     missed: int
     runs: int | None = None
-    """Runs that have started so far; those triggered or backfilled count while they are kept."""
+    """Runs started so far. Triggered and backfilled runs count only while they are retained."""
 
 
 class KeyView(Answer, frozen=True):
-    """How a job's idempotency key holds; `expires_at` is when its window ends (None: has none)."""
+    """The scope and lifetime of a job's idempotency key. `expires_at` is the end of its window."""
 
     scope: KeyScope
     until: KeyUntil
@@ -152,7 +158,7 @@ class KeyView(Answer, frozen=True):
 
 
 class JobView(Answer, frozen=True):
-    """A job as people see it."""
+    """A job's definition and status."""
 
     job_id: str
     queue: str
@@ -168,10 +174,10 @@ class JobView(Answer, frozen=True):
     next_fires: list[str]
     execution_counts: dict[str, int]
     version: int
-    """Counts the definitions that it has had; the `ETag` of the job."""
+    """Increases with each change of the definition; it is the job's `ETag`."""
     timetable: TimetableView | None
     idempotency: KeyView | None = None
-    """How its idempotency key holds; None without one, and once the key is free again."""
+    """None if the job has no idempotency key, or the key has been released."""
     concurrency_key: str = ""
     requires: tuple[str, ...] = ()
     tags: tuple[str, ...] = ()
@@ -180,7 +186,7 @@ class JobView(Answer, frozen=True):
 
 
 class JobList(Answer, frozen=True, omit_defaults=True):
-    """One page of jobs, newest first; `cursor` asks for the next page (None: the last)."""
+    """One page of jobs, newest first. `cursor` selects the next page; null on the last."""
 
     jobs: list[JobView]
     cursor: str | None
@@ -190,7 +196,7 @@ class JobList(Answer, frozen=True, omit_defaults=True):
 
 
 class JobCancelled(Answer, frozen=True):
-    """The answer to a cancel: "cancelled", "requested" (a worker still holds it) or "finished"."""
+    """The response to a cancel. "requested" means that a worker still holds an execution."""
 
     job_id: str
     status: Literal["cancelled", "requested", "finished"]

@@ -1,4 +1,4 @@
-"""What few jobs ask for, beside their queue: who gets them, how many at a time, and until when."""
+"""Optional job settings: concurrency key, required worker tags, search tags and expiry."""
 
 from __future__ import annotations
 
@@ -11,23 +11,23 @@ from timeball.client.messages.base import MAX_DELAY_MS, Duration, Request
 
 MAX_TAG = 64
 MAX_TAGS = 16
-"""Tags of a job, and as many that its workers must offer."""
+"""Maximum number of `tags`, and of `requires`, of one job."""
 MAX_OFFERED = 64
-"""Tags that a claim offers."""
+"""Maximum number of tags in a claim."""
 
 Tag = Annotated[str, Meta(min_length=1, max_length=MAX_TAG)]
 Tags = Annotated[tuple[Tag, ...], Meta(max_length=MAX_TAGS)]
-"""A set: order and repeats mean nothing."""
+"""A set: order and duplicates are ignored."""
 ExpiresAfter = Annotated[int, Meta(ge=1, le=MAX_DELAY_MS)]
 
 
 class JobOptions(Request, frozen=True, kw_only=True):
-    """What a job can ask for whether it recurs or not.
+    """Optional settings of one-time and recurring jobs.
 
-    Of the jobs of a queue that share a `concurrency_key` only so many are leased at a time, by
-    the queue's settings. Only claims whose `tags` hold all of `requires` get its executions.
-    `tags` are for finding it. No attempt of an execution begins `expires_after_ms` after its
-    nominal time or later: it is skipped then.
+    The queue's settings limit how many jobs with the same `concurrency_key` run at once. Only
+    workers whose tags include all of `requires` receive the job. `tags` are for searching. An
+    execution is skipped if no attempt has started `expires_after_ms` after its nominal time, and no
+    retry starts after that.
     """
 
     concurrency_key: Annotated[str, Meta(max_length=255)] = ""

@@ -1,4 +1,4 @@
-"""Queues: their settings, and how they stand."""
+"""Messages that read and change the settings and status of queues."""
 
 from __future__ import annotations
 
@@ -9,20 +9,19 @@ from msgspec import UNSET, Meta, UnsetType
 from timeball.client.messages.base import Answer, Duration, Request
 
 QueueState = Literal["active", "paused", "draining"]
-"""A paused queue hands nothing out; a draining one takes no new jobs."""
+"""A paused queue delivers nothing. A draining queue accepts no new jobs."""
 HeldBackBy = Literal["paused", "max_concurrency", "rate_limit", "max_concurrency_per_key"]
-"""Which setting of a queue keeps due executions from claims that wait."""
+"""A queue setting that currently prevents due executions from being delivered."""
 Concurrency = Annotated[int, Meta(ge=1, le=1_000_000)]
 
 
 class RateLimit(Request, frozen=True, kw_only=True):
-    """In the long run, at most `executions` are handed out in each `per_ms`; up to `burst` at
-    once."""
+    """Delivers on average at most `executions` every `per_ms`, and at most `burst` at once."""
 
     executions: Annotated[int, Meta(ge=1, le=1_000_000)]
     per_ms: Annotated[int, Meta(ge=1, le=86_400_000)] = 1_000
     burst: Annotated[int, Meta(ge=1, le=1_000_000)] | None = None
-    """After a pause; None: as many as `executions`."""
+    """The most executions delivered at once after an idle period. Default: `executions`."""
 
     if TYPE_CHECKING:
 
@@ -32,18 +31,18 @@ class RateLimit(Request, frozen=True, kw_only=True):
 
 
 class QueueSettings(Request, frozen=True, kw_only=True):
-    """All settings of a queue; what is left out has no bound."""
+    """All settings of a queue. An omitted limit means unlimited."""
 
     state: QueueState = "active"
     max_concurrency: Concurrency | None = None
-    """Executions that workers hold at a time…"""
+    """The most executions that may be leased at once."""
     max_concurrency_per_key: Concurrency | None = None
-    """… and those of jobs with one `concurrency_key`."""
+    """The most executions with the same `concurrency_key` that may be leased at once."""
     rate_limit: RateLimit | None = None
 
 
 class QueueUpdate(Request, frozen=True, kw_only=True):
-    """New settings of a queue; what is left out stays as it is, and null takes a bound away."""
+    """A partial update of a queue. Omitted fields keep their values; null removes a limit."""
 
     state: QueueState | UnsetType = UNSET
     max_concurrency: Concurrency | UnsetType | None = UNSET
@@ -52,14 +51,14 @@ class QueueUpdate(Request, frozen=True, kw_only=True):
 
 
 class QueueStateRequest(Request, frozen=True):
-    """The body of a pause, a drain or a resume, which need not have one: the path says it all."""
+    """The optional body of a queue's pause, drain or resume request. It has no fields."""
 
 
 class QueueDetails(Answer, frozen=True, kw_only=True):
-    """A queue: its settings with their version, and how much it holds.
+    """A queue's settings, their version, and its execution counts.
 
-    What only the leader knows is null while the node that was asked cannot reach one. A queue
-    whose settings are the default, which bounds nothing, is at version 0.
+    Figures that only the leader knows are null if the responding node cannot reach it. A queue with
+    default settings (no limits) is at version 0.
     """
 
     name: str
@@ -72,16 +71,16 @@ class QueueDetails(Answer, frozen=True, kw_only=True):
     leased: int
     dead: int
     ready: int | None
-    """Due executions that no claim has taken."""
+    """Executions that are due and not yet claimed."""
     oldest_due_ms: int | None
     waiting_claims: int | None
     held_back_by: list[HeldBackBy] | None
-    """Which settings keep ready executions from being handed out at the moment."""
+    """The settings that currently prevent ready executions from being delivered."""
     applied_index: int
 
 
 class QueueList(Answer, frozen=True):
-    """Queues by name; `cursor` leads to the next page."""
+    """One page of queues, sorted by name. `cursor` selects the next page."""
 
     queues: list[QueueDetails]
     cursor: str | None

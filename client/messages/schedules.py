@@ -1,7 +1,7 @@
-"""When jobs run: schedules, timetables with their rules, and retries.
+"""Schedules and retry policies.
 
-Fields have their wire types. The constructors also take Python's time types, which the client
-converts when it sends a request; the `__init__` declarations tell type checkers so.
+Fields are annotated with their wire types. The constructors also accept Python's time types, which
+the client converts when it sends a request; the `__init__` stubs declare this to type checkers.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from timeball.client.messages.base import (
 
 
 class At(Request, frozen=True, tag_field="type", tag="at"):
-    """Once, at an instant: ISO 8601 with an offset, or epoch milliseconds. Past: due at once."""
+    """Run once at `time`: ISO 8601 with an offset, or epoch milliseconds. If past, run now."""
 
     time: Instant
 
@@ -40,7 +40,7 @@ class At(Request, frozen=True, tag_field="type", tag="at"):
 
 
 class After(Request, frozen=True, tag_field="type", tag="after"):
-    """Once, `delay_ms` after the cluster accepted the job."""
+    """Run once, `delay_ms` after the cluster accepts the job."""
 
     delay_ms: Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)]
 
@@ -50,11 +50,11 @@ class After(Request, frozen=True, tag_field="type", tag="after"):
 
 
 class DatesExcluded(Request, frozen=True, tag_field="type", tag="dates"):
-    """Whole days of a calendar, each `YYYY-MM-DD` or `YYYY-MM-DD/YYYY-MM-DD` (both included)."""
+    """Excludes whole days, each `YYYY-MM-DD` or an inclusive range `YYYY-MM-DD/YYYY-MM-DD`."""
 
     dates: Annotated[list[Annotated[str, Meta(max_length=21)]], Meta(min_length=1, max_length=366)]
     time_zone: TimeZone | None = None
-    """None: that of the schedule's first cron rule, or UTC."""
+    """Default: the zone of the schedule's first cron rule, or UTC."""
 
     if TYPE_CHECKING:
 
@@ -64,7 +64,7 @@ class DatesExcluded(Request, frozen=True, tag_field="type", tag="dates"):
 
 
 class WindowExcluded(Request, frozen=True, tag_field="type", tag="window"):
-    """All times that a cron expression matches; whole minutes, if it has five fields."""
+    """Excludes the times that a cron expression matches (whole minutes, if it has five fields)."""
 
     expression: CronText
     time_zone: TimeZone | None = None
@@ -75,11 +75,11 @@ class WindowExcluded(Request, frozen=True, tag_field="type", tag="window"):
 
 
 class Recurring(Request, frozen=True, kw_only=True):
-    """What every timetable can have: bounds, jitter, exclusions, and rules for what goes amiss.
+    """Options of all recurring schedules: bounds, jitter, exclusions, catch-up and overlap.
 
-    `start` and `until` bound nominal times (both included), `max_runs` the occurrences made.
-    `jitter_ms` delays all of a job's occurrences by one constant share of it, which differs
-    from job to job.
+    `start` and `until` are inclusive bounds on nominal times. `max_runs` limits the number of
+    occurrences. `jitter_ms` delays every occurrence of a job by the same fraction of that time; the
+    fraction differs between jobs.
     """
 
     start: Instant | None = None
@@ -91,12 +91,12 @@ class Recurring(Request, frozen=True, kw_only=True):
     )
     catch_up: CatchUp = "one"
     catch_up_window_ms: Annotated[int, Meta(ge=1, le=MAX_DELAY_MS)] | None = None
-    """What was missed longer ago than this is not caught up; None: no bound."""
+    """Occurrences that were missed longer ago than this are not run. None: no limit."""
     catch_up_limit: Annotated[int, Meta(ge=1, le=10_000)] = 1_000
-    """How many missed occurrences `all` runs at most: the newest, oldest first."""
+    """With `catch_up="all"`, only this many of the latest missed occurrences run, oldest first."""
     overlap: Overlap = "allow"
     pause_on_failure: bool = False
-    """Pause the timetable when an execution goes to the dead letters."""
+    """Pause the schedule when one of its executions becomes a dead letter."""
 
 
 class _RecurringOptions(TypedDict, total=False):
@@ -113,7 +113,7 @@ class _RecurringOptions(TypedDict, total=False):
 
 
 class EveryRule(Request, frozen=True, tag_field="type", tag="every"):
-    """Every `interval_ms`, counted from `anchor` (default: the creation), without drift."""
+    """Part of a union: every `interval_ms` from `anchor` (default: creation), without drift."""
 
     interval_ms: IntervalMs
     anchor: Instant | None = None
@@ -124,7 +124,7 @@ class EveryRule(Request, frozen=True, tag_field="type", tag="every"):
 
 
 class CronRule(Request, frozen=True, tag_field="type", tag="cron"):
-    """By the wall clock of `time_zone` (IANA name); see `Cron`."""
+    """Part of a union: a cron expression in `time_zone` (an IANA name); see `Cron`."""
 
     expression: CronText
     time_zone: TimeZone = "UTC"
@@ -135,7 +135,7 @@ class CronRule(Request, frozen=True, tag_field="type", tag="cron"):
 
 
 class AtRule(Request, frozen=True, tag_field="type", tag="at"):
-    """At given instants."""
+    """Part of a union: a list of timestamps."""
 
     times: Annotated[list[Instant], Meta(min_length=1, max_length=1_000)]
 
@@ -145,7 +145,7 @@ class AtRule(Request, frozen=True, tag_field="type", tag="at"):
 
 
 class Every(Recurring, frozen=True, tag_field="type", tag="every"):
-    """Every `interval_ms`, counted from `anchor` (default: the creation), without drift."""
+    """Run every `interval_ms`, counted from `anchor` (default: creation), without drift."""
 
     interval_ms: IntervalMs
     anchor: Instant | None = None
@@ -161,11 +161,11 @@ class Every(Recurring, frozen=True, tag_field="type", tag="every"):
 
 
 class Cron(Recurring, frozen=True, tag_field="type", tag="cron"):
-    """By the wall clock of `time_zone` (IANA name).
+    """Run on a cron expression, evaluated in `time_zone` (an IANA name).
 
-    `expression` has five fields (minute hour day-of-month month day-of-week), or six with
-    the seconds FIRST, or is a name such as `@daily` (docs/guides/cron.md); the answer to a create
-    echoes the next fires.
+    `expression` has five fields (minute hour day-of-month month day-of-week), or six with the
+    seconds FIRST, or is a name such as `@daily`; see the cron guide. The response to a create lists
+    the next occurrences.
     """
 
     expression: CronText
@@ -182,7 +182,7 @@ class Cron(Recurring, frozen=True, tag_field="type", tag="cron"):
 
 
 class Union(Recurring, frozen=True, tag_field="type", tag="union"):
-    """Several schedules of one job: the times that any of them names, equal ones once."""
+    """Run at every time that any of `schedules` matches. Coinciding times run once."""
 
     schedules: Annotated[list[EveryRule | CronRule | AtRule], Meta(min_length=1, max_length=16)]
 
@@ -204,14 +204,18 @@ ErrorType = Annotated[str, Meta(min_length=1, max_length=MAX_ERROR_TYPE)]
 
 
 class Retry(Request, frozen=True):
-    """The retry policy: how often, how soon, and after which failures not at all.
+    """A retry policy: how many attempts, how far apart, and which errors are final.
 
-    The delay after the n-th attempt failed is, by `backoff`: `exponential`, `initial_ms` times
-    `multiplier_pct` per cent to the power of n − 1; `linear`, n times `initial_ms`; `fixed`,
-    `initial_ms`; `list`, the n-th of `delays_ms`, or the last. `max_ms` caps it, and
-    `jitter_pct` per cent of it are replaced by a share that differs between executions and
-    attempts: 100 spreads retries over the whole delay. A failure whose error type is exactly
-    one of `non_retryable_errors` goes straight to the dead letters.
+    The delay after the n-th failed attempt depends on `backoff`:
+
+    - `exponential`: `initial_ms` × (`multiplier_pct` / 100)^(n − 1)
+    - `linear`: n × `initial_ms`
+    - `fixed`: `initial_ms`
+    - `list`: the n-th item of `delays_ms`, or its last item
+
+    `max_ms` caps the delay. `jitter_pct` percent of it is randomised per execution and attempt; 100
+    spreads retries over the whole delay. A failure whose error type equals one of
+    `non_retryable_errors` makes the execution a dead letter immediately.
     """
 
     max_attempts: Annotated[int, Meta(ge=1, le=10_000)] = 5

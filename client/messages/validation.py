@@ -297,10 +297,10 @@ def _describe_number(kind: inspect.IntType | inspect.FloatType) -> str:
     return f"{noun} that is {' and '.join(given)}" if given else noun
 
 
-def _size(least: int | None, most: int | None, unit: str) -> str:
-    if most is None:
-        return f" of {least} or more {unit}" if least else ""
-    return f" of {least} to {most} {unit}" if least else f" of at most {most} {unit}"
+def _size(low: int | None, high: int | None, unit: str) -> str:
+    if high is None:
+        return f" of {low} or more {unit}" if low else ""
+    return f" of {low} to {high} {unit}" if low else f" of at most {high} {unit}"
 
 
 def _got(value: Any, detail: str) -> str:

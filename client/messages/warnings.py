@@ -14,11 +14,11 @@ INSTANT_FIELDS = frozenset(
     {"time", "times", "start", "until", "anchor", "after", "expires_at"}
     | {f"{what}_{side}" for what in ("created", "due", "died") for side in ("after", "before")}
 )
-"""Fields and query parameters that hold instants."""
+"""Fields and query parameters that hold timestamps."""
 SCHEDULE_FIELDS = frozenset({"schedule", "schedules", "exclude"})
 """Fields that hold schedules or their parts."""
 EPOCH_SECONDS = range(946_684_800, 10**11)
-"""As milliseconds these are instants in 1970 to 1973; as seconds, in 2000 or later."""
+"""As milliseconds these numbers are dates in 1970 to 1973; as seconds, in 2000 or later."""
 
 _DAYS = ("sun", "mon", "tue", "wed", "thu", "fri", "sat")
 _DAY_NUMBER = re.compile(r"(?<![#/0-9])[0-9]+")
@@ -43,12 +43,12 @@ def warnings_for(request: Request, prefix: str = "") -> list[str]:
 
 
 def epoch_seconds_hint(number: float) -> str:
-    """Explain an instant that is plausible only as epoch seconds; empty for any other."""
+    """Return a warning if a timestamp is plausible only as epoch seconds, else ""."""
     if not EPOCH_SECONDS.start <= number < EPOCH_SECONDS.stop:
         return ""
     read, meant = (datetime.fromtimestamp(seconds, UTC) for seconds in (number / 1000, number))
     return (
-        f"{number} looks like epoch seconds, but instants are epoch milliseconds, so it means "
+        f"{number} looks like epoch seconds, but timestamps are epoch milliseconds, so it means "
         f"{read:%Y-%m-%d}; for {meant:%Y-%m-%dT%H:%M:%SZ} use {round(number * 1000)}"
     )
 

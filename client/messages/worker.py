@@ -22,9 +22,9 @@ from timeball.client.messages.options import MAX_OFFERED, Tag
 
 
 class Claim(Request, frozen=True, kw_only=True):
-    """Ask for at most `max_executions` due executions of a queue, waiting up to `wait_ms`.
+    """A request for up to `max_executions` due executions, waiting up to `wait_ms` for the first.
 
-    `tags` are what the worker offers: it gets what requires nothing else.
+    `tags` are the worker's capabilities: it receives only jobs whose `requires` are all among them.
     """
 
     queue: NamedQueue = "default"
@@ -37,17 +37,16 @@ class Claim(Request, frozen=True, kw_only=True):
 
 
 class Withdrawals(Request, frozen=True):
-    """Claims that nobody waits for any more, by their request ids."""
+    """The request ids of abandoned claims whose leases should be released."""
 
     request_ids: Annotated[list[RequestId], Meta(min_length=1, max_length=MAX_BATCH)]
 
 
 class Delivery(Answer, frozen=True):
-    """A leased execution. `token` decides whose report counts: send it with every report.
+    """A leased execution. Send `token`, its fencing token, with every heartbeat and report.
 
-    `idempotency_key` names this occurrence for effects outside, the same on every attempt.
-    `lease_ms` is a length, to be measured on the worker's own monotonic clock from the
-    moment that it sent the claim.
+    `idempotency_key` is the same on every attempt; use it to deduplicate side effects. `lease_ms`
+    is a duration: measure it on the worker's monotonic clock from when the claim was sent.
     """
 
     execution_id: str
@@ -65,17 +64,18 @@ class Delivery(Answer, frozen=True):
 
 
 Instruction = Literal["quiet", "terminate"]
-"""What a worker can be told: to claim no more and finish what it has; and then to end."""
+""""quiet": stop claiming and finish running work. "terminate": do the same, then exit."""
 
 
 class Claimed(Answer, frozen=True, omit_defaults=True):
-    """The answer to a claim; empty when nothing came due in time.
+    """The response to a claim. `executions` is empty if nothing became due in time.
 
-    A worker with an `instruction` gets nothing, and at once, until it is taken back.
+    While a worker has an `instruction`, its claims return immediately and empty.
 
-    Two fields answer `Prefer: lease=reserved`. With `reserved`, these attempts begin with `start`
-    or with a heartbeat that is not `buffered`, and a last attempt must not run before its `start`
-    is accepted. With `may_prefetch`, the queue has no limits that claiming ahead would use up.
+    Two fields respond to `Prefer: lease=reserved`. `reserved` means that these attempts begin with
+    `start` or with a heartbeat that is not `buffered`, and that a last attempt must not run until
+    its `start` is accepted. `may_prefetch` means that the queue has no limits that prefetching
+    would use up.
     """
 
     request_id: str
@@ -86,21 +86,24 @@ class Claimed(Answer, frozen=True, omit_defaults=True):
 
 
 class Hold(Request, frozen=True):
-    """An execution as its holder names it."""
+    """Identifies a lease: an execution and its fencing token."""
 
     execution_id: str
     token: Token
 
 
 class Holds(Request, frozen=True):
-    """A batch of holds: to start or to release."""
+    """A batch of leases to start or release."""
 
     items: Annotated[list[Hold], Meta(min_length=1, max_length=MAX_BATCH)]
 
 
 class Beat(Request, frozen=True, omit_defaults=True):
-    """A heartbeat. `progress`, how far the attempt has come, is any small value; without it what
-    was told before stands. `buffered` extends a reserved lease without starting its attempt."""
+    """A heartbeat, which extends a lease.
+
+    `progress` is any small value; if it is omitted, the previous one is kept. `buffered` extends a
+    reserved lease without starting its attempt.
+    """
 
     execution_id: str
     token: Token
@@ -115,7 +118,7 @@ class Heartbeats(Request, frozen=True):
 
 
 class Success(Request, frozen=True):
-    """An execution done. `result` is kept with it; `started_ms` is the worker's own stamp."""
+    """Reports a successful attempt. `result` is stored; `started_ms` is by the worker's clock."""
 
     execution_id: str
     token: Token
@@ -130,9 +133,10 @@ class Successes(Request, frozen=True):
 
 
 class Failure(Request, frozen=True):
-    """An attempt failed. `retry_after_ms` overrides the policy; `non_retryable` ends it.
+    """Reports a failed attempt.
 
-    Of a `backtrace` that is too long the end is kept.
+    `retry_after_ms` overrides the retry policy's delay. `non_retryable` prevents further attempts.
+    If `backtrace` is too long, its end is kept.
     """
 
     execution_id: str
@@ -152,13 +156,13 @@ class Failures(Request, frozen=True):
 
 
 class SingleHold(Request, frozen=True):
-    """A hold on the execution that the path names."""
+    """The fencing token for the execution in the request path."""
 
     token: Token
 
 
 class SingleBeat(Request, frozen=True, omit_defaults=True):
-    """A heartbeat of the execution that the path names; see `Beat`."""
+    """A heartbeat for the execution in the request path; see `Beat`."""
 
     token: Token
     progress: Any = None
@@ -166,7 +170,7 @@ class SingleBeat(Request, frozen=True, omit_defaults=True):
 
 
 class SingleSuccess(Request, frozen=True):
-    """The execution that the path names is done; see `Success`."""
+    """Reports the success of the execution in the request path; see `Success`."""
 
     token: Token
     result: Any = None
@@ -174,7 +178,7 @@ class SingleSuccess(Request, frozen=True):
 
 
 class SingleFailure(Request, frozen=True):
-    """An attempt at the execution that the path names failed; see `Failure`."""
+    """Reports a failed attempt of the execution in the request path; see `Failure`."""
 
     token: Token
     error_type: str = ""
@@ -189,35 +193,41 @@ ReportVerdict = Literal["accepted", "duplicate", "stale", "finished", "unknown"]
 
 
 class Report(Answer, frozen=True, omit_defaults=True):
-    """The answer to one report. `status` is what a single request would have answered.
+    """The result of one report. `status` is the HTTP status that it would have had on its own.
 
-    accepted 200; duplicate 200 (the same report counted before); stale 409 (the lease was
-    lost and granted anew); finished 409 (terminal with another outcome); unknown 404 (never
-    existed, or trimmed after it finished).
+    - `accepted` (200)
+    - `duplicate` (200): the same report was already accepted
+    - `stale` (409): the lease was lost and the execution was leased again
+    - `finished` (409): the execution ended with another outcome
+    - `unknown` (404): it never existed, or was deleted after its retention period
     """
 
     execution_id: str
     verdict: ReportVerdict
     status: int
     place: int | None = None
-    """Of a batch, from 0: where the answer does not hold all of it."""
+    """The report's zero-based position in the batch. Set only in a minimal response."""
 
 
 class Reports(Answer, frozen=True):
-    """The answers to a batch of reports, in order; if a minimal one is preferred, those to what
-    was not accepted."""
+    """The results of a batch of reports, in request order.
+
+    With `Prefer: return=minimal` it lists only the reports that were not accepted.
+    """
 
     results: list[Report]
 
 
 class Heartbeat(Answer, frozen=True, omit_defaults=True):
-    """The answer to one heartbeat.
+    """The result of one heartbeat.
 
-    `extended`: go on, the lease runs `lease_remaining_ms` from now. `cancel_requested`: the
-    same, but stop as soon as you can. `lost`: somebody else holds it; stop, report nothing.
-    `finished`: it is terminal; stop beating. `instruction` is what its worker is told, if it
-    still holds the lease. `wanted` answers a `buffered` heartbeat: another worker is waiting for
-    this work, so release it.
+    - `extended`: continue; the lease lasts another `lease_remaining_ms`
+    - `cancel_requested`: the lease is extended, but stop as soon as possible
+    - `lost`: another worker holds the execution; stop and report nothing
+    - `finished`: the execution has ended; stop sending heartbeats
+
+    `instruction` is the worker's current instruction, if it still holds the lease. `wanted`
+    responds to a `buffered` heartbeat: another worker is waiting for this execution, so release it.
     """
 
     execution_id: str
@@ -228,20 +238,20 @@ class Heartbeat(Answer, frozen=True, omit_defaults=True):
 
 
 class HeartbeatAnswers(Answer, frozen=True):
-    """The answers to a batch of heartbeats, in order."""
+    """The results of a batch of heartbeats, in request order."""
 
     results: list[Heartbeat]
 
 
 class InstructionRequest(Request, frozen=True):
-    """The body of what a worker is told, which need not have one: the path says it all."""
+    """The optional body of a worker's quiet, terminate or resume request. It has no fields."""
 
 
 class WorkerDetails(Answer, frozen=True, kw_only=True):
-    """What a worker is told: the workers that claim under this name, which need not exist."""
+    """The current instruction for a worker name. No worker of that name needs to exist."""
 
     name: str
     instruction: Instruction | None
     instructed_at: str | None
-    """Since when; it is forgotten a day later."""
+    """When the instruction was given. It expires a day later."""
     applied_index: int

@@ -1,6 +1,6 @@
-"""A cluster for users' own tests: real rules, virtual time, no sockets, no disk, no waiting.
+"""An in-process cluster for your tests: real scheduling rules in virtual time, without I/O.
 
-    async def test_a_letter_is_sent_at_the_third_attempt():
+    async def test_an_email_is_sent_on_the_third_attempt():
         async with VirtualCluster(start="2026-03-08T06:00Z") as cluster:
             client = cluster.client()
             async with Worker(client, tasks=[send]):
@@ -8,12 +8,10 @@
                 await cluster.run_until_idle()
             assert len((await client.execution(job.execution_id)).attempts) == 3
 
-`VirtualCluster` is for asyncio, `SyncVirtualCluster` for everything else. The guide is
-docs/guides/testing-your-jobs.md.
-A cluster runs the code of a node: `pip install 'timeball[server]'`.
+Use `VirtualCluster` with asyncio and `SyncVirtualCluster` without it; see
+docs/guides/testing-your-jobs.md. Both run the server's code: `pip install 'timeball[server]'`.
 
-This package is the one part of the client that imports the cluster, and nothing imports it
-(decision 0020).
+This is the only part of the client that imports the server (decision 0020).
 """
 
 from timeball.client import aliases
@@ -24,7 +22,7 @@ try:
     from timeball.client.testing.virtual_time import TimeStood
 except ModuleNotFoundError as error:
     raise ModuleNotFoundError(
-        f"a virtual cluster runs the code of a node: pip install 'timeball[server]' ({error})",
+        f"a virtual cluster needs the server package: pip install 'timeball[server]' ({error})",
         name=error.name,
     ) from error
 

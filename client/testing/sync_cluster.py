@@ -1,7 +1,7 @@
-"""The virtual cluster for tests without asyncio: it has an event loop of its own.
+"""`SyncVirtualCluster`: the virtual cluster for tests that do not use asyncio.
 
-The loop runs in the test's thread, and only while the test calls: for an answer, or to let time
-pass. So between two calls everything stands still, workers too.
+It has its own event loop, which runs in the test's thread and only during calls. Between two calls
+nothing runs, not even workers.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ T = TypeVar("T")
 
 
 class SyncVirtualCluster:
-    """A `VirtualCluster` for plain functions: ``with SyncVirtualCluster() as cluster:``.
+    """A `VirtualCluster` for plain test functions: ``with SyncVirtualCluster() as cluster:``.
 
-    Options, calls and exceptions are those of `VirtualCluster`. It can not be used where an event
-    loop runs already.
+    It has the arguments, methods and exceptions of `VirtualCluster`. It cannot be used inside a
+    running event loop.
     """
 
     def __init__(
@@ -73,7 +73,7 @@ class SyncVirtualCluster:
         attempt_timeout_ms: Duration = 5_000,
         read_your_writes: bool = True,
     ) -> SyncClient:
-        """Make a client of this cluster, for the test and for handlers that run in threads."""
+        """Return a new `SyncClient` for this cluster, for the test or for handlers in threads."""
         loop = self._runner.get_loop()
         return SyncClient(
             URL,
@@ -87,8 +87,9 @@ class SyncVirtualCluster:
 
     @contextmanager
     def working(self, make: Callable[[Client], Worker]) -> Iterator[Worker]:
-        """Have a worker at work whenever time passes; `make` makes it of a client:
-        ``with cluster.working(lambda client: Worker(client, tasks=[send])):``.
+        """Run the worker that `make` builds from a client, until the block ends.
+
+        Example: ``with cluster.working(lambda client: Worker(client, tasks=[send])):``.
         """
 
         async def begin() -> Worker:
@@ -104,7 +105,7 @@ class SyncVirtualCluster:
 
     @contextmanager
     def unreachable(self) -> Iterator[None]:
-        """Cut the network between this cluster and all its clients, workers too."""
+        """Disconnect all clients and workers from the cluster until the block ends."""
         cut = self._cluster.unreachable()
 
         async def begin() -> None:
@@ -118,12 +119,12 @@ class SyncVirtualCluster:
 
     @property
     def now(self) -> datetime:
-        """The present of the cluster, in UTC."""
+        """The current virtual time, in UTC."""
         return self._cluster.now
 
     @property
     def now_ms(self) -> int:
-        """The present of the cluster, in epoch milliseconds."""
+        """The current virtual time, in epoch milliseconds."""
         return self._cluster.now_ms
 
     def advance(
@@ -136,7 +137,7 @@ class SyncVirtualCluster:
         seconds: float = 0,
         milliseconds: float = 0,
     ) -> None:
-        """Let time pass, and all be done that can be done by then."""
+        """Advance time by the sum of the arguments, running everything that becomes due."""
         self._run(
             self._cluster.advance(
                 by,
@@ -149,15 +150,15 @@ class SyncVirtualCluster:
         )
 
     def advance_to(self, instant: Instant) -> None:
-        """Like `advance`, up to an instant. Raises ValueError for one that has passed."""
+        """Like `advance`, up to a timestamp. Raises ValueError if it is in the past."""
         self._run(self._cluster.advance_to(instant))
 
     def run_due(self, *, within: timedelta = DAY) -> timedelta:
-        """Let all be run that is due; see `VirtualCluster.run_due`."""
+        """Run all executions that are due; see `VirtualCluster.run_due`."""
         return self._run(self._cluster.run_due(within=within))
 
     def run_until_idle(self, *, within: timedelta = DAY) -> timedelta:
-        """Let everything be run that there is; see `VirtualCluster.run_until_idle`."""
+        """Run all executions, including retries; see `VirtualCluster.run_until_idle`."""
         return self._run(self._cluster.run_until_idle(within=within))
 
     def _run(self, work: Coroutine[Any, Any, T]) -> T:
@@ -167,5 +168,5 @@ class SyncVirtualCluster:
         try:
             return self._runner.run(work)
         except RuntimeError:
-            work.close()  # a loop runs here already: it was never begun
+            work.close()  # another loop is running in this thread, so it never started
             raise

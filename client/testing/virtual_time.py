@@ -1,18 +1,18 @@
-"""Virtual time for one event loop: it passes only while everything waits, and costs nothing.
+"""Virtual time for one event loop: it jumps forward whenever every task is waiting.
 
-The loop stays whose it is, with its tasks and sockets; what is replaced is its clock and its wait:
+The loop keeps its tasks and sockets. Only its clock and its selector's wait are replaced:
 
-    something can run                   it runs; no time passes
-    all wait, the first for a timer     that timer's instant is now
-    all wait, work goes on elsewhere    real time: a thread or process (see `elsewhere`)
-    all wait, and no timer is set       real time, as in any loop
+    a task can run                          it runs; no time passes
+    all wait, and a timer is set            time jumps to that timer
+    all wait, with work outside the loop    real time passes (see `elsewhere`)
+    all wait, and no timer is set           real time passes, as in any loop
 
-So `asyncio.sleep`, timeouts and long polls end at their exact instant, in their order, at once.
-Time moves in whole microseconds, or chains of timers would drift, by what floating point rounds.
+So `asyncio.sleep`, timeouts and long polls end immediately, in order, at their exact virtual time.
+Time moves in whole microseconds; otherwise rounding errors would add up along a chain of timers.
 
-This module alone touches what is not public in asyncio: a loop's `_selector`, and its
-`_clock_resolution`, within which a timer is due. (Its own, a nanosecond, is less than what a loop's
-time can tell apart after 194 days: a timer whose very instant has come would never be due.)
+Only this module uses private parts of asyncio: the loop's `_selector`, and its `_clock_resolution`,
+the tolerance within which a timer is due. The default of one nanosecond is below the precision of a
+float after 194 days, so a timer would then never become due.
 """
 
 from __future__ import annotations
@@ -25,21 +25,21 @@ from contextlib import contextmanager
 from typing import Any
 
 MAX_WAIT_MS = 24 * 3_600_000
-"""So much virtual time passes in vain at most while a test waits for something."""
+"""The most virtual time that may pass while a test waits without advancing time itself."""
 _NUDGE_S = 1e-6
-"""Instants lie so far behind whole milliseconds: who truncates the time must read what is meant."""
+"""Keeps times just above whole milliseconds, so that truncating them gives the intended value."""
 _RESOLUTION_S = 2e-6
 
 
 class TimeStood(Exception):
-    """A test waits for what does not come: a day of virtual time has passed, and it waits still."""
+    """A test has waited for a whole day of virtual time for something that never happened."""
 
 
 class VirtualTime:
-    """The virtual time of the loop that runs, from its making to `release`.
+    """Controls the time of the running event loop, from construction until `release`.
 
-    `patience_s` is how long, in real seconds, it stands still for each piece of work elsewhere.
-    Raises RuntimeError for a loop that is not asyncio's own, or has one already.
+    `patience_s` is how long, in real seconds, time stays frozen for each piece of work outside the
+    loop. Raises RuntimeError if the loop is not asyncio's own or already has virtual time.
     """
 
     def __init__(self, start_ms: int, patience_s: float) -> None:
@@ -51,7 +51,9 @@ class VirtualTime:
                 f"{type(loop).__qualname__}: run these tests without uvloop"
             )
         if "select" in vars(selector):
-            raise RuntimeError("this event loop has virtual time already: one cluster at a time")
+            raise RuntimeError(
+                "this event loop already has virtual time: use one cluster at a time"
+            )
         self._loop: Any = loop
         self._selector = selector
         self._real_select: Callable[[float | None], list[Any]] = selector.select
@@ -60,7 +62,7 @@ class VirtualTime:
         self._start_ms = start_ms
         self._patience_s = patience_s
         self._elsewhere: dict[object, float] = {}
-        """Work that is waited for, and the real instant up to which."""
+        """Work outside the loop, and the real time until which it freezes virtual time."""
         self._at_rest: list[asyncio.Future[None]] = []
         self._asked = 0
         self._waited_s = 0.0
@@ -74,7 +76,7 @@ class VirtualTime:
         loop.time = lambda: self._now_s
 
     def release(self) -> None:
-        """Let real time pass again; the loop's clock goes on from where it stands."""
+        """Return to real time. The loop's clock continues from its current value."""
         if "select" not in vars(self._selector):
             return
         loop = self._loop
@@ -96,7 +98,7 @@ class VirtualTime:
     # --- letting it pass ---------------------------------------------------------------------
 
     async def pass_until(self, instant_ms: int) -> None:
-        """Let time pass up to an instant, and all be done that can be done by then."""
+        """Advance to a time in epoch milliseconds, and run everything that is due by then."""
         reached = self._loop.create_future()
         at_s = self._begin_s + (instant_ms - self._start_ms) / 1_000
         timer = self._loop.call_at(at_s, _end, reached)
@@ -108,14 +110,14 @@ class VirtualTime:
         await self.rest()
 
     async def rest(self) -> None:
-        """Wait until nothing is left to do at this instant."""
+        """Wait until nothing is left to run at the current time."""
         future = self._loop.create_future()
         self._at_rest.append(future)
         await future
 
     @contextmanager
     def asked(self) -> Iterator[None]:
-        """While the test itself has asked for time to pass, any length of it may."""
+        """Lift `MAX_WAIT_MS` while the test is advancing time on purpose."""
         self._asked += 1
         try:
             yield
@@ -125,7 +127,7 @@ class VirtualTime:
 
     @contextmanager
     def elsewhere(self) -> Iterator[None]:
-        """Work that the loop does not see goes on: time stands still, for as long as patience."""
+        """Freeze time for work that the loop cannot see, for at most `patience_s`."""
         piece = object()
         self._elsewhere[piece] = time.monotonic() + self._patience_s
         try:
@@ -179,9 +181,8 @@ class VirtualTime:
             if self._waited_s * 1_000 > MAX_WAIT_MS:
                 self._waited_s = 0.0
                 raise TimeStood(
-                    f"the test waits, and {MAX_WAIT_MS // 3_600_000} hours of virtual time have "
-                    "passed: what it waits for does not come (to let more time pass, "
-                    "advance the cluster)"
+                    f"the test is still waiting after {MAX_WAIT_MS // 3_600_000} hours of virtual "
+                    "time; if it needs more time than that, call cluster.advance()"
                 )
         passed_us = round((self._now_s + by_s - self._begin_s) * 1_000_000)
         self._now_s = self._begin_s + passed_us / 1_000_000

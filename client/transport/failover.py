@@ -1,23 +1,23 @@
-"""Which node to ask next, and when: the rules by which a call survives the loss of any node.
+"""Decides which node a request tries next, and after what pause.
 
-Pure: the clock's reading is an argument and the random numbers are handed in, so every rule
-is tested in virtual time. One call makes a bounded number of attempts within its deadline:
+This module is pure: the time and the random generator are arguments, so every rule is tested in
+virtual time. A call makes a bounded number of attempts within its deadline:
 
-    trouble            next attempt                              may it have happened?
-    UNREACHABLE        the next node, at once                    no
-    NO_LEADER          the next node, at once                    no
-    BROKEN             the next node, at once                    yes
-    TIMED_OUT          the next node, at once                    yes
+    failure            next attempt                              may have been applied?
+    UNREACHABLE        the next node, immediately                no
+    NO_LEADER          the next node, immediately                no
+    BROKEN             the next node, immediately                yes
+    TIMED_OUT          the next node, immediately                yes
     OUTCOME_UNKNOWN    the next node, after a pause              yes
     INTERNAL           the next node, after a pause              yes
     OVERLOADED         the next node, after a pause              no
-    BEHIND             the next node, at once                    no
-    STORAGE_FULL       the next node, at once                    no
+    BEHIND             the next node, immediately                no
+    STORAGE_FULL       the next node, immediately                no
 
-"At once" holds until each node has been asked in this round; then there is a pause too. A
-pause is what the cluster asked for (`Retry-After`) plus "full jitter": a uniform share of an
-exponentially growing bound, which keeps many clients from returning in step. Every other
-answer is final. A repeat keeps the method, the body and the request id of the first attempt.
+Once every node has been tried in a round, there is a pause in any case. A pause is the cluster's
+`Retry-After` plus "full jitter": a uniform random fraction of an exponentially growing bound, which
+keeps clients from retrying in step. Any other response is final. A retry has the same method, body
+and request id as the first attempt.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from random import Random
 from typing import NamedTuple
 
 MAX_ATTEMPTS = 100
-"""Most attempts of one call, whatever its deadline allows."""
+"""Maximum number of attempts of one call, whatever its deadline allows."""
 MIN_ATTEMPT_MS = 10
 """With less time than this before the deadline no further attempt is made."""
 AVOID_LEADER_MS = 30_000
@@ -36,21 +36,21 @@ AVOID_LEADER_MS = 30_000
 
 
 class FailureKind(enum.Enum):
-    """How an attempt can end that is worth another."""
+    """A retryable failure of one attempt. The value completes a sentence about the node."""
 
     UNREACHABLE = "could not be reached"
-    NO_LEADER = "knows no leader"
-    BROKEN = "broke the connection before it answered"
-    TIMED_OUT = "did not answer in time"
+    NO_LEADER = "has no leader"
+    BROKEN = "closed the connection before responding"
+    TIMED_OUT = "did not respond in time"
     OUTCOME_UNKNOWN = "does not know the outcome"
-    INTERNAL = "failed inside"
-    OVERLOADED = "is at its limit"
-    BEHIND = "has not applied that far"
-    STORAGE_FULL = "has no room on its disk"
+    INTERNAL = "had an internal error"
+    OVERLOADED = "is overloaded"
+    BEHIND = "has not caught up"
+    STORAGE_FULL = "has a full disk"
 
 
 class RetryRule(NamedTuple):
-    """What a trouble means for the next attempt and for the truth about this one."""
+    """Whether a failure is retried immediately, and whether the attempt may have been applied."""
 
     at_once: bool
     maybe_applied: bool
@@ -70,29 +70,29 @@ RULES = {
 
 
 class Backoff(NamedTuple):
-    """Bounds of the pauses: the nth pause is uniform in [0, min(cap, base × 2ⁿ⁻¹)]."""
+    """Bounds the pauses between retries: the nth is uniform in [0, min(cap_ms, base_ms × 2ⁿ⁻¹)]."""
 
     base_ms: int = 50
     cap_ms: int = 2_000
 
     def bound_ms(self, pauses: int) -> int:
-        """Longest pause after `pauses` earlier ones."""
+        """Return the upper bound of the pause that follows `pauses` earlier ones."""
         return min(self.cap_ms, self.base_ms << min(pauses, 30))
 
     def draw_ms(self, pauses: int, rng: Random) -> int:
-        """Draw a pause with full jitter."""
+        """Return a random pause between 0 and `bound_ms(pauses)`."""
         return round(rng.uniform(0, self.bound_ms(pauses)))
 
 
 class Nodes:
-    """The nodes of a cluster in rotation, with the one that answered last in front.
+    """The nodes of a cluster in rotation, starting with the one that responded last.
 
-    Shared by all calls of a client. Every node serves every request, so a client stays with
-    the node that works and moves on when that one fails or names the leader.
+    All calls of a client share it. Every node serves every request, so a client stays with a
+    working node and moves on when that node fails or names the leader.
 
-    `leader` is where submits and other ordinary writes go first, which saves the forwarding hop.
-    Claims, heartbeats and reports stay with `preferred`: a follower notices a silent leader
-    within an election timeout, a client only when its attempt times out.
+    Submits and other ordinary writes go to `leader` first, which saves the forwarding hop. Claims,
+    heartbeats and reports stay with `preferred`: a follower notices a silent leader within an
+    election timeout, a client only when its attempt times out.
     """
 
     def __init__(self, urls: Sequence[str]) -> None:
@@ -114,18 +114,18 @@ class Nodes:
             self.leader = ""
 
     def after(self, url: str) -> str:
-        """Give the node behind `url` in the rotation."""
+        """Return the node that follows `url` in the rotation."""
         return self.urls[(self.urls.index(url) + 1) % len(self.urls)]
 
     def answered(self, url: str) -> None:
-        """Stay with a node that answered."""
+        """Prefer a node that has responded."""
         self.preferred = url
 
     def failed(self, url: str, leader: str) -> None:
-        """Leave a node that failed: for the leader that it named, if it is one of ours.
+        """Move on from a failed node, to the leader that it named if that URL is configured.
 
-        A leader's address that is not in the configuration (a container's name, say) may
-        not be reachable from here and is not followed.
+        Any other leader address (a container name, for example) is ignored: it may not be reachable
+        from here.
         """
         if leader in self.urls and leader != url:
             self.preferred = leader
@@ -134,7 +134,7 @@ class Nodes:
 
 
 class NextAttempt(NamedTuple):
-    """The next attempt: ask `url` after `pause_ms`."""
+    """Send the request to `url` after `pause_ms`."""
 
     url: str
     pause_ms: int
@@ -162,7 +162,7 @@ class Attempts:
     def after(
         self, failure: FailureKind, now_ms: int, *, retry_after_ms: int = 0, leader: str = ""
     ) -> NextAttempt | None:
-        """Choose the next attempt after a trouble at `now_ms`; None: the call has failed."""
+        """Choose the next attempt after a failure at `now_ms`. None means giving up."""
         rule = RULES[failure]
         self.maybe_applied |= rule.maybe_applied
         self._retry_afters_ms.append(max(0, retry_after_ms))
@@ -187,7 +187,7 @@ class Attempts:
         return NextAttempt(self.url, pause_ms)
 
     def succeeded(self) -> None:
-        """Remember the node that answered."""
+        """Remember the node that responded."""
         if not self._direct:
             self._nodes.answered(self.url)
 

@@ -1,9 +1,9 @@
-"""One request's way through the cluster, without input or output of its own.
+"""The retry loop of one request, without I/O.
 
-`flow` is a generator: it yields what is to be done (`Send` a request, `Pause`), is sent what
-came of it (`Reply`, `NoReply`), and returns the typed answer or raises an exception of
-`timeball.client.errors`. Whoever drives it owns sockets and sleeping, so that an asynchronous
-and a synchronous client share every rule.
+`flow` is a generator. It yields steps (`Send` a request, `Pause`), receives their results (`Reply`,
+`NoReply`), and returns the typed response or raises an exception of `timeball.client.errors`. The
+transport that drives it does the I/O and the sleeping, so the asynchronous and the synchronous
+client share every rule.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ MSGPACK = "application/msgpack"
 _HEADERS = {"Accept": MSGPACK}
 _HEADERS_WITH_BODY = {"Accept": MSGPACK, "Content-Type": MSGPACK}
 _ENVELOPE_BYTES = 4 * 1024
-"""Room that a batch's body leaves for what surrounds its items."""
+"""Space in a batch's body that is reserved for the fields around its items."""
 _INDEX_DIGITS = len(str(MAX_INDEX))
 
 encode = msgspec.msgpack.Encoder(enc_hook=encode_time).encode
@@ -94,20 +94,20 @@ class Send(NamedTuple):
 
 
 class Pause(NamedTuple):
-    """Let this much time pass."""
+    """Sleep for this long."""
 
     pause_ms: int
 
 
 class Reply(NamedTuple):
-    """What a node answered."""
+    """A node's response."""
 
     status: int
     content_type: str
     body: bytes
     retry_after: str = ""
     applied_index: str = ""
-    """How far the state was that it was given from."""
+    """The log index of the state that the response is based on."""
     idempotent: bool = False
     """Whether the node promises that a repeat gets the outcome of the first attempt."""
     until_close: bool = False
@@ -117,14 +117,14 @@ class Reply(NamedTuple):
 
 
 class NoReply(NamedTuple):
-    """Why a node did not answer: UNREACHABLE, BROKEN or TIMED_OUT, with the cause."""
+    """Why there was no response: UNREACHABLE, BROKEN or TIMED_OUT, and the cause."""
 
     failure: FailureKind
     cause: str
 
 
 class Policy(NamedTuple):
-    """What all calls of a client share."""
+    """The retry state that all calls of a client share."""
 
     nodes: Nodes
     backoff: Backoff
@@ -137,17 +137,17 @@ Steps = Generator[Send | Pause, Reply | NoReply | None, T]
 
 
 def pausing(pause_ms: int) -> Steps[None]:
-    """Let time pass."""
+    """Return a flow that only sleeps."""
     yield Pause(pause_ms)
 
 
 def flow(call: Call[T], policy: Policy, timeout_ms: int, attempt_timeout_ms: int) -> Steps[T]:
-    """Drive one call to its answer, over as many attempts as its deadline allows.
+    """Retry one call until it gets a final response or its deadline passes.
 
-    `timeout_ms` bounds the whole call, `attempt_timeout_ms` one attempt, both on top of the
-    call's own `wait_ms`. A node that hangs never uses up more than half of the whole. Raises
-    the problem that a node answered; `Unavailable` or `Overloaded` when the time ran out and
-    certainly nothing happened; `OutcomeUnknown` when it ran out and something may have.
+    `timeout_ms` limits the whole call and `attempt_timeout_ms` one attempt, both in addition to the
+    call's `wait_ms`. A node that hangs uses at most half of the total. An error response is raised
+    as its exception. When the time runs out, this raises `Unavailable` or `Overloaded` if nothing
+    was applied, and `OutcomeUnknown` if something may have been.
     """
     now_ms = policy.now_ms()
     deadline_ms = now_ms + call.wait_ms + timeout_ms
@@ -247,7 +247,7 @@ def _headers(call: Call[Any]) -> dict[str, str]:
 
 
 def classify(reply: Reply | NoReply, url: str) -> tuple[FailureKind | None, errors.TimeballError]:
-    """Return a failed attempt's error, and its trouble if it is worth another attempt."""
+    """Return a failed attempt's kind (None if it is not retryable) and its exception."""
     if isinstance(reply, NoReply):
         return reply.failure, errors.Unavailable(f"{url} {reply.failure.value}: {reply.cause}")
     error = _error(reply, url)
@@ -296,14 +296,14 @@ def _seconds_ms(text: str) -> int:
 
 
 def _number(text: str, max_digits: int) -> int:
-    """Read a number of a header; 0 when it is none."""
+    """Parse a number from a header; 0 if it is not one."""
     return int(text) if text.isascii() and text.isdigit() and len(text) <= max_digits else 0
 
 
 def _rejection_error(
     error: errors.TimeballError, reply: Reply, attempts: Attempts, call: Call[Any]
 ) -> errors.TimeballError:
-    """Return a refusal, or `OutcomeUnknown` if an earlier attempt may have succeeded despite it."""
+    """Return a rejection, or `OutcomeUnknown` if an earlier attempt may have been applied."""
     if not (call.writes and attempts.maybe_applied) or reply.idempotent:
         return error
     from_proxy = type(error) is errors.TimeballError
@@ -321,7 +321,7 @@ def _rejection_error(
 def _exhausted_error(
     error: errors.TimeballError, attempts: Attempts, call: Call[Any]
 ) -> errors.TimeballError:
-    """Say what is known when no attempt is left: an early unknown outcome stays unknown."""
+    """Build the error for a call with no attempts left. An unknown outcome stays unknown."""
     message = f"{error.detail} ({call.method} {call.path}, {attempts.count} attempts)"
     kind = type(error)
     if call.writes and attempts.maybe_applied:

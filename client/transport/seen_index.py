@@ -1,4 +1,4 @@
-"""The highest log position that a client has seen, on which read-your-writes rests."""
+"""The highest log index that a client has seen, which read-your-writes depends on."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Following the event stream: from node to node, without a gap and without a repeat.
+"""Reads the server-sent event stream, and fails over between nodes without gaps or duplicates.
 
-A node's stream is a sequence of frames; each brings an event, or says up to where everything has
-been told. Whatever breaks it, the next node asked goes on behind the last frame.
+A stream is a sequence of frames. Each carries an event, or only an id up to which all events have
+been sent. After any interruption, the next node continues after the last frame.
 """
 
 from __future__ import annotations
@@ -26,42 +26,42 @@ from timeball.client.transport.flow import (
 )
 
 SILENCE_MS = 15_000
-"""A node says something every 5 s; one that is silent for so long is left."""
+"""A node sends a frame at least every 5 s. After this much silence the client fails over."""
 MAX_FRAME_BYTES = 1024 * 1024
 EVENT_STREAM = "text/event-stream"
 
 
 class ResponseStream(Protocol):
-    """An answer that comes in parts."""
+    """A response body that arrives in parts."""
 
     async def read(self) -> bytes | NoReply:
-        """Wait for the next part: empty at the end, NoReply when it broke before."""
+        """Wait for the next part: empty at the end, NoReply if the stream broke."""
         ...
 
     async def close(self) -> None:
-        """Read no more."""
+        """Stop reading."""
         ...
 
 
 class StreamTransport(Protocol):
-    """What a transport does for streams, besides flows."""
+    """The part of a transport that an event stream needs."""
 
     async def drive(self, steps: Steps[None]) -> None:
-        """Take a flow to its end."""
+        """Run a flow to completion."""
         ...
 
     async def open(self, send: Send) -> ResponseStream | Reply | NoReply:
-        """Send a request for a stream; anything but a success is read whole."""
+        """Send a request for a stream. An error response is read completely."""
         ...
 
 
 class FrameParser:
-    """Takes the bytes of a stream apart."""
+    """Splits the bytes of a stream into events."""
 
     def __init__(self) -> None:
         self._rest = b""
         self.last_id = ""
-        """Of the latest frame: everything up to there has been told."""
+        """The id of the latest frame. All events up to it have been received."""
 
     @property
     def is_partial(self) -> bool:
@@ -69,10 +69,10 @@ class FrameParser:
         return bool(self._rest.strip())
 
     def feed(self, data: bytes) -> Iterator[Event]:
-        """Yield the events that are whole by now; raises InternalError for what is none."""
+        """Yield the events that are now complete. Raises `InternalError` for malformed data."""
         *frames, self._rest = (self._rest + data).split(b"\n\n")
         if len(self._rest) > MAX_FRAME_BYTES:
-            raise errors.InternalError(f"a frame of more than {MAX_FRAME_BYTES} bytes")
+            raise errors.InternalError(f"an event stream frame exceeds {MAX_FRAME_BYTES} bytes")
         for frame in frames:
             found = dict(line.split(b": ", 1) for line in frame.split(b"\n") if b": " in line)
             event = self._event(found[b"data"]) if b"data" in found else None
@@ -91,12 +91,12 @@ class FrameParser:
 
 
 class EventFollower:
-    """One reader of the stream, wherever it is connected."""
+    """One reader of the event stream, across reconnects."""
 
     def __init__(
         self, transport: StreamTransport, policy: Policy, query: dict[str, str], timeout_ms: int
     ) -> None:
-        """`timeout_ms` bounds the search for a node, each time."""
+        """`timeout_ms` limits each attempt to find a node."""
         self._transport = transport
         self._policy = policy
         self._query = query
@@ -104,7 +104,7 @@ class EventFollower:
         self._empty_streams = 0
 
     async def events(self, follow: bool) -> AsyncGenerator[Event, None]:
-        """Yield what happens; unless it is to `follow`, until everything has been told."""
+        """Yield events. Without `follow`, stop after the latest one."""
         while True:
             opened = await self._connect()
             url = self._policy.nodes.preferred
@@ -124,12 +124,12 @@ class EventFollower:
                 await opened.close()
             self._policy.nodes.failed(url, "")
             self._empty_streams += 1
-            if self._empty_streams > 1:  # or a node that breaks each stream would be asked for ever
+            if self._empty_streams > 1:  # do not spin on a node that breaks every stream
                 backoff = self._policy.backoff
                 await self._pause(backoff.draw_ms(self._empty_streams, self._policy.rng))
 
     async def _connect(self) -> ResponseStream:
-        """Find a node that goes on from here; raises EventsGone when no node does."""
+        """Open the stream at the current position. Raises `EventsGone` if no node retains it."""
         nodes, now_ms = self._policy.nodes, self._policy.now_ms
         deadline_ms = now_ms() + self._timeout_ms
         attempts = Attempts(nodes, self._policy.backoff, self._policy.rng, deadline_ms)
@@ -166,7 +166,7 @@ class EventFollower:
 
 
 def _longest_history(gone: dict[str, errors.EventsGone]) -> errors.EventsGone:
-    """The refusal of the node that keeps the most."""
+    """Return the error of the node that retains the most events."""
     return min(gone.values(), key=lambda error: error.oldest_index or 0)
 
 
@@ -178,9 +178,9 @@ def stream_query(
     states: tuple[str, ...],
     follow: bool,
 ) -> dict[str, str]:
-    """Make the query of a stream; raises InvalidRequest for a negative position."""
+    """Build the query of a stream request. Raises `InvalidRequest` for a negative index."""
     if isinstance(after, int) and after < 0:
-        raise errors.InvalidRequest.at("after", f"a position of the log, or {OLDEST!r}")
+        raise errors.InvalidRequest.at("after", f"expected an event id, a log index or {OLDEST!r}")
     return {
         "after": "" if after is None else str(after),
         "queue": queue or "",

@@ -60,7 +60,7 @@ class _Pool:
 class SyncTransport:
     """Sends requests and keeps at most `connections` idle connections.
 
-    Its coroutines never suspend, so one step finishes them: see `timeball.client.api.sync_client`.
+    Its coroutines never suspend, so one step finishes them; see `SyncClient`.
     """
 
     def __init__(

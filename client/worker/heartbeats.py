@@ -148,7 +148,7 @@ class LeaseKeeper:
             return
         if response.verdict in ("lost", "finished", "unknown"):
             self.drop(lease)
-            lease.context.lose(f"the heartbeat was answered {response.verdict!r}")
+            lease.context.lose(f"the heartbeat returned {response.verdict!r}")
             post(self._loop, self._interrupted, lease)
             return
         lease.extend(sent_ms, response.lease_remaining_ms)

@@ -103,9 +103,9 @@ class Lease:
     def expire(self) -> None:
         """Mark the lease as lost because its local deadline has passed."""
         if self.timed_out:
-            self.context.lose(f"the attempt's timeout_ms, {self.delivery.timeout_ms}, is over")
+            self.context.lose(f"the attempt exceeded its timeout_ms of {self.delivery.timeout_ms}")
         else:
-            self.context.lose("no heartbeat was answered within the lease")
+            self.context.lose("no heartbeat succeeded before the lease expired")
 
     def _clip_deadline(self) -> None:
         if self.limit_ms <= self.deadline_ms:

@@ -136,7 +136,7 @@ class Session:
     def _instructed(self, instruction: Instruction | None) -> None:
         if instruction != self._instruction:
             self._instruction = instruction
-            log.warning("%s is told: %s", self._name, instruction or "resume")
+            log.warning("worker %s received instruction: %s", self._name, instruction or "resume")
         if instruction == "terminate" and not self.stopping:
             self.request_stop(self.grace_ms)
 

@@ -33,30 +33,38 @@ CONCURRENCY = 10
 
 
 class Worker:
-    """Runs handlers for the executions of one or several queues.
+    """Claims executions from one or more queues, runs their handlers and reports the outcomes.
 
-    ``Worker(client, "mail", send)`` runs `send` for one queue; ``Worker(client, tasks=[…])``
-    runs tasks, each from its own queue; `serve` and `serve_tasks` add queues before the start.
+    ``Worker(client, "mail", send)`` runs `send` for one queue. ``Worker(client, tasks=[…])`` runs
+    tasks, each from its own queue. `serve` and `serve_tasks` add queues before the start. Run it
+    with ``await worker.run()``, with ``async with``, or with `start` and `stop`. Durations are
+    milliseconds or timedeltas.
 
-    `concurrency` bounds how many handlers of a queue run at a time: one number for each queue, or
-    one by name. An async handler runs in the event loop, a plain function in a thread, or with
-    ``run_in="process"`` in a process of its own. `middleware` is called around each handler, the
-    first outermost.
+    Args:
+        client: An asynchronous `Client`, also for handlers that are plain functions.
+        queue: The queue that `handler` serves.
+        handler: A plain or async function that takes an `ExecutionContext`.
+        tasks: Functions decorated with `@task`.
+        concurrency: How many handlers of a queue run at once: one number, or a number per queue
+            name.
+        prefetch: How many executions to claim beyond the free slots; 0 turns it off. By default it
+            adapts: enough to keep short handlers busy, none for long ones, and an execution that
+            has not started after 30 ms is released.
+        run_in: Where `handler` runs: "loop", "thread" or "process". Default: the event loop for an
+            async function, else a thread.
+        middleware: Functions that wrap each handler; the first is the outermost.
+        lease_ms: The lease duration, extended while a handler runs. If the worker dies, its jobs
+            are redelivered after this long.
+        wait_ms: The duration of a long poll; capped at half the lease.
+        gather_ms: How long reports are collected into one batch. Default: 2.
+        name: The name shown in attempts and used by `Client.terminate_worker`. Default:
+            host-pid-random.
+        tags: The worker's capabilities. It receives only jobs whose `requires` are all among them.
+        wall_clock_ms: For tests: the wall clock, in epoch milliseconds.
 
-    `prefetch` is how many executions the worker claims beyond its free slots. By default it adapts:
-    enough to keep short handlers busy, none for long ones, and an execution that has not started
-    after 30 ms is released. A number fixes it, and 0 turns it off.
-
-    Each delivery gets a lease of `lease_ms`, extended while its handler runs. `wait_ms` bounds a
-    long poll, and is limited to half the lease. Reports are batched for `gather_ms`, by default 2.
-    `tags` are what the worker offers: executions of jobs that require more go to other workers.
-
-    Use as ``await Worker(…).run()``, which ends on SIGTERM, SIGINT and when the cluster is asked
-    to terminate it by its `name` (by default unique), or as an asynchronous context manager, or
-    with `start` and `stop`. `counts` holds how many executions were claimed, completed, failed,
-    released, lost and refused.
-
-    Raises ValueError and TypeError for options and handlers that cannot work.
+    Raises:
+        TypeError: A handler or task cannot run as configured.
+        ValueError: An option is out of range, or a queue has two handlers.
     """
 
     def __init__(
@@ -84,7 +92,7 @@ class Worker:
                 "and use a SyncClient themselves"
             )
         if (queue is None) != (handler is None):
-            raise TypeError("a queue and its handler are given together")
+            raise TypeError("queue and handler must be given together")
         self.client = client
         self.name = name or f"{socket.gethostname()}-{os.getpid()}-{client.new_request_id()[:8]}"
         defaults, lease_ms = client.surroundings, duration_ms(lease_ms, "lease_ms")
@@ -116,7 +124,7 @@ class Worker:
         prefetch: int | None = None,
         run_in: RunIn | None = None,
     ) -> Self:
-        """Run a handler for the executions of one more queue."""
+        """Add a queue and its handler, and return this worker. See `Worker` for the arguments."""
         if isinstance(handler, Task):
             raise TypeError(f"{handler.name} is a task: pass it as tasks=[{handler.name}]")
         chosen = check_importable(handling(handler, run_in))
@@ -131,7 +139,7 @@ class Worker:
         concurrency: int | Mapping[str, int] = CONCURRENCY,
         prefetch: int | None = None,
     ) -> Self:
-        """Run tasks, each for the executions of its queue that carry its name."""
+        """Add tasks and their queues, and return this worker. See `Worker` for the arguments."""
         for queue, route in TaskRoute.by_queue(tasks).items():
             self._add(queue, route, _task_name, concurrency, prefetch)
         return self
@@ -145,14 +153,14 @@ class Worker:
         prefetch: int | None,
     ) -> None:
         if self._session is not None:
-            raise RuntimeError("queues are added before a worker starts")
+            raise RuntimeError("cannot add a queue after the worker has started")
         if queue in self._queues:
-            raise ValueError(f"the queue {queue!r} has a handler already")
+            raise ValueError(f"queue {queue!r} already has a handler")
         slots = concurrency if isinstance(concurrency, int) else concurrency.get(queue, CONCURRENCY)
         if not 1 <= slots <= 100_000:
-            raise ValueError(f"concurrency is 1 to 100000, got {slots}")
+            raise ValueError(f"concurrency must be 1 to 100000, got {slots}")
         if prefetch is not None and not 0 <= prefetch <= 100_000:
-            raise ValueError(f"prefetch is 0 to 100000, or None to adapt, got {prefetch}")
+            raise ValueError(f"prefetch must be 0 to 100000, or None to adapt, got {prefetch}")
         self._queues[queue] = QueueOptions(route, handler_name, slots, prefetch)
 
     @property
@@ -179,7 +187,7 @@ class Worker:
         """Never called; `with` needs it before it calls `__enter__`."""
 
     def start(self) -> None:
-        """Begin to claim, in the running event loop."""
+        """Start the worker in the running event loop, without waiting. Raises RuntimeError."""
         self._start()
 
     async def run(self, *, grace_ms: Duration = GRACE_MS) -> None:
@@ -221,9 +229,9 @@ class Worker:
 
     def _start(self) -> Session:
         if self._session is not None:
-            raise RuntimeError("a worker starts once")
+            raise RuntimeError("this worker was already started; create a new Worker")
         if not self._queues:
-            raise RuntimeError("a worker serves at least one queue: give it a handler or tasks")
+            raise RuntimeError("this worker has no queues: give it a handler or tasks")
         try:
             asyncio.get_running_loop()
         except RuntimeError:

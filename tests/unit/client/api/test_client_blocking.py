@@ -122,7 +122,7 @@ def test_a_node_that_drips_its_answer_is_left_when_the_attempts_time_is_over() -
         dripping.start()
         url = f"http://127.0.0.1:{listener.getsockname()[1]}"
         client = SyncClient(url, timeout_ms=400, attempt_timeout_ms=300)
-        with client, pytest.raises(OutcomeUnknown, match="did not answer in time"):
+        with client, pytest.raises(OutcomeUnknown, match="did not respond in time"):
             client.create()
         stop.set()
         dripping.join()

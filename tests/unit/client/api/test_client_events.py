@@ -48,7 +48,7 @@ def test_frames_are_taken_apart_wherever_they_are_cut() -> None:
 def test_what_is_no_event_is_refused() -> None:
     with pytest.raises(InternalError, match="not an event"):
         list(FrameParser().feed(b"data: {}\n\n"))
-    with pytest.raises(InternalError, match="more than"):
+    with pytest.raises(InternalError, match="frame exceeds"):
         list(FrameParser().feed(b"data: " + b"x" * 2**20))
 
 

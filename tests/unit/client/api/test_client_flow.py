@@ -63,7 +63,7 @@ class Drive:
                     continue
                 self.sent.append(step)
                 answer = waiting.pop(0) if len(waiting) > 1 else waiting[0]
-                if isinstance(answer, NoReply) and answer.trouble is FailureKind.TIMED_OUT:
+                if isinstance(answer, NoReply) and answer.failure is FailureKind.TIMED_OUT:
                     self.now_ms += step.timeout_ms
                 step = steps.send(answer)
         except StopIteration as stop:

@@ -57,7 +57,7 @@ def test_a_quiet_worker_asks_seldom_and_works_again_when_it_is_resumed(kit, capl
 
     kit.run(scenario())
     said = [record.message for record in caplog.records]
-    assert said == ["w is told: quiet", "w is told: resume"]
+    assert said == ["worker w received instruction: quiet", "worker w received instruction: resume"]
 
 
 def test_a_quiet_worker_finishes_what_it_has(kit) -> None:

@@ -214,7 +214,7 @@ def test_leas_11_the_timeout_of_an_attempt_is_honoured_here_too(kit) -> None:
             [(at, error)] = ended
             assert 4.9 < at - began < 5.1
             assert isinstance(error, LeaseLost)
-            assert "timeout_ms, 5000, is over" in str(error)
+            assert "exceeded its timeout_ms of 5000" in str(error)
             assert len(peer.to(BEAT)) <= 6
             assert worker.counts["lost"] == 1
         assert not peer.to(COMPLETE) + peer.to(FAIL) + peer.to(RELEASE)
