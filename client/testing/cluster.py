@@ -1,4 +1,4 @@
-"""The virtual cluster for asynchronous tests; see the head of the package."""
+"""`VirtualCluster`: the virtual cluster for asyncio tests."""
 
 from __future__ import annotations
 
@@ -39,23 +39,26 @@ _SHOWN = 5
 
 
 class NotIdle(AssertionError):
-    """Executions are left when the time that they were given is over; the message names them."""
+    """Executions were still unfinished when the time limit passed. The message lists them."""
 
 
 class VirtualCluster:
-    """A cluster in this process, for tests: real rules, virtual time, neither sockets nor disk.
+    """An in-process cluster for tests: real scheduling rules in virtual time, without I/O.
 
-    ``async with VirtualCluster(start="2026-03-08T06:00Z") as cluster:`` begins at that instant.
-    From then on the running event loop has virtual time, for all that runs in it: time passes only
-    while everything waits, and costs nothing. The test lets it pass with `advance`, `advance_to`,
-    `run_due` and `run_until_idle`, or simply by waiting for something.
+    Inside ``async with VirtualCluster() as cluster:`` the whole event loop runs in virtual time,
+    which jumps forward whenever every task is waiting. Advance it with `advance`, `advance_to`,
+    `run_due` or `run_until_idle`, or by awaiting something.
 
-    `queues` names the queues that the cluster serves, if it does not serve any. `seed` decides
-    what is left to chance. `patience_s` is how long, in real seconds, time stands still for a
-    handler that runs in a thread or process, or for what `elsewhere` covers.
+    Args:
+        start: The initial virtual time.
+        queues: The only queues that the cluster serves. Default: any queue.
+        seed: Seeds all randomness, so that runs are reproducible.
+        patience_s: How long, in real seconds, virtual time stays frozen for a handler in a thread
+            or process, or for an `elsewhere` block.
 
-    Raises RuntimeError in an event loop that is not asyncio's own (uvloop), and while another
-    cluster has the loop; InvalidRequest for a start that is no instant.
+    Raises:
+        RuntimeError: The event loop is not asyncio's own (uvloop), or already has a cluster.
+        InvalidRequest: `start` is not a valid timestamp.
     """
 
     def __init__(
@@ -67,7 +70,7 @@ class VirtualCluster:
         patience_s: float = 5.0,
     ) -> None:
         if patience_s < 0:
-            raise ValueError(f"patience_s is at least 0, got {patience_s}")
+            raise ValueError(f"patience_s must be at least 0, got {patience_s}")
         self._start_ms = instant_ms(start, "start")
         self._queues = queues
         self._patience_s = patience_s
@@ -79,7 +82,7 @@ class VirtualCluster:
 
     async def __aenter__(self) -> Self:
         if self._time is not None:
-            raise RuntimeError("a cluster is used once")
+            raise RuntimeError("this virtual cluster was already started; create a new one")
         self._time = time = VirtualTime(self._start_ms, self._patience_s)
         try:
             seed = self._rng.getrandbits(64)
@@ -89,7 +92,7 @@ class VirtualCluster:
             self._network = VirtualNetwork(node.application.handle)
             await node.start()
             await time.rest()
-            assert node.group.serving, "what is to be done at an instant is done in it"
+            assert node.group.serving, "the node starts without any virtual time passing"
         except BaseException:
             time.release()
             raise
@@ -105,7 +108,7 @@ class VirtualCluster:
         try:
             way.end()
             await node.stop()
-            await asyncio.sleep(0)  # who waited for an answer learns that there is none
+            await asyncio.sleep(0)  # lets pending requests fail
         finally:
             time.release()
 
@@ -120,8 +123,7 @@ class VirtualCluster:
         gather_creates_ms: Duration | None = None,
         middleware: Sequence[CreateMiddleware] = (),
     ) -> Client:
-        """Make a client of this cluster; the options are those of `Client`. Workers that it is
-        handed to live in virtual time, too."""
+        """Return a new `Client` for this cluster. Workers that use it also run in virtual time."""
         time, _, way = self._parts()
         return Client(
             URL,
@@ -137,14 +139,14 @@ class VirtualCluster:
 
     @property
     def way(self) -> VirtualNetwork:
-        """How clients reach this cluster, for transports of other kinds."""
+        """The simulated network to this cluster, for building other transports."""
         return self._parts()[2]
 
     @contextmanager
     def unreachable(self) -> Iterator[None]:
-        """Cut the network between this cluster and all its clients; requests under way are lost.
+        """Disconnect all clients until the block ends. Requests in flight are lost.
 
-        The cluster goes on: leases run out, and timetables move.
+        The cluster keeps running: leases expire and schedules fire.
         """
         _, _, way = self._parts()
         way.cut()
@@ -154,20 +156,22 @@ class VirtualCluster:
             way.mend()
 
     def elsewhere(self) -> AbstractContextManager[None]:
-        """Have virtual time stand still, for `patience_s` of real time at most: around what waits
-        for the world outside, such as a database."""
+        """Freeze virtual time during a block that waits for real I/O, such as a database.
+
+        Time resumes after at most `patience_s` real seconds.
+        """
         return self._parts()[0].elsewhere()
 
     # --- time --------------------------------------------------------------------------------
 
     @property
     def now(self) -> datetime:
-        """The present of the cluster, in UTC."""
+        """The current virtual time, in UTC."""
         return _EPOCH + self.now_ms * _MS
 
     @property
     def now_ms(self) -> int:
-        """The present of the cluster, in epoch milliseconds."""
+        """The current virtual time, in epoch milliseconds."""
         return self._parts()[0].now_ms
 
     async def advance(
@@ -180,39 +184,38 @@ class VirtualCluster:
         seconds: float = 0,
         milliseconds: float = 0,
     ) -> None:
-        """Let time pass, and all be done that can be done by then, at its own instant each.
+        """Advance time by the sum of the arguments, running everything at its due time.
 
-        Without a length, what can be done at this instant is done. What takes longer goes on when
-        more time passes.
+        Without arguments, this runs what can run now. Work that takes longer continues when more
+        time passes. Raises ValueError for a negative duration.
         """
         length = (by or timedelta()) + timedelta(
             days=days, hours=hours, minutes=minutes, seconds=seconds, milliseconds=milliseconds
         )
         if length < timedelta():
-            raise ValueError(f"time does not go back: {length}")
+            raise ValueError(f"cannot advance by a negative duration: {length}")
         await self._parts()[0].pass_until(self.now_ms + length // _MS)
 
     async def advance_to(self, instant: Instant) -> None:
-        """Like `advance`, up to an instant. Raises ValueError for one that has passed."""
+        """Like `advance`, up to a timestamp. Raises ValueError if it is in the past."""
         to_ms = instant_ms(instant, "instant")
         if to_ms < self.now_ms:
-            raise ValueError(f"time does not go back: {instant} is before {self.now.isoformat()}")
+            raise ValueError(f"cannot go back in time: {instant} is before {self.now.isoformat()}")
         await self._parts()[0].pass_until(to_ms)
 
     async def run_due(self, *, within: timedelta = DAY) -> timedelta:
-        """Let all be run that is due, and what comes due meanwhile; tells how long that took.
+        """Run executions until none is due, and return how much virtual time passed.
 
-        An attempt that fails and is to be repeated later is left for later. Raises `NotIdle` when
-        something is left after `within`: no worker serves its queue, say.
+        Retries that are scheduled for later are not awaited. Raises `NotIdle` if executions are
+        still due after `within`, for example because no worker serves their queue.
         """
         return await self._run(self._parts()[1].due, within)
 
     async def run_until_idle(self, *, within: timedelta = DAY) -> timedelta:
-        """Let everything be run that there is, now or later, with all attempts and the pauses
-        between them; tells how long that took.
+        """Run all executions, delayed jobs and retries, and return how much virtual time passed.
 
-        Occurrences that a timetable has planned ahead are left. Raises `NotIdle` when something
-        else is left after `within`.
+        Future occurrences of recurring jobs are not awaited. Raises `NotIdle` if anything else is
+        unfinished after `within`.
         """
         return await self._run(self._parts()[1].open, within)
 
@@ -234,24 +237,24 @@ class VirtualCluster:
 
     def _parts(self) -> tuple[VirtualTime, EmbeddedNode, VirtualNetwork]:
         if self._time is None or self._node is None or self._network is None:
-            raise RuntimeError("the cluster has not begun: use it with `async with`")
+            raise RuntimeError("the cluster is not started: use it with `async with`")
         return self._time, self._node, self._network
 
 
 def instant_ms(instant: Instant, field: str) -> int:
-    """Read an instant as epoch milliseconds; raises InvalidRequest naming `field`."""
+    """Convert a timestamp to epoch milliseconds. Raises `InvalidRequest`, naming `field`."""
     if isinstance(instant, datetime):
         return parse_timestamp(instant.isoformat(), field)
     return parse_timestamp(instant, field)
 
 
 def _describe_unfinished(executions: list[Execution], now_ms: int, within: timedelta) -> str:
-    lines = [f"after {within}, {len(executions)} executions are left:"]
+    lines = [f"after {within}, {len(executions)} executions are unfinished:"]
     for execution in executions[:_SHOWN]:
         if execution.state is not ExecutionState.SCHEDULED:
-            how = "is in the hands of a worker"
+            how = "is leased by a worker"
         elif execution.due_ms <= now_ms:
-            how = "is due, and no worker takes it"
+            how = "is due, but no worker has claimed it"
         else:
             how = f"is due at {(_EPOCH + execution.due_ms * _MS).isoformat()}"
         name = encode_execution_id(str(execution.job.id), execution.nominal_ms)

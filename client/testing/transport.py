@@ -1,7 +1,7 @@
-"""The way from a client to the node beside it: requests as values, without sockets or bytes.
+"""Connects clients to the in-process node: requests are passed as objects, without sockets.
 
-What a socket would show is shown: a request that is given up, by its client or by its time, is
-cancelled in the node, as one whose connection closes is; and the way can be cut.
+It behaves like a network in two ways. A request that is cancelled or times out is also cancelled in
+the node, as if its connection had closed. And the network can be cut.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ T = TypeVar("T")
 
 
 class VirtualNetwork:
-    """The way to one node, shared by all its clients: open, cut for a while, or gone."""
+    """The network between one node and all its clients: connected, cut, or shut down."""
 
     def __init__(self, handle: Callable[[Request], Awaitable[Response]]) -> None:
         self._handle = handle
@@ -28,7 +28,7 @@ class VirtualNetwork:
         self._in_flight: set[asyncio.Timeout] = set()
 
     def cut(self) -> None:
-        """Lose what is under way, and let nothing through until `mend`."""
+        """Drop the requests in flight, and block new ones until `mend`."""
         self._cut = True
         now_s = asyncio.get_running_loop().time()
         for limit in self._in_flight:
@@ -39,17 +39,17 @@ class VirtualNetwork:
         self._cut = False
 
     def end(self) -> None:
-        """The node is no more: who asks still has a mistake, and is told so at once."""
+        """Shut down for good. Any further request is a mistake in the test and raises."""
         self._gone = True
         self.cut()
 
     async def send(self, send: Send) -> Reply | NoReply:
-        """Have one request answered by the node. Raises RuntimeError when there is none."""
+        """Send one request to the node. Raises RuntimeError if the node has shut down."""
         response = await self._ask(send)
         return response if isinstance(response, NoReply) else _reply(response)
 
     async def open(self, send: Send) -> DirectStream | Reply | NoReply:
-        """Have a stream begun by the node; raises as `send` does."""
+        """Open a stream from the node. Raises like `send`."""
         response = await self._ask(send)
         if isinstance(response, NoReply):
             return response
@@ -98,7 +98,9 @@ class VirtualNetwork:
 
     def _check(self) -> None:
         if self._gone:
-            raise RuntimeError("the cluster has ended: stop workers and await calls before it does")
+            raise RuntimeError(
+                "the cluster has shut down: stop workers and await calls before that"
+            )
 
 
 def _reply(response: Response) -> Reply:
@@ -113,18 +115,18 @@ def _reply(response: Response) -> Reply:
 
 
 class DirectStream:
-    """An answer of the node that comes in parts."""
+    """A response of the node that arrives in parts."""
 
     def __init__(self, way: VirtualNetwork, stream: Stream) -> None:
         self._network = way
         self._parts = stream.parts
 
     async def read(self) -> bytes | NoReply:
-        """Wait for the next part: empty at the end, NoReply when it broke before."""
+        """Wait for the next part: empty at the end, NoReply if the stream broke."""
         return await self._network.next_part(self._parts)
 
     async def close(self) -> None:
-        """Read no more."""
+        """Stop reading."""
         await self._parts.aclose()
 
 
@@ -136,7 +138,7 @@ class DirectTransport:
         self._closed = False
 
     async def drive(self, steps: Steps[T]) -> T:
-        """Take a flow to its end: its value or its exception."""
+        """Run a flow; return its value or raise its exception."""
         if self._closed:
             raise RuntimeError("the client is closed")
         return await drive(steps, self._network.send)
@@ -153,40 +155,40 @@ class DirectTransport:
 
 
 class CoroutineRunner(Protocol):
-    """What runs a coroutine of the cluster's loop to its end, from any thread."""
+    """Runs a coroutine to completion in the cluster's event loop, from any thread."""
 
     def __call__(self, work: Coroutine[Any, Any, T], /) -> T: ...
 
 
 class SteppedStream:
-    """A stream of one `SyncClient`: the cluster's loop runs until there is more."""
+    """A stream of one `SyncClient`: the cluster's loop runs until the next part arrives."""
 
     def __init__(self, stream: DirectStream, run: CoroutineRunner) -> None:
         self._stream = stream
         self._run = run
 
     async def read(self) -> bytes | NoReply:
-        """Wait for the next part: empty at the end, NoReply when it broke before."""
+        """Wait for the next part: empty at the end, NoReply if the stream broke."""
         return self._run(self._stream.read())
 
     async def close(self) -> None:
-        """Read no more."""
+        """Stop reading."""
         self._run(self._stream.close())
 
 
 class SteppedTransport:
-    """The transport of one `SyncClient`: the cluster's loop runs until a request is answered."""
+    """The transport of one `SyncClient`: the cluster's loop runs until the response arrives."""
 
     def __init__(self, way: VirtualNetwork, run: CoroutineRunner) -> None:
         self._direct = DirectTransport(way)
         self._run = run
 
     async def drive(self, steps: Steps[T]) -> T:
-        """Take a flow to its end; never waits for the loop of whoever calls."""
+        """Run a flow to completion without suspending the caller."""
         return self._run(self._direct.drive(steps))
 
     async def open(self, send: Send) -> SteppedStream | Reply | NoReply:
-        """Send a request for a stream; never waits for the loop of whoever calls."""
+        """Send a request for a stream without suspending the caller."""
         opened = self._run(self._direct.open(send))
         return SteppedStream(opened, self._run) if isinstance(opened, DirectStream) else opened
 

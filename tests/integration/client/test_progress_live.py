@@ -1,4 +1,4 @@
-"""Progress, from a handler over the log to whoever looks at the execution."""
+"""Progress travels from a handler through the log to the execution's view."""
 
 from __future__ import annotations
 

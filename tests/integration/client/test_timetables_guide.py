@@ -1,4 +1,4 @@
-"""The guide to timetables says what is so: its examples are run, in their order, as they stand."""
+"""The examples of the guide to recurring schedules run in order, as written."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The client against scripted peers on loopback: repeats, failover, lost answers, pages."""
+"""The client against scripted peers on loopback: retries, failover, lost responses, pages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Creates that are gathered: one request, an answer for each, and one wrong job alone."""
+"""Batched creates: one request, a result for each caller, and an invalid job fails alone."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One request's way over several attempts, driven by hand: no sockets, no time."""
+"""The retry loop of one request, driven step by step without sockets or real time."""
 
 from __future__ import annotations
 

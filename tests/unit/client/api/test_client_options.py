@@ -1,4 +1,4 @@
-"""What few jobs ask for, through the client library and on the command line."""
+"""Optional job settings, through the client library and on the command line."""
 
 from __future__ import annotations
 

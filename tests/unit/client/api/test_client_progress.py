@@ -1,4 +1,4 @@
-"""Progress that handlers tell: what can be sent, and that it rides on heartbeats."""
+"""Handler progress: which values are accepted, and that heartbeats carry them."""
 
 from __future__ import annotations
 

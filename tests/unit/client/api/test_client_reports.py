@@ -1,4 +1,4 @@
-"""Reports are asked for a minimal answer, and told in full."""
+"""Reports request a minimal response, which the client expands to one result per item."""
 
 from __future__ import annotations
 

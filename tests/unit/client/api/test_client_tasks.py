@@ -1,4 +1,4 @@
-"""Tasks: what is submitted, what a worker makes of it, and what is refused by name."""
+"""Tasks: the submitted payload, how a worker decodes it, and which arguments are rejected."""
 
 from __future__ import annotations
 

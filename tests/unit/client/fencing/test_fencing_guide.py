@@ -1,4 +1,4 @@
-"""The guide to effects that are done once says what is so: its Python runs as it stands."""
+"""The Python examples of the guide to idempotent handlers run as written."""
 
 from __future__ import annotations
 

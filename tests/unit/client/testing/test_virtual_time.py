@@ -1,4 +1,4 @@
-"""Virtual time itself: what it takes over, what it waits for in earnest, and how it ends."""
+"""Virtual time: what it patches in the loop, when it waits in real time, and how it ends."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a failed attempt tells of where its error was raised."""
+"""The traceback that is reported with a failed attempt."""
 
 from __future__ import annotations
 

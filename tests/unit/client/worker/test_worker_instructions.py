@@ -1,4 +1,4 @@
-"""Workers that are told to be quiet or to end: the worker, the calls and the command line."""
+"""The quiet and terminate instructions, in the worker, the client and the command line."""
 
 from __future__ import annotations
 

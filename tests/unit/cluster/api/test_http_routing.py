@@ -92,7 +92,7 @@ def test_a_wrong_method_is_told_the_right_ones() -> None:
     response = problem_response(caught.value, "json")
     assert response.status == 405
     assert response.headers["Allow"] == "DELETE, GET, HEAD"
-    assert b"PUT is no method of this path, which takes DELETE, GET, HEAD" in response.body
+    assert b"method PUT is not allowed on this path; allowed: DELETE, GET, HEAD" in response.body
 
 
 def test_queries() -> None:
