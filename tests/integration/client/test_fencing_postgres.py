@@ -42,7 +42,7 @@ def test_an_older_token_is_refused_and_writes_nothing(store) -> None:
     write(store, "r", 5, "first")
     write(store, "r", 5, "the same holder again")
     write(store, "r", high, "the next holder")
-    with pytest.raises(StaleToken, match="r: token 5 is older"):
+    with pytest.raises(StaleToken, match="r: token 5 is stale"):
         write(store, "r", 5, "zombie")
     write(store, "other", 5, "another resource")
     assert notes(store) == ["first", "the same holder again", "the next holder", "another resource"]

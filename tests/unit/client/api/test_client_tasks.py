@@ -127,11 +127,11 @@ def test_a_worker_dispatches_by_name_with_typed_arguments(kit) -> None:
 @pytest.mark.parametrize(
     ("payload", "kind", "says"),
     [
-        ({"task": "sent", "args": {}}, "UnknownTask", "'sent' is not a task.*deliver, send"),
+        ({"task": "sent", "args": {}}, "UnknownTask", "has no task 'sent'.*deliver, send"),
         ({"task": "send", "args": {"too": "x"}}, "InvalidArguments", "send.too: unknown field"),
         ({"task": "send"}, "InvalidArguments", "send.to: required field is missing"),
         ({"task": "send", "args": {"to": 1}}, "InvalidArguments", "send.to: expected a string"),
-        (["send"], "InvalidArguments", "not a task's"),
+        (["send"], "InvalidArguments", "not a task call"),
     ],
 )
 def test_a_payload_that_does_not_fit_fails_its_attempt_with_the_reason(

@@ -92,7 +92,7 @@ def test_what_was_moved_before_an_error_is_noted(kit) -> None:
             )
             with pytest.raises(Overloaded) as refused:
                 await client.purge_matching()
-            assert "9 dead letters of earlier pages" in refused.value.__notes__[0]
+            assert "9 dead letters were already processed" in refused.value.__notes__[0]
 
     kit.run(scenario())
 

@@ -35,7 +35,7 @@ def test_an_older_token_is_refused_and_writes_nothing(store) -> None:
     write(store, "r", 5, "first")
     write(store, "r", 5, "the same holder again")
     write(store, "r", 9, "the next holder")
-    with pytest.raises(StaleToken, match="r: token 5 is older") as raised:
+    with pytest.raises(StaleToken, match="r: token 5 is stale") as raised:
         write(store, "r", 5, "zombie")
     assert (raised.value.resource, raised.value.token) == ("r", 5)
     write(store, "other", 5, "another resource")
@@ -140,7 +140,7 @@ def test_a_fence_in_a_table_of_ones_own(store) -> None:
 
 
 def test_an_unknown_number_of_rows_is_no_success() -> None:
-    with pytest.raises(ValueError, match="not known"):
+    with pytest.raises(ValueError, match="did not report"):
         check(-1, "r", 5)
 
 

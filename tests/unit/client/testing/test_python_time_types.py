@@ -112,7 +112,7 @@ def test_an_aware_datetime_in_a_payload_a_progress_and_a_result(cluster, client)
         ({"schedule": NOON}, "type datetime; use At"),
         ({"schedule": timedelta(1)}, "type timedelta; .*After"),
         ({"schedule": "0 3 * * *"}, "type str; .*Cron"),
-        ({"schedule": After(NOON)}, "got a datetime; for an instant use At"),
+        ({"schedule": After(NOON)}, "got a datetime; for a timestamp use At"),
         ({"schedule": At(NOON.date())}, "a date has no time of day"),
         ({"schedule": Cron("@daily", timezone(330 * MINUTE))}, "time_zone: .*use a ZoneInfo"),
         ({"payload": {"a": [object()]}}, r"payload.a\[0\]: a value of type object"),

@@ -82,9 +82,9 @@ async def test_time_begins_where_it_is_told_and_stands_until_it_is_moved(cluster
 
 
 async def test_time_does_not_go_back(cluster) -> None:
-    with pytest.raises(ValueError, match="time does not go back: 2026-03-08T05:59Z is before"):
+    with pytest.raises(ValueError, match="cannot go back in time: 2026-03-08T05:59Z is before"):
         await cluster.advance_to("2026-03-08T05:59Z")
-    with pytest.raises(ValueError, match="time does not go back"):
+    with pytest.raises(ValueError, match="negative duration"):
         await cluster.advance(hours=-1)
 
 
@@ -195,7 +195,7 @@ async def test_what_a_handler_raises_steers_the_next_attempt(cluster, client) ->
     assert (await client.execution(later.execution_id)).result == "at last"
     assert [letter.execution_id async for letter in client.dead()] == [never.execution_id]
     await client.replay([never.execution_id])
-    with pytest.raises(NotIdle, match=r"1 executions are left:\n.* is due, and no worker takes it"):
+    with pytest.raises(NotIdle, match=r"1 executions are unfinished:\n.* no worker has claimed it"):
         await cluster.run_until_idle(within=timedelta(minutes=1))
 
 
@@ -357,13 +357,13 @@ async def test_what_is_left_is_told(cluster, client) -> None:
         with pytest.raises(NotIdle) as told:
             await cluster.run_until_idle(within=timedelta(minutes=1))
         assert str(told.value).splitlines() == [
-            "after 0:01:00, 3 executions are left:",
-            f"  {held.execution_id} of queue 'default', 1 attempts, is in the hands of a worker",
-            f"  {due.execution_id} of queue 'nobody', 0 attempts, is due, and no worker takes it",
+            "after 0:01:00, 3 executions are unfinished:",
+            f"  {held.execution_id} of queue 'default', 1 attempts, is leased by a worker",
+            f"  {due.execution_id} of queue 'nobody', 0 attempts, is due, but no worker has claimed it",
             f"  {far.execution_id} of queue 'default', 0 attempts, "
             "is due at 2026-04-07T06:00:00+00:00",
         ]
-        with pytest.raises(NotIdle, match="2 executions are left"):
+        with pytest.raises(NotIdle, match="2 executions are unfinished"):
             await cluster.run_due(within=timedelta(minutes=1))
 
 

@@ -89,7 +89,7 @@ async def test_one_cluster_at_a_time_has_the_loop() -> None:
         with pytest.raises(RuntimeError, match="one cluster at a time"):
             await VirtualCluster().__aenter__()
         await cluster.advance(hours=1)
-    with pytest.raises(RuntimeError, match="a cluster is used once"):
+    with pytest.raises(RuntimeError, match="already started"):
         await cluster.__aenter__()
     with pytest.raises(RuntimeError, match="use it with `async with`"):
         VirtualCluster().client()
@@ -122,7 +122,7 @@ async def test_after_the_cluster_its_clients_are_told_at_once() -> None:
         waiting = asyncio.create_task(client.claim(worker="w", wait_ms=60_000))
         await cluster.advance(seconds=1)
     for asking in (waiting, client.create()):
-        with pytest.raises(RuntimeError, match="the cluster has ended"):
+        with pytest.raises(RuntimeError, match="the cluster has shut down"):
             await asking
     await client.close()
     with pytest.raises(RuntimeError, match="the client is closed"):

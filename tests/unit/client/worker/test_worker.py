@@ -570,7 +570,7 @@ def test_what_can_not_work_is_refused(kit) -> None:
     async def scenario() -> None:
         async with Client() as client:
             refused = [
-                (TypeError, "function of one", {"handler": "send"}),
+                (TypeError, "function that takes an", {"handler": "send"}),
                 (TypeError, "async function", {"handler": endless, "run_in": "thread"}),
                 (TypeError, "plain function", {"handler": print, "run_in": "loop"}),
                 (TypeError, "import", {"handler": lambda context: 1, "run_in": "process"}),
@@ -585,7 +585,7 @@ def test_what_can_not_work_is_refused(kit) -> None:
                 Worker(client, "q")
             with pytest.raises(ValueError, match="'q' has a handler"):
                 Worker(client, "q", endless).serve("q", endless)
-            with pytest.raises(RuntimeError, match="at least one queue"):
+            with pytest.raises(RuntimeError, match="has no queues"):
                 Worker(client).start()
 
     kit.run(scenario())
