@@ -254,7 +254,7 @@ def _describe_unfinished(executions: list[Execution], now_ms: int, within: timed
         if execution.state is not ExecutionState.SCHEDULED:
             how = "is leased by a worker"
         elif execution.due_ms <= now_ms:
-            how = "is due, but no worker has claimed it"
+            how = "is due but unclaimed"
         else:
             how = f"is due at {(_EPOCH + execution.due_ms * _MS).isoformat()}"
         name = encode_execution_id(str(execution.job.id), execution.nominal_ms)

@@ -195,7 +195,7 @@ async def test_what_a_handler_raises_steers_the_next_attempt(cluster, client) ->
     assert (await client.execution(later.execution_id)).result == "at last"
     assert [letter.execution_id async for letter in client.dead()] == [never.execution_id]
     await client.replay([never.execution_id])
-    with pytest.raises(NotIdle, match=r"1 executions are unfinished:\n.* no worker has claimed it"):
+    with pytest.raises(NotIdle, match=r"1 executions are unfinished:\n.* is due but unclaimed"):
         await cluster.run_until_idle(within=timedelta(minutes=1))
 
 
@@ -359,7 +359,7 @@ async def test_what_is_left_is_told(cluster, client) -> None:
         assert str(told.value).splitlines() == [
             "after 0:01:00, 3 executions are unfinished:",
             f"  {held.execution_id} of queue 'default', 1 attempts, is leased by a worker",
-            f"  {due.execution_id} of queue 'nobody', 0 attempts, is due, but no worker has claimed it",
+            f"  {due.execution_id} of queue 'nobody', 0 attempts, is due but unclaimed",
             f"  {far.execution_id} of queue 'default', 0 attempts, "
             "is due at 2026-04-07T06:00:00+00:00",
         ]

@@ -583,7 +583,7 @@ def test_what_can_not_work_is_refused(kit) -> None:
                     Worker(client, "q", **options)
             with pytest.raises(TypeError, match="together"):
                 Worker(client, "q")
-            with pytest.raises(ValueError, match="'q' has a handler"):
+            with pytest.raises(ValueError, match="'q' already has a handler"):
                 Worker(client, "q", endless).serve("q", endless)
             with pytest.raises(RuntimeError, match="has no queues"):
                 Worker(client).start()
