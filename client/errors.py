@@ -4,6 +4,8 @@
     ├── InvalidRequest          400/422  the request is invalid; `errors` names the fields
     │   ├── TooLarge            413      a body, batch, payload or result exceeds its limit
     │   └── KeyReused           422      the idempotency key was used for a different request
+    ├── Unauthenticated         401      the API key is missing, unknown, expired or revoked
+    ├── PermissionDenied        403      the caller is not allowed to make this request
     ├── NotFound                404      no such job, execution, queue or route
     ├── MethodNotAllowed        405
     ├── UnsupportedMediaType    415      the body is neither JSON nor MessagePack
@@ -116,6 +118,24 @@ class KeyReused(InvalidRequest):
     status = 422
     code = "idempotency-key-reused"
     title = "The idempotency key belongs to another request"
+
+
+class Unauthenticated(TimeballError):
+    """The API key is missing, unknown, expired or revoked. The client does not retry this."""
+
+    status = 401
+    code = "unauthenticated"
+    title = "A valid API key is required"
+    outcome = "not_applied"
+
+
+class PermissionDenied(TimeballError):
+    """The caller is not allowed to make this request. The client does not retry this."""
+
+    status = 403
+    code = "permission-denied"
+    title = "Permission denied"
+    outcome = "not_applied"
 
 
 class NotFound(TimeballError):
@@ -297,6 +317,8 @@ _CLASSES: dict[str, type[TimeballError]] = {
         InvalidRequest,
         TooLarge,
         KeyReused,
+        Unauthenticated,
+        PermissionDenied,
         NotFound,
         MethodNotAllowed,
         NotAcceptable,
