@@ -1,13 +1,12 @@
-"""Timing: the hierarchical wheel, time buckets and ready queues. Pure.
+"""Timing data structures: a hierarchical timing wheel, time buckets and ready queues.
 
-Nothing here reads a clock, draws a random number or does input or output: the
-present instant is always an argument, in epoch milliseconds.
+Nothing here uses a clock, randomness or I/O. The current time is always an argument, in epoch
+milliseconds.
 
-An execution passes through three in turn. `TimeBuckets` hold every
-scheduled execution by its due second, `TimingWheel` holds the near ones to the
-millisecond, and `ReadyQueue` holds those whose due time has come, in the order
-in which claims take them. `ReadySets` are the ready queues of work that not every
-claim may take.
+An execution passes through three structures. `TimeBuckets` holds every scheduled execution by its
+due second. `TimingWheel` holds those due soon, to the millisecond. `ReadyQueue` holds those that
+are due, in the order in which claims take them. `ReadySets` combines one ready queue per set of
+required worker tags.
 """
 
 from timeball.wheel.ready_queue import PRIORITIES, ReadyQueue, partition_of, partition_of_numbers

@@ -1,4 +1,4 @@
-"""The ready queue: which due items a claim on one named queue gets, and in which order."""
+"""The ready queue: the order in which claims on one queue receive due items."""
 
 # Compiled with mypyc.
 
@@ -29,10 +29,11 @@ _UNUSED: Final[list[Any]] = []
 
 @mypyc_attr(acyclic=True)
 class _Entry:
-    """One push of an item; `push` is its number: no two have the same.
+    """One push of an item. `push` is a unique sequence number.
 
-    Without a header of the collector, for which a hundred thousand that come due at once would be
-    many young objects to walk."""
+    Not tracked by the garbage collector, which would otherwise traverse 100,000 young objects when
+    that many items come due at once.
+    """
 
     __slots__ = ("due_ms", "item", "push", "sequence")
 
@@ -59,7 +60,7 @@ def partition_of(key: str | bytes | int, partitions: int) -> int:
 
 
 def partition_of_numbers(first: int, second: int, partitions: int) -> int:
-    """The partition, 0 to `partitions` - 1, of what two numbers name and no key.
+    """The partition, 0 to `partitions` - 1, of an item identified by two numbers.
 
     The same on every node, in every run and release: multiplicative hashing (Knuth,
     The Art of Computer Programming, volume 3, section 6.4), each number by a ratio of
@@ -74,9 +75,8 @@ def partition_of_numbers(first: int, second: int, partitions: int) -> int:
 class _Lane(Generic[T]):
     """The entries of one partition and priority, in order.
 
-    Most come in order, as the wheel fires by due time: these stand in a row, where adding
-    and taking cost the same however many wait. Only what goes before one that came earlier
-    takes the detour over a heap.
+    Most entries arrive in order, because the wheel fires by due time. They go into a deque, where
+    adding and removing are O(1). Only out-of-order entries go into the heap.
     """
 
     __slots__ = ("heap", "row")
@@ -122,19 +122,17 @@ def _place(entry: _Entry) -> _Place:
 
 
 class ReadyQueue(Generic[T]):
-    """Due items of one named queue.
+    """The due items of one named queue.
 
-    `take` gives, in this order:
+    `take` returns items in this order:
 
-    1. the higher priority first, over the whole queue;
-    2. within one priority one item from each partition in turn, going on where
-       the last `take` of that priority stopped, so that a flood in one
-       partition delays another's next item by one item, not by the flood;
-    3. within one partition and priority by (due time, sequence).
+    1. Higher priority first, across the whole queue.
+    2. Within a priority, round-robin over the partitions, continuing where the last `take` stopped.
+       A flood in one partition delays another partition's next item by only one item.
+    3. Within a partition and priority, by (due time, sequence).
 
-    Only the heads of the partitions are compared: a take costs O(1) an item
-    that came in order within its partition, and O(log n) another, whatever
-    waits behind the heads.
+    Only the heads of the partitions are compared. A take costs O(1) per item that arrived in order
+    within its partition, and O(log n) for others.
     """
 
     __slots__ = ("_entries", "_lanes", "_occupied", "_partitions", "_pushes", "_turns", "_waiting")
@@ -161,10 +159,14 @@ class ReadyQueue(Generic[T]):
         return item in self._waiting
 
     def push(self, item: T, partition: int, priority: int, due_ms: int, sequence: int) -> None:
-        """Let `item` wait; it must not be waiting already.
+        """Add `item`, which must not be in the queue already.
 
-        `partition` is 0 to partitions - 1 (see `partition_of`), `priority` 0 to
-        9. Items of equal due time and sequence go first in, first out.
+        Args:
+            item: Any hashable object.
+            partition: 0 to partitions - 1; see `partition_of`.
+            priority: 0 to 9; higher goes first.
+            due_ms: The due time in epoch milliseconds.
+            sequence: Breaks ties between equal due times. Remaining ties are first in, first out.
         """
         assert 0 <= partition < self._partitions
         assert 0 <= priority < PRIORITIES
@@ -193,8 +195,7 @@ class ReadyQueue(Generic[T]):
         return taken
 
     def head(self) -> tuple[int, int, int] | None:
-        """Where the item stands that `take` gives next: its priority, negated, its due time and
-        its sequence. None when nothing waits."""
+        """Return (negated priority, due time, sequence) of the next item, or None if empty."""
         for priority in range(PRIORITIES - 1, -1, -1):
             lanes = self._lanes[priority]
             while occupied := self._occupied[priority]:
@@ -215,13 +216,13 @@ class ReadyQueue(Generic[T]):
         """Remove `item`, as when it is cancelled; False if it does not wait here."""
         if self._waiting.pop(item, None) is None:
             return False
-        # Its entry stays behind in its lane: who meets it there sees that it is stale.
+        # The entry stays in its lane and is skipped as stale when it is reached.
         if self._entries > 2 * len(self._waiting) + _STALE_ENTRIES_ALLOWED:
             self._sweep()
         return True
 
     def oldest_due_ms(self) -> int | None:
-        """The earliest due time of all that wait; None when nothing does."""
+        """Return the earliest due time in the queue, or None if it is empty."""
         oldest: int | None = None
         for priority, lanes in enumerate(self._lanes):
             for partition, lane in enumerate(lanes):

@@ -1,4 +1,4 @@
-"""Ready items that not everybody may take: a ready queue for each set of requirements."""
+"""Ready queues for items that require worker tags: one queue per set of required tags."""
 
 # Compiled with mypyc.
 
@@ -38,13 +38,12 @@ class _Merge(Generic[T]):
 
 
 class ReadySets(Generic[T]):
-    """Due items of one named queue, each with the tags that its taker must offer.
+    """The due items of one named queue, each with the tags that a claim must offer to get it.
 
-    `take` gives, among what requires nothing that is not offered, the higher priority first,
-    then by (due time, sequence), between the sets of requirements; within one set the order is
-    that of `ReadyQueue`, so that partitions take turns there. It is a bounded merge: only the
-    first item of each set is compared. While no item requires anything there is one queue, and
-    nothing to merge.
+    `take` considers the sets whose required tags are all offered. Between sets it returns higher
+    priority first, then by (due time, sequence). Within a set the order is that of `ReadyQueue`.
+    Only the first item of each set is compared. While no item requires tags there is one queue and
+    no merge.
 
     The sets are searched as a trie of their sorted tags, so a set that an offer does not satisfy
     costs that offer nothing. Successive takes with the same offer share one merge.
@@ -62,7 +61,7 @@ class ReadySets(Generic[T]):
     )
 
     def __init__(self, partitions: int = 16) -> None:
-        """Start empty; each set of requirements has so many partitions."""
+        """Create an empty collection whose queues have `partitions` partitions each."""
         self._partitions = partitions
         self._plain: ReadyQueue[T] = ReadyQueue(partitions)
         self._sets: dict[_Tags, ReadyQueue[T]] = {}
@@ -76,7 +75,7 @@ class ReadySets(Generic[T]):
         """Lookups made to match tags; a caller that bounds its work reads and resets it."""
 
     def __len__(self) -> int:
-        """Items that wait to be taken, by whomever."""
+        """Return the number of items in all sets."""
         return len(self._plain) + sum(map(len, self._sets.values()))
 
     def __bool__(self) -> bool:
@@ -84,7 +83,10 @@ class ReadySets(Generic[T]):
         return len(self._plain) > 0 or (bool(self._sets) and any(self._sets.values()))
 
     def of(self, requires: _Tags) -> ReadyQueue[T]:
-        """The queue to push items into that require exactly these tags (sorted), at once."""
+        """Return the queue for items that require exactly these sorted tags.
+
+        Push into it immediately; do not keep the reference.
+        """
         self._merge = None
         if not requires:
             return self._plain
@@ -138,9 +140,9 @@ class ReadySets(Generic[T]):
         return taken
 
     def discard(self, item: T, requires: _Tags) -> bool:
-        """Remove `item`, wherever it was put; False if it does not wait here.
+        """Remove `item`. Return False if it is not in any set.
 
-        `requires` is where to look first: its requirements may have changed since.
+        The set for `requires` is searched first, then the others: requirements may have changed.
         """
         if self._discard_from(requires, item) or self._discard_from((), item):
             return True
@@ -150,7 +152,7 @@ class ReadySets(Generic[T]):
         return False
 
     def oldest_due_ms(self) -> int | None:
-        """The earliest due time of all that wait; None when nothing does."""
+        """Return the earliest due time of all items, or None if there are none."""
         oldest = self._plain.oldest_due_ms()
         for queue in self._sets.values():
             due_ms = queue.oldest_due_ms()

@@ -34,25 +34,22 @@ class _Span(Generic[T]):
 class TimeBuckets(Generic[T]):
     """A set of (due time, item) pairs, grouped into buckets of equal width.
 
-    A bucket is named by its start: the due time rounded down to a multiple of
-    the width. Buckets exist while they hold items. Within a bucket the items
-    stand in the order in which they were added, the same on every node that
-    adds and discards the same things.
+    A bucket is identified by its start: the due time rounded down to a multiple of the width. A
+    bucket exists while it holds items. Items keep their insertion order, so nodes that make the
+    same changes see the same order.
 
-    Buckets lie in spans of 1024 (17 minutes of seconds), and only the spans
-    are kept in order of time, by a heap. So however many buckets there are, no
-    map is so large that its growth would hold up the caller.
+    Buckets are grouped in spans of 1024 (17 minutes of one-second buckets), and a heap orders only
+    the spans. No map therefore grows so large that resizing it would block the caller.
 
-    Costs: `add` and `discard` O(1) (O(log spans) when a span is new); `first`
-    and each bucket read O(1) but for the sorting of one span's numbers. About
-    40 to 75 bytes an item where buckets are full; a bucket with one item has
-    no container of its own and takes about 90.
+    `add` and `discard` are O(1), or O(log spans) for a new span. `first` and reading a bucket are
+    O(1) plus sorting one span's bucket numbers. An item takes 40 to 75 bytes in a full bucket, and
+    about 90 alone in its bucket.
     """
 
     __slots__ = ("_count", "_latest", "_latest_crowd", "_span_numbers", "_spans", "_width_ms")
 
     def __init__(self, width_ms: int = 1000) -> None:
-        """Start without items; each bucket lasts `width_ms` milliseconds."""
+        """Create an empty set whose buckets are `width_ms` milliseconds wide."""
         assert width_ms >= 1
         self._width_ms = width_ms
         self._count = 0
@@ -78,7 +75,7 @@ class TimeBuckets(Generic[T]):
         return due_ms - due_ms % self._width_ms
 
     def add(self, due_ms: int, item: T) -> None:
-        """Put `item` into the bucket of `due_ms`; adding it there again changes nothing."""
+        """Add `item` to the bucket of `due_ms`. Does nothing if it is already there."""
         number = due_ms // self._width_ms
         if self._use(number):
             crowd = self._latest_crowd
@@ -91,7 +88,7 @@ class TimeBuckets(Generic[T]):
         self._count += 1
 
     def _use(self, number: int) -> bool:
-        """Have a bucket at hand, if it is a crowd."""
+        """Cache the bucket if it has its own container, and return whether it has."""
         if number == self._latest and self._latest_crowd:
             return True
         span = self._spans.get(number >> _SPAN_BITS)
@@ -116,7 +113,7 @@ class TimeBuckets(Generic[T]):
         return True
 
     def discard(self, due_ms: int, item: T) -> bool:
-        """Take `item` out of the bucket of `due_ms`; False if it is not in there."""
+        """Remove `item` from the bucket of `due_ms`. Return False if it is not there."""
         number = due_ms // self._width_ms
         if self._use(number):
             crowd = self._latest_crowd
@@ -156,12 +153,11 @@ class TimeBuckets(Generic[T]):
         return span.items(number) if span is not None else []
 
     def upto(self, end_ms: int, *, from_ms: int | None = None) -> Iterator[tuple[int, list[T]]]:
-        """Read the buckets with `from_ms` <= start <= `end_ms`, earliest first.
+        """Yield (start, copy of the items) for buckets with `from_ms` <= start <= `end_ms`.
 
-        Yields (start, copy of the items). Which buckets there are is fixed by
-        the call; what one holds is read when its turn comes, and one that has
-        emptied by then is left out. So adding and discarding between steps is
-        safe; a bucket that appears meanwhile is seen by the next call.
+        Buckets come earliest first. The set of buckets is fixed at the call, but each is read when
+        it is reached, and skipped if it is empty by then. Adding and discarding between steps is
+        therefore safe. A bucket created meanwhile is seen by the next call.
         """
         last = end_ms // self._width_ms
         spans = sorted(self._span_numbers_upto(last >> _SPAN_BITS))

@@ -1,4 +1,4 @@
-"""The hierarchical timing wheel: what falls due next, to the millisecond."""
+"""A hierarchical timing wheel with millisecond resolution."""
 
 # Compiled with mypyc.
 
@@ -33,16 +33,16 @@ _STALE_ENTRIES_ALLOWED: Final = 64
 
 @mypyc_attr(acyclic=True)
 class Timer:
-    """The handle of one inserted item: a name for `TimingWheel.cancel`.
+    """The handle of an inserted item, for `TimingWheel.cancel`.
 
-    Equal only to itself, and without a reference to the item, so an item may
-    keep its own timer and no cycle arises.
+    Timers compare by identity. A timer holds no reference to its item, so an item can store its own
+    timer without creating a reference cycle.
     """
 
     __slots__ = ("due_ms",)
 
     def __init__(self, due_ms: int) -> None:
-        """The handle of an item that is due then."""
+        """Create the handle of an item that is due at `due_ms`."""
         self.due_ms: Final = due_ms
 
 
@@ -63,7 +63,7 @@ class TimingWheel(Generic[T]):
     overflow   any 18 h 38 min 29 s   without end      26 and up
     ======== ===== ================== ================ =====================
 
-    Worked example, wheel time 1000 = 3·256 + 232 (level 1 stands at slot 3):
+    Worked example, wheel time 1000 = 3·256 + 232 (level 1 is at slot 3):
 
     ========== ================================ ==============================
     due        highest digit that differs       place
@@ -78,10 +78,10 @@ class TimingWheel(Generic[T]):
     ========== ================================ ==============================
 
     All items due at one instant are kept together, in order of insertion, and
-    it is instants that stand in the slots: a slot of level 0 is one instant. When
+    the slots store instants, not items: a slot of level 0 is one instant. When
     the wheel's time enters a slot of an upper level, the slot's instants
     cascade: each goes to the lower level at which it first differs from the
-    slot's start. Three facts follow, and the code leans on them:
+    slot's start. Three facts follow, and the code relies on them:
 
     - However many items an instant holds, it moves as one, and they keep their
       order.
@@ -101,7 +101,7 @@ class TimingWheel(Generic[T]):
     is O(1) an instant, and it is looked at when the levels below are empty.
 
     Costs: insert and cancel O(1) (O(log n) for an instant before the wheel's
-    time); a cancelled item is let go at once; an instant moves at most once a
+    time); a cancelled item is released at once; an instant moves at most once a
     level, in steps of at most `moves_limit` instants a call.
     """
 
@@ -123,10 +123,12 @@ class TimingWheel(Generic[T]):
     )
 
     def __init__(self, now_ms: int, *, moves_limit: int = 5000) -> None:
-        """Start an empty wheel at `now_ms` (epoch milliseconds, not negative).
+        """Create an empty wheel.
 
-        `moves_limit` bounds how many instants one `advance` cascades, and thereby
-        how long a slot with very many can hold up its caller.
+        Args:
+            now_ms: The current time in epoch milliseconds; not negative.
+            moves_limit: The most due times that one `advance` cascades to lower levels. This bounds
+                how long a crowded slot can block the caller.
         """
         assert now_ms >= 0
         assert moves_limit >= 1
@@ -149,7 +151,7 @@ class TimingWheel(Generic[T]):
         self._run_due_ms: int | None = None
 
     def __len__(self) -> int:
-        """Items inserted and neither fired nor cancelled."""
+        """Return the number of items that have neither fired nor been cancelled."""
         return self._count
 
     def __contains__(self, timer: Timer) -> bool:
@@ -157,13 +159,15 @@ class TimingWheel(Generic[T]):
         return timer in self._instants.get(timer.due_ms, ())
 
     def at(self, due_ms: int) -> Iterable[T]:
-        """The items due at exactly this instant, in order of insertion; they stay. To be read
-        before the wheel changes."""
+        """Return the items due at exactly `due_ms`, in insertion order, without removing them.
+
+        The result is a view: read it before changing the wheel.
+        """
         instant = self._instants.get(due_ms)
         return () if instant is None else instant.values()
 
     def insert(self, due_ms: int, item: T) -> Timer:
-        """Fire `item` at the first `advance` whose `now_ms` is at or after `due_ms`.
+        """Schedule `item` for the first `advance` at or after `due_ms`, and return its handle.
 
         Any integer is a valid due time: past, negative, or far beyond the levels.
         """
@@ -177,7 +181,7 @@ class TimingWheel(Generic[T]):
         return timer
 
     def cancel(self, timer: Timer) -> bool:
-        """Take the timer's item out; False if it has fired or was cancelled before."""
+        """Remove the timer's item. Return False if it has already fired or been cancelled."""
         due_ms = timer.due_ms
         instant = self._instant(due_ms)
         if instant is None or timer not in instant:
@@ -190,11 +194,11 @@ class TimingWheel(Generic[T]):
         return True
 
     def advance(self, now_ms: int, limit: int = 2000) -> list[T]:
-        """Fire the items due at or before `now_ms`, by due time, first in first out.
+        """Remove and return up to `limit` items due at or before `now_ms`.
 
-        Returns at most `limit` of them. If more are due, or a cascade met the
-        `moves_limit`, `next_expiry()` is at or before `now_ms` and the next
-        call goes on from there; until then give way to other work.
+        Items are ordered by due time, then by insertion. If more are due, or a cascade reached
+        `moves_limit`, `next_expiry()` is at or before `now_ms` and the next call continues. The
+        caller can do other work in between.
         """
         assert limit >= 1
         fired: list[T] = []
@@ -221,12 +225,11 @@ class TimingWheel(Generic[T]):
         return fired
 
     def next_expiry(self) -> int | None:
-        """The instant at which to call `advance` next; None when the wheel is empty.
+        """Return when to call `advance` next, or None if the wheel is empty.
 
-        It is exact for what is past due and for what level 0 holds (less than
-        256 ms ahead); further ahead it is the start of the earliest slot, a
-        lower bound of the earliest due time. So an idle node wakes at most
-        once a level, five times, for one far item, and never too late.
+        The result is exact for items that are overdue or in level 0 (less than 256 ms ahead).
+        Otherwise it is the start of the earliest slot, a lower bound. So an idle node wakes at most
+        five times for one distant item, once per level, and never too late.
         """
         late = self._late
         while late:
@@ -236,7 +239,7 @@ class TimingWheel(Generic[T]):
         return self._time if self._cascading else self._earliest()[1]
 
     def _instant(self, due_ms: int) -> dict[Timer, T] | None:
-        """The items due then; those that come and go together are mostly due together."""
+        """Return the items due at `due_ms`. Consecutive calls usually ask for the same time."""
         if due_ms == self._latest_ms and self._latest:
             return self._latest
         instant = self._instants.get(due_ms)
@@ -245,7 +248,7 @@ class TimingWheel(Generic[T]):
         return instant
 
     def _enter(self, due_ms: int) -> None:
-        """Find an instant its place."""
+        """Put a due time into its slot, its overflow block or the late heap."""
         bits = (due_ms ^ self._time).bit_length()
         if due_ms < self._time:
             heappush(self._late, due_ms)
@@ -264,7 +267,7 @@ class TimingWheel(Generic[T]):
                 self._slots.setdefault(number, set()).add(due_ms)
 
     def _leave(self, due_ms: int) -> None:
-        """Clear the place of an instant that has none of its items left."""
+        """Remove a due time that has no items left."""
         bits = (due_ms ^ self._time).bit_length()
         if due_ms < self._time:
             self._sweep_late()
@@ -337,8 +340,7 @@ class TimingWheel(Generic[T]):
         return True
 
     def _first_of(self, due_ms: int, instant: dict[Timer, T], room: int) -> list[T]:
-        """Take the first items out of an instant that holds more, at a cost that does not
-        depend on how many were taken out before."""
+        """Remove the first `room` items of a due time, in time independent of earlier calls."""
         first: list[T] = []
         while len(first) < room:
             timers: list[Timer] = []

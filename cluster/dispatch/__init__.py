@@ -1,1 +1,1 @@
-"""The leader's work: from time buckets to granted leases."""
+"""Leader-only dispatch, in memory: from a due time to a granted lease."""

@@ -1,4 +1,4 @@
-"""The leader's work as the rest of a node sees it: claims, heartbeats, and what is ready."""
+"""The entry point of dispatch for the rest of the node: claims, heartbeats and queue depths."""
 
 # Compiled with mypyc.
 
@@ -26,10 +26,10 @@ __all__ = ["ClaimRequest", "Dispatcher", "Heartbeat", "Lease"]
 
 @mypyc_attr(allow_interpreted_subclasses=True)
 class Dispatcher:
-    """Dispatch of one node: idle on a follower, at work from `start` to `stop` on a leader.
+    """Dispatch on one node: idle on a follower, active from `start` to `stop` on the leader.
 
-    `start` comes once all that earlier leaders wrote is applied; from then on `applied`
-    is called for every entry, in log order.
+    Call `start` once all entries of earlier leaders are applied. From then on call `applied` for
+    every entry, in log order.
     """
 
     def __init__(
@@ -42,7 +42,7 @@ class Dispatcher:
         settings: DispatchSettings | None = None,
         instruments: Instruments | None = None,
     ) -> None:
-        """Raises ValueError for settings that do not fit each other."""
+        """Raises ValueError for inconsistent settings."""
         self._state = state
         self._commit = commit
         self._wall_clock_ms = wall_clock_ms
@@ -56,7 +56,7 @@ class Dispatcher:
         commit.add_source(self._source)
 
     def start(self, term: int) -> None:
-        """Take up the duties of a leader: rebuild everything from the applied state."""
+        """Start serving as leader of `term`, rebuilding everything from the applied state."""
         self.stop()
         self.term = term
         self._scheduler = Scheduler(
@@ -70,7 +70,7 @@ class Dispatcher:
         self._scheduler.start()
 
     def stop(self) -> None:
-        """Lay them down: forget what was derived; claims that wait end with NotServing."""
+        """Stop serving and discard derived state. Waiting claims fail with NotServing."""
         scheduler, self._scheduler, self.term = self._scheduler, None, None
         if scheduler is not None:
             scheduler.close()
@@ -91,7 +91,7 @@ class Dispatcher:
         return self._serving().claims.claim(request)
 
     def release_unused(self, leases: Sequence[Lease]) -> None:
-        """The answer that carried these leases could not be delivered: give them back."""
+        """Release leases whose response could not be delivered."""
         if self._scheduler is not None:
             self._scheduler.claims.release_undelivered(leases)
 
@@ -114,7 +114,7 @@ class Dispatcher:
         return beat
 
     def allows_prefetch(self, queue: str) -> bool:
-        """Whether workers should claim ahead: leases can be reserved, and no limit is spent."""
+        """Whether workers should prefetch: leases can be reserved and the queue has no limits."""
         return self._state.level >= SECOND_LEVEL and queue not in self._state.configured
 
     def ready_depth(self, queue: str) -> int:
@@ -122,11 +122,11 @@ class Dispatcher:
         return 0 if self._scheduler is None else self._scheduler.ready.depth(queue)
 
     def held_back_by(self, queue: str) -> list[str]:
-        """Which settings of a queue keep its due executions from claims at the moment."""
+        """Return the settings that currently keep a queue's due executions from claims."""
         return [] if self._scheduler is None else self._scheduler.limits.reasons(queue)
 
     def oldest_due_ms(self, queue: str) -> int | None:
-        """The earliest due time of these; None when there is none."""
+        """Return the earliest due time among a queue's unclaimed due executions, or None."""
         return None if self._scheduler is None else self._scheduler.ready.oldest_due_ms(queue)
 
     def waiting_claims(self, queue: str | None = None) -> int:
@@ -143,7 +143,7 @@ class Dispatcher:
 
     def _serving(self) -> Scheduler:
         if self._scheduler is None:
-            raise NotServing("this node does not lead")
+            raise NotServing("this node is not the leader")
         return self._scheduler
 
     def _source(self, log_time_ms: int, room: int) -> Iterable[tuple[Any, int, Any]]:

@@ -1,8 +1,8 @@
-"""Skips what is due and expires before a claim takes it.
+"""Skips due executions that expire before they are claimed. (Lease expiry is in `leases/`.)
 
-Nothing is scheduled for a time at which it has expired, so only what is due needs a timer:
-what is ready, and what is due and held back. All of it is derived, and begins anew with every
-leader. What a claim under way has is left to that claim's verdict.
+Nothing is scheduled for a time at which it has already expired, so only due executions need a
+timer, whether ready or held back. Each leader rebuilds the timers. An execution bound to a claim in
+flight is left to that claim's result.
 """
 
 # Compiled with mypyc.
@@ -22,7 +22,7 @@ from timeball.wheel import Timer, TimingWheel
 
 
 class Expirer:
-    """The timers of due executions that expire, on the clock of due times."""
+    """Expiry timers of due executions, on the due-time clock."""
 
     def __init__(
         self,
@@ -35,8 +35,9 @@ class Expirer:
         remove: Callable[[Execution], bool],
         reschedule: Callable[[Sequence[Execution]], None],
     ) -> None:
-        """`remove` has an execution no more be ready; False if a claim has it. `reschedule` places
-        anew what was not skipped after all, since the clock was set back."""
+        """`remove` takes an execution out of the ready queue, or returns False if a claim has it.
+        `reschedule` receives executions that were not skipped because the clock was set back.
+        """
         self._remove = remove
         self._reschedule = reschedule
         self._wheel: TimingWheel[Execution] = TimingWheel(now_ms)
@@ -55,7 +56,7 @@ class Expirer:
         return len(self._watched)
 
     def watch(self, execution: Execution, now_ms: int) -> bool:
-        """See that a due execution is skipped when it expires; True if it has by now."""
+        """Skip a due execution when it expires. Return True if it has already expired."""
         at_ms = expires_ms(execution)
         self.forget(execution)
         if at_ms == NEVER_MS:
@@ -67,13 +68,13 @@ class Expirer:
         return False
 
     def forget(self, execution: Execution) -> None:
-        """It is scheduled no more, or for another time."""
+        """Cancel the timer of an execution that was claimed, finished or rescheduled."""
         timer = self._watched.pop(execution, None)
         if timer is not None:
             self._wheel.cancel(timer)
 
     def advance(self, now_ms: int, limit: int) -> bool:
-        """Have what has expired by now skipped; True when there may be more."""
+        """Propose skipping up to `limit` expired executions. Return True if more may remain."""
         fired = self._wheel.advance(now_ms, limit)
         for execution in fired:
             del self._watched[execution]
@@ -86,7 +87,7 @@ class Expirer:
         return self._wheel.next_expiry()
 
     def close(self) -> None:
-        """End of the leadership: nothing is skipped here any more."""
+        """Stop at the end of the term."""
         self._skips.close()
         self._watched.clear()
 

@@ -1,7 +1,7 @@
-"""What dispatch is handed from outside: timers, the way into the log, settings, instruments.
+"""The interfaces that dispatch depends on: group commit and metrics.
 
-No module of this package but `timers` reads a clock or asks for an event loop: that has those of a
-node, and a simulator hands in its own.
+Dispatch reads no clock directly. Timers and clocks are injected, so the simulator can supply its
+own.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ Source = Callable[[int, int], Iterable[tuple[Any, int, Proposer]]]
 
 
 class Commit(Protocol):
-    """The way into the log: `GroupCommit`, as far as dispatch needs it."""
+    """The part of `GroupCommit` that dispatch uses."""
 
     @property
     def load(self) -> float:
@@ -32,29 +32,30 @@ class Commit(Protocol):
 
 
 class Instruments:
-    """What dispatch tells those who measure; each method does nothing until overridden."""
+    """Metric callbacks. Each method does nothing unless overridden."""
 
     def observe_wheel(self, lag_ms: int, count: int) -> None:
-        """So many executions were made available so long after their due time: in the ready
-        queue, or in the answer of a claim that was bound ahead of time."""
+        """`count` executions became available `lag_ms` after their due time: in the ready queue, or
+        in the response to a claim that was leased ahead.
+        """
 
     def observe_claim(self, lag_ms: int, count: int) -> None:
-        """A claim is answered with so many executions so long after their due time."""
+        """A claim received `count` executions `lag_ms` after their due time."""
 
     def leases_refused(self, count: int) -> None:
-        """Executions that a claim was bound to were not to be leased by then."""
+        """The state machine did not grant executions that were bound to a claim."""
 
     def unused_released(self, count: int) -> None:
-        """Leases were given back, since nobody was left to take them."""
+        """Leases were released because their response could not be delivered."""
 
     def leases_taken_over(self, count: int) -> None:
-        """A new leader gave leases that others had granted their whole length again."""
+        """A new leader restarted leases granted by an earlier one, at full duration."""
 
     def leases_expired(self, count: int) -> None:
-        """Leases ran out and are proposed to be ended."""
+        """Leases reached their deadline, and their expiry is being proposed."""
 
     def timetable_parked(self, job: int) -> None:
-        """A timetable failed, and is to stand still."""
+        """Planning a timetable failed, so it is being parked."""
 
     def proposal_failed(self, kind: str, items: int) -> None:
-        """An operation of the leader's own failed; it will be proposed again if need be."""
+        """An operation proposed by dispatch failed. It is retried if still needed."""

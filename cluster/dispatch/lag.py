@@ -1,4 +1,4 @@
-"""How late executions are, told by the batch."""
+"""Groups lag samples by value, so that metrics are updated once per distinct lag."""
 
 # Compiled with mypyc.
 
@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 
 def count_by_lag(lags_ms: list[int]) -> Iterator[tuple[int, int]]:
-    """Each lag once, as (lag, how many): what goes together is due at nearly one time."""
+    """Yield (lag, count) for each distinct lag. A batch has few distinct values."""
     lag_ms = count = 0
     for each_ms in sorted(lags_ms):  # partitions take turns, so equal ones need not be neighbours
         if each_ms != lag_ms:

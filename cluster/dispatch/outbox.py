@@ -1,7 +1,7 @@
-"""The leader's own operations, gathered into batches and repeated until they are settled.
+"""Batches the operations that dispatch proposes, and retries them until they are applied.
 
-Expiries, starts, releases and timetable steps each name what they depend on (a token, an
-instant), so that proposing one twice does no harm.
+Expiries, starts, releases and timetable steps each name what they depend on (a token or a
+timestamp), so proposing one twice is harmless.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from timeball.cluster.runtime.timers import Timers
 T = TypeVar("T")
 
 BYTES_PER_ITEM: Final = 32
-"""Of the log; items that take more weigh more."""
+"""Log bytes per unit of weight. Larger items weigh more."""
 
 
 def _one(_item: object) -> int:
@@ -31,13 +31,14 @@ def _at_any_time() -> int:
 
 
 class Outbox(Generic[T]):
-    """Items of one kind on their way into the log.
+    """Items of one kind on their way into the log, at most one per record.
 
-    `build` makes one operation of many items. What failed is offered again after a pause
-    while `wanted` says so. `settled` is told of each batch that was applied, with its
-    verdicts, and before that `ended` of each that was built, whatever became of it. `as_of` tells
-    the latest present by which items were decided, where the log must not say that it was
-    earlier. Holds at most as many items as there are records that they are about.
+    - `build` turns a batch of items into one operation.
+    - `wanted` says whether an item is still needed. Failed items are retried while it is.
+    - `ended` is called for every batch that was built, whatever its outcome.
+    - `settled` is called after that for a batch that was applied, with its results.
+    - `as_of` returns the time at which the items were decided. The entry's log time will not be
+      earlier.
     """
 
     def __init__(
@@ -71,7 +72,7 @@ class Outbox(Generic[T]):
         self._closed = False
 
     def put(self, item: T) -> None:
-        """Propose the item with all others of this turn."""
+        """Propose the item together with all others of this loop iteration."""
         self._items.append(item)
         if not self._scheduled:
             self._scheduled = True

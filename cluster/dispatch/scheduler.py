@@ -1,8 +1,8 @@
-"""What a leader does in one term: due work from buckets to wheel to ready queues to claims.
+"""The leader's timer loop for one term: moves due work from buckets to wheel to ready queues.
 
-Everything here is derived from the replicated state and thrown away with the term. Three
-wheels run: due times on the wall clock, leases and waiting claims on the monotonic one.
-One timer wakes the earliest of them; no execution has a task or an await of its own.
+Everything here is derived from the replicated state and discarded when the term ends. Due times use
+the wall clock; leases and claim deadlines use the monotonic clock. One timer wakes the loop for the
+earliest of them. No execution has its own task or await.
 """
 
 # Compiled with mypyc.
@@ -41,7 +41,7 @@ _FEW_RECORDS: Final = 4
 
 
 class Scheduler(SchedulerHooks):
-    """The dispatch of one leadership, from `start` to `close`."""
+    """The dispatch state of one leader term, from `start` to `close`."""
 
     def __init__(
         self,
@@ -60,19 +60,24 @@ class Scheduler(SchedulerHooks):
         self._instruments = instruments
         self._wheel: TimingWheel[Item] = TimingWheel(max(self.now_ms(), 0))
         self._places: dict[Item, Timer | None] = {}
-        """Where each scheduled execution and timetable is that has left its bucket: its one
-        live timer in the wheel, or None: it is ready, or bound to a claim under way."""
+        """Each scheduled execution and timetable loaded from its bucket, with its timer in the
+        wheel. None means that it is ready or bound to a claim in flight.
+        """
         self._loaded_to_ms = 0
-        """Due times before this are in the wheel or on their way; later ones in the buckets."""
+        """Due times before this are in the wheel or queued for loading; later ones are not."""
         self._looked_ahead_to_ms = 0
-        """The log has asked for what comes due until then, to lease it ahead of time."""
+        """Executions due up to this time have been considered for lease-ahead."""
         self._ended_at_ms = 0
-        """When an entry last ended an execution, if it was small; a busy node needs its lead."""
+        """When a small entry last ended an execution. 0 on a busy node, which needs its full
+        lookahead.
+        """
         self._firing_to_ms: int | None = None
-        """What is due by then is made ready in several steps, and claims wait for the last."""
+        """Set while executions due by this time are made ready in several steps. Claims wait for
+        the last step.
+        """
         self._to_load: deque[Iterator[Item]] = deque()
         self._undecided: dict[Job, Execution] = {}
-        """Due occurrences that wait until catch-up has decided about them."""
+        """Due occurrences that wait for the catch-up decision."""
         self._wakeup: Handle | None = None
         self._wake_at_ms = 0
         self._closed = False
@@ -95,7 +100,7 @@ class Scheduler(SchedulerHooks):
         )  # fmt: skip
 
     def now_ms(self) -> int:
-        """The present for due times: it never goes back behind what the log has seen."""
+        """Return the time for due checks: the wall clock, but never earlier than log time."""
         return max(self._state.log_time_ms, self._wall_clock_ms())
 
     def start(self) -> None:
@@ -104,7 +109,7 @@ class Scheduler(SchedulerHooks):
         self._tick()
 
     def close(self) -> None:
-        """End of the leadership: nothing derived survives it."""
+        """End the term and discard all derived state."""
         self._closed = True
         if self._wakeup is not None:
             self._wakeup.cancel()
@@ -120,8 +125,7 @@ class Scheduler(SchedulerHooks):
         self._undecided.clear()
 
     def applied(self, touched: Sequence[Item], queues: Iterable[str] = ()) -> None:
-        """The log changed these records, and the settings of these queues: derive anew what is to
-        happen to each."""
+        """Update timers and ready queues for the records and queue settings an entry changed."""
         now_ms, monotonic_ms = self.now_ms(), self._timers.monotonic_ms()
         log_time_ms, leases, places = self._state.log_time_ms, self.leases, self._places
         scheduled: dict[Execution, None] = {}  # an entry may touch one more than once
@@ -156,8 +160,7 @@ class Scheduler(SchedulerHooks):
         self._arm(now_ms, monotonic_ms)
 
     def source(self, log_time_ms: int, room: int) -> Iterator[tuple[Any, int, Any]]:
-        """What goes into the entry that is put together now, at most `room` executions: claims,
-        bound to what is due."""
+        """Yield claim operations for the entry being built, with at most `room` executions."""
         if not self._closed:
             wall_ms = self._wall_clock_ms()
             now_ms = min(max(self._state.log_time_ms, wall_ms), log_time_ms)
@@ -176,7 +179,7 @@ class Scheduler(SchedulerHooks):
             for bound in self.claims.bind(now_ms, room):
                 room -= bound[1]
                 yield bound
-            # While log-time is ahead of the clock, nobody can say when the next is due.
+            # While log time is ahead of the clock, real due times are unknown.
             if wall_ms >= log_time_ms and self.claims.count:
                 until_ms = now_ms + self.claims.ahead.lookahead_ms()
                 span_ms = self.claims.ahead.span_ms()
@@ -185,7 +188,7 @@ class Scheduler(SchedulerHooks):
                 yield from self.claims.bind_ahead(upcoming, now_ms, until_ms, span_ms, room)
 
     def _upcoming(self, now_ms: int, until_ms: int) -> Iterator[list[Execution]]:
-        """What comes due by then, instant by instant; nothing while more is due now."""
+        """Yield the executions due by `until_ms`, per due time; none while any is overdue."""
         first_ms = self._wheel.next_expiry()
         if first_ms is not None and first_ms > now_ms:
             for due_ms in range(first_ms, until_ms + 1):
@@ -198,7 +201,7 @@ class Scheduler(SchedulerHooks):
                     yield instant
 
     def reserve(self, executions: Sequence[Execution]) -> None:
-        """A claim under way has them before they are due."""
+        """Take executions out of the wheel: a claim in flight has them before they are due."""
         for execution in executions:
             timer = self._places[execution]
             assert timer is not None
@@ -206,7 +209,7 @@ class Scheduler(SchedulerHooks):
             self._places[execution] = None
 
     def _place(self, executions: Iterable[Execution], now_ms: int) -> None:
-        """Scheduled executions, each once: to the ready queue, the wheel, or left in buckets."""
+        """Put each scheduled execution in the ready queue or the wheel, or leave it in its bucket."""
         places, wheel, loaded_to_ms = self._places, self._wheel, self._loaded_to_ms
         due: list[Execution] = []
         for execution in executions:
@@ -224,14 +227,14 @@ class Scheduler(SchedulerHooks):
             self._make_ready(due)
 
     def _has_expired(self, execution: Execution, now_ms: int) -> bool:
-        """Whether a due execution is only to be skipped; else that is seen to for later."""
+        """Whether a due execution has expired. If it expires later, a timer is set for that."""
         return execution.job.options is not NO_OPTIONS and self.expirer.watch(execution, now_ms)
 
     def _is_held_back(self, execution: Execution, now_ms: int) -> bool:
-        """Whether a due occurrence of a timetable is not to be ready yet.
+        """Whether a due occurrence must wait for the overlap rule or the catch-up rule.
 
-        The state touches it when the overlap rule lets it go; and whatever moves its
-        timetable, or stops it, touches the job.
+        It is reconsidered later: the state touches the execution when the overlap rule releases it,
+        and touches the job whenever its timetable advances or stops.
         """
         if waits(execution):
             return True
@@ -246,12 +249,12 @@ class Scheduler(SchedulerHooks):
             self.claims.on_work_ready(queue)
 
     def _withdraw(self, item: Item) -> None:
-        """Neither ready nor to become so."""
+        """Remove an item from the wheel or the ready queue, if it is there."""
         if item in self._places:
             self._remove(item)
 
     def _remove(self, item: Item) -> bool:
-        """Take an item out of its place; False if a claim has it, whose verdict decides."""
+        """Remove a loaded item. Return False if a claim has it; the claim's result then decides."""
         timer = self._places[item]
         if timer is not None:
             self._wheel.cancel(timer)
@@ -264,11 +267,11 @@ class Scheduler(SchedulerHooks):
         return True
 
     def _remove_expired(self, execution: Execution) -> bool:
-        """Have what has expired no more be ready; False if a claim has it."""
+        """Remove an expired execution from the ready queue. Return False if a claim has it."""
         return execution not in self._places or self._remove(execution)
 
     def unbind(self, executions: Sequence[Execution]) -> None:
-        """A claim under way has them no more."""
+        """Forget executions whose claim now has its result."""
         if not self._closed:
             for execution in executions:
                 del self._places[execution]
@@ -288,10 +291,10 @@ class Scheduler(SchedulerHooks):
             self._places[job] = self._wheel.insert(next_advance_ms, job)
 
     def _fire(self, now_ms: int) -> bool:
-        """Take what is due out of the wheel; True when there is more.
+        """Move due items out of the wheel. Return True if more are due.
 
-        What has come due by the first of several steps is all made ready before claims get any
-        of it; what comes due meanwhile makes them wait no longer.
+        Everything due at the first of several steps becomes ready before claims get any of it.
+        Items that come due in the meantime do not extend that wait.
         """
         fired = self._wheel.advance(now_ms, self._settings.step)
         due: list[Execution] = []
@@ -323,15 +326,15 @@ class Scheduler(SchedulerHooks):
         return more
 
     def _all_due_are_ready(self, now_ms: int) -> bool:
-        """Whether all is ready among which a choice is to be made."""
+        """Whether all executions that compete for the next claims are in the ready queues."""
         if self._firing_to_ms is None:
             return True
         first_ms = self._wheel.next_expiry()
-        # What the clock, set back, says is not due any more is not waited for.
+        # After a clock step back, do not wait for items that are no longer due.
         return first_ms is None or first_ms > min(self._firing_to_ms, now_ms)
 
     def _tick(self) -> None:
-        """One turn of the leader's own work, and the timer for the next."""
+        """Do one bounded round of work and set the timer for the next."""
         self._wakeup = None
         if self._closed:
             return
@@ -349,7 +352,7 @@ class Scheduler(SchedulerHooks):
         self._arm(now_ms, monotonic_ms, soon=more)
 
     def _enqueue_near_buckets(self, now_ms: int) -> None:
-        """Put the buckets that come up within the horizon on the list to load."""
+        """Queue the buckets within the horizon for loading."""
         if now_ms + self._settings.horizon_ms < self._loaded_to_ms:
             return
         pending, timetables = self._state.pending, self._state.timetables
@@ -362,7 +365,7 @@ class Scheduler(SchedulerHooks):
         self._loaded_to_ms = last_ms + width_ms
 
     def _load(self, now_ms: int, monotonic_ms: int) -> None:
-        """Take up some of the records on the list."""
+        """Load up to one step of the queued records."""
         room = self._settings.step
         while self._to_load and room:
             records = list(islice(self._to_load[0], room))
@@ -372,7 +375,7 @@ class Scheduler(SchedulerHooks):
             self._adopt(records, now_ms, monotonic_ms)
 
     def _adopt(self, records: Iterable[Item], now_ms: int, monotonic_ms: int) -> None:
-        """Derive what an earlier leader, or a far bucket, left to be done with records."""
+        """Start tracking records from an earlier leader or from a newly loaded bucket."""
         scheduled: list[Execution] = []
         log_time_ms, taken_over = self._state.log_time_ms, 0
         for record in records:
@@ -389,7 +392,7 @@ class Scheduler(SchedulerHooks):
         self._place(scheduled, now_ms)
 
     def _arm(self, now_ms: int, monotonic_ms: int, *, soon: bool = False) -> None:
-        """See that the next tick comes when there is something to do, or to look at."""
+        """Set the timer for the next tick."""
         if soon or self._to_load or self.planner.has_due:
             self.wake_by(monotonic_ms)
             return
@@ -410,11 +413,11 @@ class Scheduler(SchedulerHooks):
         self.wake_by(at_ms)
 
     def _next_due_ms(self, now_ms: int) -> int | None:
-        """When the wheel has something, be it to lease ahead; the log is woken for that."""
+        """Return when the wheel next needs attention. Wakes group commit if it can lease ahead."""
         due_ms = self._wheel.next_expiry()
         if due_ms is None or due_ms <= self._looked_ahead_to_ms:
             return due_ms
-        # What the span lets wait is leased together with what comes next.
+        # Wait one span, so that nearby due times are leased together.
         lookahead_ms = max(self.claims.ahead.lookahead_ms() - self.claims.ahead.span_ms(), 0)
         look_ms = due_ms - lookahead_ms
         if look_ms < self._ended_at_ms + lookahead_ms:
@@ -426,7 +429,7 @@ class Scheduler(SchedulerHooks):
         return due_ms
 
     def retry_lease_ahead(self) -> None:
-        """What was passed over for want of a claim may be leased ahead now."""
+        """Reconsider upcoming executions that were passed over because no claim was waiting."""
         self._looked_ahead_to_ms = 0
         due_ms = self._next_due_ms(self.now_ms())
         if due_ms is not None:
@@ -436,14 +439,14 @@ class Scheduler(SchedulerHooks):
         self.claims.on_work_ready(queue)
 
     def _wake_at(self, due_ms: int) -> None:
-        """Have a tick at an instant of the clock of due times."""
+        """Run a tick no later than `due_ms` on the due-time clock."""
         self.wake_by(self._timers.monotonic_ms() + due_ms - self.now_ms())
 
     def _wake_now(self) -> None:
         self.wake_by(self._timers.monotonic_ms())
 
     def wake_by(self, at_ms: int) -> None:
-        """Have a tick at an instant of the monotonic clock, at the latest."""
+        """Run a tick no later than `at_ms` on the monotonic clock."""
         if self._closed:
             return
         if self._wakeup is not None:

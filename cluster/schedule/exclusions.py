@@ -1,7 +1,7 @@
-"""What takes times out of a timetable: whole days of a calendar, and windows of the wall clock.
+"""Evaluates exclusions: calendar dates and cron windows in which a schedule does not fire.
 
-An exclusion answers for a stretch of time at once: whether it covers an instant, and until
-when that stays so. What it covers is thus left in one leap, not time by time.
+A lookup returns whether a time is excluded and until when that holds, so the caller can skip a
+whole excluded period in one step.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _FOREVER_WALL: Final = (_LAST_DAY + 1 - EPOCH) * _DAY_S
 
 
 class Coverage(NamedTuple):
-    """Whether an exclusion covers an instant, and before which second that does not change."""
+    """Whether an exclusion covers a time, and the second before which that does not change."""
 
     covers: bool
     until_s: int
@@ -36,7 +36,7 @@ def validate_exclusion(exclusion: Dates | Window) -> None:
     zone(exclusion.time_zone)
     if isinstance(exclusion, Window):
         if parse(exclusion.expression, window=True).first_not_from(0) is None:
-            raise TimetableError("expression", "excludes everything; no time would be left")
+            raise TimetableError("expression", "excludes everything; use a narrower window")
         return
     if not 1 <= len(exclusion.days) <= MAX_DATES:
         raise TimetableError("dates", f"expected 1 to {MAX_DATES} dates or ranges of dates")
@@ -46,9 +46,9 @@ def validate_exclusion(exclusion: Dates | Window) -> None:
         if not (_FIRST_DAY <= first <= _LAST_DAY and last <= _LAST_DAY):
             raise TimetableError(field, "expected dates from 1970-01-01 to 9999-12-31")
         if last < first:
-            raise TimetableError(field, "expected a last date not before the first")
+            raise TimetableError(field, "the range ends before it starts")
         if first <= before:
-            raise TimetableError(field, "expected dates in order, none of them twice")
+            raise TimetableError(field, "expected ascending dates without overlaps")
         before = last
 
 

@@ -1,6 +1,6 @@
-"""A timetable explained: its next fires in local time, and why each is when it is.
+"""Explains a timetable: its next fires in local time, with notes on surprising ones.
 
-Times that exclusions take away are listed between the fires, the first few of each run.
+The first few excluded times between two fires are listed too.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from timeball.cluster.state.schema.definitions import Cron, Dates, Timetable, Wi
 EXCLUDED_SHOWN: Final = 3
 """Excluded times listed between two fires."""
 GAP_TIMES_SHOWN: Final = 3
-"""Skipped times of day named where one fire makes up for them."""
+"""How many skipped times of day are named when one fire replaces them."""
 
 
 class Fire(NamedTuple):
@@ -35,7 +35,7 @@ class Fire(NamedTuple):
     """The nominal time and the job's jitter."""
     excluded: bool
     why: list[str]
-    """What a reader may wonder about, a sentence each; empty for most."""
+    """One sentence for each thing that may surprise the reader. Usually empty."""
 
 
 def explain_fires(
@@ -103,17 +103,17 @@ def _explain(timetable: Timetable, at_ms: int, before_ms: int, offset_ms: int) -
 
 
 def _explain_offsets(rule: Cron, at_s: int, before_s: int) -> Iterator[str]:
-    """What the clocks of the rule's zone have to do with a fire; `before_s` is the one before."""
+    """Yield notes on how the rule's zone affects a fire. `before_s` is the previous fire."""
     expression, tz = parse(rule.expression), zone(rule.time_zone)
     period = tz.period(at_s)
     if rule.time_zone.startswith(("Etc/GMT+", "Etc/GMT-")) and period.offset_s:
         offset = _offset(period.offset_s)
-        yield f"{rule.time_zone} means UTC{offset}: such names count westwards"
+        yield f"{rule.time_zone} means UTC{offset}: the sign of Etc/GMT names is inverted"
     before = tz.offset(max(before_s, 0))
     if before != period.offset_s:
         yield (
             f"clocks in {rule.time_zone} have gone from UTC{_offset(before)} "
-            f"to UTC{_offset(period.offset_s)} since the time before"
+            f"to UTC{_offset(period.offset_s)} since the previous time"
         )
     if at_s == period.start_s and fire_times.fires_after_gap(expression, period):
         yield _explain_gap(expression, period)
@@ -121,12 +121,12 @@ def _explain_offsets(rule: Cron, at_s: int, before_s: int) -> Iterator[str]:
     if fire_times.repeats(period) and wall < period.start_s + period.before_s:
         yield (
             f"clocks show {_clock(wall)} twice on this day; "
-            "an expression that follows the clock fires both times, and this is the second"
+            "a wildcard expression fires both times, and this is the second"
         )
     following = tz.period(period.end_s)
     if fire_times.repeats(following) and wall >= following.start_s + following.offset_s:
         yield f"clocks show {_clock(wall)} twice on this day; " + (
-            "an expression that follows the clock fires both times, and this is the first"
+            "a wildcard expression fires both times, and this is the first"
             if expression.is_wildcard
             else "a fixed time of day fires the first time only"
         )
@@ -140,7 +140,7 @@ def _explain_gap(expression: CronExpression, period: OffsetPeriod) -> str:
     times = " and ".join(skipped)
     return (
         f"clocks go from {_clock(wall)} to {_clock(end)} here and never show {times}; "
-        "what falls into the gap fires once, at the first instant after it"
+        "times in the gap fire once, when the gap ends"
     )
 
 
@@ -153,7 +153,7 @@ def _exclusions_at(timetable: Timetable, at_ms: int) -> Iterator[str]:
 
 def _covered(exclusion: Dates | Window, local: str) -> str:
     if isinstance(exclusion, Window):
-        return f"the window {exclusion.expression!r} in {exclusion.time_zone}, where it is {local}"
+        return f"the window {exclusion.expression!r} in {exclusion.time_zone}, local time {local}"
     return f"the date {local[:10]} in {exclusion.time_zone}"
 
 

@@ -1,4 +1,4 @@
-"""One rule of a timetable: the nominal times that it alone names, in epoch milliseconds."""
+"""Evaluates a single schedule rule (every, cron or at). Times are epoch milliseconds."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ LAST_INSTANT_MS: Final = fire_times.LAST_INSTANT_S * 1000 + 999
 
 
 def validate_rule(rule: Every | Cron | At) -> None:
-    """Check a rule; raises `TimetableError` naming the first field that is wrong.
+    """Check a rule. Raises `TimetableError` for the first invalid field.
 
-    A cron expression that names possible dates which its zone always skips passes here.
+    A cron expression whose dates exist but are always skipped in its zone passes this check.
     """
     if isinstance(rule, Cron):
         parse(rule.expression)
@@ -31,7 +31,7 @@ def validate_rule(rule: Every | Cron | At) -> None:
     elif isinstance(rule, Every):
         _within("interval_ms", rule.interval_ms, MIN_INTERVAL_MS, MAX_INTERVAL_MS)
         if not 0 <= rule.anchor_ms <= LAST_INSTANT_MS:
-            raise TimetableError("anchor", f"expected an instant {_RANGE}")
+            raise TimetableError("anchor", f"expected a time {_RANGE}")
     else:
         _validate_times(rule.times_ms)
 
@@ -66,9 +66,9 @@ def times_after(rule: Every | Cron | At, after_ms: int) -> Iterator[int]:
 
 
 def count_between(rule: Every | Cron | At, after_ms: int, to_ms: int) -> int:
-    """How many times lie in `after_ms` < t <= `to_ms`, without walking them.
+    """Count the times in `after_ms` < t <= `to_ms` without enumerating them.
 
-    Both are instants that timetables reach.
+    Both bounds must be within the range that timetables support.
     """
     if to_ms <= after_ms:
         return 0
@@ -91,12 +91,12 @@ def _within(field: str, value: int, low: int, high: int) -> None:
 
 def _validate_times(times_ms: tuple[int, ...]) -> None:
     if not 1 <= len(times_ms) <= MAX_AT_TIMES:
-        raise TimetableError("times", f"expected 1 to {MAX_AT_TIMES} instants")
+        raise TimetableError("times", f"expected 1 to {MAX_AT_TIMES} times")
     for position, at_ms in enumerate(times_ms):
         if not 0 <= at_ms <= LAST_INSTANT_MS:
-            raise TimetableError(f"times[{position}]", f"expected an instant {_RANGE}")
+            raise TimetableError(f"times[{position}]", f"expected a time {_RANGE}")
         if position and at_ms <= times_ms[position - 1]:
-            raise TimetableError(f"times[{position}]", "expected one later than that before it")
+            raise TimetableError(f"times[{position}]", "expected a time after the previous one")
 
 
 def _second_after(after_ms: int) -> int:
@@ -104,7 +104,7 @@ def _second_after(after_ms: int) -> int:
 
 
 def _first_of_every(every: Every, after_ms: int) -> int:
-    """Counted from the anchor, so that no error adds up; nothing comes before the anchor."""
+    """Count from the anchor, so that no drift accumulates. Nothing fires before the anchor."""
     assert every.interval_ms > 0
     if after_ms < every.anchor_ms:
         return every.anchor_ms

@@ -1,12 +1,11 @@
-"""Timetables as pure functions of an instant: which nominal times one names.
+"""Computes the nominal times of a recurring schedule (timetable), as pure functions.
 
-They are the times that any of its rules names, equal ones once, from its start to its end
-(both included), less those that an exclusion covers. All times are epoch milliseconds.
+The nominal times are the union of the times of all rules, from start to end inclusive, minus those
+that an exclusion covers. All times are epoch milliseconds.
 
-Every answer is strictly later than the question, by check: a timetable that broke this
-would make its leader loop. What exclusions take away is left in leaps, and a bounded number
-of looks is made in a walk: a timetable whose exclusions leave next to nothing is an error,
-not a search without end.
+Every result is checked to be strictly later than the time asked about; otherwise the leader would
+loop forever. Excluded periods are skipped in one step, and the work of a walk is bounded: a
+timetable that excludes almost everything raises an error.
 """
 
 from __future__ import annotations
@@ -38,27 +37,27 @@ __all__ = [
 ]
 
 MAX_WALK_COST: Final = 2_000
-"""In a walk: excluded times read, exclusions asked, and rules started (four each)."""
+"""Work limit of one walk: excluded times read, exclusion lookups, and rule restarts (four each)."""
 
 HORIZON_MS: Final = HORIZON_YEARS * 366 * 86_400_000
-"""Exclusions that cover all times for longer are taken to cover all."""
+"""Exclusions that cover every time for longer than this are treated as covering all."""
 
 _FOREVER_MS: Final = 1 << 62
 _RULE_START_COST: Final = 4
 _MAX_EXCLUDED_STEPS: Final = 8
-"""Excluded times read one by one before it is cheaper to start the rules anew after them."""
+"""After this many excluded times in a row, restarting the rules beyond them is cheaper."""
 
 
 def is_simple(timetable: Timetable) -> bool:
-    """Whether `count_between` computes rather than walks: one rule, and no exclusion."""
+    """Whether the timetable has one rule and no exclusion, so that its times can be counted."""
     return len(timetable.rules) == 1 and not timetable.exclusions
 
 
 def first_after(timetable: Timetable, after_ms: int) -> int | None:
-    """The first nominal time strictly later than `after_ms`; None: no further one.
+    """Return the first nominal time strictly after `after_ms`, or None if there is none.
 
-    Raises `TimetableError` for a timetable that is not valid, whose exclusions leave too
-    little, or whose answer would not be later than the question.
+    Raises `TimetableError` if the timetable is invalid, excludes too much, or yields a time that is
+    not after `after_ms`.
     """
     after_ms, last_ms = bounds(timetable, after_ms, LAST_INSTANT_MS)
     if after_ms >= last_ms:
@@ -89,9 +88,9 @@ class Walk(NamedTuple):
 
 
 def walk(timetable: Timetable, after_ms: int, to_ms: int, limit: int) -> list[int]:
-    """The first `limit` nominal times in `after_ms` < t <= `to_ms`, a microsecond or two each.
+    """Return the first `limit` nominal times in `after_ms` < t <= `to_ms` (1-2 µs each).
 
-    Fewer, if exclusions leave so little that no more were found; `walk_far` tells. Raises as
+    Returns fewer if exclusions exhaust the work limit; `walk_far` reports how far it got. Raises as
     `first_after` does.
     """
     return walk_far(timetable, after_ms, to_ms, limit).times
@@ -164,7 +163,7 @@ def bounds(timetable: Timetable, after_ms: int, to_ms: int) -> tuple[int, int]:
 
 
 class _WalkCost:
-    """What a walk has cost; and where it gave up, if it did."""
+    """The work done by a walk, and the time at which it gave up, if it did."""
 
     __slots__ = ("count", "spent_at_ms")
 
@@ -174,9 +173,9 @@ class _WalkCost:
 
 
 def _times(timetable: Timetable, after_ms: int, to_ms: int, cost: _WalkCost) -> Iterator[int]:
-    """The nominal times in `after_ms` < t <= `to_ms`, which lies within the bounds.
+    """Yield the nominal times in `after_ms` < t <= `to_ms`, which is within the bounds.
 
-    Ends early, at an excluded time, when `cost` are spent and it has found one at least.
+    Stops early, at an excluded time, if the work limit is reached after at least one result.
     """
     exclusions = _Exclusions(timetable.exclusions)
     covered, until_ms, found = False, after_ms, False
@@ -217,12 +216,13 @@ def _times(timetable: Timetable, after_ms: int, to_ms: int, cost: _WalkCost) -> 
 
 
 _TOO_MUCH: Final = (
-    f"excludes everything for {HORIZON_YEARS} years, or too much of it in too many pieces"
+    f"excludes everything for {HORIZON_YEARS} years, or too many separate periods in a row; "
+    "use fewer or narrower exclusions"
 )
 
 
 class _Exclusions:
-    """All exclusions of a timetable together, asked at rising times."""
+    """All exclusions of a timetable, to be queried with increasing times."""
 
     __slots__ = ("_coverage", "_exclusions")
 
@@ -231,7 +231,7 @@ class _Exclusions:
         self._coverage = [Coverage(covers=False, until_s=0)] * len(exclusions)
 
     def ask(self, at_ms: int) -> tuple[bool, int]:
-        """Whether one of them covers a time, and before which time that surely stays so."""
+        """Return whether any exclusion covers a time, and until when that certainly holds."""
         at_s = at_ms // 1000
         for position, known in enumerate(self._coverage):
             if known.until_s <= at_s:

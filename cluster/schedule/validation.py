@@ -1,4 +1,4 @@
-"""Whether a timetable can be: every field with its limits, in time that its size bounds."""
+"""Validates every field of a timetable against its limits, in time bounded by its size."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ CATCH_UP_RULES: Final = ("none", "one", "all")
 
 
 def validate(timetable: Timetable) -> None:
-    """Check every field; raises `TimetableError` naming the first one that is wrong.
+    """Check every field. Raises `TimetableError` for the first invalid one.
 
-    Names are paths: `rules[0].expression`, `exclusions[1].dates[3]`, `until`. That the
-    timetable names any time at all is for `first_after` to say: it answers None where
-    rules lie outside of the bounds, or name only what their zones always skip.
+    Field names are paths: `rules[0].expression`, `exclusions[1].dates[3]`, `until`. This does not
+    check that the timetable ever fires. `first_after` returns None if the rules lie outside the
+    bounds, or match only times that their zones skip.
     """
     if not 1 <= len(timetable.rules) <= MAX_RULES:
         raise TimetableError("rules", f"expected 1 to {MAX_RULES}")
@@ -35,7 +35,7 @@ def validate(timetable: Timetable) -> None:
         except TimetableError as error:
             raise TimetableError(f"rules[{position}].{error.field}", error.detail) from error
     if len(timetable.exclusions) > MAX_EXCLUSIONS:
-        raise TimetableError("exclusions", f"expected {MAX_EXCLUSIONS} at most")
+        raise TimetableError("exclusions", f"expected at most {MAX_EXCLUSIONS}")
     for position, exclusion in enumerate(timetable.exclusions):
         try:
             validate_exclusion(exclusion)
@@ -47,11 +47,11 @@ def validate(timetable: Timetable) -> None:
 
 def _validate_bounds(timetable: Timetable) -> None:
     if not 0 <= timetable.start_ms <= LAST_INSTANT_MS:
-        raise TimetableError("start", "expected an instant from 1970 to the end of the year 9990")
+        raise TimetableError("start", "expected a time from 1970 to the end of the year 9990")
     if not 0 <= timetable.until_ms <= LAST_UNTIL_MS:
-        raise TimetableError("until", "expected an instant from 1970 to the end of the year 9999")
+        raise TimetableError("until", "expected a time from 1970 to the end of the year 9999")
     if 0 < timetable.until_ms < timetable.start_ms:
-        raise TimetableError("until", "expected an instant not before the start")
+        raise TimetableError("until", "must not be earlier than start")
     _within("max_runs", timetable.max_runs, 0, MAX_RUNS)
     _within("jitter_ms", timetable.jitter_ms, 0, MAX_JITTER_MS)
 

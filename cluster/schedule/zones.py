@@ -1,9 +1,8 @@
-"""Time zones as stretches of constant offset, from the time zone data that the product ships.
+"""Time zones as periods of constant UTC offset, read from the bundled tzdata package.
 
-Names are those of one fixed list, the same on every host: never a path, an offset, a
-host's own `localtime` or anything that depends on letter case. Times here are whole
-seconds: `instant` counts UTC since the epoch, `wall` counts what the clocks on the wall
-show, as if they were UTC.
+Zone names come from one fixed, case-sensitive list that is the same on every host. Paths, offsets
+and the host's `localtime` are not accepted. Times are whole seconds: `instant` is UTC since the
+epoch, and `wall` is local time counted as if it were UTC.
 """
 
 from __future__ import annotations
@@ -21,17 +20,16 @@ _UTC: Final = datetime.timezone.utc  # noqa: UP017
 _MAX_NAME_LENGTH: Final = 64
 
 _MAX_SHIFT_S: Final = 2 * 86_400
-"""More than two clocks anywhere, or one clock at two times, can differ in offset from UTC."""
+"""More than the difference between any two UTC offsets."""
 
 _SAMPLE_S: Final = 3 * 86_400
 """No zone of the data has changed its offset and back within six days since 1970."""
 
 
 class OffsetPeriod(NamedTuple):
-    """A stretch of instants, `start_s` <= t < `end_s`, with one offset from UTC.
+    """The period `start_s` <= t < `end_s`, during which the UTC offset is constant.
 
-    `before_s` is the offset in force before `start_s`; equal to `offset_s` when nothing
-    changed there.
+    `before_s` is the offset before `start_s`. It equals `offset_s` if nothing changed there.
     """
 
     start_s: int
@@ -40,10 +38,11 @@ class OffsetPeriod(NamedTuple):
     before_s: int
 
     def until(self, instant_s: int, wall_s: int) -> int:
-        """Up to when, from `instant_s` within the stretch on, clocks surely show no `wall_s` yet.
+        """Return an instant before which local time certainly has not reached `wall_s`.
 
-        That is: times from the one at `instant_s` on and before `wall_s`. It leaps over
-        the stretches in between, so that what is far off costs no walk through every change.
+        From `instant_s`, which is in this period, up to the result, local time stays between its
+        value at `instant_s` and `wall_s`. Periods in between are skipped, so a distant time is
+        cheap.
         """
         shown_s = wall_s - self.offset_s
         if shown_s <= self.end_s:
@@ -55,7 +54,7 @@ class OffsetPeriod(NamedTuple):
 
 @lru_cache(maxsize=1)
 def data_version() -> str:
-    """Which time zone data this node has: nodes that have others may plan other instants."""
+    """Return this node's tzdata version. Nodes with other versions may plan other times."""
     return metadata.version("tzdata")
 
 
@@ -71,7 +70,7 @@ def zone_names() -> frozenset[str]:
 
 
 class Zone:
-    """One time zone, read as stretches."""
+    """One time zone, as a sequence of offset periods."""
 
     __slots__ = ("_changes", "_info", "_latest", "name")
 
@@ -88,14 +87,14 @@ class Zone:
             self._info = ZoneInfo.from_file(data, key=name)
         self._changes: dict[int, list[tuple[int, int, int]]] = {}
         self._latest = OffsetPeriod(0, 0, 0, 0)
-        """The stretch asked for last: the next question is most often about the same one."""
+        """The period returned last. The next lookup usually wants the same one."""
 
     def offset(self, instant_s: int) -> int:
         """Seconds to add to UTC to get wall time."""
         return _seconds(self._offset(instant_s))
 
     def period(self, instant_s: int) -> OffsetPeriod:
-        """The stretch around an instant; cut to the years about it where it is longer."""
+        """Return the period that contains an instant, clipped to the adjacent years."""
         if not self._latest.start_s <= instant_s < self._latest.end_s:
             self._latest = self._period(instant_s)
         return self._latest

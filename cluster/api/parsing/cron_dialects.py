@@ -13,7 +13,7 @@ from functools import lru_cache
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages.validation import suggestion
 from timeball.client.messages.warnings import named_days
-from timeball.cluster.schedule.cron.parser import NICKNAMES, read
+from timeball.cluster.schedule.cron.parser import NICKNAMES, parse_fields
 from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.zones import zone_names
 
@@ -109,7 +109,7 @@ def _zones_by_folded_name() -> dict[str, str]:
 @lru_cache(maxsize=1024)
 def _is_readable(text: str) -> bool:
     try:
-        read(text, second="0")
+        parse_fields(text, second="0")
     except TimetableError:
         return False
     return True

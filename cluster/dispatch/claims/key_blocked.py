@@ -1,10 +1,9 @@
-"""Due executions that stand aside, since as many of their concurrency key are leased as may be.
+"""Due executions that are blocked because their concurrency key is at its limit.
 
-Who is met while its key is full waits here, out of the way of the others of its queue. When
-there is room, as many as there is room for go back to the ready queue: of each key first the
-higher priority, then by due time. Those that want other workers (`requires`) do not wait for
-each other, for nobody may ever come for one of them; so there is room for each kind. Each costs
-the logarithm of those that stand aside like it.
+They are moved out of the ready queue so that they do not delay executions with other keys. When a
+key has capacity, that many return: higher priority first, then by due time. Each set of required
+tags gets the full capacity, because a worker for one set may never arrive. Operations are
+logarithmic in the size of a lane.
 """
 
 from __future__ import annotations
@@ -16,14 +15,14 @@ from typing import Final, TypeAlias
 from timeball.cluster.state.model.records import Execution, definition_of
 
 _Place: TypeAlias = tuple[int, int, int, Execution]
-"""Due time, sequence, number of the entry, and who it is: the first three decide."""
+"""Due time, sequence, entry number and execution. The first three give the order."""
 _Kind: TypeAlias = tuple[str, str, tuple[str, ...]]
 """A queue, a concurrency key, and what is required of a worker."""
 _STALE_ALLOWED: Final = 64
 
 
 class _Lane:
-    """Those of one kind; if their job comes to require something else, they stay of it."""
+    """The blocked executions of one kind. They stay here if their job's requirements change."""
 
     __slots__ = ("back", "entries", "heaps", "kind", "waiting")
 
@@ -32,14 +31,14 @@ class _Lane:
         self.heaps: dict[int, list[_Place]] = {}
         """By priority."""
         self.entries = 0
-        """In the heaps, with those of executions that have gone."""
+        """Heap entries, including stale ones."""
         self.waiting = 0
         self.back = 0
-        """How many went back and are still ready."""
+        """How many were returned to the ready queue and are still there."""
 
 
 class _DueTimes:
-    """The due times of all that stand aside in one queue, whatever their keys."""
+    """The due times of all blocked executions of one queue."""
 
     __slots__ = ("_counts", "_heap", "total")
 
@@ -72,25 +71,25 @@ class _DueTimes:
 
 
 class KeyBlockedSet:
-    """The executions of all queues that stand aside."""
+    """The blocked executions of all queues."""
 
     def __init__(self) -> None:
         self._lanes: dict[str, dict[str, dict[tuple[str, ...], _Lane]]] = {}
         """By the parts of their kind."""
         self._places: dict[Execution, tuple[_Lane, _Place]] = {}
         self._back: dict[Execution, _Lane] = {}
-        """Those that went back and are still ready."""
+        """Executions that were returned to the ready queue and are still there."""
         self._due_times: dict[str, _DueTimes] = {}
         """By queue; none is empty."""
         self._number = 0
 
     def depth(self, queue: str) -> int:
-        """How many of a queue stand aside."""
+        """Return the number of blocked executions of a queue."""
         due_times = self._due_times.get(queue)
         return 0 if due_times is None else due_times.total
 
     def put(self, execution: Execution) -> None:
-        """Let one that was ready, and is no more, stand aside."""
+        """Block an execution that was taken out of the ready queue."""
         job = execution.job
         queue, key, requires = job.queue, job.options.concurrency_key, job.options.requires
         lanes = self._lanes.setdefault(queue, {}).setdefault(key, {})
@@ -108,7 +107,7 @@ class KeyBlockedSet:
         self._due_times[queue].add(execution.due_ms)
 
     def take(self, queue: str, key: str, room: int, limit: int) -> list[Execution]:
-        """Those that go back, where there is room for so many of the key: at most `limit`."""
+        """Unblock up to `limit` executions of a key that has capacity for `room`."""
         taken: list[Execution] = []
         for lane in self._lanes.get(queue, {}).get(key, {}).values():
             wanted = min(room - lane.back, limit - len(taken))
@@ -120,20 +119,20 @@ class KeyBlockedSet:
         return taken
 
     def discard(self, execution: Execution) -> bool:
-        """It is not to be handed out; False if it does not stand aside."""
+        """Remove an execution. Return False if it is not blocked."""
         found = self._places.get(execution)
         if found is None:
             return False
         lane, _ = found
         self._remove_entry(lane, execution)
-        # Its entry stays behind: who meets it sees that it is stale.
+        # The heap entry stays and is skipped as stale when it is reached.
         if lane.entries > 2 * lane.waiting + _STALE_ALLOWED:
             self._sweep(lane)
         self._drop_if_empty(lane)
         return True
 
     def left(self, executions: Iterable[Execution]) -> None:
-        """Some that were ready are so no more: they may have been here before."""
+        """Note that executions have left the ready queue; they may have been blocked earlier."""
         if not self._back:
             return
         for execution in executions:
@@ -143,7 +142,7 @@ class KeyBlockedSet:
                 self._drop_if_empty(lane)
 
     def keys_of(self, queue: str) -> list[str]:
-        """The keys of a queue that some stand aside for, or went back for and are ready."""
+        """Return a queue's keys that have blocked executions, or unblocked ones still ready."""
         return list(self._lanes.get(queue, ()))
 
     def oldest_due_ms(self, queue: str) -> int | None:
@@ -152,7 +151,7 @@ class KeyBlockedSet:
         return None if due_times is None else due_times.earliest()
 
     def _first(self, lane: _Lane) -> Execution:
-        """Take out who goes first; somebody waits."""
+        """Remove and return the first execution of a non-empty lane."""
         for priority in sorted(lane.heaps, reverse=True):
             heap = lane.heaps[priority]
             self._drop_stale(lane, heap)
@@ -190,7 +189,7 @@ class KeyBlockedSet:
         lane.entries = lane.waiting
 
     def _drop_if_empty(self, lane: _Lane) -> None:
-        """Keep nothing of kinds of which there is none."""
+        """Delete a lane that is no longer in use."""
         if lane.waiting or lane.back:
             return
         queue, key, requires = lane.kind

@@ -1,7 +1,14 @@
-"""What claims are bound to before it is due: who gets what of it, and who waits for it to be due.
+"""Lease-ahead: leases executions to waiting claims shortly before they are due (decision 0005).
 
-Of what comes due at one instant all is bound or nothing: if there is more of it than claims can
-take, who goes first is decided when it is ready.
+The lease is committed by the due time, and the response is held until then. This takes consensus
+off the path from the due time to the worker.
+
+The executions of one due time are bound all together or not at all. If there are more than the
+claims can take, the ready queue decides their order.
+
+A queue keeps its last claim for jobs that are due immediately. A worker with a single long poll has
+no second claim, so its lone claim is leased ahead too, and recalled if an earlier job arrives.
+After a recall, or after having claims to spare, a queue keeps its last claim for a while.
 """
 
 # Compiled with mypyc.
@@ -27,18 +34,16 @@ from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.limits import MAX_LOOKAHEAD_MS
 
 _CLOCK_STEP_TOLERANCE_MS: Final = 100
-"""How much later than by the monotonic clock an answer may be due by the wall clock: one that is
-set back by less is waited for."""
+"""How long a held response waits for a wall clock that was set back."""
 KEEP_LAST_MS: Final = 2_000
 """How long a queue keeps its last claim for work that is due immediately."""
 
 
 def group_by_queue(upcoming: Iterable[list[Execution]], most: int) -> dict[str, list[Execution]]:
-    """What comes due, given by instant in that order, for each queue; whole instants, with no
-    more than `most` executions together.
+    """Group upcoming executions by queue: whole due times only, at most `most` executions in all.
 
-    A queue is left out from the instant on at which something requires what not every claim
-    offers: who gets what is decided when it is ready, then.
+    A queue's list ends before the first due time at which an execution requires tags. The ready
+    queue then decides which claim gets it.
     """
     queues: dict[str, list[Execution]] = {}
     decided_ms: dict[str, int] = {}
@@ -66,9 +71,11 @@ def assign_to_claims(
     span_ms: int,
     max_per_claim: int,
 ) -> list[tuple[Waiter, list[Execution]]]:
-    """Which claim gets what of all that comes due up to `until_ms`, up to the first instant of
-    which there is more than the claims can take: what lies within `span_ms` goes to one, and a
-    span that is not over yet is left to a later entry."""
+    """Divide the executions that are due by `until_ms` among claims.
+
+    Executions within `span_ms` go to one claim. A span that extends beyond `until_ms` is left for a
+    later entry. Assignment stops before the first due time that the claims cannot take completely.
+    """
     given: list[tuple[Waiter, list[Execution]]] = []
     at = 0
     for waiter in waiters:
@@ -92,30 +99,29 @@ def assign_to_claims(
 
 
 class _DueGroup:
-    """The claims whose last execution comes due at one instant, in the order of answering."""
+    """The claims whose last execution has the same due time, in response order."""
 
     __slots__ = ("answers", "by_ms")
 
     def __init__(self, by_ms: int) -> None:
         self.by_ms = by_ms
-        """When that should be by the monotonic clock."""
+        """The expected due time on the monotonic clock."""
         self.answers: list[tuple[Waiter, list[Lease]]] = []
 
 
 class HeldResponses:
-    """Claims with their leases, until the executions of each are due."""
+    """Granted claims with their leases, held until their executions are due."""
 
     def __init__(self) -> None:
         self._groups: dict[int, _DueGroup] = {}
         self._dues_ms: list[int] = []
-        """Of these, as a heap."""
+        """The keys of `_groups`, as a heap."""
 
     def __len__(self) -> int:
         return sum(len(instant.answers) for instant in self._groups.values())
 
     def put(self, due_ms: int, by_ms: int, waiter: Waiter, leases: list[Lease]) -> None:
-        """To be answered at `due_ms` of the wall clock, which should be at `by_ms` of the
-        monotonic one."""
+        """Hold a response until `due_ms` on the wall clock, expected at `by_ms` (monotonic)."""
         instant = self._groups.get(due_ms)
         if instant is None:
             instant = self._groups[due_ms] = _DueGroup(by_ms)
@@ -134,7 +140,7 @@ class HeldResponses:
         return answers
 
     def overdue(self, monotonic_ms: int) -> list[tuple[Waiter, list[Lease]]]:
-        """Take out what the wall clock, set back who knows how far, keeps from being due."""
+        """Remove and return the responses that are not due only because the clock was set back."""
         answers: list[tuple[Waiter, list[Lease]]] = []
         dues_ms = self._dues_ms
         while dues_ms and self._groups[dues_ms[0]].by_ms + _CLOCK_STEP_TOLERANCE_MS < monotonic_ms:
@@ -152,7 +158,7 @@ class LoneClaims:
     def __init__(self) -> None:
         self.bound: dict[str, Waiter] = {}
         self._kept_until_ms: OrderedDict[str, int] = OrderedDict()
-        """Queues that keep their last claim, in the order in which that ends."""
+        """Queues that keep their last claim, ordered by when that ends."""
 
     def allows(self, queue: str, now_ms: int) -> bool:
         """Whether the last claim of a queue may be leased ahead."""
@@ -203,9 +209,9 @@ class LeaseAhead:
         return min(round(self._settings.lookahead_ms * (1 + growth)), MAX_LOOKAHEAD_MS)
 
     def span_ms(self) -> int:
-        """How far apart the due times of what is leased to one claim ahead of time may lie.
+        """Return the largest spread of due times that one claim may be leased ahead.
 
-        The first waits for the last, so it is no further than need be unless the node is busy.
+        The first execution waits for the last, so the span is wide only on a busy node.
         """
         least, most = self._settings.lookahead_span_ms, self._settings.lookahead_span_max_ms
         return least + round((most - least) * self._busy())
@@ -287,7 +293,7 @@ class LeaseAhead:
         return None
 
     def still_wanted(self, leases: list[Lease]) -> list[Lease]:
-        """Those that still hold; what was cancelled before it was due goes to nobody."""
+        """Return the leases that still hold, and release those cancelled before they were due."""
         wanted: list[Lease] = []
         for lease in leases:
             execution = lease.execution

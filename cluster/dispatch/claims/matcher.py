@@ -1,15 +1,12 @@
-"""The binding of claims that wait to ready work, at the moment an entry is put together.
+"""Matches waiting claims with ready executions while a log entry is being built.
 
-A claim waits in its queue until there is work or its time is over. It is bound to
-executions only when the log asks for operations, so that each entry takes what is first
-by then; from there on the executions are in nobody else's reach until the verdict. It is
-answered in the very call that tells its verdict. An answer that nobody is left to take
-gives its leases back at once.
+A claim waits in its queue until there is work or it times out. It is bound to executions only when
+group commit asks for operations, so each entry takes the work that is first at that moment. Bound
+executions are unavailable to other claims until the result is known. The claim is answered in the
+same call that delivers the result. If no caller is left to receive the response, the leases are
+released at once.
 
-Where claims wait and nothing is ready, they are bound to what comes due
-next, ahead of time: such a lease is committed by then, and its claim is answered when the
-last of its executions is due. The last claim of a queue is kept for what comes at once, unless
-it is the only one (see `lone_claims`).
+When claims wait and nothing is ready, they are bound to upcoming executions; see `lease_ahead`.
 """
 
 # Compiled with mypyc.
@@ -47,9 +44,9 @@ _LOOKUPS_PER_ENTRY: Final = 50_000
 
 
 class _BoundClaim:
-    """A waiting claim bound to executions, on its way into the log and to its verdict.
+    """A claim that is bound to executions and waits for the result of its log entry.
 
-    It takes the place of a future, whose callbacks would run a turn of the loop later.
+    Replaces a future, whose callbacks would run one loop iteration later.
     """
 
     __slots__ = ("_claims", "_settled", "limiter", "taken", "waiter")
@@ -66,7 +63,7 @@ class _BoundClaim:
         self.waiter = waiter
         self.taken = taken
         self.limiter = limiter
-        """Where they are counted as bound, if their queue has settings."""
+        """Counts the executions as bound, if their queue has settings."""
 
     def done(self) -> bool:
         return self._settled
@@ -83,12 +80,12 @@ class _BoundClaim:
         self._claims.not_granted(self.waiter, self.taken, error)
 
     def _settle(self) -> None:
-        assert not self._settled, "one verdict for each"
+        assert not self._settled, "a claim gets one result"
         self._settled = True
 
 
 class _Caller(Listener):
-    """A listener that leaves nothing behind when it goes away."""
+    """A listener that releases its claim or its leases when the client disconnects."""
 
     __slots__ = ("_claims", "_waiter")
 
@@ -134,11 +131,11 @@ class ClaimMatcher:
             self._waiters, ready, limits, leases, commit, timers, settings, scheduler
         )
         self._by_request: dict[str, Waiter] = {}
-        """Claims that are not answered yet, in line or not, which repeats join."""
+        """Unanswered claims by request id, so that a retry joins the original."""
         self._matched: OrderedDict[str, None] = OrderedDict()
-        """Queues with work that a claim in line may take, the one whose turn it is first."""
+        """Queues with work that a waiting claim can take, in round-robin order."""
         self._lags_ms: list[int] = []
-        """Of what was due when it was granted in this turn; told together in the next."""
+        """Lags of the grants of this loop iteration, reported together in the next."""
         self._closed = False
 
     @property
@@ -151,7 +148,7 @@ class ClaimMatcher:
         return self._waiters.depth(queue)
 
     def wants(self, execution: Execution) -> bool:
-        """Whether another worker waits for work that this leased execution would be."""
+        """Whether another worker has a waiting claim that could take this leased execution."""
         job = execution.job
         return self._waiters.wants(job.queue, job.options.requires, execution.latest.worker)
 
@@ -166,14 +163,14 @@ class ClaimMatcher:
                 return _empty_result()
             if (listening := self._waiters.listening) >= self._settings.max_waiting_claims:
                 raise TooManyClaims(
-                    f"{listening} claims wait already, which is the cluster's limit: try again"
+                    f"{listening} claims are waiting, which is the cluster's limit; retry"
                     " later, or poll with fewer claims and a higher max_executions"
                 )
             offers = self._waiters.offers(request.queue)
             if request.offered not in offers and len(offers) >= self._settings.max_offers:
                 raise TooManyClaims(
-                    f"claims wait in queue {request.queue!r} with {len(offers)} different sets of"
-                    " tags already, which is its limit: offer only tags that jobs require, or"
+                    f"claims on queue {request.queue!r} offer {len(offers)} different sets of"
+                    " tags, which is the limit; offer only tags that jobs require, or"
                     " spread the workers over several queues"
                 )
         deadline_ms = self._timers.monotonic_ms() + (
@@ -195,18 +192,18 @@ class ClaimMatcher:
         return listener
 
     def leave(self, waiter: Waiter, listener: Listener) -> None:
-        """One listens no more; the claim goes on for the others."""
+        """Remove one listener. The claim continues while it has others."""
         if self._waiters.unlisten(waiter, listener):
             self._finish(waiter)
 
     def release_undelivered(self, leases: Sequence[Lease]) -> None:
-        """An answer with these leases has reached nobody."""
+        """Release leases whose response reached no client."""
         if not self._closed:
             for lease in leases:
                 self._leases.release_undelivered(lease.execution, lease.token)
 
     def on_work_ready(self, queue: str) -> None:
-        """There is more ready work in a queue: wake the log if a claim waits that may take it."""
+        """Wake group commit if a waiting claim can take a queue's new ready work."""
         if self._waiters.first(queue, self._ready.sets_of(queue)) is not None:
             self._match(queue)
         else:
@@ -219,8 +216,10 @@ class ClaimMatcher:
             self._respond(waiter, [])
 
     def dismiss(self, workers: Collection[str]) -> None:
-        """Answer the waiting claims of those of these workers that are told something: they get
-        no work, and their answers say why. What is bound already goes to them yet."""
+        """Send empty responses to the waiting claims of workers that have an instruction.
+
+        The responses carry the instruction. Claims that are already bound still get their work.
+        """
         for name in workers:
             if name in self._state.instructions:
                 for waiter in self._waiters.of_worker(name):
@@ -228,7 +227,7 @@ class ClaimMatcher:
                     self._respond(waiter, [])
 
     def _is_instructed(self, request: ClaimRequest) -> bool:
-        """Whether its worker is told to claim no more."""
+        """Whether the claim's worker has been instructed to stop claiming."""
         instructions = self._state.instructions
         return bool(instructions) and request.worker in instructions
 
@@ -240,9 +239,11 @@ class ClaimMatcher:
         return limiter is None or limiter.room(self._scheduler.now_ms()) > 0
 
     def bind(self, now_ms: int, room: int) -> Iterator[tuple[Claim, int, Proposer]]:
-        """Bind waiting claims to ready work for one entry, one operation each, at most `room`
-        executions: what did not fit would be overtaken by what is bound for the next entry. A
-        claim that could have more than is left waits for that entry, unless it is the first."""
+        """Yield one operation per claim for one entry, with at most `room` executions in total.
+
+        Operations that did not fit would be overtaken by those of the next entry. A claim that
+        could take more than the remaining room waits for the next entry, unless it is the first.
+        """
         left, lookups = room, 0
         while self._matched and not self._closed:
             queue = next(iter(self._matched))
@@ -261,7 +262,7 @@ class ClaimMatcher:
             lookups += sets.searched
             sets.searched = 0
             if (most > left or lookups > _LOOKUPS_PER_ENTRY) and (left < room or not room):
-                # In the next turn: what is bound now is not written yet.
+                # Wake in the next iteration, after the current entry has been written.
                 self._timers.call_soon(self._commit.wake)
                 break
             if limiter is None:
@@ -305,13 +306,13 @@ class ClaimMatcher:
         return operation, len(taken), _BoundClaim(self, waiter, taken, limiter)
 
     def let_go(self, taken: list[Execution], limiter: QueueLimiter | None) -> None:
-        """A bound claim has its verdict."""
+        """Stop counting executions as bound: their claim has its result."""
         self._scheduler.unbind(taken)
         if limiter is not None:
             self._limits.let_go(limiter, taken)
 
     def granted(self, waiter: Waiter, taken: list[Execution], tokens: list[int]) -> None:
-        """The verdict on a bound claim: hand out the leases, put back what came to nothing."""
+        """Handle a claim's result: deliver the granted leases and requeue the rest."""
         held, monotonic_ms = self._leases, self._timers.monotonic_ms()
         log_time_ms = self._state.log_time_ms
         leases: list[Lease] = []
@@ -333,12 +334,12 @@ class ClaimMatcher:
             self._deliver(waiter, recovered)
 
     def not_granted(self, waiter: Waiter, taken: list[Execution], error: BaseException) -> None:
-        """There is no verdict on a bound claim; unless the outcome is open, it waits on."""
+        """Handle a failed proposal. The claim keeps waiting if it was rejected under load."""
         self._requeue(taken)
         if isinstance(error, Overloaded | Expired) and not self._closed:
             self._try_again(waiter)
         elif isinstance(error, NotLeader):
-            self._fail(waiter, NotServing("this node leads no more"))
+            self._fail(waiter, NotServing("this node is no longer the leader"))
         else:
             self._fail(waiter, error)
 
@@ -359,8 +360,8 @@ class ClaimMatcher:
         return self.ahead.held.next_due_ms()
 
     def _deliver(self, waiter: Waiter, leases: list[Lease]) -> None:
-        """Answer a claim with its leases, as soon as all of their executions are due."""
-        # What an answer has carried was due by then, wherever the clock stands now.
+        """Respond to a claim with its leases as soon as all their executions are due."""
+        # A lease that was already sent once was due then, whatever the clock says now.
         due_ms = 0
         for one in leases:
             if one.answers <= 0:
@@ -382,8 +383,10 @@ class ClaimMatcher:
         self._lags_ms.clear()
 
     def expire(self, now_ms: int, limit: int) -> bool:
-        """Answer those whose time is over by the monotonic clock, with nothing; True when more
-        may be over. To be called after `deliver_due`."""
+        """Send empty responses to claims that timed out on the monotonic clock.
+
+        Call after `deliver_due`. Returns True if more may have timed out.
+        """
         for waiter, leases in self.ahead.held.overdue(now_ms):
             self.release_undelivered(leases)
             self._respond(waiter, [])
@@ -397,25 +400,24 @@ class ClaimMatcher:
         return self._waiters.next_deadline_ms()
 
     def close(self) -> None:
-        """End of the leadership: who waits is told, and who has leases before they are due to
-        ask for them again; who is bound learns its verdict yet."""
+        """End the term. Waiting and held claims fail; bound claims still get their result."""
         self._closed = True
         for waiter in list(self._waiters):
             self._waiters.leave(waiter)
-            self._fail(waiter, NotServing("this node leads no more"))
+            self._fail(waiter, NotServing("this node is no longer the leader"))
         self._matched.clear()
         for waiter in self.ahead.held.take_all():
             self._fail(waiter, _undelivered_grant_error())
 
     def _remember(self, request: ClaimRequest) -> Waiter:
-        """A new claim, which repeats can join."""
+        """Register a new claim, so that retries can join it."""
         waiter = Waiter(request)
         if request.request_id:
             self._by_request[request.request_id] = waiter
         return waiter
 
     def _wait(self, waiter: Waiter, *, first: bool = False) -> None:
-        """A claim has no work, or none any more, and gets in line for it."""
+        """Put a claim that has no work in line."""
         queue = waiter.request.queue
         self.ahead.lone.forget(waiter)
         self._waiters.join(waiter, first=first)
@@ -433,8 +435,10 @@ class ClaimMatcher:
         self._commit.wake()
 
     def _recover_grant(self, request_id: str) -> list[Lease] | None:
-        """What the claim of this id was granted before and still holds, but for what is about to
-        end, as when it is being given back; None if unknown."""
+        """Return the leases that a request id still holds, or None if the id is unknown.
+
+        Leases that are being released or expired are left out.
+        """
         remembered = self._state.remembered_claim(request_id) if request_id else None
         if remembered is None:
             return None
@@ -450,9 +454,9 @@ class ClaimMatcher:
             self._scheduler.reschedule(executions)
 
     def _try_again(self, waiter: Waiter) -> None:
-        """Nothing was granted: those whose time is not over wait on, in front of the others."""
+        """Put a claim that got nothing back at the front of the line, unless it has timed out."""
         if self._closed:
-            self._fail(waiter, NotServing("this node leads no more"))
+            self._fail(waiter, NotServing("this node is no longer the leader"))
             return
         now_ms = self._timers.monotonic_ms()
         for listener in list(waiter.listeners):
@@ -466,7 +470,7 @@ class ClaimMatcher:
             self._finish(waiter)
 
     def _time_out(self, waiter: Waiter, listener: Listener) -> None:
-        """The time of one listener is over."""
+        """Send an empty response to one listener."""
         self.leave(waiter, listener)
         listener.set_result([])
 
@@ -484,8 +488,8 @@ class ClaimMatcher:
             listener.set_exception(error)
 
     def _finish(self, waiter: Waiter) -> list[Listener]:
-        """Forget a claim; those who are still to be told."""
-        listeners, waiter.listeners = waiter.listeners, []  # they name it in turn: a ring
+        """Forget a claim and return the listeners that still need a response."""
+        listeners, waiter.listeners = waiter.listeners, []  # break the reference cycle
         self.ahead.lone.forget(waiter)
         request_id = waiter.request.request_id
         if self._by_request.get(request_id) is waiter:
@@ -500,4 +504,6 @@ def _empty_result() -> Promise[list[Lease]]:
 
 
 def _undelivered_grant_error() -> OutcomeUnknown:
-    return OutcomeUnknown("this node leads no more; leases were granted, and not handed over")
+    return OutcomeUnknown(
+        "leadership was lost after leases were granted; retry with the same request id"
+    )

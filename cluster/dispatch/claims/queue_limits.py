@@ -1,11 +1,11 @@
-"""What the settings of queues let claims have at the moment, foreseen by the leader.
+"""Applies queue settings (pause, concurrency and rate limits) before claims are proposed.
 
-The state grants leases by the same bounds (see `state.queues`). Here, what is bound to claims and
-has no verdict yet counts as leased already, so that the log is not asked for what it would
-refuse. Where a queue lets nothing go, its claims wait: it is looked at again when a lease of it
-ends, a claim under way comes to nothing, its settings change, or, for a rate limit, when there
-will be room by the clock; never in between. Executions whose key is full stand aside. Of queues
-without settings nothing is kept here.
+The state machine enforces the same limits (`state.apply.queues`). Here, executions bound to claims
+in flight already count as leased, so that the leader proposes nothing that would be refused.
+
+A queue without capacity is rechecked only when one of its leases ends, a claim in flight fails, its
+settings change, or its rate limit refills. Executions whose key is at its limit move to
+`key_blocked`. Queues without settings have no state here.
 """
 
 # Compiled with mypyc.
@@ -31,7 +31,7 @@ _UNBOUNDED: Final = 1 << 40
 
 
 class QueueLimiter:
-    """One queue with settings: what of it is bound to claims, and whether it is looked at."""
+    """The limits of one queue, counting the executions bound to claims in flight."""
 
     __slots__ = ("_state", "bound", "bound_by_key", "held", "queue", "timer")
 
@@ -41,9 +41,9 @@ class QueueLimiter:
         self.bound = 0
         self.bound_by_key: dict[str, int] = {}
         self.held = False
-        """Nothing may go, and nothing is looked for until something changes."""
+        """True while the queue has no capacity. It is not matched until something changes."""
         self.timer: Timer | None = None
-        """When the rate limit has room again."""
+        """Fires when the rate limit has capacity again."""
 
     def room(self, now_ms: int) -> int:
         """How many executions may be bound now, whatever their keys."""
@@ -71,12 +71,12 @@ class QueueLimiter:
 
     @property
     def limits_keys(self) -> bool:
-        """Whether some executions may have to stand aside."""
+        """Whether the queue has a per-key concurrency limit."""
         configured = self._state.configured.get(self.queue)
         return configured is not None and configured.settings.max_concurrency_per_key > 0
 
     def refill_ms(self, now_ms: int) -> int | None:
-        """When the rate limit has room again; None if that is not what nothing goes for."""
+        """Return when the rate limit has capacity again, or None if waiting would not help."""
         configured = self._state.configured.get(self.queue)
         if configured is None or configured.settings.rate_limit is None:
             return None
@@ -89,7 +89,7 @@ class QueueLimiter:
         return rate_available_at_ms(configured, wanted)
 
     def reasons(self, now_ms: int) -> list[str]:
-        """Which settings let nothing go."""
+        """Return the settings that currently leave no capacity."""
         configured = self._state.configured.get(self.queue)
         if configured is None:
             return []
@@ -112,7 +112,7 @@ class QueueLimiter:
                 self.bound_by_key[key] = self.bound_by_key.get(key, 0) + 1
 
     def let_go(self, executions: Iterable[Execution]) -> None:
-        """They are bound no more: the state counts those that it has leased."""
+        """Stop counting executions as bound. The state counts those that it leased."""
         for execution in executions:
             self.bound -= 1
             key = execution.job.options.concurrency_key
@@ -137,7 +137,7 @@ class Taken(NamedTuple):
 
 
 class QueueLimits:
-    """The queues with settings, as a leader foresees what they allow."""
+    """The limiters of all queues that have settings."""
 
     def __init__(
         self,
@@ -150,8 +150,9 @@ class QueueLimits:
         earlier: Callable[[int], None],
         wake: Callable[[], None],
     ) -> None:
-        """`on_work_ready` is told of queues whose claims may have something now, `earlier` of an
-        instant on the clock of due times at which to `advance`, and `wake` asks for it soon."""
+        """`on_work_ready` is called with a queue that has capacity again. `earlier` requests a call
+        of `advance` at a time on the due-time clock; `wake` requests one now.
+        """
         self._state = state
         self._ready = ready
         self._step = step
@@ -164,26 +165,26 @@ class QueueLimits:
         }
         self._refills: TimingWheel[QueueLimiter] = TimingWheel(max(now_ms(), 0))
         self._keys_to_check: OrderedDict[tuple[str, str], None] = OrderedDict()
-        """Keys of which some may go back to the ready queue."""
+        """(queue, key) pairs whose blocked executions may be able to return."""
         self._unreviewed: OrderedDict[str, list[str]] = OrderedDict()
         """By queue, the keys still to look at since its settings changed, the next one last."""
 
     def limiter(self, queue: str) -> QueueLimiter | None:
-        """What bounds a queue; None for most."""
+        """Return a queue's limiter, or None if it has no settings."""
         return self._limiters.get(queue)
 
     def room(self, limiter: QueueLimiter, now_ms: int) -> int:
-        """How many executions claims may have now, whatever their keys. If none, its claims are
-        not looked at again until that may have changed."""
+        """Return a queue's capacity, ignoring keys. At zero, hold it until that may change."""
         room = limiter.room(now_ms)
         if not room:
             self._hold(limiter, now_ms)
         return room
 
     def take(self, limiter: QueueLimiter, limit: int, looks: int, offered: frozenset[str]) -> Taken:
-        """The next executions for a claim that offers these tags, where there is room for
-        `limit`; what may not go since its key is full stands aside. At most `looks` are looked
-        at."""
+        """Take up to `limit` executions for a claim, examining at most `looks`.
+
+        Executions whose key is at its limit are blocked.
+        """
         if not limiter.limits_keys:
             executions = self._ready.take(limiter.queue, limit, offered)
             limiter.bind(executions)
@@ -208,9 +209,9 @@ class QueueLimits:
     def ahead(
         self, limiter: QueueLimiter, executions: Sequence[Execution], now_ms: int
     ) -> list[Execution]:
-        """Which of those that come due next may go ahead of time: of each instant all or none."""
+        """Return the upcoming executions that the limits allow, in whole due times."""
         if self._keys_to_check or self._unreviewed:
-            return []  # who stands aside goes first
+            return []  # blocked executions go first
         room = limiter.room(now_ms)
         of_key: dict[str, int] = {}
         for at, execution in enumerate(executions):
@@ -221,7 +222,7 @@ class QueueLimits:
         return list(executions)
 
     def let_go(self, limiter: QueueLimiter, executions: Sequence[Execution]) -> None:
-        """A claim under way has its verdict: what it was refused may go to others."""
+        """Free the capacity that a claim in flight had reserved."""
         limiter.let_go(executions)
         if self._limiters.get(limiter.queue) is limiter:
             self._recheck(limiter, executions)
@@ -242,14 +243,14 @@ class QueueLimits:
             self._recheck(limiter, executions)
 
     def left(self, execution: Execution) -> None:
-        """An execution is not ready any more, without a claim: others of its key may go."""
+        """Note that an execution left the ready queue unclaimed; others of its key may go."""
         self._ready.blocked.left((execution,))
         limiter = self._limiters.get(execution.job.queue)
         if limiter is not None:
             self._recheck(limiter, (execution,))
 
     def advance(self, now_ms: int) -> bool:
-        """Look at what has room by now; True when there is more to look at."""
+        """Release queues and keys that have capacity by now. Return True if more work remains."""
         for limiter in self._refills.advance(now_ms, self._step):
             limiter.timer = None
             self._release(limiter, now_ms)
@@ -272,13 +273,13 @@ class QueueLimits:
         return found
 
     def close(self) -> None:
-        """End of the leadership."""
+        """Discard everything at the end of the term."""
         self._keys_to_check.clear()
         self._unreviewed.clear()
         self._limiters.clear()
 
     def _recheck(self, limiter: QueueLimiter, executions: Iterable[Execution]) -> None:
-        """Something of a queue is held, or was bound, no more."""
+        """Recheck a queue after these executions stopped being leased or bound."""
         queue = limiter.queue
         if self._ready.blocked.depth(queue):
             for execution in executions:
@@ -290,7 +291,7 @@ class QueueLimits:
             self._release(limiter, self._now_ms())
 
     def _unblock(self) -> None:
-        """Let as many as there is room for go back to the ready queue, a bounded number a turn."""
+        """Return blocked executions to the ready queue as capacity allows, one step at a time."""
         left = self._step
         while self._keys_to_check and left > 0:
             (queue, key), _ = self._keys_to_check.popitem(last=False)
@@ -330,7 +331,7 @@ class QueueLimits:
             self._wake()
 
     def _hold(self, limiter: QueueLimiter, now_ms: int) -> None:
-        """Nothing of a queue may go: see that it is looked at when that changes."""
+        """Mark a queue as having no capacity, and set a timer if its rate limit will refill."""
         limiter.held = True
         if limiter.timer is not None:
             self._refills.cancel(limiter.timer)
@@ -341,7 +342,7 @@ class QueueLimits:
             self._earlier(at_ms)
 
     def _release(self, limiter: QueueLimiter, now_ms: int) -> None:
-        """Let claims have what there is room for now, if there is any."""
+        """Resume matching a held queue if it has capacity now."""
         if not limiter.held:
             return
         if not limiter.room(now_ms):

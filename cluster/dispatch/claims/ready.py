@@ -1,4 +1,4 @@
-"""What is due on this leader, by named queue and by what it requires of a claim."""
+"""The leader's due executions, by queue and by required tags."""
 
 # Compiled with mypyc.
 
@@ -29,10 +29,10 @@ class ReadyWork:
         self._partitions = partitions
         self._queues: dict[str, ReadySets[Execution]] = {}
         self.blocked = KeyBlockedSet()
-        """Those that a claim may not have yet, and that are not in its way."""
+        """Due executions whose concurrency key is at its limit."""
 
     def push(self, executions: Iterable[Execution]) -> Iterable[str]:
-        """Let due executions wait, none of which does yet; the queues that they wait in."""
+        """Add due executions that are not ready yet, and return the names of their queues."""
         partitions = self._partitions
         plain: dict[str, ReadyQueue[Execution]] = {}
         demanding: dict[str, None] = {}
@@ -63,7 +63,7 @@ class ReadyWork:
         return dict.fromkeys((*plain, *demanding)) if demanding else plain
 
     def discard(self, execution: Execution) -> bool:
-        """It is not to be handed out; False if it was not ready."""
+        """Remove an execution. Return False if it was not ready."""
         if self.blocked.discard(execution):
             return True
         job = execution.job
@@ -74,7 +74,7 @@ class ReadyWork:
         return True
 
     def take(self, queue: str, limit: int, offered: frozenset[str] = NOTHING) -> list[Execution]:
-        """The next executions of a queue that require nothing else; they wait no more."""
+        """Remove and return the next executions of a queue that the offered tags satisfy."""
         ready = self._queues.get(queue)
         if ready is None:
             return []
@@ -84,11 +84,11 @@ class ReadyWork:
         return taken
 
     def sets_of(self, queue: str) -> ReadySets[Execution] | None:
-        """The executions of a queue that do not stand aside; None if there are none."""
+        """Return a queue's ready executions without the blocked ones, or None."""
         return self._queues.get(queue)
 
     def clear(self) -> None:
-        """Drop everything. The collector would not: it rarely looks at old reference cycles."""
+        """Drop everything now, because the garbage collector rarely visits old reference cycles."""
         self._queues.clear()
         self.blocked = KeyBlockedSet()
 
@@ -102,7 +102,7 @@ class ReadyWork:
         return self.unblocked_depth(queue) + self.blocked.depth(queue)
 
     def unblocked_depth(self, queue: str) -> int:
-        """Of these, the ones that do not stand aside."""
+        """Return the number of due executions that are not blocked on a concurrency key."""
         ready = self._queues.get(queue)
         return 0 if ready is None else len(ready)
 

@@ -27,11 +27,10 @@ OFFERS_SCANNED = 16
 
 
 class WaiterQueue:
-    """Claims without work, first come first served in each queue, among those that may take what
-    there is: so those that offer the same stand together."""
+    """Claims without work, first come first served per queue, grouped by the tags they offer."""
 
     def __init__(self, monotonic_ms: int, earlier: Callable[[int], None]) -> None:
-        """`earlier` is told of each new deadline on the monotonic clock."""
+        """`earlier` is called with each new deadline, on the monotonic clock."""
         self._queues: dict[str, dict[frozenset[str], _Group]] = {}
         self._indexes: dict[str, OfferIndex] = {}
         self._by_worker: dict[str, dict[Waiter, None]] = {}
@@ -43,7 +42,7 @@ class WaiterQueue:
 
     @property
     def listening(self) -> int:
-        """Those who listen for the answers of all these claims."""
+        """The number of listeners of all waiting claims."""
         return len(self._deadlines)
 
     def __contains__(self, queue: str) -> bool:
@@ -79,11 +78,11 @@ class WaiterQueue:
         return list(self._by_worker.get(worker, ()))
 
     def offers(self, queue: str) -> Collection[frozenset[str]]:
-        """What the claims that wait for work of a queue offer."""
+        """Return the distinct tag sets offered by a queue's waiting claims."""
         return self._queues.get(queue, _NO_GROUPS).keys()
 
     def first(self, queue: str, ready: ReadySets[Execution] | None) -> Waiter | None:
-        """Whose turn it is among the claims that offer enough for some of the queue's `ready`."""
+        """Return the first claim in line that can take something from `ready`."""
         if ready is None:
             return None
         if queue in self._indexes:
@@ -106,7 +105,7 @@ class WaiterQueue:
         return groups[0] if len(groups) == 1 else merge(*groups, key=attrgetter("place"))
 
     def join(self, waiter: Waiter, *, first: bool = False) -> None:
-        """A claim begins to wait, behind all others of its queue or before them."""
+        """Add a claim at the back of its queue's line, or at the front."""
         request = waiter.request
         groups = self._queues.setdefault(request.queue, {})
         waiters = groups.get(request.offered)
@@ -131,7 +130,7 @@ class WaiterQueue:
             self._set_timer(waiter, listener)
 
     def leave(self, waiter: Waiter) -> None:
-        """A claim waits no more; its listeners stay with it."""
+        """Remove a claim from the line. It keeps its listeners."""
         request = waiter.request
         groups = self._queues[request.queue]
         waiters = groups[request.offered]
@@ -154,14 +153,13 @@ class WaiterQueue:
             self._cancel_timer(listener)
 
     def listen(self, waiter: Waiter, listener: Listener) -> None:
-        """One more awaits the answer of a claim, wherever that stands."""
+        """Add a listener to a claim, whether or not the claim is in line."""
         waiter.listeners.append(listener)
         if waiter.in_line:
             self._set_timer(waiter, listener)
 
     def unlisten(self, waiter: Waiter, listener: Listener) -> bool:
-        """One does not any more; True when it was the last one of a claim in line, which has
-        left the line then."""
+        """Remove a listener. Return True if that removed its claim from the line."""
         waiter.listeners.remove(listener)
         self._cancel_timer(listener)
         if waiter.listeners or not waiter.in_line:
@@ -170,7 +168,7 @@ class WaiterQueue:
         return True
 
     def timed_out(self, now_ms: int, limit: int) -> Sequence[tuple[Waiter, Listener]]:
-        """Listeners whose time is over, each told once, `limit` at most."""
+        """Return up to `limit` listeners whose deadline has passed, each only once."""
         fired = self._deadlines.advance(now_ms, limit)
         for _, listener in fired:
             listener.timer = None

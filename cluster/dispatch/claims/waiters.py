@@ -1,7 +1,7 @@
-"""The claims that wait on a leader: in line for each queue, with those who listen for the answer.
+"""A claim request, and the callers that wait for its response.
 
-A repeat of a claim joins it as one more listener. Every listener has a deadline of its own, at
-which it is answered with nothing; a claim stands in line for as long as anybody listens.
+A retry of a claim joins the original as another listener. Each listener has its own deadline, at
+which it gets an empty response. A claim stays in line while it has a listener.
 """
 
 # Compiled with mypyc.
@@ -16,7 +16,7 @@ from timeball.wheel import NOTHING, Timer
 
 
 class ClaimRequest:
-    """What a worker asks for; lengths in milliseconds."""
+    """The parameters of a claim. Durations are in milliseconds."""
 
     def __init__(
         self,
@@ -37,26 +37,27 @@ class ClaimRequest:
         self.wait_ms: Final = wait_ms
         self.lease_ms: Final = lease_ms
         self.offered: Final = offered
-        """The tags that it offers: it gets what requires nothing else."""
+        """The worker's tags. The claim gets executions whose required tags are among them."""
         self.prefetch: Final = prefetch
-        """Whether its worker may buffer what it gets, and so asks for reserved leases."""
+        """Whether the worker may buffer executions, and therefore wants reserved leases."""
 
 
 class Listener(Promise[list[Lease]]):
-    """The answer of a claim, as one caller waits for it."""
+    """One caller waiting for a claim's response."""
 
     __slots__ = ("deadline_ms", "timer")
 
     def __init__(self, deadline_ms: int) -> None:
         super().__init__()
         self.deadline_ms = deadline_ms
-        """When it has waited long enough, by the monotonic clock. A claim that is bound to work by
-        then tells it the verdict."""
+        """When the wait ends, on the monotonic clock. A claim that is bound by then still gets its
+        result.
+        """
         self.timer: Timer | None = None
 
 
 class Waiter:
-    """One claim, and everybody who listens for its answer."""
+    """One claim with all its listeners."""
 
     __slots__ = ("early", "in_line", "listeners", "place", "request")
 
@@ -64,8 +65,8 @@ class Waiter:
         self.request = request
         self.listeners: list[Listener] = []
         self.in_line = False
-        """Whether it waits for work. If not, it has work, or is answered."""
+        """Whether the claim waits for work. Otherwise it is bound or answered."""
         self.early: list[Lease] | None = None
         """Its leases, if they were granted before they are due."""
         self.place = 0
-        """Where it stands in line: those with lower ones have their turn before it."""
+        """Position in line; lower goes first."""

@@ -1,4 +1,4 @@
-"""What dispatch answers the holder of a lease."""
+"""The result of a heartbeat."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ import msgspec
 
 
 class Heartbeat(msgspec.Struct, frozen=True):
-    """The answer to one heartbeat; see the protocol for what each verdict means."""
+    """The result of one heartbeat. The protocol reference defines each `verdict`."""
 
     verdict: Literal["extended", "cancel_requested", "lost", "finished", "unknown"]
     lease_remaining_ms: int = 0
     instruction: str | None = None
-    """What the lease's worker is told."""
+    """The pending instruction for the lease's worker, if any."""
     wanted: bool = False
     """Whether the execution is buffered while a claim of another worker waits for it."""

@@ -1,8 +1,8 @@
-"""How far holders have come, on its way from heartbeats into the log at a bounded rate.
+"""Writes the progress reports of heartbeats to the log, at a bounded rate.
 
-What was told since the last writing goes into the log together, once in a while: so an attempt
-has at most one write in such a time, whatever its worker sends, and of several reports the
-latest wins. What the state has already is not written again.
+Reports are collected and written together at intervals. An attempt causes at most one write per
+interval, however often its worker reports, and the latest report wins. Progress that the state
+already has is not written again.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.schema.operations import ReportProgress
 
 LeaseId = tuple[int, int, int]
-"""Job, nominal time and token: a lease as operations call it."""
+"""Job, nominal time and token."""
 
 
 class ProgressReports:
@@ -33,16 +33,16 @@ class ProgressReports:
         *,
         holder: Callable[[LeaseId], Execution | None],
     ) -> None:
-        """`holder` tells the execution that a lease holds, None when it has ended."""
+        """`holder` returns the execution of a lease, or None if the lease has ended."""
         self._timers = timers
         self._every_ms = settings.progress_ms
         self._holder = holder
         self._latest: dict[LeaseId, bytes] = {}
-        """What is not known to be in the state."""
+        """Reports that are not known to be in the state."""
         self._reported: dict[LeaseId, None] = {}
-        """What came since the last writing, in order of coming."""
+        """Leases with a report since the last write, in arrival order."""
         self._in_flight: Counter[LeaseId] = Counter()
-        """Writings that may still change what the state has."""
+        """Writes in flight, which may still change the state."""
         self._next_ms = timers.monotonic_ms()
         self._timer: Handle | None = None
         self._closed = False
@@ -56,7 +56,7 @@ class ProgressReports:
         return len(self._latest)
 
     def report(self, name: LeaseId, progress: bytes) -> None:
-        """A live lease has come so far."""
+        """Record the progress of a live lease."""
         self._latest[name] = progress
         self._reported[name] = None
         if self._timer is None:
@@ -64,7 +64,7 @@ class ProgressReports:
             self._timer = self._timers.call_later(wait_ms, self._write)
 
     def close(self) -> None:
-        """Forget everything; what was told goes to the next leader with the next heartbeat."""
+        """Discard everything. Workers send their progress to the next leader by heartbeat."""
         self._closed = True
         if self._timer is not None:
             self._timer.cancel()
@@ -82,7 +82,7 @@ class ProgressReports:
                 self._outbox.put(name)
 
     def _needs_write(self, name: LeaseId) -> bool:
-        """Whether it is to be written; what is not is forgotten."""
+        """Whether a report must be written. If not, it is discarded."""
         progress = self._latest.get(name)
         if progress is None:
             return False
@@ -105,10 +105,10 @@ class ProgressReports:
                 del self._in_flight[name]
 
     def _settled(self, names: Sequence[LeaseId], _verdicts: Sequence[object]) -> None:
-        """What is in the state now, or was refused with its lease, is forgotten."""
+        """Discard reports that are now in the state, or whose lease has ended."""
         for name in names:
             self._needs_write(name)
 
     def _weigh(self, name: LeaseId) -> int:
-        """In items of the usual size."""
+        """Return a report's weight in standard items."""
         return 1 + len(self._latest[name]) // BYTES_PER_ITEM

@@ -1,11 +1,10 @@
-"""How long each lease still runs, in the leader's memory and on its monotonic clock.
+"""Lease deadlines on the leader: heartbeats extend them, and `LeaseTracker.advance` expires them.
 
-A lease begins anew with every leader, so time without one ends no lease; and a step of
-the wall clock neither ends nor prolongs any.
+Deadlines are kept in memory, on the monotonic clock. Each new leader restarts every lease, so time
+without a leader expires nothing. A step of the wall clock has no effect.
 
-Leases that were granted together end together, so all that end at one instant share one
-timer. Heartbeats only move a number: the lease stays with those it was granted with, and
-when their instant comes, it joins those that end when it does by then.
+Leases with the same deadline share one timer. A heartbeat only updates a number. When the timer
+fires, a lease that was extended moves to the group of its new deadline.
 """
 
 # Compiled with mypyc.
@@ -38,10 +37,10 @@ _NO_INSTRUCTION: Final[tuple[None, int]] = (None, 0)
 
 @mypyc_attr(acyclic=True)
 class Lease:
-    """One execution leased to a claim's worker, under its fencing token.
+    """One execution leased to a worker under a fencing token.
 
-    Only `LeaseTracker` changes it, and what it says of the grant never changes. Instants are of
-    the monotonic clock, in milliseconds.
+    Only `LeaseTracker` modifies it, and the fields that describe the grant never change. Times are
+    milliseconds on the monotonic clock.
     """
 
     __slots__ = (
@@ -68,18 +67,18 @@ class Lease:
         limit_ms: int | None,
         deadline_ms: int,
     ) -> None:
-        """One that is looked at when it ends."""
+        """Create a lease that expires at `deadline_ms` unless it is extended."""
         self.execution = execution
         self.token = token
         self.attempt = attempt
         self.lease_ms = lease_ms
         self.limit_ms = limit_ms
-        """Where the attempt's timeout ends it, whatever heartbeats say."""
+        """When the attempt's timeout ends the lease, regardless of heartbeats."""
         self.deadline_ms = deadline_ms
         self.check_ms: int | None = None
-        """When it is looked at next, if at all: its deadline, as it was when that was decided."""
+        """When the lease is checked next: its deadline at the time the check was scheduled."""
         self.place = 0
-        """Where it stands among those that are looked at then."""
+        """Its index in that check's group."""
         self.answers = 0
         """Claim answers that carry it and may still arrive."""
         self.awaits_start = False
@@ -93,12 +92,12 @@ class Lease:
         self.deadline_ms = end if self.limit_ms is None else min(end, self.limit_ms)
 
     def name(self) -> tuple[int, int, int]:
-        """What operations call it."""
+        """Return (job, nominal time, token), by which operations identify the lease."""
         return (self.execution.job.id, self.execution.nominal_ms, self.token)
 
 
 class _DeadlineGroup:
-    """The leases to look at at one instant, in order of coming; None where one has gone."""
+    """The leases to check at one time, in arrival order. None marks a removed lease."""
 
     __slots__ = ("held", "leases", "timer")
 
@@ -124,9 +123,9 @@ class LeaseTracker:
         self._instruments = instruments
         self._live: dict[Execution, Lease] = {}
         self._groups: dict[int, _DeadlineGroup] = {}
-        """Leases by the instant at which to look at them."""
+        """Leases by the time at which to check them."""
         self._wheel: TimingWheel[int] = TimingWheel(timers.monotonic_ms())
-        """These instants."""
+        """The keys of `_groups`."""
         self._expiries: Outbox[Lease] = Outbox(
             "expire", commit, timers, settings, instruments,
             build=self._expire, wanted=self._is_live,
@@ -157,13 +156,14 @@ class LeaseTracker:
         *,
         now_ms: int | None = None,
     ) -> Lease:
-        """The lease of a leased execution; it begins at `monotonic_ms` when first seen, or
-        if it was granted ahead of time, when the execution is due. `log_time_ms` is that of the
-        state, which whoever holds many asks once.
+        """Return the lease of a leased execution, creating it on first sight.
 
-        `now_ms` is given for a lease that an earlier leader granted: how much of the
-        attempt's timeout is over by then (never less than one lease remains). A reserved lease
-        with a timeout begins again when its start is committed, and the timeout with it.
+        The lease starts at `monotonic_ms`, or at the due time if it was granted ahead.
+        `log_time_ms` is the state's log time, passed in so that callers read it once per batch.
+
+        Pass `now_ms` for a lease granted by an earlier leader. The elapsed time then counts against
+        the attempt's timeout, but at least one lease duration remains. A reserved lease with a
+        timeout restarts, together with its timeout, when its start is committed.
         """
         token = execution.token
         known = self._live.get(execution)
@@ -194,7 +194,7 @@ class LeaseTracker:
         return lease
 
     def drop(self, execution: Execution) -> bool:
-        """The execution is leased no more: nobody looks at it again. False if it was not held."""
+        """Stop tracking an execution's lease. Return False if it had none."""
         live = self._live
         lease = live.get(execution)
         if lease is None:
@@ -217,10 +217,10 @@ class LeaseTracker:
         progress: bytes | None = None,
         buffered: bool = False,
     ) -> Heartbeat:
-        """Extend a lease by its own length from now, and tell its holder how things stand.
+        """Extend a lease by its duration from now, and return its status.
 
-        `progress` is how far that has come, in MessagePack; None: it says nothing of it. A
-        `buffered` heartbeat does not start a reserved lease.
+        `progress` is an optional MessagePack progress report. A `buffered` heartbeat does not start
+        a reserved lease.
         """
         execution = self._state.execution(job, nominal_ms)
         if execution is None:
@@ -249,7 +249,7 @@ class LeaseTracker:
         return Heartbeat("extended", remaining_ms, instruction)
 
     def release_undelivered(self, execution: Execution, token: int) -> None:
-        """An answer that carried the lease did not arrive: release it, unless another may."""
+        """Release a lease whose response was lost, unless another response may still carry it."""
         if execution.state not in HELD or execution.token != token:
             return
         lease = self.hold(execution, self._timers.monotonic_ms(), self._state.log_time_ms)
@@ -260,9 +260,9 @@ class LeaseTracker:
             self._releases.put(lease)
 
     def advance(self, now_ms: int, limit: int) -> bool:
-        """End what ran out by the monotonic clock; True when more may have run out.
+        """Expire leases whose deadline has passed. Return True if more may remain.
 
-        Looks at `limit` leases, and at all the others that end with the last of them.
+        Checks `limit` leases, rounded up to a whole deadline group.
         """
         looked = expired = 0
         while looked < limit:
@@ -289,7 +289,7 @@ class LeaseTracker:
         return self._wheel.next_expiry()
 
     def close(self) -> None:
-        """End of the leadership: nothing expires here any more."""
+        """Stop expiring leases at the end of the term."""
         for outbox in (self._expiries, self._starts, self._releases):
             outbox.close()
         self.progress.close()
@@ -297,7 +297,7 @@ class LeaseTracker:
         self._groups.clear()
 
     def _schedule_check(self, lease: Lease) -> None:
-        """Look at a lease when it ends by what is known now."""
+        """Schedule a check at the lease's current deadline."""
         at_ms = lease.deadline_ms
         group = self._groups.get(at_ms)
         if group is None:

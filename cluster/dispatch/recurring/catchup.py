@@ -1,20 +1,17 @@
-"""How a recurring job's timetable moves on: which times get a run, and what becomes of the others.
+"""Computes a recurring job's next step: which nominal times run, and what happens to the rest.
 
-A timetable moves when its planned occurrence is due. Mostly that is at once, and the step
-makes the following occurrence. After an outage, all that came due meanwhile has to be dealt
-with:
+A timetable advances when its planned occurrence is due. Normally the step just creates the next
+occurrence. After an outage it handles everything that came due in the meantime:
 
-- what is no later than the grace gets a run each, if nothing is later than that: a change of
-  leader neither loses nor folds a time;
-- else the catch-up rule decides about all of it, the planned occurrence too, unless that was
-  leased: `none` runs nothing, `one` the last time for all, `all` the newest `catch_up_limit`,
-  oldest first. What lies further back than the catch-up window is not run in any case.
+- If no time is later than the grace period, each gets a run. A leader change loses nothing.
+- Otherwise the catch-up rule decides about all of them, including the planned occurrence unless it
+  was leased. `none` runs nothing, `one` runs the latest time, and `all` runs the newest
+  `catch_up_limit`, oldest first. Times before the catch-up window never run.
 
-Runs of the past have to fit into the cluster's budget; a timetable waits for it where it
-stands. Times that fell into a pause are skipped before anything else.
+Catch-up runs must fit the cluster's budget; the timetable waits until they do. Times that fell into
+a pause are skipped first.
 
-Every time is shifted by the job's jitter: what is said here of the present is said of the
-present less that offset, so that all instants are nominal times.
+Jitter is subtracted from the current time, so all times here are nominal times.
 """
 
 from __future__ import annotations
@@ -39,25 +36,26 @@ from timeball.cluster.state.schema.operations import Advance, OccurrenceOutcome
 PAUSED: Final = "paused"
 """Skipped: it fell into a pause."""
 CATCH_UP: Final = "catch_up"
-"""Missed, since the rule is `none`; or coalesced into the one run that stands for all."""
+"""Missed under the rule `none`, or coalesced under the rule `one`."""
 LIMIT: Final = "limit"
-"""Missed: more were, and the newest `catch_up_limit` are caught up."""
+"""Missed: not among the newest `catch_up_limit`."""
 WINDOW: Final = "window"
 """Missed: longer ago than `catch_up_window_ms`."""
 
 MAX_WALKED: Final = 1_000
-"""Of a timetable whose times cannot be counted without looking at each, a step deals with so
-many; and at most so many of them are caught up."""
+"""For timetables whose times must be enumerated: the times handled per step, and the most that are
+caught up.
+"""
 
 _MAX_TIMES_PER_STEP: Final = 4 * MAX_WALKED
 _UNBOUNDED: Final = 1 << 60
 
 
 def plan(job: Job, now_ms: int, *, grace_ms: int, limit: int, room: int) -> Advance | None:
-    """The next step of a timetable; None while its time has not come, or `room` is too little.
+    """Return a timetable's next step, or None if it is not due or the budget is too small.
 
-    A step makes at most `limit` occurrences, and at most `room` runs of the past. A job that
-    is still behind afterwards goes on with the next step. Work is bounded by `limit` and
+    A step creates at most `limit` occurrences, of which at most `room` are catch-up runs. A job
+    that is still behind continues in the next step. The work is bounded by `limit` and
     `MAX_WALKED`, not by how much was missed. Raises `TimetableError`.
     """
     recurrence = job.recurrence
@@ -130,7 +128,7 @@ def weight(job: Job, now_ms: int, grace_ms: int) -> int:
 
 
 class _Decision(NamedTuple):
-    """What the catch-up rule makes of the times that it covers."""
+    """The catch-up rule's decision about the times that it covers."""
 
     cut_ms: int
     """Times up to this have no run."""
@@ -138,11 +136,11 @@ class _Decision(NamedTuple):
     pending: OccurrenceOutcome | None
     """The fate of the planned occurrence, if that has no run either."""
     whole: bool
-    """Whether it says so of all times up to the present; else the next step goes on."""
+    """Whether the decision covers all times up to now. If not, the next step continues."""
 
 
 class _Made(NamedTuple):
-    """Which occurrences a step makes, and where the timetable stands then."""
+    """The occurrences that a step creates, and the timetable's position afterwards."""
 
     nominals: Sequence[int]
     planned_ms: int
@@ -150,7 +148,7 @@ class _Made(NamedTuple):
 
 
 class _Step:
-    """One step of a timetable that stands at `_at_ms`, of which `_present_ms` is the present."""
+    """One step of a timetable from position `_at_ms` at the time `_present_ms`."""
 
     def __init__(self, job: Job, recurrence: Recurrence, present_ms: int, limit: int) -> None:
         self._job = job
@@ -189,10 +187,10 @@ class _Step:
         return self._advance(made)
 
     def by_rule(self, old_ms: int, room: int, *, pending: bool) -> Advance | None:
-        """What the catch-up rule has run and left out; None if there is no room for it.
+        """Apply the catch-up rule. Return None if the budget `room` is too small.
 
-        `old_ms` is where the grace begins; `pending`: the rule is to decide about the planned
-        occurrence too.
+        The grace period begins at `old_ms`. With `pending`, the rule also decides about the planned
+        occurrence.
         """
         decision = self._decide(old_ms, pending=pending)
         outcomes, withdrawn = decision.outcomes, decision.pending
@@ -248,10 +246,10 @@ class _Step:
         return _Decision(cut_ms, [one for one in outcomes if one is not None], fate, whole)
 
     def _make(self, after_ms: int, position_ms: int, left: int, room: int) -> _Made:
-        """An occurrence for each time after an instant, up to the present, and the next one.
+        """Create an occurrence for each time from `after_ms` up to now, and the next one.
 
-        As far as the timetable has any `left`, and there is `room` for what is past. Where it
-        makes none, the timetable stands at `position_ms`, or has ended.
+        Creates at most `left` in all and `room` in the past. If it creates none, the timetable is
+        at `position_ms` or has ended.
         """
         most = min(self._limit, left, room)
         present_ms = self._present_ms

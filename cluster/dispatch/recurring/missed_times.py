@@ -1,7 +1,7 @@
-"""The nominal times of a stretch of the past, however many they are: counted, or walked.
+"""The nominal times that a timetable missed in `after_ms` < t <= `to_ms`, counted or enumerated.
 
-Both answer the same questions about the times in `after_ms` < t <= `to_ms`: one for timetables
-whose times are computed, the other for those of which each time has to be looked at.
+Both classes have the same interface. `CountedTimes` computes its results for simple timetables;
+`WalkedTimes` works from an explicit list.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Moving timetables on: each recurring job's next occurrences, a bounded amount of work a turn.
+"""Plans the next occurrences of recurring jobs, with bounded work per loop iteration.
 
-A timetable that fails is parked by an operation of the log: it stands still, with its error
-visible on every node, until it is resumed or edited; the others go on. One that has to wait
-for the cluster's budget of runs of the past stands where it is until there is room.
+A timetable whose planning fails is parked by a log operation: it stops, with its error visible on
+every node, until it is resumed or edited. Other timetables continue. A timetable that needs more of
+the cluster's catch-up budget waits where it is.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from timeball.cluster.state.schema.results import AdvanceResult
 _log = logging.getLogger(__name__)
 
 _Parking = tuple[int, int, str]
-"""What an operation says of a timetable that is to be parked: job, version, and why."""
+"""Job, version and reason of a timetable to park."""
 
 
 class Planner:
-    """The timetables whose instant has come, on their way to the next one."""
+    """Advances the timetables whose planned time has come."""
 
     def __init__(
         self,
@@ -41,7 +41,7 @@ class Planner:
         reschedule: Callable[[Job], None],
         wake: Callable[[], None],
     ) -> None:
-        """`reschedule` is told of jobs that are to be looked at anew; `wake` asks for a `step`."""
+        """`reschedule` receives jobs to schedule again. `wake` requests a call of `step`."""
         self._state = state
         self._timers = timers
         self._settings = settings
@@ -50,18 +50,19 @@ class Planner:
         self._wake = wake
         self._due: OrderedDict[Job, None] = OrderedDict()
         self._waiting: OrderedDict[Job, None] = OrderedDict()
-        """Jobs for whose runs of the past the budget has no room yet."""
+        """Jobs that wait for catch-up budget."""
         self._budget_timer: Handle | None = None
         self._more = False
-        """Some of those that wait have room, and were left to the next turn."""
+        """True if waiting jobs have budget but were left for the next tick."""
         self._steps: dict[Job, Advance | _Parking] = {}
-        """What is proposed; no job is in more than one of these three."""
+        """Proposed steps. A job is in at most one of `_due`, `_waiting` and `_steps`."""
         self._reserved = 0
-        """Runs of the past in the steps that are proposed."""
+        """Catch-up runs in the proposed steps."""
         self._planned_by_ms = 0
-        """The latest present that a step was planned by. By an earlier log-time an occurrence that
-        the step passes would not have come due, and the overlap rule, which speaks in that step
-        alone, would never speak about it."""
+        """The latest time at which a step was planned. The entry's log time must not be earlier:
+        the occurrence would not be due yet, and the overlap rule, which is applied only in that
+        step, would skip it.
+        """
         self._advances: Outbox[Advance] = Outbox(
             "advance", commit, timers, settings, instruments,
             build=AdvanceTimetables, wanted=self._may_move, settled=self._settled,
@@ -73,7 +74,7 @@ class Planner:
         )  # fmt: skip
 
     def due(self, job: Job) -> None:
-        """The instant at which the job stands has come."""
+        """Queue a job whose planned time has come."""
         assert not self.is_pending(job), "one step at a time"
         self._due[job] = None
 
@@ -87,7 +88,7 @@ class Planner:
         return job in self._steps or job in self._due or job in self._waiting
 
     def moved(self, job: Job) -> None:
-        """The log moved or changed the job: what was under way is settled."""
+        """Forget a job's pending step, because the log advanced or changed the job."""
         step = self._steps.pop(job, None)
         if step is None:
             self._due.pop(job, None)
@@ -96,7 +97,7 @@ class Planner:
             self._reserved -= step.caught_up
 
     def step(self, now_ms: int) -> None:
-        """Plan for some of the due jobs, and of those that wait as far as there is room."""
+        """Plan some due jobs, then waiting jobs as far as the budget allows."""
         turn = left = self._settings.plans_per_tick
         room = self._free_budget(now_ms) if self._due or self._waiting else 0
         early: list[Job] = []
@@ -115,7 +116,7 @@ class Planner:
             self._wait_for_budget()
 
     def close(self) -> None:
-        """End of the leadership."""
+        """Stop at the end of the term."""
         if self._budget_timer is not None:
             self._budget_timer.cancel()
         self._advances.close()
@@ -125,7 +126,7 @@ class Planner:
         self._steps.clear()
 
     def _free_budget(self, now_ms: int) -> int:
-        """How many runs of the past may be proposed beyond those that are."""
+        """Return how many more catch-up runs may be proposed."""
         return max(self._state.catch_up_budget(now_ms) - self._reserved, 0)
 
     def _wait_for_budget(self) -> None:
@@ -137,13 +138,12 @@ class Planner:
         self._wake()
 
     def _plan(self, job: Job, now_ms: int, room: int, early: list[Job]) -> int:
-        """Propose the job's next step; returns how much room there is for others then.
+        """Propose a job's next step and return the remaining budget.
 
-        Where its time has not come after all, the job joins the `early`.
+        A job whose time has not come after all is appended to `early`.
         """
         settings = self._settings
-        # Whatever is wrong with one timetable must not stop the others: it is not
-        # swallowed but shown, and the timetable stands still.
+        # One failing timetable must not stop the others. Parking makes the error visible.
         try:
             advance = catchup.plan(
                 job,
@@ -168,7 +168,7 @@ class Planner:
         return room
 
     def _park(self, job: Job, why: str) -> None:
-        _log.error("the timetable of job %d stands still: %s", job.id, why)
+        _log.error("job %d: schedule parked until it is resumed or edited: %s", job.id, why)
         self._instruments.timetable_parked(job.id)
         parking = (job.id, job.version, why)
         self._steps[job] = parking

@@ -1,8 +1,8 @@
-"""Which days a cron expression names, by its day of month, its month and its day of week.
+"""The days that match the day-of-month, month and day-of-week fields of a cron expression.
 
-The days of a month follow from its length and the weekday of its first day alone. There
-are 28 such shapes, each is worked out once, and every one that a month can have comes
-round within 40 years: what can match at all is found by looking at shapes, not by a search.
+The matching days of a month depend only on its length and on the weekday of its first day. There
+are 28 such shapes. Each is computed once, and each recurs within 40 years, so checking the shapes
+shows whether an expression can ever match.
 
 A `day` counts from 1970-01-01; a day *in* a month counts from 1. Sunday is weekday 0.
 """
@@ -17,7 +17,7 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 LAST_YEAR: Final = 9990
-"""No search looks further, so that no date on the way leaves the calendar of `datetime`."""
+"""Searches stop here, so that every intermediate date is valid for `datetime`."""
 
 EPOCH: Final = datetime.date(1970, 1, 1).toordinal()
 _FIRST_DAY: Final = datetime.date.min.toordinal() - EPOCH
@@ -104,11 +104,11 @@ class CronDays:
         self._known: Final[dict[tuple[int, int], tuple[int, ...]]] = {}
 
     def is_empty(self) -> bool:
-        """Whether no year has such a day."""
+        """Whether no day of any year matches."""
         return not any(self._shaped(*shape) for shape in self._shapes())
 
     def is_every_day(self) -> bool:
-        """Whether every year has such days only."""
+        """Whether every day of every year matches."""
         return len(self._months) == 12 and all(
             len(self._shaped(*shape)) == shape[0] for shape in self._shapes()
         )
@@ -139,7 +139,7 @@ class CronDays:
         return expected if expected <= _LAST_DAY else None
 
     def count(self, from_day: int, to_day: int) -> int:
-        """How many in `from_day` <= day < `to_day`. Costs a step a month in between."""
+        """Count the matching days in `from_day` <= day < `to_day`. Takes one step per month."""
         total = 0
         for eve, days in self._months_from(from_day):
             if eve + 1 >= to_day:
@@ -148,7 +148,7 @@ class CronDays:
         return total
 
     def _months_from(self, day: int) -> Iterator[tuple[int, tuple[int, ...]]]:
-        """Of each month named, from the one of `day` on: the day before it, and its days."""
+        """Yield (day before the month, matching days) for each selected month from `day`."""
         if day > _LAST_DAY:
             return
         date = datetime.date.fromordinal(max(day, _FIRST_DAY) + EPOCH)
@@ -183,5 +183,5 @@ class CronDays:
 
 @lru_cache(maxsize=1024)
 def _shared(days: tuple[int, ...]) -> tuple[int, ...]:
-    """One object for equal days: most expressions name all of them, or one."""
+    """Intern a tuple of days; most expressions select all days, or one."""
     return days

@@ -1,8 +1,8 @@
-"""Cron expressions: the set of seconds on the wall that five fields, or six, or a name stand for.
+"""Evaluates a cron expression: which local times, in whole seconds, it matches.
 
-Fields, separated by blanks: minute, hour, day of month, month, day of week; or six of them,
-with the seconds *first* (the second is 0 where it is not said). Each is a list of items,
-separated by commas, without blanks; letters may be of either case:
+The fields are minute, hour, day of month, month and day of week, separated by whitespace. An
+optional seconds field comes *first* and defaults to 0. Each field is a comma-separated list of
+items, in any letter case:
 
 =============  ==================  =======================================================
 item           where               meaning
@@ -11,7 +11,7 @@ item           where               meaning
 ``n``          everywhere          that value; ``jan``-``dec`` and ``sun``-``sat`` are
                                    values, Sunday is 0 and 7
 ``a-b``        everywhere          from a to b; never backwards
-``*/n``        everywhere          every n-th value, from the lowest on; starts afresh in
+``*/n``        everywhere          every n-th value, from the lowest on; restarts in
                                    each minute, hour, day, month, year or week
 ``a/n``        everywhere          every n-th value from a to the highest
 ``a-b/n``      everywhere          every n-th value from a to b
@@ -36,7 +36,7 @@ item           where               meaning
   ``@hourly`` ``0 * * * *``. There is no ``@reboot`` and no ``@every``.
 - *As a window* (``window=True``), five fields stand for the whole of each minute.
 
-Times are whole seconds on the wall, counted as if it were UTC (see `zones`).
+Times are whole seconds of local time, counted as if it were UTC (see `zones`).
 """
 
 from __future__ import annotations
@@ -49,7 +49,11 @@ from itertools import product
 from typing import Final
 
 from timeball.cluster.schedule.cron.days import EPOCH, LAST_YEAR, CronDays
-from timeball.cluster.schedule.cron.parser import MAX_EXPRESSION_LENGTH, expression_error, read
+from timeball.cluster.schedule.cron.parser import (
+    MAX_EXPRESSION_LENGTH,
+    expression_error,
+    parse_fields,
+)
 
 __all__ = [
     "EPOCH",
@@ -61,26 +65,27 @@ __all__ = [
 ]
 
 HORIZON_YEARS: Final = 50
-"""Longer than any expression is silent. The rarest date that a calendar offers, 29 February
-on a given weekday across 2100, comes round within 40 years."""
+"""Longer than the gap between two matches of any expression. The rarest date, 29 February on a
+given weekday across 2100, recurs within 40 years.
+"""
 
 _DAY_S: Final = 86_400
 _END_S: Final = (datetime.date(LAST_YEAR + 1, 1, 1).toordinal() - EPOCH) * _DAY_S
 
 
 class CronExpression:
-    """A parsed expression: the set of wall-clock seconds that it names, up to `LAST_YEAR`.
+    """A parsed expression: the set of local times that it matches, up to `LAST_YEAR`.
 
-    `is_wildcard` tells a wildcard expression, one whose second, minute or hour begins
-    with `*`: it means "whenever the clock shows this", while the others mean fixed times
-    of day, which are neither dropped nor repeated when the clocks change.
+    `is_wildcard` is true if the second, minute or hour begins with `*`. Such an expression fires
+    whenever the clock shows a matching time. All others name fixed times of day, which are neither
+    dropped nor repeated when the clocks change.
     """
 
     __slots__ = ("_days", "_times", "is_wildcard")
 
     def __init__(self, text: str, *, window: bool = False) -> None:
-        """Parse; raises `TimetableError` naming the field of the expression."""
-        fields = read(text, second="*" if window else "0")
+        """Parse `text`. Raises `TimetableError`, which names the invalid field."""
+        fields = parse_fields(text, second="*" if window else "0")
         self.is_wildcard: Final = fields.is_wildcard
         self._times: Final = _Times(fields.hours, fields.minutes, fields.seconds)
         self._days: Final = CronDays(
@@ -88,8 +93,8 @@ class CronExpression:
         )
         if self._days.is_empty():
             raise expression_error(
-                "day of month: never matches: no month named has such a day"
-                + (" that is also a day of week named" if fields.both_days else "")
+                "day of month: never matches: none of the selected months has such a day"
+                + (" on a selected day of the week" if fields.both_days else "")
             )
 
     def includes(self, wall_s: int) -> bool:
@@ -98,10 +103,10 @@ class CronExpression:
         return self._times.includes(second) and self._days.includes(day)
 
     def matches(self, from_s: int, to_s: int) -> Iterator[int]:
-        """The seconds in `from_s` <= t < `to_s` that match, in order.
+        """Yield the matching seconds in `from_s` <= t < `to_s`, in order.
 
-        Far cheaper for a walk than asking `first_from` each time; each next one is found
-        in bounded work, however rare.
+        Much cheaper than repeated calls of `first_from`. Each match takes bounded work, however
+        rare.
         """
         first_day, first_second = divmod(from_s, _DAY_S)
         for day in self._days.days_from(first_day):
@@ -121,10 +126,10 @@ class CronExpression:
         return None if following is None else following * _DAY_S + self._times.first
 
     def first_not_from(self, wall_s: int) -> int | None:
-        """The first second at or after `wall_s` that does not match; None: not by `LAST_YEAR`.
+        """Return the first second at or after `wall_s` that does not match, or None if there is
+        none.
 
-        So it ends the run of matches that `wall_s` is in. Looks at 60 seconds at most, since
-        it leaps by whole minutes, hours and days where all of their seconds match.
+        Tests at most 60 seconds, because it skips minutes, hours and days that match completely.
         """
         while self.includes(wall_s):
             if self._times.stride == _DAY_S:
@@ -134,7 +139,7 @@ class CronExpression:
         return wall_s if wall_s < _END_S else None
 
     def count(self, from_s: int, to_s: int) -> int:
-        """How many seconds in `from_s` <= t < `to_s` match. Costs a step a month in between."""
+        """Count the matching seconds in `from_s` <= t < `to_s`. Takes one step per month."""
         if from_s >= to_s:
             return 0
         first_day, first_second = divmod(from_s, _DAY_S)
@@ -225,5 +230,5 @@ def _stride(hours: int, minutes: int, seconds: int) -> int:
 
 @lru_cache(maxsize=8192)
 def parse(expression: str, *, window: bool = False) -> CronExpression:
-    """Parse an expression, once; raises `TimetableError`."""
+    """Parse an expression, with caching. Raises `TimetableError`."""
     return CronExpression(expression, window=window)

@@ -1,17 +1,15 @@
-"""A cron expression on the clocks of a zone: at which instants it fires, across their changes.
+"""When a cron expression fires in a time zone, including across daylight saving changes.
 
-How an expression meets a change of the clocks is the rule of Debian's cron:
+The rules are those of Debian's cron:
 
-- an expression that follows the clock (second, minute or hour begins with `*`) fires
-  whenever the wall clock shows a matching time: not in an hour that is skipped, twice in
-  an hour that is repeated;
-- the others name fixed times of day. What falls into a skipped hour fires at the first
-  instant after it, several such times of one expression as ONE; in a repeated hour only
-  the first copy counts;
-- a change of more than three hours is a correction of the clock (a move of the date
-  line): nothing is made up for.
+- A wildcard expression (second, minute or hour begins with `*`) fires whenever the clock shows a
+  matching time: never in a skipped hour, twice in a repeated hour.
+- Other expressions name fixed times of day. Times in a skipped hour fire once, together, at the end
+  of the gap. In a repeated hour only the first pass counts.
+- A change of more than three hours is a correction (a move of the date line), and skipped times do
+  not fire.
 
-Times are whole seconds: `instant` counts UTC, `wall` what the clocks show (see `zones`).
+Times are whole seconds: `instant` is UTC, `wall` is local time (see `zones`).
 """
 
 from __future__ import annotations
@@ -33,9 +31,9 @@ _MAX_DST_SHIFT_S: Final = 3 * 3600
 
 
 def first_from(expression: CronExpression, tz: Zone, instant_s: int) -> int | None:
-    """The first fire at or after an instant; None within the horizon of cron expressions.
+    """Return the first fire at or after `instant_s`, or None if there is none within the horizon.
 
-    Costs a step for each date that the zone skips, not for each change of its clocks.
+    Takes one step per date that the zone skips, not one per clock change.
     """
     horizon = min(instant_s + _HORIZON_S, LAST_INSTANT_S + 1)
     while instant_s < horizon:
@@ -53,7 +51,7 @@ def first_from(expression: CronExpression, tz: Zone, instant_s: int) -> int | No
 
 
 def times_from(expression: CronExpression, tz: Zone, instant_s: int) -> Iterator[int]:
-    """All fires at or after an instant, in order; far cheaper than asking for each."""
+    """Yield all fires at or after `instant_s`. Much cheaper than repeated `first_from` calls."""
     first = first_from(expression, tz, instant_s)
     while first is not None:
         yield first
@@ -66,7 +64,7 @@ def times_from(expression: CronExpression, tz: Zone, instant_s: int) -> Iterator
 
 
 def count(expression: CronExpression, tz: Zone, from_s: int, to_s: int) -> int:
-    """How many fires lie in `from_s` <= t < `to_s`. Costs a step a month in between."""
+    """Count the fires in `from_s` <= t < `to_s`. Takes one step per month."""
     total, instant = 0, from_s
     while instant < to_s:
         period = tz.period(instant)
@@ -81,7 +79,7 @@ def count(expression: CronExpression, tz: Zone, from_s: int, to_s: int) -> int:
 
 
 def wall_from(expression: CronExpression, period: OffsetPeriod, instant_s: int) -> int:
-    """From which wall time on the stretch counts: fixed times skip what it shows again."""
+    """Return the local time to search from. Fixed times skip the second pass of an hour."""
     wall = instant_s + period.offset_s
     if not expression.is_wildcard and repeats(period):
         wall = max(wall, period.start_s + period.before_s)
@@ -89,7 +87,7 @@ def wall_from(expression: CronExpression, period: OffsetPeriod, instant_s: int) 
 
 
 def fires_after_gap(expression: CronExpression, period: OffsetPeriod) -> bool:
-    """Whether a fixed time of the expression was skipped where the stretch begins."""
+    """Whether a fixed time of the expression lies in the gap at the start of the period."""
     if expression.is_wildcard or not skips(period):
         return False
     missing = expression.first_from(period.start_s + period.before_s)
@@ -97,10 +95,10 @@ def fires_after_gap(expression: CronExpression, period: OffsetPeriod) -> bool:
 
 
 def skips(period: OffsetPeriod) -> bool:
-    """Whether the clocks went forward, for a season, where the stretch begins."""
+    """Whether the period begins with a daylight saving change forward."""
     return 0 < period.offset_s - period.before_s <= _MAX_DST_SHIFT_S
 
 
 def repeats(period: OffsetPeriod) -> bool:
-    """Whether the clocks went back, for a season, where the stretch begins."""
+    """Whether the period begins with a daylight saving change back."""
     return 0 < period.before_s - period.offset_s <= _MAX_DST_SHIFT_S

@@ -1,8 +1,9 @@
-"""The text of a cron expression, read strictly into the values that its fields name.
+"""Strict parser for cron expressions: text in, the values of each field out.
 
-What another cron would take to mean something else (wrapped ranges, steps that leave one
-value, a bare `L` as a weekday, `L5`) is refused with a hint; every refusal names the field.
-This is the language of the log. Requests may use more spellings (`api/parsing/cron_dialects.py`).
+Syntax that cron implementations interpret differently (wrapped ranges, steps that select one value,
+a bare `L` as a weekday, `L5`) is rejected with a hint. Every error names the field. This is the
+syntax stored in the log. Requests may use more spellings, which `api/parsing/cron_dialects.py`
+rewrites first.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from timeball.cluster.schedule.errors import TimetableError
 MAX_EXPRESSION_LENGTH: Final = 256
 _MAX_QUOTED: Final = 20
 
-_NUMBERS: Final = "* n a-b */n a/n a-b/n and lists of them"
+_NUMBERS: Final = "*, n, a-b, */n, a/n, a-b/n or a comma-separated list of these"
 
 NICKNAMES: Final = {
     "@yearly": "0 0 1 1 *",
@@ -27,8 +28,8 @@ NICKNAMES: Final = {
     "@hourly": "0 * * * *",
 }
 _NOT_NICKNAMES: Final = {
-    "@reboot": "a cluster does not reboot: create a job without a schedule to run it once, now",
-    "@every": "an interval is a schedule of its own, of type every, with interval_ms",
+    "@reboot": "not supported; to run a job once, create it without a schedule",
+    "@every": "not supported in cron expressions; use a schedule of type every with interval_ms",
 }
 
 
@@ -50,17 +51,15 @@ _WEEKDAYS: Final = ("sun", "mon", "tue", "wed", "thu", "fri", "sat")
 _SECOND: Final = _Field("second", 0, 59)
 _MINUTE: Final = _Field("minute", 0, 59)
 _HOUR: Final = _Field("hour", 0, 23)
-_DAY_OF_MONTH: Final = _Field(
-    "day of month", 1, 31, syntax=f"? or {_NUMBERS}, of L, LW, L-n and nW"
-)
-_MONTH: Final = _Field("month", 1, 12, _MONTHS, f"{_NUMBERS}, with names such as jan")
+_DAY_OF_MONTH: Final = _Field("day of month", 1, 31, syntax=f"?, L, LW, L-n, nW, {_NUMBERS}")
+_MONTH: Final = _Field("month", 1, 12, _MONTHS, f"names such as jan, {_NUMBERS}")
 _DAY_OF_WEEK: Final = _Field(
-    "day of week", 0, 7, _WEEKDAYS, f"? or {_NUMBERS}, of n#k and nL, with names such as mon"
+    "day of week", 0, 7, _WEEKDAYS, f"names such as mon, ?, n#k, nL, {_NUMBERS}"
 )
 
 
 class CronFields(NamedTuple):
-    """What an expression says, field by field; sorted tuples of numbers."""
+    """The parsed fields of an expression. Numeric fields are sorted tuples."""
 
     seconds: tuple[int, ...]
     minutes: tuple[int, ...]
@@ -69,18 +68,21 @@ class CronFields(NamedTuple):
     months: tuple[int, ...]
     days_of_week: DaysOfWeek
     both_days: bool
-    """Whether a day must be in both day fields: one of them begins with `*`, or is `?`."""
+    """Whether a day must match both day fields: one of them begins with `*` or is `?`."""
     is_wildcard: bool
     """Whether second, minute or hour begins with `*`."""
 
 
 def expression_error(detail: str) -> TimetableError:
-    """The error to raise for an expression, which says what was wrong and would be right."""
+    """Return the error for an invalid expression. `detail` gives the problem and the remedy."""
     return TimetableError("expression", detail)
 
 
-def read(text: str, *, second: str) -> CronFields:
-    """Read an expression; `second` is what five fields leave unsaid. Raises `TimetableError`."""
+def parse_fields(text: str, *, second: str) -> CronFields:
+    """Parse an expression. `second` is the seconds field to use if there are only five fields.
+
+    Raises `TimetableError` if the expression is invalid.
+    """
     if len(text) > MAX_EXPRESSION_LENGTH:
         raise expression_error(f"longer than {MAX_EXPRESSION_LENGTH} characters")
     if not text.isascii() or not text.replace("\t", " ").isprintable():
@@ -113,7 +115,7 @@ def _nickname(name: str, *, alone: bool) -> str:
     if name not in NICKNAMES:
         raise expression_error(f"{_quoted(name)} is not one of {' '.join(NICKNAMES)}")
     if not alone:
-        raise expression_error(f"{name} stands alone, without further fields")
+        raise expression_error(f"{name} cannot be combined with other fields")
     return NICKNAMES[name]
 
 
@@ -137,10 +139,10 @@ def _days_of_month(text: str) -> DaysOfMonth:
         elif mark == "LW":
             last_workday = True
         elif mark.startswith("L-"):
-            hint = "n days before the month's last is L-n, with n from 1 to 30"
+            hint = "L-n means n days before the last day of the month; n must be 1 to 30"
             before_last.add(_digits(field, item, item[2:], 1, 30, hint))
         elif mark.endswith("W"):
-            hint = "the workday nearest to day n is nW, with n from 1 to 31; the last one is LW"
+            hint = "use nW (n from 1 to 31) for the weekday nearest day n, or LW for the last one"
             nearest.add(_digits(field, item, item[:-1], 1, 31, hint))
         else:
             numbers.update(_span(field, item))
@@ -155,10 +157,10 @@ def _days_of_week(text: str) -> DaysOfWeek:
     for item in _all_if_any(text).split(","):
         day, hash_, place = item.partition("#")
         if hash_:
-            hint = "n#k is the k-th such weekday of a month, with k from 1 to 5; the last is nL"
+            hint = "use n#k (k from 1 to 5) for the k-th weekday n of a month, or nL for the last"
             nth.add((_value(field, day) % 7, _digits(field, item, place, 1, 5, hint)))
         elif item[:1] in ("L", "l"):
-            raise _item_error(field, item, "the last such weekday of a month is nL, as in 5L")
+            raise _item_error(field, item, "for the last weekday n of a month use nL, as in 5L")
         elif item[-1:] in ("L", "l"):
             last.add(_value(field, item[:-1]) % 7)
         else:
@@ -167,14 +169,14 @@ def _days_of_week(text: str) -> DaysOfWeek:
 
 
 def _all_if_any(text: str) -> str:
-    """Quartz's `?`, no opinion on the day, is what `*` is here."""
+    """Translate Quartz's `?` (any day) to `*`."""
     return "*" if text == "?" else text
 
 
 def _span(field: _Field, item: str) -> range:
-    """`*`, a value or a range, with or without a step."""
+    """Parse `*`, a value or a range, with or without a step."""
     if not item:
-        raise expression_error(f"{field.name}: an empty item; write single commas between values")
+        raise expression_error(f"{field.name}: empty list item; remove the extra comma")
     span, slash, step_text = item.partition("/")
     if span == "*":
         low, high = field.low, field.high
@@ -184,7 +186,7 @@ def _span(field: _Field, item: str) -> range:
         high = _value(field, last) if dash else (field.high if slash else low)
         if low > high:
             raise expression_error(
-                f"{field.name}: the range {span} runs backwards; write it as two, "
+                f"{field.name}: the range {span} runs backwards; split it into "
                 f"{first}-{field.high} and {field.low}-{last}"
             )
     if not slash:
@@ -192,8 +194,9 @@ def _span(field: _Field, item: str) -> range:
     step = _number(field, step_text)
     if not 1 <= step <= max(1, high - low):
         raise expression_error(
-            f"{field.name}: the step of {item} leaves no second value; "
-            f"it must be 1 to {max(1, high - low)}; for longer ones use a schedule of type every"
+            f"{field.name}: the step of {item} is out of range; "
+            f"it must be 1 to {max(1, high - low)}; "
+            "for longer intervals use a schedule of type every"
         )
     return range(low, high + 1, step)
 
@@ -212,15 +215,13 @@ def _number(field: _Field, text: str) -> int:
     if _is_number(text):
         return int(text)
     if text == "?":
-        hint = "? stands alone, as day of month or day of week; write * for every value"
+        hint = "? is only allowed as the whole day-of-month or day-of-week field; use * instead"
         raise _item_error(field, text, hint)
-    raise expression_error(
-        f"{field.name}: {_quoted(text)} is not a number; the language is {field.syntax}"
-    )
+    raise expression_error(f"{field.name}: {_quoted(text)} is not a number; use {field.syntax}")
 
 
 def _digits(field: _Field, item: str, text: str, low: int, high: int, hint: str) -> int:
-    """The number that goes with a mark, such as the 15 of 15W."""
+    """Parse the number in a day modifier, such as the 15 of 15W."""
     if not (_is_number(text) and low <= int(text) <= high):
         raise _item_error(field, item, hint)
     return int(text)

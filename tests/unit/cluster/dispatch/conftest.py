@@ -1,4 +1,4 @@
-"""A leader's dispatch in virtual time: real state machine, wheels and dispatcher, instant log."""
+"""A leader in virtual time: the real state machine and dispatcher on a log that commits at once."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Work that requires something: who gets it, in which order, and that nobody is forgotten."""
+"""Jobs that require worker tags: which claim gets them, in which order, and without starvation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Leasing ahead: claims to spare are bound to what comes due next, and answered when it is due."""
+"""Lease-ahead: spare claims are bound to upcoming executions and answered at the due time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Waiting claims: repeats, bounds, and clients that go away at any moment (HTTP-01, HTTP-02)."""
+"""Waiting claims: retries, limits, and clients that disconnect at any moment."""
 
 from __future__ import annotations
 

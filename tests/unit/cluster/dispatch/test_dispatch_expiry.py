@@ -1,4 +1,4 @@
-"""Expiry by the leader's timers: what no claim took in time is skipped, on time and once."""
+"""Job expiry: an execution that is not claimed in time is skipped, on time and once."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""From due time to a worker's hands: never early, in order, by priority, in bounded steps."""
+"""From due time to delivery: never early, in order, by priority, in bounded steps."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Workers that are told to claim no more: they get nothing, and learn of it at once."""
+"""Workers instructed to stop claiming get no work and are notified at once."""
 
 from __future__ import annotations
 

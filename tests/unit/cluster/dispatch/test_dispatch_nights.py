@@ -1,4 +1,4 @@
-"""Five hundred timetables in forty zones through the nights in which clocks change (RECU-09)."""
+"""Five hundred timetables in forty time zones across daylight saving changes."""
 
 from __future__ import annotations
 

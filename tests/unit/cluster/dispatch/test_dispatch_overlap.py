@@ -1,4 +1,4 @@
-"""Overlap, pauses and edits as workers see them: what is handed out, and when (RECU)."""
+"""Overlap rules, pauses and edits: what workers receive, and when."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Progress in heartbeats: into the log at a bounded rate, together, the latest of each."""
+"""Progress reports are written to the log in batches, at a bounded rate; the latest wins."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Queues with settings: what is held back, and that it comes as soon as it may."""
+"""Queue limits: what they hold back, and that it is delivered as soon as there is capacity."""
 
 from __future__ import annotations
 

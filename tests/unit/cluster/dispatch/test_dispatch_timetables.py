@@ -353,7 +353,7 @@ async def test_recu_09_a_timetable_that_breaks_its_promise_is_parked_and_the_oth
     await world.pass_ms(5_500)
     assert world.seen.parked == [bad.id]
     assert "not later" in bad.recurrence.parked
-    assert f"job {bad.id} stands still" in caplog.text
+    assert f"job {bad.id}: schedule parked" in caplog.text
     for job in jobs:
         assert len(due(world, job)) == (1 if job is bad else 6)
     await away(world, 3_000, 1_000)  # the next leader knows of it, too

@@ -38,7 +38,7 @@ def test_a_time_in_a_gap_is_told() -> None:
     change, gap = fire.why
     assert (
         change
-        == f"clocks in {NEW_YORK} have gone from UTC-05:00 to UTC-04:00 since the time before"
+        == f"clocks in {NEW_YORK} have gone from UTC-05:00 to UTC-04:00 since the previous time"
     )
     assert gap.startswith("clocks go from 02:00 to 03:00 here and never show 02:00 and 02:30;")
     assert following.why == []
@@ -65,14 +65,14 @@ def test_cron_10_a_day_that_is_leapt_over_shows_as_a_change_of_clocks() -> None:
     fire, _ = explained("0 12 * * *", "Pacific/Apia", "2011-12-29T23:00", 2)
     assert fire.local == "2011-12-31T12:00:00+14:00"
     assert fire.why == [
-        "clocks in Pacific/Apia have gone from UTC-10:00 to UTC+14:00 since the time before"
+        "clocks in Pacific/Apia have gone from UTC-10:00 to UTC+14:00 since the previous time"
     ]
 
 
 def test_cron_19_an_etc_name_is_told_to_count_westwards() -> None:
     (fire,) = explained("0 0 * * *", "Etc/GMT+5", "2026-01-01T00:00", 1)
     assert fire.local == "2026-01-01T00:00:00-05:00"
-    assert fire.why == ["Etc/GMT+5 means UTC-05:00: such names count westwards"]
+    assert fire.why == ["Etc/GMT+5 means UTC-05:00: the sign of Etc/GMT names is inverted"]
     (fire,) = explained("0 0 * * *", "Etc/GMT+0", "2026-01-01T00:00", 1)
     assert fire.why == []
 
@@ -96,7 +96,7 @@ def test_excluded_times_stand_between_the_fires_with_their_reason() -> None:
     assert fires[1].why == ["excluded by exclusions[0]: the date 2026-05-01 in Europe/Berlin"]
     assert fires[2].why == [
         "excluded by exclusions[1]: the window '* * * * sat,sun' in Europe/Berlin, "
-        "where it is 2026-05-02T09:00:00+02:00"
+        "local time 2026-05-02T09:00:00+02:00"
     ]
     assert fires[0].why == fires[4].why == []
 

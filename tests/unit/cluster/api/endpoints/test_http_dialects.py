@@ -74,7 +74,7 @@ async def test_the_log_holds_only_what_every_release_reads(desk):
         ("0 9 * * 1-5 backup", r"crontab line, leave out the command: '0 9 \* \* 1-5'"),
         ("0 9 * * monday monitor --all", r"leave out the command: '0 9 \* \* monday'"),
         ("*/90 * * * *", "type every"),
-        ("0 0 */31 * mon", "no second value"),
+        ("0 0 */31 * mon", "out of range"),
     ],
 )
 async def test_another_dialect_is_refused_with_its_name_and_the_equivalent(desk, written, says):
