@@ -209,7 +209,7 @@ class Scheduler(SchedulerHooks):
             self._places[execution] = None
 
     def _place(self, executions: Iterable[Execution], now_ms: int) -> None:
-        """Put each scheduled execution in the ready queue or the wheel, or leave it in its bucket."""
+        """Put each scheduled execution in the ready queue or the wheel, if it is due soon."""
         places, wheel, loaded_to_ms = self._places, self._wheel, self._loaded_to_ms
         due: list[Execution] = []
         for execution in executions:

@@ -1,4 +1,4 @@
-"""Catch-up against a model that knows every nominal time: each has one fate, by the rule."""
+"""Catch-up against a model that lists every nominal time: each gets one outcome, by the rule."""
 
 from dataclasses import dataclass, field
 

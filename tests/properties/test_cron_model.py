@@ -1,4 +1,4 @@
-"""Cron expressions against a model that reads their text anew for each second, and a judge."""
+"""Cron expressions against a naive model that tests each second, and against croniter."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Timers under attack: masses on one instant, cancels at the due time, clocks that step (TIMR)."""
+"""Timers under stress: many jobs on one due time, cancels at the due time, clock steps."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Recurring jobs: each nominal time has exactly one execution, or is counted (RECU)."""
+"""Recurring jobs: each nominal time has exactly one execution, or is counted as not run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The language of cron expressions, at the cases that have failed in public, by id."""
+"""Cron syntax, including cases that other implementations are known to get wrong."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Cron timetables at the cases that have failed in public, by id; in UTC, start exclusive."""
+"""Cron timetables in cases that other schedulers get wrong. Times are UTC, start exclusive."""
 
 from __future__ import annotations
 

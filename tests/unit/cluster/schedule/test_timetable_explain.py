@@ -1,4 +1,4 @@
-"""Fires explained: local time, and why one is when it is."""
+"""Explained fires: local times, and the notes on daylight saving, exclusions and jitter."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Timetables of several rules, within bounds, less exclusions; and what may not be one."""
+"""Timetables with several rules, bounds and exclusions, and their validation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Zone names are one fixed list, and zones are read rightly from the data that is shipped."""
+"""Time zone names come from a fixed list, and offsets match the bundled data."""
 
 from __future__ import annotations
 
