@@ -22,6 +22,7 @@ from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.dispatch.dispatcher import Dispatcher
 from timeball.cluster.event_log import EventLog
 from timeball.cluster.log_time import LogTime
+from timeball.cluster.monitoring import build_info
 from timeball.cluster.monitoring.metrics import Metrics
 from timeball.cluster.raft.config import CommitSettings, RaftSettings
 from timeball.cluster.raft.consensus import Consensus
@@ -157,6 +158,8 @@ class RaftGroup(Observer):
             ready=lambda: self.ready,
             log_time=self.log_time,
             wall_clock_ms=guarded_clock.now_ms,
+            version=build_info.version(),
+            core=build_info.core(),
             scrape_metrics=metrics.scrape,
             openapi_document=openapi.document(),
         )

@@ -15,6 +15,7 @@ import socket
 from collections.abc import Callable, Mapping
 
 from timeball.cluster.api.app import ApiApplication, GroupAccess
+from timeball.cluster.api.auth.authenticator import Authenticator
 from timeball.cluster.api.forwarding.forwarder import Forwarder
 from timeball.cluster.api.routes import all_routes
 from timeball.cluster.config import Address, ConfigError, Settings
@@ -103,6 +104,7 @@ class Node:
             tls=self.tls,
         )
         self.forwarder = Forwarder(group.leader_url, self.me.http_url)
+        auth = settings.auth
         self.application = ApiApplication(
             all_routes(group.services),
             GroupAccess(
@@ -111,6 +113,7 @@ class Node:
                 applied_index=lambda: group.consensus.applied_index,
                 forwarder=self.forwarder,
             ),
+            before_handler=None if auth is None else Authenticator(auth.keys, group.services).check,
         )
         self.http = HttpServer(
             self.application,

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from http import HTTPStatus
-from typing import Final
+from typing import Final, cast
 
 from timeball.client.errors import (
     InvalidRequest,
@@ -22,6 +22,8 @@ from timeball.client.errors import (
     Unavailable,
     UnsupportedMediaType,
 )
+from timeball.cluster.api.auth.open_requests import OpenRequests
+from timeball.cluster.api.auth.principal import Principal
 from timeball.cluster.api.encoding.codec import (
     CONTENT_TYPES,
     body_format,
@@ -50,6 +52,9 @@ LEADER: Final = "Timeball-Leader"
 RENDER_BATCH_BYTES: Final = 16_384
 """How much is rendered before any of it is written. Alternating between the two evicts each from
 the CPU caches; a larger batch would delay its first response."""
+
+
+BeforeHandler = Callable[[Route, Request], Awaitable[None] | None]
 
 
 class GroupAccess:
@@ -101,16 +106,18 @@ class ApiApplication(Application):
         routes: Iterable[Route],
         group: GroupAccess,
         *,
-        before_handler: Callable[[Route, Request], None] | None = None,
+        before_handler: BeforeHandler | None = None,
     ) -> None:
         """`before_handler` runs before a request is handled or forwarded.
 
-        It rejects the request by raising, and may set `request.principal`.
+        It rejects the request by raising, and may set `request.principal`. If it has to wait
+        before it can decide, it returns an awaitable that does either.
         """
         self._router = Router(routes)
         self._group = group
         self._before_handler = before_handler
         self._settled: list[RequestTask] = []
+        self.open_requests: Final = OpenRequests()
         self.response_counts: dict[tuple[str, str, int], int] = {}
         """Responses sent, by method, route pattern and status."""
 
@@ -144,10 +151,9 @@ class ApiApplication(Application):
         route, request.parameters = self._router.find(request.method, request.path)
         return route
 
-    def check(self, route: Route, request: Request) -> None:
+    def check(self, route: Route, request: Request) -> Awaitable[None] | None:
         """Run the step before the handler, which raises to reject the request."""
-        if self._before_handler is not None:
-            self._before_handler(route, request)
+        return None if self._before_handler is None else self._before_handler(route, request)
 
     def group_for(self, request: Request) -> GroupAccess:  # noqa: ARG002
         """Return the Raft group that serves a request. There is one for now (decision 0010)."""
@@ -191,7 +197,16 @@ class ApiApplication(Application):
 class RequestTask(PendingResponse, Watcher):
     """Takes one request through the pipeline."""
 
-    __slots__ = ("_application", "_deferred", "_rendered", "_route", "_running")
+    __slots__ = (
+        "_application",
+        "_checked",
+        "_deferred",
+        "_forwarded",
+        "_rendered",
+        "_route",
+        "_running",
+        "_watched_for",
+    )
 
     def __init__(self, application: ApiApplication, request: Request) -> None:
         super().__init__(request)
@@ -200,21 +215,34 @@ class RequestTask(PendingResponse, Watcher):
         self._running: EagerTask | None = None
         self._deferred: Deferred | None = None
         self._rendered: Response | None = None
+        self._checked = False
+        """Whether the step before the handler has passed, after it had to wait."""
+        self._forwarded = False
+        self._watched_for: Principal | None = None
+        """Set while this task is in the application's `open_requests`."""
 
     def begin(self) -> None:
         """Run until the request has to wait or has its response."""
         application, request = self._application, self.request
         begun: Deferred | Awaitable[HandlerResult | Response] | None = None
+        checking: Awaitable[None] | None = None
         try:
             route = self._route = application.route(request)
-            application.check(route, request)
-            if not route.plain:
-                _negotiate(request)
-            group = application.group_for(request)
-            if not (route.leader or route.prefers_leader) or group.serving():
-                begun = route.handler(request)
+            checking = None if self._checked else application.check(route, request)
+            if checking is not None:
+                request.long_poll = route.long_poll
+            else:
+                if not route.plain:
+                    _negotiate(request)
+                group = application.group_for(request)
+                if not (route.leader or route.prefers_leader) or group.serving():
+                    begun = route.handler(request)
         except Exception as error:  # noqa: BLE001 — all are rendered
             self._render_error(error)
+        if checking is not None:
+            self._running = EagerTask(self._wait_for_check(checking), self._check_ended)
+            self._running.start()
+            return
         if isinstance(begun, Deferred):
             self._deferred = begun
             begun.promise.watch(self)
@@ -222,6 +250,17 @@ class RequestTask(PendingResponse, Watcher):
             self._run(begun)
         else:
             self.deliver()
+        principal = request.principal
+        if principal is not None and not self._done:
+            self._watched_for = watched_for = cast(Principal, principal)
+            application.open_requests.add(watched_for, self)
+
+    def set_result(self, result: Response | None) -> None:
+        """Settle the task."""
+        if self._watched_for is not None:
+            self._application.open_requests.remove(self._watched_for, self)
+            self._watched_for = None
+        super().set_result(result)
 
     def cancel(self) -> None:
         """Stop the handler. The task settles when the handler has ended."""
@@ -262,6 +301,47 @@ class RequestTask(PendingResponse, Watcher):
         if not isinstance(error, (NotLeader, NotServing)):
             self._rendered = self._application.error_response(self.request, error)
 
+    # --- authentication ----------------------------------------------------------------------
+
+    async def _wait_for_check(self, checking: Awaitable[None]) -> None:
+        try:
+            await checking
+            self._checked = True
+        except Exception as error:  # noqa: BLE001 — all are rendered
+            self._rendered = self._application.error_response(self.request, error)
+
+    def _check_ended(self) -> None:
+        if self._checked:
+            self._running = None
+            self.begin()
+        else:
+            self._ran()
+
+    def interrupt(self, error: TimeballError) -> None:
+        """End a long poll with `error`, because its key is no longer valid.
+
+        Other requests may have taken effect, and run to their end. A forwarded claim is ended by
+        the leader, which alone can release its leases without a valid key.
+        """
+        if self._done or self._forwarded or not self.request.long_poll:
+            return
+        self._render_error(error)
+        deferred, self._deferred = self._deferred, None
+        if deferred is not None:
+            deferred.promise.abandon()
+            self.deliver()
+        elif self._running is not None:
+            self._running.cancel()
+
+    def _lost_access(self) -> TimeballError | None:
+        """Return the error for a long poll whose key has become invalid while it waited."""
+        if self._watched_for is not None and self.request.long_poll:
+            try:
+                self._watched_for.revalidate()
+            except TimeballError as error:
+                return error.with_traceback(None)
+        return None
+
     # --- deferred handlers -------------------------------------------------------------------
 
     def settled(self) -> None:
@@ -272,6 +352,10 @@ class RequestTask(PendingResponse, Watcher):
         """Render the response for `deliver`, unless cancelled. Returns its size in bytes."""
         deferred, self._deferred = self._deferred, None
         if deferred is None:
+            return 0
+        if self._watched_for is not None and (denied := self._lost_access()) is not None:
+            deferred.promise.abandon()
+            self._render_error(denied)
             return 0
         try:
             self._rendered = self._render(deferred.finish(), position)
@@ -293,6 +377,9 @@ class RequestTask(PendingResponse, Watcher):
         if handler is not None:
             try:
                 result = await handler
+                if self._watched_for is not None and (denied := self._lost_access()) is not None:
+                    self._render_error(denied)
+                    return
                 if isinstance(result, HandlerResult):
                     result = self._render(result, group.position())
                 self._rendered = result
@@ -300,6 +387,7 @@ class RequestTask(PendingResponse, Watcher):
                 self._render_error(error)
         if self._rendered is None:
             assert self._route is not None, "a request without a route has an error response"
+            self._forwarded = True
             try:
                 self._rendered = await self._forward(group, self._route)
             except Exception as error:  # noqa: BLE001 — all are rendered

@@ -5,22 +5,34 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from typing import Any, Final, cast
 
+from timeball.cluster.api.auth.principal import Principal, QueueScope
 from timeball.cluster.api.consistency import wait_until_fresh
 from timeball.cluster.api.encoding.codec import BodyDecoder
 from timeball.cluster.api.handler import Deferred, HandlerResult
+from timeball.cluster.api.job_errors import no_such_job
+from timeball.cluster.api.parsing.jobs import parse_job_id
 from timeball.cluster.api.query import parse_query
 from timeball.cluster.api.services import Services
 from timeball.cluster.http.messages import Request, Response
+from timeball.cluster.state.indexes.sorted_names import SortedNames
+from timeball.cluster.state.model.records import Job
+from timeball.cluster.state.queries import QueuePredicate
 
 _NO_QUERY: Final[dict[str, str]] = {}
+NO_JOB: Final = 0
+"""No job has this id, because ids derive from log indexes, which start at 1."""
 
 
 class Call:
-    """One request to one endpoint."""
+    """One request to one endpoint.
 
-    __slots__ = ("_decoder", "query", "request", "services")
+    Handlers reach jobs, queues and request ids through its methods, which hide everything outside
+    the queues that the caller's API key is limited to.
+    """
+
+    __slots__ = ("_decoder", "principal", "query", "request", "scope", "services")
 
     def __init__(
         self,
@@ -35,6 +47,16 @@ class Call:
         self.query: Final = query
         """The query parameters that were given, all of them declared. Read-only."""
         self._decoder: Final = decoder
+        principal = cast("Principal | None", request.principal)
+        self.principal: Final = principal
+        """None if the cluster requires no API keys."""
+        self.scope: Final[QueueScope | None] = None if principal is None else principal.scope
+        """None if the caller may use every queue."""
+
+    @property
+    def key_name(self) -> str:
+        """The name of the caller's API key; empty if the cluster requires none."""
+        return "" if self.principal is None else self.principal.name
 
     def body(self) -> Any:
         """Decode the body as the declared type. Raises InvalidRequest or TooLarge.
@@ -48,6 +70,68 @@ class Call:
     async def wait_until_fresh(self) -> None:
         """Wait as `min_index` and `consistency` require. Read the state before the next await."""
         await wait_until_fresh(self.query, self.services.replica)
+
+    # --- confinement to the key's queues -----------------------------------------------------
+
+    @property
+    def visible(self) -> QueuePredicate | None:
+        """The filter to apply to lists; None if the caller may see every queue."""
+        return None if self.scope is None else self.scope.allows
+
+    def require_access(self, queue: str | None) -> None:
+        """Raise PermissionDenied if the request names a queue that the caller may not use."""
+        if self.scope is not None and queue is not None:
+            self.scope.require(queue)
+
+    def job(self, job_id: int) -> Job | None:
+        """Return a job, or None if it does not exist or is hidden from the caller."""
+        return self._unless_hidden(self.services.state.job(job_id))
+
+    def named_job(self, name: str) -> Job | None:
+        """Return the job with a name, or None if there is none or it is hidden from the caller."""
+        return self._unless_hidden(self.services.state.named(name))
+
+    def _unless_hidden(self, job: Job | None) -> Job | None:
+        if job is None or self.scope is None or self.scope.allows(job.queue):
+            return job
+        return None
+
+    def accessible_id(self, job_id: int) -> int:
+        """Return the job id to use in an operation: `NO_JOB` unless the caller can see the job.
+
+        The request then takes exactly the path of one for a job that does not exist. An id that
+        is unknown now is replaced too: it may be another queue's when the operation is applied.
+        """
+        return job_id if self.scope is None or self.job(job_id) is not None else NO_JOB
+
+    async def find_job(self) -> Job:
+        """Return the job whose id is in the path. Raises NotFound, but only from current state."""
+        job_id = parse_job_id(self.request)
+        job = self.job(job_id)
+        if job is None:
+            await self.services.confirm_current()
+            job = self.job(job_id)
+        if job is None:
+            raise no_such_job(self.request)
+        return job
+
+    def scoped(self, request_id: str) -> str:
+        """Return a request id as the log has it, where other queues' keys cannot collide."""
+        if self.scope is None or not request_id:
+            return request_id
+        return self.scope.request_id_prefix + request_id
+
+    def queue_names(self, after: str, limit: int, *indexes: SortedNames) -> list[str]:
+        """Return the first `limit` visible queues after `after`, from `indexes` or the settings."""
+        scope = self.scope
+        names = set(self.services.settings.queues or ())
+        for index in indexes:
+            if scope is None:
+                names.update(index.after(after, limit))
+            else:
+                names.update(scope.names_after(index, after, limit))
+        visible = [name for name in names if scope is None or scope.allows(name)]
+        return sorted([name for name in visible if name > after])[:limit]
 
 
 EndpointHandler = Callable[[Call], Deferred | Awaitable[HandlerResult | Response]]

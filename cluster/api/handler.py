@@ -52,6 +52,8 @@ class Deferred:
 
 Handler = Callable[[Request], Deferred | Awaitable[HandlerResult | Response]]
 
+AUTHORIZATION: Final = "authorization"
+IDEMPOTENT: Final = "Timeball-Idempotent"
 IDEMPOTENCY_KEY: Final = "idempotency-key"
 REQUEST_ID: Final = "timeball-request-id"
 MAX_REQUEST_ID: Final = 64
@@ -60,7 +62,9 @@ HOPS = "Timeball-Hops"
 MAX_KEY: Final = 255
 REQUEST_RULES: Final = RequestRules(
     max_body_bytes=MAX_BODY_BYTES,
-    single_headers=frozenset({"content-type", "last-event-id", IDEMPOTENCY_KEY, REQUEST_ID}),
+    single_headers=frozenset(
+        {"content-type", "last-event-id", AUTHORIZATION, IDEMPOTENCY_KEY, REQUEST_ID}
+    ),
     varying_headers=(REQUEST_ID, IDEMPOTENCY_KEY),
 )
 _QUOTED: Final = re.compile(r'"((?:[^"\\]|\\["\\])*)"(?:; *[a-z*].*)?')

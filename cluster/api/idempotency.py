@@ -22,6 +22,7 @@ from timeball.client.errors import (
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.handler import (
     APPLIED_INDEX,
+    IDEMPOTENT,
     Deferred,
     Handler,
     HandlerResult,
@@ -36,7 +37,6 @@ from timeball.cluster.state.schema.operations import AdminOperation, Idempotent
 from timeball.cluster.state.schema.results import Recorded
 
 T = TypeVar("T")
-IDEMPOTENT = "Timeball-Idempotent"
 _FINAL_ERRORS = (Conflict, InvalidRequest, NotFound, PreconditionFailed)
 """Errors that are a request's outcome. After any other error the client retries."""
 
@@ -70,7 +70,8 @@ class Write(Generic[T]):
         self._services = call.services
         self._request = call.request
         self._result_type = result_type
-        self._request_id = _request_id(call.services, call.request)
+        self._client_id = _request_id(call.services, call.request)
+        self._request_id = call.scoped(self._client_id)
         self.context = ""
         """What the response needs besides the result. Set it before `propose`; afterwards it is
         that of the attempt that took effect."""
@@ -112,7 +113,7 @@ class Write(Generic[T]):
         if recorded.fingerprint != _fingerprint(self._request):
             raise KeyReused.at(
                 "request_id",
-                f"request id {self._request_id!r} was already used with another method, path,"
+                f"request id {self._client_id!r} was already used with another method, path,"
                 " body or precondition; use a new id for each request",
             )
         self.context = recorded.context

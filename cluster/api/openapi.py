@@ -17,8 +17,9 @@ import msgspec
 
 from timeball.client.errors import PROBLEM_PREFIX
 from timeball.client.messages import Problem
+from timeball.cluster.api.auth.permissions import PUBLIC, Permission
 from timeball.cluster.api.encoding.codec import CONTENT_TYPES, PROBLEM_TYPES
-from timeball.cluster.api.idempotency import IDEMPOTENT
+from timeball.cluster.api.handler import IDEMPOTENT
 from timeball.cluster.api.parameters import all_parameters
 from timeball.cluster.api.routes import ENDPOINTS
 from timeball.cluster.api.spec import Endpoint, ErrorReply, Parameter, Reply
@@ -65,6 +66,7 @@ _HEADERS: dict[str, dict[str, Any]] = {
         "schema": {"type": "integer", "minimum": 1},
     },
 }
+_SCHEME = "apiKey"
 _WITH_RETRY = (429, 503, 507)
 
 
@@ -103,6 +105,13 @@ def build() -> dict[str, Any]:
             "schemas": schemas.components,
             "responses": dict(sorted(responses.items())),
             "headers": _HEADERS,
+            "securitySchemes": {
+                _SCHEME: {
+                    "type": "http",
+                    "scheme": "bearer",
+                    "description": "An API key. Required only if the cluster enables `[auth]`.",
+                }
+            },
         },
     }
 
@@ -147,6 +156,7 @@ def _operation(endpoint: Endpoint, schemas: _Schemas, responses: dict[str, Any])
         "tags": [endpoint.tag],
         "operationId": endpoint.id,
         "summary": endpoint.summary,
+        **_security(endpoint.permission),
     }
     if parameters := all_parameters(endpoint):
         described["parameters"] = [_parameter(each, schemas) for each in parameters]
@@ -164,6 +174,18 @@ def _operation(endpoint: Endpoint, schemas: _Schemas, responses: dict[str, Any])
         **_problems(endpoint.all_problems(), schemas, responses),
     }
     return described
+
+
+def _security(permission: Permission) -> dict[str, Any]:
+    """Describe a permission. Each role is one alternative, and so is no key at all."""
+    if permission is PUBLIC:
+        return {"description": "Needs no API key.", "security": []}
+    queues = " that is not limited to queues" if permission.cluster_wide else ""
+    roles = " or ".join(f"`{role}`" for role in permission.roles)
+    return {
+        "description": f"With `[auth]` enabled, needs an API key{queues} with the role {roles}.",
+        "security": [*({_SCHEME: [role]} for role in permission.roles), {}],
+    }
 
 
 def _parameter(parameter: Parameter, schemas: _Schemas) -> dict[str, Any]:

@@ -14,6 +14,7 @@ from timeball.client.errors import (
     StorageFull,
     TimeballError,
     TooLarge,
+    Unauthenticated,
     Unavailable,
 )
 from timeball.cluster.api.encoding.codec import PROBLEM_TYPES, encode
@@ -80,6 +81,8 @@ def problem_response(error: TimeballError, form: Format) -> Response:
     headers: dict[str, str] = {}
     if error.retry_after_ms:
         headers["Retry-After"] = str(-(-error.retry_after_ms // 1000))
+    if isinstance(error, Unauthenticated):
+        headers["WWW-Authenticate"] = 'Bearer realm="timeball"'
     if isinstance(error, MethodNotAllowed):
         headers["Allow"] = error.allow
     return Response(

@@ -15,6 +15,7 @@ from typing import Final
 from urllib.parse import unquote
 
 from timeball.client.errors import InvalidRequest, MethodNotAllowed, NotFound
+from timeball.cluster.api.auth.permissions import Permission
 from timeball.cluster.api.handler import Handler
 from timeball.cluster.http.messages import NO_PARAMETERS
 
@@ -24,7 +25,17 @@ MAX_PATH = 2_000
 class Route:
     """What the request pipeline needs of an endpoint; see `routes.route_of`."""
 
-    __slots__ = ("handler", "leader", "method", "pattern", "plain", "prefers_leader", "write")
+    __slots__ = (
+        "handler",
+        "leader",
+        "long_poll",
+        "method",
+        "pattern",
+        "permission",
+        "plain",
+        "prefers_leader",
+        "write",
+    )
 
     def __init__(
         self,
@@ -32,6 +43,8 @@ class Route:
         method: str,
         pattern: str,
         handler: Handler,
+        permission: Permission | None = None,
+        long_poll: bool = False,
         leader: bool = False,
         prefers_leader: bool = False,
         plain: bool = False,
@@ -40,6 +53,10 @@ class Route:
         self.method: Final = method
         self.pattern: Final = pattern
         self.handler: Final = handler
+        self.permission: Final = permission
+        """What an API key needs. With None, no key is enough."""
+        self.long_poll: Final = long_poll
+        """Whether every request is a long poll, even before its handler has said so."""
         self.leader: Final = leader
         """Whether only the leader serves it; other nodes forward."""
         self.prefers_leader: Final = prefers_leader

@@ -66,6 +66,8 @@ def route_of(endpoint: Endpoint, services: Services) -> Route:
         method=endpoint.method,
         pattern=endpoint.path,
         handler=handler,
+        permission=endpoint.permission,
+        long_poll=endpoint.long_poll,
         leader=endpoint.kind in ("write", "leader"),
         prefers_leader=endpoint.prefers_leader,
         plain=endpoint.kind == "plain",

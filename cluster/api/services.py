@@ -57,6 +57,9 @@ class Services:
     """Renders the node's metrics in the Prometheus text format."""
     openapi_document: bytes
     """Built before the node serves, because building it would stall the event loop."""
+    version: str = ""
+    core: str = ""
+    """The node's release, and whether its hot paths are compiled."""
     time_slice: TimeSlice = field(default_factory=TimeSlice)
     """Shared by all requests that parse or render large batches."""
     digest_lock: asyncio.Lock = field(default_factory=asyncio.Lock)

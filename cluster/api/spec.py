@@ -13,6 +13,7 @@ import msgspec
 
 from timeball.client import errors
 from timeball.client.errors import TimeballError
+from timeball.cluster.api.auth.permissions import PUBLIC, Permission
 from timeball.cluster.api.call import EndpointHandler
 
 Kind = Literal["read", "write", "leader", "local", "plain"]
@@ -68,6 +69,8 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
     tag: str
     """The OpenAPI tag that groups it with related endpoints."""
     kind: Kind
+    permission: Permission
+    """What an API key needs, if the cluster requires keys."""
     replies: dict[int, Reply]
     problems: tuple[ErrorReply, ...] = ()
     """Errors in addition to those that every endpoint of its kind can return."""
@@ -81,6 +84,8 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the handler proposes through `idempotency.Write`."""
     prefers_leader: bool = False
     """For a read: followers forward it while there is a leader, which knows more."""
+    long_poll: bool = False
+    """Whether a client that half-closes its connection always counts as disconnected."""
     ignores_query: bool = False
     """Whether any query string is accepted, because probes and scrapers add their own."""
 
@@ -92,6 +97,8 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
     def all_problems(self) -> list[ErrorReply]:
         """Return every error that the endpoint can respond with, sorted by status."""
         shared = [*ANY_REQUEST, *BY_KIND[self.kind], *([KEY_REUSED] if self.idempotent else [])]
+        if self.permission is not PUBLIC:
+            shared += [UNAUTHENTICATED, PERMISSION_DENIED, UNAVAILABLE]
         return sorted({*self.problems, *shared}, key=lambda each: (each.status, each.kind.code))
 
 
@@ -127,8 +134,10 @@ LIMIT_REACHED = ErrorReply(errors.Overloaded, 429)
 NOT_ACCEPTABLE = ErrorReply(errors.NotAcceptable, 406)
 NOT_CAUGHT_UP = ErrorReply(errors.NotCaughtUp, 503)
 NOT_FOUND = ErrorReply(errors.NotFound, 404)
+PERMISSION_DENIED = ErrorReply(errors.PermissionDenied, 403)
 PRECONDITION_FAILED = ErrorReply(errors.PreconditionFailed, 412)
 QUEUE_DRAINING = ErrorReply(errors.QueueDraining, 409)
+UNAUTHENTICATED = ErrorReply(errors.Unauthenticated, 401)
 UNAVAILABLE = ErrorReply(errors.Unavailable, 503)
 
 ANY_REQUEST = _with_default_status(

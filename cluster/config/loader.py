@@ -100,6 +100,7 @@ def _build(file: ConfigFile, path: Path) -> Settings:
         limits=file.limits,
         process=file.process,
         tls=file.tls,
+        auth=file.auth if file.auth is not None and file.auth.enabled else None,
     )
 
 

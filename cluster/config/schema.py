@@ -82,6 +82,21 @@ class Tls(Table, frozen=True):
         return self.mode != "accept"
 
 
+class StaticKey(Table, frozen=True):
+    """`[[auth.keys]]`: an API key that is valid for as long as it is in the file."""
+
+    name: Name
+    role: Literal["submit", "work", "read", "admin"]
+    sha256: str
+
+
+class Auth(Table, frozen=True):
+    """`[auth]`: whether requests need an API key."""
+
+    enabled: bool = True
+    keys: tuple[StaticKey, ...] = ()
+
+
 class NodeTable(Table, frozen=True):
     """`[[nodes]]`: one member of the cluster."""
 
@@ -103,3 +118,4 @@ class ConfigFile(Table, frozen=True):
     limits: Limits = Limits()
     process: Process = Process()
     tls: Tls | None = None
+    auth: Auth | None = None

@@ -9,7 +9,7 @@ import msgspec
 
 from timeball.cluster.config.address import Address
 from timeball.cluster.config.errors import ConfigError
-from timeball.cluster.config.schema import Limits, Process, Tls
+from timeball.cluster.config.schema import Auth, Limits, Process, Tls
 
 
 class TlsFiles(NamedTuple):
@@ -58,6 +58,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     limits: Limits
     process: Process
     tls: Tls | None = None
+    auth: Auth | None = None
+    """None if requests need no API key."""
     warnings: tuple[str, ...] = ()
     """Probable mistakes that do not prevent a start, each as ``key: explanation``."""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import re
 from collections.abc import Iterable, Iterator
 
 from timeball.cluster.config.errors import ConfigError
@@ -17,6 +18,7 @@ def validate(settings: Settings) -> None:
     _validate_nodes(settings)
     _validate_secret(settings)
     _validate_data_dir(settings)
+    _validate_auth(settings)
     if settings.queues is not None and not settings.queues:
         detail = "an empty list would serve no queue; remove the key to serve any queue"
         raise ConfigError(settings.path, "queues", detail)
@@ -82,6 +84,25 @@ def _validate_data_dir(settings: Settings) -> None:
     if "{node}" not in settings.process.data_dir and len(set(hosts)) < len(hosts):
         detail = "nodes that share a machine need separate directories; put {node} in the path"
         raise ConfigError(settings.path, "process.data_dir", detail)
+
+
+def _validate_auth(settings: Settings) -> None:
+    if settings.auth is None:
+        return
+    keys = settings.auth.keys
+    for index, key in enumerate(keys):
+        field = f"auth.keys[{index}]"
+        # The value is never quoted: it may be the key itself, pasted by mistake.
+        if not re.fullmatch("[0-9a-fA-F]{64}", key.sha256):
+            detail = "expected the key's SHA-256 digest as 64 hex digits, not the key itself"
+            raise ConfigError(settings.path, f"{field}.sha256", detail)
+        if any(key.sha256.lower() == other.sha256.lower() for other in keys[:index]):
+            raise ConfigError(settings.path, f"{field}.sha256", "this key is listed twice")
+        if any(key.name == other.name for other in keys[:index]):
+            raise ConfigError(settings.path, f"{field}.name", f"{key.name!r} is used twice")
+    if not any(key.role == "admin" for key in keys):
+        detail = 'add an [[auth.keys]] table with role = "admin", or nobody could manage API keys'
+        raise ConfigError(settings.path, "auth.keys", detail)
 
 
 def _reject_duplicates(settings: Settings, what: str, values: Iterable[str]) -> None:

@@ -19,8 +19,9 @@ MAX_CACHED_BYTES: Final = 2_048
 """The size limit for one cached head."""
 
 _HEAD_END: Final = b"\r\n\r\n"
-_UNCACHEABLE = frozenset({"transfer-encoding", "expect", "upgrade"})
-"""Headers that make a request more than its head plus Content-Length bytes."""
+_UNCACHEABLE = frozenset({"transfer-encoding", "expect", "upgrade", "authorization"})
+"""Headers that make a request more than its head plus Content-Length bytes, and credentials, which
+must not outlive their request."""
 _FIRST_VISIBLE: Final = 0x21
 _LAST_VISIBLE: Final = 0x7E
 

@@ -343,9 +343,10 @@ class StateMachine:
         state: JobState | None = None,
         tag: str | None = None,
         created: queries.Span = queries.ALWAYS,
+        visible: queries.QueuePredicate | None = None,
     ) -> queries.Page[Job, int]:
         """List jobs, newest first, starting after the cursor `after`."""
-        return queries.list_jobs(self._store, after, limit, queue, state, tag, created)
+        return queries.list_jobs(self._store, after, limit, queue, state, tag, created, visible)
 
     def list_executions(
         self,
@@ -356,9 +357,10 @@ class StateMachine:
         state: ExecutionState | None = None,
         tag: str | None = None,
         due: queries.Span = queries.ALWAYS,
+        visible: queries.QueuePredicate | None = None,
     ) -> queries.Page[Execution, tuple[int, int]]:
         """List executions by descending job id, then by descending nominal time."""
-        return queries.list_executions(self._store, after, limit, queue, state, tag, due)
+        return queries.list_executions(self._store, after, limit, queue, state, tag, due, visible)
 
     def list_dead(
         self,

@@ -9,7 +9,7 @@ short or empty and still have a next page.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import groupby
 from typing import Final, Generic, NamedTuple, TypeVar
@@ -25,6 +25,8 @@ MAX_SCANNED = 10_000
 
 R = TypeVar("R")
 C = TypeVar("C")
+QueuePredicate = Callable[[str], bool]
+"""Whether the caller may see a queue. Records of other queues are skipped."""
 
 
 class Page(Generic[R, C]):
@@ -59,6 +61,7 @@ def list_jobs(
     state: JobState | None,
     tag: str | None = None,
     created: Span = ALWAYS,
+    visible: QueuePredicate | None = None,
 ) -> Page[Job, int]:
     """List jobs by descending id, starting below `after`."""
     upto = None if after is None else after - 1
@@ -71,6 +74,7 @@ def list_jobs(
                 return  # ids and log-time rise together
             wanted = (
                 (queue is None or job.queue == queue)
+                and (visible is None or visible(job.queue))
                 and (state is None or job.state is state)
                 and (tag is None or tag in job.options.tags)
                 and created.holds(job.created_ms)
@@ -88,13 +92,16 @@ def list_executions(
     state: ExecutionState | None,
     tag: str | None = None,
     due: Span = ALWAYS,
+    visible: QueuePredicate | None = None,
 ) -> Page[Execution, tuple[int, int]]:
     """List executions by descending (job id, nominal time), starting below `after`."""
 
     def found() -> Iterator[tuple[Execution, tuple[int, int], bool]]:
         for job in store.jobs.newest_first(None if after is None else after[0]):
-            of_job = (queue is None or job.queue == queue) and (
-                tag is None or tag in job.options.tags
+            of_job = (
+                (queue is None or job.queue == queue)
+                and (visible is None or visible(job.queue))
+                and (tag is None or tag in job.options.tags)
             )
             for execution in reversed(store.executions_of(job)):
                 place = (job.id, execution.nominal_ms)
@@ -119,12 +126,14 @@ class DeadFilter:
     """Inclusive."""
     died_before_ms: int = MAX_TIME_MS + 1
     """Exclusive."""
+    visible: QueuePredicate | None = None
 
     def admits(self, execution: Execution) -> bool:
         """Return whether a dead execution matches."""
         job = execution.job
         return (
             (self.queue is None or job.queue == self.queue)
+            and (self.visible is None or self.visible(job.queue))
             and (self.job is None or job.id == self.job)
             and self.died_after_ms <= execution.finished_ms < self.died_before_ms
             and (self.reason is None or matches_reason(execution.reason, self.reason))

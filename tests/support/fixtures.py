@@ -166,7 +166,7 @@ def services_with():
     nothing = {
         field.name: None
         for field in dataclasses.fields(Services)
-        if field.default_factory is dataclasses.MISSING
+        if field.default is field.default_factory is dataclasses.MISSING
     }
     nothing |= {
         "state": absent(StateMachine),

@@ -10,6 +10,7 @@ from typing import Final
 
 from timeball.client import messages
 from timeball.client.errors import OutcomeUnknown
+from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.ids import encode_execution_id
 from timeball.cluster.api.endpoints.reports import render_report, report_all
@@ -40,13 +41,15 @@ Hold = tuple[int, int, int]
 class _PendingClaim(Deferred):
     """A claim that is waiting for its leases."""
 
-    __slots__ = ("_claim", "_format", "_services")
+    __slots__ = ("_claim", "_format", "_request_id", "_services")
 
-    def __init__(self, services: Services, claim: ClaimRequest, response_format: Format) -> None:
-        super().__init__(services.dispatcher.claim(claim))
-        self._services = services
+    def __init__(self, call: Call, claim: ClaimRequest, request_id: str) -> None:
+        """`request_id` is the claim's as the client knows it."""
+        super().__init__(call.services.dispatcher.claim(claim))
+        self._services = call.services
+        self._request_id = request_id
         self._claim = claim
-        self._format: Format = response_format
+        self._format: Format = call.request.response_format
 
     def finish(self) -> HandlerResult:
         leases: list[Lease] = self.promise.result()
@@ -61,7 +64,7 @@ class _PendingClaim(Deferred):
             may_prefetch = dispatcher.allows_prefetch(self._claim.queue)
         granted = deliveries(leases, self._format)
         return HandlerResult(
-            message=_Claimed(self._claim.request_id, granted, instruction, reserved, may_prefetch),
+            message=_Claimed(self._request_id, granted, instruction, reserved, may_prefetch),
             undelivered=(lambda: dispatcher.release_unused(leases)) if leases else None,
         )
 
@@ -71,7 +74,9 @@ class _PendingClaim(Deferred):
     "/v1/claims",
     id="claimExecutions",
     summary="Lease due executions, waiting for some if necessary",
+    permission=permissions.WORK,
     kind="write",
+    long_poll=True,
     body=messages.Claim,
     parameters=(
         REQUEST_ID_HEADER,
@@ -92,11 +97,13 @@ def claim_executions(call: Call) -> Deferred:
     request = call.request
     request.long_poll = True
     body: messages.Claim = call.body()
+    call.require_access(body.queue)
     call.services.require_queue(body.queue)
+    request_id = parse_request_id(request, body.request_id) or uuid.uuid4().hex
     claim = ClaimRequest(
         queue=body.queue,
         worker=body.worker,
-        request_id=parse_request_id(request, body.request_id) or uuid.uuid4().hex,
+        request_id=call.scoped(request_id),
         max_executions=body.max_executions,
         wait_ms=body.wait_ms,
         lease_ms=body.lease_ms,
@@ -104,7 +111,7 @@ def claim_executions(call: Call) -> Deferred:
         prefetch=prefers_prefetch(request),
     )
     try:
-        return _PendingClaim(call.services, claim, request.response_format)
+        return _PendingClaim(call, claim, request_id)
     except TooManyClaims as error:
         raise cluster_full(str(error)) from error
 
@@ -114,6 +121,7 @@ def claim_executions(call: Call) -> Deferred:
     "/v1/claims/{request_id}/withdraw",
     id="withdrawClaim",
     summary="Release the leases that a claim still holds",
+    permission=permissions.WORK,
     kind="write",
     replies={200: _WITHDRAWN},
 )
@@ -126,6 +134,7 @@ async def withdraw_claim(call: Call) -> HandlerResult:
     "/v1/claims/withdraw",
     id="withdrawClaims",
     summary="Release the leases that claims still hold (batch)",
+    permission=permissions.WORK,
     kind="write",
     body=messages.Withdrawals,
     replies={200: _WITHDRAWN},
@@ -146,7 +155,7 @@ async def _withdraw(call: Call, request_ids: Iterable[str]) -> HandlerResult:
     results: list[messages.Report] = []
     held: list[Hold] = []
     for request_id in dict.fromkeys(request_ids):
-        held += services.state.remembered_claim(request_id) or ()
+        held += services.state.remembered_claim(call.scoped(request_id)) or ()
         if len(held) >= messages.MAX_BATCH:
             results += await _release(services, held, results)
             held = []

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import functools
 from contextlib import closing
 from dataclasses import asdict
 from typing import Literal
@@ -12,6 +11,7 @@ import msgspec
 
 from timeball.client import messages
 from timeball.client.errors import Conflict, NotFound, Unavailable
+from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.problems import RETRY_MS
@@ -19,7 +19,6 @@ from timeball.cluster.api.query import parse_choice
 from timeball.cluster.api.services import Services
 from timeball.cluster.api.spec import CONFLICT, NOT_FOUND, UNAVAILABLE, Endpoints, Parameter, Reply
 from timeball.cluster.log_time import ClocksDisagree
-from timeball.cluster.monitoring import build_info
 from timeball.cluster.raft.core.election import quorum
 from timeball.cluster.raft.interface import PeerStatus, Replica
 from timeball.cluster.state.machine import StateMachine
@@ -32,14 +31,13 @@ IN_TOUCH_S = 1.5
 MAX_QUEUES_SHOWN = 1_000
 """The status shows this many queues, by name; the state's own limit is higher."""
 
-_version = functools.cache(build_info.version)
-
 
 @endpoints.declare(
     "GET",
     "/v1/cluster",
     id="getCluster",
     summary="Get the cluster's status as this node sees it",
+    permission=permissions.ANY_KEY,
     kind="read",
     parameters=(
         Parameter(
@@ -54,6 +52,8 @@ _version = functools.cache(build_info.version)
 async def get_cluster(call: Call) -> HandlerResult:
     services = call.services
     with_digest = parse_choice(call.query, "digest", ("true", "false")) == "true"
+    if with_digest and call.principal is not None:
+        call.principal.require(permissions.READ_CLUSTER)
     await call.wait_until_fresh()
     if not with_digest:
         return HandlerResult(_cluster_view(call))
@@ -84,8 +84,8 @@ def _cluster_view(call: Call) -> messages.ClusterView:
     return messages.ClusterView(
         cluster=services.settings.name,
         node=services.me.name,
-        version=_version(),
-        core=build_info.core(),
+        version=services.version,
+        core=services.core,
         role=replica.role,
         serving=services.serving(),
         leader=replica.leader,
@@ -95,12 +95,16 @@ def _cluster_view(call: Call) -> messages.ClusterView:
         log_time_ms=state.log_time_ms,
         feature_level=state.level,
         nodes=_node_views(services),
-        queues=_queue_views(call),
-        totals=asdict(state.counters),
+        queues=_queue_views(call) if _may(call, permissions.READ) else [],
+        totals=asdict(state.counters) if _may(call, permissions.READ_CLUSTER) else {},
         obstacle=replica.obstacle or services.log_time.problem,
         log_time_ahead_ms=services.log_time.ahead_ms,
         clock_warning=services.log_time.warning(services.me.name),
     )
+
+
+def _may(call: Call, permission: permissions.Permission) -> bool:
+    return call.principal is None or call.principal.has(permission)
 
 
 def _node_views(services: Services) -> list[messages.NodeView]:
@@ -141,12 +145,8 @@ def _queue_views(call: Call) -> list[messages.QueueView]:
     services = call.services
     dispatcher = services.dispatcher
     serving = services.serving()
-    names = {
-        *services.state.queue_names.after("", MAX_QUEUES_SHOWN),
-        *(services.settings.queues or ()),
-    }
     views: list[messages.QueueView] = []
-    for name in sorted(names)[:MAX_QUEUES_SHOWN]:
+    for name in call.queue_names("", MAX_QUEUES_SHOWN, services.state.queue_names):
         counts = services.state.queues.get(name)
         views.append(
             messages.QueueView(
@@ -167,6 +167,7 @@ def _queue_views(call: Call) -> list[messages.QueueView]:
     "/v1/cluster/nodes/{name}",
     id="getNode",
     summary="Get a node's replication progress, for example after replacing its disk",
+    permission=permissions.READ_CLUSTER,
     kind="leader",
     replies={200: Reply(messages.Replacement, "The leader's view of the node.")},
     problems=(NOT_FOUND,),
@@ -212,6 +213,7 @@ def _is_live_voter(peer: PeerStatus) -> bool:
     "/v1/cluster/snapshot",
     id="takeSnapshot",
     summary="Start a snapshot on the node that receives the request",
+    permission=permissions.ADMIN_CLUSTER,
     kind="local",
     replies={202: Reply(messages.SnapshotBegun, "The snapshot has started.")},
     problems=(CONFLICT, UNAVAILABLE),
@@ -226,6 +228,7 @@ async def take_snapshot(call: Call) -> HandlerResult:
     "/v1/cluster/repair-time",
     id="repairTime",
     summary="Set log time back to the present, if wrong clocks have moved it ahead",
+    permission=permissions.ADMIN_CLUSTER,
     kind="write",
     replies={200: Reply(messages.TimeRepaired, "Log time is no longer ahead.")},
     problems=(CONFLICT,),

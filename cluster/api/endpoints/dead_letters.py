@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Annotated, Final, TypeVar, get_args
+from typing import Annotated, Any, Final, TypeVar, get_args
 
 from msgspec import Meta
 
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages.warnings import warnings_for
+from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.codec import check_queue_name
 from timeball.cluster.api.encoding.ids import decode_execution_id
@@ -54,6 +55,7 @@ _MOVED = Reply(messages.DeadMoved, "How many dead letters matched, and how many 
     "/v1/dead",
     id="listDead",
     summary="List dead letters, most recent first",
+    permission=permissions.READ,
     kind="read",
     parameters=(
         QUEUE,
@@ -80,12 +82,14 @@ async def list_dead(call: Call) -> HandlerResult:
         job=parse_job_filter(query),
         error_type=_parse_error_type(query),
         reason=parse_choice(query, "reason", _REASONS),
+        visible=call.visible,
         **_parse_range(
             parse_timestamp_parameter(query, "died_after"),
             parse_timestamp_parameter(query, "died_before"),
         ),
     )
     position = parse_cursor(query, _LIST, 2)
+    call.require_access(wanted.queue)
     await call.wait_until_fresh()
     services.require_known_queue(wanted.queue)
     page = services.state.list_dead(after=_pair(position), limit=limit, wanted=wanted)
@@ -101,6 +105,7 @@ async def list_dead(call: Call) -> HandlerResult:
     "/v1/dead/replay",
     id="replayDead",
     summary="Replay dead letters by id, with a fresh set of attempts",
+    permission=permissions.ADMIN,
     kind="write",
     idempotent=True,
     body=messages.Replay,
@@ -117,6 +122,7 @@ async def replay_dead(call: Call) -> HandlerResult:
     "/v1/dead/purge",
     id="purgeDead",
     summary="Delete dead letters by id",
+    permission=permissions.ADMIN,
     kind="write",
     idempotent=True,
     body=messages.Purge,
@@ -133,6 +139,7 @@ async def purge_dead(call: Call) -> HandlerResult:
     "/v1/dead/replay-matching",
     id="replayMatchingDead",
     summary="Replay the dead letters that match a filter, one page per request",
+    permission=permissions.ADMIN,
     kind="write",
     idempotent=True,
     body=messages.DeadSelection,
@@ -148,6 +155,7 @@ async def replay_matching(call: Call) -> HandlerResult:
     "/v1/dead/purge-matching",
     id="purgeMatchingDead",
     summary="Delete the dead letters that match a filter, one page per request",
+    permission=permissions.ADMIN,
     kind="write",
     idempotent=True,
     body=messages.DeadSelection,
@@ -169,7 +177,7 @@ async def _act_on_ids(
         except ValueError:
             continue  # a malformed id stays unknown
     if named:
-        operation = action([(*identity, 0) for _, identity in named])
+        operation = action([(call.accessible_id(job), at_ms, 0) for _, (job, at_ms) in named])
         results = await Write(call, list[ItemResult]).propose(operation)
         for (place, _), verdict in zip(named, results, strict=True):
             verdicts[place] = verdict
@@ -182,7 +190,8 @@ async def _act_on_matching(call: Call, action: Action) -> HandlerResult:
     """Select a page from the leader's state, and propose the action for each execution in it."""
     services = call.services
     body: messages.DeadSelection = call.body()
-    wanted, position = _parse_selection(body)
+    wanted, position = _parse_selection(call, body)
+    call.require_access(wanted.queue)
     write = Write(call, list[ItemResult])
 
     async def act_on_page() -> list[ItemResult]:
@@ -208,7 +217,9 @@ async def _act_on_matching(call: Call, action: Action) -> HandlerResult:
     )
 
 
-def _parse_selection(body: messages.DeadSelection) -> tuple[DeadFilter, PagePosition | None]:
+def _parse_selection(
+    call: Call, body: messages.DeadSelection
+) -> tuple[DeadFilter, PagePosition | None]:
     if body.queue is not None:
         check_queue_name(body.queue)
     wanted = DeadFilter(
@@ -216,12 +227,13 @@ def _parse_selection(body: messages.DeadSelection) -> tuple[DeadFilter, PagePosi
         job=parse_job_field(body.job_id, "job_id"),
         error_type=body.error_type,
         reason=body.reason,
+        visible=call.visible,
         **_parse_range(body.died_after, body.died_before),
     )
     return wanted, decode_cursor(body.cursor, _LIST, 2)
 
 
-def _parse_range(after: str | int | None, before: str | int | None) -> dict[str, int]:
+def _parse_range(after: str | int | None, before: str | int | None) -> dict[str, Any]:
     bounds = {}
     if after is not None:
         bounds["died_after_ms"] = parse_timestamp(after, "died_after")

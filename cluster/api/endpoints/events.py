@@ -17,6 +17,8 @@ from msgspec import Meta
 
 from timeball.client import messages
 from timeball.client.errors import EventsGone, NotAcceptable, Overloaded, TimeballError
+from timeball.cluster.api.auth import permissions
+from timeball.cluster.api.auth.open_requests import CHECK_INTERVAL_S
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.handler import APPLIED_INDEX
 from timeball.cluster.api.parameters import JOB, QUEUE
@@ -42,6 +44,7 @@ from timeball.cluster.api.views.events import EVENT_STREAM, frame_event, frame_p
 from timeball.cluster.event_log import Position, Reader, behind
 from timeball.cluster.http.messages import Request, Response, Stream, StreamBroken
 from timeball.cluster.raft.errors import NotCaughtUp, TooManyReads
+from timeball.cluster.state.model.events import RawEvent
 
 endpoints = Endpoints("events")
 
@@ -68,6 +71,7 @@ _STATES = "|".join(STATE_WORDS)
     "/v1/events",
     id="followEvents",
     summary="Stream changes to executions and jobs as Server-Sent Events",
+    permission=permissions.READ,
     kind="plain",
     parameters=(
         Parameter(
@@ -108,6 +112,7 @@ async def follow_events(call: Call) -> Response:
     if not {EVENT_STREAM, "text/*", "*/*"} & _accepted_ranges(request):
         raise NotAcceptable(f"events are only available as {EVENT_STREAM}: add it to Accept")
     wanted = parse_event_filter(call.query)
+    call.require_access(wanted.queue)
     follow = parse_choice(call.query, "follow", ("true", "false")) != "false"
     request.long_poll = follow
     try:
@@ -177,15 +182,18 @@ class _Subscription:
         self._event_log = call.services.history
         self._reader = Reader(self._event_log, position)
         self._wanted = wanted
+        self._principal, self._visible = call.principal, call.visible
 
     async def parts(self, follow: bool) -> AsyncGenerator[bytes, None]:
         """Yield the stream in parts of bounded size, each produced in bounded time."""
         event_log, reader = self._event_log, self._reader
         clock = asyncio.get_running_loop().time
         sent_s = -KEEP_ALIVE_S
+        idle_s = KEEP_ALIVE_S if self._principal is None else CHECK_INTERVAL_S
         event_log.counts.open += 1
         try:
             while True:
+                self._require_valid_key()
                 frames = self._next_frames()
                 if reader.at_end and (not follow or clock() - sent_s >= KEEP_ALIVE_S):
                     frames.append(frame_position(reader.told))
@@ -201,9 +209,21 @@ class _Subscription:
                 elif frames:
                     await asyncio.sleep(SPACING_S)
                 else:
-                    await event_log.wait(KEEP_ALIVE_S)
+                    await event_log.wait(idle_s)
         finally:
             event_log.counts.open -= 1
+
+    def _require_valid_key(self) -> None:
+        """Cut the stream off if its key is no longer valid. A reconnect then learns the reason."""
+        if self._principal is not None:
+            try:
+                self._principal.revalidate()
+            except TimeballError as error:
+                raise StreamBroken from error
+
+    def _admits(self, event: RawEvent) -> bool:
+        _, _, queue, *_ = event
+        return (self._visible is None or self._visible(queue)) and self._wanted.admits(event)
 
     def _next_frames(self) -> list[bytes]:
         """Render the next events. Raises StreamBroken if they have been evicted."""
@@ -216,7 +236,7 @@ class _Subscription:
             if found is None:
                 self.count_cut_off()
                 raise StreamBroken
-            if self._wanted.admits(found.happening):
+            if self._admits(found.happening):
                 frames.append(frame_event(found))
                 size += len(frames[-1])
         self._event_log.counts.sent += len(frames)

@@ -9,6 +9,7 @@ from typing import Final
 
 from timeball.client import messages
 from timeball.client.errors import NotFound
+from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.ids import decode_execution_id
 from timeball.cluster.api.handler import HandlerResult
@@ -37,6 +38,7 @@ endpoints: Final = Endpoints("executions")
     "/v1/executions",
     id="listExecutions",
     summary="List executions, those of the newest jobs first",
+    permission=permissions.READ,
     kind="read",
     parameters=(
         QUEUE,
@@ -61,6 +63,7 @@ async def list_executions(call: Call) -> HandlerResult:
     due = parse_time_range(query, "due")
     position = parse_cursor(query, "executions", 2)
     await call.wait_until_fresh()
+    call.require_access(queue)
     services.require_known_queue(queue)
     after = (position[0], position[1]) if position else None
     if job_id is None:
@@ -71,6 +74,7 @@ async def list_executions(call: Call) -> HandlerResult:
             state=EXECUTION_STATES[state] if state else None,
             tag=tag,
             due=due,
+            visible=call.visible,
         )
         found, next_after = page.items, page.next_after
     else:
@@ -95,7 +99,7 @@ def _page_of_job(
     after: tuple[int, int] | None,
     limit: int,
 ) -> tuple[list[Execution], tuple[int, int] | None]:
-    job = call.services.state.job(job_id)
+    job = call.job(job_id)
     if job is None:
         raise NotFound.at("job", f"no job {str(job_id)!r}; {MAY_BE_GONE}")
     found = [
@@ -143,6 +147,7 @@ def render_page(call: Call, found: Sequence[Execution], cursor: str | None) -> H
     "/v1/executions/{execution_id}",
     id="getExecution",
     summary="Get an execution and its attempts",
+    permission=permissions.READ_OR_SUBMIT,
     kind="read",
     parameters=(
         Parameter(
@@ -173,7 +178,8 @@ async def get_execution(call: Call) -> HandlerResult:
 def _find_execution(call: Call) -> Execution:
     text = call.request.parameters["execution_id"]
     try:
-        execution = call.services.state.execution(*decode_execution_id(text))
+        job_id, nominal_ms = decode_execution_id(text)
+        execution = call.services.state.execution(call.accessible_id(job_id), nominal_ms)
     except ValueError:
         execution = None
     if execution is None:

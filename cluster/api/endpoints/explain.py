@@ -10,6 +10,7 @@ from msgspec import Meta
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages.warnings import warnings_for
+from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.timestamps import parse_timestamp, render_timestamp
 from timeball.cluster.api.handler import HandlerResult
@@ -39,6 +40,7 @@ FIRES = range(101)
     "/v1/jobs/{job_id}/explain",
     id="explainJob",
     summary="Explain a recurring job's past and upcoming runs",
+    permission=permissions.READ_OR_SUBMIT,
     kind="read",
     parameters=(
         LIMIT,
@@ -60,7 +62,7 @@ async def explain_job(call: Call) -> HandlerResult:
     fires = parse_number(call.query, "fires", FIRES, NEXT_FIRES)
     job_id = parse_job_id(request)
     await call.wait_until_fresh()
-    job = services.state.job(job_id)
+    job = call.job(job_id)
     if job is None:
         raise no_such_job(request)
     recurrence = job.recurrence
@@ -94,6 +96,7 @@ async def explain_job(call: Call) -> HandlerResult:
     "/v1/schedules/preview",
     id="previewSchedule",
     summary="Preview a schedule without creating a job",
+    permission=permissions.READ_OR_SUBMIT,
     kind="local",
     body=messages.SchedulePreview,
     replies={200: Reply(messages.SchedulePreviewed, "The parsed schedule and its next runs.")},

@@ -5,6 +5,7 @@ from __future__ import annotations
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 
 from timeball.client.errors import Unavailable
+from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.problems import RETRY_MS
 from timeball.cluster.api.spec import UNAVAILABLE, Endpoints, Reply
@@ -21,6 +22,7 @@ _UTF8_TEXT = "text/plain; charset=utf-8"
     "/healthz",
     id="getHealth",
     summary="Liveness probe",
+    permission=permissions.PUBLIC,
     kind="plain",
     ignores_query=True,
     replies={200: Reply(None, "The process is running.", media_type=_TEXT)},
@@ -34,6 +36,7 @@ async def get_health(_call: Call) -> Response:
     "/readyz",
     id="getReadiness",
     summary="Readiness probe",
+    permission=permissions.PUBLIC,
     kind="local",
     replies={200: Reply(None, "The node has caught up and reaches a majority.", media_type=_TEXT)},
     problems=(UNAVAILABLE,),
@@ -54,6 +57,7 @@ async def get_readiness(call: Call) -> Response:
     "/metrics",
     id="getMetrics",
     summary="Get this node's metrics",
+    permission=permissions.READ_CLUSTER,
     kind="plain",
     ignores_query=True,
     replies={200: Reply(None, "Metrics in the Prometheus text format.", media_type=_TEXT)},
@@ -67,6 +71,7 @@ async def get_metrics(call: Call) -> Response:
     "/v1/openapi.json",
     id="getDescription",
     summary="Get this OpenAPI document",
+    permission=permissions.ANY_KEY,
     kind="plain",
     replies={200: Reply(None, "The OpenAPI 3.1 document.", media_type="application/json")},
 )

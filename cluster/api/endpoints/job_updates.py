@@ -8,16 +8,17 @@ from typing import Literal
 import msgspec
 
 from timeball.client import messages
-from timeball.client.errors import InvalidRequest, PreconditionFailed
+from timeball.client.errors import InvalidRequest, PermissionDenied, PreconditionFailed
 from timeball.client.messages.warnings import warnings_for
+from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.payloads import pack_value
 from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.idempotency import Write
-from timeball.cluster.api.job_errors import change_error, no_such_job, version_mismatch
+from timeball.cluster.api.job_errors import change_error, conflict_at, no_such_job, version_mismatch
 from timeball.cluster.api.parameters import IF_MATCH_HEADER, IF_NONE_MATCH_HEADER
 from timeball.cluster.api.parsing.job_options import parse_changed_options
-from timeball.cluster.api.parsing.jobs import JobParser, find_job, parse_job_id, parse_retry_policy
+from timeball.cluster.api.parsing.jobs import JobParser, parse_job_id, parse_retry_policy
 from timeball.cluster.api.parsing.preconditions import (
     IF_NONE_MATCH,
     Condition,
@@ -68,6 +69,7 @@ _CANCEL_STATUSES: dict[CancelStatus, Literal["cancelled", "requested", "finished
     "/v1/jobs/by-name/{name}",
     id="putJob",
     summary="Create or replace a named recurring job",
+    permission=permissions.SUBMIT,
     kind="write",
     idempotent=True,
     body=messages.JobPut,
@@ -82,6 +84,7 @@ async def put_job(call: Call) -> HandlerResult:
     call.services.require_capacity()
     name = _parse_name(call.request)
     body: messages.JobPut = call.body()
+    call.require_access(body.queue)
     condition = parse_if_match(call.request)
     only_new = parse_if_none_match(call.request)
     write = Write(call, Changed)
@@ -98,8 +101,26 @@ async def put_job(call: Call) -> HandlerResult:
 
 async def _put(call: Call, write: Write[Changed], body: messages.JobPut, only_new: bool) -> Changed:
     name = call.request.parameters["name"]
-    new = _parse_definition(call, body, call.services.state.named(name))
+    job = call.named_job(name)
+    if job is None and call.scope is not None:
+        _require_own_name(call, name, body.queue)
+    new = _parse_definition(call, body, job)
     return await write.propose(operations.PutJob(name, new, only_new))
+
+
+def _require_own_name(call: Call, name: str, queue: str) -> None:
+    """Check a name that a key limited to queues wants to take.
+
+    Names are cluster-wide. If such a key could try any name, it would learn which ones other
+    queues use, and could take them first.
+    """
+    if not name.startswith(f"{queue}."):
+        raise PermissionDenied(
+            "an API key that is limited to queues can only create job names that begin with the"
+            f" job's queue and a dot: use '{queue}.{name}'"
+        )
+    if call.services.state.named(name) is not None:
+        raise conflict_at("name", "this name is taken: choose another one")
 
 
 async def _replace(
@@ -108,10 +129,10 @@ async def _replace(
     """Replace the definition of an existing job, if its version meets the condition."""
     services, request = call.services, call.request
     name = request.parameters["name"]
-    job = services.state.named(name)
+    job = call.named_job(name)
     if job is None:
         await services.confirm_current()
-        job = services.state.named(name)
+        job = call.named_job(name)
     if job is None:
         raise PreconditionFailed(f"no job is named {name!r}: omit If-Match to create it")
     new = _parse_definition(call, body, job)
@@ -156,6 +177,7 @@ def _parse_name(request: Request) -> str:
     "/v1/jobs/{job_id}",
     id="updateJob",
     summary="Change some fields of a job",
+    permission=permissions.SUBMIT,
     kind="write",
     idempotent=True,
     body=messages.JobUpdate,
@@ -171,7 +193,7 @@ async def update_job(call: Call) -> HandlerResult:
     write = Write(call, Changed)
 
     async def attempt() -> Changed:
-        job = await find_job(services, request)
+        job = await call.find_job()
         change = _parse_change(body, job, services.now_ms())
         version = 0 if condition is None else condition.version_of(job)
         if version is None:
@@ -209,6 +231,7 @@ def _parse_change(body: messages.JobUpdate, job: Job, now_ms: int) -> operations
     "/v1/jobs/{job_id}",
     id="deleteJob",
     summary="Cancel a job (the same as POST /v1/jobs/{job_id}/cancel)",
+    permission=permissions.SUBMIT,
     kind="write",
     idempotent=True,
     replies={200: _CANCELLED},
@@ -219,6 +242,7 @@ def _parse_change(body: messages.JobUpdate, job: Job, now_ms: int) -> operations
     "/v1/jobs/{job_id}/cancel",
     id="cancelJob",
     summary="Cancel a job",
+    permission=permissions.SUBMIT,
     kind="write",
     idempotent=True,
     replies={200: _CANCELLED},
@@ -227,7 +251,9 @@ def _parse_change(body: messages.JobUpdate, job: Job, now_ms: int) -> operations
 async def cancel_job(call: Call) -> HandlerResult:
     reject_conditions(call.request)
     job_id = parse_job_id(call.request)
-    (status,) = await Write(call, list[CancelStatus]).propose(operations.CancelJobs([job_id]))
+    (status,) = await Write(call, list[CancelStatus]).propose(
+        operations.CancelJobs([call.accessible_id(job_id)])
+    )
     if status is CancelStatus.UNKNOWN:
         raise no_such_job(call.request)
     return HandlerResult(messages.JobCancelled(job_id=str(job_id), status=_CANCEL_STATUSES[status]))
@@ -238,6 +264,7 @@ async def cancel_job(call: Call) -> HandlerResult:
     "/v1/jobs/{job_id}/pause",
     id="pauseJob",
     summary="Pause a recurring job",
+    permission=permissions.SUBMIT,
     tag="timetables",
     kind="write",
     idempotent=True,
@@ -249,7 +276,7 @@ async def cancel_job(call: Call) -> HandlerResult:
 async def pause_job(call: Call) -> HandlerResult:
     reject_conditions(call.request)
     body: messages.PauseRequest = call.body()
-    operation = operations.PauseJob(parse_job_id(call.request), body.reason)
+    operation = operations.PauseJob(call.accessible_id(parse_job_id(call.request)), body.reason)
     return _render_change(call, await Write(call, Changed).propose(operation), body)
 
 
@@ -258,6 +285,7 @@ async def pause_job(call: Call) -> HandlerResult:
     "/v1/jobs/{job_id}/resume",
     id="resumeJob",
     summary="Resume a paused or parked recurring job",
+    permission=permissions.SUBMIT,
     tag="timetables",
     kind="write",
     idempotent=True,
@@ -269,7 +297,9 @@ async def pause_job(call: Call) -> HandlerResult:
 async def resume_job(call: Call) -> HandlerResult:
     reject_conditions(call.request)
     body: messages.ResumeRequest = call.body()
-    operation = operations.ResumeJob(parse_job_id(call.request), body.missed == "catch_up")
+    operation = operations.ResumeJob(
+        call.accessible_id(parse_job_id(call.request)), body.missed == "catch_up"
+    )
     return _render_change(call, await Write(call, Changed).propose(operation), body)
 
 
@@ -278,7 +308,7 @@ def _render_change(
 ) -> HandlerResult:
     """Render the result of a change, or raise the error that it stands for."""
     status = _CHANGE_STATUSES.get(changed.status)
-    job = call.services.state.job(changed.job)
+    job = call.job(changed.job)
     if status is None:
         raise change_error(changed, call.request, job)
     fires = [] if job is None else render_fires(job, call.services.now_ms())

@@ -9,6 +9,7 @@ from typing import Final
 
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
+from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.ids import encode_execution_id
 from timeball.cluster.api.encoding.timestamps import render_timestamp
@@ -113,6 +114,7 @@ class _PendingCreate(Deferred):
     "/v1/jobs",
     id="createJob",
     summary="Create a job",
+    permission=permissions.SUBMIT,
     kind="write",
     body=messages.NewJob,
     parameters=(IDEMPOTENCY_KEY_HEADER, REQUEST_ID_HEADER),
@@ -130,12 +132,14 @@ def create_job(call: Call) -> Deferred:
     services, request = call.services, call.request
     services.require_capacity()
     body: messages.NewJob = call.body()
-    request_id = parse_request_id(request)
+    request_id = call.scoped(parse_request_id(request))
     key = parse_idempotency_key(request)
     if key and body.idempotency_key not in (None, key):
         raise InvalidRequest.at(
             "idempotency_key", "differs from the Idempotency-Key header: send only one of them"
         )
+    if call.scope is not None:
+        body = call.scope.confine(body, "", key)
     parsed = JobParser(services, request_id, key).build(body, "")
     return _PendingCreate(services, request_id, parsed)
 
@@ -145,6 +149,7 @@ def create_job(call: Call) -> Deferred:
     "/v1/jobs/batch",
     id="createJobs",
     summary="Create up to 1,000 jobs",
+    permission=permissions.SUBMIT,
     kind="write",
     body=messages.NewJobs,
     parameters=(REQUEST_ID_HEADER, PREFER_MINIMAL),
@@ -169,12 +174,15 @@ async def _propose_batch(call: Call) -> _PendingBatch:
     """Parse and propose a batch. The decoded body is freed here, while it is in the CPU cache."""
     services = call.services
     body: messages.NewJobs = call.body()
-    request_id = parse_request_id(call.request, body.request_id)
+    request_id = call.scoped(parse_request_id(call.request, body.request_id))
     parser = JobParser(services, request_id)
     time_slice = services.time_slice
     batch = _PendingBatch()
     jobs: list[ParsedJob] = []
     remaining = body.jobs
+    if call.scope is not None:
+        for place, job in enumerate(remaining):
+            remaining[place] = call.scope.confine(job, _PREFIXES[place])
     remaining.reverse()  # each job is freed once parsed, and the next one reuses its memory
     while remaining:
         parsed = parser.build(remaining.pop(), _PREFIXES[len(jobs)])
@@ -272,6 +280,7 @@ def _split(jobs: list[ParsedJob]) -> Iterator[list[operations.NewJob]]:
     "/v1/jobs",
     id="listJobs",
     summary="List jobs, newest first",
+    permission=permissions.READ,
     kind="read",
     parameters=(
         QUEUE,
@@ -294,6 +303,7 @@ async def list_jobs(call: Call) -> HandlerResult:
     created = parse_time_range(query, "created")
     after = parse_cursor(query, "jobs", 1)
     await call.wait_until_fresh()
+    call.require_access(queue)
     services.require_known_queue(queue)
     machine = services.state
     page = machine.list_jobs(
@@ -303,6 +313,7 @@ async def list_jobs(call: Call) -> HandlerResult:
         state=JOB_STATES[state] if state else None,
         tag=tag,
         created=created,
+        visible=call.visible,
     )
     jobs = page.items[: count_fitting([len(job.payload) for job in page.items])]
     next_after = page.next_after if len(jobs) == len(page.items) else jobs[-1].id
@@ -333,13 +344,14 @@ async def list_jobs(call: Call) -> HandlerResult:
     "/v1/jobs/{job_id}",
     id="getJob",
     summary="Get a job",
+    permission=permissions.READ_OR_SUBMIT,
     kind="read",
     replies={200: Reply(messages.JobView, "The job. The ETag holds its version.", ("ETag",))},
     problems=(NOT_FOUND,),
 )
 async def get_job(call: Call) -> HandlerResult:
     await call.wait_until_fresh()
-    job = call.services.state.job(parse_job_id(call.request))
+    job = call.job(parse_job_id(call.request))
     if job is None:
         raise no_such_job(call.request)
     return _render_job(call, job, etag_of(job.version))
@@ -350,6 +362,7 @@ async def get_job(call: Call) -> HandlerResult:
     "/v1/jobs/by-name/{name}",
     id="getNamedJob",
     summary="Get a recurring job by its name",
+    permission=permissions.READ_OR_SUBMIT,
     kind="read",
     replies={
         200: Reply(messages.JobView, "The job. The ETag holds its id and version.", ("ETag",))
@@ -358,7 +371,7 @@ async def get_job(call: Call) -> HandlerResult:
 )
 async def get_named_job(call: Call) -> HandlerResult:
     await call.wait_until_fresh()
-    job = call.services.state.named(call.request.parameters["name"])
+    job = call.named_job(call.request.parameters["name"])
     if job is None:
         raise no_such_job(call.request)
     return _render_job(call, job, named_etag_of(job.id, job.version))

@@ -9,6 +9,7 @@ import msgspec
 
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest, PreconditionFailed
+from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.idempotency import Write
@@ -71,6 +72,7 @@ _CONFIGURES: dict[str, Any] = {
     "/v1/queues",
     id="listQueues",
     summary="List queues by name",
+    permission=permissions.READ,
     kind="read",
     prefers_leader=True,
     parameters=(LIMIT, CURSOR),
@@ -85,12 +87,7 @@ async def list_queues(call: Call) -> HandlerResult:
         raise invalid_cursor()
     await call.wait_until_fresh()
     state = services.state
-    names = {
-        *state.queue_names.after(after, limit + 1),
-        *state.configured_names.after(after, limit + 1),
-        *(services.settings.queues or ()),
-    }
-    page = sorted(name for name in names if name > after)[: limit + 1]
+    page = call.queue_names(after, limit + 1, state.queue_names, state.configured_names)
     shown = page[:limit]
     views = [_view(services, name, *_settings_of(services, name)) for name in shown]
     cursor = shown[-1] if len(page) > limit else None
@@ -102,6 +99,7 @@ async def list_queues(call: Call) -> HandlerResult:
     "/v1/queues/{queue}",
     id="getQueue",
     summary="Get a queue's settings and counts",
+    permission=permissions.READ,
     kind="read",
     prefers_leader=True,
     replies={
@@ -124,6 +122,7 @@ async def get_queue(call: Call) -> HandlerResult:
     "/v1/queues/{queue}",
     id="putQueue",
     summary="Replace a queue's settings; omitted ones get their defaults",
+    permission=permissions.ADMIN,
     body=messages.QueueSettings,
     **_CONFIGURES,
 )
@@ -143,6 +142,7 @@ async def put_queue(call: Call) -> HandlerResult:
     "/v1/queues/{queue}",
     id="updateQueue",
     summary="Change some of a queue's settings",
+    permission=permissions.ADMIN,
     body=messages.QueueUpdate,
     **_CONFIGURES,
 )
@@ -164,6 +164,7 @@ def _declare_state_change(verb: str, state: str, summary: str) -> None:
         f"/v1/queues/{{queue}}/{verb}",
         id=f"{verb}Queue",
         summary=summary,
+        permission=permissions.ADMIN,
         body=messages.QueueStateRequest,
         body_required=False,
         **_CONFIGURES,
@@ -205,6 +206,7 @@ async def _configure(call: Call, change: QueueChange) -> HandlerResult:
 
 def _parse_name(call: Call) -> str:
     name = call.request.parameters["queue"]
+    call.require_access(name)
     call.services.require_queue(name)
     return name
 

@@ -14,6 +14,7 @@ from typing import Any, Final, cast
 
 from timeball.client import messages
 from timeball.client.errors import Conflict, LeaseLost
+from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.ids import decode_execution_id
 from timeball.cluster.api.encoding.payloads import EMPTY, pack_value
@@ -81,6 +82,7 @@ def _declare_report(
         f"/v1/executions/{verb}",
         id=f"{verb}Executions",
         summary=f"{summary} (batch)",
+        permission=permissions.WORK,
         kind="write",
         body=batch,
         parameters=(PREFER_MINIMAL,),
@@ -91,6 +93,7 @@ def _declare_report(
         "/v1/executions/{execution_id}/" + verb,
         id=f"{verb}Execution",
         summary=summary,
+        permission=permissions.WORK,
         kind="write",
         body=single,
         replies={200: Reply(messages.Report, "The report was accepted.")},
@@ -133,6 +136,7 @@ _declare_report(
     "/v1/executions/heartbeat",
     id="heartbeatExecutions",
     summary="Extend leases (batch)",
+    permission=permissions.WORK,
     kind="write",
     body=messages.Heartbeats,
     replies={200: Reply(messages.HeartbeatAnswers, "One verdict per item, in order.")},
@@ -148,6 +152,7 @@ async def heartbeat_batch(call: Call) -> HandlerResult:
     "/v1/executions/{execution_id}/heartbeat",
     id="heartbeatExecution",
     summary="Extend a lease",
+    permission=permissions.WORK,
     kind="write",
     body=messages.SingleBeat,
     replies={200: Reply(messages.Heartbeat, "The lease was extended.")},
@@ -169,6 +174,7 @@ def _heartbeat(call: Call, ids: Ids, items: Items, prefix: str) -> list[messages
         except ValueError:
             results.append(messages.Heartbeat(text[:MAX_ID_SHOWN], "unknown", 0))
             continue
+        job = call.accessible_id(job)
         beat = dispatcher.heartbeat(job, nominal_ms, item.token, progress, item.buffered)
         instruction = cast("messages.Instruction | None", beat.instruction)
         results.append(
@@ -205,7 +211,7 @@ def _report(
         except ValueError:
             malformed.append(place)
         else:
-            built.append(build(job, nominal_ms, items[place], place))
+            built.append(build(call.accessible_id(job), nominal_ms, items[place], place))
     pending = report_all(call.services.propose, operation, built)
     return _with_unknown(pending, malformed) if malformed else pending
 

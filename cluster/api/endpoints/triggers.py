@@ -8,6 +8,7 @@ from typing import Literal
 from timeball.client import messages
 from timeball.client.errors import Conflict, InvalidRequest, Overloaded
 from timeball.client.messages.warnings import warnings_for
+from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.ids import encode_execution_id
 from timeball.cluster.api.encoding.timestamps import parse_timestamp, render_timestamp
@@ -22,7 +23,7 @@ from timeball.cluster.api.job_errors import (
     request_id_reused,
 )
 from timeball.cluster.api.parameters import REQUEST_ID_HEADER
-from timeball.cluster.api.parsing.jobs import find_job, parse_job_id
+from timeball.cluster.api.parsing.jobs import parse_job_id
 from timeball.cluster.api.parsing.preconditions import reject_conditions
 from timeball.cluster.api.problems import RETRY_MS, cluster_full
 from timeball.cluster.api.spec import (
@@ -67,6 +68,7 @@ _STATUSES: dict[TriggerStatus, Literal["created", "duplicate", "skipped"]] = {
     "/v1/jobs/{job_id}/trigger",
     id="triggerJob",
     summary="Run a recurring job now",
+    permission=permissions.SUBMIT,
     kind="write",
     body=messages.TriggerRequest,
     body_required=False,
@@ -85,9 +87,10 @@ async def trigger_job(call: Call) -> HandlerResult:
     services.require_capacity()
     reject_conditions(request)
     call.body()  # it has no fields; this rejects any that are sent
-    request_id = parse_request_id(request)
+    request_id = call.scoped(parse_request_id(request))
     job_id = parse_job_id(request)
-    triggered: Triggered = await services.propose(operations.TriggerJob(job_id, request_id))
+    operation = operations.TriggerJob(call.accessible_id(job_id), request_id)
+    triggered: Triggered = await services.propose(operation)
     status = _STATUSES.get(triggered.status)
     if status is None:
         raise _trigger_error(triggered.status, request)
@@ -121,6 +124,7 @@ def _trigger_error(status: TriggerStatus, request: Request) -> Exception:
     "/v1/jobs/{job_id}/backfill",
     id="backfillJob",
     summary="Run a recurring job's occurrences in a past time range",
+    permission=permissions.SUBMIT,
     kind="write",
     idempotent=True,
     body=messages.BackfillRequest,
@@ -146,7 +150,7 @@ async def backfill_job(call: Call) -> HandlerResult:
     filled = await write.run(lambda: _backfill(call, write, start_ms, until_ms))
     job_id = parse_job_id(request)
     if filled.status not in (ChangeStatus.CHANGED, ChangeStatus.UNCHANGED):
-        raise change_error(Changed(filled.status), request, services.state.job(job_id))
+        raise change_error(Changed(filled.status), request, call.job(job_id))
     return HandlerResult(
         messages.JobBackfilled(
             job_id=str(job_id),
@@ -162,7 +166,7 @@ async def _backfill(
 ) -> Backfilled:
     """Propose the range's nominal times, computing them again if the job changes meanwhile."""
     for _ in range(BACKFILL_TRIES):
-        job = await find_job(call.services, call.request)
+        job = await call.find_job()
         nominals = _nominal_times(job, start_ms, until_ms, call.request)
         filled = await write.propose(operations.BackfillJob(job.id, job.version, nominals))
         if filled.status is not ChangeStatus.OTHER_VERSION:

@@ -10,6 +10,7 @@ import msgspec
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages.validation import explain
+from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.timestamps import render_timestamp
 from timeball.cluster.api.handler import HandlerResult
@@ -35,6 +36,7 @@ _NO_INSTRUCTION = ("", 0)
     "/v1/workers/{worker}",
     id="getWorker",
     summary="Get a worker's pending instruction",
+    permission=permissions.READ_CLUSTER,
     kind="read",
     replies={200: Reply(messages.WorkerDetails, "The instruction, if any. Any name is accepted.")},
 )
@@ -50,6 +52,7 @@ def _declare_instruction(verb: str, instruction: str, summary: str, outcome: str
         f"/v1/workers/{{worker}}/{verb}",
         id=f"{verb}Worker",
         summary=summary,
+        permission=permissions.ADMIN_CLUSTER,
         kind="write",
         idempotent=True,
         body=messages.InstructionRequest,

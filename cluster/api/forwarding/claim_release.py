@@ -3,6 +3,9 @@
 If many clients disconnect at once, one request for each would cost the leader more than their
 claims did, just when requests are most likely to fail. So withdrawals are sent in batches, one
 batch at a time: the first at once, later ones with all that have accumulated meanwhile.
+
+A withdrawal carries the `Authorization` header of its claim. So a node needs no credential of its
+own, and can release only what the claim's key could.
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ import msgspec
 
 from timeball.client import messages
 from timeball.client.errors import TimeballError
+from timeball.cluster.api.handler import AUTHORIZATION
 from timeball.cluster.http.messages import Request, Response
 
 _log = logging.getLogger(__name__)
@@ -28,6 +32,8 @@ RETRY_FOR_S = 30.0
 FIRST_PAUSE_S = 0.05
 MAX_PAUSE_S = 1.0
 
+_Claim = tuple[str, str]
+"""The `Authorization` header of a claim, which is a secret or empty, and its request id."""
 Send = Callable[[Request], Awaitable[Response]]
 
 
@@ -37,9 +43,9 @@ class Withdrawals:
     def __init__(self, send: Send) -> None:
         """`send` sends a request to the current leader, or raises a TimeballError."""
         self._send = send
-        self._pending: dict[str, float] = {}
-        """The retry deadline of each request id, in loop time."""
-        self._in_flight: dict[str, float] = {}
+        self._pending: dict[_Claim, float] = {}
+        """The retry deadline of each claim, in loop time."""
+        self._in_flight: dict[_Claim, float] = {}
         """The same for the batch that is being sent."""
         self._task: asyncio.Task[None] | None = None
         self._stopped = False
@@ -48,7 +54,7 @@ class Withdrawals:
         """Return the number of withdrawals that are pending or in flight."""
         return len(self._pending) + len(self._in_flight)
 
-    def add(self, request_id: str) -> None:
+    def add(self, request_id: str, authorization: str = "") -> None:
         """Schedule the withdrawal of a claim."""
         if self._stopped:
             return
@@ -58,14 +64,14 @@ class Withdrawals:
             )
             return
         loop = asyncio.get_running_loop()
-        self._pending[request_id] = loop.time() + RETRY_FOR_S
+        self._pending[authorization, request_id] = loop.time() + RETRY_FOR_S
         if self._task is None:
             self._task = loop.create_task(self._run())
 
-    def forget(self, request_id: str) -> None:
+    def forget(self, request_id: str, authorization: str = "") -> None:
         """Cancel a withdrawal because the claim was retried. One already sent is not undone."""
-        self._pending.pop(request_id, None)
-        self._in_flight.pop(request_id, None)
+        self._pending.pop((authorization, request_id), None)
+        self._in_flight.pop((authorization, request_id), None)
 
     async def stop(self) -> None:
         """Drop pending withdrawals and ignore new ones."""
@@ -88,26 +94,31 @@ class Withdrawals:
             self._task = None
 
     async def _send_batch(self) -> bool:
-        """Withdraw the oldest pending claims. Returns False if that must be retried."""
+        """Withdraw the oldest pending claims of one key. Returns False if that must be retried."""
         # A claim that is retried and abandoned again meanwhile becomes pending again.
-        self._in_flight = dict(islice(self._pending.items(), messages.MAX_BATCH))
-        for request_id in self._in_flight:
-            del self._pending[request_id]
-        body = msgspec.msgpack.encode(messages.Withdrawals([*self._in_flight]))
+        authorization, _ = next(iter(self._pending))
+        same_key = (item for item in self._pending.items() if item[0][0] == authorization)
+        self._in_flight = dict(islice(same_key, messages.MAX_BATCH))
+        for claim in self._in_flight:
+            del self._pending[claim]
+        body = msgspec.msgpack.encode(messages.Withdrawals([one for _, one in self._in_flight]))
         headers = {"content-type": "application/msgpack"}
+        if authorization:
+            headers[AUTHORIZATION] = authorization
         request = Request(method="POST", path=PATH, headers=headers, body=body)
         try:
             response = await self._send(request)
         except TimeballError as error:
             failure = str(error)
         else:
-            if response.status == 200:
+            # A retry cannot help a key that is rejected, and would delay the other keys' batches.
+            if response.status in (200, 401, 403):
                 self._in_flight = {}
                 return True
             failure = f"status {response.status}"
         now_s = asyncio.get_running_loop().time()
         asked, self._in_flight = self._in_flight, {}
-        kept = {request_id: until_s for request_id, until_s in asked.items() if until_s > now_s}
+        kept = {claim: until_s for claim, until_s in asked.items() if until_s > now_s}
         if left := len(asked) - len(kept):
             _log.warning(
                 "could not withdraw %d abandoned claims; their leases will expire instead: %s",

@@ -33,8 +33,13 @@ from timeball.client.errors import (
 )
 from timeball.cluster.api.encoding.codec import BodyDecoder
 from timeball.cluster.api.forwarding.claim_release import Withdrawals
-from timeball.cluster.api.handler import HOPS, REQUEST_ID, parse_request_id
-from timeball.cluster.api.idempotency import IDEMPOTENT
+from timeball.cluster.api.handler import (
+    AUTHORIZATION,
+    HOPS,
+    IDEMPOTENT,
+    REQUEST_ID,
+    parse_request_id,
+)
 from timeball.cluster.api.prefer import APPLIED
 from timeball.cluster.api.problems import ELECTION_MS, RETRY_MS
 from timeball.cluster.http.messages import Request, Response
@@ -53,11 +58,11 @@ LEADER_CHECK_S = 0.05
 """How often requests in flight are checked against the current leader."""
 _REQUEST_HEADERS = (
     *("accept", "content-type", "idempotency-key", REQUEST_ID),
-    *("if-match", "if-none-match", "prefer"),
+    *("if-match", "if-none-match", "prefer", AUTHORIZATION),
 )
 _RESPONSE_HEADERS = (
     *("Location", "Retry-After", "Allow", "ETag", "Timeball-Applied-Index"),
-    *(APPLIED, IDEMPOTENT),
+    *(APPLIED, IDEMPOTENT, "WWW-Authenticate"),
 )
 _claims = BodyDecoder(messages.Claim)
 
@@ -205,7 +210,7 @@ class Forwarder:
         self._claimed_at = url
         claim = self._named_claim(request)
         if self._withdrawals and (request_id := self._request_id(claim)):
-            self._withdrawals.forget(request_id)
+            self._withdrawals.forget(request_id, claim.headers.get(AUTHORIZATION, ""))
         sending = self._start(self._send(url, claim, write=True))
         self._claims.add(sending)
         sending.add_done_callback(self._claims.discard)
@@ -231,7 +236,7 @@ class Forwarder:
 
     def _withdraw(self, claim: Request) -> None:
         if request_id := self._request_id(claim):
-            self._withdrawals.add(request_id)
+            self._withdrawals.add(request_id, claim.headers.get(AUTHORIZATION, ""))
 
     def _request_id(self, claim: Request) -> str:
         """Return the claim's request id, or "" if it is malformed, which the leader rejects."""

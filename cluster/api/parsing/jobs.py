@@ -21,7 +21,6 @@ from timeball.cluster.api.parsing.job_options import parse_options, weight_of_op
 from timeball.cluster.api.parsing.schedules import parse_one_shot, parse_schedule
 from timeball.cluster.api.services import Services
 from timeball.cluster.http.messages import Request
-from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema import definitions, operations
 from timeball.cluster.state.schema.defaults import DEFAULT_KEY_RULE, DEFAULT_POLICY
 
@@ -255,18 +254,3 @@ def parse_job_id(request: Request) -> int:
         return decode_job_id(request.parameters["job_id"])
     except ValueError as error:
         raise no_such_job(request) from error
-
-
-async def find_job(services: Services, request: Request) -> Job:
-    """Return the job in the path, on the leader.
-
-    Raises NotFound, but only after confirming that this node is still the leader.
-    """
-    job_id = parse_job_id(request)
-    job = services.state.job(job_id)
-    if job is None:
-        await services.confirm_current()
-        job = services.state.job(job_id)
-    if job is None:
-        raise no_such_job(request)
-    return job

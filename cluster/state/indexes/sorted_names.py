@@ -30,3 +30,8 @@ class SortedNames:
         """The first `limit` names that sort after `name`."""
         start = bisect_right(self._names, name)
         return self._names[start : start + limit]
+
+    def starting_at(self, name: str, limit: int) -> list[str]:
+        """The first `limit` names that do not sort before `name`."""
+        start = bisect_left(self._names, name)
+        return self._names[start : start + limit]

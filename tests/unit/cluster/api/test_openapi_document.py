@@ -145,6 +145,7 @@ def test_all_references_lead_somewhere_and_all_components_are_referred_to() -> N
         f"#/components/{kind}/{name}"
         for kind, members in found["components"].items()
         for name in members
+        if kind != "securitySchemes"  # referred to by name
     }
     assert references(found) == components
 

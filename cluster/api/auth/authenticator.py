@@ -1,0 +1,136 @@
+"""Finds the principal of a request from its `Authorization` header, and checks its permission.
+
+Keys are looked up by their SHA-256 digest and never kept. They are long random strings, so a fast
+hash is enough, and the timing of a lookup reveals nothing about any key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import partial
+from hashlib import sha256
+from typing import Protocol
+
+from timeball.client.errors import PermissionDenied, Unauthenticated
+from timeball.cluster.api.auth.freshness import KeyFreshness, cannot_verify
+from timeball.cluster.api.auth.permissions import PUBLIC, Permission
+from timeball.cluster.api.auth.principal import Principal
+from timeball.cluster.api.handler import AUTHORIZATION
+from timeball.cluster.api.router import Route
+from timeball.cluster.api.services import Services
+from timeball.cluster.config.schema import StaticKey
+from timeball.cluster.http.messages import Request
+
+MAX_CACHED_PRINCIPALS = 10_000
+
+
+class ReplicatedKey(Protocol):
+    """What authentication reads of a key in the replicated state."""
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def roles(self) -> Sequence[str]: ...
+
+    @property
+    def queues(self) -> Sequence[str]: ...
+
+    @property
+    def expires_ms(self) -> int: ...
+
+    @property
+    def revoked_ms(self) -> int: ...
+
+
+class Authenticator:
+    """The pipeline's step before the handler. It runs on a follower and again on the leader."""
+
+    def __init__(
+        self,
+        static_keys: Iterable[StaticKey],
+        services: Services,
+        find_key: Callable[[bytes], ReplicatedKey | None] = lambda _digest: None,
+    ) -> None:
+        """`static_keys` come from the configuration file, and work without a quorum."""
+        self._static = {
+            bytes.fromhex(key.sha256): Principal(key.name, (key.role,)) for key in static_keys
+        }
+        self._services = services
+        self._find_key = find_key
+        self._freshness = KeyFreshness(services.replica)
+        self._principals: dict[bytes, tuple[ReplicatedKey, Principal]] = {}
+        """By digest, with the record that each was made from. Validity is checked at each use."""
+
+    def check(self, route: Route, request: Request) -> Awaitable[None] | None:
+        """Set `request.principal`, or raise Unauthenticated or PermissionDenied.
+
+        If this node must catch up before it can tell, returns an awaitable that does the same.
+        """
+        permission = route.permission
+        if permission is PUBLIC:
+            return None
+        digest = _key_digest(request)
+        if permission is None:
+            raise PermissionDenied("this endpoint declares no permission, so nobody may call it")
+        principal = self._static.get(digest)
+        if principal is None:
+            if self._find_key(digest) is None or not self._freshness.is_fresh():
+                return self._check_when_current(digest, permission, request)
+            principal = self._replicated(digest)
+        principal.require(permission)
+        request.principal = principal
+        return None
+
+    async def _check_when_current(
+        self, digest: bytes, permission: Permission, request: Request
+    ) -> None:
+        """The key may have been created, or revoked, in entries that this node has not applied."""
+        await self._freshness.confirm()
+        principal = self._replicated(digest)
+        principal.require(permission)
+        request.principal = principal
+
+    def _replicated(self, digest: bytes) -> Principal:
+        key = self._valid_key(digest)
+        cached, principal = self._principals.get(digest, (None, None))
+        if principal is None or cached is not key:
+            if len(self._principals) >= MAX_CACHED_PRINCIPALS:
+                self._principals.clear()
+            revalidate = partial(self._revalidate, digest)
+            principal = Principal(key.name, key.roles, key.queues, revalidate)
+            self._principals[digest] = key, principal
+        return principal
+
+    def _revalidate(self, digest: bytes) -> None:
+        self._valid_key(digest)
+        if not self._freshness.is_fresh():
+            raise cannot_verify()
+
+    def _valid_key(self, digest: bytes) -> ReplicatedKey:
+        key = self._find_key(digest)
+        if key is None:
+            raise Unauthenticated(
+                "the API key is unknown or has been revoked: check that it is complete and"
+                " belongs to this cluster"
+            )
+        if key.revoked_ms:
+            raise Unauthenticated(f"API key {key.name!r} has been revoked: use another key")
+        if key.expires_ms and key.expires_ms <= self._services.now_ms():
+            raise Unauthenticated(f"API key {key.name!r} has expired: use another key")
+        return key
+
+
+def _key_digest(request: Request) -> bytes:
+    """Hash the request's key. No error quotes the header, which may hold a secret."""
+    header = request.headers.get(AUTHORIZATION)
+    if header is None:
+        raise Unauthenticated(
+            "this cluster requires an API key: set TIMEBALL_API_KEY, or send the header"
+            " `Authorization: Bearer KEY`"
+        )
+    scheme, _, key = header.partition(" ")
+    key = key.strip()
+    if scheme.lower() != "bearer" or not key or not key.isascii():
+        raise Unauthenticated("the Authorization header must have the form `Bearer KEY`")
+    return sha256(key.encode()).digest()
