@@ -16,6 +16,7 @@ from mypy_extensions import mypyc_attr
 
 from timeball.cluster.state import queries
 from timeball.cluster.state.apply import (
+    api_keys,
     catchup_budget,
     dead_letters,
     expiry,
@@ -42,6 +43,7 @@ from timeball.cluster.state.model.records import (
     QueueCounts,
 )
 from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema.api_keys import ApiKey
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 from timeball.cluster.state.schema.operations import (
     NUMBERED_PER_ENTRY,
@@ -50,6 +52,7 @@ from timeball.cluster.state.schema.operations import (
     CancelJobs,
     Claim,
     ConfigureQueue,
+    CreateApiKey,
     CreateJobs,
     Entry,
     Expire,
@@ -66,6 +69,7 @@ from timeball.cluster.state.schema.operations import (
     Replay,
     ReportProgress,
     ResumeJob,
+    RevokeApiKey,
     RewindLogTime,
     SkipExpired,
     Start,
@@ -151,6 +155,8 @@ _RULES: Final[dict[type, Callable[[Store, Any], object]]] = {
     InstructWorker: workers.instruct_worker,
     RewindLogTime: rewind.rewind_log_time,
     Idempotent: _apply_once,
+    CreateApiKey: api_keys.create_api_key,
+    RevokeApiKey: api_keys.revoke_api_key,
 }
 
 
@@ -333,6 +339,14 @@ class StateMachine:
     def receipt(self, request_id: str) -> Recorded | None:
         """The outcome of the administrative write with this request id, while it is remembered."""
         return receipts.find_receipt(self._store, request_id)
+
+    def api_key(self, digest: bytes) -> ApiKey | None:
+        """Return the API key with this SHA-256 digest. It may be revoked or expired."""
+        return self._store.api_keys.with_digest(digest)
+
+    def list_api_keys(self, after: str, limit: int) -> list[ApiKey]:
+        """Return the first `limit` API keys whose names sort after `after`."""
+        return self._store.api_keys.after(after, limit)
 
     def list_jobs(
         self,

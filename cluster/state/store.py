@@ -13,6 +13,7 @@ from typing import Final
 
 from mypy_extensions import mypyc_attr
 
+from timeball.cluster.state.indexes.api_keys import ApiKeys
 from timeball.cluster.state.indexes.dedup import (
     DedupCache,
     Receipt,
@@ -128,6 +129,7 @@ class Store:
         """The queues whose settings are not the default."""
         self.instructions: OrderedDict[str, tuple[str, int]] = OrderedDict()
         """Each worker's instruction and the log time at which it was given, oldest first."""
+        self.api_keys = ApiKeys()
         # Derived from the records:
         self.pending: TimeBuckets[Execution] = TimeBuckets(_BUCKET_MS)
         self.timetables: TimeBuckets[Job] = TimeBuckets(_BUCKET_MS)

@@ -109,5 +109,8 @@ def _rewind_the_rest(store: Store, from_ms: int) -> None:
         queue.charged_ms = min(queue.charged_ms, now_ms)
     for worker, (instruction, since_ms) in store.instructions.items():
         store.instructions[worker] = (instruction, min(since_ms, now_ms))
+    for key in store.api_keys:  # an expiry is an absolute time, and stays
+        created_ms, revoked_ms = min(key.created_ms, now_ms), min(key.revoked_ms, now_ms)
+        store.api_keys.put(replace(key, created_ms=created_ms, revoked_ms=revoked_ms))
     owed_us = max(store.catch_up_us - from_ms * 1_000, 0)
     store.catch_up_us = min(store.catch_up_us, now_ms * 1_000 + owed_us)

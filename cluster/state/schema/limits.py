@@ -66,6 +66,10 @@ MAX_TIMES: Final = 1_000
 MAX_EXPRESSION_CHARS: Final = 256
 MAX_REASON_CHARS: Final = 500
 MAX_CAUGHT_UP: Final = 10_000
+MAX_API_KEYS = 10_000
+"""Stored API keys. Revoked and expired ones are removed to make room."""
+MAX_API_KEY_QUEUES: Final = 32
+"""Queue patterns of one API key."""
 
 HISTORY_KEPT: Final = 100
 """Entries in a recurring job's timetable history."""

@@ -20,8 +20,9 @@ from typing import TYPE_CHECKING, ClassVar
 
 import msgspec
 
+from timeball.cluster.state.schema.api_keys import ApiKey
 from timeball.cluster.state.schema.definitions import KeyRule, Options, RetryPolicy, Timetable
-from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, SECOND_LEVEL
+from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, SECOND_LEVEL, THIRD_LEVEL
 from timeball.cluster.state.schema.settings import ClusterSettings, QueueChange
 
 NUMBERED_PER_ENTRY = 4096
@@ -466,6 +467,22 @@ class RewindLogTime(Operation, frozen=True, tag=26):
     LEVEL = SECOND_LEVEL
 
     to_ms: int
+
+
+class CreateApiKey(AdminOperation, frozen=True, tag=27):
+    """Store an API key. Result: `ApiKeyChanged`."""
+
+    LEVEL = THIRD_LEVEL
+
+    key: ApiKey
+
+
+class RevokeApiKey(AdminOperation, frozen=True, tag=28):
+    """Revoke the API key with this name. Result: `ApiKeyChanged`."""
+
+    LEVEL = THIRD_LEVEL
+
+    name: str
 
 
 def _tagged(base: type[Operation]) -> Iterator[type[Operation]]:

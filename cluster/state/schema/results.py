@@ -11,6 +11,7 @@ from collections.abc import Sequence
 
 import msgspec
 
+from timeball.cluster.state.schema.api_keys import ApiKey
 from timeball.cluster.state.schema.create_result import Created
 from timeball.cluster.state.schema.settings import QueueSettings
 
@@ -72,7 +73,7 @@ class AdvanceResult(enum.IntEnum):
 
 
 class ChangeStatus(enum.IntEnum):
-    """The result of changing a job, a queue's settings or a worker's instruction."""
+    """The result of changing a job, a queue's settings, a worker's instruction or an API key."""
 
     CREATED = 0
     """A put created a new job."""
@@ -100,6 +101,8 @@ class ChangeStatus(enum.IntEnum):
     """The queue's jobs already require the maximum number of distinct tag sets."""
     DRAINING = 13
     """A put would have created a job in a draining queue."""
+    TAKEN = 14
+    """Another API key has the name or the digest."""
 
 
 class Changed(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -116,6 +119,13 @@ class QueueConfigured(msgspec.Struct, frozen=True, array_like=True, gc=False):
     status: ChangeStatus
     version: int
     settings: QueueSettings
+
+
+class ApiKeyChanged(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Result of creating or revoking an API key: the stored key, or the one that is in the way."""
+
+    status: ChangeStatus
+    key: ApiKey | None = None
 
 
 class TriggerStatus(enum.IntEnum):

@@ -7,6 +7,7 @@ from __future__ import annotations
 import itertools
 
 from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema.api_keys import DIGEST_BYTES, ROLES, ApiKey
 from timeball.cluster.state.schema.definitions import (
     BACKOFFS,
     LIST,
@@ -82,6 +83,19 @@ def _is_rate(rate: RateLimit) -> bool:
         0 < rate.executions <= limits.MAX_RATE
         and 0 < rate.per_ms <= limits.MAX_RATE_PERIOD_MS
         and 0 < rate.burst <= limits.MAX_RATE
+    )
+
+
+def is_valid_api_key(key: ApiKey) -> bool:
+    """Check an API key's record."""
+    return (
+        0 < len(key.name) <= limits.MAX_QUEUE_CHARS
+        and len(key.digest) == DIGEST_BYTES
+        and 0 < len(key.roles) <= len(ROLES)
+        and all(role in ROLES for role in key.roles)
+        and len(key.queues) <= limits.MAX_API_KEY_QUEUES
+        and all(0 < len(pattern) <= limits.MAX_QUEUE_CHARS for pattern in key.queues)
+        and 0 <= key.expires_ms <= limits.MAX_TIME_MS
     )
 
 

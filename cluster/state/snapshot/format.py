@@ -16,6 +16,7 @@ from timeball.cluster.state.model.records import (
     Origin,
     Outcome,
 )
+from timeball.cluster.state.schema.api_keys import ApiKey
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.definitions import (
     AttemptError,
@@ -49,6 +50,7 @@ ENDED_JOB = -1
     END,
 ) = range(12)
 RECEIPTS = 12
+API_KEYS = 13
 
 SECTION_LEVELS: Final[dict[int, int]] = {
     QUEUES: 1,
@@ -62,6 +64,7 @@ SECTION_LEVELS: Final[dict[int, int]] = {
     REQUESTS: 1,
     CLAIMS: 1,
     RECEIPTS: 2,
+    API_KEYS: 3,
 }
 """The feature level that introduced each kind of record, in stream order.
 
@@ -271,6 +274,7 @@ DECODERS: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
         (REQUESTS, list[RequestRecord]),
         (CLAIMS, list[ClaimRecord]),
         (RECEIPTS, list[ReceiptRecord]),
+        (API_KEYS, list[ApiKey]),
         (END, list[int]),
     )
 }

@@ -41,14 +41,20 @@ from timeball.cluster.state.model.records import (
 from timeball.cluster.state.model.sizes import kept_bytes
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema.api_keys import ApiKey
 from timeball.cluster.state.schema.create_result import Created
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.definitions import RetryPolicy
 from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
 from timeball.cluster.state.schema.settings import DEFAULT_QUEUE_SETTINGS
-from timeball.cluster.state.schema.validation import is_valid_options, is_valid_queue
+from timeball.cluster.state.schema.validation import (
+    is_valid_api_key,
+    is_valid_options,
+    is_valid_queue,
+)
 from timeball.cluster.state.snapshot.format import (
+    API_KEYS,
     CONFIGURED,
     DEAD,
     DECODERS,
@@ -181,6 +187,9 @@ class SnapshotLoader:
             for receipt in content:
                 self._past(receipt.since_ms)
                 store.receipts.add(Receipt(receipt.key, receipt.since_ms, receipt.recorded))
+        elif kind == API_KEYS:
+            for api_key in content:
+                self._api_key(api_key)
         elif kind == REQUESTS:
             for request in content:
                 self._past(request.since_ms)
@@ -287,6 +296,14 @@ class SnapshotLoader:
             _refuse(f"the instruction for worker {record.worker!r} is invalid")
         self._last_instruction_ms = record.since_ms
         store.instructions[record.worker] = (record.instruction, record.since_ms)
+
+    def _api_key(self, key: ApiKey) -> None:
+        keys = self._store.api_keys
+        if not is_valid_api_key(key) or keys.named(key.name) or keys.with_digest(key.digest):
+            _refuse(f"API key {key.name!r} is invalid or appears twice")
+        self._check_time(key.created_ms)
+        self._check_time(key.revoked_ms)
+        keys.put(key)
 
     def _job(self, record: JobRecord) -> None:
         recurrence, execution = record.recurrence, record.execution

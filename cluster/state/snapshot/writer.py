@@ -36,6 +36,7 @@ from timeball.cluster.state.model.records import (
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
 from timeball.cluster.state.snapshot.format import (
+    API_KEYS,
     CLAIMS,
     CONFIGURED,
     DEAD,
@@ -215,6 +216,7 @@ class SnapshotWriter(ChangeListener):
         self._requests = iter(store.requests)
         self._claims = iter(store.claims)
         self._receipts = iter(store.receipts)
+        self._api_keys = iter(store.api_keys)
 
     def __iter__(self) -> Iterator[bytes]:
         return self
@@ -315,6 +317,8 @@ class SnapshotWriter(ChangeListener):
             yield CLAIMS, _encode((claim.key, claim.since_ms, claim.numbers()))
         for receipt in self._receipts:
             yield RECEIPTS, _encode((receipt.key, receipt.since_ms, receipt.recorded))
+        for api_key in self._api_keys:
+            yield API_KEYS, _encode(api_key)
 
     def _created_by(self, entry: int) -> Iterator[tuple[int, bytes]]:
         """The jobs that one entry created, each followed by the executions of its timetable."""

@@ -19,6 +19,7 @@ import msgspec
 
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Job
+from timeball.cluster.state.schema.api_keys import ROLES, ApiKey
 from timeball.cluster.state.schema.definitions import (
     At,
     Cron,
@@ -42,6 +43,7 @@ from timeball.cluster.state.schema.operations import (
     Change,
     Claim,
     ConfigureQueue,
+    CreateApiKey,
     CreateJobs,
     Expire,
     Fail,
@@ -60,6 +62,7 @@ from timeball.cluster.state.schema.operations import (
     Replay,
     ReportProgress,
     ResumeJob,
+    RevokeApiKey,
     RewindLogTime,
     SkipExpired,
     Start,
@@ -186,7 +189,7 @@ class Recorder:
 
     def operation(self, index: int) -> AnyOperation:
         rng = self.rng
-        match rng.randrange(32):
+        match rng.randrange(34):
             case 0 | 1 | 2 | 3 | 4:
                 jobs = [self.job() for _ in range(rng.randint(0, 4))]
                 return CreateJobs(rng.choice(["", f"r{rng.randrange(200)}"]), jobs)
@@ -222,6 +225,8 @@ class Recorder:
                 return SkipExpired([(one.job.id, one.nominal_ms) for one in waiting])
             case 23 | 24 | 25 | 26 | 27 | 28:
                 return self.change()
+            case 32 | 33:
+                return self.api_key()
             case 29:
                 return ReportProgress([(*hold, blob(rng, 1, 9, 900)) for hold in self.holds()])
             case _:
@@ -236,6 +241,17 @@ class Recorder:
                     return self.configure()
                 jobs = self.machine.list_jobs(limit=50).items
                 return CancelJobs([job.id for job in self.some(jobs, 2)] + [12])
+
+    def api_key(self) -> AnyOperation:
+        """Create or revoke one of a few keys, so that names and digests collide."""
+        rng = self.rng
+        name = f"key-{rng.randrange(6)}"
+        if rng.random() < 0.3:
+            return RevokeApiKey(name)
+        digest = bytes([rng.randrange(30)]) * rng.choice([32, 32, 32, 5])
+        queues = rng.choice([(), ("mail", "bills-*")])
+        expires_ms = rng.choice([0, self.now_ms + 20_000])
+        return CreateApiKey(ApiKey(name, digest, tuple(rng.sample(ROLES, 2)), queues, expires_ms))
 
     def configure(self) -> ConfigureQueue:
         """New settings of a queue that is there, or of one that has no jobs."""

@@ -1,0 +1,46 @@
+"""Creating and revoking API keys.
+
+A revoked or expired key stays listed until a new key takes its name or needs its place.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema.operations import CreateApiKey, RevokeApiKey
+from timeball.cluster.state.schema.results import ApiKeyChanged, ChangeStatus
+from timeball.cluster.state.schema.validation import is_valid_api_key
+from timeball.cluster.state.store import Store
+
+
+def create_api_key(store: Store, operation: CreateApiKey) -> ApiKeyChanged:
+    """Store a key, unless an active key has its name or any stored key has its digest."""
+    keys, now_ms = store.api_keys, store.log_time_ms
+    key = replace(operation.key, created_ms=now_ms, revoked_ms=0)
+    if not is_valid_api_key(key):
+        return ApiKeyChanged(ChangeStatus.INVALID)
+    named = keys.named(key.name)
+    if named is not None and named.is_active(now_ms):
+        return ApiKeyChanged(ChangeStatus.TAKEN, named)
+    if (same := keys.with_digest(key.digest)) is not None:
+        return ApiKeyChanged(ChangeStatus.TAKEN, same)
+    if named is None and len(keys) >= limits.MAX_API_KEYS:
+        inactive = [each for each in keys if not each.is_active(now_ms)]
+        if not inactive:
+            return ApiKeyChanged(ChangeStatus.FULL)
+        keys.remove(min(inactive, key=lambda each: each.revoked_ms or each.expires_ms).name)
+    keys.put(key)
+    return ApiKeyChanged(ChangeStatus.CREATED, key)
+
+
+def revoke_api_key(store: Store, operation: RevokeApiKey) -> ApiKeyChanged:
+    """Mark a key as revoked. This cannot be undone."""
+    key = store.api_keys.named(operation.name)
+    if key is None:
+        return ApiKeyChanged(ChangeStatus.UNKNOWN)
+    if key.revoked_ms:
+        return ApiKeyChanged(ChangeStatus.UNCHANGED, key)
+    key = replace(key, revoked_ms=max(store.log_time_ms, 1))
+    store.api_keys.put(key)
+    return ApiKeyChanged(ChangeStatus.CHANGED, key)

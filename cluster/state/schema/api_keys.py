@@ -1,0 +1,27 @@
+"""The stored form of an API key. It holds a hash of the key, never the key itself."""
+
+from __future__ import annotations
+
+import msgspec
+
+ROLES = ("submit", "work", "read", "admin")
+DIGEST_BYTES = 32
+
+
+class ApiKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """One API key. Times are epoch milliseconds; 0 means never. Add fields only at the end."""
+
+    name: str
+    digest: bytes
+    """The SHA-256 hash of the key's text."""
+    roles: tuple[str, ...]
+    queues: tuple[str, ...] = ()
+    """Queue names, and prefixes that end in `*`. Empty means all queues."""
+    expires_ms: int = 0
+    created_ms: int = 0
+    """Set from log time when the key is stored."""
+    revoked_ms: int = 0
+
+    def is_active(self, now_ms: int) -> bool:
+        """Return whether the key is neither revoked nor expired."""
+        return not self.revoked_ms and not 0 < self.expires_ms <= now_ms
