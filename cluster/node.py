@@ -22,6 +22,7 @@ from timeball.cluster.config import Address, ConfigError, Settings
 from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.group import RaftGroup
 from timeball.cluster.http.server import HttpServer
+from timeball.cluster.http.tls import ServerTls
 from timeball.cluster.monitoring import build_info
 from timeball.cluster.monitoring.clock_steps import ClockStepMonitor
 from timeball.cluster.monitoring.loop_lag import LoopLagMonitor
@@ -103,7 +104,10 @@ class Node:
             timers=timers,
             tls=self.tls,
         )
-        self.forwarder = Forwarder(group.leader_url, self.me.http_url)
+        tls = self.tls
+        self.forwarder = Forwarder(
+            group.leader_url, self.me.http_url, None if tls is None else tls.client_context
+        )
         auth = settings.auth
         self.application = ApiApplication(
             all_routes(group.services),
@@ -121,6 +125,7 @@ class Node:
             self.me.http_bind.port,
             wall_clock_ms=self.wall_clock_ms,
             connections_per_peer=settings.process.connections_per_peer,
+            tls=None if tls is None else ServerTls(tls.http_server_context, tls.accepts_plain),
         )
 
     @property

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 import os
 import random
 import secrets
@@ -33,6 +34,7 @@ START_S = 20.0
 STOP_S = 10.0
 """How long a node may take to shut down before it is killed."""
 POLL_S = 0.02
+ADMIN_KEY_FILE = "admin.key"
 PORTS = range(12_000, 32_000)
 
 _views = msgspec.json.Decoder(ClusterView)
@@ -75,11 +77,15 @@ def write_config(
     limits: Mapping[str, int] | None = None,
     process: Mapping[str, str | int | Sequence[str]] | None = None,
     tls: Mapping[str, str] | None = None,
+    secure: bool = False,
 ) -> None:
     """Write a configuration for nodes on loopback, with a random secret.
 
     With `tls`, the keys of the `[tls]` table, it also writes a CA and the nodes' certificates.
+    `secure` turns on TLS and API keys, and writes an admin key to `admin.key`.
     """
+    if secure:
+        tls = tls or {}
     lines = [f'name = "{cluster}"', f'secret = "{secrets.token_urlsafe(32)}"']
     if queues is not None:
         lines.append(f"queues = {_toml(list(queues))}")
@@ -95,11 +101,20 @@ def write_config(
             lines += ["", f"[{table}]"]
             lines += [f"{key} = {_toml(value)}" for key, value in values.items()]
     path.parent.mkdir(parents=True, exist_ok=True)
+    if secure:
+        key = secrets.token_urlsafe(32)
+        _write_private(path.with_name(ADMIN_KEY_FILE), [key])
+        lines += ["", "[[auth.keys]]", 'name = "admin"', 'role = "admin"']
+        lines.append(f'sha256 = "{hashlib.sha256(key.encode()).hexdigest()}"')
+    _write_private(path, lines)
+    if tls is not None:
+        create_certificates(load_settings(path))
+
+
+def _write_private(path: Path, lines: Sequence[str]) -> None:
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     with os.fdopen(descriptor, "w", encoding="utf-8") as file:
         file.write("\n".join(lines) + "\n")
-    if tls is not None:
-        create_certificates(load_settings(path))
 
 
 def _toml(value: Any) -> str:
@@ -150,11 +165,28 @@ class LocalCluster:
         """The CA that clients must trust, or None without TLS."""
         return None if self.settings.tls is None else self.settings.tls_files(self.names[0]).ca_file
 
+    @property
+    def api_key(self) -> str | None:
+        """The key in `admin.key` beside the configuration, or None if there is none or no auth."""
+        path = self.config.with_name(ADMIN_KEY_FILE)
+        if self.settings.auth is None or not path.exists():
+            return None
+        return path.read_text("utf-8").strip()
+
+    @property
+    def client_environment(self) -> dict[str, str]:
+        """The environment variables that give a client process the CA and the admin key."""
+        values = {"TIMEBALL_CA_FILE": self.ca_file, "TIMEBALL_API_KEY": self.api_key}
+        return {name: str(value) for name, value in values.items() if value is not None}
+
     def session(self, timeout_s: float = 30.0) -> aiohttp.ClientSession:
-        """Return a new HTTP session that the nodes accept. The caller closes it."""
+        """Return a new HTTP session with the CA and the admin key. The caller closes it."""
         trust = self.ca_file is None or ssl.create_default_context(cafile=self.ca_file)
+        key = self.api_key
         return aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(ssl=trust), timeout=aiohttp.ClientTimeout(timeout_s)
+            headers={} if key is None else {"Authorization": f"Bearer {key}"},
+            connector=aiohttp.TCPConnector(ssl=trust),
+            timeout=aiohttp.ClientTimeout(timeout_s),
         )
 
     def url(self, name: str) -> str:

@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import io
 import logging
+import ssl
 import uuid
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
@@ -70,10 +71,21 @@ _claims = BodyDecoder(messages.Claim)
 class Forwarder:
     """Sends requests to the leader."""
 
-    def __init__(self, leader_url: Callable[[], str | None], me: str) -> None:
-        """`leader_url` returns the current leader's base URL; `me` is this node's."""
+    def __init__(
+        self,
+        leader_url: Callable[[], str | None],
+        me: str,
+        tls_context: Callable[[], ssl.SSLContext] | None = None,
+    ) -> None:
+        """`leader_url` returns the current leader's base URL; `me` is this node's.
+
+        `tls_context` returns the current context that verifies an https:// leader.
+        """
         self._leader_url = leader_url
         self._me = me
+        self._tls_context = tls_context
+        self._tls_failure = ""
+        """The TLS error that was logged last."""
         self._session: aiohttp.ClientSession | None = None
         self._withdrawals = Withdrawals(self._send_withdrawals)
         self._claims: set[asyncio.Task[Response]] = set()
@@ -144,11 +156,14 @@ class Forwarder:
                     data=io.BytesIO(request.body) if request.body else None,
                     headers=headers,
                     allow_redirects=False,
+                    ssl=True if self._tls_context is None else self._tls_context(),
                     middlewares=(_never_resend,) if write else (),
                     skip_auto_headers=("Content-Type", "User-Agent", "Accept"),
                 ) as reply,
             ):
                 body = await reply.read()
+        except aiohttp.ClientSSLError as error:
+            raise self._tls_error(url, error) from error
         except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
             raise Unavailable("the leader cannot be reached", retry_after_ms=ELECTION_MS) from error
         except (aiohttp.ClientError, TimeoutError) as error:
@@ -168,6 +183,16 @@ class Forwarder:
                 name: reply.headers[name] for name in _RESPONSE_HEADERS if name in reply.headers
             },
         )
+
+    def _tls_error(self, url: str, error: aiohttp.ClientSSLError) -> Unavailable:
+        """Explain a failed handshake. Nothing was sent, so the client may try another node."""
+        cause = error.__cause__
+        reason = getattr(cause, "verify_message", None) or getattr(cause, "reason", None) or cause
+        failure = f"cannot forward to the leader at {url}: the TLS handshake failed: {reason}"
+        if failure != self._tls_failure:
+            self._tls_failure = failure
+            _log.warning("%s; check the leader's certificate and tls.mode", failure)
+        return Unavailable(failure, retry_after_ms=ELECTION_MS, leader=url)
 
     @asynccontextmanager
     async def _while_leader(self, url: str) -> AsyncIterator[None]:
