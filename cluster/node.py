@@ -17,6 +17,7 @@ from collections.abc import Callable, Mapping
 from timeball.cluster.api.app import ApiApplication, GroupAccess
 from timeball.cluster.api.auth.authenticator import Authenticator
 from timeball.cluster.api.forwarding.forwarder import Forwarder
+from timeball.cluster.api.origins import OriginPolicy
 from timeball.cluster.api.routes import all_routes
 from timeball.cluster.config import Address, ConfigError, Settings
 from timeball.cluster.dispatch.config import DispatchSettings
@@ -117,6 +118,7 @@ class Node:
                 applied_index=lambda: group.consensus.applied_index,
                 forwarder=self.forwarder,
             ),
+            origins=_origin_policy(settings),
             before_handler=None if auth is None else Authenticator(auth.keys, group.services).check,
         )
         self.http = HttpServer(
@@ -224,3 +226,10 @@ class Node:
             "EACCES": "may not be used by this user",
         }.get(reason, f"cannot be used: {error.strerror or error}")
         return ConfigError(self.settings.path, f"node {self.me.name}, {kind}", f"{address} {text}")
+
+
+def _origin_policy(settings: Settings) -> OriginPolicy:
+    hosts = settings.process.allowed_hosts
+    if hosts is not None:  # followers forward to these names
+        hosts += tuple(node.http.host for node in settings.nodes)
+    return OriginPolicy(settings.process.allowed_origins, hosts)

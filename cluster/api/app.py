@@ -1,4 +1,4 @@
-"""The request pipeline: route, check, negotiate, handle or forward, render.
+"""The request pipeline: check the origin, route, authorize, negotiate, handle or forward, render.
 
 Handlers raise exceptions, and this is the only place where one becomes a problem document.
 Deferred handlers whose promises settle in one loop iteration are finished together in the next.
@@ -33,6 +33,7 @@ from timeball.cluster.api.encoding.codec import (
 )
 from timeball.cluster.api.forwarding.forwarder import Forwarder
 from timeball.cluster.api.handler import APPLIED_INDEX, HOPS, REQUEST_RULES, Deferred, HandlerResult
+from timeball.cluster.api.origins import OriginPolicy, grant, preflight_response
 from timeball.cluster.api.problems import (
     ELECTION_MS,
     RETRY_MS,
@@ -107,6 +108,7 @@ class ApiApplication(Application):
         group: GroupAccess,
         *,
         before_handler: BeforeHandler | None = None,
+        origins: OriginPolicy | None = None,
     ) -> None:
         """`before_handler` runs before a request is handled or forwarded.
 
@@ -115,6 +117,8 @@ class ApiApplication(Application):
         """
         self._router = Router(routes)
         self._group = group
+        self._origins = origins or OriginPolicy()
+        self._checks_host: bool = self._origins.checks_host
         self._before_handler = before_handler
         self._settled: list[RequestTask] = []
         self.open_requests: Final = OpenRequests()
@@ -145,6 +149,13 @@ class ApiApplication(Application):
         return self.error_response(request, _from_http_error(error))
 
     # --- called by request tasks -------------------------------------------------------------
+
+    def check_origin(self, request: Request) -> str:
+        """Return the origin to grant, or "". Raises PermissionDenied; see `origins`."""
+        headers = request.headers
+        if "origin" in headers or "sec-fetch-site" in headers or self._checks_host:
+            return self._origins.check(request)
+        return ""
 
     def route(self, request: Request) -> Route:
         """Find a request's route. Raises NotFound, MethodNotAllowed or InvalidRequest."""
@@ -202,6 +213,7 @@ class RequestTask(PendingResponse, Watcher):
         "_checked",
         "_deferred",
         "_forwarded",
+        "_origin",
         "_rendered",
         "_route",
         "_running",
@@ -212,6 +224,8 @@ class RequestTask(PendingResponse, Watcher):
         super().__init__(request)
         self._application = application
         self._route: Route | None = None
+        self._origin = ""
+        """The other origin that may read the response, if any."""
         self._running: EagerTask | None = None
         self._deferred: Deferred | None = None
         self._rendered: Response | None = None
@@ -227,6 +241,11 @@ class RequestTask(PendingResponse, Watcher):
         begun: Deferred | Awaitable[HandlerResult | Response] | None = None
         checking: Awaitable[None] | None = None
         try:
+            self._origin = application.check_origin(request)
+            if self._origin and (preflight := preflight_response(request)) is not None:
+                self._rendered = preflight
+                self.deliver()
+                return
             route = self._route = application.route(request)
             checking = None if self._checked else application.check(route, request)
             if checking is not None:
@@ -284,6 +303,8 @@ class RequestTask(PendingResponse, Watcher):
         """Settle the task with the rendered response, if there is one."""
         response, self._rendered = self._rendered, None
         if response is not None:
+            if self._origin:
+                grant(response, self._origin)
             self._application.count(self._route, response.status)
             self.set_result(response)
 

@@ -17,6 +17,7 @@ from timeball.client.messages.validation import explain
 from timeball.cluster.config.address import Address, parse_address, parse_listen_address
 from timeball.cluster.config.environment import REFERENCE, Expander
 from timeball.cluster.config.errors import ConfigError
+from timeball.cluster.config.origins import normalize_origins
 from timeball.cluster.config.schema import ConfigFile, NodeTable
 from timeball.cluster.config.settings import NodeSettings, Settings
 from timeball.cluster.config.validation import find_warnings, validate
@@ -98,7 +99,7 @@ def _build(file: ConfigFile, path: Path) -> Settings:
         nodes=tuple(_node(path, index, node, https) for index, node in enumerate(file.nodes)),
         queues=None if file.queues is None else frozenset(file.queues),
         limits=file.limits,
-        process=file.process,
+        process=normalize_origins(file.process, path),
         tls=file.tls,
         auth=file.auth if file.auth is not None and file.auth.enabled else None,
     )

@@ -60,6 +60,8 @@ class Process(Table, frozen=True):
     event_history: Annotated[int, Meta(ge=0, le=100_000_000)] = 100_000
     event_history_bytes: Annotated[int, Meta(ge=0, le=10**12)] = 67_108_864
     drain_ms: Annotated[int, Meta(ge=0, le=60_000)] = 3_000
+    allowed_origins: tuple[str, ...] = ()
+    allowed_hosts: tuple[str, ...] | None = None
 
 
 class Tls(Table, frozen=True):
