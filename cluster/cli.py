@@ -19,8 +19,10 @@ from pathlib import Path
 import click
 import uvloop
 
+from timeball.client.logs import LogFormat, log_format_option, log_to_stderr
 from timeball.cluster.config import ConfigError, Settings, load_settings
 from timeball.cluster.dev.local_cluster import LocalCluster, NodeFailed, write_config
+from timeball.cluster.monitoring.connectivity import ConnectivityMonitor
 from timeball.cluster.node import EXIT_CONFIG, EXIT_DAMAGED, EXIT_HALTED, Node
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.errors import Corrupted, DiskFull, Halted, Misconfigured
@@ -85,14 +87,15 @@ _FAILURES: dict[int | None, type[CommandFailed]] = {
     show_envvar=True,
     help="Name of the node to run.",
 )
-def server(config: Path, name: str) -> None:
+@log_format_option
+def server(config: Path, name: str, log_format: LogFormat) -> None:
     """Run one node of a cluster."""
     try:
         settings = load_settings(config)
         settings.node(name)
     except ConfigError as error:
         raise WrongConfiguration(str(error)) from error
-    _log_to_stderr(settings, name)
+    log_to_stderr(log_format, settings.process.log_level, name)
     for warning in settings.warnings:
         _log.warning("%s: %s", settings.path, warning)
     try:
@@ -130,7 +133,13 @@ async def _run_node(settings: Settings, name: str, timers: Timers) -> int:
         raise Stopped(str(error)) from error
     except OSError as error:
         raise _unusable_data_dir(error, settings, name) from error
-    return await node.run()
+    group = node.group
+    monitor = ConnectivityMonitor(group.consensus, time.monotonic)
+    monitoring = loop.create_task(monitor.run(lambda: group.stopping or bool(group.halt_reason)))
+    try:
+        return await node.run()
+    finally:
+        monitoring.cancel()
 
 
 def _unusable_data_dir(error: OSError, settings: Settings, name: str) -> UnusableFiles:
@@ -143,14 +152,6 @@ def _unusable_data_dir(error: OSError, settings: Settings, name: str) -> Unusabl
                     f"in {settings.path}"
                 )
     return UnusableFiles(f"{error.filename or directory}: {error.strerror or error}")
-
-
-def _log_to_stderr(settings: Settings, name: str) -> None:
-    logging.basicConfig(
-        level=settings.process.log_level.upper(),
-        format=f"%(asctime)s {name} %(levelname)s %(name)s: %(message)s",
-        stream=sys.stderr,
-    )
 
 
 @click.command()

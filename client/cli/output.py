@@ -7,6 +7,8 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
+from timeball.client.logs import printable
+
 MAX_CELL = 60
 """Longer cells are clipped in tables; JSON shows everything."""
 EMPTY_CELL = "-"
@@ -70,11 +72,6 @@ def _value(value: object) -> str:
 def _cell(value: object) -> str:
     text = _value(value) or EMPTY_CELL
     return text if len(text) <= MAX_CELL else text[: MAX_CELL - 1] + "…"
-
-
-def printable(text: str) -> str:
-    """Escape characters that could move the cursor or break the line."""
-    return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
 
 
 def _is_number(text: str) -> bool:

@@ -6,11 +6,14 @@ total cost. Here it takes one binary search. The exported format is the same.
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import accumulate
 
 from prometheus_client.core import HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
+
+_BUFFERED = 512
 
 
 class BatchHistogram(Collector):
@@ -25,11 +28,36 @@ class BatchHistogram(Collector):
         self._bounds_ms = [bound * 1000 for bound in bounds_s]
         self._counts = [0] * len(self._labels)
         self._sum_ms = 0.0
+        self._buffer: list[int] = []
 
     def observe_ms(self, value_ms: float, count: int = 1) -> None:
         """Count one value, or `count` that are equal."""
         self._counts[bisect_left(self._bounds_ms, value_ms)] += count
         self._sum_ms += value_ms * count
+
+    def observe_all_ms(self, values_ms: list[int]) -> None:
+        """Count many values. They are buffered and sorted, so none runs any Python code."""
+        self._buffer += values_ms
+        if len(self._buffer) >= _BUFFERED:
+            self._flush()
+
+    def lines(self, labels: str) -> Iterator[str]:
+        """Yield the samples in the text format; `labels` is one or more escaped `name="value"`."""
+        self._flush()
+        for bound, count in zip(self._labels, accumulate(self._counts), strict=True):
+            yield f'{self._name}_bucket{{le="{bound}",{labels}}} {count}\n'
+        yield f"{self._name}_count{{{labels}}} {sum(self._counts)}\n"
+        yield f"{self._name}_sum{{{labels}}} {self._sum_ms / 1000}\n"
+
+    def _flush(self) -> None:
+        values_ms, self._buffer = sorted(self._buffer), []
+        self._sum_ms += sum(values_ms)
+        counted = 0
+        for bucket, bound_ms in enumerate(self._bounds_ms):
+            within = bisect_right(values_ms, bound_ms, counted)
+            self._counts[bucket] += within - counted
+            counted = within
+        self._counts[-1] += len(values_ms) - counted
 
     def describe(self) -> Iterable[Metric]:
         """The family without samples."""
@@ -37,11 +65,8 @@ class BatchHistogram(Collector):
 
     def collect(self) -> Iterator[Metric]:
         """The family with its cumulative buckets."""
-        cumulative = 0
-        buckets: list[tuple[str, float]] = []
-        for label, count in zip(self._labels, self._counts, strict=True):
-            cumulative += count
-            buckets.append((label, float(cumulative)))
+        self._flush()
+        buckets = list(zip(self._labels, map(float, accumulate(self._counts)), strict=True))
         yield HistogramMetricFamily(
             self._name, self._text, buckets=buckets, sum_value=self._sum_ms / 1000
         )

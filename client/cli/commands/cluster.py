@@ -9,9 +9,10 @@ import click
 from click.core import ParameterSource
 from msgspec import UNSET
 
-from timeball.client.cli import output
+from timeball.client.cli import health, output
 from timeball.client.cli.commands import replace_node
 from timeball.client.cli.context import CliContext, consistency_options, with_client
+from timeball.client.logs import printable
 from timeball.client.messages import ClusterView, QueueDetails, QueueView
 
 COUNTS_TIMEOUT_MS = 2_000
@@ -25,7 +26,12 @@ MAX_QUEUES = 100_000
 @consistency_options
 @with_client
 def cluster(cli: CliContext, /, digest: bool, **read_options: Any) -> None:
-    """Show the status of the cluster's nodes and queues, as seen by the responding node."""
+    """Show the status of the cluster's nodes and queues, as seen by the responding node.
+
+    Exits with 3 if the cluster is degraded, and prints the reasons on standard error: there is no
+    leader or quorum, a node is unreachable or not a voter, or a clock is wrong. Exits with 1 if no
+    node responds.
+    """
     context = click.get_current_context()
     if context.invoked_subcommand is not None:
         for name in context.params:
@@ -36,6 +42,10 @@ def cluster(cli: CliContext, /, digest: bool, **read_options: Any) -> None:
         return
     view = cli.call(lambda client: client.cluster(digest=digest, **read_options))
     cli.show(view, lambda: _text(view, _leader_counts(cli, view, read_options)))
+    if problems := health.problems(view):
+        for problem in problems:
+            _report(f"Degraded: {printable(problem)}")
+        context.exit(health.EXIT_DEGRADED)
 
 
 def _leader_counts(

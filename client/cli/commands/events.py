@@ -9,8 +9,8 @@ import click
 import msgspec
 
 from timeball.client.api.client import Client
-from timeball.client.cli import output
 from timeball.client.cli.context import CliContext, with_client
+from timeball.client.logs import printable
 from timeball.client.messages import OLDEST, Event, EventType
 
 _CATEGORIES = ("execution", "job")
@@ -73,4 +73,4 @@ def _line(event: Event) -> str:
         event.reason,
     ]
     parts = [event.at, event.id, event.queue, subject, event.type, *filter(None, notes)]
-    return "  ".join(output.printable(part) for part in parts)
+    return "  ".join(printable(part) for part in parts)

@@ -18,9 +18,12 @@ from timeball.client.cli.options.documents import read_text
 from timeball.client.cli.options.duration import DURATION
 from timeball.client.errors import TimeballError
 from timeball.client.handlers import Handler
+from timeball.client.logs import LogFormat, log_format_option, log_to_stderr
 from timeball.client.runners import CommandRunner, WebhookRunner
 from timeball.client.runners.webhook import parse_url
 from timeball.client.worker import Worker
+
+_log = logging.getLogger("timeball.cli")
 
 LEASE_MS = (500, 3_600_000)
 """The shortest and longest lease that the cluster grants."""
@@ -124,12 +127,14 @@ class WorkerOptions(NamedTuple):
     help="Capability of this worker, matched against a job's --requires. Repeatable.",
 )
 @click.option("--quiet", is_flag=True, help="Do not log a line for each execution.")
+@log_format_option
 @url_option
 def worker(
     urls: Sequence[str],
     command: str | None,
     target: str | None,
     quiet: bool,
+    log_format: LogFormat,
     queue: str,
     concurrency: int,
     lease_ms: int,
@@ -156,7 +161,7 @@ def worker(
     settings = WorkerOptions(
         parse_node_urls(urls), queue, concurrency, lease_ms, drain_ms, name, tags
     )
-    _configure_logging(quiet)
+    _configure_logging(log_format, quiet)
     if command is not None:
         runner: CommandRunner | WebhookRunner = _command_runner(command, **options)
     else:
@@ -173,8 +178,7 @@ async def _work(settings: WorkerOptions, runner: CommandRunner | WebhookRunner) 
         runner if isinstance(runner, WebhookRunner) else nullcontext(runner)
     )
     async with Client(settings.urls) as client, entered as handler:
-        message = f"working on queue {settings.queue!r}, {settings.concurrency} at a time"
-        click.echo(message, err=True)
+        _log.info("working on queue %r, %d at a time", settings.queue, settings.concurrency)
         await Worker(
             client,
             settings.queue,
@@ -266,8 +270,9 @@ def _reject_options(options: dict[str, Any], why: str, *names: str) -> None:
             raise click.UsageError(f"{shown.get(name, '--' + name)} {why}")
 
 
-def _configure_logging(quiet: bool) -> None:
-    logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s", level=logging.WARNING)
+def _configure_logging(log_format: LogFormat, quiet: bool) -> None:
+    log_to_stderr(log_format, "warning")
+    _log.setLevel(logging.INFO)
     logging.getLogger("timeball.runners").setLevel(logging.WARNING if quiet else logging.INFO)
     logging.getLogger("timeball.worker").addFilter(_without_runner_traceback)
 

@@ -72,6 +72,10 @@ the error type of a failure. For a job the rest is
 where nominal times and a count are set for `JOB_COALESCED`, `JOB_SKIPPED` and `JOB_MISSED`.
 """
 
+Transitions = dict[tuple[str, int, int], list[int]]
+"""Summarizes an entry for metrics. Maps a queue, an `EventKind` and the resulting `ExecutionState`
+to the duration in ms of each such execution's latest attempt (0 if it had none)."""
+
 _WIDTH: Final = 54
 """Bytes per event: kind and state, five integers, and three indexes into the string table."""
 _encode = msgspec.msgpack.Encoder().encode
@@ -94,6 +98,7 @@ class EventBatch:
         "_who",
         "_who_place",
         "_written",
+        "transitions",
     )
 
     def __init__(self) -> None:
@@ -107,6 +112,8 @@ class EventBatch:
         self._queue_place: i64 = 0
         self._who = ""
         self._who_place: i64 = 0
+        self.transitions: Transitions = {}
+        """Not part of the packed form."""
 
     @classmethod
     def unpack(cls, packed: bytes) -> EventBatch:
@@ -160,10 +167,21 @@ class EventBatch:
     def moved(self, execution: Execution, event: TransitionEvent, why: str) -> None:
         """Record a transition that ends an attempt, the execution, or both."""
         if event is _SUCCEED:  # the common case avoids hashing an enum
-            self.of_execution(execution, _SUCCEEDED, "", why)
+            kind, error = _SUCCEEDED, ""
         else:
+            kind = _BY_EVENT[event]
             error = error_type_of(execution) if event is TransitionEvent.FAIL else ""
-            self.of_execution(execution, _BY_EVENT[event], error, why)
+        self.of_execution(execution, kind, error, why)
+        duration_ms = 0
+        if execution.tries is not None:
+            attempt = execution.latest
+            duration_ms = max(0, attempt.finished_ms - (attempt.started_ms or attempt.claimed_ms))
+        key: tuple[str, int, int] = (execution.job.queue, kind, execution.state)
+        durations_ms = self.transitions.get(key)
+        if durations_ms is None:
+            self.transitions[key] = [duration_ms]
+        else:
+            durations_ms.append(duration_ms)
 
     def of_execution(
         self, execution: Execution, what: EventKind, who: str = "", why: str = ""

@@ -1,0 +1,28 @@
+"""Decides from a node's view of the cluster whether the cluster is degraded, and why."""
+
+from __future__ import annotations
+
+from timeball.client.messages import ClusterView
+
+EXIT_DEGRADED = 3
+"""Distinct from 1 (no node responded) and 2 (invalid usage)."""
+
+
+def problems(view: ClusterView) -> list[str]:
+    """Return one sentence for each reason why the cluster is degraded; none if it is healthy."""
+    found: list[str] = []
+    if view.leader is None:
+        found.append("there is no leader, so no jobs are accepted or delivered")
+    reachable, needed = sum(node.connected for node in view.nodes), len(view.nodes) // 2 + 1
+    if reachable < needed:
+        found.append(
+            f"there is no quorum: node {view.node} reaches {reachable} of {len(view.nodes)} "
+            f"nodes, including itself, and {needed} are needed"
+        )
+    for node in view.nodes:
+        if not node.connected:
+            found.append(f"node {node.name} is unreachable from node {view.node}")
+        elif node.standing in ("blank", "joining"):
+            found.append(f"node {node.name} is not a voter yet (status: {node.standing})")
+    found += filter(None, (view.obstacle, view.clock_warning))
+    return found

@@ -1,0 +1,88 @@
+"""The log format of `timeball server` and `timeball worker`: text or JSON, on standard error.
+
+Messages quote text that users control, such as queue names and a command's output. Neither format
+lets it forge a record: JSON has one object per line, and in text only the first line of a record
+starts in the first column.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Callable
+from datetime import UTC, datetime
+from typing import Literal, ParamSpec, get_args
+
+import click
+
+P = ParamSpec("P")
+LogFormat = Literal["text", "json"]
+
+
+def log_format_option(command: Callable[P, None]) -> Callable[P, None]:
+    """Add --log-format to a command."""
+    return click.option(
+        "--log-format",
+        type=click.Choice(get_args(LogFormat), case_sensitive=False),
+        default="text",
+        envvar="TIMEBALL_LOG_FORMAT",
+        show_default=True,
+        show_envvar=True,
+        help="Write log records as lines of text, or as one JSON object per line.",
+    )(command)
+
+
+def log_to_stderr(log_format: LogFormat, level: str, node: str | None = None) -> None:
+    """Send this process's log records and Python warnings to standard error."""
+    handler = logging.StreamHandler()
+    handler.setFormatter(JsonFormatter(node) if log_format == "json" else TextFormatter(node))
+    logging.basicConfig(level=level.upper(), handlers=[handler])
+    logging.captureWarnings(True)
+
+
+def printable(text: str) -> str:
+    """Escape characters that could move a terminal's cursor or break the line."""
+    if text.isprintable():
+        return text
+    return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
+
+
+class _Formatter(logging.Formatter):
+    def __init__(self, node: str | None) -> None:
+        super().__init__()
+        self._node = node
+
+    def _time(self, record: logging.LogRecord) -> str:
+        """RFC 3339 in the local time zone, with its UTC offset."""
+        local = datetime.fromtimestamp(record.created, UTC).astimezone()
+        return local.isoformat(timespec="milliseconds")
+
+    def _traceback(self, record: logging.LogRecord) -> str:
+        return self.formatException(record.exc_info) if record.exc_info else ""
+
+
+class TextFormatter(_Formatter):
+    """`TIME [NODE] LEVEL LOGGER: MESSAGE`, followed by the indented traceback if there is one."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        """Return the record as text."""
+        head = " ".join(filter(None, (self._time(record), self._node, record.levelname)))
+        lines = [f"{head} {record.name}: {record.getMessage()}"]
+        lines += [f"  | {line}" for line in self._traceback(record).splitlines()]
+        return "\n".join(map(printable, lines))
+
+
+class JsonFormatter(_Formatter):
+    """One ASCII-only JSON object per record."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        """Return the record as one line of JSON."""
+        fields = {
+            "time": self._time(record),
+            "level": record.levelname.lower(),
+            "node": self._node,
+            "logger": record.name,
+            "message": record.getMessage(),
+            "exception": self._traceback(record) or None,
+        }
+        return json.dumps({name: value for name, value in fields.items() if value is not None})

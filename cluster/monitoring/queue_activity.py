@@ -1,0 +1,119 @@
+"""Per-queue outcomes, attempt durations and fire lag, counted by the node while it is the leader.
+
+They are not replicated, and a node that replays its log counts nothing. Each event is counted by
+one node, so the cluster's figure is the sum over nodes.
+
+At most `LABELLED_QUEUES` queues have their own label, and the rest share `OTHER_QUEUES`. A queue
+keeps its label for as long as it exists, so a counter never jumps because labels were reassigned.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Container, Iterable, Iterator
+from itertools import islice
+
+from timeball.cluster.monitoring.histogram import BatchHistogram
+from timeball.cluster.monitoring.queue_metrics import LABELLED_QUEUES, OTHER_QUEUES
+from timeball.cluster.state.model.events import EventKind, Transitions
+from timeball.cluster.state.model.records import ExecutionState
+
+DURATION_BUCKETS_S = (0.01, 0.025, 0.1, 0.25, 1.0, 2.5, 10.0, 30.0, 60.0, 300.0, 900.0, 3600.0)
+LAG_BUCKETS_S = (0.0025, 0.005, 0.01, 0.025, 0.1, 0.25, 1.0, 5.0, 15.0, 60.0, 300.0, 3600.0)
+
+_ATTEMPT_OUTCOMES = (EventKind.SUCCEEDED, EventKind.FAILED, EventKind.EXPIRED, EventKind.RELEASED)
+_FINAL_STATES = (
+    ExecutionState.SUCCEEDED,
+    ExecutionState.DEAD,
+    ExecutionState.CANCELLED,
+    ExecutionState.SKIPPED,
+)
+_REPORTED = frozenset({EventKind.SUCCEEDED, EventKind.FAILED})
+"""Only these have a duration: that of an expired or released attempt is not the handler's."""
+
+_ATTEMPTS = "timeball_queue_attempts_total"
+_EXECUTIONS = "timeball_queue_executions_total"
+_DURATION = "timeball_queue_attempt_duration_seconds"
+_LAG = "timeball_queue_fire_lag_seconds"
+_FAMILIES = {
+    _ATTEMPTS: ("counter", "Attempts that ended, by outcome"),
+    _EXECUTIONS: ("counter", "Executions that reached a final state, by outcome"),
+    _DURATION: ("histogram", "Duration of attempts that succeeded or failed, in seconds"),
+    _LAG: ("histogram", "Time from an execution's due time until its delivery, in seconds"),
+}
+
+
+class _Series:
+    """The series of one value of the `queue` label."""
+
+    def __init__(self, queue: str) -> None:
+        escaped = queue.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")
+        self._label = f'queue="{escaped}"'
+        self.transitions: Counter[tuple[int, int]] = Counter()
+        """By event kind and resulting state."""
+        self.duration = BatchHistogram(_DURATION, "", DURATION_BUCKETS_S)
+        self.lag = BatchHistogram(_LAG, "", LAG_BUCKETS_S)
+
+    def lines(self, family: str) -> Iterator[str]:
+        if family in (_DURATION, _LAG):
+            yield from (self.duration if family == _DURATION else self.lag).lines(self._label)
+            return
+        counts: Counter[int] = Counter()
+        for (kind, state), count in self.transitions.items():
+            if kind != EventKind.WITHDRAWN:  # planned, and then replaced by a pause or an update
+                counts[kind if family == _ATTEMPTS else state] += count
+        for outcome in _ATTEMPT_OUTCOMES if family == _ATTEMPTS else _FINAL_STATES:
+            yield f'{family}{{outcome="{outcome.name.lower()}",{self._label}}} {counts[outcome]}\n'
+
+
+class QueueActivity:
+    """Records what happens in each queue. Its cost is per log entry and per claim."""
+
+    def __init__(self) -> None:
+        self._labelled: dict[str, _Series] = {}
+        self._other = _Series(OTHER_QUEUES)
+        self._overflowed = False
+
+    def observe_transitions(self, transitions: Transitions) -> None:
+        """Record the transitions of one log entry."""
+        for (queue, kind, state), durations_ms in transitions.items():
+            series = self._labelled.get(queue) or self._admit(queue)
+            series.transitions[kind, state] += len(durations_ms)
+            if kind in _REPORTED:
+                series.duration.observe_all_ms(durations_ms)
+
+    def observe_lag(self, queue: str, lag_ms: int, count: int) -> None:
+        """Record that `count` executions were delivered `lag_ms` after their due time."""
+        (self._labelled.get(queue) or self._admit(queue)).lag.observe_ms(lag_ms, count)
+
+    def assign_labels(self, existing: Container[str], names: Iterable[str]) -> None:
+        """Free the labels of queues that no longer exist, and give free labels to `names`.
+
+        An idle queue thus exports zeros, so that Prometheus sees its first event as an increase.
+        """
+        self._labelled = {name: each for name, each in self._labelled.items() if name in existing}
+        for name in islice(names, LABELLED_QUEUES + 1):
+            if name not in self._labelled:
+                self._admit(name)
+
+    async def render(self) -> bytes:
+        """Return the Prometheus text format.
+
+        The client library would block the event loop for tens of milliseconds on this many samples.
+        """
+        series = [*self._labelled.values(), *([self._other] if self._overflowed else [])]
+        lines: list[str] = []
+        for family, (kind, text) in _FAMILIES.items():
+            lines.append(f"# HELP {family} {text} (counted by the leader; sum over nodes)\n")
+            lines.append(f"# TYPE {family} {kind}\n")
+            lines += [line for each in series for line in each.lines(family)]
+            await asyncio.sleep(0)
+        return "".join(lines).encode()
+
+    def _admit(self, queue: str) -> _Series:
+        if len(self._labelled) >= LABELLED_QUEUES:
+            self._overflowed = True
+            return self._other
+        series = self._labelled[queue] = _Series(queue)
+        return series
