@@ -1,5 +1,82 @@
-# Alerting rules for Prometheus: rule_files: [alerts.yml]. docs/guides/operations.md says what to do.
+# Prometheus alerting rules, loaded by prometheus.yml and explained in docs/guides/monitoring.md.
+# They expect one scrape job per cluster, with a name that starts with "timeball".
 groups:
+  - name: timeball-cluster
+    rules:
+      - alert: TimeballNoLeader
+        expr: count by (job) (up{job=~"timeball.*"}) unless on (job) (timeball_raft_serving == 1)
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "No node of {{ $labels.job }} is serving as the leader."
+          description: "No jobs are accepted or delivered. Run timeball cluster against each node, and restore a majority of the nodes."
+      - alert: TimeballNodeDown
+        expr: up{job=~"timeball.*"} == 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Node {{ $labels.instance }} cannot be scraped."
+          description: "The cluster tolerates fewer failures until it is back. If the node is running, check the scrape's API key and CA certificate."
+      - alert: TimeballPeerUnreachable
+        expr: timeball_raft_peers_connected < on (job) group_left () (sum by (job) (up{job=~"timeball.*"}) - 1)
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Node {{ $labels.instance }} is not connected to all running peers."
+          description: "The node's log names the peer. Check the network between the Raft ports, and the secret or certificates."
+      - alert: TimeballMemberWithoutVote
+        expr: max by (job) (timeball_raft_members_without_vote) > 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A node of {{ $labels.job }} has not been a voter for 30 minutes."
+          description: "A node with a new disk has not caught up. timeball cluster names the node and the cause."
+  - name: timeball-storage
+    rules:
+      - alert: TimeballDiskSpaceLow
+        expr: timeball_disk_free_bytes < 2 * 1024 ^ 3
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Node {{ $labels.instance }} has less than 2 GiB of free disk space."
+          description: "Free or add space before it falls below process.min_free_mib."
+      - alert: TimeballDiskSpaceCritical
+        expr: timeball_disk_low == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Node {{ $labels.instance }} has too little disk space to be the leader."
+          description: "Free or add space now. If this affects all nodes, the cluster accepts no writes."
+      - alert: TimeballSnapshotsFailing
+        expr: increase(timeball_raft_snapshot_failures_total[15m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "Node {{ $labels.instance }} failed to write a snapshot."
+          description: "The journal grows until a snapshot succeeds. The node's log gives the cause."
+  - name: timeball-tls
+    rules:
+      - alert: TimeballCertificateExpiring
+        expr: timeball_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        labels:
+          severity: warning
+        annotations:
+          summary: "The {{ $labels.certificate }} certificate on {{ $labels.instance }} expires in less than 14 days, or has expired."
+          description: "Peers and clients reject an expired certificate. Renew it; the node reloads it without a restart."
+      - alert: TimeballCertificateReloadFailing
+        expr: timeball_tls_reload_failing == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Node {{ $labels.instance }} cannot load its changed TLS files."
+          description: "It still uses the previous ones, but would fail to restart. The node's log gives the cause."
   - name: timeball-clocks
     rules:
       - alert: TimeballClockSkewed
@@ -27,8 +104,24 @@ groups:
           description: "Recurring and delayed jobs do not come due. Check that the clocks are right, then run timeball cluster repair-time."
   - name: timeball-queues
     rules:
+      - alert: TimeballBacklogOld
+        expr: max by (job, queue) (timeball_oldest_due_age_seconds) > 300 unless on (job, queue) (timeball_paused_queue{queue!="(other)"} > 0)
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A job in queue {{ $labels.queue }} has been due for more than 5 minutes."
+          description: "Workers are missing or too slow, or a limit holds jobs back. timeball queue show gives the counts."
+      - alert: TimeballDeadLetters
+        expr: max by (job, queue) (timeball_dead_executions) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Queue {{ $labels.queue }} has {{ $value }} dead letters."
+          description: "These jobs failed permanently. Inspect them with timeball dead list, then replay or purge them."
       - alert: TimeballQueuePaused
-        expr: max by (queue) (timeball_paused_queue) > 0
+        expr: max by (job, queue) (timeball_paused_queue) > 0
         for: 1d
         labels:
           severity: warning
@@ -38,14 +131,14 @@ groups:
   - name: timeball-timetables
     rules:
       - alert: TimeballTimetableParked
-        expr: max(timeball_parked_timetables) > 0
+        expr: max by (job) (timeball_parked_timetables) > 0
         labels:
           severity: critical
         annotations:
           summary: "{{ $value }} recurring jobs are parked after a scheduling error."
           description: "timeball job explain shows the error. Update the job, or fix the cause and resume it. Other jobs are unaffected."
       - alert: TimeballZoneDataDiffers
-        expr: count(count by (version) (timeball_zone_data_info)) > 1
+        expr: count by (job) (count by (job, version) (timeball_zone_data_info)) > 1
         for: 1h
         labels:
           severity: warning

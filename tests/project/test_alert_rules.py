@@ -1,0 +1,147 @@
+"""promtool runs each rule of configs/alerts.yml on a healthy cluster and on one with its fault."""
+
+import json
+import subprocess
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+import yaml
+
+from support.programs import program
+
+pytestmark = pytest.mark.slow
+
+RULES = Path(__file__).resolve().parents[2] / "configs" / "alerts.yml"
+ALERTS = {
+    rule["alert"]
+    for group in yaml.safe_load(RULES.read_text())["groups"]
+    for rule in group["rules"]
+}
+DAY_S = 86_400
+MINUTES = 25 * 60
+
+
+def on(node, metric, labels=""):
+    return f'{metric}{{job="timeball",instance="{node}"{labels and "," + labels}}}'
+
+
+def everywhere(metric, value, labels=""):
+    return {on(node, metric, labels): value for node in "abc"}
+
+
+MAIL = 'queue="mail"'
+NODE_EXPIRY = on("a", "timeball_tls_certificate_expiry_timestamp_seconds", 'certificate="node"')
+HEALTHY = {
+    **everywhere("up", 1),
+    **everywhere("timeball_raft_serving", 0),
+    on("a", "timeball_raft_serving"): 1,
+    **everywhere("timeball_raft_peers_connected", 2),
+    **everywhere("timeball_raft_members_without_vote", 0),
+    **everywhere("timeball_disk_free_bytes", 3 * 2**30),
+    **everywhere("timeball_disk_low", 0),
+    **everywhere("timeball_raft_snapshot_failures_total", 4),
+    **everywhere("timeball_tls_reload_failing", 0),
+    NODE_EXPIRY: 16 * DAY_S,
+    **everywhere("timeball_clock_skew_seconds", -0.4),
+    **everywhere("timeball_clock_step_seconds_count", 1),
+    **everywhere("timeball_log_time_ahead_seconds", -60),
+    on("a", "timeball_oldest_due_age_seconds", MAIL): 299,
+    **everywhere("timeball_paused_queue", 0, MAIL),
+    **everywhere("timeball_dead_executions", 0, MAIL),
+    **everywhere("timeball_parked_timetables", 0),
+    **everywhere("timeball_zone_data_info", 1, 'version="2026a"'),
+}
+
+
+class Case(NamedTuple):
+    """`changes` (None: the series ends) occur in minute 5; `firing` fires `after` minutes later."""
+
+    changes: dict[str, float | None]
+    after: int
+    firing: str
+    labels: str = ""
+
+
+def gone(node):
+    return {series: None for series in HEALTHY if f'instance="{node}"' in series}
+
+
+def at_node(alert, metric, value, after, labels=""):
+    changes = {on("b", metric, labels): value}
+    return Case(changes, after, alert, 'instance="b"' + (labels and "," + labels))
+
+
+OLD_BACKLOG = {on("a", "timeball_oldest_due_age_seconds", MAIL): 301}
+PAUSED = everywhere("timeball_paused_queue", 1, MAIL)
+B_IS_DOWN = {**everywhere("timeball_raft_peers_connected", 1), **gone("b"), on("b", "up"): 0}
+ALL_DOWN = {**dict.fromkeys(HEALTHY), **everywhere("up", 0)}
+CASES = [
+    Case({on("a", "timeball_raft_serving"): 0}, 1, "TimeballNoLeader"),
+    Case(ALL_DOWN, 1, "TimeballNoLeader"),
+    Case(B_IS_DOWN, 2, "TimeballNodeDown", 'instance="b"'),
+    at_node("TimeballPeerUnreachable", "timeball_raft_peers_connected", 1, 2),
+    Case({on("b", "timeball_raft_members_without_vote"): 1}, 30, "TimeballMemberWithoutVote"),
+    at_node("TimeballDiskSpaceLow", "timeball_disk_free_bytes", 2**31 - 1, 5),
+    at_node("TimeballDiskSpaceCritical", "timeball_disk_low", 1, 1),
+    at_node("TimeballSnapshotsFailing", "timeball_raft_snapshot_failures_total", 5, 0),
+    Case(
+        {NODE_EXPIRY: 14 * DAY_S},
+        0,
+        "TimeballCertificateExpiring",
+        'instance="a",certificate="node"',
+    ),
+    at_node("TimeballCertificateReloadFailing", "timeball_tls_reload_failing", 1, 5),
+    at_node("TimeballClockSkewed", "timeball_clock_skew_seconds", -0.6, 1),
+    at_node("TimeballClockSkewed", "timeball_peer_clock_skew_seconds", 0.6, 1, 'peer="c"'),
+    at_node("TimeballClockStepped", "timeball_clock_step_seconds_count", 2, 0),
+    at_node("TimeballLogTimeAhead", "timeball_log_time_ahead_seconds", 3, 1),
+    Case(OLD_BACKLOG, 5, "TimeballBacklogOld", MAIL),
+    Case(everywhere("timeball_dead_executions", 2, MAIL), 1, "TimeballDeadLetters", MAIL),
+    Case({**OLD_BACKLOG, **PAUSED}, 24 * 60, "TimeballQueuePaused", MAIL),
+    Case(everywhere("timeball_parked_timetables", 1), 0, "TimeballTimetableParked"),
+    Case({on("b", "timeball_zone_data_info", 'version="2026b"'): 1}, 60, "TimeballZoneDataDiffers"),
+]
+
+
+def input_series(changes, minutes):
+    def values(series):
+        before = f"{HEALTHY[series]}x4" if series in HEALTHY else "_x5"
+        value = changes.get(series, HEALTHY.get(series))
+        return f"{before} stale" if value is None else f"{before} {value}x{minutes}"
+
+    return [{"series": series, "values": values(series)} for series in {**HEALTHY, **changes}]
+
+
+def expect_firing(minute, *label_sets):
+    """Exactly these alerts are firing, and no other."""
+    return {
+        "expr": 'count without (severity, alertstate) (ALERTS{alertstate="firing"})',
+        "eval_time": f"{minute}m",
+        "exp_samples": [{"labels": labels, "value": 1} for labels in label_sets],
+    }
+
+
+def promtool_test(directory, series, expectations):
+    tests = [{"interval": "1m", "input_series": series, "promql_expr_test": expectations}]
+    path = directory / "test.json"
+    path.write_text(json.dumps({"rule_files": [str(RULES)], "tests": tests}))
+    command = [program("promtool"), "test", "rules", path]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_every_alert_has_a_case():
+    assert {case.firing for case in CASES} == ALERTS
+
+
+def test_a_healthy_cluster_raises_no_alert(tmp_path):
+    promtool_test(tmp_path, input_series({}, MINUTES), [expect_firing(10), expect_firing(MINUTES)])
+
+
+@pytest.mark.parametrize("case", CASES, ids=lambda case: case.firing)
+def test_a_fault_raises_its_alert_on_time_and_no_other(tmp_path, case):
+    minute = 5 + case.after
+    labels = f'{{alertname="{case.firing}",job="timeball",{case.labels}}}'
+    expectations = [expect_firing(minute - 1), expect_firing(minute, labels)]
+    promtool_test(tmp_path, input_series(case.changes, minute), expectations)
