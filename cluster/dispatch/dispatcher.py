@@ -81,6 +81,8 @@ class Dispatcher:
             self._scheduler.applied(applied.touched, applied.queues)
             if applied.workers:
                 self._scheduler.claims.dismiss(applied.workers)
+            if applied.events.transitions:
+                self._instruments.observe_transitions(applied.events.transitions)
 
     def claim(self, request: ClaimRequest) -> Promise[list[Lease]]:
         """Lease due executions, waiting up to `wait_ms` for the first; empty when none came.

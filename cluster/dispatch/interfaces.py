@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Protocol
 
 from timeball.cluster.raft.interface import Proposer
+from timeball.cluster.state.model.events import Transitions
 
 Source = Callable[[int, int], Iterable[tuple[Any, int, Proposer]]]
 
@@ -39,8 +40,11 @@ class Instruments:
         in the response to a claim that was leased ahead.
         """
 
-    def observe_claim(self, lag_ms: int, count: int) -> None:
-        """A claim received `count` executions `lag_ms` after their due time."""
+    def observe_claim(self, queue: str, lag_ms: int, count: int) -> None:
+        """Claims on `queue` received `count` executions `lag_ms` after their due time."""
+
+    def observe_transitions(self, transitions: Transitions) -> None:
+        """The leader applied an entry that ended attempts or executions."""
 
     def leases_refused(self, count: int) -> None:
         """The state machine did not grant executions that were bound to a claim."""

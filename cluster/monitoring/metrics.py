@@ -1,7 +1,8 @@
 """A node's Prometheus metrics, in a registry of its own.
 
 Most values are read at scrape time, which costs the hot path nothing. Only distributions are
-observed as they happen. Per-queue metrics are in `queue_metrics`.
+observed as they happen. Per-queue metrics are in `queue_metrics` and
+`queue_activity`.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from timeball.cluster.event_log import EventLog
 from timeball.cluster.monitoring import build_info
 from timeball.cluster.monitoring.histogram import BatchHistogram
 from timeball.cluster.monitoring.loop_lag import LoopLagMonitor
+from timeball.cluster.monitoring.queue_activity import QueueActivity
 from timeball.cluster.monitoring.queue_metrics import QueueMetrics
 from timeball.cluster.raft.errors import NotCaughtUp, NotConfirmed, TooManyReads
 from timeball.cluster.raft.group_commit import GroupCommit
@@ -29,6 +31,7 @@ from timeball.cluster.raft.guarded_clock import GuardedClock
 from timeball.cluster.raft.interface import Member
 from timeball.cluster.schedule.zones import data_version
 from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.model.events import Transitions
 
 _log = logging.getLogger(__name__)
 
@@ -112,7 +115,7 @@ class MetricsSource(Protocol):
 
     @property
     def response_counts(self) -> Mapping[tuple[str, str, int], int]:
-        """Answers given, by method, route and status."""
+        """Responses sent, by method, route and status."""
 
     @property
     def guarded_clock(self) -> GuardedClock: ...
@@ -151,7 +154,8 @@ class Metrics:
             buckets=(0.5, 1.0, 10.0, 60.0, 3600.0),
             registry=self.registry,
         )
-        self.dispatch = DispatchInstruments(self.registry)
+        self._activity = QueueActivity()
+        self.dispatch = DispatchInstruments(self.registry, self._activity)
         self.registry.register(_NodeCollector(node))
         self.registry.register(self._totals)
 
@@ -162,7 +166,9 @@ class Metrics:
         dispatcher = node.group.dispatcher if node.group.serving else None
         queues = QueueMetrics(node.group.state, dispatcher, node.wall_clock_ms())
         await queues.read()
-        return generate_latest(self.registry) + generate_latest(queues)
+        self._activity.assign_labels(node.group.state.queues, node.group.state.queue_names)
+        activity = await self._activity.render()
+        return generate_latest(self.registry) + generate_latest(queues) + activity
 
     def clock_stepped(self, step_ms: int) -> None:
         """Log and count a step of the wall clock (negative: backwards)."""
@@ -173,7 +179,8 @@ class Metrics:
 class DispatchInstruments(Instruments):
     """Records the measurements that the leader's dispatcher reports."""
 
-    def __init__(self, registry: CollectorRegistry) -> None:
+    def __init__(self, registry: CollectorRegistry, activity: QueueActivity) -> None:
+        self._activity = activity
         self._fire_lag = BatchHistogram(
             "timeball_fire_lag_seconds",
             "Time from an execution's due time until the claim response with its lease, in seconds",
@@ -218,9 +225,14 @@ class DispatchInstruments(Instruments):
         """Record the lag of executions that became ready."""
         self._wheel_lag.observe_ms(lag_ms, count)
 
-    def observe_claim(self, lag_ms: int, count: int) -> None:
+    def observe_claim(self, queue: str, lag_ms: int, count: int) -> None:
         """Record the fire lag of delivered executions."""
         self._fire_lag.observe_ms(lag_ms, count)
+        self._activity.observe_lag(queue, lag_ms, count)
+
+    def observe_transitions(self, transitions: Transitions) -> None:
+        """Record the outcomes and durations of one log entry."""
+        self._activity.observe_transitions(transitions)
 
     def leases_refused(self, count: int) -> None:
         """Count leases that the log rejected because the execution had changed."""

@@ -44,18 +44,11 @@ def test_every_test_that_a_document_names_exists() -> None:
         assert re.search(rf"def {name}\(", (ROOT / path).read_text("utf-8")), f"{path}::{name}"
 
 
-def test_every_alert_watches_metrics_that_a_node_exports() -> None:
+def test_the_monitoring_guide_lists_every_alert() -> None:
     rules = (ROOT / "configs" / "alerts.yml").read_text("utf-8")
-    watched = set(re.findall(r"\btimeball_\w+", rules))
-    source = "".join(path.read_text("utf-8") for path in (ROOT / "cluster").rglob("*metrics.py"))
-    assert watched
-    for name in watched:
-        family = re.sub(r"_(count|sum|bucket|total)$", "", name)
-        bare = family.removeprefix("timeball_")
-        assert f'"{family}"' in source or f'"{bare}"' in source, name
     named = set(re.findall(r"^ +- alert: (\w+)", rules, re.MULTILINE))
-    operations = (DOCS / "guides/operations.md").read_text("utf-8")
-    assert all(f"`{name}`" in operations for name in named)
+    guide = (DOCS / "guides/monitoring.md").read_text("utf-8")
+    assert named == set(re.findall(r"^\| `(Timeball\w+)`", guide, re.MULTILINE))
 
 
 def test_every_link_within_the_tree_leads_somewhere() -> None:

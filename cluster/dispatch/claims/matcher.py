@@ -134,8 +134,8 @@ class ClaimMatcher:
         """Unanswered claims by request id, so that a retry joins the original."""
         self._matched: OrderedDict[str, None] = OrderedDict()
         """Queues with work that a waiting claim can take, in round-robin order."""
-        self._lags_ms: list[int] = []
-        """Lags of the grants of this loop iteration, reported together in the next."""
+        self._lags_ms: dict[str, list[int]] = {}
+        """Lags of this loop iteration's grants by queue, reported together in the next."""
         self._closed = False
 
     @property
@@ -345,15 +345,15 @@ class ClaimMatcher:
 
     def deliver_due(self, now_ms: int) -> None:
         """Answer the claims whose executions, leased ahead of time, are due by now."""
-        lags_ms: list[int] = []
+        by_queue: dict[str, list[int]] = {}
         for waiter, granted in self.ahead.held.due(now_ms):
             leases = self.ahead.still_wanted(granted)
-            lags_ms += [now_ms - one.execution.due_ms for one in leases]
+            _add_lags(by_queue, waiter.request.queue, leases, now_ms)
             self._respond(waiter, leases)
-        if lags_ms:
+        for queue, lags_ms in by_queue.items():
             for lag_ms, count in count_by_lag(lags_ms):
                 self._instruments.observe_wheel(lag_ms, count)
-                self._instruments.observe_claim(lag_ms, count)
+                self._instruments.observe_claim(queue, lag_ms, count)
 
     def next_due_ms(self) -> int | None:
         """When to call `deliver_due` next."""
@@ -370,7 +370,7 @@ class ClaimMatcher:
         if due_ms <= now_ms:
             if not self._lags_ms:
                 self._timers.call_soon(self._report_lags)
-            self._lags_ms += [now_ms - one.execution.due_ms for one in leases]
+            _add_lags(self._lags_ms, waiter.request.queue, leases, now_ms)
             self._respond(waiter, leases)
         elif self._closed:
             self._fail(waiter, _undelivered_grant_error())
@@ -378,8 +378,9 @@ class ClaimMatcher:
             self._yield_to_ready(waiter.request.queue)
 
     def _report_lags(self) -> None:
-        for lag_ms, count in count_by_lag(self._lags_ms):
-            self._instruments.observe_claim(lag_ms, count)
+        for queue, lags_ms in self._lags_ms.items():
+            for lag_ms, count in count_by_lag(lags_ms):
+                self._instruments.observe_claim(queue, lag_ms, count)
         self._lags_ms.clear()
 
     def expire(self, now_ms: int, limit: int) -> bool:
@@ -501,6 +502,15 @@ def _empty_result() -> Promise[list[Lease]]:
     nothing: Promise[list[Lease]] = Promise()
     nothing.set_result([])
     return nothing
+
+
+def _add_lags(by_queue: dict[str, list[int]], queue: str, leases: list[Lease], now_ms: int) -> None:
+    lags_ms = [now_ms - one.execution.due_ms for one in leases]
+    earlier = by_queue.get(queue)
+    if earlier is None:
+        by_queue[queue] = lags_ms
+    else:
+        earlier.extend(lags_ms)
 
 
 def _undelivered_grant_error() -> OutcomeUnknown:

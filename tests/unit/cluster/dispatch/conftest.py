@@ -186,7 +186,7 @@ class Recorder(Instruments):
     def observe_wheel(self, lag_ms, count):
         self.lags.append((lag_ms, count))
 
-    def observe_claim(self, lag_ms, count):
+    def observe_claim(self, queue, lag_ms, count):
         self.claim_lags.append((lag_ms, count))
 
     def timetable_parked(self, job):

@@ -1,0 +1,22 @@
+# Scrapes a cluster that uses TLS and API keys (docs/guides/monitoring.md). Paths are relative to
+# this file. Copy the cluster's ca.pem here, and create the key with:
+#
+#   timeball apikey create --name prometheus --role read
+global:
+  scrape_interval: 15s
+  evaluation_interval: 15s
+
+rule_files:
+  - alerts.yml
+
+scrape_configs:
+  # One job per cluster. The alerts and the dashboard expect its name to start with "timeball".
+  - job_name: timeball
+    scheme: https
+    tls_config:
+      ca_file: ca.pem
+    authorization:
+      credentials_file: prometheus.key
+    # Every node, by an address in its certificate; not a load balancer.
+    static_configs:
+      - targets: ["10.0.0.1:7001", "10.0.0.2:7001", "10.0.0.3:7001"]
