@@ -33,6 +33,7 @@ _PROMETHEUS = Package("debian", "prometheus", "2.42.0")  # conda-forge's build l
 PROGRAMS = {
     "prometheus": (_PROMETHEUS, "usr/bin/prometheus"),
     "promtool": (_PROMETHEUS, "usr/bin/promtool"),
+    "docker-compose": (Package("conda-forge", "docker-compose", "5.5.1"), "bin/docker-compose"),
 }
 """Each program's package, and its path in the package."""
 
