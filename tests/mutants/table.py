@@ -1,6 +1,6 @@
 """All safety rules and their mutants, by layer."""
 
-from mutants.api import client_rules, http_rules, prefetch_rules
+from mutants.api import auth_rules, client_rules, http_rules, prefetch_rules
 from mutants.dispatch import (
     catchup_rules,
     dispatch_rules,
@@ -68,4 +68,5 @@ MUTANTS = (
     *operation_rules.RULES,
     *growth_rules.RULES,
     *client_rules.RULES,
+    *auth_rules.RULES,
 )

@@ -6,10 +6,9 @@ hash is enough, and the timing of a lookup reveals nothing about any key.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Iterable
 from functools import partial
 from hashlib import sha256
-from typing import Protocol
 
 from timeball.client.errors import PermissionDenied, Unauthenticated
 from timeball.cluster.api.auth.freshness import KeyFreshness, cannot_verify
@@ -20,46 +19,22 @@ from timeball.cluster.api.router import Route
 from timeball.cluster.api.services import Services
 from timeball.cluster.config.schema import StaticKey
 from timeball.cluster.http.messages import Request
+from timeball.cluster.state.schema.api_keys import ApiKey
 
 MAX_CACHED_PRINCIPALS = 10_000
-
-
-class ReplicatedKey(Protocol):
-    """What authentication reads of a key in the replicated state."""
-
-    @property
-    def name(self) -> str: ...
-
-    @property
-    def roles(self) -> Sequence[str]: ...
-
-    @property
-    def queues(self) -> Sequence[str]: ...
-
-    @property
-    def expires_ms(self) -> int: ...
-
-    @property
-    def revoked_ms(self) -> int: ...
 
 
 class Authenticator:
     """The pipeline's step before the handler. It runs on a follower and again on the leader."""
 
-    def __init__(
-        self,
-        static_keys: Iterable[StaticKey],
-        services: Services,
-        find_key: Callable[[bytes], ReplicatedKey | None] = lambda _digest: None,
-    ) -> None:
+    def __init__(self, static_keys: Iterable[StaticKey], services: Services) -> None:
         """`static_keys` come from the configuration file, and work without a quorum."""
         self._static = {
             bytes.fromhex(key.sha256): Principal(key.name, (key.role,)) for key in static_keys
         }
         self._services = services
-        self._find_key = find_key
         self._freshness = KeyFreshness(services.replica)
-        self._principals: dict[bytes, tuple[ReplicatedKey, Principal]] = {}
+        self._principals: dict[bytes, tuple[ApiKey, Principal]] = {}
         """By digest, with the record that each was made from. Validity is checked at each use."""
 
     def check(self, route: Route, request: Request) -> Awaitable[None] | None:
@@ -75,7 +50,7 @@ class Authenticator:
             raise PermissionDenied("this endpoint declares no permission, so nobody may call it")
         principal = self._static.get(digest)
         if principal is None:
-            if self._find_key(digest) is None or not self._freshness.is_fresh():
+            if self._services.state.api_key(digest) is None or not self._freshness.is_fresh():
                 return self._check_when_current(digest, permission, request)
             principal = self._replicated(digest)
         principal.require(permission)
@@ -107,8 +82,8 @@ class Authenticator:
         if not self._freshness.is_fresh():
             raise cannot_verify()
 
-    def _valid_key(self, digest: bytes) -> ReplicatedKey:
-        key = self._find_key(digest)
+    def _valid_key(self, digest: bytes) -> ApiKey:
+        key = self._services.state.api_key(digest)
         if key is None:
             raise Unauthenticated(
                 "the API key is unknown or has been revoked: check that it is complete and"

@@ -1,0 +1,204 @@
+"""Who may call the API, and what a key that is limited to queues can see and change."""
+
+from mutants.mutant import Mutant
+
+AUTHENTICATOR = "cluster/api/auth/authenticator.py::Authenticator"
+FRESHNESS = "cluster/api/auth/freshness.py::KeyFreshness"
+PRINCIPAL = "cluster/api/auth/principal.py"
+TASK = "cluster/api/app.py::RequestTask"
+CALL = "cluster/api/call.py::Call"
+ENDPOINTS = "cluster/api/endpoints"
+
+ROLES = ["test_only_a_valid_key_with_the_right_role_gets_through"]
+HIDDEN = ["test_a_key_for_another_queue_learns_and_changes_nothing"]
+COLLISIONS = ["test_request_ids_and_idempotency_keys_do_not_collide"]
+CUT_OFF = ["test_a_cut_off_node_stops_honouring_replicated_keys"]
+OPEN = ["test_open_long_polls_and_streams_end_with_their_key"]
+DELIVERY = ["test_nothing_is_delivered_between_a_revocation_and_the_end_of_a_long_poll"]
+
+RULES = (
+    Mutant(
+        "auth-role-unchecked",
+        "A key needs one of the endpoint's roles.",
+        f"{AUTHENTICATOR}.check",
+        "principal.require(permission)",
+        "pass",
+        ROLES,
+    ),
+    Mutant(
+        "auth-role-unchecked-after-catching-up",
+        "The role is also checked after a node has caught up.",
+        f"{AUTHENTICATOR}._check_when_current",
+        "principal.require(permission)",
+        "pass",
+        ["test_a_new_key_works_at_once_on_a_node_that_is_behind"],
+    ),
+    Mutant(
+        "auth-revoked-key-works",
+        "A revoked key is rejected.",
+        f"{AUTHENTICATOR}._valid_key",
+        "if key.revoked_ms:",
+        "if False:",
+        ROLES,
+    ),
+    Mutant(
+        "auth-expired-key-works",
+        "An expired key is rejected.",
+        f"{AUTHENTICATOR}._valid_key",
+        "key.expires_ms <= self._services.now_ms()",
+        "False",
+        ROLES,
+    ),
+    Mutant(
+        "auth-default-allows",
+        "A route without a permission is denied.",
+        f"{AUTHENTICATOR}.check",
+        "if permission is PUBLIC:",
+        "if permission is PUBLIC or permission is None:",
+        ["test_a_route_without_a_permission_is_denied_to_everyone"],
+    ),
+    Mutant(
+        "auth-new-key-rejected",
+        "A node catches up before it calls a key unknown.",
+        f"{AUTHENTICATOR}._check_when_current",
+        "await self._freshness.confirm()",
+        "pass",
+        ["test_a_new_key_works_at_once_on_a_node_that_is_behind"],
+    ),
+    Mutant(
+        "auth-stale-keys-honoured",
+        "A cut-off node stops honouring replicated keys.",
+        f"{FRESHNESS}.is_fresh",
+        "return age_s <= MAX_AGE_S",
+        "return True",
+        CUT_OFF,
+    ),
+    Mutant(
+        "auth-failed-read-confirms",
+        "Only a successful read confirms a node's keys.",
+        f"{FRESHNESS}._finished",
+        "if succeeded:",
+        "if True:",
+        CUT_OFF,
+    ),
+    Mutant(
+        "auth-limited-key-is-cluster-wide",
+        "A key limited to queues cannot act on the cluster.",
+        f"{PRINCIPAL}::Principal.has",
+        "permission.cluster_wide and",
+        "False and",
+        HIDDEN,
+    ),
+    Mutant(
+        "auth-name-is-a-prefix",
+        "A pattern without a star matches one queue only.",
+        f"{PRINCIPAL}::QueueScope.allows",
+        "queue in self._names",
+        "queue.startswith(tuple(self._names))",
+        HIDDEN,
+    ),
+    Mutant(
+        "auth-foreign-queue-named",
+        "A request that names another queue is denied.",
+        f"{CALL}.require_access",
+        "self.scope.require(queue)",
+        "pass",
+        HIDDEN,
+    ),
+    Mutant(
+        "auth-foreign-create",
+        "A job cannot be created in another queue.",
+        f"{PRINCIPAL}::QueueScope.confine",
+        "self.require(job.queue, prefix)",
+        "pass",
+        HIDDEN,
+    ),
+    Mutant(
+        "auth-foreign-job-found",
+        "Another queue's job is not found by id or name.",
+        f"{CALL}._unless_hidden",
+        "self.scope.allows(job.queue)",
+        "True",
+        HIDDEN,
+    ),
+    Mutant(
+        "auth-foreign-id-proposed",
+        "Another queue's job id never enters an operation.",
+        f"{CALL}.accessible_id",
+        "else NO_JOB",
+        "else job_id",
+        HIDDEN,
+    ),
+    Mutant(
+        "auth-foreign-records-listed",
+        "Lists and events leave out other queues.",
+        f"{CALL}.visible",
+        "else self.scope.allows",
+        "else None",
+        HIDDEN,
+    ),
+    Mutant(
+        "auth-request-ids-collide",
+        "Keys for different queues have separate request ids.",
+        f"{CALL}.scoped",
+        "self.scope.request_id_prefix + ",
+        "",
+        COLLISIONS,
+    ),
+    Mutant(
+        "auth-idempotency-keys-collide",
+        "A limited key's idempotency keys are local to the queue.",
+        f"{PRINCIPAL}::QueueScope.confine",
+        "return replace(job, idempotency=rule)",
+        "return job",
+        COLLISIONS,
+    ),
+    Mutant(
+        "auth-names-probed",
+        "A limited key cannot probe for job names.",
+        f"{ENDPOINTS}/job_updates.py::_require_own_name",
+        'if not name.startswith(f"{queue}."):',
+        "if False:",
+        ["test_a_name_does_not_reveal_whether_another_queue_uses_it"],
+    ),
+    Mutant(
+        "auth-long-poll-outlives-key",
+        "A long poll ends with its key.",
+        "cluster/api/auth/open_requests.py::OpenRequests._check",
+        "request.interrupt(error)",
+        "pass",
+        OPEN,
+    ),
+    Mutant(
+        "auth-stream-outlives-key",
+        "An event stream ends with its key.",
+        f"{ENDPOINTS}/events.py::_Subscription.parts",
+        "self._require_valid_key()",
+        "pass",
+        OPEN,
+    ),
+    Mutant(
+        "auth-delivered-to-revoked-key",
+        "A long poll's key is checked again on delivery.",
+        f"{TASK}._lost_access",
+        "self._watched_for.revalidate()",
+        "pass",
+        DELIVERY,
+    ),
+    Mutant(
+        "auth-revoked-claim-keeps-lease",
+        "Leases granted to a revoked key are released.",
+        f"{TASK}.resume",
+        "deferred.promise.abandon()",
+        "pass",
+        DELIVERY,
+    ),
+    Mutant(
+        "auth-withdrawal-under-another-key",
+        "A withdrawal carries the key of its own claim.",
+        "cluster/api/forwarding/claim_release.py::Withdrawals._send_batch",
+        "if item[0][0] == authorization",
+        "",
+        ["test_each_withdrawal_carries_the_key_of_its_claim"],
+    ),
+)

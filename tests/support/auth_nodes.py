@@ -1,0 +1,72 @@
+"""Whole nodes that require API keys, in virtual time. Requests enter at the API pipeline."""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Any, NamedTuple
+
+import msgspec
+
+from support.clock_nodes import Nodes
+from timeball.cluster.http.messages import Request, Response
+from timeball.cluster.state.schema.api_keys import ApiKey
+from timeball.cluster.state.schema.operations import CreateApiKey, RevokeApiKey
+from timeball.cluster.state.schema.results import ChangeStatus
+
+ADMIN = "tb_the-key-in-the-configuration-file"
+
+
+def auth_table(key: str = ADMIN) -> str:
+    digest = hashlib.sha256(key.encode()).hexdigest()
+    return f"\n[[auth.keys]]\nname = 'root'\nrole = 'admin'\nsha256 = '{digest}'\n"
+
+
+class Reply(NamedTuple):
+    status: int
+    body: Any
+    response: Response
+
+
+class AuthNodes(Nodes):
+    def __init__(self, names="a"):
+        super().__init__(names)
+        self._config += auth_table()
+
+    async def ask(self, key, method, target, body=None, *, node=None, **headers) -> Reply:
+        """Send one request, by default to the leader. Underscores in headers stand for dashes."""
+        path, _, query = target.partition("?")
+        sent = {name.replace("_", "-"): value for name, value in headers.items()}
+        if key is not None:
+            sent["authorization"] = f"Bearer {key}"
+        raw = b""
+        if body is not None:
+            raw, sent["content-type"] = msgspec.json.encode(body), "application/json"
+        served_by = self.nodes[node] if node else await self.serving()
+        response = await served_by.application.handle(Request(method, path, query, sent, raw))
+        is_json = "json" in response.content_type
+        decoded = msgspec.json.decode(response.body) if is_json else response.body
+        return Reply(response.status, decoded, response)
+
+    async def admin(self, method, target, body=None, **headers):
+        reply = await self.ask(ADMIN, method, target, body, **headers)
+        assert reply.status < 300, reply
+        return reply.body
+
+    async def create_key(self, name, *roles, queues=(), expires_in_ms=0) -> str:
+        """Store a replicated key, and return its text."""
+        text = f"tb_secret-of-{name}"
+        expires_ms = expires_in_ms and self.true_ms() + expires_in_ms
+        key = ApiKey(name, hashlib.sha256(text.encode()).digest(), roles, tuple(queues), expires_ms)
+        await self._commit(CreateApiKey(key), ChangeStatus.CREATED)
+        return text
+
+    async def revoke(self, name) -> None:
+        await self._commit(RevokeApiKey(name), ChangeStatus.CHANGED)
+
+    async def _commit(self, operation, expected) -> None:
+        result = await (await self.serving()).group.commit.propose(operation)
+        assert result.status is expected
+
+
+async def read_stream(reply: Reply) -> bytes:
+    return b"".join([part async for part in reply.response.stream.parts])

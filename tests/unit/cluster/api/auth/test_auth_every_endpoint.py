@@ -1,0 +1,166 @@
+"""Every endpoint is tried with every kind of key. A rejected request changes nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import re
+
+import pytest
+
+from support.auth_nodes import ADMIN, AuthNodes, read_stream
+from support.raft_harness import virtual
+from timeball.cluster.api.openapi import build
+from timeball.cluster.api.routes import ENDPOINTS
+
+ROLES = ("submit", "work", "read", "admin")
+PUBLIC = {"getHealth", "getReadiness"}
+GRANTED = {
+    "submit": "(create|put|update|delete|cancel|pause|resume|trigger|backfill|explain)Job"
+    "|createJobs|getJob|getNamedJob|getExecution|previewSchedule|getCluster|getDescription",
+    "work": "claimExecutions|withdrawClaims?|(start|heartbeat|complete|fail|release)Executions?"
+    "|getCluster|getDescription",
+    "read": "list(Jobs|Executions|Dead|Queues)|get(Job|NamedJob|Execution|Queue|Worker|Node)"
+    "|getMetrics|explainJob|previewSchedule|followEvents|getCluster|getDescription",
+    "admin": ".*",
+}
+"""The operation ids that each role may call, as the security guide states them."""
+HARMLESS = {"getCluster", "getDescription", "previewSchedule", *PUBLIC}
+"""Endpoints that name no queue, and that a key limited to queues may call."""
+FILTERED = {"listJobs", "listExecutions", "listDead", "listQueues", "followEvents"}
+SECRET = "classified"
+"""Part of the name of the foreign queue, and of its payloads, workers and errors."""
+HOURLY = {"type": "every", "interval_ms": 3_600_000}
+
+build_once = functools.cache(build)
+each_endpoint = pytest.mark.parametrize("endpoint", ENDPOINTS, ids=lambda endpoint: endpoint.id)
+
+
+async def populate(nodes: AuthNodes) -> dict[str, str]:
+    """Fill a queue with a dead letter, a lease and a recurring job, and return their ids."""
+    job = {"queue": SECRET, "payload": SECRET, "retry": {"max_attempts": 1}}
+    claim = {"queue": SECRET, "worker": SECRET, "lease_ms": 600_000}
+    leases = []
+    for request_id in ("failed", "claim-1"):
+        await nodes.admin("POST", "/v1/jobs", job)
+        claimed = await nodes.admin("POST", "/v1/claims", {**claim, "request_id": request_id})
+        leases += claimed["executions"]
+    dead, leased = leases
+    failure = {"token": dead["token"], "message": SECRET}
+    await nodes.admin("POST", f"/v1/executions/{dead['execution_id']}/fail", failure)
+    named = await nodes.admin("PUT", "/v1/jobs/by-name/nightly", {**job, "schedule": HOURLY})
+    return {
+        "job_id": named["job_id"],
+        "name": "nightly",
+        "execution_id": leased["execution_id"],
+        "dead": dead["execution_id"],
+        "token": leased["token"],
+        "request_id": "claim-1",
+        "queue": SECRET,
+        "worker": "w",
+    }
+
+
+def sample(endpoint, ids):
+    """Return a valid request that aims at the objects in `ids`."""
+    queue, hold = ids["queue"], {"execution_id": ids["execution_id"], "token": ids["token"]}
+    bodies = {
+        "createJob": {"queue": queue},
+        "createJobs": {"jobs": [{"queue": "mine"}, {"queue": queue}]},
+        "putJob": {"queue": queue, "schedule": HOURLY},
+        "updateJob": {"priority": 1},
+        "backfillJob": {"start": "2025-11-01T00:00:00Z", "until": "2025-11-02T00:00:00Z"},
+        "previewSchedule": {"schedule": HOURLY},
+        "claimExecutions": {"queue": queue, "worker": "w", "wait_ms": 0},
+        "withdrawClaims": {"request_ids": [ids["request_id"]]},
+        "(start|heartbeat|complete|fail|release)Execution": {"token": ids["token"]},
+        "(start|heartbeat|complete|fail|release)Executions": {"items": [hold]},
+        "(replay|purge)Dead": {"execution_ids": [ids["dead"]]},
+    }
+    matching = [body for pattern, body in bodies.items() if re.fullmatch(pattern, endpoint.id)]
+    body = matching[0] if matching else {} if endpoint.body else None
+    path = re.sub(r"{(\w+)}", lambda found: ids.get(found[1], "x"), endpoint.path)
+    query = "?after=oldest&follow=false" if endpoint.id == "followEvents" else ""
+    return endpoint.method, path + query, body
+
+
+@each_endpoint
+@virtual
+async def test_only_a_valid_key_with_the_right_role_gets_through(endpoint):
+    nodes = await AuthNodes().start()
+    request = sample(endpoint, await populate(nodes))
+    keys = {role: await nodes.create_key(role, role) for role in ROLES}
+    expired = await nodes.create_key("expired", "admin", expires_in_ms=1_000)
+    revoked = await nodes.create_key("revoked", "admin")
+    await nodes.revoke("revoked")
+    await asyncio.sleep(1)
+    allowed = [role for role in ROLES if re.fullmatch(GRANTED[role], endpoint.id)]
+    state = nodes.nodes["a"].group.state
+    before = state.digest()
+
+    rejected = dict.fromkeys((None, "tb_wrong", expired, revoked), 401)
+    rejected |= {keys[role]: 403 for role in ROLES if role not in allowed}
+    for key, status in rejected.items():
+        reply = await nodes.ask(key, *request)
+        assert reply.status == (200 if endpoint.id in PUBLIC else status), (key, reply)
+        assert ("WWW-Authenticate" in reply.response.headers) == (reply.status == 401)
+        assert key is None or key.encode() not in reply.response.body
+    assert state.digest() == before
+
+    for key in (*(keys[role] for role in allowed), ADMIN):
+        assert (await nodes.ask(key, *request)).status not in (401, 403)
+    documented = build_once()["paths"][endpoint.path][endpoint.method.lower()]["security"]
+    expected = [] if endpoint.id in PUBLIC else allowed
+    assert [role for one in documented for role in one.get("apiKey", ())] == expected
+
+
+async def foreign_state(nodes):
+    lists = ("/v1/jobs", "/v1/executions", "/v1/dead", "/v1/queues")
+    pages = [await nodes.admin("GET", target) for target in lists]
+    return re.sub(r"'applied_index': \d+", "", repr(pages))
+
+
+@each_endpoint
+@virtual
+async def test_a_key_for_another_queue_learns_and_changes_nothing(endpoint):
+    nodes = await AuthNodes().start()
+    ids = await populate(nodes)
+    key = await nodes.create_key("tenant", *ROLES, queues=["mine", "class", "classified-*"])
+    before = await foreign_state(nodes)
+
+    reply = await nodes.ask(key, *sample(endpoint, ids))
+    assert await foreign_state(nodes) == before
+    if reply.status == 403:
+        assert endpoint.id not in HARMLESS | FILTERED
+        return
+    assert reply.status in (200, 404), reply
+    text = await read_stream(reply) if reply.response.stream else reply.response.body
+    assert SECRET.encode() not in text
+    if endpoint.id in HARMLESS | FILTERED:
+        return
+    # Anything else must look exactly like a request for objects that do not exist.
+    missing = {"job_id": "999999", "name": "nowhere", "request_id": "claim-9"}
+    missing |= {"execution_id": "999998-1", "dead": "999997-1"}
+    assert sample(endpoint, ids | missing) != sample(endpoint, ids) or "Matching" in endpoint.id
+    other = await nodes.ask(key, *sample(endpoint, ids | missing))
+    expected = other.response.body.decode()
+    for name, value in missing.items():
+        expected = expected.replace(value, ids[name])
+    assert (reply.status, text.decode()) == (other.status, expected)
+
+
+@each_endpoint
+@virtual
+async def test_a_limited_key_has_full_use_of_its_own_queue(endpoint):
+    """This also shows that the samples above are valid, and would have had an effect."""
+    nodes = await AuthNodes().start()
+    ids = await populate(nodes)
+    key = await nodes.create_key("owner", "admin", queues=["mine", "class*"])
+    reply = await nodes.ask(key, *sample(endpoint, ids))
+    if endpoint.permission.cluster_wide:
+        assert reply.status == 403
+    else:
+        assert reply.status in (200, 201), reply
+        text = await read_stream(reply) if reply.response.stream else reply.response.body
+        assert b'"unknown"' not in text or endpoint.id == "getDescription"
+        assert SECRET.encode() in text or endpoint.id not in FILTERED

@@ -1,0 +1,164 @@
+"""Keys that are limited to different queues cannot collide, and each sees only its own queues."""
+
+from __future__ import annotations
+
+import pytest
+
+from support.auth_nodes import AuthNodes
+from support.raft_harness import virtual
+
+HOURLY = {"type": "every", "interval_ms": 3_600_000}
+
+
+async def two_tenants():
+    nodes = await AuthNodes().start()
+    red = await nodes.create_key("red", "admin", queues=["red"])
+    blue = await nodes.create_key("blue", "admin", queues=["blue"])
+    return nodes, {"red": red, "blue": blue}
+
+
+@pytest.mark.parametrize(
+    ("path", "wrap", "fields", "headers"),
+    [
+        ("/v1/jobs", False, {}, {"timeball_request_id": "same"}),
+        ("/v1/jobs", False, {}, {"idempotency_key": "same"}),
+        ("/v1/jobs", False, {"idempotency_key": "same", "idempotency": {"scope": "cluster"}}, {}),
+        ("/v1/jobs/batch", True, {}, {"timeball_request_id": "same"}),
+        ("/v1/jobs/batch", True, {"idempotency_key": "same"}, {}),
+    ],
+)
+@virtual
+async def test_request_ids_and_idempotency_keys_do_not_collide(path, wrap, fields, headers):
+    nodes, keys = await two_tenants()
+
+    async def create(queue):
+        job = {"queue": queue, **fields}
+        reply = await nodes.ask(
+            keys[queue], "POST", path, {"jobs": [job]} if wrap else job, **headers
+        )
+        assert reply.status < 300, reply
+        return (reply.body["results"][0] if wrap else reply.body)["job_id"]
+
+    first = [await create("red"), await create("blue")]
+    assert first[0] != first[1]
+    assert [await create("red"), await create("blue")] == first, "each still deduplicates"
+
+
+@virtual
+async def test_request_ids_of_claims_triggers_and_receipts_do_not_collide():
+    nodes, keys = await two_tenants()
+    for queue, key in keys.items():
+        same = {"timeball_request_id": "same"}
+        job = {"queue": queue, "schedule": HOURLY}
+        put = await nodes.ask(key, "PUT", f"/v1/jobs/by-name/{queue}.hourly", job, **same)
+        assert put.status == 201, put
+        job_id = put.body["job_id"]
+        assert (await nodes.ask(key, "POST", f"/v1/jobs/{job_id}/trigger", **same)).status == 201
+        claim = {"queue": queue, "worker": "w", "wait_ms": 1_000}
+        claimed = (await nodes.ask(key, "POST", "/v1/claims", claim, **same)).body
+        assert claimed["request_id"] == "same"
+        assert [one["job_id"] for one in claimed["executions"]] == [job_id]
+    withdrawn = await nodes.ask(keys["blue"], "POST", "/v1/claims/same/withdraw")
+    assert [one["execution_id"].split("-")[0] for one in withdrawn.body["results"]] == [job_id]
+
+
+@virtual
+async def test_a_retry_is_recognised_under_a_replacement_key():
+    nodes, keys = await two_tenants()
+    replacement = await nodes.create_key("red-2", "submit", queues=["red"])
+    statuses = [
+        (await nodes.ask(key, "POST", "/v1/jobs", {"queue": "red"}, timeball_request_id="1")).status
+        for key in (keys["red"], replacement)
+    ]
+    assert statuses == [201, 200]
+
+
+@virtual
+async def test_a_name_does_not_reveal_whether_another_queue_uses_it():
+    nodes, keys = await two_tenants()
+
+    async def put(name, **headers):
+        job = {"queue": "red", "schedule": HOURLY}
+        reply = await nodes.ask(keys["red"], "PUT", f"/v1/jobs/by-name/{name}", job, **headers)
+        return reply.status, reply.response.body.replace(name.encode(), b"NAME")
+
+    for name, queue in (("taken", "blue"), ("red.taken", "blue"), ("given", "red")):
+        await nodes.admin("PUT", f"/v1/jobs/by-name/{name}", {"queue": queue, "schedule": HOURLY})
+    for headers in ({}, {"if_match": "*"}, {"if_none_match": "*"}):
+        assert await put("taken", **headers) == await put("unused", **headers)
+    assert (await put("unused"))[0] == 403
+    assert (await put("given"))[0] == 200, "any name of a job in its own queue may be updated"
+    status, body = await put("red.taken", if_none_match="*")
+    assert status == 409
+    assert b"blue" not in body
+
+
+@virtual
+async def test_a_token_of_another_queue_is_of_no_use():
+    nodes, keys = await two_tenants()
+    leases = {}
+    for queue, key in keys.items():
+        await nodes.ask(key, "POST", "/v1/jobs", {"queue": queue})
+        claimed = await nodes.ask(key, "POST", "/v1/claims", {"queue": queue, "worker": "w"})
+        (leases[queue],) = claimed.body["executions"]
+    for verb in ("heartbeat", "start", "complete", "fail", "release"):
+        path = f"/v1/executions/{leases['red']['execution_id']}/{verb}"
+        replies = [
+            await nodes.ask(keys["red"], "POST", path, {"token": token})
+            for token in (leases["blue"]["token"], 999_999_999)
+        ]
+        assert replies[0][:2] == replies[1][:2]
+    blue = await nodes.admin("GET", f"/v1/executions/{leases['blue']['execution_id']}")
+    assert blue["state"] == "leased"
+
+
+@pytest.mark.parametrize("path", ["/v1/jobs", "/v1/executions", "/v1/dead", "/v1/events"])
+@virtual
+async def test_a_filter_does_not_reveal_whether_a_queue_exists(path):
+    nodes, keys = await two_tenants()
+    await nodes.admin("POST", "/v1/jobs", {"queue": "blue"})
+    for queue in ("blue", "unused"):
+        assert (await nodes.ask(keys["red"], "GET", f"{path}?queue={queue}")).status == 403
+
+
+@virtual
+async def test_a_filter_by_job_does_not_reveal_it():
+    nodes, keys = await two_tenants()
+    job_id = (await nodes.admin("POST", "/v1/jobs", {"queue": "blue"}))["job_id"]
+    assert (await nodes.ask(keys["red"], "GET", f"/v1/executions?job={job_id}")).status == 404
+
+
+@pytest.mark.parametrize("limit", [1, 2, 100])
+@virtual
+async def test_pages_of_queues_hold_exactly_the_queues_in_scope(limit):
+    nodes = await AuthNodes().start()
+    for queue in ("a", "b", "b-", "b-1", "b-2", "b-3", "ba", "m", "m1", "z"):
+        await nodes.admin("POST", "/v1/jobs", {"queue": queue})
+    key = await nodes.create_key("k", "read", queues=["m", "b-*", "b-2", "y"])
+    found, cursor = [], ""
+    while cursor is not None:
+        query = f"limit={limit}" + (f"&cursor={cursor}" if cursor else "")
+        page = (await nodes.ask(key, "GET", f"/v1/queues?{query}")).body
+        found, cursor = found + [one["name"] for one in page["queues"]], page.get("cursor")
+    assert found == ["b-", "b-1", "b-2", "b-3", "m"]
+
+
+@pytest.mark.parametrize(
+    ("role", "queues", "shown", "everything"),
+    [
+        ("read", [], ["blue", "red"], True),
+        ("read", ["red"], ["red"], False),
+        ("work", [], [], False),
+    ],
+)
+@virtual
+async def test_the_cluster_status_shows_only_what_the_key_may_read(role, queues, shown, everything):
+    nodes = await AuthNodes().start()
+    for queue in ("red", "blue"):
+        await nodes.admin("POST", "/v1/jobs", {"queue": queue})
+    key = await nodes.create_key("k", role, queues=queues)
+    status = (await nodes.ask(key, "GET", "/v1/cluster")).body
+    assert [one["name"] for one in status["queues"]] == shown
+    assert bool(status["totals"]) == everything
+    digest = await nodes.ask(key, "GET", "/v1/cluster?digest=true")
+    assert digest.status == (200 if everything else 403)
