@@ -13,6 +13,7 @@ from collections.abc import Callable
 from timeball.cluster.raft.errors import LevelTooLow
 from timeball.cluster.raft.interface import Replica
 from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 from timeball.cluster.state.schema.operations import Operation, RaiseLevel
 
 _log = logging.getLogger(__name__)
@@ -86,7 +87,8 @@ def level_check(state: StateMachine) -> Callable[[Operation], LevelTooLow | None
     """Return a function that gives the error for an operation above the current level, or None."""
 
     def check(operation: Operation) -> LevelTooLow | None:
-        needed, level = operation.required_level(), state.level
+        level = state.level
+        needed = level if level >= SUPPORTED_LEVEL else operation.required_level()
         if needed <= level:
             return None
         return LevelTooLow(type(operation).__name__, needed, level)

@@ -43,6 +43,7 @@ from timeball.cluster.http.messages import Request
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema import operations
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
+from timeball.cluster.state.schema.feature_levels import THIRD_LEVEL
 from timeball.cluster.state.schema.results import CancelStatus, Changed, ChangeStatus
 
 endpoints = Endpoints("jobs")
@@ -155,6 +156,8 @@ async def _replace(
         requires=options.requires,
         tags=options.tags,
         expires_after_ms=options.expires_after_ms,
+        # The fields above are for older nodes. This one also carries options that are newer.
+        options=options if call.services.state.level >= THIRD_LEVEL else None,
     )
     return await write.propose(operations.UpdateJob(job.id, version, change))
 

@@ -137,6 +137,8 @@ def _definition(store: Store, job: Job, change: Change) -> Definition | None:
 
 def _changed_options(before: Options, change: Change) -> Options:
     """Apply a partial change to a job's options. All other options keep their values."""
+    if change.options is not None:
+        return replace(change.options, concurrency_key=before.concurrency_key)
     return replace(
         before,
         requires=before.requires if change.requires is None else change.requires,

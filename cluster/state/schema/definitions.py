@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import msgspec
 
+from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL
+
 EXPONENTIAL, LINEAR, FIXED, LIST = BACKOFFS = ("exponential", "linear", "fixed", "list")
 """How the delay grows from one attempt to the next (see `backoff`)."""
 
@@ -107,6 +109,8 @@ class Timetable(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 _FIRST_LEVEL_OPTIONS = 5
+OPTION_LEVELS: dict[str, int] = {}
+"""The feature level of each field of `Options` that was added after level 1."""
 
 
 class Options(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -135,6 +139,10 @@ class Options(msgspec.Struct, frozen=True, array_like=True, gc=False):
         while end > _FIRST_LEVEL_OPTIONS and fields[end - 1] == self.__struct_defaults__[end - 1]:
             end -= 1
         return fields[:end]
+
+    def required_level(self) -> int:
+        """Return the feature level of the newest field that is set."""
+        return OPTION_LEVELS.get(self.__struct_fields__[len(self.stored()) - 1], FIRST_LEVEL)
 
 
 class KeyRule(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -87,6 +87,10 @@ class NewJob(msgspec.Struct, frozen=True, array_like=True, gc=False):
     options: Options | None = None
     key_rule: KeyRule | None = None
 
+    def required_level(self) -> int:
+        """Return the feature level that its options need."""
+        return FIRST_LEVEL if self.options is None else self.options.required_level()
+
 
 class CreateJobs(Operation, frozen=True, tag=1):
     """Create jobs. Result: `JobsCreated`.
@@ -100,6 +104,10 @@ class CreateJobs(Operation, frozen=True, tag=1):
 
     request_id: str
     jobs: Sequence[NewJob]
+
+    def required_level(self) -> int:
+        """Return the highest level that one of the jobs needs."""
+        return max((job.required_level() for job in self.jobs), default=self.LEVEL)
 
 
 class CancelJobs(AdminOperation, frozen=True, tag=2):
@@ -345,6 +353,8 @@ class Change(msgspec.Struct, frozen=True, array_like=True, gc=False):
     tags: tuple[str, ...] | None = None
     expires_ms: int = -1
     expires_after_ms: int = -1
+    options: Options | None = None
+    """Replaces all options but the concurrency key, instead of the four fields above. Level 3."""
 
 
 class UpdateJob(AdminOperation, frozen=True, tag=17):
@@ -356,6 +366,11 @@ class UpdateJob(AdminOperation, frozen=True, tag=17):
     job: int
     version: int
     change: Change
+
+    def required_level(self) -> int:
+        """Return level 3 or more if the change replaces all options."""
+        options = self.change.options
+        return self.LEVEL if options is None else max(THIRD_LEVEL, options.required_level())
 
 
 class PutJob(AdminOperation, frozen=True, tag=18):
@@ -370,6 +385,10 @@ class PutJob(AdminOperation, frozen=True, tag=18):
     name: str
     job: NewJob
     only_new: bool = False
+
+    def required_level(self) -> int:
+        """Return the level that the job needs."""
+        return self.job.required_level()
 
 
 class ParkTimetables(Operation, frozen=True, tag=19):

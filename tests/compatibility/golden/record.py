@@ -306,6 +306,7 @@ class Recorder:
             tags=rng.choice([None, None, ("new",)]),
             expires_ms=rng.choice([-1, -1, 0]),
             expires_after_ms=rng.choice([-1, -1, 0, 7_000]),
+            options=rng.choice([None] * 8 + OPTIONS),
         )
 
     def job(self) -> NewJob:

@@ -35,3 +35,21 @@ def test_a_later_option_is_stored_only_when_it_is_set():
     assert definitions.Options(tags=("a",)).stored() == released
     assert Later(tags=("a",)).stored() == released
     assert Later(tags=("a",), owner="me").stored() == (*released, "me")
+
+
+def test_every_later_option_has_a_feature_level():
+    later = definitions.Options.__struct_fields__[definitions._FIRST_LEVEL_OPTIONS :]
+    assert tuple(definitions.OPTION_LEVELS) == later
+
+
+def test_an_operation_needs_the_level_of_the_options_that_it_sets(monkeypatch):
+    class Later(definitions.Options, frozen=True):
+        owner: str = ""
+
+    monkeypatch.setitem(definitions.OPTION_LEVELS, "owner", 9)
+    old, new = (operations.NewJob("q", b"", options=Later(owner=name)) for name in ("", "me"))
+    assert operations.CreateJobs("", [old]).required_level() == 1
+    assert operations.CreateJobs("", [old, new]).required_level() == 9
+    assert operations.PutJob("nightly", new).required_level() == 9
+    changes = [operations.Change(options=options) for options in (None, old.options, new.options)]
+    assert [operations.UpdateJob(1, 0, one).required_level() for one in changes] == [1, 3, 9]
