@@ -14,6 +14,8 @@ import random
 import socket
 from collections.abc import Callable, Mapping
 
+from prometheus_client import Gauge
+
 from timeball.cluster.api.app import ApiApplication, GroupAccess
 from timeball.cluster.api.auth.authenticator import Authenticator
 from timeball.cluster.api.forwarding.forwarder import Forwarder
@@ -87,6 +89,12 @@ class Node:
         self.tls = None if settings.tls is None else NodeTls(settings, name)
         if self.tls is not None:
             self.metrics.registry.register(TlsMetrics(self.tls))
+        self._exposure = settings.exposure_warning([self.me])
+        Gauge(
+            "timeball_http_exposed_without_auth",
+            "1 if this node listens beyond loopback and requires no API key.",
+            registry=self.metrics.registry,
+        ).set(self._exposure is not None)
         self.clocks = ClockStepMonitor(wall_clock_ms, self.metrics.clock_stepped)
         self.stalls.observe_ms.append(self.metrics.loop_stall.observe_ms)
         self.group = group = RaftGroup(
@@ -177,6 +185,8 @@ class Node:
             build_info.core(),
             build_info.allocator(),
         )
+        if self._exposure is not None:
+            _log.warning("%s", self._exposure)
 
     async def run(self) -> int:
         """Serve until the node is stopped or halts. Returns the exit code."""

@@ -89,6 +89,8 @@ class ClusterView(Answer, frozen=True, kw_only=True):
     """How far log time is ahead of the responding node's time; 0 if it is not."""
     clock_warning: str | None = None
     """Names the nodes whose wall clocks disagree with the cluster's time."""
+    security_warning: str | None = None
+    """Names the nodes that listen beyond loopback although no API key is required."""
 
 
 class SnapshotBegun(Answer, frozen=True, kw_only=True):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -70,6 +71,16 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
                 return node
         known = ", ".join(node.name for node in self.nodes)
         raise ConfigError(self.path, "nodes", f"no node is named {name!r}; the nodes are {known}")
+
+    def exposure_warning(self, nodes: Iterable[NodeSettings]) -> str | None:
+        """Name those of `nodes` that serve other machines without API keys; None if none does."""
+        exposed = [f"node {n.name} on {n.http_bind}" for n in nodes if not n.http_bind.is_loopback]
+        if self.auth is not None or not exposed:
+            return None
+        return (
+            f"no API key is required, so anyone who can reach {', '.join(exposed)} can read and"
+            " create jobs; add [auth] to the configuration, or listen on loopback"
+        )
 
     def data_dir(self, node: str) -> Path:
         """Return a node's data directory."""

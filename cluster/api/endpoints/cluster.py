@@ -100,6 +100,7 @@ def _cluster_view(call: Call) -> messages.ClusterView:
         obstacle=replica.obstacle or services.log_time.problem,
         log_time_ahead_ms=services.log_time.ahead_ms,
         clock_warning=services.log_time.warning(services.me.name),
+        security_warning=services.settings.exposure_warning(services.settings.nodes),
     )
 
 
