@@ -18,6 +18,7 @@ from pathlib import Path
 
 import click
 import uvloop
+from msgspec.structs import replace
 
 from timeball.client.logs import LogFormat, log_format_option, log_to_stderr
 from timeball.cluster.config import ConfigError, Settings, load_settings
@@ -88,13 +89,16 @@ _FAILURES: dict[int | None, type[CommandFailed]] = {
     help="Name of the node to run.",
 )
 @log_format_option
-def server(config: Path, name: str, log_format: LogFormat) -> None:
+@click.option("--check-host", is_flag=True, hidden=True)  # set by `timeball dev`
+def server(config: Path, name: str, log_format: LogFormat, check_host: bool) -> None:
     """Run one node of a cluster."""
     try:
         settings = load_settings(config)
         settings.node(name)
     except ConfigError as error:
         raise WrongConfiguration(str(error)) from error
+    if check_host and settings.process.allowed_hosts is None:
+        settings = replace(settings, process=replace(settings.process, allowed_hosts=()))
     log_to_stderr(log_format, settings.process.log_level, name)
     for warning in settings.warnings:
         _log.warning("%s: %s", settings.path, warning)
@@ -177,7 +181,7 @@ def dev(data: Path, base_port: int) -> None:
     try:
         if not config.exists():
             write_config(config, http_ports=http_ports, raft_ports=raft_ports, names=NODES)
-        cluster = LocalCluster(config)
+        cluster = LocalCluster(config, check_host=True)
     except OSError as error:
         raise WrongConfiguration(f"{error.filename}: {error.strerror}") from error
     except ConfigError as error:

@@ -125,8 +125,12 @@ def _toml(value: Any) -> str:
 class LocalCluster:
     """Starts, signals and stops the node processes of one cluster."""
 
-    def __init__(self, config: Path) -> None:
-        """Load a configuration whose nodes are all on this machine."""
+    def __init__(self, config: Path, *, check_host: bool = False) -> None:
+        """Load a configuration whose nodes are all on this machine.
+
+        With `check_host`, they reject foreign host names even without `process.allowed_hosts`.
+        """
+        self._server_options = ("--check-host",) if check_host else ()
         self.config = config
         self.settings: Settings = load_settings(config)
         self._processes: dict[str, asyncio.subprocess.Process] = {}
@@ -243,7 +247,7 @@ class LocalCluster:
         with self.log_path(name).open("ab") as log:
             self._processes[name] = await asyncio.create_subprocess_exec(
                 *(sys.executable, "-P", "-m", "timeball.cluster.cli", "server"),
-                *("--config", str(self.config_of(name)), "--node", name),
+                *("--config", str(self.config_of(name)), "--node", name, *self._server_options),
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

@@ -1,6 +1,6 @@
 """All safety rules and their mutants, by layer."""
 
-from mutants.api import auth_rules, client_rules, http_rules, prefetch_rules
+from mutants.api import auth_rules, client_rules, http_rules, https_rules, prefetch_rules
 from mutants.dispatch import (
     catchup_rules,
     dispatch_rules,
@@ -37,6 +37,7 @@ from mutants.state import (
 )
 
 MUTANTS = (
+    *https_rules.RULES,
     *storage_rules.RULES,
     *log_rules.RULES,
     *damage_rules.RULES,

@@ -138,6 +138,7 @@ def _text(view: ClusterView, counts: dict[str, QueueDetails]) -> str:
             ("totals", view.totals),
             ("attention", view.obstacle),
             ("clocks", view.clock_warning),
+            ("warning", view.security_warning),
         ]
     )
     nodes = output.table(

@@ -444,6 +444,14 @@ async def test_dev_runs_a_cluster_until_it_is_interrupted(
             seen += line
         for place in range(3):
             assert f"http://127.0.0.1:{base + place}".encode() in seen
+        async with aiohttp.ClientSession(f"http://127.0.0.1:{base}") as session:
+            for headers, status in (
+                ({"Host": f"localhost:{base}"}, 200),
+                ({"Host": f"rebound.example:{base}"}, 403),
+                ({"Origin": "https://other.example"}, 403),
+            ):
+                async with session.post("/v1/queues/q/pause", headers=headers) as response:
+                    assert response.status == status, await response.text()
         # A second one finds the ports taken, and says so in one line.
         second = await asyncio.create_subprocess_exec(
             *command,

@@ -9,13 +9,14 @@ import struct
 import pytest
 import uvloop
 
-from support.certificates import tls_settings
+from support.certificates import authority_of, hosts, install, sign, tls_settings
+from timeball.client.errors import Unavailable
 from timeball.cluster.api.app import ApiApplication, GroupAccess
 from timeball.cluster.api.forwarding.forwarder import Forwarder
 from timeball.cluster.api.router import Route
 from timeball.cluster.dev.local_cluster import LOOPBACK, free_ports
 from timeball.cluster.http import tls as tls_module
-from timeball.cluster.http.messages import Response
+from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.http.server import HttpServer
 from timeball.cluster.http.tls import ServerTls
 from timeball.cluster.tls import NodeTls, create_certificates
@@ -244,3 +245,23 @@ async def test_a_tls_response_that_was_read_is_never_called_undelivered(tmp_path
         client.close()
         await site.all_closed()
         assert site.story == []
+
+
+@pytest.mark.parametrize("wrong", ["host", "ca"])
+async def test_nothing_is_forwarded_to_a_leader_with_the_wrong_certificate(tmp_path, caplog, wrong):
+    async with Site(tmp_path / "leader") as site:
+        install(site.settings, "a", *sign(authority_of(site.settings), hosts("a.test")))
+        site.tls.reload()
+        site.go.set()
+        trust = site.tls if wrong == "host" else NodeTls(tls_settings(tmp_path / "other"), "b")
+        url = f"https://{LOOPBACK}:{site.port}"
+        forwarder = Forwarder(lambda: url, "https://here", trust.client_context)
+        await forwarder.start()
+        try:
+            for _ in range(2):
+                with pytest.raises(Unavailable, match=r"TLS handshake failed: .*certificate"):
+                    await forwarder.forward(Request("GET", "/grant"), write=True)
+        finally:
+            await forwarder.stop()
+        assert not site.asked.is_set()
+        assert caplog.text.count("TLS handshake failed") == 1

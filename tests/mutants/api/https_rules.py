@@ -1,0 +1,90 @@
+"""TLS on the HTTP port, and the checks of browser requests."""
+
+from mutants.mutant import Mutant
+
+TLS = "cluster/http/tls.py::TlsLayer"
+ORIGINS = "cluster/api/origins.py"
+OTHER_ORIGIN = ["test_a_request_from_another_origin_is_rejected_before_its_handler"]
+
+RULES = (
+    Mutant(
+        "plain-http-on-a-tls-port",
+        "A port that requires TLS handles no plain request.",
+        f"{TLS}._receive_plain",
+        "if not self._tls.accepts_plain:",
+        "if False:",
+        ["test_a_plain_request_to_a_tls_port_is_explained_and_not_handled"],
+    ),
+    Mutant(
+        "endless-tls-handshake",
+        "A handshake has a deadline.",
+        f"{TLS}.data_received",
+        "HANDSHAKE_DEADLINE_S",
+        "3600",
+        ["test_a_slow_handshake_is_cut_off_and_a_finished_one_is_not"],
+    ),
+    Mutant(
+        "response-crosses-close-notify",
+        "A response that is written after the client sent close_notify is undelivered.",
+        f"{TLS}._decrypt",
+        "preceded or ",
+        "",
+        ["test_a_tls_response_that_crosses_the_clients_close_is_undelivered"],
+    ),
+    Mutant(
+        "close-notify-before-the-response-arrives",
+        "A response that had not arrived when the client sent close_notify is undelivered.",
+        f"{TLS}._decrypt",
+        " or self._unacknowledged_bytes()",
+        "",
+        ["test_close_notify_before_the_whole_response_has_arrived_means_undelivered"],
+    ),
+    Mutant(
+        "close-notify-provokes-a-reset",
+        "The reset that the server's own close_notify provokes releases no lease.",
+        f"{TLS}.close",
+        "self._connection.stop_watching()",
+        "pass",
+        ["test_a_tls_response_that_was_read_is_never_called_undelivered"],
+    ),
+    Mutant(
+        "close-notify-follows-a-watched-response",
+        "No close_notify follows a response with leases, because a client may leave it unread.",
+        f"{TLS}.write_eof",
+        "if not self._watching:",
+        "if True:",
+        ["test_a_tls_response_that_was_read_is_never_called_undelivered"],
+    ),
+    Mutant(
+        "leader-is-not-verified",
+        "A follower forwards only to a leader whose certificate is valid for its host.",
+        "cluster/api/forwarding/forwarder.py::Forwarder._send",
+        "True if self._tls_context is None else self._tls_context()",
+        "False",
+        ["test_nothing_is_forwarded_to_a_leader_with_the_wrong_certificate"],
+    ),
+    Mutant(
+        "form-post-from-another-origin",
+        "A request with another Origin is rejected.",
+        "cluster/api/app.py::ApiApplication.check_origin",
+        '"origin" in headers or ',
+        "",
+        OTHER_ORIGIN,
+    ),
+    Mutant(
+        "response-embedded-by-another-site",
+        "A cross-site request without an Origin is rejected unless it follows a link.",
+        f"{ORIGINS}::OriginPolicy.check",
+        "and not followed",
+        "and False",
+        OTHER_ORIGIN,
+    ),
+    Mutant(
+        "rebound-host-name",
+        "With allowed_hosts, any other host name is rejected.",
+        "cluster/api/app.py::ApiApplication.check_origin",
+        " or self._checks_host",
+        "",
+        ["test_with_allowed_hosts_a_rebound_name_is_rejected"],
+    ),
+)
