@@ -1,7 +1,5 @@
 # Scrapes a cluster that uses TLS and API keys (docs/guides/monitoring.md). Paths are relative to
-# this file. Copy the cluster's ca.pem here, and create the key with:
-#
-#   timeball apikey create --name prometheus --role read
+# this file. Put the cluster's ca.pem here, and an API key with the role `read` in prometheus.key.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
