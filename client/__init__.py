@@ -1,8 +1,8 @@
 """The public Python API: clients, the worker, tasks, message types and exceptions."""
 
 from timeball.client import aliases
-from timeball.client.api.base import DEFAULT_URLS
 from timeball.client.api.client import Client
+from timeball.client.api.connection import DEFAULT_URLS, InsecureKeyWarning
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.errors import (
     Conflict,
@@ -127,6 +127,7 @@ __all__ = [
     "Heartbeat",
     "Hold",
     "Idempotency",
+    "InsecureKeyWarning",
     "InternalError",
     "InvalidArguments",
     "InvalidRequest",

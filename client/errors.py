@@ -138,6 +138,10 @@ class PermissionDenied(TimeballError):
     outcome = "not_applied"
 
 
+ACCESS_ERRORS = (Unauthenticated, PermissionDenied)
+"""The errors that reject a caller rather than its request."""
+
+
 class NotFound(TimeballError):
     """No such job, execution, queue or route."""
 

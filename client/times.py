@@ -153,11 +153,11 @@ def _date(value: Any, _field: str) -> Any:
 
 def _expression(value: Any, field: str) -> Any:
     if isinstance(value, str) and (hint := quartz_hint(value)):
-        warnings.warn(f"{field}: {hint}", ScheduleWarning, stacklevel=_caller_level())
+        warnings.warn(f"{field}: {hint}", ScheduleWarning, stacklevel=caller_level())
     return value
 
 
-def _caller_level() -> int:
+def caller_level() -> int:
     """Return the `stacklevel` of the nearest frame outside this package."""
     frame, level = inspect.currentframe(), 0
     while frame is not None and frame.f_globals.get("__name__", "").startswith("timeball."):

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from random import Random, SystemRandom
 from types import TracebackType
 from typing import NoReturn, Protocol, Self, TypeVar
 from urllib.parse import quote
 
-from yarl import URL
-
+from timeball.client.api.connection import ConnectionSettings
 from timeball.client.api.environment import Environment
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import Consistency
@@ -23,6 +22,7 @@ from timeball.client.transport.flow import (
     Policy,
     Repeat,
     Reply,
+    Secret,
     Send,
     Steps,
     flow,
@@ -34,9 +34,6 @@ from timeball.client.transport.sse import ResponseStream
 
 T = TypeVar("T")
 
-DEFAULT_URLS = ("http://127.0.0.1:7001", "http://127.0.0.1:7002", "http://127.0.0.1:7003")
-"""The addresses of `timeball dev`."""
-MAX_URLS = 32
 _UUID_FIXED_BITS = 0xF << 76 | 0x3 << 62
 _UUID_VERSION_4 = 0x4 << 76 | 0x2 << 62
 
@@ -67,7 +64,7 @@ class BaseClient:
 
     def __init__(
         self,
-        urls: Sequence[str] | str = DEFAULT_URLS,
+        settings: ConnectionSettings,
         *,
         timeout_ms: Duration = 30_000,
         attempt_timeout_ms: Duration = 5_000,
@@ -87,20 +84,24 @@ class BaseClient:
         self.read_your_writes = read_your_writes
         self.surroundings = surroundings or Environment()
         self._pid = os.getpid()
-        nodes = Nodes(parse_urls(urls))
+        self.connection_settings = settings
+        """The resolved URLs, API key and CA file. Its repr hides the key."""
+        nodes = Nodes(settings.urls)
         self.direct_urls = nodes.urls if transport is None else ()
         """The URLs at which another client reaches this cluster; none with a custom transport."""
-        self._policy = Policy(nodes, backoff or Backoff(), self.rng, now_ms, SeenIndex())
-        self._transport: Transport = transport or AsyncTransport(connections)
+        authorization = Secret(f"Bearer {settings.api_key}") if settings.api_key else None
+        self._policy = Policy(
+            nodes, backoff or Backoff(), self.rng, now_ms, SeenIndex(), authorization
+        )
+        self._transport: Transport = transport or AsyncTransport(connections, settings.trust)
 
     @property
     def seen_index(self) -> int:
-        """The highest position of the log that this client has seen in a response."""
+        """The highest log index that this client has seen in a response."""
         return self._policy.seen.value
 
     @seen_index.setter
     def seen_index(self, index: int) -> None:
-        """The highest log index that this client has seen in a response."""
         self._policy.seen.value = index
 
     def __enter__(self) -> NoReturn:
@@ -175,31 +176,6 @@ def read_call(path: str, response_type: type[T], query: Mapping[str, Time | None
         strong_path = target(path, given | {"consistency": "strong"})
         given["min_index"] = seen_index
     return Call("GET", target(path, given), response_type, writes=False, strong_path=strong_path)
-
-
-def parse_urls(urls: Sequence[str] | str) -> list[str]:
-    """Parse nodes' base URLs (a sequence, or one string with commas); raises ValueError."""
-    given = urls.split(",") if isinstance(urls, str) else urls
-    bases = [text.strip().rstrip("/") for text in given if text.strip()]
-    if not 1 <= len(bases) <= MAX_URLS:
-        raise ValueError(f"expected 1 to {MAX_URLS} node URLs, got {len(bases)}")
-    for base in bases:
-        _check_url(base)
-    return bases
-
-
-def _check_url(base: str) -> None:
-    if "@" in base.partition("://")[2].partition("/")[0]:  # not quoted: it may hold a password
-        raise ValueError("a node URL must not contain a user name or password")
-    try:
-        url = URL(base)
-        host = (url.raw_host or "").encode("idna")
-    except ValueError:
-        raise ValueError(f"the URL {base!r} has an invalid host or port") from None
-    if not host or url.scheme not in ("http", "https"):
-        raise ValueError(f"not an http or https URL: {base!r}; write it as {DEFAULT_URLS[0]}")
-    if url.query_string or url.fragment:
-        raise ValueError(f"a node URL must not have a query or a fragment: {base!r}")
 
 
 def segment(text: str) -> str:

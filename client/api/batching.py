@@ -93,7 +93,7 @@ class CreateBatcher:
             return
         try:
             results = await self._send([job.encoded for job in batch])
-        except (errors.InvalidRequest, errors.NotFound) as error:
+        except (errors.InvalidRequest, errors.NotFound, errors.PermissionDenied) as error:
             if len(batch) == 1:
                 _reject(batch, error)
             else:

@@ -10,8 +10,9 @@ from typing import Any, Unpack
 import msgspec
 
 from timeball.client import messages
-from timeball.client.api.base import DEFAULT_URLS, Transport, loop_ms, read_call, segment
+from timeball.client.api.base import Transport, loop_ms, read_call, segment
 from timeball.client.api.batching import CreateBatcher
+from timeball.client.api.connection import FilePath, Urls, resolve
 from timeball.client.api.dead_letters import DeadLetterCalls
 from timeball.client.api.environment import Environment
 from timeball.client.api.job_keywords import CreateKeywords, as_tags, job_fields, shows_keywords
@@ -50,6 +51,12 @@ class Client(DeadLetterCalls, QueueCalls, TimetableCalls, WorkerCalls):
 
     Args:
         urls: Base URLs of any nodes of the cluster, as a sequence or a comma-separated string.
+            Default: `TIMEBALL_URLS`, or else the addresses of `timeball dev`.
+        api_key: The API key, which is sent only to `urls`. Default: `TIMEBALL_API_KEY`. Pass ""
+            to send none.
+        api_key_file: A file that contains the key. Default: `TIMEBALL_API_KEY_FILE`.
+        ca_file: A PEM file with the only CAs to trust for `https` URLs. Default:
+            `TIMEBALL_CA_FILE`, or else the system's CAs.
         timeout_ms: Time limit of a call, including all retries. A long poll's `wait_ms` is added.
         attempt_timeout_ms: Time limit of one attempt.
         connections: Maximum number of requests in flight. Heartbeats and reports have a separate
@@ -62,17 +69,20 @@ class Client(DeadLetterCalls, QueueCalls, TimetableCalls, WorkerCalls):
         backoff: Bounds of the pauses between retries.
         rng: For tests: the source of request ids and jitter.
         now_ms: For tests: the monotonic clock.
-        transport: For tests: replaces the network.
+        transport: For tests: replaces the network. Environment variables are then ignored.
         surroundings: For tests: the wall clock and other defaults of this client's workers.
 
     Raises:
-        ValueError: A URL or a limit is invalid.
+        ValueError: A URL, the key, a file or a limit is invalid, or there is a key but no URL.
     """
 
     def __init__(
         self,
-        urls: Sequence[str] | str = DEFAULT_URLS,
+        urls: Urls = None,
         *,
+        api_key: str | None = None,
+        api_key_file: FilePath | None = None,
+        ca_file: FilePath | None = None,
         timeout_ms: Duration = 30_000,
         attempt_timeout_ms: Duration = 5_000,
         connections: int = 100,
@@ -86,7 +96,7 @@ class Client(DeadLetterCalls, QueueCalls, TimetableCalls, WorkerCalls):
         surroundings: Environment | None = None,
     ) -> None:
         super().__init__(
-            urls,
+            resolve(urls, api_key, api_key_file, ca_file, use_environment=transport is None),
             timeout_ms=timeout_ms,
             attempt_timeout_ms=attempt_timeout_ms,
             connections=connections,

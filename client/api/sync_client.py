@@ -15,8 +15,9 @@ from random import Random
 from types import TracebackType
 from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, Self, TypeVar, overload
 
-from timeball.client.api.base import DEFAULT_URLS, Transport
+from timeball.client.api.base import Transport
 from timeball.client.api.client import Client
+from timeball.client.api.connection import FilePath, Urls, resolve
 from timeball.client.middleware import CreateMiddleware
 from timeball.client.times import Duration
 from timeball.client.transport.failover import Backoff
@@ -98,8 +99,11 @@ class SyncClient:
 
     def __init__(
         self,
-        urls: Sequence[str] | str = DEFAULT_URLS,
+        urls: Urls = None,
         *,
+        api_key: str | None = None,
+        api_key_file: FilePath | None = None,
+        ca_file: FilePath | None = None,
         timeout_ms: Duration = 30_000,
         attempt_timeout_ms: Duration = 5_000,
         connections: int = 100,
@@ -111,8 +115,9 @@ class SyncClient:
         pause: Callable[[float], None] = time.sleep,
         transport: Transport | None = None,
     ) -> None:
+        settings = resolve(urls, api_key, api_key_file, ca_file, use_environment=transport is None)
         self.stepped = Client(
-            urls,
+            settings,
             timeout_ms=timeout_ms,
             attempt_timeout_ms=attempt_timeout_ms,
             connections=connections,
@@ -121,7 +126,7 @@ class SyncClient:
             backoff=backoff,
             rng=rng,
             now_ms=monotonic_ms,
-            transport=transport or SyncTransport(connections, monotonic_ms, pause),
+            transport=transport or SyncTransport(connections, monotonic_ms, pause, settings.trust),
         )
 
     def __enter__(self) -> Self:

@@ -5,15 +5,16 @@ from __future__ import annotations
 import asyncio
 import functools
 import warnings
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import aclosing
 from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeVar, cast, get_args
 
 import click
 
-from timeball.client.api.base import DEFAULT_URLS, parse_urls
 from timeball.client.api.client import Client
+from timeball.client.api.connection import ConnectionSettings
 from timeball.client.cli import output
+from timeball.client.cli.options.connection import connection_options
 from timeball.client.cli.options.duration import Milliseconds
 from timeball.client.errors import TimeballError
 from timeball.client.messages import MAX_BATCH, MAX_INDEX, Consistency
@@ -26,7 +27,7 @@ T = TypeVar("T")
 class CliContext(NamedTuple):
     """The cluster to call and the output format, as given on the command line."""
 
-    urls: list[str]
+    connection: ConnectionSettings
     timeout_ms: int
     as_json: bool
 
@@ -34,7 +35,7 @@ class CliContext(NamedTuple):
         """Run `request` with a client. An API error ends the command with exit code 1."""
 
         async def run() -> T:
-            async with Client(self.urls, timeout_ms=self.timeout_ms) as client:
+            async with Client(self.connection, timeout_ms=self.timeout_ms) as client:
                 return await request(client)
 
         try:
@@ -76,31 +77,10 @@ def format_error(error: TimeballError) -> str:
     return " ".join("; ".join([error.detail or error.title, *missing]).split())
 
 
-def url_option(command: Callable[P, None]) -> Callable[P, None]:
-    """Add --url to a command, passed as its `urls` parameter."""
-    return click.option(
-        "--url",
-        "urls",
-        multiple=True,
-        envvar="TIMEBALL_URLS",
-        default=DEFAULT_URLS,
-        show_default=", ".join(DEFAULT_URLS),
-        help="URL of a node. Repeat, or separate URLs with commas. [env: TIMEBALL_URLS]",
-    )(command)
-
-
-def parse_node_urls(urls: Sequence[str]) -> list[str]:
-    """Parse the values of --url. Raises `click.BadParameter` for an invalid URL."""
-    try:
-        return parse_urls(",".join(urls))
-    except ValueError as error:
-        raise click.BadParameter(str(error), param_hint="--url") from error
-
-
 def with_client(command: Callable[Concatenate[CliContext, P], None]) -> Callable[P, None]:
     """Add the connection options and --json, and pass the command a `CliContext`."""
 
-    @url_option
+    @connection_options
     @click.option(
         "--timeout-ms",
         type=Milliseconds(1, 3_600_000),
@@ -112,11 +92,11 @@ def with_client(command: Callable[Concatenate[CliContext, P], None]) -> Callable
     @click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
     @functools.wraps(command)
     def wrapped(*args: P.args, **kwargs: P.kwargs) -> None:
-        urls = cast("tuple[str, ...]", kwargs.pop("urls"))
+        connection = cast("ConnectionSettings", kwargs.pop("connection"))
         timeout_ms = cast("int", kwargs.pop("timeout_ms"))
         as_json = cast("bool", kwargs.pop("as_json"))
         require_utf8(kwargs)
-        command(CliContext(parse_node_urls(urls), timeout_ms, as_json), *args, **kwargs)
+        command(CliContext(connection, timeout_ms, as_json), *args, **kwargs)
 
     return wrapped
 

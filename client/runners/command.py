@@ -16,9 +16,10 @@ import asyncio
 import logging
 import os
 import signal
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Any
 
+from timeball.client.api.connection import API_KEY_FILE_VARIABLE, API_KEY_VARIABLE
 from timeball.client.handlers.context import ExecutionContext, NonRetryable, RetryLater
 from timeball.client.runners.execution_env import environment, payload_json
 from timeball.client.runners.output import result_of, tail_text
@@ -64,6 +65,8 @@ class CommandRunner:
         grace_ms: Time between SIGTERM and SIGKILL when the command is stopped.
         retry_after_ms: Retry delay after exit code 75.
         fatal: Exit codes that fail the execution permanently.
+        extra_env: Additional environment variables. The command inherits this process's
+            variables, except `TIMEBALL_API_KEY` and `TIMEBALL_API_KEY_FILE`.
 
     Raises:
         ValueError: The command is empty, or a duration or `fatal` code is invalid.
@@ -77,6 +80,7 @@ class CommandRunner:
         grace_ms: Duration = 5_000,
         retry_after_ms: Duration = 30_000,
         fatal: Collection[int] = FATAL_EXITS,
+        extra_env: Mapping[str, str] | None = None,
     ) -> None:
         if not command.strip() or "\0" in command:
             raise ValueError("the command must not be empty or contain a NUL character")
@@ -90,6 +94,7 @@ class CommandRunner:
         self._grace_ms = duration_ms(grace_ms, "grace_ms")
         self._retry_after_ms = duration_ms(retry_after_ms, "retry_after_ms")
         self._fatal = frozenset(fatal)
+        self._extra_env = dict(extra_env or {})
 
     async def __call__(self, context: ExecutionContext) -> Any:
         """Run the command for one execution and return its output as the result."""
@@ -97,7 +102,7 @@ class CommandRunner:
         timeouts = attempt_timeouts(delivery.timeout_ms, self._timeout_ms, self._grace_ms)
         child = ProcessGroup.start(
             self._command,
-            {**os.environ, **environment(delivery)},
+            {**_inherited_environment(), **self._extra_env, **environment(delivery)},
             payload_json(delivery.payload) + b"\n",
         )
         try:
@@ -155,3 +160,8 @@ def _name(number: int) -> str:
 def _with_stderr(how: str, child: ProcessGroup) -> str:
     stderr = tail_text(child.stderr.kept, MAX_QUOTED_CHARACTERS)
     return f"{how}: {stderr}" if stderr else how
+
+
+def _inherited_environment() -> dict[str, str]:
+    hidden = (API_KEY_VARIABLE, API_KEY_FILE_VARIABLE)
+    return {name: value for name, value in os.environ.items() if name not in hidden}

@@ -12,6 +12,7 @@ from timeball.client.transport.failover import FailureKind
 from timeball.client.transport.flow import NoReply, Pause, Reply, Send, Steps
 from timeball.client.transport.http1 import Endpoints, closed_error, interrupted, unreachable
 from timeball.client.transport.scopes import PerLoop
+from timeball.client.transport.tls import TrustStore
 
 T = TypeVar("T")
 
@@ -39,8 +40,8 @@ class AsyncTransport:
     In each pool at most `connections` requests per `Lane` are in flight, not counting long polls.
     """
 
-    def __init__(self, connections: int) -> None:
-        endpoints = self._endpoints = Endpoints()
+    def __init__(self, connections: int, trust: TrustStore) -> None:
+        endpoints = self._endpoints = Endpoints(trust)
         self._pools = PerLoop(lambda: Pool(endpoints, connections))
         self._connections = connections
         self._closed = False
@@ -125,7 +126,7 @@ class AsyncTransport:
             try:
                 connection = await pool.connect(url, until_s)
             except OSError as error:
-                return unreachable(error)
+                return unreachable(error, self._endpoints.trust)
             if not self._closed:
                 return connection
             connection.close()

@@ -5,6 +5,7 @@ virtual time. A call makes a bounded number of attempts within its deadline:
 
     failure            next attempt                              may have been applied?
     UNREACHABLE        the next node, immediately                no
+    UNTRUSTED          the next node; none if all are untrusted  no
     NO_LEADER          the next node, immediately                no
     BROKEN             the next node, immediately                yes
     TIMED_OUT          the next node, immediately                yes
@@ -39,6 +40,7 @@ class FailureKind(enum.Enum):
     """A retryable failure of one attempt. The value completes a sentence about the node."""
 
     UNREACHABLE = "could not be reached"
+    UNTRUSTED = "failed TLS verification"
     NO_LEADER = "has no leader"
     BROKEN = "closed the connection before responding"
     TIMED_OUT = "did not respond in time"
@@ -58,6 +60,7 @@ class RetryRule(NamedTuple):
 
 RULES = {
     FailureKind.UNREACHABLE: RetryRule(at_once=True, maybe_applied=False),
+    FailureKind.UNTRUSTED: RetryRule(at_once=True, maybe_applied=False),
     FailureKind.NO_LEADER: RetryRule(at_once=True, maybe_applied=False),
     FailureKind.BROKEN: RetryRule(at_once=True, maybe_applied=True),
     FailureKind.TIMED_OUT: RetryRule(at_once=True, maybe_applied=True),
@@ -124,8 +127,8 @@ class Nodes:
     def failed(self, url: str, leader: str) -> None:
         """Move on from a failed node, to the leader that it named if that URL is configured.
 
-        Any other leader address (a container name, for example) is ignored: it may not be reachable
-        from here.
+        Any other leader address (a container name, for example) is ignored: it may not be
+        reachable from here, and it must never receive the API key.
         """
         if leader in self.urls and leader != url:
             self.preferred = leader
@@ -156,6 +159,7 @@ class Attempts:
         self._rng = rng
         self._deadline_ms = deadline_ms
         self._pauses = 0
+        self._untrusted: tuple[str, ...] = ()
         self._tried = {self.url}
         self._retry_afters_ms: list[int] = []
 
@@ -170,6 +174,10 @@ class Attempts:
         if self._direct and failure is not FailureKind.OVERLOADED:
             self._nodes.avoid(self._direct, now_ms)
         self._direct = ""
+        if failure is FailureKind.UNTRUSTED and self.url not in self._untrusted:
+            self._untrusted += (self.url,)
+            if len(self._untrusted) == len(self._nodes.urls):
+                return None
         pause_ms = 0
         fresh = self._untried()
         if rule.at_once and fresh:

@@ -36,6 +36,15 @@ _INDEX_DIGITS = len(str(MAX_INDEX))
 encode = msgspec.msgpack.Encoder(enc_hook=encode_time).encode
 
 
+class Secret(str):
+    """A string whose repr is masked, so that it stays out of logged objects and tracebacks."""
+
+    __slots__ = ()
+
+    def __repr__(self) -> str:
+        return "'<hidden>'"
+
+
 class Lane(enum.IntEnum):
     """Which connections a request uses. Requests never wait for those of another lane."""
 
@@ -117,7 +126,7 @@ class Reply(NamedTuple):
 
 
 class NoReply(NamedTuple):
-    """Why there was no response: UNREACHABLE, BROKEN or TIMED_OUT, and the cause."""
+    """Why there was no response: UNREACHABLE, UNTRUSTED, BROKEN or TIMED_OUT, and the cause."""
 
     failure: FailureKind
     cause: str
@@ -131,6 +140,8 @@ class Policy(NamedTuple):
     rng: Random
     now_ms: Callable[[], int]
     seen: SeenIndex
+    authorization: Secret | None = None
+    """The value of the `Authorization` header."""
 
 
 Steps = Generator[Send | Pause, Reply | NoReply | None, T]
@@ -156,7 +167,10 @@ def flow(call: Call[T], policy: Policy, timeout_ms: int, attempt_timeout_ms: int
     direct = call.writes and lane is Lane.CALLS
     attempts = Attempts(policy.nodes, policy.backoff, policy.rng, deadline_ms, direct=direct)
     headers, path = _headers(call), call.path
+    if policy.authorization is not None:
+        headers["Authorization"] = policy.authorization
     error: errors.TimeballError | None = None
+    untrusted: errors.TimeballError | None = None
     while True:
         left_ms, seen_before = max(1, deadline_ms - now_ms), policy.seen.value
         attempt_ms = min(attempt_limit_ms, left_ms)
@@ -178,10 +192,14 @@ def flow(call: Call[T], policy: Policy, timeout_ms: int, attempt_timeout_ms: int
         failure, error = classify(reply, attempts.url)
         if failure is None:
             assert isinstance(reply, Reply)
-            raise _rejection_error(error, reply, attempts, call)
+            raise _rejection_error(with_key_hint(error, policy), reply, attempts, call)
         now_ms = policy.now_ms()
         if earlier and isinstance(reply, NoReply) and now_ms >= deadline_ms - 1:
             error = earlier  # the deadline cut this attempt short: the earlier one knows the cause
+        if failure is FailureKind.UNTRUSTED:
+            untrusted = error
+        elif failure is FailureKind.UNREACHABLE and untrusted:
+            error = untrusted  # a node that is down must not hide the problem with the others
         if (
             failure is FailureKind.BEHIND
             and call.strong_path
@@ -249,7 +267,10 @@ def _headers(call: Call[Any]) -> dict[str, str]:
 def classify(reply: Reply | NoReply, url: str) -> tuple[FailureKind | None, errors.TimeballError]:
     """Return a failed attempt's kind (None if it is not retryable) and its exception."""
     if isinstance(reply, NoReply):
-        return reply.failure, errors.Unavailable(f"{url} {reply.failure.value}: {reply.cause}")
+        detail = f"{url} {reply.failure.value}: {reply.cause}"
+        if reply.failure is FailureKind.BROKEN and url.startswith("http:"):
+            detail += "; if this node uses TLS, its URL must begin with https://"
+        return reply.failure, errors.Unavailable(detail)
     error = _error(reply, url)
     return _FAILURE_KINDS.get(type(error)), error
 
@@ -308,7 +329,8 @@ def _rejection_error(
         return error
     from_proxy = type(error) is errors.TimeballError
     by_state = isinstance(error, errors.PreconditionFailed | errors.Conflict | errors.NotFound)
-    if not (from_proxy or (by_state and call.repeat is not Repeat.ALWAYS_SAFE)):
+    by_key = isinstance(error, errors.ACCESS_ERRORS)  # it may have been revoked meanwhile
+    if not (from_proxy or by_key or (by_state and call.repeat is not Repeat.ALWAYS_SAFE)):
         return error
     unknown = errors.OutcomeUnknown(
         f"{call.method} {call.path} may have been applied by an attempt whose response was lost; "
@@ -316,6 +338,16 @@ def _rejection_error(
     )
     unknown.__cause__ = error
     return unknown
+
+
+def with_key_hint(error: errors.TimeballError, policy: Policy) -> errors.TimeballError:
+    """Return `error`, adding how to configure an API key if one is required and none is set."""
+    if isinstance(error, errors.Unauthenticated) and policy.authorization is None:
+        return errors.Unauthenticated(
+            "the cluster requires an API key, but none is configured; set TIMEBALL_API_KEY or "
+            "TIMEBALL_API_KEY_FILE, or pass api_key or --api-key-file"
+        )
+    return error
 
 
 def _exhausted_error(

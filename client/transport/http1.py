@@ -13,6 +13,7 @@ from yarl import URL
 
 from timeball.client.transport.failover import FailureKind
 from timeball.client.transport.flow import NoReply, Reply, Send
+from timeball.client.transport.tls import TrustStore
 
 MAX_RESPONSE_BYTES = 128 * 1024 * 1024
 """Largest response: a full claim of full payloads is a little over 64 MiB."""
@@ -59,19 +60,16 @@ class Endpoint(NamedTuple):
 class Endpoints(dict[str, Endpoint]):
     """The endpoints of one client by base URL, each parsed on first use, and their TLS context."""
 
-    _tls: ssl.SSLContext | None = None
+    def __init__(self, trust: TrustStore) -> None:
+        self.trust = trust
 
     def __missing__(self, base: str) -> Endpoint:
         endpoint = self[base] = Endpoint.parse(base)
         return endpoint
 
     def tls(self) -> ssl.SSLContext:
-        """Return the context that verifies servers against the system's certificates."""
-        if self._tls is None:
-            context = ssl.create_default_context()
-            context.set_alpn_protocols(["http/1.1"])
-            self._tls = context
-        return self._tls
+        """Return the context that verifies the nodes' certificates."""
+        return self.trust.context()
 
 
 class BadResponse(OSError):
@@ -201,17 +199,14 @@ def _epoch_s(date: bytes) -> int | None:
         return None
 
 
-def unreachable(error: OSError) -> NoReply:
+def unreachable(error: OSError, trust: TrustStore) -> NoReply:
     """Describe a failure to connect: nothing was sent."""
     if isinstance(error, TimeoutError):
         cause = "connecting timed out"
     elif isinstance(error, ConnectionRefusedError):
         cause = "connection refused"
     elif isinstance(error, ssl.SSLCertVerificationError):
-        cause = (
-            f"its certificate is not trusted ({error.verify_message}); "
-            "for a private authority, set SSL_CERT_FILE"
-        )
+        return NoReply(FailureKind.UNTRUSTED, trust.explain(error))
     elif isinstance(error, ssl.SSLError):
         cause = f"the TLS handshake failed ({error.reason}); check that this port serves https"
     else:

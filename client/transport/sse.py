@@ -23,6 +23,7 @@ from timeball.client.transport.flow import (
     classify,
     pausing,
     target,
+    with_key_hint,
 )
 
 SILENCE_MS = 15_000
@@ -139,6 +140,8 @@ class EventFollower:
             path = target("/v1/events", query)
             attempt_limit_ms = max(1, min(SILENCE_MS, deadline_ms - now_ms()))
             headers = {"Accept": f"{EVENT_STREAM}, application/problem+json"}
+            if self._policy.authorization is not None:
+                headers["Authorization"] = self._policy.authorization
             found = await self._transport.open(
                 Send(attempts.url, "GET", path, headers, None, attempt_limit_ms)
             )
@@ -152,7 +155,7 @@ class EventFollower:
                     raise _longest_history(gone)
                 failure = FailureKind.BEHIND
             if failure is None:
-                raise error
+                raise with_key_hint(error, self._policy)
             following = attempts.after(
                 failure, now_ms(), retry_after_ms=error.retry_after_ms, leader=error.leader
             )

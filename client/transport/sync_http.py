@@ -26,6 +26,7 @@ from timeball.client.transport.http1 import (
 )
 from timeball.client.transport.scopes import PerProcess
 from timeball.client.transport.sse import SILENCE_MS
+from timeball.client.transport.tls import TrustStore
 
 T = TypeVar("T")
 
@@ -68,11 +69,12 @@ class SyncTransport:
         connections: int,
         now_ms: Callable[[], int],
         pause: Callable[[float], None],
+        trust: TrustStore,
     ) -> None:
         self._connections = connections
         self._now_ms = now_ms
         self._pause = pause
-        self._endpoints = Endpoints()
+        self._endpoints = Endpoints(trust)
         self._pools = PerProcess(_Pool)
         self._closed = False
 
@@ -99,7 +101,7 @@ class SyncTransport:
         try:
             sock = self._take(pool, send.url) or self._connect(send)
         except OSError as error:
-            return unreachable(error)
+            return unreachable(error, self._endpoints.trust)
         response = Response()
         reusable = False
         try:
@@ -122,7 +124,7 @@ class SyncTransport:
         try:
             sock = self._connect(send)
         except OSError as error:
-            return unreachable(error)
+            return unreachable(error, self._endpoints.trust)
         response = Response()
         stream = None
         try:

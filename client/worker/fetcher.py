@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from timeball.client.api.client import Client
-from timeball.client.errors import InvalidRequest, NotFound, TimeballError
+from timeball.client.errors import ACCESS_ERRORS, InvalidRequest, NotFound, TimeballError
 from timeball.client.messages import MAX_BATCH, Claimed, Instruction
 from timeball.client.transport.failover import Backoff
 from timeball.client.worker.heartbeats import LeaseKeeper
@@ -205,7 +205,7 @@ class Fetcher:
                     tags=env.tags,
                     **self._claim_options,
                 )
-            except (NotFound, InvalidRequest):
+            except (NotFound, InvalidRequest, *ACCESS_ERRORS):
                 raise
             except TimeballError as error:
                 log.warning("a claim on queue %r failed, retrying: %s", self._queue, error)
@@ -307,6 +307,8 @@ class Fetcher:
         await asyncio.wait(cancelled)
         try:
             await self._env.client.withdraw_claims(request_ids, timeout_ms=WITHDRAW_MS)
+        except ACCESS_ERRORS as error:
+            self._env.failed(error)
         except TimeballError as error:
             log.warning("could not withdraw claims; their leases, if any, expire: %s", error)
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import partial
 
 from timeball.client.api.client import Client
-from timeball.client.errors import TimeballError
+from timeball.client.errors import ACCESS_ERRORS, TimeballError
 from timeball.client.handlers.context import post
 from timeball.client.messages import Beat, Heartbeat, Instruction
 from timeball.client.transport.failover import Backoff
@@ -28,8 +28,8 @@ class LeaseKeeper:
     """Sends the heartbeats of all leases, with at most one request in flight.
 
     The callbacks run in the worker's loop. `interrupted` gets a lease that was lost or whose job
-    was cancelled, `wanted` a buffered one that an idle worker could run. Except for `run`, the
-    methods may be called from any thread.
+    was cancelled, `wanted` a buffered one that an idle worker could run, and `denied` the
+    rejection of the API key. Except for `run`, the methods may be called from any thread.
     """
 
     def __init__(
@@ -38,6 +38,7 @@ class LeaseKeeper:
         interrupted: Callable[[Lease], None],
         wanted: Callable[[Lease], None],
         instructed: Callable[[Instruction], None],
+        denied: Callable[[Exception], None],
     ) -> None:
         self.leases: dict[int, Lease] = {}
         """By token."""
@@ -45,6 +46,7 @@ class LeaseKeeper:
         self._interrupted = interrupted
         self._wanted = wanted
         self._instructed = instructed
+        self._denied = denied
         self._loop = asyncio.get_running_loop()
         self._clock = clock_of(self._loop)
         self._beating = False
@@ -113,6 +115,11 @@ class LeaseKeeper:
         beats = [lease.next_beat(sent_ms) for lease in due]
         try:
             responses = await client.heartbeat(beats, timeout_ms=timeout_ms)
+        except ACCESS_ERRORS as error:
+            for lease in due:
+                lease.beat_due_ms = NEVER_MS
+            post(self._loop, self._denied, error)
+            return
         except TimeballError as error:
             log.warning("%d heartbeats failed: %s", len(due), error)
             pause_ms = Backoff(50, max(50, timeout_ms // 2)).draw_ms(self._failures, client.rng)

@@ -1,7 +1,7 @@
 """Sends a worker's reports in batches, and repeats them until they are acknowledged.
 
-The token makes a report safe to repeat, so a worker never gives up on one while it runs. Leases
-are kept alive until their report is acknowledged. A worker stops claiming while
+The token makes a report safe to repeat, so a worker gives up on one only if its API key is
+rejected. Leases are kept alive until their report is acknowledged. A worker stops claiming while
 `MAX_UNACKNOWLEDGED` reports are outstanding, which bounds its memory and the work that a crash
 repeats.
 """
@@ -19,7 +19,7 @@ from typing import Any, Generic, TypeVar
 import msgspec
 
 from timeball.client.api.client import Client
-from timeball.client.errors import TimeballError
+from timeball.client.errors import ACCESS_ERRORS, TimeballError
 from timeball.client.handlers.outcomes import RemoteError, ResultNotStored, failed
 from timeball.client.messages import MAX_BATCH, Failure, Hold, Report, Success
 from timeball.client.transport.failover import Backoff
@@ -34,7 +34,7 @@ _REJECTED = (400, 413, 422)
 
 Item = TypeVar("Item")
 Responses = Sequence[Report] | TimeballError
-"""One response per lease, or the rejection of a single lease's report."""
+"""One response per lease, the rejection of a single lease's report, or that of the API key."""
 
 
 class ReportQueue(Generic[Item]):
@@ -90,6 +90,10 @@ class ReportQueue(Generic[Item]):
         while responses is None:
             try:
                 responses = await self._send(items)
+            except ACCESS_ERRORS as error:
+                self._in_flight -= len(items)
+                self._settled(leases, error)
+                return
             except TimeballError as error:
                 if error.http_status in _REJECTED:
                     responses = error
@@ -109,7 +113,7 @@ class Reporter:
     """Reports starts and outcomes, and counts and logs them.
 
     `describe` names the handler of a lease. `started` gets a lease and whether the cluster has
-    committed its start.
+    committed its start. `denied` gets the rejection of the API key.
     """
 
     def __init__(
@@ -121,11 +125,13 @@ class Reporter:
         *,
         describe: Callable[[Lease], str],
         started: Callable[[Lease, bool], None],
+        denied: Callable[[Exception], None],
     ) -> None:
         self._keeper = keeper
         self._counts = counts
         self._describe = describe
         self._started = started
+        self._denied = denied
         self._waiters: dict[Callable[[], None], None] = {}
         settle, rng = self._settle, client.rng
         self._starts = ReportQueue[Hold](client.start, self._settle_starts, 0, rng)
@@ -216,7 +222,7 @@ class Reporter:
         self._acknowledged()
 
     def _settle_successes(self, leases: list[Lease], responses: Responses) -> None:
-        if isinstance(responses, TimeballError):
+        if isinstance(responses, TimeballError) and not isinstance(responses, ACCESS_ERRORS):
             self.fail(leases[0], ResultNotStored(f"the cluster rejected it ({responses})"))
         else:
             self._settle("completed", leases, responses)
@@ -225,7 +231,12 @@ class Reporter:
         """Count acknowledgements. "finished" and "unknown" mean that it ended before: no error."""
         for lease in leases:
             self._keeper.drop(lease)
-        if isinstance(responses, TimeballError):
+        if isinstance(responses, ACCESS_ERRORS):
+            self._denied(responses)
+            for lease in leases:
+                log.warning("cannot report %s, so its lease expires", self._describe(lease))
+            refused = len(leases)
+        elif isinstance(responses, TimeballError):
             name = self._describe(leases[0])
             log.error("the report of %s was rejected, so its lease expires: %s", name, responses)
             refused = 1

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from timeball.client.api.client import Client
+from timeball.client.errors import ACCESS_ERRORS
 from timeball.client.handlers.context import ExecutionContext, Signal
 from timeball.client.handlers.exits import contain_exits
 from timeball.client.messages import Instruction
@@ -50,6 +51,8 @@ class WorkerOptions(NamedTuple):
     tags: tuple[str, ...]
     middleware: Sequence[HandlerMiddleware]
     wall_clock_ms: Callable[[], int]
+    owns_client: bool
+    """Whether the worker created its client, and therefore closes it."""
 
 
 class Session:
@@ -67,6 +70,7 @@ class Session:
         """For a stop that the cluster or a signal requests."""
         self.ended = Signal()
         self._client = client
+        self._owns_client = options.owns_client
         self._name = options.name
         self._lease_ms = options.lease_ms
         self._queues = queues
@@ -80,6 +84,7 @@ class Session:
             interrupted=lambda lease: self._fetchers[lease.queue].runner.interrupt(lease),
             wanted=lambda lease: self._fetchers[lease.queue].release_buffer(),
             instructed=self._instructed,
+            denied=self._fail,
         )
         self._reporter = reporter = Reporter(
             client,
@@ -88,6 +93,7 @@ class Session:
             options.gather_ms,
             describe=self._describe,
             started=lambda lease, ok: self._fetchers[lease.queue].runner.start_settled(lease, ok),
+            denied=self._fail,
         )
         running = RunnerEnvironment(
             keeper,
@@ -141,6 +147,12 @@ class Session:
             self.request_stop(self.grace_ms)
 
     def _fail(self, error: BaseException) -> None:
+        if self._error is None and isinstance(error, ACCESS_ERRORS):
+            log.error(
+                "worker %s was denied access and will exit when its running handlers end: %s",
+                self._name,
+                error,
+            )
         self._error = self._error or error
         self.request_stop(self.grace_ms)
 
@@ -152,6 +164,10 @@ class Session:
         )
 
     async def _run(self) -> None:
+        async with self._client if self._owns_client else contextlib.nullcontext():
+            await self._work()
+
+    async def _work(self) -> None:
         contain_exits(self.loop)
         fetchers = list(self._fetchers.values())
         services = [self.loop.create_task(self._keeper.run())]

@@ -87,7 +87,7 @@ class Watchdog:
 
     async def _stand_in(self, since_ms: int) -> None:
         warned, withdraw_at_ms = False, since_ms + self._withdraw_after_ms
-        async with Client(self._client.direct_urls) as client:
+        async with Client(self._client.connection_settings) as client:
             while self._is_unresponsive():
                 self._keeper.expire_overdue()
                 if due := self._keeper.due():

@@ -18,6 +18,7 @@ from types import TracebackType
 from typing import Any, NoReturn, Self
 
 from timeball.client.api.client import Client
+from timeball.client.api.connection import FilePath
 from timeball.client.api.job_keywords import as_tags
 from timeball.client.handlers.context import ExecutionContext, post
 from timeball.client.handlers.executors import Handler, RunIn, check_importable, handling
@@ -41,7 +42,8 @@ class Worker:
     milliseconds or timedeltas.
 
     Args:
-        client: An asynchronous `Client`, also for handlers that are plain functions.
+        client: An asynchronous `Client`, also for handlers that are plain functions. If it is
+            omitted, the worker creates and closes its own.
         queue: The queue that `handler` serves.
         handler: A plain or async function that takes an `ExecutionContext`.
         tasks: Functions decorated with `@task`.
@@ -61,6 +63,7 @@ class Worker:
             host-pid-random.
         tags: The worker's capabilities. It receives only jobs whose `requires` are all among them.
         wall_clock_ms: For tests: the wall clock, in epoch milliseconds.
+        urls, api_key, api_key_file, ca_file: As for `Client`, if `client` is omitted.
 
     Raises:
         TypeError: A handler or task cannot run as configured.
@@ -69,7 +72,7 @@ class Worker:
 
     def __init__(
         self,
-        client: Client,
+        client: Client | None = None,
         queue: str | None = None,
         handler: Handler | None = None,
         *,
@@ -84,7 +87,18 @@ class Worker:
         name: str | None = None,
         tags: Sequence[str] = (),
         wall_clock_ms: Callable[[], int] | None = None,
+        urls: Sequence[str] | str | None = None,
+        api_key: str | None = None,
+        api_key_file: FilePath | None = None,
+        ca_file: FilePath | None = None,
     ) -> None:
+        owns_client = client is None
+        if client is None:
+            client = Client(urls, api_key=api_key, api_key_file=api_key_file, ca_file=ca_file)
+        elif any(given is not None for given in (urls, api_key, api_key_file, ca_file)):
+            raise TypeError(
+                "with a client, pass urls, api_key, api_key_file and ca_file to Client, not Worker"
+            )
         if not isinstance(client, Client):
             raise TypeError(
                 f"Worker needs the asynchronous Client, got {type(client).__name__}: use "
@@ -104,6 +118,7 @@ class Worker:
             as_tags("tags", tags),
             middleware,
             wall_clock_ms or defaults.wall_clock_ms,
+            owns_client,
         )
         self._queues: dict[str, QueueOptions] = {}
         self._counts: Counter[str] = Counter()
@@ -194,8 +209,13 @@ class Worker:
         """Work until SIGTERM, SIGINT, `stop` or an instruction to terminate.
 
         A second signal ends the grace period at once. Outside the main thread no signals arrive:
-        call `stop`. Raises `NotFound` if the cluster does not serve the queue and `InvalidRequest`
-        if it rejects the claims, after a graceful stop.
+        call `stop`. `grace_ms` is how long running handlers may continue after that.
+
+        Raises (after a graceful stop):
+            Unauthenticated: The API key is missing, unknown, expired or revoked.
+            PermissionDenied: The key may not work on one of the queues.
+            NotFound: The cluster does not serve one of the queues.
+            InvalidRequest: The cluster rejects the worker's claims.
         """
         grace_ms = duration_ms(grace_ms, "grace_ms")
         session = self._start()

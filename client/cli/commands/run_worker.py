@@ -13,7 +13,9 @@ from typing import Any, NamedTuple
 import click
 
 from timeball.client.api.client import Client
-from timeball.client.cli.context import format_error, parse_node_urls, require_utf8, url_option
+from timeball.client.api.connection import ConnectionSettings
+from timeball.client.cli.context import format_error, require_utf8
+from timeball.client.cli.options.connection import connection_options
 from timeball.client.cli.options.documents import read_text
 from timeball.client.cli.options.duration import DURATION
 from timeball.client.errors import TimeballError
@@ -32,7 +34,7 @@ LEASE_MS = (500, 3_600_000)
 class WorkerOptions(NamedTuple):
     """The settings passed to `Worker`."""
 
-    urls: list[str]
+    connection: ConnectionSettings
     queue: str
     concurrency: int
     lease_ms: int
@@ -87,6 +89,12 @@ class WorkerOptions(NamedTuple):
     help="With --exec: time between SIGTERM and SIGKILL when a command is stopped. [default: 5s]",
 )
 @click.option(
+    "--pass-api-key",
+    is_flag=True,
+    help="With --exec: give the command this worker's API key, URLs and CA file as environment "
+    "variables. By default the key is removed from its environment.",
+)
+@click.option(
     "--header",
     "headers",
     multiple=True,
@@ -128,9 +136,9 @@ class WorkerOptions(NamedTuple):
 )
 @click.option("--quiet", is_flag=True, help="Do not log a line for each execution.")
 @log_format_option
-@url_option
+@connection_options
 def worker(
-    urls: Sequence[str],
+    connection: ConnectionSettings,
     command: str | None,
     target: str | None,
     quiet: bool,
@@ -158,12 +166,10 @@ def worker(
         raise click.BadParameter("the lease must be between 500ms and 1h", param_hint="--lease")
     if (command is None) == (target is None):
         raise click.UsageError("specify exactly one of --exec COMMAND and --http URL")
-    settings = WorkerOptions(
-        parse_node_urls(urls), queue, concurrency, lease_ms, drain_ms, name, tags
-    )
+    settings = WorkerOptions(connection, queue, concurrency, lease_ms, drain_ms, name, tags)
     _configure_logging(log_format, quiet)
     if command is not None:
-        runner: CommandRunner | WebhookRunner = _command_runner(command, **options)
+        runner: CommandRunner | WebhookRunner = _command_runner(command, connection, **options)
     else:
         assert target is not None
         runner = _webhook_runner(target, concurrency, **options)
@@ -177,7 +183,7 @@ async def _work(settings: WorkerOptions, runner: CommandRunner | WebhookRunner) 
     entered: AbstractAsyncContextManager[Handler] = (
         runner if isinstance(runner, WebhookRunner) else nullcontext(runner)
     )
-    async with Client(settings.urls) as client, entered as handler:
+    async with Client(settings.connection) as client, entered as handler:
         _log.info("working on queue %r, %d at a time", settings.queue, settings.concurrency)
         await Worker(
             client,
@@ -191,7 +197,13 @@ async def _work(settings: WorkerOptions, runner: CommandRunner | WebhookRunner) 
 
 
 def _command_runner(
-    command: str, *, grace_ms: int | None, fatal: tuple[int, ...], **options: Any
+    command: str,
+    connection: ConnectionSettings,
+    *,
+    grace_ms: int | None,
+    fatal: tuple[int, ...],
+    pass_api_key: bool,
+    **options: Any,
 ) -> CommandRunner:
     _reject_options(options, "requires --http", "headers", "headers_file", "ca")
     keywords = {key: options[key] for key in ("timeout_ms", "retry_after_ms")}
@@ -199,6 +211,10 @@ def _command_runner(
         keywords["grace_ms"] = grace_ms
     if fatal:
         keywords["fatal"] = fatal
+    if pass_api_key:
+        if connection.api_key is None:
+            raise click.UsageError("--pass-api-key requires an API key, but none is configured")
+        keywords["extra_env"] = connection.as_environment()
     try:
         return CommandRunner(command, **keywords)
     except ValueError as error:
@@ -217,7 +233,7 @@ def _webhook_runner(
     ca: str | None,
     **options: Any,
 ) -> WebhookRunner:
-    _reject_options(options, "requires --exec", "grace_ms")
+    _reject_options(options, "requires --exec", "grace_ms", "pass_api_key")
     try:
         parse_url(url)
     except ValueError as error:
@@ -266,8 +282,8 @@ def read_headers(given: Sequence[str], file: Path | None) -> dict[str, str]:
 def _reject_options(options: dict[str, Any], why: str, *names: str) -> None:
     shown = {"grace_ms": "--kill-grace", "headers": "--header", "headers_file": "--headers-file"}
     for name in names:
-        if options.get(name) not in (None, ()):
-            raise click.UsageError(f"{shown.get(name, '--' + name)} {why}")
+        if options.get(name) not in (None, ()) and options[name] is not False:
+            raise click.UsageError(f"{shown.get(name, '--' + name.replace('_', '-'))} {why}")
 
 
 def _configure_logging(log_format: LogFormat, quiet: bool) -> None:

@@ -20,7 +20,7 @@ from timeball.client import (
     TimeballError,
     Unavailable,
 )
-from timeball.client.api.base import parse_urls
+from timeball.client.api.connection import parse_urls
 from timeball.client.messages import MAX_BATCH
 from timeball.client.transport import http1
 

@@ -222,7 +222,7 @@ def test_what_cannot_be_encoded_is_an_invalid_request() -> None:
 
 def test_a_node_that_is_behind_is_left_for_another_at_once() -> None:
     behind = problem("not-caught-up", 503, retry_after="1")
-    drive = Drive(READ._replace(answer=JobCancelled), behind, DONE)
+    drive = Drive(READ._replace(response_type=JobCancelled), behind, DONE)
     assert [send.url for send in drive.sent] == ["http://a", "http://b"]
     assert not drive.paused
     with pytest.raises(errors.NotCaughtUp):

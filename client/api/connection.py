@@ -1,0 +1,207 @@
+"""Resolves a client's node URLs, API key and CA file from its arguments and the environment.
+
+An argument overrides its environment variable. An empty variable counts as unset, and an empty
+argument means "none, whatever the environment says". No error of this module contains the key.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import os
+import re
+import warnings
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from yarl import URL
+
+from timeball.client.messages.text import decode_text
+from timeball.client.times import caller_level
+from timeball.client.transport.flow import Secret
+from timeball.client.transport.tls import TrustStore
+
+DEFAULT_URLS = ("http://127.0.0.1:7001", "http://127.0.0.1:7002", "http://127.0.0.1:7003")
+"""The addresses of `timeball dev`."""
+MAX_URLS = 32
+MAX_KEY_FILE_BYTES = 16 * 1024
+
+URLS_VARIABLE = "TIMEBALL_URLS"
+API_KEY_VARIABLE = "TIMEBALL_API_KEY"
+API_KEY_FILE_VARIABLE = "TIMEBALL_API_KEY_FILE"
+CA_FILE_VARIABLE = "TIMEBALL_CA_FILE"
+
+_KEY = re.compile(r"[A-Za-z0-9._~+/-]{1,1024}=*")
+"""What a Bearer credential may contain (RFC 6750). This also rules out header injection."""
+_MAY_BE_A_KEY = re.compile(r"[\w-]{24,}")
+
+FilePath = str | os.PathLike[str]
+
+
+class InsecureKeyWarning(UserWarning):
+    """An API key will be sent unencrypted to a host other than this machine."""
+
+
+@dataclass(frozen=True)
+class ConnectionSettings:
+    """Where a cluster is and how to authenticate to it. Build it with `resolve`."""
+
+    urls: tuple[str, ...]
+    api_key: Secret | None
+    trust: TrustStore
+
+    def as_environment(self) -> dict[str, str]:
+        """Return the variables that give another process the same access, including the key."""
+        return {
+            URLS_VARIABLE: ",".join(self.urls),
+            API_KEY_VARIABLE: self.api_key or "",
+            CA_FILE_VARIABLE: str(self.trust.ca_file or ""),
+        }
+
+
+Urls = Sequence[str] | str | ConnectionSettings | None
+"""The `urls` argument of a client. Resolved settings are used as they are."""
+
+
+def resolve(
+    urls: Urls,
+    api_key: str | None = None,
+    api_key_file: FilePath | None = None,
+    ca_file: FilePath | None = None,
+    *,
+    use_environment: bool = True,
+) -> ConnectionSettings:
+    """Combine arguments with the environment. Raises ValueError, naming the setting."""
+    if isinstance(urls, ConnectionSettings):
+        return urls
+    environ: Mapping[str, str] = os.environ if use_environment else {}
+    key = _find_key(api_key, api_key_file, environ)
+    if urls is not None:
+        bases = parse_urls(urls)
+    elif listed := environ.get(URLS_VARIABLE, "").split():
+        try:
+            bases = parse_urls(",".join(listed))
+        except ValueError as error:
+            raise ValueError(f"{URLS_VARIABLE}: {error}") from None
+    elif key is not None:  # any local user could be listening on the default ports
+        raise ValueError(
+            "an API key is set but no node URL is, and a key is never sent to the default "
+            f"addresses; set {URLS_VARIABLE}, or pass urls or --url"
+        )
+    else:
+        bases = list(DEFAULT_URLS)
+    trust = _trust_store(ca_file, environ)
+    if key is not None:
+        _warn_if_unencrypted(bases)
+    return ConnectionSettings(tuple(bases), key, trust)
+
+
+def parse_urls(urls: Sequence[str] | str) -> list[str]:
+    """Parse nodes' base URLs (a sequence, or one string with commas); raises ValueError."""
+    given = urls.split(",") if isinstance(urls, str) else urls
+    bases = [text.strip().rstrip("/") for text in given if text.strip()]
+    if not 1 <= len(bases) <= MAX_URLS:
+        raise ValueError(f"expected 1 to {MAX_URLS} node URLs, got {len(bases)}")
+    for base in bases:
+        _check_url(base)
+    return bases
+
+
+def _check_url(base: str) -> None:
+    if "@" in base.partition("://")[2].partition("/")[0]:  # not quoted: it may hold a password
+        raise ValueError("a node URL must not contain a user name or password")
+    shown = _masked(base)
+    try:
+        url = URL(base)
+        host = (url.raw_host or "").encode("idna")
+    except ValueError:
+        raise ValueError(f"the URL {shown!r} has an invalid host or port") from None
+    if not host or url.scheme not in ("http", "https"):
+        raise ValueError(f"not an http or https URL: {shown!r}; write it as {DEFAULT_URLS[0]}")
+    if url.query_string or url.fragment:
+        raise ValueError(f"a node URL must not have a query or a fragment: {shown!r}")
+
+
+def _masked(text: str) -> str:
+    """Hide a key that was given in place of a path or URL, or in a URL's query."""
+    if _MAY_BE_A_KEY.fullmatch(text.strip()):
+        return "<hidden: it looks like an API key>"
+    return re.sub(r"(?s)([?#]).+", r"\1…", text)
+
+
+def _find_key(key: str | None, file: FilePath | None, environ: Mapping[str, str]) -> Secret | None:
+    key_source, file_source = "the API key", "the API key file"
+    if key is None and file is None:
+        key_source, file_source = API_KEY_VARIABLE, API_KEY_FILE_VARIABLE
+        key, file = environ.get(key_source), environ.get(file_source)
+    if key and file:
+        raise ValueError(f"both {key_source} and {file_source} are set; use only one")
+    if file:
+        return _read_key(file, file_source)
+    if key is not None and not isinstance(key, str):
+        raise TypeError(f"api_key must be a string, got {type(key).__name__}")
+    if not key:
+        return None
+    if os.path.isfile(key):
+        raise ValueError(
+            f"{key_source} is the name of a file; pass a key file as api_key_file, "
+            f"--api-key-file or {API_KEY_FILE_VARIABLE}"
+        )
+    return _checked_key(key, key_source)
+
+
+def _read_key(file: FilePath, source: str) -> Secret:
+    source = f"{source} {_masked(os.fspath(file))!r}"
+    try:
+        with open(os.path.expanduser(file), "rb") as opened:
+            text = decode_text(opened.read(MAX_KEY_FILE_BYTES))
+    except (OSError, ValueError) as error:
+        why = error.strerror if isinstance(error, OSError) else error
+        raise ValueError(f"cannot read {source}: {why}") from None
+    lines = [line for line in map(str.strip, text.split("\n")) if line and line[0] != "#"]
+    if len(lines) != 1:
+        raise ValueError(f"{source} must contain one line with the key, but has {len(lines)}")
+    return _checked_key(lines[0], source)
+
+
+def _checked_key(text: str, source: str) -> Secret:
+    key = Secret(text.removeprefix("\ufeff").strip())  # as `$(cat FILE)` leaves them
+    if not _KEY.fullmatch(key):
+        raise ValueError(
+            f"{source} is malformed: give only the key, without quotes, spaces or a label"
+        )
+    return key
+
+
+def _trust_store(ca_file: FilePath | None, environ: Mapping[str, str]) -> TrustStore:
+    source = "the CA file"
+    if ca_file is None:
+        source, ca_file = CA_FILE_VARIABLE, environ.get(CA_FILE_VARIABLE)
+    if not ca_file:
+        return TrustStore()
+    try:
+        return TrustStore(Path(os.path.expanduser(ca_file)).absolute())
+    except (OSError, ValueError) as error:
+        why = error.strerror if isinstance(error, OSError) else error
+        raise ValueError(f"cannot load {source} {_masked(os.fspath(ca_file))!r}: {why}") from None
+
+
+def _warn_if_unencrypted(bases: Sequence[str]) -> None:
+    urls = {base: URL(base) for base in bases}
+    exposed = [
+        base for base, url in urls.items() if url.scheme == "http" and not _is_loopback(url.host)
+    ]
+    if exposed:
+        warnings.warn(
+            f"the API key will be sent unencrypted to {', '.join(exposed)}, where anyone on the "
+            "network path can read it; enable TLS and use https://",
+            InsecureKeyWarning,
+            stacklevel=caller_level(),
+        )
+
+
+def _is_loopback(host: str | None) -> bool:
+    try:
+        return ipaddress.ip_address(host or "").is_loopback
+    except ValueError:
+        return host in ("localhost", "localhost.")

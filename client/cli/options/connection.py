@@ -1,0 +1,78 @@
+"""The options that say where a cluster is and how to authenticate to it."""
+
+from __future__ import annotations
+
+import functools
+import warnings
+from collections.abc import Callable
+from typing import Any
+
+import click
+from click.core import ParameterSource
+
+from timeball.client.api.connection import DEFAULT_URLS, ConnectionSettings, parse_urls, resolve
+
+_OPTIONS = (
+    click.option(
+        "--url",
+        "urls",
+        multiple=True,
+        envvar="TIMEBALL_URLS",
+        default=DEFAULT_URLS,
+        show_default=", ".join(DEFAULT_URLS),
+        help="URL of a node. Repeat, or separate URLs with commas. [env: TIMEBALL_URLS]",
+    ),
+    click.option(
+        "--api-key",
+        metavar="KEY",
+        help="API key. Other users of this machine can read it in the process list, so prefer "
+        "--api-key-file or the variable. [env: TIMEBALL_API_KEY]",
+    ),
+    click.option(
+        "--api-key-file",
+        metavar="FILE",
+        help="File that contains the API key, such as the admin.key from `timeball init`. "
+        "[env: TIMEBALL_API_KEY_FILE]",
+    ),
+    click.option(
+        "--ca-file",
+        metavar="FILE",
+        help="PEM file of the CA that signed the nodes' certificates. [env: TIMEBALL_CA_FILE; "
+        "default: the system's CAs]",
+    ),
+)
+
+
+def connection_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add --url, --api-key, --api-key-file and --ca-file, passed together as `connection`."""
+
+    @functools.wraps(command)
+    def wrapped(*args: Any, **options: Any) -> None:
+        command(*args, connection=_pop_settings(options), **options)
+
+    decorated: Callable[..., None] = wrapped
+    for option in reversed(_OPTIONS):
+        decorated = option(decorated)
+    return decorated
+
+
+def _pop_settings(options: dict[str, Any]) -> ConnectionSettings:
+    try:
+        urls = parse_urls(",".join(options.pop("urls")))
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--url") from error
+    is_default = click.get_current_context().get_parameter_source("urls") is ParameterSource.DEFAULT
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        try:
+            settings = resolve(
+                None if is_default else urls,
+                options.pop("api_key"),
+                options.pop("api_key_file"),
+                options.pop("ca_file"),
+            )
+        except ValueError as error:
+            raise click.UsageError(str(error)) from None
+    for warning in caught:
+        click.echo(f"Warning: {warning.message}", err=True)
+    return settings

@@ -1,0 +1,86 @@
+"""Verifies the certificates of nodes, and explains a failed verification."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import ssl
+from pathlib import Path
+
+from timeball.client.messages.text import decode_text
+
+MAX_CA_BYTES = 4 * 1024 * 1024
+_CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[^-]*-----END CERTIFICATE-----")
+
+_NOT_YET_VALID, _EXPIRED, _WRONG_NAME, _WRONG_ADDRESS = 9, 10, 62, 64
+_UNKNOWN_ISSUER = frozenset({2, 7, 18, 19, 20, 21})
+"""OpenSSL's `X509_V_ERR_` codes. 7, a bad signature, is another CA with the same name."""
+
+
+class TrustStore:
+    """The CAs that a client trusts: only those in `ca_file`, or else the system's.
+
+    Raises OSError or ValueError if `ca_file` cannot be loaded.
+    """
+
+    def __init__(self, ca_file: Path | None = None) -> None:
+        self.ca_file = ca_file
+        self._stamp = _stamp(ca_file) if ca_file else None
+        self._context = _load(ca_file) if ca_file else None
+
+    def context(self) -> ssl.SSLContext:
+        """Return the context for a new connection. A changed `ca_file` is loaded again."""
+        if self.ca_file is not None:
+            # A file that is missing or half written leaves the previous CAs in use.
+            with contextlib.suppress(OSError, ValueError):
+                if (stamp := _stamp(self.ca_file)) != self._stamp:
+                    self._context, self._stamp = _load(self.ca_file), stamp
+        if self._context is None:
+            self._context = _new_context(None)
+        return self._context
+
+    def explain(self, error: ssl.SSLCertVerificationError) -> str:
+        """Return why a node's certificate was rejected, and the remedy."""
+        if error.verify_code in (_NOT_YET_VALID, _EXPIRED):
+            remedy = "renew the node's or the CA's certificate, or correct this machine's clock"
+        elif error.verify_code in (_WRONG_NAME, _WRONG_ADDRESS):
+            remedy = "use a host name that the certificate lists, or reissue it for this one"
+        elif error.verify_code not in _UNKNOWN_ISSUER:
+            remedy = "reissue the certificate"
+        elif self.ca_file is not None:
+            remedy = f"it is not signed by a CA in {self.ca_file}; use this cluster's ca.pem"
+        else:
+            remedy = (
+                "for a private CA, give the cluster's ca.pem as ca_file, --ca-file or "
+                "TIMEBALL_CA_FILE (or add it to SSL_CERT_FILE)"
+            )
+        return f"its certificate is not trusted ({error.verify_message.rstrip('.')}); {remedy}"
+
+
+def _stamp(path: Path) -> tuple[int, int, int] | None:
+    """Identify a version of a file. A pipe can be read only once, so it has a single version."""
+    status = path.stat()
+    return (status.st_ino, status.st_mtime_ns, status.st_size) if path.is_file() else None
+
+
+def _load(path: Path) -> ssl.SSLContext:
+    with path.open("rb") as file:
+        data = file.read(MAX_CA_BYTES)
+    try:
+        text = decode_text(data)
+    except ValueError:
+        text = data.decode("latin-1")  # only comments can be in another encoding
+    certificates = _CERTIFICATE.findall(text)
+    if not certificates:
+        raise ValueError("it contains no PEM certificate; use the cluster's ca.pem")
+    lines = (line.strip() for one in certificates for line in one.splitlines())
+    try:
+        return _new_context("\n".join(filter(None, lines)))
+    except (ssl.SSLError, TypeError):  # TypeError: not ASCII
+        raise ValueError("a certificate in it is damaged; copy the file again") from None
+
+
+def _new_context(certificates: str | None) -> ssl.SSLContext:
+    context = ssl.create_default_context(cadata=certificates)
+    context.set_alpn_protocols(["http/1.1"])
+    return context
