@@ -20,7 +20,7 @@ FINAL_STATES = frozenset(("succeeded", "cancelled", "skipped"))
 
 
 def check_recovery(run: Run) -> Finding:
-    """After every fault all nodes become ready again, and one leads and serves."""
+    """After every fault, all nodes become ready again and a leader is serving."""
     case = Case("overcome")
     overcome = {event.number for event in run.of(FaultOvercome)}
     for struck in run.of(FaultStruck):
@@ -35,7 +35,7 @@ def check_recovery(run: Run) -> Finding:
 
 
 def check_ended(run: Run) -> Finding:
-    """A node ends when it is made to, and by SIGTERM with code 0."""
+    """A node exits only when it is signalled, and with code 0 after SIGTERM."""
     case = Case("ended")
     for ended in run.of(NodeEnded):
         case.examined += 1
@@ -49,7 +49,7 @@ def check_ended(run: Run) -> Finding:
 
 
 def check_logged_errors(run: Run) -> Finding:
-    """No node logs an error: faults from outside are no errors of its own."""
+    """No node logs an error: an external fault is not a bug in the node."""
     case = Case("complaints")
     case.examined = len(run.final.nodes)
     for complaint in run.of(NodeComplained):
@@ -58,9 +58,9 @@ def check_logged_errors(run: Run) -> Finding:
 
 
 def check_reads(run: Run) -> Finding:
-    """Status reads agree: one index shows one state, and what is over at one stays so after.
+    """Status reads agree: one index shows one state, and a finished job stays finished.
 
-    An acknowledged job that was known at an index is known at every later one, on any node.
+    An acknowledged job that was found at an index is found at every later one, on any node.
     """
     case = Case("reads")
     acknowledged = {ack.job_id for ack in run.of(JobAcknowledged)}
@@ -105,5 +105,5 @@ RULES: dict[str, Checker] = {
 
 
 def check_conduct(run: Run) -> dict[str, Finding]:
-    """Run every checker of chaos; the findings by rule."""
+    """Run all chaos checkers, and return the findings by rule."""
     return {rule: checker(run) for rule, checker in RULES.items()}

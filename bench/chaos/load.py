@@ -232,7 +232,7 @@ class WorkerPool:
         self.histories: list[Path] = []
 
     async def start(self) -> None:
-        """Start the workers, each of which prefers another node; raises NotSeen."""
+        """Start the workers, each of which prefers another node; raises WaitTimedOut."""
         watch = Watch()
         for _ in range(WORKERS):
             await self._hire()

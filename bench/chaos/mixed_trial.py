@@ -45,7 +45,7 @@ class MixedLoad:
         return self._crew.histories
 
     async def start(self) -> None:
-        """Start the worker processes; raises NotSeen."""
+        """Start the worker processes; raises WaitTimedOut."""
         await self._crew.start()
 
     async def parts(
@@ -101,7 +101,7 @@ class MixedTrial:
         return MixedLoad(cluster, folder, recorder, self._rng, self._rate)
 
     async def strike(self, nemesis: Nemesis) -> None:
-        """One fault after another; raises NotOvercome."""
+        """One fault after another; raises NotRecovered."""
         await nemesis.run_faults(self._faults, asyncio.get_running_loop().time() + self._seconds)
 
     def judge(self, run: Run) -> dict[str, Finding]:

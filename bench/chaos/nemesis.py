@@ -43,11 +43,11 @@ Direction = tuple[str, str]
 
 
 class NotRecovered(Exception):
-    """The cluster did not come round after a fault was healed; there is nothing left to try."""
+    """The cluster did not recover after a fault was healed, so the round cannot continue."""
 
 
 class Nemesis:
-    """Does to a cluster what a schedule says. `tell` hears of each fault."""
+    """Injects scheduled faults into a cluster, and reports each through `tell`."""
 
     def __init__(
         self,
@@ -68,7 +68,7 @@ class Nemesis:
         """Set while no fault stands."""
 
     async def run_faults(self, faults: Iterator[Fault], until_s: float) -> None:
-        """Carry out faults until the loop's clock says `until_s`; raises NotOvercome."""
+        """Inject faults until the loop's clock reaches `until_s`. Raises `NotRecovered`."""
         clock = asyncio.get_running_loop().time
         while clock() < until_s:
             fault = next(faults)
@@ -76,11 +76,11 @@ class Nemesis:
             await asyncio.sleep(fault.rest_s)
 
     async def strike(self, faults: Iterable[tuple[int, Fault]]) -> None:
-        """Carry out each fault at its instant (epoch ms of the wall clock), overcome or not.
+        """Inject each fault at its time (epoch ms), even if another is still active.
 
-        Left out is what would strike a cluster that has yet to come round though nothing is
-        broken, for then nobody could tell which fault it did not overcome. Returns when all are
-        overcome; raises NotOvercome.
+        A fault is skipped if none is active but the cluster has not recovered yet, because a
+        failure to recover could not be attributed. Returns once the cluster has recovered from all.
+        Raises `NotRecovered`.
         """
         tasks: set[asyncio.Task[None]] = set()
         try:

@@ -45,7 +45,7 @@ LOGGED_ERRORS = (" ERROR ", " CRITICAL ", "Traceback")
 
 
 class RoundResult(msgspec.Struct, frozen=True, kw_only=True):
-    """What came of a round."""
+    """The result of one round."""
 
     number: int
     folder: Path
@@ -57,44 +57,44 @@ class RoundResult(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def violations(self) -> list[Violation]:
-        """All of them."""
+        """The violations of all rules."""
         return [v for finding in self.findings.values() for v in finding.violations]
 
 
 class Load(Protocol):
-    """Who uses the cluster during a round. Everything that they see is recorded."""
+    """The clients of a round. Everything they observe is recorded."""
 
     @property
     def histories(self) -> list[Path]:
-        """What its processes wrote, beside what they record with the round's own recorder."""
+        """The history files of its processes, in addition to the round's own."""
 
     async def start(self) -> None:
-        """Have everybody at work before the first fault; raises NotSeen."""
+        """Start all clients before the first fault. Raises `WaitTimedOut`."""
 
     async def parts(
         self, stop: asyncio.Event, stack: AsyncExitStack
     ) -> list[Coroutine[Any, Any, None]]:
-        """What runs until `stop`, and then ends in order; `stack` closes what they hold."""
+        """Return the coroutines to run until `stop`. `stack` closes their resources."""
 
     async def end(self) -> None:
-        """End every process; safe to repeat."""
+        """Stop every process. Safe to repeat."""
 
 
 class Trial(Protocol):
-    """What a round is made of: its load, what strikes meanwhile, and what must hold of it."""
+    """Defines a round: its load, its faults and its rules."""
 
     def load(self, cluster: ProxiedCluster, folder: Path, recorder: Recorder) -> Load:
-        """Who uses the cluster."""
+        """Create the round's clients."""
 
     async def strike(self, nemesis: Nemesis) -> None:
-        """Have the nemesis do its deeds for as long as the round lasts; raises NotOvercome."""
+        """Inject faults for the duration of the round. Raises `NotRecovered`."""
 
     def judge(self, run: Run) -> dict[str, Finding]:
-        """Check what everybody saw and what the cluster says in the end; findings by rule."""
+        """Check the history and the final state, and return the findings by rule."""
 
 
 class RoundRunner:
-    """A round under way."""
+    """Runs one round."""
 
     def __init__(self, folder: Path, trial: Trial, tell: Callable[[str], None]) -> None:
         self._folder = folder
@@ -105,7 +105,7 @@ class RoundRunner:
         """What was seen, once the round is over, for who measures more than its rules do."""
 
     async def execute(self, number: int) -> RoundResult:
-        """Run the round; no process outlives it. Raises what processes raise that can't start."""
+        """Run the round. No process outlives it; start-up errors propagate."""
         began = wall_clock_us()
         stuck: str | None = None
         final = FinalAnswers(asked_us=0, jobs=[], executions=[], nodes=[], expected_nodes=3)

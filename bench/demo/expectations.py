@@ -28,7 +28,7 @@ LOAD_OVER_FAILOVER = 10
 
 
 class Expectation(msgspec.Struct, frozen=True):
-    """One planned failure: did it happen, was it survived, and what shows it."""
+    """One planned failure: whether it occurred and was survived, with the evidence."""
 
     name: str
     what: str

@@ -85,10 +85,9 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def run_demo(folder: Path, tell: Callable[[str], None]) -> Outcome:
-    """Run the demo with all its files in `folder`.
+    """Run the demo with all its files in `folder`. No process outlives the call.
 
-    Raises `WaitTimedOut` when a step of the story had not the consequence that it must have, and
-    what the cluster's processes raise when they can't start. No process outlives the call.
+    Raises `WaitTimedOut` if a step does not have its expected effect. Start-up errors propagate.
     """
     began = time.monotonic()
     async with AsyncExitStack() as stack:

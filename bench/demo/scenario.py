@@ -37,7 +37,7 @@ STREAM_AFTER_RETURN_S = 1.0
 
 
 class Scenario:
-    """Runs the story once. `tell` hears what happens, for whoever looks on."""
+    """Runs the scenario once, and reports progress through `tell`."""
 
     def __init__(
         self,
@@ -58,7 +58,7 @@ class Scenario:
         self._cure = folder / "poison-cured"
 
     async def run(self) -> None:
-        """Run from the first leader to the last execution; raises NotSeen when a step fails."""
+        """Run the whole scenario. Raises `WaitTimedOut` if a step fails."""
         self._tell("Waiting for a first leader")
         await self._nodes.leader()
         await asyncio.gather(*(self._add_worker() for _ in range(WORKERS)))

@@ -38,7 +38,7 @@ class WaitTimedOut(Exception):
 
 
 async def poll_until(what: str, look: Callable[[], T | None], timeout_s: float) -> T:
-    """Look until there is something; raises NotSeen, naming `what`, after `timeout_s`."""
+    """Poll until there is a result. Raises `WaitTimedOut` after `timeout_s`."""
     try:
         async with asyncio.timeout(timeout_s):
             while (seen := look()) is None:  # noqa: ASYNC110 - a file wakes nobody
@@ -49,7 +49,7 @@ async def poll_until(what: str, look: Callable[[], T | None], timeout_s: float) 
 
 
 async def in_time(what: str, seeing: Awaitable[T], timeout_s: float) -> T:
-    """Wait for a sight; raises NotSeen, naming `what`, after `timeout_s`."""
+    """Await a result. Raises `WaitTimedOut`, naming `what`, after `timeout_s`."""
     try:
         async with asyncio.timeout(timeout_s):
             return await seeing
@@ -76,7 +76,7 @@ class Watch:
     async def event(
         self, what: str, kind: type[E], matches: Callable[[E], bool], timeout_s: float
     ) -> E:
-        """Wait for an event (earlier ones count); raises NotSeen."""
+        """Wait for an event (earlier ones count); raises WaitTimedOut."""
         checked = 0
 
         def look() -> E | None:
@@ -89,31 +89,31 @@ class Watch:
 
 
 class Nodes:
-    """Each node asked by itself, without fail-over."""
+    """Queries each node directly, without failover."""
 
     def __init__(self, clients: dict[str, Client], recorder: Recorder) -> None:
         self._clients = clients
         self._recorder = recorder
 
     async def view(self, name: str, *, digest: bool = False) -> ClusterView | None:
-        """What a node says of the cluster; None when it can't be asked."""
+        """Return a node's view of the cluster, or None if it does not respond."""
         try:
             return await self._clients[name].cluster(digest=digest)
         except TimeballError:
             return None
 
     async def views(self, *, digest: bool = False) -> list[ClusterView]:
-        """What each node says that can be asked."""
+        """Return the views of all nodes that respond."""
         views = await asyncio.gather(*(self.view(name, digest=digest) for name in self._clients))
         return [view for view in views if view is not None]
 
     async def snapshot(self, name: str) -> None:
-        """Have a node begin a snapshot, if it can be asked and does not write one already."""
+        """Start a snapshot on a node, unless it is unreachable or already writing one."""
         with contextlib.suppress(TimeballError):
             await self._clients[name].take_snapshot()
 
     async def leader(self, *, above_term: int = 0, timeout_s: float = 15.0) -> ClusterView:
-        """Wait for a node that leads and serves in a later term, and record it; raises NotSeen."""
+        """Wait for a serving leader in a later term, and record it."""
         try:
             async with asyncio.timeout(timeout_s):
                 while (view := await self._first_leader(above_term)) is None:  # noqa: ASYNC110
@@ -137,7 +137,7 @@ class Nodes:
                 task.cancel()
 
     async def agreed(self, timeout_s: float) -> list[ClusterView]:
-        """Views with digests once all nodes stand at one index, else as they are in the end."""
+        """Return views with digests once all nodes are at one index, or when time runs out."""
         views: list[ClusterView] = []
         try:
             async with asyncio.timeout(timeout_s):
@@ -151,7 +151,7 @@ class Nodes:
             return views
 
     async def caught_up(self, name: str, timeout_s: float) -> None:
-        """Wait until a node has applied all that is committed anywhere; raises NotSeen."""
+        """Wait until a node has applied every committed entry."""
 
         async def look() -> None:
             while True:
@@ -164,7 +164,7 @@ class Nodes:
         await in_time(f"{name} to apply all committed entries", look(), timeout_s)
 
     async def idle(self, timeout_s: float) -> None:
-        """Wait until no execution is scheduled, leased or running anywhere; raises NotSeen."""
+        """Wait until no execution is scheduled, leased or running."""
 
         async def look() -> None:
             while True:
@@ -202,7 +202,7 @@ async def node_observer(urls: Mapping[str, str], recorder: Recorder) -> AsyncIte
 async def final_answers(
     client: Client, nodes: Nodes, expected: int, asked_us: int, agree_s: float
 ) -> FinalAnswers:
-    """What the cluster answers when a run is over; nodes get `agree_s` to stand at one index."""
+    """Read the cluster's final state. Nodes get `agree_s` to reach the same index."""
     views = await nodes.agreed(agree_s)
     return FinalAnswers(
         asked_us=asked_us,

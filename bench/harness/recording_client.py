@@ -26,10 +26,9 @@ QUICK = Backoff(base_ms=20, cap_ms=150)
 
 
 class RecordingClient(Client):
-    """The client library as users have it, with a recorder at its elbow.
+    """The public client, with every call recorded.
 
-    Claims, reports, cancels and replays are recorded under their own names; creates by
-    `submit`, which knows their labels.
+    Creates are recorded by `submit`, which knows their labels.
     """
 
     def __init__(

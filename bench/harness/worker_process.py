@@ -72,7 +72,7 @@ class WorkerProcess:
         return await self._process.wait()
 
     async def end(self) -> None:
-        """End it whatever its condition: gracefully if it can, by SIGKILL if it doesn't."""
+        """Stop the process gracefully if possible, and with SIGKILL otherwise."""
         if not self.running:
             return
         try:

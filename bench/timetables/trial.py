@@ -52,7 +52,7 @@ class Timetables:
         return self._crew.histories
 
     async def start(self) -> None:
-        """Start the workers and create the timetables; raises NotSeen.
+        """Start the workers and create the timetables; raises WaitTimedOut.
 
         They end half-way between two full seconds: whether the last one counts is no question.
         Those that would not beat even once in so short a run are left out: the cluster refuses
@@ -99,7 +99,7 @@ class TimetablesTrial:
         return Timetables(cluster, folder, recorder, self._counts, self._seconds)
 
     async def strike(self, nemesis: Nemesis) -> None:
-        """One strike after another until the timetables end; raises NotOvercome."""
+        """One strike after another until the timetables end; raises NotRecovered."""
         now_ms = wall_clock_us() // 1000
         until_ms = now_ms + round(self._seconds * 1000)
         planned = strikes(

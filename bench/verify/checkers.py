@@ -25,7 +25,7 @@ SETTLED_MS = 2_000
 
 
 class Violation(msgspec.Struct, frozen=True):
-    """Something that must never be: about which job, execution or node, and how we know."""
+    """A broken guarantee: the job, execution or node concerned, and the evidence."""
 
     rule: str
     subject: str
@@ -52,7 +52,7 @@ class Case:
         self._violations: list[Violation] = []
 
     def violated(self, subject: str, detail: str) -> None:
-        """Note that something was not as it must be."""
+        """Record a violation."""
         self._violations.append(Violation(self._rule, subject, detail))
 
     def finding(self) -> Finding:
@@ -142,7 +142,7 @@ def _replays_lost(run: Run, case: Case) -> None:
 
 
 def check_early(run: Run) -> Finding:
-    """No delivery and no grant before the due time, nor before what the job's creator asked for."""
+    """Nothing is granted or delivered before its due time or the time that was requested."""
     case = Case("early")
     for delivery in run.of(Delivered):
         case.examined += 1
@@ -181,7 +181,7 @@ def _earliest_ms(creation: Creation) -> int:
 
 
 def check_double_accepted(run: Run) -> Finding:
-    """At most one completion of an execution is accepted, and it is granted to nobody after."""
+    """At most one completion of an execution is accepted, and no lease follows it."""
     case = Case("double_accepted")
     for execution_id, answers in run.answers.items():
         completions = [a for a in answers if a.kind == "complete" and a.verdict == "accepted"]
@@ -205,7 +205,7 @@ def check_double_accepted(run: Run) -> Finding:
 
 
 def check_stale_accepted(run: Run) -> Finding:
-    """A report is refused when a later grant had reached somebody before it was sent."""
+    """A report is rejected if a later lease had reached a worker before it was sent."""
     case = Case("stale_accepted")
     for execution_id, answers in run.answers.items():
         deliveries = run.deliveries.get(execution_id, [])
@@ -364,7 +364,7 @@ def _tokens_fell(run: Run, case: Case) -> None:
 
 
 def check_undelivered(run: Run) -> Finding:
-    """Every due execution is eventually delivered, and none is left on the way."""
+    """Every due execution is eventually delivered, and none remains unfinished."""
     case = Case("undelivered")
     settled_ms = run.final.asked_us // 1000 - SETTLED_MS
     for view in run.final.executions:
@@ -380,7 +380,7 @@ def check_undelivered(run: Run) -> Finding:
 
 
 def check_replicas(run: Run) -> Finding:
-    """All nodes answer, stand at one applied index, and hash to the same state."""
+    """All nodes respond, with the same applied index and state digest."""
     case = Case("replicas")
     nodes = run.final.nodes
     case.examined = len(nodes)

@@ -144,7 +144,7 @@ class LeaderObserved(Event, frozen=True, kw_only=True, tag="leader_observed"):
 
 
 class FaultStruck(Event, frozen=True, kw_only=True, tag="fault_struck"):
-    """The nemesis has just done what a fault begins with."""
+    """The nemesis has just injected a fault."""
 
     number: int
     """Counts the faults of a run from 1; the events of one fault share it."""
@@ -156,13 +156,13 @@ class FaultStruck(Event, frozen=True, kw_only=True, tag="fault_struck"):
 
 
 class FaultHealed(Event, frozen=True, kw_only=True, tag="fault_healed"):
-    """The nemesis has taken back what it did: nothing is broken any more."""
+    """The nemesis has undone the fault."""
 
     number: int
 
 
 class FaultOvercome(Event, frozen=True, kw_only=True, tag="fault_overcome"):
-    """All nodes are ready again, and one leads and serves."""
+    """All nodes are ready again, and a leader is serving."""
 
     number: int
 
@@ -177,14 +177,14 @@ class NodeEnded(Event, frozen=True, kw_only=True, tag="node_ended"):
 
 
 class NodeComplained(Event, frozen=True, kw_only=True, tag="node_complained"):
-    """A node logged an error, which it must do for defects alone."""
+    """A node logged an error, which it should do only for a bug."""
 
     node: str
     line: str
 
 
 class StatusRead(Event, frozen=True, kw_only=True, tag="status_read"):
-    """A node answered what becomes of a one-shot job, as of `applied_index`."""
+    """A node returned a one-shot job's status, as of `applied_index`."""
 
     node: str
     job_id: str
@@ -215,7 +215,7 @@ AnyEvent = (
 
 
 class FinalAnswers(msgspec.Struct, frozen=True, kw_only=True):
-    """What the cluster answered over HTTP when the run was over and nothing was due any more."""
+    """The cluster's final state, read over HTTP once nothing was due any more."""
 
     asked_us: int
     jobs: list[JobView]
@@ -244,7 +244,7 @@ class Recorder:
         self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
 
     def stamp(self) -> Stamp:
-        """What an event of this very moment begins with."""
+        """Return the source and time for an event that occurs now."""
         return Stamp(at_us=self.clock_us(), source=self.source)
 
     def record(self, event: AnyEvent) -> None:

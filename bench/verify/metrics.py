@@ -41,7 +41,7 @@ class Lag(msgspec.Struct, frozen=True):
 
 
 class Window(msgspec.Struct, frozen=True):
-    """A time in which something was broken on purpose, epoch milliseconds."""
+    """The duration of an injected fault, in epoch milliseconds."""
 
     why: str
     start_ms: int
@@ -49,7 +49,7 @@ class Window(msgspec.Struct, frozen=True):
 
 
 class Figures(msgspec.Struct, frozen=True, kw_only=True):
-    """What the run's table and its JSON tell beside the checkers' counts."""
+    """The measurements that a report shows in addition to the checkers' counts."""
 
     executions: int
     deliveries: int

@@ -1,6 +1,13 @@
 """All safety rules and their mutants, by layer."""
 
-from mutants.api import auth_rules, client_rules, http_rules, https_rules, prefetch_rules
+from mutants.api import (
+    auth_rules,
+    client_rules,
+    http_rules,
+    https_rules,
+    monitoring_rules,
+    prefetch_rules,
+)
 from mutants.dispatch import (
     catchup_rules,
     dispatch_rules,
@@ -38,6 +45,7 @@ from mutants.state import (
 
 MUTANTS = (
     *https_rules.RULES,
+    *monitoring_rules.RULES,
     *storage_rules.RULES,
     *log_rules.RULES,
     *damage_rules.RULES,
