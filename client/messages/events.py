@@ -31,6 +31,7 @@ EventType = Literal[
     "job.cancelled",
     "job.completed",
     "job.reopened",
+    "admin.action",
 ]
 """The protocol reference describes each type."""
 
@@ -44,7 +45,8 @@ class Event(Answer, frozen=True, kw_only=True, omit_defaults=True):
     Execution events have the fields from `execution_id` to `error_type`, where they apply. `state`
     is the execution's new state, and is absent if it was deleted. Job events have `version` and
     `name`. Events about occurrences that got no execution have `count`, `first_nominal_at` and
-    `last_nominal_at`.
+    `last_nominal_at`. An `admin.action` has `key_name`, `action`, `target` and possibly `count`;
+    its `job_id` is empty, and so is `queue` unless it concerns one queue.
     """
 
     id: str
@@ -68,3 +70,9 @@ class Event(Answer, frozen=True, kw_only=True, omit_defaults=True):
     count: int | None = None
     first_nominal_at: str | None = None
     last_nominal_at: str | None = None
+    key_name: str = ""
+    """The API key that made the request; empty if the cluster requires none."""
+    action: str = ""
+    """The endpoint's OpenAPI operation id, such as `pauseQueue`."""
+    target: str = ""
+    """The name of the queue, worker or API key that was changed."""

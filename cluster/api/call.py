@@ -32,7 +32,7 @@ class Call:
     the queues that the caller's API key is limited to.
     """
 
-    __slots__ = ("_decoder", "principal", "query", "request", "scope", "services")
+    __slots__ = ("_decoder", "action", "principal", "query", "request", "scope", "services")
 
     def __init__(
         self,
@@ -40,6 +40,7 @@ class Call:
         request: Request,
         query: dict[str, str],
         decoder: BodyDecoder | None,
+        action: str = "",
     ) -> None:
         self.services: Final = services
         """The Raft group that serves the request."""
@@ -47,6 +48,8 @@ class Call:
         self.query: Final = query
         """The query parameters that were given, all of them declared. Read-only."""
         self._decoder: Final = decoder
+        self.action: Final = action
+        """The endpoint's id if the request is an admin action; see `audit`."""
         principal = cast("Principal | None", request.principal)
         self.principal: Final = principal
         """None if the cluster requires no API keys."""
@@ -140,7 +143,7 @@ EndpointHandler = Callable[[Call], Deferred | Awaitable[HandlerResult | Response
 class BoundHandler:
     """An endpoint's handler, bound to the services of a Raft group."""
 
-    __slots__ = ("_decoder", "_handler", "_query_names", "_services")
+    __slots__ = ("_action", "_decoder", "_handler", "_query_names", "_services")
 
     def __init__(
         self,
@@ -148,11 +151,13 @@ class BoundHandler:
         handler: EndpointHandler,
         query_names: frozenset[str] | None,
         decoder: BodyDecoder | None,
+        action: str = "",
     ) -> None:
         """`query_names` are the accepted query parameters; None ignores the query string."""
         self._services: Final = services
         self._handler: Final = handler
         self._query_names: Final = query_names
+        self._action: Final = action
         self._decoder: Final = decoder
 
     def handle(self, request: Request) -> Deferred | Awaitable[HandlerResult | Response]:
@@ -160,4 +165,4 @@ class BoundHandler:
         query = _NO_QUERY
         if request.query and self._query_names is not None:
             query = parse_query(request.query, self._query_names)
-        return self._handler(Call(self._services, request, query, self._decoder))
+        return self._handler(Call(self._services, request, query, self._decoder, self._action))

@@ -19,6 +19,7 @@ from timeball.client.errors import (
     NotFound,
     PreconditionFailed,
 )
+from timeball.cluster.api.audit import audited
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.handler import (
     APPLIED_INDEX,
@@ -67,6 +68,7 @@ class Write(Generic[T]):
     """One attempt of a request whose operation has a result of type `T`."""
 
     def __init__(self, call: Call, result_type: type[T]) -> None:
+        self._call = call
         self._services = call.services
         self._request = call.request
         self._result_type = result_type
@@ -83,6 +85,7 @@ class Write(Generic[T]):
 
     async def propose(self, operation: AdminOperation) -> T:
         """Propose the operation; return its result or an earlier attempt's. Raises KeyReused."""
+        operation = audited(self._call, operation)
         if not self._request_id:
             result: T = await self._services.propose(operation)
             return result

@@ -56,7 +56,10 @@ def all_routes(services: Services) -> list[Route]:
 
 def route_of(endpoint: Endpoint, services: Services) -> Route:
     """Derive an endpoint's route from its declaration."""
-    bound = BoundHandler(services, endpoint.handler, _query_names(endpoint), _decoder(endpoint))
+    action = endpoint.id if endpoint.is_admin_action else ""
+    bound = BoundHandler(
+        services, endpoint.handler, _query_names(endpoint), _decoder(endpoint), action
+    )
     handler: Handler = bound.handle
     if endpoint.idempotent:
         handler = marking_idempotent(handler, services)

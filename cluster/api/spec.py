@@ -94,6 +94,11 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
         """The method and the path, such as `GET /v1/jobs`."""
         return f"{self.method} {self.path}"
 
+    @property
+    def is_admin_action(self) -> bool:
+        """Whether it changes something that only the admin role may change."""
+        return self.method != "GET" and self.permission.roles == ("admin",)
+
     def all_problems(self) -> list[ErrorReply]:
         """Return every error that the endpoint can respond with, sorted by status."""
         shared = [*ANY_REQUEST, *BY_KIND[self.kind], *([KEY_REUSED] if self.idempotent else [])]

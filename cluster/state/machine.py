@@ -17,6 +17,7 @@ from mypy_extensions import mypyc_attr
 from timeball.cluster.state import queries
 from timeball.cluster.state.apply import (
     api_keys,
+    audit,
     catchup_budget,
     dead_letters,
     expiry,
@@ -48,6 +49,7 @@ from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 from timeball.cluster.state.schema.operations import (
     NUMBERED_PER_ENTRY,
     AdvanceTimetables,
+    Audited,
     BackfillJob,
     CancelJobs,
     Claim,
@@ -128,6 +130,10 @@ def _apply_once(store: Store, operation: Idempotent) -> Recorded:
     return receipts.apply_once(store, operation, _RULES[type(operation.operation)])
 
 
+def _apply_audited(store: Store, operation: Audited) -> object:
+    return audit.apply_audited(store, operation, _RULES)
+
+
 _RULES: Final[dict[type, Callable[[Store, Any], object]]] = {
     CreateJobs: jobs.create_jobs,
     CancelJobs: jobs.cancel_jobs,
@@ -155,6 +161,7 @@ _RULES: Final[dict[type, Callable[[Store, Any], object]]] = {
     InstructWorker: workers.instruct_worker,
     RewindLogTime: rewind.rewind_log_time,
     Idempotent: _apply_once,
+    Audited: _apply_audited,
     CreateApiKey: api_keys.create_api_key,
     RevokeApiKey: api_keys.revoke_api_key,
 }

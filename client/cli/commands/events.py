@@ -13,7 +13,7 @@ from timeball.client.cli.context import CliContext, with_client
 from timeball.client.logs import printable
 from timeball.client.messages import OLDEST, Event, EventType
 
-_CATEGORIES = ("execution", "job")
+_CATEGORIES = ("execution", "job", "admin")
 
 
 @click.command()
@@ -27,7 +27,7 @@ _CATEGORIES = ("execution", "job")
     multiple=True,
     type=click.Choice([*_CATEGORIES, *get_args(EventType)]),
     metavar="TYPE",
-    help="Only this event type (execution.failed) or category (job, execution). Repeatable.",
+    help="Only this event type (execution.failed) or category (job, execution, admin). Repeatable.",
 )
 @click.option(
     "--state", "states", multiple=True, help="Only events that led to this state. Repeatable."
@@ -43,7 +43,7 @@ def events(
     types: tuple[str, ...],
     states: tuple[str, ...],
 ) -> None:
-    """Print job and execution events, one per line (with --json, one object per line).
+    """Print job, execution and admin events, one per line (with --json, one object per line).
 
     Without --follow, prints the events that the node still holds in memory, or those after --after,
     and exits. With --follow, prints new events, or those after --after, until Ctrl-C.
@@ -63,6 +63,11 @@ def events(
 
 
 def _line(event: Event) -> str:
+    if event.action:
+        count = f"{event.count} items" if event.count else ""
+        key = event.key_name and f"by key {event.key_name}"
+        words = (event.at, event.id, event.type, event.action, event.target, count, key)
+        return "  ".join(printable(word) for word in words if word)
     subject = event.execution_id or f"job {event.job_id}"
     notes: list[str | None] = [
         event.name,

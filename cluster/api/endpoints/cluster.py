@@ -11,6 +11,7 @@ import msgspec
 
 from timeball.client import messages
 from timeball.client.errors import Conflict, NotFound, Unavailable
+from timeball.cluster.api.audit import record_action
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.handler import HandlerResult
@@ -221,6 +222,7 @@ def _is_live_voter(peer: PeerStatus) -> bool:
 )
 async def take_snapshot(call: Call) -> HandlerResult:
     index = call.services.take_snapshot()
+    await record_action(call, call.services.me.name)
     return HandlerResult(messages.SnapshotBegun(node=call.services.me.name, index=index), 202)
 
 
@@ -243,4 +245,6 @@ async def repair_time(call: Call) -> HandlerResult:
             f"no majority of the nodes agrees with the clock of the leader, {services.me.name};"
             " correct the clocks (`timeball cluster` shows their skew), then try again"
         ) from None
+    if rewound_ms:
+        await record_action(call)
     return HandlerResult(messages.TimeRepaired(rewound_ms, services.state.log_time_ms))

@@ -11,11 +11,11 @@ from timeball.cluster.api.query import parse_job_filter, parse_queue_filter
 from timeball.cluster.event_log import Position, behind
 from timeball.cluster.state.model.events import EventKind, RawEvent
 
-_RESOURCES = ("execution", "job")
+_RESOURCES = ("execution", "job", "admin")
 STATE_WORDS = tuple(STATES.values())
 _TYPES_MEANT: dict[str, frozenset[int]] = {
     **{noun: frozenset(one for one in TYPES if TYPES[one].startswith(noun)) for noun in _RESOURCES},
-    **{name: frozenset({happened}) for happened, name in TYPES.items()},
+    **{name: frozenset({kind}) for kind, name in TYPES.items()},
 }
 TYPE_WORDS = tuple(_TYPES_MEANT)
 """The values that the `type` parameter accepts."""

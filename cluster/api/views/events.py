@@ -42,6 +42,12 @@ def event_view(told: LoggedEvent) -> messages.Event:
         "job_id": str(job),
         "reason": why,
     }
+    if what == EventKind.ADMIN_ACTION:
+        action, _, target = why.partition(" ")
+        head |= {"job_id": "", "reason": ""}
+        return messages.Event(
+            **head, key_name=who, action=action, target=target, count=number or None
+        )
     if what < EventKind.JOB_CREATED:
         return messages.Event(
             **head,

@@ -57,6 +57,7 @@ class EventKind(enum.IntEnum):
     JOB_COMPLETED = 22
     JOB_REOPENED = 23
     """A dead execution of a completed job was replayed."""
+    ADMIN_ACTION = 24
 
 
 RawEvent = tuple[int, int, str, int, int, int, int, int, str, str]
@@ -69,7 +70,8 @@ the error type of a failure. For a job the rest is
 
     0, queue, job id, last nominal time, 0, version or count, first nominal time, name, why
 
-where nominal times and a count are set for `JOB_COALESCED`, `JOB_SKIPPED` and `JOB_MISSED`.
+where nominal times and a count are set for `JOB_COALESCED`, `JOB_SKIPPED` and `JOB_MISSED`. An
+`ADMIN_ACTION` has a count of items, the API key's name as the name, and "ACTION TARGET" as why.
 """
 
 Transitions = dict[tuple[str, int, int], list[int]]

@@ -504,6 +504,29 @@ class RevokeApiKey(AdminOperation, frozen=True, tag=28):
     name: str
 
 
+class Audited(AdminOperation, frozen=True, tag=29):
+    """Apply `operation`, and emit an event if it changed anything. Result: the operation's.
+
+    Without an operation, this only records an `action` that took place outside the log.
+    """
+
+    LEVEL = THIRD_LEVEL
+
+    key_name: str
+    action: str
+    target: str = ""
+    queue: str = ""
+    operation: AnyAdminOperation | None = None
+
+    def required_level(self) -> int:
+        """Return the higher of this wrapper's level and the wrapped operation's."""
+        return max(self.LEVEL, self.operation.required_level() if self.operation else 0)
+
+    def item_count(self) -> int:
+        """Return the wrapped operation's count."""
+        return self.operation.item_count() if self.operation else 1
+
+
 def _tagged(base: type[Operation]) -> Iterator[type[Operation]]:
     """Yield the operations that derive from `base`."""
     for kind in base.__subclasses__():

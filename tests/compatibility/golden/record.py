@@ -38,6 +38,7 @@ from timeball.cluster.state.schema.operations import (
     Advance,
     AdvanceTimetables,
     AnyOperation,
+    Audited,
     BackfillJob,
     CancelJobs,
     Change,
@@ -182,6 +183,9 @@ class Recorder:
 
     def with_id(self, operation: AnyOperation) -> AnyOperation:
         """The operation, sometimes under a request id, which may have been used before."""
+        if isinstance(operation, AdminOperation) and self.rng.random() < 0.1:
+            wrapped = self.rng.choice([operation, operation, None])
+            operation = Audited("ops", "someAction", "mail", "mail", wrapped)
         if not isinstance(operation, AdminOperation) or self.rng.random() < 0.7:
             return operation
         request_id = f"a{self.rng.randrange(60)}"
