@@ -10,6 +10,7 @@ from timeball.cluster.api.call import BoundHandler
 from timeball.cluster.api.consistency import confirming_not_found
 from timeball.cluster.api.encoding.codec import BodyDecoder
 from timeball.cluster.api.endpoints import (
+    api_keys,
     claims,
     cluster,
     dead_letters,
@@ -43,6 +44,7 @@ ENDPOINTS: tuple[Endpoint, ...] = (
     *workers.endpoints,
     *queues.endpoints,
     *events.endpoints,
+    *api_keys.endpoints,
     *cluster.endpoints,
     *health.endpoints,
 )

@@ -75,7 +75,7 @@ class Desk:
         self.before: Callable[[Any], None] = lambda _operation: None
         self.proposed: list[Any] = []
         services: Any = Services(
-            settings=SimpleNamespace(queues=None),  # type: ignore[arg-type]
+            settings=SimpleNamespace(queues=None, auth=None),  # type: ignore[arg-type]
             me=SimpleNamespace(name="n1"),  # type: ignore[arg-type]
             state=log.machine,
             replica=self.replica,  # type: ignore[arg-type]

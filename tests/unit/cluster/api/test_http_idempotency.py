@@ -113,6 +113,7 @@ async def test_every_write_route_is_idempotent_in_one_way_or_another(desk):
     assert others - by_token_or_claim == {
         *("/v1/jobs", "/v1/jobs/batch", "/v1/jobs/{job_id}/trigger"),
         "/v1/cluster/repair-time",  # a repeat finds nothing left to repair
+        *("/v1/apikeys", "/v1/apikeys/{name}/revoke"),  # receipts; see test_api_key_endpoints
     }
 
 

@@ -349,4 +349,4 @@ def test_every_type_has_its_name():
     assert len(names) == len(EventType.__args__)
     for happened, name in names.items():
         noun, _, verb = name.partition(".")
-        assert happened.name == (verb if noun == "execution" else f"job_{verb}").upper()
+        assert happened.name == (verb if noun == "execution" else f"{noun}_{verb}").upper()

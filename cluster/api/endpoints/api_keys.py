@@ -1,0 +1,204 @@
+"""Endpoints that create, list and revoke API keys. Only a key's hash reaches the log."""
+
+from __future__ import annotations
+
+import re
+from typing import Literal
+
+from msgspec.structs import asdict
+
+from timeball.client import messages
+from timeball.client.errors import Conflict, InvalidRequest, NotFound
+from timeball.client.messages.key_secrets import generate_key, key_digest
+from timeball.cluster.api.auth import permissions
+from timeball.cluster.api.call import Call
+from timeball.cluster.api.encoding.timestamps import parse_timestamp, render_optional
+from timeball.cluster.api.handler import HandlerResult
+from timeball.cluster.api.idempotency import Write
+from timeball.cluster.api.job_errors import conflict_at
+from timeball.cluster.api.pagination import invalid_cursor, parse_limit
+from timeball.cluster.api.parameters import CURSOR, LIMIT
+from timeball.cluster.api.problems import cluster_full
+from timeball.cluster.api.services import Services
+from timeball.cluster.api.spec import CONFLICT, LIMIT_REACHED, NOT_FOUND, Endpoints, Reply
+from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema.api_keys import ROLES, ApiKey
+from timeball.cluster.state.schema.feature_levels import THIRD_LEVEL
+from timeball.cluster.state.schema.operations import CreateApiKey, RevokeApiKey
+from timeball.cluster.state.schema.results import ApiKeyChanged, ChangeStatus
+
+endpoints = Endpoints("apikeys")
+
+
+@endpoints.declare(
+    "POST",
+    "/v1/apikeys",
+    id="createApiKey",
+    summary="Create an API key",
+    kind="write",
+    permission=permissions.ADMIN_CLUSTER,
+    idempotent=True,
+    body=messages.NewApiKey,
+    replies={201: Reply(messages.ApiKeyCreated, "The key. Its secret is shown only this once.")},
+    problems=(CONFLICT, LIMIT_REACHED),
+)
+async def create_api_key(call: Call) -> HandlerResult:
+    """A retry gets the first attempt's record without the secret, which no node has kept."""
+    services = call.services
+    body: messages.NewApiKey = call.body()
+    _require_level(services)
+    secret = generate_key() if body.sha256 is None else None
+    digest = _parse_digest(body.sha256 or "") if secret is None else key_digest(secret)
+    write = Write(call, ApiKeyChanged)
+
+    async def attempt() -> ApiKeyChanged:
+        key = _parse_key(body, digest, services.now_ms())
+        for static in _static_keys(services):
+            if static.name == key.name or static.digest == digest:
+                raise _taken(body.name, static)
+        return await write.propose(CreateApiKey(key))
+
+    result = await write.run(attempt)
+    if result.status is ChangeStatus.FULL:
+        raise cluster_full(
+            f"the cluster has reached its limit of {limits.MAX_API_KEYS:,} active API keys:"
+            " revoke some of them"
+        )
+    assert result.key is not None, "the state accepts every key that the API does"
+    if result.status is ChangeStatus.TAKEN:
+        raise _taken(body.name, result.key)
+    view = _render(result.key, services.now_ms())
+    shown = secret if result.key.digest == digest else None
+    created = messages.ApiKeyCreated(**asdict(view), key=shown)
+    return HandlerResult(created, 201, {"Cache-Control": "no-store"})
+
+
+@endpoints.declare(
+    "GET",
+    "/v1/apikeys",
+    id="listApiKeys",
+    summary="List API keys by name, without their secrets",
+    kind="read",
+    permission=permissions.ADMIN_CLUSTER,
+    parameters=(LIMIT, CURSOR),
+    replies={200: Reply(messages.ApiKeyList, "One page of keys.")},
+)
+async def list_api_keys(call: Call) -> HandlerResult:
+    services, limit = call.services, parse_limit(call.query)
+    after = call.query.get("cursor", "")
+    if "cursor" in call.query and re.match(messages.QUEUE_NAME, after) is None:
+        raise invalid_cursor()
+    await call.wait_until_fresh()
+    keys = [key for key in _static_keys(services) if key.name > after]
+    keys += services.state.list_api_keys(after, limit + 1)
+    # A page holds whole names, because a static key may share its name with another key.
+    names = sorted({key.name for key in keys})
+    last = names[limit - 1] if len(names) > limit else None
+    page = sorted((key for key in keys if not last or key.name <= last), key=lambda key: key.name)
+    views = [_render(key, services.now_ms()) for key in page]
+    return HandlerResult(messages.ApiKeyList(views, last, services.applied_index))
+
+
+@endpoints.declare(
+    "POST",
+    "/v1/apikeys/{name}/revoke",
+    id="revokeApiKey",
+    summary="Revoke an API key permanently",
+    kind="write",
+    permission=permissions.ADMIN_CLUSTER,
+    idempotent=True,
+    replies={200: Reply(messages.ApiKeyView, "The key is revoked.")},
+    problems=(NOT_FOUND, CONFLICT),
+)
+async def revoke_api_key(call: Call) -> HandlerResult:
+    services, name = call.services, call.request.parameters["name"]
+    if re.match(messages.QUEUE_NAME, name) is None or _looks_like_secret(name):
+        raise InvalidRequest.at("name", "expected the key's name, as `timeball apikey list` shows")
+    _require_level(services)
+    result = await Write(call, ApiKeyChanged).propose(RevokeApiKey(name))
+    if any(static.name == name for static in _static_keys(services)):
+        also = "" if result.key is None else "the created key of this name is revoked, but "
+        raise Conflict(
+            f"{also}API key {name!r} is defined in the configuration file: remove its [[auth.keys]]"
+            " entry on every node, and restart the nodes one at a time"
+        )
+    if result.key is None:
+        raise NotFound.at("name", f"no API key is named {name!r}; see `timeball apikey list`")
+    return HandlerResult(_render(result.key, services.now_ms()))
+
+
+def _require_level(services: Services) -> None:
+    if services.state.level < THIRD_LEVEL:
+        raise Conflict(
+            f"managing API keys needs feature level {THIRD_LEVEL}, and the cluster is at level"
+            f" {services.state.level}: upgrade every node, then try again"
+        )
+
+
+def _static_keys(services: Services) -> list[ApiKey]:
+    """Return the keys in this node's configuration, as records without a creation time."""
+    auth = services.settings.auth
+    keys = () if auth is None else auth.keys
+    return [ApiKey(key.name, bytes.fromhex(key.sha256), (key.role,)) for key in keys]
+
+
+def _looks_like_secret(name: str) -> bool:
+    """Names are logged and listed, so a key that was pasted in place of one is rejected."""
+    return re.fullmatch(r"tb_[\w-]{43}", name) is not None
+
+
+def _parse_digest(text: str) -> bytes:
+    if re.match(messages.SHA256_HEX, text) is None:  # not quoted: it may be the key itself
+        raise InvalidRequest.at("sha256", "expected the key's SHA-256 hash as 64 hex digits")
+    return bytes.fromhex(text)
+
+
+def _parse_key(body: messages.NewApiKey, digest: bytes, now_ms: int) -> ApiKey:
+    if _looks_like_secret(body.name):
+        raise InvalidRequest.at("name", "this looks like a key; choose a name such as 'billing'")
+    for index, pattern in enumerate(body.queues):
+        if re.match(messages.QUEUE_PATTERN, pattern) is None:
+            raise InvalidRequest.at(
+                f"queues[{index}]",
+                f"expected a queue name or a prefix such as 'billing-*', got {pattern[:80]!r};"
+                " to allow all queues, give none",
+            )
+    roles = tuple(role for role in ROLES if role in body.roles)
+    queues = tuple(sorted(set(body.queues)))
+    return ApiKey(body.name, digest, roles, queues, _parse_expiry(body, now_ms))
+
+
+def _parse_expiry(body: messages.NewApiKey, now_ms: int) -> int:
+    if body.expires_at is None:
+        after_ms = body.expires_after_ms
+        return 0 if after_ms is None else min(now_ms + after_ms, limits.MAX_TIME_MS)
+    if body.expires_after_ms is not None:
+        raise InvalidRequest.at("expires_at", "cannot be combined with expires_after_ms")
+    expires_ms = parse_timestamp(body.expires_at, "expires_at")
+    if expires_ms <= now_ms:
+        raise InvalidRequest.at("expires_at", "must be in the future")
+    return expires_ms
+
+
+def _taken(name: str, other: ApiKey) -> Conflict:
+    if other.name == name and not other.revoked_ms:
+        return conflict_at(
+            "name", f"API key {name!r} already exists: choose another name, or revoke it first"
+        )
+    return conflict_at("sha256", f"API key {other.name!r} has this hash: generate a new key")
+
+
+def _render(key: ApiKey, now_ms: int) -> messages.ApiKeyView:
+    state: Literal["active", "expired", "revoked"] = "active"
+    if not key.is_active(now_ms):
+        state = "revoked" if key.revoked_ms else "expired"
+    return messages.ApiKeyView(
+        name=key.name,
+        roles=key.roles,
+        queues=key.queues,
+        state=state,
+        created_at=render_optional(key.created_ms),
+        expires_at=render_optional(key.expires_ms),
+        revoked_at=render_optional(key.revoked_ms),
+        static=not key.created_ms,
+    )

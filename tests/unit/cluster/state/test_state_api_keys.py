@@ -1,0 +1,156 @@
+"""API keys and admin events in the state machine."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.model.events import EventKind
+from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema.api_keys import ApiKey
+from timeball.cluster.state.schema.operations import (
+    Audited,
+    CreateApiKey,
+    RaiseLevel,
+    RevokeApiKey,
+    RewindLogTime,
+    encode_entry,
+)
+from timeball.cluster.state.schema.results import ChangeStatus
+from timeball.cluster.state.snapshot.format import API_KEYS
+
+
+@pytest.fixture
+def log(log):
+    log.apply(RaiseLevel(1, 3))
+    return log
+
+
+def digest(number):
+    return bytes([number]) * 32
+
+
+def create(log, name, number, **fields):
+    key = ApiKey(**{"name": name, "digest": digest(number), "roles": ("read",), **fields})
+    return log.apply(CreateApiKey(key))[0].status
+
+
+def revoke(log, name):
+    return log.apply(RevokeApiKey(name))[0].status
+
+
+def names(log):
+    return [key.name for key in log.machine.list_api_keys("", 100)]
+
+
+def test_a_revoked_key_stays_revoked(log):
+    assert create(log, "ci", 1) is ChangeStatus.CREATED
+    assert log.machine.api_key(digest(1)).created_ms == log.now_ms
+    assert revoke(log, "ci") is ChangeStatus.CHANGED
+    assert revoke(log, "ci") is ChangeStatus.UNCHANGED
+    assert revoke(log, "other") is ChangeStatus.UNKNOWN
+    for name in ("ci", "other"):
+        assert create(log, name, 1) is ChangeStatus.TAKEN
+    assert not log.machine.api_key(digest(1)).is_active(log.now_ms)
+
+
+def test_a_key_s_name_is_free_only_after_it_has_expired_or_been_revoked(log):
+    create(log, "ci", 1, expires_ms=log.now_ms + 1_000)
+    log.pass_ms(999)
+    assert create(log, "ci", 2) is ChangeStatus.TAKEN
+    log.pass_ms(1)
+    assert create(log, "ci", 2) is ChangeStatus.CREATED
+    revoke(log, "ci")
+    assert create(log, "ci", 3) is ChangeStatus.CREATED
+    assert [log.machine.api_key(digest(number)) is None for number in (1, 2, 3)] == [
+        True,
+        True,
+        False,
+    ]
+
+
+def test_only_inactive_keys_make_room_for_new_ones(log, monkeypatch):
+    monkeypatch.setattr(limits, "MAX_API_KEYS", 3)
+    for number, name in enumerate("abc"):
+        create(log, name, number)
+    assert create(log, "d", 4) is ChangeStatus.FULL
+    for name in "cb":
+        log.pass_ms(1)
+        revoke(log, name)
+    assert create(log, "d", 4) is ChangeStatus.CREATED
+    assert names(log) == ["a", "b", "d"]
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"digest": b"short"},
+        {"roles": ()},
+        {"roles": ("root",)},
+        {"queues": ("",)},
+        {"queues": ("q",) * 33},
+        {"expires_ms": -1},
+    ],
+    ids=lambda fields: str(fields)[:30],
+)
+def test_an_invalid_key_is_not_stored(log, fields):
+    assert create(log, "ci", 1, **fields) is ChangeStatus.INVALID
+    assert names(log) == []
+
+
+def test_a_snapshot_has_the_keys_of_its_position(log):
+    create(log, "b", 1, queues=("mail-*",))
+    create(log, "a", 2)
+    revoke(log, "a")
+    keys, before = log.machine.list_api_keys("", 9), log.machine.digest()
+    snapshot = log.machine.dump()
+    revoke(log, "b")
+    loaded = StateMachine()
+    loaded.load(snapshot)
+    assert loaded.list_api_keys("", 9) == keys
+    assert loaded.api_key(digest(1)) == keys[1]
+    assert loaded.digest() == before
+
+
+def test_a_snapshot_with_a_duplicate_key_is_rejected(log):
+    create(log, "a", 1)
+    create(log, "b", 2)
+    chunks = list(log.machine.dump())
+    assert msgspec.msgpack.decode(chunks[-2])[0] == API_KEYS
+    chunks[-2] = chunks[-2].replace(digest(2), digest(1))
+    with pytest.raises(ValueError, match="API key 'b' is invalid or appears twice"):
+        StateMachine().load(chunks)
+
+
+def test_a_rewind_of_log_time_keeps_revocations_and_expiry_times(log):
+    present_ms = log.now_ms
+    log.pass_ms(10**9)
+    create(log, "ci", 1, expires_ms=present_ms + 10**10)
+    revoke(log, "ci")
+    log.now_ms = present_ms
+    log.apply(RewindLogTime(present_ms))
+    key = log.machine.api_key(digest(1))
+    assert (key.created_ms, key.revoked_ms) == (present_ms, present_ms)
+    assert key.expires_ms == present_ms + 10**10
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [CreateApiKey(ApiKey("ci", digest(1), ("read",))), RevokeApiKey("ci"), Audited("ci", "act")],
+    ids=lambda operation: type(operation).__name__,
+)
+def test_keys_and_admin_events_need_feature_level_3(operation):
+    machine = StateMachine()
+    machine.apply(1, encode_entry(1, [RaiseLevel(1, 2)]))
+    assert "needs feature level 3" in machine.apply(2, encode_entry(1, [operation])).halt
+
+
+def test_an_admin_action_emits_an_event_only_if_it_changed_something(log):
+    create(log, "ci", 1)
+    action = Audited("root", "revokeApiKey", "ci", "", RevokeApiKey("ci"))
+    assert log.apply(action)[0].status is ChangeStatus.CHANGED
+    ((kind, *_, key_name, what),) = log.applied.events
+    assert (kind, key_name, what) == (EventKind.ADMIN_ACTION, "root", "revokeApiKey ci")
+    assert log.apply(action)[0].status is ChangeStatus.UNCHANGED
+    assert list(log.applied.events) == []
