@@ -32,6 +32,7 @@ from mutants.raft import (
     writer_rules,
 )
 from mutants.state import (
+    api_key_rules,
     event_rules,
     growth_rules,
     idempotency_rules,
@@ -74,6 +75,7 @@ MUTANTS = (
     *http_rules.RULES,
     *idempotency_rules.RULES,
     *event_rules.RULES,
+    *api_key_rules.RULES,
     *operation_rules.RULES,
     *growth_rules.RULES,
     *client_rules.RULES,
