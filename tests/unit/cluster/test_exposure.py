@@ -7,6 +7,8 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
+from timeball.client.cli.commands.cluster import _text
+from timeball.client.messages import ClusterView
 from timeball.cluster.config import parse_settings
 from timeball.cluster.dev.single_node_consensus import SingleNodeConsensus
 from timeball.cluster.http.messages import Request
@@ -50,6 +52,7 @@ async def test_a_node_warns_if_it_listens_beyond_loopback_without_auth(
         assert metric == exposed
         if not auth:
             response = await node.application.handle(Request("GET", "/v1/cluster"))
-            assert bool(msgspec.json.decode(response.body)["security_warning"]) == exposed
+            view = msgspec.json.decode(response.body, type=ClusterView)
+            assert ("no API key is required" in _text(view, {})) == exposed
     finally:
         await node._close()

@@ -119,6 +119,8 @@ def notify_close(client):
     client.setblocking(False)
     with contextlib.suppress(ssl.SSLError):
         client.unwrap()
+    if hasattr(socket, "TCP_QUICKACK"):  # a delayed ACK would give a crossing response away too
+        client.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
     client.settimeout(20)
 
 
@@ -143,7 +145,7 @@ async def test_large_and_pipelined_requests_cross_tls_intact(tmp_path):
 async def test_a_plain_request_to_a_tls_port_is_explained_and_not_handled(tmp_path):
     async with Site(tmp_path) as site:
         client = site.plain()
-        client.sendall(GRANT)
+        client.sendall(b"GET /grant HTTP/1.0\r\n\r\n")
         site.go.set()
         received = await receive(client, b"}")
         assert received.startswith(b"HTTP/1.1 400")
