@@ -1,4 +1,4 @@
-"""HTTP on real nodes: clients that leave at any moment, and many of them without a leader."""
+"""HTTP on real nodes: clients that disconnect at any moment, also while there is no leader."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""HTTP-07: bodies of every size, however they are announced, are taken or refused by name.
+"""Bodies of every size and framing are either accepted or rejected with a clear error.
 
 Payloads at their limit and beyond, bodies with and without a length, with a wrong one, and behind
 `Expect: 100-continue`; the same as results and error texts; and none of it moves the leader.

@@ -1,4 +1,4 @@
-"""IDEM-04: the leader dies within 20 ms of creates that are under way, over and over."""
+"""Idempotent creates while the leader is repeatedly killed within 20 ms of them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Leases on real nodes: zombies, lost answers, workers that end too early, bounds."""
+"""Leases on real nodes: zombie workers, lost responses, early exits and limits."""
 
 from __future__ import annotations
 

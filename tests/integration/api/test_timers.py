@@ -1,4 +1,4 @@
-"""Timers of a real cluster, as an enemy would set and cancel them (TIMR)."""
+"""Timers on a real cluster, set and cancelled in adversarial ways."""
 
 from __future__ import annotations
 

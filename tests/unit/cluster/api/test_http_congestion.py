@@ -1,4 +1,4 @@
-"""A congested node refuses new jobs, before it spends anything on them."""
+"""A congested node rejects new jobs before it does any work on them."""
 
 from __future__ import annotations
 

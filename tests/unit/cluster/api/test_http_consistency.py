@@ -1,4 +1,4 @@
-"""How fresh a read must be: what is refused, what waits, and what every answer tells."""
+"""Read consistency: invalid parameters, which reads wait, and their errors."""
 
 from __future__ import annotations
 

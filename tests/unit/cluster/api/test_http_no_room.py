@@ -1,4 +1,4 @@
-"""What has no room is refused by name, in every form of request, and says when to come again."""
+"""Every kind of request is rejected with a retry delay when the node is at capacity."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What requests put into the log, whatever becomes of the requests."""
+"""Operations that requests propose are written even if their clients disconnect."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Batches of jobs: what one wrong job does, and what a minimal answer leaves out."""
+"""Job batches: the effect of one invalid job, and what a minimal response omits."""
 
 from __future__ import annotations
 

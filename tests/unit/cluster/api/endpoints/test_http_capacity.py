@@ -1,4 +1,4 @@
-"""A create beyond a limit of the cluster is told which limit, and what to do."""
+"""A create that hits a cluster limit gets an error that names the limit and the remedy."""
 
 
 async def test_the_limit_of_queues_is_named(desk, monkeypatch):

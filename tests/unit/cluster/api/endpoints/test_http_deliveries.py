@@ -1,4 +1,4 @@
-"""Deliveries of one answer share what is alike, and nothing else."""
+"""The deliveries in one response share equal values, and nothing else."""
 
 from __future__ import annotations
 

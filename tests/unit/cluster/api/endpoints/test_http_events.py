@@ -1,4 +1,4 @@
-"""The event stream without sockets: where it begins, what it tells, how it ends."""
+"""The event stream without sockets: its start position, its content and its end."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Explain and preview: what became of a job's nominal times, and which are to come."""
+"""Explain and preview: the outcomes of a job's past occurrences, and its upcoming runs."""
 
 from __future__ import annotations
 

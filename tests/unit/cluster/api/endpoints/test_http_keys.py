@@ -1,4 +1,4 @@
-"""Idempotency keys over HTTP: what may be asked, what is refused by name, and what repeats make."""
+"""Idempotency keys over HTTP: valid options, errors, and the effect of repeated requests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Lists by time, and pages that neither repeat nor hide: over the interface, in virtual time."""
+"""Time filters on lists, and pagination that neither repeats nor skips items."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""HTTP-05: numbers are strict, in every integer field of every request, and refused by name."""
+"""Every integer field of every request is parsed strictly, and errors name the field."""
 
 from __future__ import annotations
 

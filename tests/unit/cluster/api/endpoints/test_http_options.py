@@ -1,4 +1,4 @@
-"""What few jobs ask for, over HTTP: keys, requirements, tags and expiry."""
+"""Optional job settings over HTTP: concurrency keys, required tags, tags and expiry."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Queues over HTTP: what they show, how their settings change, and what a draining one answers."""
+"""Queues over HTTP: their status, changes to their settings, and draining."""
 
 from __future__ import annotations
 

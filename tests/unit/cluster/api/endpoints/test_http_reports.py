@@ -1,4 +1,4 @@
-"""Batches of reports: each item has its own answer, whatever the others name."""
+"""Report batches: each item gets its own verdict, independent of the others."""
 
 from __future__ import annotations
 

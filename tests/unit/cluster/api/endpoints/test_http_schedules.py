@@ -1,4 +1,4 @@
-"""Schedules on the wire: what is read, what is shown again, and what is refused by which name."""
+"""Schedules on the wire: parsing, rendering, and the field that each error names."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`Prefer: wait=`: who waits, for how long, and who tells them."""
+"""`Prefer: wait=`: which requests wait, for how long, and what wakes them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Workers over HTTP: what they are told, and what is no worker's name."""
+"""Worker instructions over HTTP, and invalid worker names."""
 
 from __future__ import annotations
 
