@@ -146,6 +146,7 @@ _SHARED: dict[str, Callable[[Command], Command]] = {
         is_flag=True,
         help="Make each node take a snapshot during the measurement; fail if none was taken.",
     ),
+    "secure": click.option("--secure", is_flag=True, help="Run the cluster with TLS and API keys."),
     "urls": click.option(
         "--urls", default="", help="Use an existing cluster: node URLs, separated by commas."
     ),
@@ -167,7 +168,7 @@ _CLIENT = ("client", "concurrency")
 
 
 @bench.command("fire-lag")
-@_options(*_LOAD, *_CLIENT, "kill", "snapshot", "urls", "plot")
+@_options(*_LOAD, *_CLIENT, "kill", "snapshot", "secure", "urls", "plot")
 def fire_lag(json_path: Path | None, plot_path: Path | None, **given: Any) -> None:
     """Measure fire lag at a fixed rate: the time from a job's due time until a worker has it.
 
@@ -295,6 +296,8 @@ def _run(
 ) -> T:
     urls = [url.strip() for url in given.pop("urls", "").split(",") if url.strip()]
     options = scenarios.Options(urls=urls, **given)
+    if options.secure and urls:
+        raise click.UsageError("--secure starts its own cluster, so it cannot be used with --urls")
     if options.client == "library" and options.claim is not None:
         raise click.UsageError("--claim requires --client raw: a Worker sizes its own claims")
     if options.client == "raw" and options.concurrency is not None:

@@ -39,6 +39,7 @@ from timeball.cluster.dev.local_cluster import LocalCluster
 LEAD_MS = 1_000
 """From the word to go until the first batch is sent."""
 LOOK_S = 0.05
+REQUEST_S = 5.0
 VIEW_S = 30.0
 """How long a leader is looked for."""
 SCRAPE_AHEAD_S = 0.4
@@ -117,7 +118,12 @@ class Driver:
         self.speed = speed
         self.core = "unknown"
         """The core of the latest leader, which at `--urls` may differ from this process's."""
-        self._session = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=5.0))
+        self.environment: dict[str, str] = {}
+        """The CA and the API key of the load generators."""
+        timeout = aiohttp.ClientTimeout(total=REQUEST_S)
+        self._session = (
+            cluster.session(REQUEST_S) if cluster else aiohttp.ClientSession(timeout=timeout)
+        )
         self._runs = 0
 
     @classmethod
@@ -130,6 +136,7 @@ class Driver:
         urls: Sequence[str] = (),
         limits: Mapping[str, int] | None = None,
         process: Mapping[str, str | int] | None = None,
+        secure: bool = False,
     ) -> AsyncIterator[Driver]:
         """Drive the cluster at `urls`; without any, one of three nodes started here."""
         async with AsyncExitStack() as stack:
@@ -138,12 +145,24 @@ class Driver:
             if not urls:
                 show("Starting three nodes", 0.0)
                 cluster = LocalCluster.in_directory(
-                    folder, cluster="bench", limits=limits, process=process
+                    folder, cluster="bench", limits=limits, process=process, secure=secure
                 )
                 await stack.enter_async_context(cluster)
             driver = cls(folder, urls or (cluster.urls if cluster else ()), cluster, speed, show)
             stack.push_async_callback(driver.close)
+            if cluster is not None and secure:
+                await driver.create_key(cluster)
             yield driver
+
+    async def create_key(self, cluster: LocalCluster) -> None:
+        """Give the load generators a replicated key, as an application would have."""
+        wanted = {"name": "bench", "roles": ["submit", "work", "read"]}
+        url = f"{cluster.url(await cluster.leader())}/v1/apikeys"
+        async with self._session.post(url, json=wanted) as response:
+            if not response.ok:
+                raise RunFailed(f"could not create an API key: {await response.text()}")
+            key = (await response.json())["key"]
+        self.environment = {**cluster.client_environment, "TIMEBALL_API_KEY": key}
 
     async def close(self) -> None:
         """Release what the driver itself holds."""
@@ -255,9 +274,13 @@ class _Run:
         self._plan = plan
         self._folder = folder
         path = folder / "plan.json"
-        self._workers = [Generator("worker", n, path, plan.client) for n in range(plan.workers)]
+        self._workers = [
+            Generator("worker", n, path, plan.client, driver.environment)
+            for n in range(plan.workers)
+        ]
         self._submitters = [
-            Generator("submitter", n, path, plan.client) for n in range(plan.submitters)
+            Generator("submitter", n, path, plan.client, driver.environment)
+            for n in range(plan.submitters)
         ]
         self._kills: list[Kill] = []
 

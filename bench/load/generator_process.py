@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import sys
+from collections.abc import Mapping
 from pathlib import Path
 
 from timeball.bench.harness.probes import Usage, read_usage
@@ -21,7 +23,12 @@ class GeneratorFailed(Exception):
 class Generator:
     """One worker or submitter process."""
 
-    def __init__(self, role: str, number: int, plan: Path, client: ClientKind) -> None:
+    def __init__(
+        self, role: str, number: int, plan: Path, client: ClientKind, environment: Mapping[str, str]
+    ) -> None:
+        self._environment = {**os.environ, **environment}
+        if "TIMEBALL_API_KEY" in environment:
+            self._environment.pop("TIMEBALL_API_KEY_FILE", None)
         self.role = role
         self._module = role if client == "raw" else f"library_{role}"
         self.name = f"{plan.stem}-{role}-{number}"
@@ -47,6 +54,7 @@ class Generator:
                 stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE,
                 stderr=log,
+                env=self._environment,
                 start_new_session=True,
             )
         self._reading = asyncio.get_running_loop().create_task(self._read())

@@ -37,6 +37,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     queue: str
     client: ClientKind = "raw"
     """Raw: the bench's own generators. Library: the public `Client`, `@task` and `Worker`."""
+    secure: bool = False
+    """Whether the cluster uses TLS and API keys."""
     concurrency: int | None = None
     """Of a library worker; None: its default."""
     keyed: bool = False

@@ -50,6 +50,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     """What may be asked of any bench of a cluster."""
 
     urls: list[str] = []
+    secure: bool = False
     rate: float = 1_000.0
     seconds: float = 10.0
     warmup_s: float = 3.0
@@ -98,6 +99,7 @@ def make_plan(driver: Driver, options: Options, **other: object) -> Plan:
     claim = options.claim or (1 if options.batch == 1 else CLAIM)
     fields: dict[str, object] = {
         "urls": driver.urls,
+        "secure": options.secure,
         "folder": str(driver.folder),
         "name": secrets.token_hex(4),
         "queue": f"{QUEUE}-{secrets.token_hex(3)}",
@@ -169,7 +171,9 @@ async def observe_fire_lag(driver: Driver, options: Options) -> Observed:
 
 async def fire_lag(folder: Path, options: Options, show: Show) -> tuple[Figures, Observed]:
     """Fire lag of an open loop at a rate, from the due instant to the lease in hand."""
-    async with Driver.opened(folder, show, urls=options.urls, limits=options.limits) as driver:
+    async with Driver.opened(
+        folder, show, urls=options.urls, limits=options.limits, secure=options.secure
+    ) as driver:
         await fill(driver, options)
         observed = await observe_fire_lag(driver, options)
         figures = fire_lag_figures(observed, driver)

@@ -9,9 +9,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
+import os
 import re
+import ssl
 from collections.abc import AsyncIterator, Callable, Sequence
-from typing import cast
+from typing import NamedTuple, cast
 from urllib.parse import urlsplit
 
 import msgspec
@@ -34,7 +37,15 @@ _HEAD_END = b"\r\n\r\n"
 _OVERLOADED = b"urn:timeball:problem:overloaded"
 _views = msgspec.msgpack.Decoder(ClusterView)
 
-Address = tuple[str, int]
+
+class Address(NamedTuple):
+    """Where a node listens."""
+
+    host: str
+    port: int
+    tls: bool = False
+
+
 Answer = tuple[int, bytes]
 Ended = Callable[[Answer | None], None]
 """Called with the answer; with None when the connection ended before: the outcome is unknown."""
@@ -62,14 +73,20 @@ class Connection(asyncio.Protocol):
         self._body_at = 0
         self._end = 0
         """Length of the answer under way; 0: its head is not complete."""
-        self._host = b""
+        self._identity = b""
+        """The Host header line, and the Authorization line if there is an API key."""
 
     @classmethod
     async def open(cls, address: Address) -> Connection:
         """Connect; raises OSError."""
         loop = asyncio.get_running_loop()
-        _, connection = await loop.create_connection(cls, *address)
-        connection._host = b"%s:%d" % (address[0].encode(), address[1])
+        _, connection = await loop.create_connection(
+            cls, address.host, address.port, ssl=_tls_context() if address.tls else None
+        )
+        identity = f"Host: {address.host}:{address.port}\r\n"
+        if key := os.environ.get("TIMEBALL_API_KEY", "").strip():
+            identity += f"Authorization: Bearer {key}\r\n"
+        connection._identity = identity.encode()
         return connection
 
     @property
@@ -86,8 +103,7 @@ class Connection(asyncio.Protocol):
                 answered.set_result(answer)
 
         self._send(
-            b"GET %b HTTP/1.1\r\nHost: %b\r\nAccept: application/msgpack\r\n\r\n"
-            % (path, self._host),
+            b"GET %b HTTP/1.1\r\n%bAccept: application/msgpack\r\n\r\n" % (path, self._identity),
             ended,
         )
         answer = await answered
@@ -98,8 +114,8 @@ class Connection(asyncio.Protocol):
     def post(self, path: bytes, body: bytes, ended: Ended, extra: bytes = b"") -> None:
         """Send a MessagePack body; `extra` are whole header lines."""
         self._send(
-            b"POST %b HTTP/1.1\r\nHost: %b\r\nContent-Type: application/msgpack\r\n"
-            b"Content-Length: %d\r\n%b\r\n%b" % (path, self._host, len(body), extra, body),
+            b"POST %b HTTP/1.1\r\n%bContent-Type: application/msgpack\r\n"
+            b"Content-Length: %d\r\n%b\r\n%b" % (path, self._identity, len(body), extra, body),
             ended,
         )
 
@@ -198,7 +214,13 @@ class Leaders:
 def _address(url: str) -> Address:
     parts = urlsplit(url)
     assert parts.hostname is not None, url
-    return parts.hostname, parts.port or 80
+    tls = parts.scheme == "https"
+    return Address(parts.hostname, parts.port or (443 if tls else 80), tls)
+
+
+@functools.cache
+def _tls_context() -> ssl.SSLContext:
+    return ssl.create_default_context(cafile=os.environ.get("TIMEBALL_CA_FILE") or None)
 
 
 async def _ask(address: Address) -> ClusterView | None:

@@ -192,3 +192,13 @@ async def test_what_cannot_be_measured_is_said(cluster: LocalCluster, tmp_path: 
         await scenarios.fire_lag(tmp_path, tiny(cluster, kill_leader_every_s=1.0), show)
     with pytest.raises(RunFailed, match="requires --kill-leader-every"):
         await scenarios.failover(tmp_path, tiny(cluster), show)
+
+
+@pytest.mark.parametrize("client", ["raw", "library"])
+async def test_fire_lag_with_tls_and_api_keys(tmp_path: Path, client: Any) -> None:
+    options = Options(rate=200.0, seconds=0.5, warmup_s=0.5, workers=1, client=client, secure=True)
+    figures, observed = await scenarios.fire_lag(tmp_path, options, show)
+    assert clean(figures)
+    assert figures["executions"] > 0
+    assert figures["settings"]["secure"]
+    assert all(url.startswith("https://") for url in observed.plan.urls)

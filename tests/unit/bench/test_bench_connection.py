@@ -11,6 +11,7 @@ import pytest
 
 from timeball.bench.load.generators.http_client import (
     BUSY,
+    Address,
     Answer,
     Connection,
     LeaderConnection,
@@ -91,8 +92,8 @@ async def posted_by(line: LeaderConnection, body: bytes = b"") -> Answer:
     return await answered
 
 
-def address(url: str) -> tuple[str, int]:
-    return "127.0.0.1", int(url.rpartition(":")[2])
+def address(url: str) -> Address:
+    return Address("127.0.0.1", int(url.rpartition(":")[2]))
 
 
 async def test_an_answer_may_come_in_any_pieces() -> None:
