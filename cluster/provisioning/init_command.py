@@ -1,0 +1,128 @@
+"""`timeball init`: writes the files of a new cluster with TLS and API keys."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from shlex import quote
+
+import click
+
+from timeball.cluster.config import ConfigError, Settings
+from timeball.cluster.provisioning.directory import (
+    ADMIN_KEY_FILE,
+    RAFT_PORT_OFFSET,
+    create_cluster_directory,
+)
+from timeball.cluster.provisioning.options import extra_hosts, parse_host
+
+_LOCAL_NODES = [(name, "127.0.0.1") for name in "abc"]
+_MAX_NODES = 5
+_OPTION_OF_KEY = {"name": "--name", "nodes": "--node", "process": "--data-dir"}
+
+
+def _parse_nodes(_context: object, _option: object, values: list[str]) -> list[tuple[str, str]]:
+    nodes = []
+    for value in values:
+        name, equals, host = value.partition("=")
+        if not equals or "=" in host:
+            raise click.BadParameter(
+                f"{value!r} is not NAME=HOST; give one per node, as in "
+                "--node a=10.0.0.1 --node b=10.0.0.2 --node c=10.0.0.3"
+            )
+        nodes.append((name.strip(), parse_host(host)))
+    return nodes
+
+
+@click.command()
+@click.argument("directory", metavar="DIR", type=click.Path(path_type=Path, file_okay=False))
+@click.option(
+    "--node",
+    "nodes",
+    multiple=True,
+    metavar="NAME=HOST",
+    callback=_parse_nodes,
+    help="A node's name, and the DNS name or IP address that others reach it at. "
+    "Give 1, 3 or 5 nodes.",
+)
+@click.option("--local", is_flag=True, help="Use three nodes a, b and c on 127.0.0.1.")
+@click.option(
+    "--base-port",
+    type=click.IntRange(1, 65536 - RAFT_PORT_OFFSET - _MAX_NODES),
+    default=7001,
+    show_default=True,
+    help=f"HTTP port; the Raft port is {RAFT_PORT_OFFSET} higher. "
+    "Nodes on the same host get consecutive ports.",
+)
+@click.option("--name", default="timeball", show_default=True, help="Name of the cluster.")
+@click.option(
+    "--data-dir",
+    default="data/{node}",
+    show_default=True,
+    metavar="PATH",
+    help="Each node's data directory, relative to DIR. {node} stands for the node's name.",
+)
+@extra_hosts
+def init(
+    directory: Path,
+    nodes: list[tuple[str, str]],
+    local: bool,
+    base_port: int,
+    name: str,
+    data_dir: str,
+    hosts: list[str],
+) -> None:
+    """Write the files of a new secure cluster to DIR.
+
+    These are timeball.toml, a certificate authority (ca.pem, ca.key), a certificate and key for
+    each node (certs/), and the first API key (admin.key). No existing file is overwritten.
+    """
+    if local == bool(nodes):
+        raise click.UsageError("give either --local, or --node NAME=HOST for each node")
+    try:
+        settings = create_cluster_directory(
+            directory,
+            name,
+            nodes or _LOCAL_NODES,
+            base_port=base_port,
+            data_dir=data_dir,
+            hosts=hosts,
+        )
+    except ConfigError as error:
+        option = _OPTION_OF_KEY.get(re.split(r"\W", error.field)[0])
+        raise click.BadParameter(error.detail, param_hint=option) from error
+    except FileExistsError as error:
+        raise click.UsageError(
+            f"{error.filename} already exists, so nothing was written; choose another directory"
+        ) from error
+    except OSError as error:
+        raise click.ClickException(
+            f"cannot write {error.filename or directory}: {error.strerror}; nothing was written"
+        ) from error
+    click.echo(_next_steps(settings))
+
+
+def _next_steps(settings: Settings) -> str:
+    directory = settings.path.parent
+    local = all(node.http.is_loopback for node in settings.nodes)
+    start = (
+        "Start each node in a terminal of its own:"
+        if local
+        else "Copy timeball.toml, ca.pem, certs/NAME.pem and certs/NAME.key to each node's\n"
+        "machine. Keep ca.key and admin.key private; no node needs them. Then start each node:"
+    )
+    config = quote(str(settings.path)) if local else settings.path.name
+    return "\n".join(
+        [
+            f"Wrote the configuration, certificates and admin key to {directory}",
+            "",
+            start,
+            *(f"  timeball server --config {config} --node {node.name}" for node in settings.nodes),
+            "",
+            "Connect as the administrator:",
+            f"  export TIMEBALL_URLS={quote(','.join(node.http_url for node in settings.nodes))}",
+            f"  export TIMEBALL_CA_FILE={quote(str(directory / 'ca.pem'))}",
+            f"  export TIMEBALL_API_KEY_FILE={quote(str(directory / ADMIN_KEY_FILE))}",
+            "  timeball cluster",
+        ]
+    )
