@@ -49,9 +49,9 @@ async def get(url: str) -> tuple[int, str]:
         return response.status, await response.text()
 
 
-async def command(url: str, *arguments: str) -> str:
+async def command(url: str, *arguments: str, exit_code: int = 0) -> str:
     result = await asyncio.to_thread(CliRunner().invoke, main, [*arguments, "--url", url])
-    assert result.exit_code == 0, result.output
+    assert result.exit_code == exit_code, result.output
     return result.output
 
 
@@ -72,7 +72,7 @@ async def test_a_leaders_clock_ten_years_ahead_moves_nothing(tmp_path: Path, set
         async with asyncio.timeout(20):
             while True:
                 leader = await cluster.leader()
-                shown = await command(cluster.url(leader), "cluster")
+                shown = await command(cluster.url(leader), "cluster", exit_code=3)
                 if leader != wrong and f"node {wrong} is 3650 days ahead" in shown:
                     break
         _, metrics = await get(f"{cluster.url(wrong)}/metrics")
@@ -103,7 +103,7 @@ async def test_log_time_left_ahead_is_reported_and_one_command_repairs_it(
         status, problem = await get(f"{url}/readyz")
         assert status == 503
         assert "log time is 3650 days ahead" in problem
-        assert "timeball cluster repair-time" in await command(url, "cluster")
+        assert "timeball cluster repair-time" in await command(url, "cluster", exit_code=3)
 
         assert "set back by 3649 days" in await command(url, "cluster", "repair-time")
         await cluster.wait_ready()
