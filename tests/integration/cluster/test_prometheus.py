@@ -103,10 +103,11 @@ async def values(api, expression, by="instance"):
 
 async def run_jobs(client):
     """Run three jobs in the queue `mail`: two succeed and one dies."""
+    deliveries = []
     for _ in range(3):
         await client.create(queue="mail", retry=Retry(max_attempts=1))
-    claim = await client.claim(worker="w", queue="mail", max_executions=3, wait_ms=10_000)
-    *good, bad = claim.executions
+        deliveries += (await client.claim(worker="w", queue="mail", wait_ms=20_000)).executions
+    *good, bad = deliveries
     await asyncio.sleep(0.15)
     await client.complete([messages.Success(each.execution_id, each.token) for each in good])
     await client.fail([messages.Failure(bad.execution_id, bad.token)])
@@ -149,8 +150,11 @@ async def test_the_dashboard_and_the_alerts_work_on_a_real_cluster(tmp_path):
         for name in sorted(set(named)):
             await values(api, f'count({{__name__=~"{name}(_count)?"}})')
 
-        await cluster.kill(await cluster.leader())
-        await values(api, 'ALERTS{alertname="TimeballNodeDown"}')
+        for name in cluster.names[1:]:
+            await cluster.kill(name)
+        await values(api, 'ALERTS{alertname="TimeballNoLeader"}')
+        await values(api, 'count(ALERTS{alertname="TimeballNodeDown"}) == 2')
+        await values(api, "timeball_raft_quorum_seen == 0")  # the key works without a quorum
         await values(api, 'ALERTS{alertname="TimeballDeadLetters", queue="mail"}')
         rules = [rule for group in (await api("rules"))["groups"] for rule in group["rules"]]
         assert {rule["health"] for rule in rules} == {"ok"}
