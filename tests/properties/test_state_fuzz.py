@@ -13,7 +13,7 @@ import msgspec
 import pytest
 from hypothesis import given, settings
 
-from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.machine import _RULES, StateMachine
 from timeball.cluster.state.schema.definitions import Every, KeyRule, Timetable
 from timeball.cluster.state.schema.operations import (
     AnyOperation,
@@ -57,7 +57,7 @@ def a_state() -> StateMachine:
             Fail([Failure(*holds[3], 3 * 4096 + 2, non_retryable=True)]),
             ConfigureQueue("q", 0, QueueChange("", 2, 1, RateLimit(1, 1_000, 5))),
             InstructWorker("w1", "quiet"),
-            RaiseLevel(1, 2),
+            RaiseLevel(1, 3),
             Idempotent("a1", b"f", InstructWorker("w2", "quiet")),
         ],
         1,
@@ -93,8 +93,8 @@ INTEGERS = [
     *range(3 * 4096, 3 * 4096 + 4),
     *(EPOCH_MS - 1, EPOCH_MS, EPOCH_MS + 1, EPOCH_MS + 1_000),
 ]
-TEXTS = ["", "q", "k1", "k2", "r1", "c1", "x" * 300, "é\x00", "UTC"]
-BLOBS = [b"", b"f", b"g", bytes(100), bytes(1_100)]
+TEXTS = ["", "q", "k1", "k2", "r1", "c1", "x" * 300, "é\x00", "UTC", "read"]
+BLOBS = [b"", b"f", b"g", bytes(32), bytes(100), bytes(1_100)]
 WRONG = [None, True, 1.5, float("nan"), "text", b"bytes", [], [[[]]], {}, {"a": 1}, -1]
 
 
@@ -171,7 +171,7 @@ def test_raft_08_a_damaged_entry_is_applied_whole_or_not_at_all(at, byte, cut):
 
 def test_every_operation_is_fuzzed():
     assert isinstance(OPERATIONS, msgspec.inspect.UnionType)
-    assert len(OPERATIONS.types) == 26
+    assert len(OPERATIONS.types) == len(_RULES)
 
 
 @given(st.lists(st.binary(max_size=60), max_size=5))
