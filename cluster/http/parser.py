@@ -74,6 +74,7 @@ class RequestParser:
         "_made_progress",
         "_request",
         "_rules",
+        "_sends_credentials",
         "_target",
         "awaits_continue",
         "closed",
@@ -101,10 +102,12 @@ class RequestParser:
         self._body: bytes | bytearray = b""
         self._bytes_without_progress = 0  # since a head began or ended, or body data came
         self._made_progress = False
+        self._sends_credentials = False
+        """Such heads are never cached, and looking for them would cost as much as parsing them."""
 
     def feed(self, data: bytes) -> None:
         """Parse the next bytes. Never raises: invalid input becomes a rejected request."""
-        if self.in_head or self.in_body or self.closed:
+        if self.in_head or self.in_body or self.closed or self._sends_credentials:
             self._parse(data)
         elif (request := self._read_cached(data)) is not None:
             self._bytes_without_progress = 0
@@ -114,7 +117,9 @@ class RequestParser:
             self._parse(data)
             whole = not (self.in_head or self.in_body or self.closed)
             if whole and len(self.parsed) == before + 1:
-                self._heads.add(data, self.parsed[-1].request)
+                request = self.parsed[-1].request
+                self._heads.add(data, request)
+                self._sends_credentials = "authorization" in request.headers
 
     def _read_cached(self, data: bytes) -> Request | None:
         """Read a complete request whose head is cached. Most repeat the previous head."""
