@@ -91,6 +91,7 @@ async def session():
         yield session
 
 
+@pytest.mark.timeout(300)  # nine restarts
 async def test_a_cluster_moves_from_the_secret_to_tls_one_node_at_a_time(tmp_path, session):
     async with LocalCluster.in_directory(tmp_path) as cluster:
         caller, config = Caller(session, cluster), cluster.config
