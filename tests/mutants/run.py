@@ -103,6 +103,8 @@ class Copy:
             stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
         ) as process:  # fmt: skip
             resource.prlimit(process.pid, resource.RLIMIT_AS, (MEMORY_BYTES, MEMORY_BYTES))
+            cpu_s = int(2 * limit_s) + 1  # ends an endless loop even if this runner is killed
+            resource.prlimit(process.pid, resource.RLIMIT_CPU, (cpu_s, cpu_s))
             try:
                 said, _ = process.communicate(timeout=limit_s)
             except subprocess.TimeoutExpired:
