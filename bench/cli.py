@@ -20,6 +20,7 @@ from timeball.bench.hangups.commands import hangups
 from timeball.bench.harness.console import leaf_exceptions, progress_printer, until_signalled
 from timeball.bench.harness.polling import WaitTimedOut
 from timeball.bench.load.commands import bench
+from timeball.bench.restore.commands import restore
 from timeball.bench.timetables.commands import timetables
 from timeball.client.errors import TimeballError
 from timeball.cluster.dev.local_cluster import NodeFailed
@@ -29,6 +30,7 @@ __all__ = ["bench", "demo"]
 bench.add_command(chaos)
 bench.add_command(growth)
 bench.add_command(hangups)
+bench.add_command(restore)
 bench.add_command(timetables)
 
 LIMIT_S = 60.0

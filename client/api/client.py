@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing
+from os import PathLike
+from pathlib import Path
 from random import Random
 from typing import Any, Unpack
 
 import msgspec
 
 from timeball.client import messages
+from timeball.client.api.backup import download_backup
 from timeball.client.api.base import Transport, loop_ms, read_call, segment
 from timeball.client.api.batching import CreateBatcher
 from timeball.client.api.connection import FilePath, Urls, resolve
@@ -512,6 +515,33 @@ class Client(DeadLetterCalls, QueueCalls, TimetableCalls, WorkerCalls):
         return await self._call(
             Call("POST", path, messages.TimeRepaired, writes=True, repeat=Repeat.ALWAYS_SAFE)
         )
+
+    async def backup(
+        self,
+        path: str | PathLike[str],
+        *,
+        overwrite: bool = False,
+        progress: Callable[[int, int], None] | None = None,
+    ) -> messages.BackupInfo:
+        """Save a backup that contains every write acknowledged before this call.
+
+        The file appears, with mode 0600, only when it is complete and verified. The client's
+        `timeout_ms` limits the search for a node, not the download. Writing and syncing the file
+        block the calling thread. Needs an admin key if authentication is on.
+
+        Args:
+            path: The file to write.
+            overwrite: Whether to replace an existing file.
+            progress: Called with the number of jobs received and the total number.
+
+        Raises:
+            OSError: The file cannot be written; `FileExistsError` if it exists.
+            Unavailable: No node has a quorum, or the download failed three times.
+        """
+        return await download_backup(
+            self._transport, self._policy, self.timeout_ms, Path(path),
+            overwrite=overwrite, progress=progress,
+        )  # fmt: skip
 
     async def take_snapshot(self) -> messages.SnapshotBegun:
         """Make the responding node write a snapshot. To choose the node, use a single URL.

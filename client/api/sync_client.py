@@ -208,6 +208,7 @@ class SyncClient:
     cluster = blocking(Client.cluster)
     replacement = blocking(Client.replacement)
     repair_time = blocking(Client.repair_time)
+    backup = blocking(Client.backup)
     take_snapshot = blocking(Client.take_snapshot)
 
 

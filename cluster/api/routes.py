@@ -11,6 +11,7 @@ from timeball.cluster.api.consistency import confirming_not_found
 from timeball.cluster.api.encoding.codec import BodyDecoder
 from timeball.cluster.api.endpoints import (
     api_keys,
+    backup,
     claims,
     cluster,
     dead_letters,
@@ -46,6 +47,7 @@ ENDPOINTS: tuple[Endpoint, ...] = (
     *events.endpoints,
     *api_keys.endpoints,
     *cluster.endpoints,
+    *backup.endpoints,
     *health.endpoints,
 )
 """In the order of the OpenAPI document."""

@@ -9,6 +9,7 @@ from mutants.api import (
     prefetch_rules,
 )
 from mutants.dispatch import (
+    backup_rules,
     catchup_rules,
     dispatch_rules,
     nominal_rules,
@@ -70,6 +71,7 @@ MUTANTS = (
     *prefetch_rules.RULES,
     *option_rules.RULES,
     *instruction_rules.RULES,
+    *backup_rules.RULES,
     *catchup_rules.RULES,
     *nominal_rules.RULES,
     *http_rules.RULES,

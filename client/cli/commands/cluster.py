@@ -11,6 +11,7 @@ from msgspec import UNSET
 
 from timeball.client.cli import health, output
 from timeball.client.cli.commands import replace_node
+from timeball.client.cli.commands.backup import backup
 from timeball.client.cli.context import CliContext, consistency_options, with_client
 from timeball.client.logs import printable
 from timeball.client.messages import ClusterView, QueueDetails, QueueView
@@ -62,6 +63,9 @@ def _leader_counts(
     except click.ClickException:
         return {}
     return {queue.name: queue for queue in queues}
+
+
+cluster.add_command(backup)
 
 
 @cluster.command()

@@ -13,6 +13,10 @@ data, so starting a new cluster loses nothing. The member stores that set (the *
 a voter, and sends the set to the others. A founder that learns of this late has taken part in
 nothing meanwhile, so it may become a voter at any time.
 
+Restore: a node that was restored from a backup is blank, but holds a snapshot and knows its
+*origin*. It bootstraps only with, and joins only, nodes of the same origin. Their logs all begin
+with that snapshot.
+
 Readmission: `Leadership._recognise` says what a joining disk must hold first. Decision 0014 has the
 proof and the alternatives.
 """
@@ -24,7 +28,7 @@ from typing import TYPE_CHECKING
 
 from timeball.cluster.raft.core.election import quorum
 from timeball.cluster.raft.interface import MemberStatus
-from timeball.cluster.raft.storage.metadata import BLANK, JOINING, VOTER
+from timeball.cluster.raft.storage.metadata import BLANK, JOINING, ORIGIN, VOTER
 from timeball.cluster.raft.transport.messages import (
     Admission,
     AppendReply,
@@ -60,6 +64,11 @@ class Membership:
         """Whether this node may vote and lead, and its acknowledgements count."""
         return self._storage.metadata.standing == VOTER
 
+    @property
+    def _origin(self) -> int | None:
+        """The hash of the restored state that this node's log begins with, if any."""
+        return self._storage.metadata.founders.get(ORIGIN)
+
     def of(self, peer: str) -> tuple[MemberStatus | None, int | None]:
         """Return a peer's member status and incarnation, or None for each if unknown."""
         leadership, seen = self._engine.leadership, self._seen.get(peer)
@@ -75,6 +84,8 @@ class Membership:
         standings = {peer: self.of(peer)[0] for peer in self._engine.others}
         standings[self._engine.name] = standing
         without = [name for name in members if standings[name] in (BLANK, JOINING)]
+        if standing == BLANK and (unrestored := self._restore_obstacle()):
+            return unrestored
         if standing == BLANK and not any(known == VOTER for known in standings.values()):
             missing = [name for name in members if standings[name] != BLANK]
             return (
@@ -90,6 +101,23 @@ class Membership:
             )
         if standing != VOTER:
             return "this node has a new data directory and cannot vote until it has caught up"
+        return None
+
+    def _restore_obstacle(self) -> str | None:
+        """Explain why a blank node cannot bootstrap, if a restore is involved."""
+        if self._origin is not None:
+            found = self._founders()
+            missing = [name for name in self._engine.members if name not in found]
+            return (
+                f"this node was restored from a backup (restore id {self._origin:012x}); the "
+                "cluster starts once all nodes run with that restore id; waiting for nodes: "
+                f"{', '.join(missing)}"
+            )
+        if any(s.standing == BLANK and ORIGIN in s.founders for s in self._seen.values()):
+            return (
+                "this node's data directory is empty, but other nodes were restored from a backup; "
+                "stop this node, remove its data directory, and run `timeball restore` for it"
+            )
         return None
 
     # Sending.
@@ -113,12 +141,16 @@ class Membership:
         return SnapshotReply(self._engine.term, index, received, installed, *who)
 
     def _founders(self) -> dict[str, int]:
-        """Return the founders or, on a blank disk, the blank disks seen so far."""
+        """Return the founders or, on a blank disk, the blank disks of the same origin so far."""
         own = self._storage.metadata
         if own.standing != BLANK:
             return own.founders
-        blank = {peer: s.incarnation for peer, s in self._seen.items() if s.standing == BLANK}
-        return {**blank, own.node: own.incarnation}
+        blank = {
+            peer: seen.incarnation
+            for peer, seen in self._seen.items()
+            if seen.standing == BLANK and seen.founders.get(ORIGIN) == self._origin
+        }
+        return {**own.founders, **blank, own.node: own.incarnation}
 
     def _introduce(self, *peers: str) -> None:
         engine, own = self._engine, self._storage.metadata
@@ -160,9 +192,12 @@ class Membership:
     # Receiving.
 
     def introduced(self, peer: str, message: Message) -> bool:
-        """Handle an introduction. Return False for any other message."""
+        """Handle an introduction. Return whether the message is dealt with.
+
+        A restored node drops all other messages until it knows that they come from its cluster.
+        """
         if not isinstance(message, Introduction):
-            return False
+            return self._storage.metadata.standing == BLANK and self._origin is not None
         self._seen[peer] = message
         if self._engine.leadership is not None:
             votes = message.standing == VOTER
@@ -185,14 +220,17 @@ class Membership:
             peer in self._seen and self._seen[peer].founders == founders
             for peer in self._engine.others
         )
-        if own.standing == BLANK and len(founders) == len(self._engine.members) and agreed:
+        complete = all(name in founders for name in self._engine.members)
+        if own.standing == BLANK and complete and agreed:
             _logger.info("node %s: bootstrapped a new cluster", own.node)
             self._become_voter(founders)
 
     def _learn(self, founders: dict[str, int]) -> None:
         """Adopt the founders reported by a voter."""
         own = self._storage.metadata
-        if own.founders and own.founders != founders:
+        if own.standing != BLANK and own.founders and own.founders != founders:
+            return
+        if self._origin not in (None, founders.get(ORIGIN)):
             return
         if founders.get(own.node) == own.incarnation:
             _logger.info("node %s: joined the new cluster as a founding member", own.node)

@@ -27,6 +27,10 @@ BLANK: MemberStatus = "blank"
 JOINING: MemberStatus = "joining"
 VOTER: MemberStatus = "voter"
 
+ORIGIN = ""
+"""A key among the founders that is no node's name. Its value is a hash of the state that a restore
+wrote. It travels with the founders, so nodes that join later learn it too."""
+
 
 def cluster_id(cluster: str, members: Iterable[str]) -> str:
     """A hash of the cluster's name and its members' names.
@@ -41,10 +45,21 @@ def cluster_id(cluster: str, members: Iterable[str]) -> str:
 
 
 def founding_id(founders: Mapping[str, int]) -> str:
-    """A short hash of the disks that founded a cluster; empty when they are not known."""
+    """Identify a cluster by its origin, if it was restored, and by the disks that founded it.
+
+    What a node does not know yet is left off the end, so an empty node has the empty id.
+    """
     if not founders:
         return ""
-    return hashlib.sha256(repr(sorted(founders.items())).encode()).hexdigest()[:16]
+    disks = hashlib.sha256(repr(sorted(founders.items())).encode()).hexdigest()[:16]
+    if ORIGIN not in founders:
+        return disks
+    return f"{founders[ORIGIN]:012x}:{disks if len(founders) > 1 else ''}"
+
+
+def foundings_agree(one: str, other: str) -> bool:
+    """Whether two results of `founding_id` can belong to the same cluster."""
+    return one.startswith(other) or other.startswith(one)
 
 
 class Metadata(msgspec.Struct, frozen=True, array_like=True):
@@ -58,7 +73,7 @@ class Metadata(msgspec.Struct, frozen=True, array_like=True):
     incarnation: int = 0
     """A random id that distinguishes this disk from any other disk of the same node."""
     founders: dict[str, int] = {}
-    """The incarnation of each member when the cluster was bootstrapped; empty until known."""
+    """The incarnation of each member at the bootstrap, once known; and `ORIGIN`, if restored."""
     acked_index: int = 0
     """The high-water mark: the durable index when this was written. A shorter log has lost data."""
     truncating_from: int = 0

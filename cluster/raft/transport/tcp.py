@@ -23,6 +23,7 @@ from typing import TypeVar, cast
 import msgspec
 
 from timeball.cluster.raft.config import MIN_SECRET_BYTES, RaftSettings
+from timeball.cluster.raft.storage.metadata import foundings_agree
 from timeball.cluster.raft.transport.handshake import (
     MAC_BYTES,
     MAX_HANDSHAKE_FRAME,
@@ -396,11 +397,11 @@ class TcpNetwork:
             raise PeerRejected(f"it uses protocol version {hello.version}, not {VERSION}")
         if hello.cluster_id != self._cluster_id:
             raise PeerRejected("its cluster name or node names differ from this configuration")
-        own = self._founding()
-        if own and hello.founding and hello.founding != own:
+        if not foundings_agree(self._founding(), hello.founding):
             raise PeerRejected(
                 f"the data of node {hello.sender!r} is from a different cluster with the same "
-                "name; empty the data directory that does not belong to this cluster"
+                "name, or was restored from a different backup; empty the data directory that "
+                "does not belong to this cluster"
             )
         if hello.receiver != self.name or hello.sender not in self._connections:
             raise PeerRejected("it is not a member, or it dialled the address of another node")

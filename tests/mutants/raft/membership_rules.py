@@ -75,9 +75,9 @@ RULES = (
         "            peer in self._seen and self._seen[peer].founders == founders\n"
         "            for peer in self._engine.others\n"
         "        )\n"
-        "        if own.standing == BLANK and len(founders) == len(self._engine.members)",
+        "        complete = all(name in founders for name in self._engine.members)",
         "agreed = all(word.founders == founders for word in self._seen.values())\n"
-        "        if own.standing == BLANK and len(founders) > len(self._engine.members) // 2",
+        "        complete = len(founders) > len(self._engine.members) // 2",
         ["test_a_majority_of_blank_members_founds_nothing"],
     ),
     Mutant(
@@ -92,16 +92,16 @@ RULES = (
         "founded-with-a-disk-that-was-used",
         "Only blank disks found a cluster.",
         f"{MEMBERSHIP}::Membership._founders",
-        "if s.standing == BLANK}",
-        "}",
+        "seen.standing == BLANK and ",
+        "",
         ["test_all_must_say_that_they_see_the_very_same"],
     ),
     Mutant(
         "joining-disk-founds",
         "A disk that has met a leader founds no cluster.",
         f"{MEMBERSHIP}::Membership._try_bootstrap",
-        "own.standing == BLANK and len",
-        "len",
+        "own.standing == BLANK and complete",
+        "complete",
         ["test_two_emptied_disks_of_three_elect_nobody_and_say_so"],
     ),
     Mutant(
@@ -132,7 +132,7 @@ RULES = (
         "foundings-mix",
         "A disk of one founding takes nothing from another founding.",
         f"{MEMBERSHIP}::Membership._learn",
-        "if own.founders and own.founders != founders:",
+        "if own.standing != BLANK and own.founders and own.founders != founders:",
         "if False:",
         ["test_who_is_not_among_the_founders_joins"],
     ),
@@ -324,7 +324,7 @@ RULES = (
         "foundings-meet",
         "Disks of two foundings do not talk to each other.",
         f"{TRANSPORT}::TcpNetwork.check_hello",
-        "hello.founding != own:",
+        "not foundings_agree(self._founding(), hello.founding):",
         "False:",
         ["test_raft16_disks_of_two_foundings_do_not_meet"],
     ),

@@ -1,0 +1,47 @@
+"""Encodes the replicated state as a backup, while log entries continue to be applied."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from contextlib import closing
+
+from timeball.client.messages.backup import STATE, BackupEncoder, BackupInfo
+from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.snapshot.format import JOBS
+
+
+class StateReplaced(Exception):
+    """The node installed a snapshot from the leader, so the backup cannot be continued."""
+
+
+def export_state(
+    state: StateMachine, *, cluster: str, node: str, version: str, now_ms: int
+) -> Generator[bytes, None, None]:
+    """Yield a backup of the state as it is when the first piece is requested.
+
+    Each piece takes bounded time and memory. Exhaust or close the generator. Raises StateReplaced.
+    """
+    info = BackupInfo(
+        cluster=cluster,
+        node=node,
+        version=version,
+        feature_level=state.level,
+        index=state.applied_index,
+        created_ms=now_ms,
+        jobs=sum(queue.jobs for queue in state.queues.values()),
+    )
+    encoder = BackupEncoder()
+    with closing(state.dump()) as snapshot:
+        yield encoder.start(info)
+        while state.is_source_of(snapshot):
+            chunk = next(snapshot, None)
+            if chunk is None:
+                yield encoder.end()
+                return
+            yield encoder.frame(STATE, chunk, _job_count(chunk))
+    raise StateReplaced
+
+
+def _job_count(chunk: bytes) -> int:
+    """Read the count from a chunk's head, which is `[kind, array32 of records]` in MessagePack."""
+    return int.from_bytes(chunk[3:7], "big") if chunk[1] == JOBS else 0

@@ -1,0 +1,147 @@
+"""Turns a backup into the data directory of one node of a new cluster.
+
+The result depends only on the backup and the generation, so every node computes the same state on
+its own machine. The node stays blank: it bootstraps a cluster only with nodes that hold that state.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import BinaryIO
+
+from timeball.client.messages.backup import BackupDecoder, BackupInfo
+from timeball.cluster.raft.errors import Misconfigured
+from timeball.cluster.raft.storage.filesystem import Disk
+from timeball.cluster.raft.storage.metadata import ORIGIN, Metadata, MetadataStore
+from timeball.cluster.raft.storage.snapshots import SnapshotPosition, SnapshotStore
+from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.model.records import Execution, Outcome
+from timeball.cluster.state.schema.limits import MAX_TIME_MS
+from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY, Release, encode_entry
+
+INDEX_GAP = 2**34
+"""How many log indexes a restore skips. Job ids and fencing tokens derive from the index, so they
+exceed those of an old cluster that wrote fewer entries than this after the backup."""
+MAX_LOG_INDEX = 2**53 // NUMBERED_PER_ENTRY
+"""Beyond this index, ids and tokens would not be exact in JSON clients."""
+
+_TERM = 1
+_READ_BYTES = 1024 * 1024
+_HARMLESS_FILES = frozenset({"lock", "lost+found", "writing.tmp"})
+"""What a new volume, or an interrupted restore, may leave in an otherwise empty directory."""
+
+
+class BadBackup(Exception):
+    """The backup cannot be restored. The message continues "cannot restore FILE: "."""
+
+
+def load_backup(
+    file: BinaryIO, progress: Callable[[int], None] = lambda _bytes: None
+) -> tuple[BackupInfo, StateMachine]:
+    """Verify a backup and load it into memory. `progress` receives the size of each read.
+
+    Raises BadBackup if the file is damaged or truncated, or needs a newer release.
+    """
+    decoder, state = BackupDecoder(), StateMachine()
+    loading = state.loading()
+    invalid: Exception | None = None
+    try:
+        while data := file.read(_READ_BYTES):
+            for chunk in decoder.feed(data):
+                # Read on after an invalid chunk: the checksum says whether damage is the cause.
+                invalid = invalid or _try(loading.add, chunk)
+            progress(len(data))
+        info = decoder.finish()
+        if invalid is not None:
+            raise BadBackup(str(invalid)) from invalid
+        for _ in loading.finish():
+            pass
+    except ValueError as error:
+        raise BadBackup(str(error)) from error
+    return info, state
+
+
+def _try(add: Callable[[bytes], None], chunk: bytes) -> Exception | None:
+    try:
+        add(chunk)
+    except Exception as error:  # noqa: BLE001 — the chunk is not verified yet; reported above
+        return error
+    return None
+
+
+def fence_old_cluster(state: StateMachine, generation: int) -> int:
+    """Skip ahead in the log and void the old cluster's tokens. Return how many were voided.
+
+    Raises BadBackup if the log index would leave too little room below `MAX_LOG_INDEX`.
+    """
+    index = state.applied_index + generation * INDEX_GAP
+    if index + INDEX_GAP > MAX_LOG_INDEX:
+        raise BadBackup(
+            f"with generation {generation}, job ids and fencing tokens would come too close to "
+            "2**53, the largest exact integer in JSON clients"
+        )
+    holds = [(one.job.id, one.nominal_ms, one.token) for one in _accepting_reports(state)]
+    applied = state.apply(index, encode_entry(state.log_time_ms, [Release(holds)]))
+    if applied.halt is not None:
+        raise BadBackup(applied.halt)
+    return len(holds)
+
+
+def _accepting_reports(state: StateMachine) -> Iterator[Execution]:
+    """Yield the leased executions, and those whose expired lease still allows a late report."""
+    yield from state.leased.values()
+    for _, executions in state.pending.upto(MAX_TIME_MS):
+        for one in executions:
+            if one.token and one.latest.outcome in (Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT):
+                yield one
+
+
+def require_empty(disk: Disk, directory: Path) -> None:
+    """Raise Misconfigured if a data directory holds anything. A missing one counts as empty."""
+    try:
+        found = [name for name in disk.names(directory) if name not in _HARMLESS_FILES]
+    except FileNotFoundError:
+        return
+    if found:
+        raise Misconfigured(
+            f"the data directory {directory} is not empty (it contains {found[0]}); stop the node "
+            "and move the directory away first"
+        )
+
+
+def write_data_directory(
+    disk: Disk, directory: Path, state: StateMachine, cluster_id: str, node: str
+) -> int:
+    """Store the state as a new node's snapshot. Return the origin, a hash of that state.
+
+    The metadata is written last. A node refuses to start from a snapshot without it.
+
+    Raises:
+        Misconfigured: The directory is not empty, or a node is running in it.
+        OSError, DiskFull: A file could not be written.
+    """
+    with closing(disk.lock(directory)):
+        require_empty(disk, directory)
+        origin = _write_snapshot(SnapshotStore(disk, directory), state)
+        metadata = Metadata(cluster_id, node, term=_TERM, founders={ORIGIN: origin})
+        MetadataStore(disk, directory).save(metadata)
+    return origin
+
+
+def _write_snapshot(snapshots: SnapshotStore, state: StateMachine) -> int:
+    digest = hashlib.sha256()
+    with closing(snapshots.begin(SnapshotPosition(state.applied_index, _TERM))) as file:
+        try:
+            file.open()
+            for chunk in state.dump():
+                digest.update(chunk)
+                file.add(chunk)
+            file.seal()
+            snapshots.publish(file)
+        except BaseException:
+            snapshots.abandon(file)
+            raise
+    return int.from_bytes(digest.digest()[:6], "big")

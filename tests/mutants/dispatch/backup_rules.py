@@ -1,0 +1,115 @@
+"""Backup and restore: completeness, verification, fencing, and which nodes may form a cluster."""
+
+from mutants.mutant import Mutant
+
+FORMAT = "client/messages/backup.py::BackupDecoder"
+RESTORE = "cluster/backup/restore.py"
+BOOTSTRAP = "cluster/raft/core/bootstrap.py::Membership"
+OLD_TOKENS = "test_old_tokens_are_refused_and_their_executions_run_again"
+
+RULES = (
+    Mutant(
+        "backup-from-stale-state",
+        "A backup contains every write acknowledged before it began.",
+        "cluster/api/endpoints/backup.py::get_backup",
+        "await services.confirm_current()",
+        "pass",
+        ["test_a_node_without_a_quorum_serves_no_backup"],
+    ),
+    Mutant(
+        "backup-of-a-replaced-state",
+        "A backup ends when its state is replaced by a snapshot.",
+        "cluster/backup/export.py::export_state",
+        "state.is_source_of(snapshot)",
+        "True",
+        ["test_a_backup_ends_when_the_node_installs_another_state"],
+    ),
+    Mutant(
+        "backup-checksum-is-ignored",
+        "A damaged backup is refused.",
+        f"{FORMAT}._read_end",
+        "self._take(length) != expected",
+        "not self._take(length)",
+        ["test_every_changed_byte_of_a_backup_is_refused"],
+    ),
+    Mutant(
+        "backup-needs-no-end",
+        "A truncated backup is refused.",
+        f"{FORMAT}.finish",
+        "not self._ended or ",
+        "",
+        ["test_every_truncated_backup_is_refused"],
+    ),
+    Mutant(
+        "failed-backup-replaces-the-file",
+        "Only a verified backup replaces an existing file.",
+        "client/api/backup.py::_atomic_file",
+        "Path(partial).unlink(missing_ok=True)",
+        "Path(partial).replace(path)",
+        ["test_a_failed_download_leaves_the_previous_backup"],
+    ),
+    Mutant(
+        "restore-skips-no-indexes",
+        "Ids and tokens after a restore exceed those of the old cluster.",
+        f"{RESTORE}::fence_old_cluster",
+        "generation * INDEX_GAP",
+        "generation",
+        ["test_ids_and_tokens_exceed_all_that_the_old_cluster_issues_within_the_gap"],
+    ),
+    Mutant(
+        "restore-exceeds-json-integers",
+        "Ids and tokens stay below 2**53.",
+        f"{RESTORE}::fence_old_cluster",
+        "index + INDEX_GAP > MAX_LOG_INDEX",
+        "False",
+        ["test_a_restore_keeps_ids_exact_in_json"],
+    ),
+    Mutant(
+        "restore-keeps-leases",
+        "A restore voids the leases of the old cluster.",
+        f"{RESTORE}::_accepting_reports",
+        "yield from state.leased.values()",
+        "pass",
+        [OLD_TOKENS],
+    ),
+    Mutant(
+        "restore-allows-late-reports",
+        "A restore voids expired leases that would still allow a late report.",
+        f"{RESTORE}::_accepting_reports",
+        "yield one",
+        "pass",
+        [OLD_TOKENS],
+    ),
+    Mutant(
+        "restore-overwrites-data",
+        "A restore writes only into an empty data directory.",
+        f"{RESTORE}::require_empty",
+        "if found:",
+        "if False:",
+        ["test_restore_leaves_a_used_data_directory_alone"],
+    ),
+    Mutant(
+        "any-backup-is-the-same-origin",
+        "Nodes restored from different backups form no cluster.",
+        f"{RESTORE}::_write_snapshot",
+        "digest.update(chunk)",
+        "pass",
+        ["test_restored_nodes_form_no_cluster_with_an_empty_node_or_another_backup"],
+    ),
+    Mutant(
+        "restored-node-follows-any-leader",
+        "A restored node takes no entries from another cluster.",
+        f"{BOOTSTRAP}.introduced",
+        "self._storage.metadata.standing == BLANK and self._origin is not None",
+        "False",
+        ["test_a_restored_node_does_not_join_the_old_cluster"],
+    ),
+    Mutant(
+        "restored-node-adopts-any-founders",
+        "A restored node joins only a cluster of its own origin.",
+        f"{BOOTSTRAP}._learn",
+        "self._origin not in (None, founders.get(ORIGIN))",
+        "False",
+        ["test_a_restored_node_ignores_the_founders_of_another_origin"],
+    ),
+)

@@ -1,0 +1,86 @@
+"""`Client.backup` against nodes that break off or send damaged data: the file is never partial."""
+
+import asyncio
+import stat
+from contextlib import asynccontextmanager
+
+import pytest
+
+from support.backups import backup_of
+from timeball.client import Client, SyncClient
+from timeball.client.errors import NotFound, Unavailable
+
+
+@pytest.fixture
+def backup(log):
+    log.create(payload=b"\xa5hello")
+    return backup_of(log.machine)
+
+
+def response(body, *, complete=True):
+    head = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
+    return head + b"%x\r\n%s\r\n" % (len(body), body) + (b"0\r\n\r\n" if complete else b"")
+
+
+@asynccontextmanager
+async def node(*responses):
+    """A server that sends these responses, one per connection. Yields its URL."""
+    remaining = list(responses)
+
+    async def serve(reader, writer):
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(remaining.pop(0))
+        writer.close()
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
+        yield f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+
+
+async def test_a_broken_download_starts_again_on_another_node(backup, tmp_path):
+    file, seen = tmp_path / "backup", []
+    async with (
+        node(response(backup[:-5], complete=False)) as broken,
+        node(response(backup)) as healthy,
+        Client([broken, healthy]) as client,
+    ):
+        info = await client.backup(file, progress=lambda *counts: seen.append(counts))
+    assert (info.jobs, seen[-1]) == (1, (1, 1))
+    assert file.read_bytes() == backup
+    assert stat.S_IMODE(file.stat().st_mode) == 0o600
+    assert list(tmp_path.iterdir()) == [file]
+
+
+async def test_a_failed_download_leaves_the_previous_backup(backup, tmp_path):
+    file = tmp_path / "backup"
+    file.write_bytes(b"yesterday's")
+    bad = b"<html>a proxy</html>", backup[:-5], backup.replace(b"hello", b"jello")
+    async with node(*map(response, bad)) as url, Client(url) as client:
+        with pytest.raises(FileExistsError):
+            await client.backup(file)
+        with pytest.raises(Unavailable, match=r"failed 3 times.*checksum"):
+            await client.backup(file, overwrite=True)
+    assert file.read_bytes() == b"yesterday's"
+    assert list(tmp_path.iterdir()) == [file]
+
+
+async def test_the_sync_client_replaces_a_backup_on_request(backup, tmp_path):
+    file = tmp_path / "backup"
+    file.write_bytes(b"yesterday's")
+    async with node(response(backup)) as url:
+        with SyncClient(url) as client:
+            await asyncio.to_thread(client.backup, str(file), overwrite=True)
+            with pytest.raises(OSError, match="Not a regular file"):
+                client.backup(tmp_path, overwrite=True)
+    assert file.read_bytes() == backup
+
+
+async def test_a_node_of_an_earlier_release_is_named(tmp_path):
+    body = b'{"type":"/problems/not-found","title":"Not found","status":404,"detail":"no route"}'
+    head = b"HTTP/1.1 404 Not Found\r\nContent-Type: application/problem+json\r\n"
+    async with (
+        node(head + b"Content-Length: %d\r\n\r\n" % len(body) + body) as url,
+        Client(url) as client,
+    ):
+        with pytest.raises(NotFound, match="upgrade that node"):
+            await client.backup(tmp_path / "backup")
+    assert not list(tmp_path.iterdir())
