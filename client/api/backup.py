@@ -62,7 +62,7 @@ async def _connect(
         url = attempts.url
         limit_ms = max(1, min(SILENCE_MS, timeout_ms // 2, deadline_ms - policy.now_ms()))
         opened = await transport.open(
-            Send(url, "GET", "/v1/cluster/backup", headers, None, limit_ms)
+            Send(url, "POST", "/v1/cluster/backup", headers, None, limit_ms)
         )
         if not isinstance(opened, Reply | NoReply):
             attempts.succeeded()

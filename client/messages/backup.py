@@ -1,4 +1,4 @@
-"""The backup format, which is both the body of `GET /v1/cluster/backup` and the file on disk.
+"""The backup format, which is both the body of `POST /v1/cluster/backup` and the file on disk.
 
     "TBBACKUP" | format version u32
     frame: kind (one ASCII letter) | jobs in this frame u32 | length u32 | data

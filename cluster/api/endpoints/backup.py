@@ -9,6 +9,7 @@ from contextlib import closing
 
 from timeball.client.errors import Overloaded
 from timeball.client.messages.backup import BACKUP_MEDIA_TYPE
+from timeball.cluster.api.audit import record_action
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.handler import APPLIED_INDEX
@@ -31,16 +32,16 @@ PAUSE_FACTOR = 3
 
 
 @endpoints.declare(
-    "GET",
+    "POST",
     "/v1/cluster/backup",
-    id="getBackup",
+    id="takeBackup",
     summary="Download a backup that contains every acknowledged write",
     kind="plain",
     permission=permissions.ADMIN_CLUSTER,
     replies={200: Reply(None, "The backup file.", media_type=BACKUP_MEDIA_TYPE)},
     problems=(NOT_CAUGHT_UP, UNAVAILABLE),
 )
-async def get_backup(call: Call) -> Response:
+async def take_backup(call: Call) -> Response:
     services = call.services
     await services.confirm_current()
     if services.digest_lock.locked():
@@ -48,6 +49,7 @@ async def get_backup(call: Call) -> Response:
             "this node is already serving a backup or a state digest: retry, or use another node",
             retry_after_ms=RETRY_MS,
         )
+    await record_action(call, services.me.name)
     headers = {"Cache-Control": "no-store", APPLIED_INDEX: str(services.applied_index)}
     stream = Stream(_parts(services), lambda: _log.warning("backup aborted: the client stalled"))
     return Response(200, content_type=BACKUP_MEDIA_TYPE, headers=headers, stream=stream)

@@ -37,11 +37,18 @@ def connect(cluster, key=None, urls=None, **options):
     return Client(urls or cluster.urls, api_key=key, ca_file=cluster.ca_file, **options)
 
 
+async def read_only_key(cluster):
+    body = {"name": "reports", "roles": ["read"]}
+    url = f"{cluster.urls[0]}/v1/apikeys"
+    async with cluster.session() as session, session.post(url, json=body) as response:
+        return (await response.json())["key"]
+
+
 async def test_a_secure_cluster_is_restored_under_new_names_and_fences_the_old_one(tmp_path):
     file = tmp_path / "cluster.backup"
     async with LocalCluster.in_directory(tmp_path / "old", secure=True) as old:
         async with connect(old) as client:
-            reader = (await client.create_api_key("reports", role="read")).key
+            reader = await read_only_key(old)
             await client.create("running")
             (held,) = (await client.claim(worker="old", wait_ms=10_000)).executions
             leader = await old.leader()

@@ -11,7 +11,7 @@ RULES = (
     Mutant(
         "backup-from-stale-state",
         "A backup contains every write acknowledged before it began.",
-        "cluster/api/endpoints/backup.py::get_backup",
+        "cluster/api/endpoints/backup.py::take_backup",
         "await services.confirm_current()",
         "pass",
         ["test_a_node_without_a_quorum_serves_no_backup"],
