@@ -49,14 +49,14 @@ async def test_a_secure_cluster_is_restored_under_new_names_and_fences_the_old_o
     async with LocalCluster.in_directory(tmp_path / "old", secure=True) as old:
         async with connect(old) as client:
             reader = await read_only_key(old)
-            await client.create("running")
+            await client.create(payload="running")
             (held,) = (await client.claim(worker="old", wait_ms=10_000)).executions
             leader = await old.leader()
             follower = old.url(next(name for name in old.names if name != leader))
             command = ("cluster", "backup", file, "--url", follower, "--json")
             info = json.loads(await timeball(*command, environment=old.client_environment))
             assert info["index"] >= client.seen_index
-            lost = await client.create("after the backup")
+            lost = await client.create(payload="after the backup")
             (last,) = (await client.claim(worker="old", wait_ms=10_000)).executions
             seen_index = client.seen_index
         async with connect(old, reader) as client:
@@ -73,7 +73,7 @@ async def test_a_secure_cluster_is_restored_under_new_names_and_fences_the_old_o
         (again,) = (await client.claim(worker="new", wait_ms=10_000)).executions
         assert (again.execution_id, again.attempt) == (held.execution_id, 1)
         assert again.token > last.token
-        assert int((await client.create("new")).job_id) > int(lost.job_id)
+        assert int((await client.create(payload="new")).job_id) > int(lost.job_id)
         with pytest.raises(EventsGone):
             await anext(client.events(after=seen_index))
         async with connect(new, reader) as restored_key:
