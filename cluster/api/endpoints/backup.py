@@ -18,7 +18,7 @@ from timeball.cluster.api.services import Services
 from timeball.cluster.api.spec import NOT_CAUGHT_UP, UNAVAILABLE, Endpoints, Reply
 from timeball.cluster.backup.export import StateReplaced, export_state
 from timeball.cluster.http.messages import Response, Stream, StreamBroken
-from timeball.cluster.monitoring import build_info
+
 
 _log = logging.getLogger(__name__)
 
@@ -62,7 +62,7 @@ async def _parts(services: Services) -> AsyncGenerator[bytes, None]:
         services.state,
         cluster=services.settings.name,
         node=services.me.name,
-        version=build_info.version(),
+        version=services.version,
         now_ms=services.now_ms(),
     )
     async with services.digest_lock:
