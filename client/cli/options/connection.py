@@ -61,7 +61,10 @@ def _pop_settings(options: dict[str, Any]) -> ConnectionSettings:
         urls = parse_urls(",".join(options.pop("urls")))
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--url") from error
-    is_default = click.get_current_context().get_parameter_source("urls") is ParameterSource.DEFAULT
+    context = click.get_current_context()
+    is_default = context.get_parameter_source("urls") is ParameterSource.DEFAULT
+    if context.invoked_subcommand is not None:
+        is_default = False  # the group makes no call, and its subcommand has its own --url
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         try:

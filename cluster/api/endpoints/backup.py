@@ -19,7 +19,6 @@ from timeball.cluster.api.spec import NOT_CAUGHT_UP, UNAVAILABLE, Endpoints, Rep
 from timeball.cluster.backup.export import StateReplaced, export_state
 from timeball.cluster.http.messages import Response, Stream, StreamBroken
 
-
 _log = logging.getLogger(__name__)
 
 endpoints = Endpoints("cluster")
