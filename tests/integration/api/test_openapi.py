@@ -65,7 +65,7 @@ OWN_RULES = (
 """Fields with rules beyond their schema: what it admits may still be refused for these. (`if-match`
 has a pattern, which Schemathesis does not heed at boundaries.)"""
 FRACTION = r"expected .*an integer.*, got -?\d+[.e][\d.e+-]+"
-"""To JSON Schema 5.0 is an integer; numbers here are strict (HTTP-05)."""
+"""To JSON Schema 5.0 is an integer; numbers here are strict."""
 
 SCHEMA = schemathesis.openapi.from_dict(
     build(),
@@ -164,6 +164,8 @@ class Fuzzed:
         """Make what the next requests can be about: jobs, held executions and dead ones."""
         once = self._post("/v1/jobs", {"queue": "aim", "schedule": LATER})
         named = self._post("/v1/jobs/by-name/aim", {"schedule": {"type": "cron", **DAILY}}, "PUT")
+        key = {"name": "aim", "roles": ["read"]}  # 409 if it is still there
+        self.session.post(next(self.urls) + "/v1/apikeys", json=key, timeout=ANSWER_S)
         self._post("/v1/jobs/batch", {"jobs": [{"queue": "held"}] * HELD})
         claim = {"queue": "held", "worker": "w", "wait_ms": 5000, "lease_ms": 3_600_000}
         held: list[dict[str, Any]] = []
