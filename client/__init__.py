@@ -37,6 +37,9 @@ from timeball.client.handlers.context import (
 from timeball.client.handlers.process_pool import ProcessDied
 from timeball.client.messages import (
     After,
+    ApiKeyCreated,
+    ApiKeyRole,
+    ApiKeyView,
     At,
     AtRule,
     Claimed,
@@ -95,6 +98,9 @@ aliases.install(f"{__name__}.messages")
 __all__ = [
     "DEFAULT_URLS",
     "After",
+    "ApiKeyCreated",
+    "ApiKeyRole",
+    "ApiKeyView",
     "At",
     "AtRule",
     "Backoff",

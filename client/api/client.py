@@ -12,6 +12,7 @@ from typing import Any, Unpack
 import msgspec
 
 from timeball.client import messages
+from timeball.client.api.api_keys import ApiKeyCalls
 from timeball.client.api.backup import download_backup
 from timeball.client.api.base import Transport, loop_ms, read_call, segment
 from timeball.client.api.batching import CreateBatcher
@@ -36,7 +37,7 @@ MAX_WAIT_S = 20
 """Maximum duration of one long poll of `wait`, so that a silent node is eventually replaced."""
 
 
-class Client(DeadLetterCalls, QueueCalls, TimetableCalls, WorkerCalls):
+class Client(ApiKeyCalls, DeadLetterCalls, QueueCalls, TimetableCalls, WorkerCalls):
     """An asyncio client for one cluster. It retries requests and fails over between nodes.
 
     Use ``async with Client(urls) as client``, or call `close`. Event loops, threads and forked

@@ -174,6 +174,9 @@ class SyncClient:
     preview_schedule = blocking(Client.preview_schedule)
 
     queue = blocking(Client.queue)
+    create_api_key = blocking(Client.create_api_key)
+    api_keys = iterating(Client.api_keys)
+    revoke_api_key = blocking(Client.revoke_api_key)
     queues = iterating(Client.queues)
     put_queue = blocking(Client.put_queue)
     update_queue = blocking(Client.update_queue)

@@ -11,6 +11,7 @@ from importlib.metadata import EntryPoint, entry_points
 
 import click
 
+from timeball.client.cli.commands.api_keys import apikey
 from timeball.client.cli.commands.cluster import cluster
 from timeball.client.cli.commands.dead_letters import dead
 from timeball.client.cli.commands.events import events
@@ -77,5 +78,5 @@ def main() -> None:
     """Timeball, a replicated job scheduler: never early, milliseconds late, nothing lost."""
 
 
-for _command in (job, execution, dead, queue, events, schedule, cluster, worker, workers):
+for _command in (job, execution, dead, queue, events, schedule, cluster, worker, workers, apikey):
     main.add_command(_command)

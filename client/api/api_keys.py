@@ -1,0 +1,87 @@
+"""Client methods that create, list and revoke API keys."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Sequence
+
+from msgspec.structs import replace
+
+from timeball.client import messages
+from timeball.client.api.base import BaseClient, segment
+from timeball.client.messages import ApiKeyRole, Consistency
+from timeball.client.messages.key_secrets import generate_key, key_digest
+from timeball.client.times import Duration, Time, duration_ms, instant
+from timeball.client.transport.flow import Call, encode_request
+
+
+class ApiKeyCalls(BaseClient):
+    """The API key methods of `Client`. They need an admin key that is not limited to queues."""
+
+    async def create_api_key(
+        self,
+        name: str,
+        roles: ApiKeyRole | Sequence[ApiKeyRole],
+        *,
+        queues: str | Sequence[str] = (),
+        expires_at: Time | None = None,
+        expires_after_ms: Duration | None = None,
+    ) -> messages.ApiKeyCreated:
+        """Create an API key. The result's `key` is the secret, and cannot be shown again.
+
+        The secret is generated in this process and only its hash is sent, so a retry after a lost
+        response returns the same key.
+
+        Args:
+            name: Identifies the key in lists and events.
+            roles: One or more of "submit", "work", "read" and "admin".
+            queues: Limit the key to these queue names, or prefixes followed by `*`.
+            expires_at: When the key stops working. Default: never.
+            expires_after_ms: The same, as milliseconds or a timedelta from now.
+
+        Raises:
+            Conflict: An active key has this name, or some nodes are not yet upgraded.
+            InvalidRequest: An argument is invalid.
+            Overloaded: The cluster holds the maximum number of active keys.
+        """
+        key = generate_key()
+        if expires_after_ms is not None:
+            expires_after_ms = duration_ms(expires_after_ms, "expires_after_ms")
+        body = messages.NewApiKey(
+            name=name,
+            roles=(roles,) if isinstance(roles, str) else tuple(roles),
+            queues=(queues,) if isinstance(queues, str) else tuple(queues),
+            expires_at=None if expires_at is None else instant(expires_at, "expires_at"),
+            expires_after_ms=expires_after_ms,
+            sha256=key_digest(key).hex(),
+        )
+        call = Call("POST", "/v1/apikeys", messages.ApiKeyCreated, encode_request(body))
+        return replace(await self._call(call), key=key)
+
+    async def api_keys(
+        self,
+        *,
+        page_size: int = 100,
+        consistency: Consistency = "applied",
+        min_index: int = 0,
+    ) -> AsyncIterator[messages.ApiKeyView]:
+        """Iterate over the API keys by name, including revoked and expired ones."""
+        cursor: str | None = None
+        while True:
+            fresh = self._freshness(consistency, min_index)
+            page = await self._get(
+                "/v1/apikeys", messages.ApiKeyList, limit=page_size, **fresh, cursor=cursor
+            )
+            for key in page.api_keys:
+                yield key
+            if (cursor := page.cursor) is None:
+                return
+
+    async def revoke_api_key(self, name: str) -> messages.ApiKeyView:
+        """Revoke an API key permanently. Its open long polls and event streams end.
+
+        Raises:
+            NotFound: No key has this name.
+            Conflict: The key is defined in the configuration file.
+        """
+        path = f"/v1/apikeys/{segment(name)}/revoke"
+        return await self._call(Call("POST", path, messages.ApiKeyView))

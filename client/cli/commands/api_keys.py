@@ -1,0 +1,145 @@
+"""`timeball apikey`: create, list and revoke API keys."""
+
+from __future__ import annotations
+
+import re
+from datetime import UTC, date, datetime, time
+from typing import Any, get_args
+
+import click
+
+from timeball.client.api.client import Client
+from timeball.client.cli import output
+from timeball.client.cli.context import CliContext, consistency_options, with_client
+from timeball.client.cli.options.duration import DURATION
+from timeball.client.messages import NAME_RULE, QUEUE_NAME, ApiKeyRole, ApiKeyView
+from timeball.client.messages.key_secrets import generate_key, key_digest
+
+_ROLE = click.Choice(get_args(ApiKeyRole))
+_SHOWN_ONCE = "Store the key now: it cannot be shown again."
+
+
+@click.group()
+def apikey() -> None:
+    """Create, list and revoke API keys."""
+
+
+def _parse_expiry(ctx: click.Context, param: click.Parameter, text: str | None) -> dict[str, Any]:
+    """Convert --expires to a keyword argument of `create_api_key`."""
+    if text is None:
+        return {}
+    if re.match(r"[0-9]{4}-", text) is None:
+        return {"expires_after_ms": DURATION.convert(text, param, ctx)}
+    try:
+        return {"expires_at": datetime.combine(date.fromisoformat(text), time(), UTC)}
+    except ValueError:
+        return {"expires_at": text}  # the node parses it, or explains what is wrong
+
+
+@apikey.command()
+@click.option("--name", required=True, help="Identifies the key in lists and events.")
+@click.option(
+    "--role",
+    "roles",
+    required=True,
+    multiple=True,
+    type=_ROLE,
+    help="What the key may do: submit jobs, work on them, read, or everything. Repeatable.",
+)
+@click.option(
+    "--queue",
+    "queues",
+    multiple=True,
+    metavar="PATTERN",
+    help="Limit the key to this queue, or to a prefix such as 'billing-*'. Repeatable."
+    " Default: all queues.",
+)
+@click.option(
+    "--expires",
+    callback=_parse_expiry,
+    metavar="WHEN",
+    help="A duration (90d), a date (2030-01-01, at 00:00 UTC) or a timestamp with an offset."
+    " Default: never.",
+)
+@with_client
+def create(
+    cli: CliContext,
+    /,
+    name: str,
+    roles: tuple[ApiKeyRole, ...],
+    queues: tuple[str, ...],
+    expires: dict[str, Any],
+) -> None:
+    """Create an API key and print it once. Only the key goes to standard output."""
+    created = cli.call(lambda client: client.create_api_key(name, roles, queues=queues, **expires))
+    cli.show(created, lambda: str(created.key))
+    if not cli.as_json:
+        click.echo(f"{_format_details(created)}\n{_SHOWN_ONCE}", err=True)
+
+
+@apikey.command("list")
+@consistency_options
+@with_client
+def list_keys(cli: CliContext, /, **read_options: Any) -> None:
+    """List API keys, including revoked and expired ones. Secrets are never shown."""
+
+    async def fetch(client: Client) -> list[ApiKeyView]:
+        return [key async for key in client.api_keys(page_size=1_000, **read_options)]
+
+    keys = cli.call(fetch)
+    rows = [
+        (
+            key.name,
+            ",".join(key.roles),
+            ",".join(key.queues) or "*",
+            key.state,
+            "config file" if key.static else key.created_at,
+            key.expires_at,
+        )
+        for key in keys
+    ]
+    headings = ("name", "roles", "queues", "state", "created", "expires")
+    cli.show(keys, lambda: output.table(headings, rows) if rows else "No API keys.")
+
+
+@apikey.command()
+@click.argument("name")
+@with_client
+def revoke(cli: CliContext, name: str) -> None:
+    """Revoke the API key NAME permanently, and end its open requests."""
+    key = cli.call(lambda client: client.revoke_api_key(name))
+    cli.show(key, lambda: _format_details(key))
+
+
+@apikey.command()
+@click.option("--name", required=True, help="Identifies the key in lists and events.")
+@click.option("--role", type=_ROLE, default="admin", show_default=True, help="What the key may do.")
+def generate(name: str, role: str) -> None:
+    """Generate a key for the configuration file, without contacting a cluster.
+
+    Use this for the first admin key of an existing cluster, or to replace a lost one. The key goes
+    to standard output, and the lines to add to each node's configuration go to standard error.
+    """
+    if re.match(QUEUE_NAME, name) is None:
+        raise click.BadParameter(f"expected {NAME_RULE}", param_hint="--name")
+    key = generate_key()
+    click.echo(key)
+    click.echo(
+        f"# {_SHOWN_ONCE}\n"
+        "# Add this to the configuration of every node, then restart them one at a time.\n"
+        f'[[auth.keys]]\nname = "{name}"\nrole = "{role}"\nsha256 = "{key_digest(key).hex()}"',
+        err=True,
+    )
+
+
+def _format_details(key: ApiKeyView) -> str:
+    return output.key_values(
+        [
+            ("name", key.name),
+            ("roles", ", ".join(key.roles)),
+            ("queues", ", ".join(key.queues) or "all"),
+            ("state", key.state),
+            ("expires", key.expires_at or "never"),
+            ("revoked", key.revoked_at),
+        ]
+    )
