@@ -181,7 +181,7 @@ async def test_a_cluster_goes_on_from_the_one_disk_that_is_left(cluster: LocalCl
         empty(cluster, name)
     asked = ("recover", "--config", str(cluster.config), "--survivor", survivor)
     refused = CliRunner().invoke(main, asked)
-    assert (refused.exit_code, "nothing was done" in refused.output) == (2, True)
+    assert (refused.exit_code, "nothing was changed" in refused.output) == (2, True)
     done = CliRunner().invoke(main, [*asked, "--force-new-cluster"])
     assert done.exit_code == 0, done.output
     again = CliRunner().invoke(main, [*asked, "--force-new-cluster"])
