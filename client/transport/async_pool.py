@@ -68,6 +68,10 @@ class Pool:
             sock = await start_connection(addresses, happy_eyeballs_delay=NEXT_ADDRESS_S)
             try:
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            except OSError:
+                sock.close()
+                raise
+            try:
                 _, connection = await self.loop.create_connection(
                     lambda: Connection(sock, self._open),
                     sock=sock,
@@ -75,7 +79,10 @@ class Pool:
                     server_hostname=endpoint.host.rstrip(".") if tls else None,
                 )
             except BaseException:
-                sock.close()
+                # The transport closes the socket, but over TLS only later. Closing it here would
+                # let the next socket reuse a descriptor that the loop is still watching.
+                with contextlib.suppress(OSError):
+                    sock.shutdown(socket.SHUT_RDWR)
                 raise
         return connection
 

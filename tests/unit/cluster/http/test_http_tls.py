@@ -10,6 +10,7 @@ import pytest
 import uvloop
 
 from support.certificates import authority_of, hosts, install, sign, tls_settings
+from timeball.client import Client, NotFound
 from timeball.client.errors import Unavailable
 from timeball.cluster.api.app import ApiApplication, GroupAccess
 from timeball.cluster.api.forwarding.forwarder import Forwarder
@@ -267,3 +268,24 @@ async def test_nothing_is_forwarded_to_a_leader_with_the_wrong_certificate(tmp_p
             await forwarder.stop()
         assert not site.asked.is_set()
         assert caplog.text.count("TLS handshake failed") == 1
+
+
+async def test_a_call_that_is_cancelled_at_any_step_of_connecting_leaves_the_client_usable(
+    tmp_path,
+):
+    async with Site(tmp_path) as site:
+        url, ca_file = f"https://{LOOPBACK}:{site.port}", site.settings.tls_files("a").ca_file
+        async with Client(url, ca_file=ca_file) as client:
+            for steps in range(40):
+                call = asyncio.create_task(client.cluster())
+                for _ in range(steps):
+                    await asyncio.sleep(0)
+                call.cancel()
+                with contextlib.suppress(asyncio.CancelledError, NotFound):
+                    await call
+                _, writer = await asyncio.open_connection(
+                    LOOPBACK, site.port
+                )  # reuses the descriptor
+                writer.close()
+                await writer.wait_closed()
+        await site.all_closed()
