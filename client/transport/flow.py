@@ -267,10 +267,7 @@ def _headers(call: Call[Any]) -> dict[str, str]:
 def classify(reply: Reply | NoReply, url: str) -> tuple[FailureKind | None, errors.TimeballError]:
     """Return a failed attempt's kind (None if it is not retryable) and its exception."""
     if isinstance(reply, NoReply):
-        detail = f"{url} {reply.failure.value}: {reply.cause}"
-        if reply.failure is FailureKind.BROKEN and url.startswith("http:"):
-            detail += "; if this node uses TLS, its URL must begin with https://"
-        return reply.failure, errors.Unavailable(detail)
+        return reply.failure, errors.Unavailable(f"{url} {reply.failure.value}: {reply.cause}")
     error = _error(reply, url)
     return _FAILURE_KINDS.get(type(error)), error
 

@@ -149,3 +149,25 @@ async def test_a_worker_with_a_wrong_key_says_so_and_exits(cluster):
     assert "was denied access" in log
     assert WRONG_KEY not in log
     assert "Traceback" not in log
+
+
+async def test_a_worker_whose_key_is_revoked_finishes_its_command_and_exits(
+    cluster, client, tmp_path
+):
+    keys, request = f"{cluster.urls[0]}/v1/apikeys", {"name": "doomed", "roles": ["work"]}
+    started, proceed, done = (tmp_path / name for name in ("started", "proceed", "done"))
+    command = f"touch {started}; until [ -e {proceed} ]; do sleep 0.05; done; touch {done}"
+    arguments = ("--queue", "revoked", "--lease", "60s", "--exec", command)
+    await client.create(queue="revoked")
+    async with cluster.session() as session, asyncio.timeout(90):
+        async with session.post(keys, json=request, raise_for_status=True) as response:
+            key = (await response.json())["key"]
+        async with worker_process(cluster, *arguments, TIMEBALL_API_KEY=key) as process:
+            while not started.exists():  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
+            (await session.post(f"{keys}/doomed/revoke", raise_for_status=True)).release()
+            await process.stderr.readuntil(b"was denied access")
+            proceed.touch()
+            log = (await process.communicate())[1].decode()
+    assert (process.returncode, done.exists()) == (1, True), log
+    assert "cannot report" in log
