@@ -78,9 +78,9 @@ class Trial:
             with self._step("backup", "Backing up the leader under load"):
                 await self._back_up(old.url(await old.leader()), client)
         new = LocalCluster.in_directory(self._directory / "new", names=NEW_NODES, limits=limits)
-        with self._step("restore", "Restoring five nodes, one after another"):
-            for name in NEW_NODES:
-                await _timeball("restore", self._file, "--config", new.config, "--node", name)
+        with self._step("restore", "Restoring five nodes"):
+            command = ("restore", self._file, "--config", new.config, "--node")
+            await asyncio.gather(*(_timeball(*command, name) for name in NEW_NODES))
         try:
             with self._step("start", "Starting five nodes"):
                 for name in NEW_NODES:
@@ -157,10 +157,12 @@ async def _load_round(client: Client) -> tuple[list[int], list[int], int]:
     return [int(one.job_id) for one in created], [e.token for e in claimed.executions], accepted
 
 
-async def _digest(url: str) -> str | None:
+async def _digest(url: str) -> str:
     limit_ms = int(STEP_LIMIT_S * 1000)
     async with Client(url, timeout_ms=limit_ms, attempt_timeout_ms=limit_ms) as client:
-        return (await client.cluster(digest=True)).state_digest
+        digest = (await client.cluster(digest=True)).state_digest
+    assert isinstance(digest, str), "it was requested"
+    return digest
 
 
 async def _timeball(*arguments: str | Path) -> None:

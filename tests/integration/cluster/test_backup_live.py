@@ -11,7 +11,7 @@ import pytest
 
 from timeball.client import Client
 from timeball.client.errors import EventsGone, PermissionDenied, TimeballError
-from timeball.client.messages import Hold, Success
+from timeball.client.messages import Hold, NewJob, Success
 from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -78,6 +78,21 @@ async def test_a_secure_cluster_is_restored_under_new_names_and_fences_the_old_o
             await anext(client.events(after=seen_index))
         async with connect(new, reader) as restored_key:
             assert (await restored_key.job(held.job_id, min_index=seen_index)).payload == "running"
+
+
+async def test_a_stalled_download_blocks_no_writes_and_ends_with_its_connection(tmp_path):
+    async with LocalCluster.in_directory(tmp_path, names=("a",)) as cluster:
+        async with Client(cluster.urls) as client:
+            await client.create_many([NewJob(payload="x" * 60_000)] * 500)
+            url = f"{cluster.url('a')}/v1/cluster/backup"
+            async with cluster.session() as session, session.post(url) as stalled:
+                assert await stalled.content.readexactly(8) == b"TBBACKUP"
+                await client.create(payload="meanwhile")
+                async with session.post(url) as second:
+                    assert (second.status, "Retry-After" in second.headers) == (503, True)
+                stalled.close()
+            assert (await client.backup(tmp_path / "whole.backup")).jobs == 501
+        assert "Traceback" not in cluster.log_end("a", 100_000)
 
 
 async def test_a_node_without_a_quorum_serves_no_backup(tmp_path):
