@@ -21,15 +21,15 @@ def alternatives(kind: inspect.Type) -> tuple[inspect.Type, ...]:
     return kind.types if isinstance(kind, inspect.UnionType) else (kind,)
 
 
-def tables(heading: str, table: inspect.StructType) -> Iterator[tuple[str, list[inspect.Field]]]:
+def tables(heading: str, table: inspect.StructType, prefix: str = "") -> Iterator[tuple[str, list]]:
     """Yield the heading and the plain keys of a table, and of each table in it."""
     keys = []
     for field in table.fields:
-        kind = alternatives(field.type)[0]
+        kind, name = alternatives(field.type)[0], prefix + field.encode_name
         if isinstance(kind, inspect.StructType):
-            yield from tables(f"`[{field.encode_name}]`", kind)
+            yield from tables(f"`[{name}]`", kind, f"{name}.")
         elif isinstance(item := getattr(kind, "item_type", None), inspect.StructType):
-            yield from tables(f"`[[{field.encode_name}]]`", item)
+            yield from tables(f"`[[{name}]]`", item, f"{name}.")
         else:
             keys.append(field)
     yield heading, keys
