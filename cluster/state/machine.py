@@ -239,7 +239,7 @@ class StateMachine:
 
     @property
     def log_time_ms(self) -> int:
-        """The log-time of the latest entry, epoch milliseconds."""
+        """The log time of the latest entry, epoch milliseconds."""
         return self._store.log_time_ms
 
     @property
@@ -482,7 +482,7 @@ def _check_level(index: int, entry: Entry, level: int, supported: int) -> str | 
 def _check_limits(index: int, entry: Entry) -> str | None:
     """Return why an entry of known operations cannot be applied, if so."""
     if entry.log_time_ms > limits.MAX_TIME_MS:
-        return f"entry {index}: log-time {entry.log_time_ms} is beyond the year 9999"
+        return f"entry {index}: log time {entry.log_time_ms} is beyond the year 9999"
     created = claimed = 0
     for operation in entry.operations:
         if isinstance(operation, CreateJobs):

@@ -71,7 +71,7 @@ def list_jobs(
     def found() -> Iterator[tuple[Job, int, bool]]:
         for job in store.jobs.newest_first(upto):
             if job.created_ms < created.from_ms:
-                return  # ids and log-time rise together
+                return  # ids and log time rise together
             wanted = (
                 (queue is None or job.queue == queue)
                 and (visible is None or visible(job.queue))

@@ -20,9 +20,9 @@ _WITHOUT_EXECUTION = frozenset(
 _encode = msgspec.json.Encoder().encode
 
 
-def frame_event(told: LoggedEvent) -> bytes:
+def frame_event(event: LoggedEvent) -> bytes:
     """Encode one event as a frame."""
-    view = event_view(told)
+    view = event_view(event)
     return b"id: %b\ndata: %b\n\n" % (view.id.encode(), _encode(view))
 
 
@@ -31,13 +31,13 @@ def frame_position(index: int) -> bytes:
     return b"id: %d\n\n" % index
 
 
-def event_view(told: LoggedEvent) -> messages.Event:
+def event_view(event: LoggedEvent) -> messages.Event:
     """Render an event."""
-    what, state, queue, job, nominal_ms, token, number, other_ms, who, why = told.happening
+    what, state, queue, job, nominal_ms, token, number, other_ms, who, why = event.happening
     head: dict[str, Any] = {
-        "id": f"{told.entry}-{told.place}",
+        "id": f"{event.entry}-{event.place}",
         "type": TYPES[what],
-        "at": render_timestamp(told.log_time_ms),
+        "at": render_timestamp(event.log_time_ms),
         "queue": queue,
         "job_id": str(job),
         "reason": why,

@@ -114,7 +114,7 @@ def execution_view(execution: Execution, form: Format, now_ms: int) -> messages.
 
 def deliveries(leases: list[Lease], form: Format) -> list[messages.Delivery]:
     """Render granted leases for their worker. Consecutive ones usually share time and policy."""
-    told: list[messages.Delivery] = []
+    rendered: list[messages.Delivery] = []
     nominal_ms, id_ending = -1, ""
     policy, max_attempts = DEFAULT_POLICY, DEFAULT_POLICY.max_attempts
     for lease in leases:
@@ -141,8 +141,8 @@ def deliveries(leases: list[Lease], form: Format) -> list[messages.Delivery]:
             identity,
             render_value(payload_of(execution), form),
         )
-        told.append(delivery)
-    return told
+        rendered.append(delivery)
+    return rendered
 
 
 def render_expiry(expires_ms: int) -> str | None:

@@ -47,12 +47,12 @@ def history_views(
     recurrence: Recurrence, executions: Iterable[Execution], limit: int, now_ms: int
 ) -> list[messages.FateView]:
     """Render the latest `limit` outcomes, newest first, starting with a planned occurrence."""
-    told: Iterable[OccurrenceOutcome | Execution] = chain(recurrence.history, executions)
+    past: Iterable[OccurrenceOutcome | Execution] = chain(recurrence.history, executions)
     return [
         _outcome_view(one)
         if isinstance(one, OccurrenceOutcome)
         else _execution_outcome_view(one, now_ms)
-        for one in heapq.nlargest(limit, told, key=_latest_ms)
+        for one in heapq.nlargest(limit, past, key=_latest_ms)
     ]
 
 
@@ -78,8 +78,8 @@ def _execution_outcome_view(execution: Execution, now_ms: int) -> messages.FateV
     state = execution_state(execution)
     fate, reason = _REQUESTED.get(origin_of(execution)), execution.reason
     if execution.state is ExecutionState.SKIPPED:
-        told = outcome_of(execution)
-        fate, reason = fate or _FATE_NAMES[OutcomeKind(told.kind)], told.reason
+        outcome = outcome_of(execution)
+        fate, reason = fate or _FATE_NAMES[OutcomeKind(outcome.kind)], outcome.reason
     elif fate is None:
         waits = execution.state is ExecutionState.SCHEDULED and not execution.attempts_used
         fate = "planned" if waits and execution.due_ms > now_ms else "fired"

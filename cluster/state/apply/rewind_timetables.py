@@ -148,7 +148,7 @@ def _runs_in_history(
 ) -> list[tuple[int, int]]:
     """Ranges after `resume_ms` in which every nominal time ran, though no record is kept.
 
-    A ledger line joins all runs that were dropped in a row, so it can span times without a run.
+    A history entry joins all runs that were dropped in a row, so it can span times without a run.
     It counts only if it is a single run, or if the job has no such times that it could span.
     """
     complete = job.version == 1 and len(recurrence.history) < HISTORY_KEPT

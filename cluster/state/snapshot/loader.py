@@ -241,7 +241,7 @@ class SnapshotLoader:
         if header.version != VERSION:
             _refuse(f"format version is {header.version}, expected {VERSION}")
         if header.applied_index < 0 or not 0 <= header.log_time_ms <= limits.MAX_TIME_MS:
-            _refuse("position or log-time is out of range")
+            _refuse("position or log time is out of range")
         store = self._store
         store.applied_index = header.applied_index
         store.log_time_ms = header.log_time_ms

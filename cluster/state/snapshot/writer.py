@@ -166,7 +166,7 @@ class SnapshotWriter(ChangeListener):
         super().__init__()
         self._store = store
         self._level = store.level
-        """Decides the format. The level of the store may rise while the dump is being read."""
+        """Decides the format. The level of the store may rise during the snapshot."""
         self._end = (store.applied_index + 1) * NUMBERED_PER_ENTRY
         """Jobs and executions in the snapshot have lower numbers than this; later ones do not."""
         self._reading = -1
@@ -208,7 +208,7 @@ class SnapshotWriter(ChangeListener):
             (name, one.settings, one.version, one.charged, one.charged_ms)
             for name, one in store.configured.items()
         ]
-        self._instructed = [(name, *told) for name, told in store.instructions.items()]
+        self._instructed = [(name, *fields) for name, fields in store.instructions.items()]
         self._shards = store.jobs.shards()
         self._finished = iter(store.finished)
         self._dead = list(store.dead)
@@ -311,8 +311,8 @@ class SnapshotWriter(ChangeListener):
             answer = [
                 CreatedRecord(one.status, one.job, one.nominal_ms) for one in request.answer()
             ]
-            told = (request.key, request.since_ms, answer, request.of_trigger)
-            yield REQUESTS, _encode(told)
+            fields = (request.key, request.since_ms, answer, request.of_trigger)
+            yield REQUESTS, _encode(fields)
         for claim in self._claims:
             yield CLAIMS, _encode((claim.key, claim.since_ms, claim.numbers()))
         for receipt in self._receipts:
