@@ -136,7 +136,7 @@ class JobParser:
             plan.settled()
         policy = parse_retry_policy(retry, prefix)
         options = None
-        if expires_at is not None or any(all_fields[_FIRST_OPTION:]):
+        if expires_at is not None or _has_options(all_fields):
             options = parse_options(spec, plan, prefix)
         payload = pack_value(value, "payload", prefix)
         request_hash = b""
@@ -166,6 +166,14 @@ class JobParser:
         may_warn = recurs or expires_at is not None or 0 < plan.first_ms < _MIN_PLAUSIBLE_MS
         warnings = warnings_for(spec, prefix) if may_warn else None
         return ParsedJob(job, weight, recurs, plan.over, warnings)
+
+
+def _has_options(fields: tuple[Any, ...]) -> bool:
+    """Return whether any optional field is set. A slice and `any` cost 400 instructions more."""
+    for position in range(_FIRST_OPTION, len(fields)):  # noqa: SIM110
+        if fields[position]:
+            return True
+    return False
 
 
 def _parse_key_rule(

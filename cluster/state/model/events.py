@@ -92,6 +92,8 @@ class EventBatch:
     """
 
     __slots__ = (
+        "_last_durations",
+        "_last_key",
         "_places",
         "_queue",
         "_queue_place",
@@ -116,6 +118,8 @@ class EventBatch:
         self._who_place: i64 = 0
         self.transitions: Transitions = {}
         """Not part of the packed form."""
+        self._last_key: tuple[str, int, int] = ("", 0, 0)
+        self._last_durations: list[int] | None = None
 
     @classmethod
     def unpack(cls, packed: bytes) -> EventBatch:
@@ -178,12 +182,17 @@ class EventBatch:
         if execution.tries is not None:
             attempt = execution.latest
             duration_ms = max(0, attempt.finished_ms - (attempt.started_ms or attempt.claimed_ms))
-        key: tuple[str, int, int] = (execution.job.queue, kind, execution.state)
-        durations_ms = self.transitions.get(key)
-        if durations_ms is None:
-            self.transitions[key] = [duration_ms]
-        else:
-            durations_ms.append(duration_ms)
+        self._durations_of(execution.job.queue, kind, execution.state).append(duration_ms)
+
+    def _durations_of(self, queue: str, kind: int, state: int) -> list[int]:
+        """Return a list of `transitions`. It is usually the previous one, which needs no lookup."""
+        last_queue, last_kind, last_state = self._last_key
+        if self._last_durations is None or not (
+            queue == last_queue and kind == last_kind and state == last_state
+        ):
+            self._last_key = (queue, kind, state)
+            self._last_durations = self.transitions.setdefault(self._last_key, [])
+        return self._last_durations
 
     def of_execution(
         self, execution: Execution, what: EventKind, who: str = "", why: str = ""
