@@ -3,6 +3,7 @@
 from mutants.api import (
     auth_rules,
     client_rules,
+    config_rules,
     http_rules,
     https_rules,
     monitoring_rules,
@@ -81,5 +82,6 @@ MUTANTS = (
     *operation_rules.RULES,
     *growth_rules.RULES,
     *client_rules.RULES,
+    *config_rules.RULES,
     *auth_rules.RULES,
 )

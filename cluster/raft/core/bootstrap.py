@@ -97,7 +97,7 @@ class Membership:
             return (
                 f"no leader can be elected: {len(without)} of {len(members)} nodes cannot vote "
                 f"because their data is empty or incomplete: {listed}; put back the data "
-                "directories of a majority (see docs/guides/operations.md)"
+                "directories of a majority (see docs/guides/runbook.md)"
             )
         if standing != VOTER:
             return "this node has a new data directory and cannot vote until it has caught up"

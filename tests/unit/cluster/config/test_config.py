@@ -47,11 +47,12 @@ def test_defaults_are_those_of_the_replicated_state() -> None:
 
 
 def test_the_example_is_valid(tmp_path: Path) -> None:
-    (tmp_path / "secret").write_text("a secret of the whole cluster\n")
     config = tmp_path / "three-nodes.toml"
     config.write_text(EXAMPLE.read_text("utf-8"), "utf-8")
-    settings = load_settings(config)
-    assert settings.secret == b"a secret of the whole cluster"
+    settings = load_settings(config, {"ADMIN_KEY_SHA256": "ab" * 32})
+    assert settings.tls.mode == "require"
+    assert settings.auth is not None
+    assert settings.warnings == ()
     assert settings.limits == Limits()
     assert settings.data_dir("b") == Path("/var/lib/timeball/b")
 
@@ -61,7 +62,13 @@ def test_the_example_explains_every_setting() -> None:
     set_or_told = {line.removeprefix("# ").partition(" = ")[0] for line in lines if " = " in line}
     for table in (Limits, Process):
         assert set(table.__struct_fields__) <= set_or_told
-    assert {"name", "secret_file", "queues", "raft", "http"} <= set_or_told
+    assert {"name", "queues", "raft", "http", "raft_listen", "http_listen"} <= set_or_told
+
+
+def test_a_secret_file_is_stripped_and_never_expanded(tmp_path: Path) -> None:
+    (tmp_path / "secret").write_text("${A_SECRET_IN_A_FILE}\n")
+    settings = parse_settings('name = "x"\nsecret_file = "secret"\n' + NODES, tmp_path / "t.toml")
+    assert settings.secret == b"${A_SECRET_IN_A_FILE}"
 
 
 @pytest.mark.parametrize(

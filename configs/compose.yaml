@@ -1,0 +1,79 @@
+# Three nodes on one Docker host, with TLS and API keys. Build the image (see Dockerfile), then:
+#
+#     mkdir cluster && echo "HOST_UID=$(id -u)" > .env
+#     docker compose run --rm init
+#     docker compose up --wait
+#
+# docs/guides/deployment.md has the details.
+name: timeball
+
+x-container: &container
+  image: timeball:local
+  # Your own user id, so that the private keys in ./cluster need no wider permissions.
+  user: "${HOST_UID:?write HOST_UID=<your user id> to the file .env}:0"
+  read_only: true
+  cap_drop: [ALL]
+  security_opt: ["no-new-privileges:true"]
+
+x-node: &node
+  <<: *container
+  restart: unless-stopped
+  stop_grace_period: 20s
+  ulimits:
+    nofile: 65536
+  healthcheck:
+    test:
+      - CMD
+      - python
+      - -c
+      - >-
+        import ssl, urllib.request;
+        urllib.request.urlopen('https://localhost:7001/readyz',
+        context=ssl.create_default_context(cafile='/etc/timeball/ca.pem'))
+    interval: 5s
+    timeout: 5s
+    start_period: 5m
+
+# Nodes get neither the CA's private key nor the admin key.
+x-config: &config
+  {type: bind, source: ./cluster/timeball.toml, target: /etc/timeball/timeball.toml, read_only: true}
+x-ca: &ca
+  {type: bind, source: ./cluster/ca.pem, target: /etc/timeball/ca.pem, read_only: true}
+x-certs: &certs
+  {type: bind, source: ./cluster/certs, target: /etc/timeball/certs, read_only: true}
+
+services:
+  init:
+    <<: *container
+    profiles: [setup]
+    command:
+      - init
+      - /etc/timeball
+      - --node=a=timeball-a
+      - --node=b=timeball-b
+      - --node=c=timeball-c
+      - --data-dir=/var/lib/timeball/{node}
+    volumes: ["./cluster:/etc/timeball"]
+
+  timeball-a:
+    <<: *node
+    environment: {TIMEBALL_NODE: a}
+    ports: ["127.0.0.1:7001:7001"]
+    volumes: [*config, *ca, *certs, "data-a:/var/lib/timeball"]
+
+  timeball-b:
+    <<: *node
+    environment: {TIMEBALL_NODE: b}
+    ports: ["127.0.0.1:7002:7001"]
+    volumes: [*config, *ca, *certs, "data-b:/var/lib/timeball"]
+
+  timeball-c:
+    <<: *node
+    environment: {TIMEBALL_NODE: c}
+    ports: ["127.0.0.1:7003:7001"]
+    volumes: [*config, *ca, *certs, "data-c:/var/lib/timeball"]
+
+volumes:
+  data-a:
+  data-b:
+  data-c:

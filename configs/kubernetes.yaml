@@ -1,0 +1,138 @@
+# Three nodes with TLS and API keys. They need a Secret named `timeball` with the files that
+# `timeball init` writes: see docs/guides/deployment.md. Set `image` to your own registry's.
+
+# Gives each pod a stable DNS name, such as timeball-0.timeball-nodes.
+apiVersion: v1
+kind: Service
+metadata:
+  name: timeball-nodes
+spec:
+  clusterIP: None
+  # A node becomes ready only after it has found the others, so names must resolve before that.
+  publishNotReadyAddresses: true
+  selector:
+    app.kubernetes.io/name: timeball
+  ports:
+    - {name: https, port: 7001, targetPort: https}
+    - {name: raft, port: 7101, targetPort: raft}
+---
+# For clients and workers: https://timeball:7001 reaches a ready node.
+apiVersion: v1
+kind: Service
+metadata:
+  name: timeball
+spec:
+  selector:
+    app.kubernetes.io/name: timeball
+  ports:
+    - {name: https, port: 7001, targetPort: https}
+---
+# Two of three nodes are a quorum, so evict one at a time.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: timeball
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: timeball
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: timeball
+spec:
+  serviceName: timeball-nodes
+  # Membership is fixed by timeball.toml. Do not scale this: the runbook explains how to grow.
+  replicas: 3
+  # The default would wait for the first pod to be ready, which needs the other pods.
+  podManagementPolicy: Parallel
+  updateStrategy:
+    type: RollingUpdate
+  minReadySeconds: 5
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: timeball
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: timeball
+    spec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      terminationGracePeriodSeconds: 20
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels:
+                  app.kubernetes.io/name: timeball
+      containers:
+        - name: timeball
+          image: timeball:local
+          args: [server]
+          env:
+            - name: TIMEBALL_NODE
+              valueFrom:
+                fieldRef: {fieldPath: metadata.name}
+          ports:
+            - {name: https, containerPort: 7001}
+            - {name: raft, containerPort: 7101}
+          # A node responds only after it has loaded its data. Allow ten minutes for that.
+          startupProbe:
+            httpGet: {path: /healthz, port: https, scheme: HTTPS}
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: 300
+          # Not /readyz: restarting a node does not bring back a lost quorum.
+          livenessProbe:
+            httpGet: {path: /healthz, port: https, scheme: HTTPS}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /readyz, port: https, scheme: HTTPS}
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: 3
+          # No CPU limit: throttling delays heartbeats and causes elections.
+          resources:
+            requests: {cpu: "1", memory: 2Gi}
+            limits: {memory: 4Gi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: config, mountPath: /etc/timeball, readOnly: true}
+            - {name: data, mountPath: /var/lib/timeball}
+      volumes:
+        - name: config
+          secret:
+            secretName: timeball
+            defaultMode: 288 # 0440
+            items:
+              - {key: timeball.toml, path: timeball.toml}
+              - {key: ca.pem, path: ca.pem}
+              - {key: timeball-0.pem, path: certs/timeball-0.pem}
+              - {key: timeball-0.key, path: certs/timeball-0.key}
+              - {key: timeball-1.pem, path: certs/timeball-1.pem}
+              - {key: timeball-1.key, path: certs/timeball-1.key}
+              - {key: timeball-2.pem, path: certs/timeball-2.pem}
+              - {key: timeball-2.key, path: certs/timeball-2.key}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: {storage: 20Gi}

@@ -1,0 +1,15 @@
+"""A private network of machines for each test."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+import pytest
+
+from support.deployment.machines import Network
+
+
+@pytest.fixture
+def network(tmp_path):
+    with closing(Network(tmp_path / "machines")) as network:
+        yield network

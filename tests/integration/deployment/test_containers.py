@@ -1,0 +1,148 @@
+"""The compose file and the StatefulSet form secure clusters.
+
+No container engine runs here. Each container is a set of namespaces with the file's own command,
+variables, mounts and host name.
+"""
+
+from __future__ import annotations
+
+import json
+import shlex
+import subprocess
+from pathlib import Path
+
+from support.deployment.files import (
+    compose_services,
+    image_command,
+    image_environment,
+    manifests,
+    shell_blocks,
+)
+
+
+def connect(directory, *hosts):
+    return image_environment() | {
+        "TIMEBALL_URLS": ",".join(f"https://{host}:7001" for host in hosts),
+        "TIMEBALL_CA_FILE": str(directory / "ca.pem"),
+        "TIMEBALL_API_KEY_FILE": str(directory / "admin.key"),
+    }
+
+
+def create_job(machine, environ):
+    create = ["timeball", "job", "create", "--queue=mail", "--after=1h", "--json"]
+    return json.loads(machine.run(create, environ))["job_id"]
+
+
+def http_status(machine, url):
+    """Request a URL as the kubelet does, without credentials or a certificate check."""
+    return machine.attempt(["curl", "-sk", "-m5", "-o/dev/null", "-w%{http_code}", url]).stdout
+
+
+def assert_secure(client, node):
+    assert http_status(client, f"https://{node.address}:7001/v1/jobs") == "401"
+    assert http_status(client, f"http://{node.address}:7001/healthz") != "200"
+    assert node.shell("find /etc/timeball -name ca.key -o -name admin.key") == ""
+
+
+def test_the_compose_project_forms_a_secure_cluster(network, tmp_path):
+    prepare, *_ = shell_blocks("deployment.md", "Docker Compose")[0].splitlines()
+    subprocess.run(["bash", "-ec", prepare], cwd=tmp_path, check=True)
+    services = compose_services(tmp_path)
+    containers = {name: network.add(name) for name in services}
+    client = network.add("client")
+
+    def mount(name):
+        for volume in services[name]["volumes"]:
+            source = tmp_path / volume["source"]
+            if volume["type"] == "volume":
+                source.mkdir()
+            containers[name].mount(source, volume["target"], read_only="read_only" in volume)
+
+    mount("init")
+    containers.pop("init").run(image_command(services["init"]["command"]), image_environment())
+    for name, container in containers.items():
+        mount(name)
+        network.publish(name, container)
+        environ = image_environment() | services[name]["environment"]
+        container.start(image_command(services[name]["command"]), environ)
+    for name, container in containers.items():
+        _, *check = services[name]["healthcheck"]["test"]
+        network.wait(lambda: container.attempt(check, image_environment()).returncode == 0)  # noqa: B023
+        assert create_job(client, connect(tmp_path / "cluster", name))
+        assert_secure(client, container)
+        assert list((tmp_path / f"data-{name[-1]}" / name[-1]).iterdir()), "data is on the volume"
+
+
+def secret_files(command, directory):
+    """Return the keys and files of `kubectl create secret generic`."""
+    paths = [directory / word.partition("=")[2] for word in shlex.split(command)[5:]]
+    return {
+        file.name: file for path in paths for file in (path.glob("*") if path.is_dir() else [path])
+    }
+
+
+class Pod:
+    def __init__(self, network, name, spec, secret, directory: Path):
+        self.name = name
+        self.machine = network.add(name)
+        (self.container,) = spec["containers"]
+        (config,) = spec["volumes"]
+        for item in config["secret"]["items"]:
+            file = directory / config["name"] / item["path"]
+            file.parent.mkdir(parents=True, exist_ok=True)
+            file.write_bytes(secret[item["key"]].read_bytes())
+            file.chmod(config["secret"]["defaultMode"])
+        for mount in self.container["volumeMounts"]:
+            source = directory / mount["name"]
+            source.mkdir(exist_ok=True)
+            self.machine.mount(source, mount["mountPath"], read_only="readOnly" in mount)
+
+    def start(self):
+        fields = {"metadata.name": self.name}
+        environ = image_environment() | {
+            variable["name"]: fields[variable["valueFrom"]["fieldRef"]["fieldPath"]]
+            for variable in self.container["env"]
+        }
+        self.process = self.machine.start(image_command(self.container["args"]), environ)
+
+    def passes(self, kubelet, probe):
+        get = self.container[f"{probe}Probe"]["httpGet"]
+        ports = {port["name"]: port["containerPort"] for port in self.container["ports"]}
+        url = f"{get['scheme']}://{self.machine.address}:{ports[get['port']]}{get['path']}"
+        return http_status(kubelet, url) == "200"
+
+
+def test_the_stateful_set_forms_once_its_names_resolve_and_survives_a_rollout(network, tmp_path):
+    (block,) = shell_blocks("deployment.md", "Kubernetes")
+    init, create_secret, _ = block.replace("\\\n", " ").splitlines()
+    outside = network.add("outside")
+    outside.shell(f'cd "$1"; {init}', tmp_path, environ=image_environment())
+    secret = secret_files(create_secret, tmp_path)
+    spec = manifests()["StatefulSet", "timeball"]["spec"]
+    pods = [
+        Pod(network, f"timeball-{n}", spec["template"]["spec"], secret, tmp_path / f"volumes-{n}")
+        for n in range(spec["replicas"])
+    ]
+    for pod in pods:
+        pod.start()
+    network.wait(lambda: all(pod.passes(outside, "startup") for pod in pods))
+    assert all(pod.passes(outside, "liveness") for pod in pods)
+    assert not any(pod.passes(outside, "readiness") for pod in pods)
+
+    def all_ready():
+        return all(pod.passes(outside, "readiness") for pod in pods)
+
+    for pod in pods:
+        network.publish(f"{pod.name}.{spec['serviceName']}", pod.machine)
+    network.wait(all_ready)
+    network.publish("timeball", pods[0].machine)
+    network.publish("timeball.default.svc", pods[1].machine)
+    job = create_job(outside, connect(tmp_path / "cluster", "timeball"))
+    for pod in reversed(pods):
+        assert_secure(outside, pod.machine)
+        pod.process.terminate()
+        assert pod.process.wait(spec["template"]["spec"]["terminationGracePeriodSeconds"]) == 0
+        pod.start()
+        network.wait(all_ready)
+    environ = connect(tmp_path / "cluster", "timeball.default.svc")
+    assert "mail" in outside.run(["timeball", "job", "get", job], environ)

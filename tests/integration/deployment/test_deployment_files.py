@@ -1,0 +1,74 @@
+"""The files in configs/ pass their platforms' validators, and agree with each other."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+import zipfile
+from pathlib import Path
+
+from support.deployment.files import CONFIGS, ROOT, instructions, manifests, unit_settings
+from timeball.cluster.node import EXIT_HALTED
+
+BIN = Path(sys.executable).parent
+
+
+def test_the_dockerfile_passes_hadolint():
+    subprocess.run([BIN / "hadolint", CONFIGS / "Dockerfile"], check=True)
+    assert int(instructions("USER")[-1].partition(":")[0]) > 0
+    assert "TIMEBALL_COMPILE=1" in instructions("ENV")[0]
+
+
+def test_the_files_that_the_dockerfile_copies_build_the_whole_package(tmp_path):
+    sent = (ROOT / ".dockerignore").read_text().splitlines()
+    for copy in instructions("COPY"):
+        *sources, target = copy.split()
+        for source in [] if copy.startswith("--from") else sources:
+            assert f"!{source}" in sent
+            if (ROOT / source).is_dir():
+                ignore = shutil.ignore_patterns("__pycache__", "*.so")
+                shutil.copytree(ROOT / source, tmp_path / target, ignore=ignore)
+            else:
+                shutil.copy(ROOT / source, tmp_path / target)
+    build = [sys.executable, "-P", "-m", "build", "--wheel", "--no-isolation"]
+    subprocess.run(build, cwd=tmp_path, env={"TIMEBALL_COMPILE": "0"}, check=True)
+    with zipfile.ZipFile(*tmp_path.glob("dist/*.whl")) as wheel:
+        packages = {name.split("/")[1] for name in wheel.namelist() if name.startswith("timeball/")}
+    assert packages == {"client", "wheel", "cluster", "bench"}
+
+
+def test_the_manifests_match_the_kubernetes_schemas():
+    validate = [BIN / "kubernetes-validate", "--strict", CONFIGS / "kubernetes.yaml"]
+    output = subprocess.check_output(validate, text=True)
+    assert output.count(" passed for ") == len(manifests())
+
+
+def test_the_manifests_let_a_new_cluster_form_and_keep_its_quorum():
+    objects = manifests()
+    nodes = objects["StatefulSet", "timeball"]["spec"]
+    headless = objects["Service", nodes["serviceName"]]["spec"]
+    budget = objects["PodDisruptionBudget", "timeball"]["spec"]
+    assert nodes["podManagementPolicy"] == "Parallel"
+    assert (headless["clusterIP"], headless["publishNotReadyAddresses"]) == ("None", True)
+    assert nodes["replicas"] - budget["maxUnavailable"] > nodes["replicas"] / 2
+    for selector in (
+        nodes["selector"]["matchLabels"],
+        budget["selector"]["matchLabels"],
+        headless["selector"],
+        objects["Service", "timeball"]["spec"]["selector"],
+    ):
+        assert selector == nodes["template"]["metadata"]["labels"]
+
+
+def test_the_unit_passes_systemd_analyze_and_restarts_unless_the_node_halted(network):
+    machine = network.add("a")
+    units = machine.root / "etc/systemd/system"
+    units.mkdir(parents=True)
+    shutil.copy(CONFIGS / "timeball@.service", units)
+    verify = ["systemd-analyze", "verify", "/etc/systemd/system/timeball@a.service"]
+    result = machine.attempt(verify, {"XDG_RUNTIME_DIR": str(machine.root)})
+    assert (result.returncode, result.stderr) == (0, "")
+    unit = unit_settings()
+    assert (unit["Restart"], unit["StartLimitIntervalSec"]) == ("on-failure", "0")
+    assert unit["RestartPreventExitStatus"] == str(EXIT_HALTED)

@@ -1,0 +1,22 @@
+"""Rules that keep the environment from silently changing a node's secret or data."""
+
+from mutants.mutant import Mutant
+
+RULES = (
+    Mutant(
+        "unset-variable-is-empty",
+        "A variable that is unset or empty, and has no default, is an error.",
+        "cluster/config/environment.py::Expander._replacement",
+        'not value and reference["default"] is None',
+        "False",
+        ["test_a_variable_without_a_usable_value_is_an_error"],
+    ),
+    Mutant(
+        "literal-data-directory-is-abandoned",
+        "A data directory that an earlier release created under a literal name stays in use.",
+        "cluster/config/loader.py::_keep_literal_paths",
+        "next(filter(os.path.exists, candidates), None)",
+        "None",
+        ["test_a_data_directory_that_an_earlier_release_named_literally_is_kept"],
+    ),
+)
