@@ -117,6 +117,9 @@ class AsyncTransport:
             if self._closed:
                 raise closed_error() from None
             return interrupted(error, send.timeout_ms)
+        except asyncio.CancelledError:
+            connection.discard_response()
+            raise
         finally:
             pool.put(send.url, connection)
         return response.reply()

@@ -12,10 +12,12 @@ import uvloop
 from support.certificates import authority_of, hosts, install, sign, tls_settings
 from timeball.client import Client, NotFound
 from timeball.client.errors import Unavailable
+from timeball.client.transport.async_connection import Connection as ClientConnection
 from timeball.cluster.api.app import ApiApplication, GroupAccess
 from timeball.cluster.api.forwarding.forwarder import Forwarder
 from timeball.cluster.api.router import Route
 from timeball.cluster.dev.local_cluster import LOOPBACK, free_ports
+from timeball.cluster.http import connection as connection_module
 from timeball.cluster.http import tls as tls_module
 from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.http.server import HttpServer
@@ -32,6 +34,11 @@ def event_loop_policy(request):
     return request.param()
 
 
+@pytest.fixture(autouse=True)
+def _no_hurry(monkeypatch):
+    monkeypatch.setattr(connection_module, "RESET_WINDOW_S", 60.0)
+
+
 class Site:
     """A server whose /grant is a long poll with a response that must not be lost."""
 
@@ -45,6 +52,7 @@ class Site:
         self.story = []
         routes = [
             Route(method="GET", pattern="/grant", handler=self._grant, plain=True),
+            Route(method="POST", pattern="/v1/claims", handler=self._grant, plain=True),
             Route(method="POST", pattern="/echo", handler=self._echo, plain=True),
         ]
         group = GroupAccess(
@@ -289,3 +297,23 @@ async def test_a_call_that_is_cancelled_at_any_step_of_connecting_leaves_the_cli
                 writer.close()
                 await writer.wait_closed()
         await site.all_closed()
+
+
+@pytest.mark.parametrize("scheme", ["http", "https"])
+async def test_a_claim_that_is_cancelled_as_its_response_arrives_is_undelivered(
+    tmp_path, monkeypatch, scheme
+):
+    def cancel_and_receive(connection, data, receive=ClientConnection.data_received):
+        call.cancel()
+        receive(connection, data)
+
+    monkeypatch.setattr(ClientConnection, "data_received", cancel_and_receive)
+    async with Site(tmp_path, mode="prefer") as site:
+        site.go.set()
+        url, ca_file = f"{scheme}://{LOOPBACK}:{site.port}", site.settings.tls_files("a").ca_file
+        async with Client(url, ca_file=ca_file if scheme == "https" else None) as client:
+            call = asyncio.create_task(client.claim(worker="w", queue="q"))
+            with pytest.raises(asyncio.CancelledError):
+                await call
+        await site.all_closed()
+        assert site.story == ["undelivered"]
