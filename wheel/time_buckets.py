@@ -148,7 +148,7 @@ class TimeBuckets(Generic[T]):
     def items(self, start_ms: int) -> list[T]:
         """A copy of what the bucket that starts at `start_ms` holds, in order of adding."""
         number, remainder = divmod(start_ms, self._width_ms)
-        assert remainder == 0, "a bucket is named by its start"
+        assert remainder == 0, "a bucket's key is its start time"
         span = self._spans.get(number >> _SPAN_BITS)
         return span.items(number) if span is not None else []
 

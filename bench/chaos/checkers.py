@@ -88,11 +88,11 @@ def _compare(case: Case, before: StatusRead, read: StatusRead) -> None:
         f" {read.node} at {read.applied_index}: {read.state}"
     )
     if read.applied_index == before.applied_index:
-        case.violated(read.job_id, f"two states at one index: {told}")
+        case.violated(read.job_id, f"different states at the same log index: {told}")
     elif read.state is None:
-        case.violated(read.job_id, f"found, but not found later: {told}")
+        case.violated(read.job_id, f"a later read no longer found the job: {told}")
     elif before.state in FINAL_STATES:
-        case.violated(read.job_id, f"finished, but unfinished later: {told}")
+        case.violated(read.job_id, f"a later read showed a finished job as unfinished: {told}")
 
 
 RULES: dict[str, Checker] = {

@@ -44,7 +44,7 @@ KINDS: dict[str, Kind] = {
     "kill_in_snapshot": Kind("SIGKILL to a node that writes a snapshot", 0.5, 2.0),
     "pause_leader": Kind("SIGSTOP to the leader, shorter than an election", 0.1, 0.35),
     "freeze_leader": Kind(
-        "SIGSTOP to the leader, longer than leases and the fallback", 3.0, 5.0, deposes=True
+        "SIGSTOP to the leader, past lease and step-down timeouts", 3.0, 5.0, deposes=True
     ),
     "pause_follower": Kind("SIGSTOP to a follower, shorter than an election", 0.1, 0.35),
     "freeze_follower": Kind("SIGSTOP to a follower, longer than leases", 3.0, 5.0),

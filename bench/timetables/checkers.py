@@ -48,7 +48,7 @@ def check_accounted(run: Run) -> Finding:
                 f" coalesced; missing: {_sample(missing)}",
             )
         if counts.missed:
-            case.violated(view.job_id, f"counts {counts.missed} times as missed: `one` misses none")
+            case.violated(view.job_id, f"missed {counts.missed} times despite catch_up=one")
         if view.state != "completed" or view.next_fires:
             case.violated(
                 view.job_id,
@@ -89,8 +89,8 @@ def check_once(run: Run) -> Finding:
             if not winners or not winners <= known:
                 case.violated(
                     subject,
-                    f"is {views[0].state} by the tokens {sorted(winners)}; its workers"
-                    f" completed it under {sorted(known)}",
+                    f"is {views[0].state} with tokens {sorted(winners)}, but its workers"
+                    f" completed it with {sorted(known)}",
                 )
     _renamed(run, case)
     return case.finding()
@@ -105,7 +105,7 @@ def _renamed(run: Run, case: Case) -> None:
         elif instant_ms(view.nominal_at) != delivery.nominal_ms:
             case.violated(
                 delivery.execution_id,
-                f"was delivered as of {delivery.nominal_ms} ms, is listed as of {view.nominal_at}",
+                f"nominal time delivered: {delivery.nominal_ms} ms, listed: {view.nominal_at}",
             )
 
 
@@ -123,7 +123,7 @@ def check_folded(run: Run) -> Finding:
         for oldest, following in _folds(ledger):
             subject = f"{ledger.view.job_id}-{oldest}"
             if following is None:
-                case.violated(subject, "did not run, nor any later one: `one` runs the last")
+                case.violated(subject, "no catch-up run followed, despite catch_up=one")
             until_us = (oldest + GRACE_MS - SLACK_MS) * 1000
             low, high = bisect_right(instants, oldest * 1000), bisect_right(instants, until_us)
             for at_us, nominal in heard[low:high]:

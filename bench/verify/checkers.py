@@ -297,9 +297,13 @@ def _unasked_occurrences(case: Case, creation: Creation, nominals: list[int]) ->
     if isinstance(creation.schedule, Every | Cron):
         asked = set(nominal_times(creation, max(nominals)))
         for nominal in sorted(set(nominals) - asked):
-            case.violated(f"{creation.job_id}-{nominal}", "the schedule names no such time")
+            case.violated(
+                f"{creation.job_id}-{nominal}", "ran at a time that is not in its schedule"
+            )
     elif len(nominals) > 1:
-        case.violated(creation.job_id, f"a one-shot job occurs at {sorted(nominals)}")
+        case.violated(
+            creation.job_id, f"a one-shot job has several nominal times: {sorted(nominals)}"
+        )
 
 
 def check_duplicate_jobs(run: Run) -> Finding:
@@ -314,7 +318,7 @@ def check_duplicate_jobs(run: Run) -> Finding:
             by_key[ack.idempotency_key].add(ack.job_id)
     for subject, jobs in [*by_key.items(), *((r, j) for (r, _), j in by_request.items())]:
         if len(jobs) > 1:
-            case.violated(subject, f"made the jobs {sorted(jobs)}")
+            case.violated(subject, f"created several jobs: {sorted(jobs)}")
     answered = {request_id for request_id, _ in by_request}
     asked = {sent.request_id: sent.jobs for sent in run.of(CreateSent)}
     unanswered = sum(jobs for request_id, jobs in asked.items() if request_id not in answered)

@@ -30,7 +30,7 @@ def nominal_times(creation: Creation, until_ms: int) -> Iterator[int]:
     if not isinstance(schedule, Every | Cron):
         raise NotEnumerable(f"job {creation.job_id} does not recur")
     if schedule.start is not None or schedule.max_runs is not None or schedule.exclude:
-        raise NotEnumerable(f"job {creation.job_id}: start, max_runs or exclude")
+        raise NotEnumerable(f"job {creation.job_id}: start, max_runs and exclude are unsupported")
     after_ms = creation.sent_us // 1000
     if schedule.until is not None:
         until_ms = min(until_ms, _instant(schedule.until))
@@ -50,7 +50,9 @@ def _interval(schedule: Every, creation: Creation, after_ms: int, until_ms: int)
     elif creation.next_fires:  # anchored at the creation: only the cluster knows the millisecond
         anchor_ms = instant_ms(creation.next_fires[0])
     else:
-        raise NotEnumerable(f"job {creation.job_id}: no anchor and no echo of the first fire")
+        raise NotEnumerable(
+            f"job {creation.job_id}: no anchor, and no first fire time was returned"
+        )
     step = schedule.interval_ms
     nominal_ms = max(anchor_ms, anchor_ms + ((after_ms - anchor_ms) // step + 1) * step)
     while nominal_ms <= until_ms:

@@ -94,7 +94,7 @@ async def _receive(
         file.write(part)
         if progress is not None and decoder.info is not None:
             progress(decoder.jobs, decoder.info.jobs)
-    return f"the download broke off ({part.cause})"
+    return f"the download was interrupted ({part.cause})"
 
 
 @contextmanager

@@ -63,7 +63,7 @@ class BackupEncoder:
 
     def frame(self, kind: bytes, data: bytes, jobs: int = 0) -> bytes:
         """Return one frame."""
-        assert len(data) <= MAX_FRAME_BYTES, "no reader would accept it"
+        assert len(data) <= MAX_FRAME_BYTES, "the frame exceeds the size limit"
         return self._hashed(_FRAME.pack(kind, jobs, len(data)) + data)
 
     def end(self) -> bytes:

@@ -58,7 +58,7 @@ class VirtualNetwork:
     async def next_part(self, parts: AsyncGenerator[bytes, None]) -> bytes | NoReply:
         """Wait for the next part of a stream: empty at its end."""
         if self._cut:
-            return NoReply(FailureKind.BROKEN, "the network is cut")
+            return NoReply(FailureKind.BROKEN, "the network is disconnected")
         try:
             async with asyncio.timeout(None) as limit:
                 self._in_flight.add(limit)
@@ -69,12 +69,12 @@ class VirtualNetwork:
         except StreamBroken:
             return NoReply(FailureKind.BROKEN, "the node ended the stream")
         except TimeoutError:
-            return NoReply(FailureKind.BROKEN, "the network is cut")
+            return NoReply(FailureKind.BROKEN, "the network is disconnected")
 
     async def _ask(self, send: Send) -> Response | NoReply:
         self._check()
         if self._cut:
-            return NoReply(FailureKind.UNREACHABLE, "the network is cut")
+            return NoReply(FailureKind.UNREACHABLE, "the network is disconnected")
         path, _, query = send.path.partition("?")
         request = Request(
             method=send.method,
@@ -93,7 +93,7 @@ class VirtualNetwork:
         except TimeoutError:
             self._check()
             if self._cut:
-                return NoReply(FailureKind.BROKEN, "the network is cut")
+                return NoReply(FailureKind.BROKEN, "the network is disconnected")
             return NoReply(FailureKind.TIMED_OUT, f"{send.timeout_ms} ms passed")
 
     def _check(self) -> None:

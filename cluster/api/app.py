@@ -422,7 +422,7 @@ class RequestTask(PendingResponse, Watcher):
             if not route.prefers_leader:
                 raise
         handler = route.handler(self.request)
-        assert not isinstance(handler, Deferred), "such a route is a read"
+        assert not isinstance(handler, Deferred), "this route must be a read"
         result = await handler
         if isinstance(result, HandlerResult):
             return self._render(result, group.position())

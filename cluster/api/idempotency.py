@@ -47,7 +47,7 @@ def marking_idempotent(handler: Handler, services: Services) -> Handler:
 
     async def attempt(request: Request) -> HandlerResult | Response:
         response = handler(request)
-        assert not isinstance(response, Deferred), "such handlers are coroutines"
+        assert not isinstance(response, Deferred), "the handler must be a coroutine"
         return await response
 
     async def handle(request: Request) -> HandlerResult | Response:

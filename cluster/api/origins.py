@@ -44,7 +44,9 @@ class OriginPolicy:
             # An image or a script of another site has no Origin. A followed link is harmless.
             followed = request.method == "GET" and headers.get("sec-fetch-dest") == "document"
             if site in ("cross-site", "same-site") and not followed:
-                raise PermissionDenied("a page of another site may not embed this API's responses")
+                raise PermissionDenied(
+                    "a page from another site may not embed this API's responses"
+                )
             return ""
         if origin in self._origins:
             return origin

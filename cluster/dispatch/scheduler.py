@@ -300,7 +300,7 @@ class Scheduler(SchedulerHooks):
         due: list[Execution] = []
         for item in fired:
             if type(item) is Execution:
-                assert item.state is _SCHEDULED, "a timer outlived its reason"
+                assert item.state is _SCHEDULED, "a timer fired for an unscheduled execution"
                 assert item.due_ms <= now_ms, "never early"
                 if self._has_expired(item, now_ms):
                     del self._places[item]
@@ -357,7 +357,7 @@ class Scheduler(SchedulerHooks):
             return
         pending, timetables = self._state.pending, self._state.timetables
         width_ms = pending.width_ms
-        assert timetables.width_ms == width_ms, "one frontier serves both"
+        assert timetables.width_ms == width_ms, "both indexes must have the same bucket width"
         last_ms = pending.start_of(now_ms + self._settings.horizon_ms)
         from_ms = self._loaded_to_ms or None
         self._to_load.append(_items(pending.upto(last_ms, from_ms=from_ms)))

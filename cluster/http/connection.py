@@ -325,7 +325,7 @@ class Connection(Watcher):
     def settled(self) -> None:
         """Send the response of the request in flight, which has settled."""
         pending = self._current
-        assert isinstance(pending, PendingResponse), "nothing else is watched"
+        assert isinstance(pending, PendingResponse), "only a pending response can settle"
         response = pending.result()
         if response is None and self._half_closed and pending.request.long_poll:
             self._keep_alive = False

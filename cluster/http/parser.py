@@ -224,7 +224,7 @@ class RequestParser:
             return  # httptools ends the message early; its body is still to come
         self.in_body = self.awaits_continue = False
         request = self._request
-        assert request is not None, "its head came first"
+        assert request is not None, "the headers are parsed before the body"
         request.body = bytes(self._body)
         self._body = b""
         self.closed = not self._keep_alive

@@ -50,7 +50,9 @@ def _cluster(config: Path, ca_key: Path | None) -> Iterator[tuple[Settings, Path
         if settings.tls is None:
             raise ConfigError(config, "tls", 'add a [tls] table; mode = "accept" keeps plain peers')
         if "{node}" in settings.tls.ca_file:
-            raise ConfigError(config, "tls.ca_file", "this command needs one file for all nodes")
+            raise ConfigError(
+                config, "tls.ca_file", "remove {node}: all nodes must share one CA file"
+            )
         ca_file = settings.tls_files(settings.nodes[0].name).ca_file
         yield settings, ca_file, ca_key or default_ca_key(ca_file)
     except (ConfigError, CertificateError) as error:

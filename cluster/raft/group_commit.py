@@ -466,7 +466,7 @@ class GroupCommit(Observer):
             return
         written = self._in_flight.popleft()
         self._measure(written)
-        assert written.term == term, "another leader's entry has taken the place of ours"
+        assert written.term == term, "another leader overwrote the log entry"
         results = applied.results
         assert len(results) == len(written.proposals), "one result for each operation"
         for proposal, result in zip(written.proposals, results, strict=True):
@@ -521,7 +521,7 @@ class GroupCommit(Observer):
         now = self._clock()
         for written in self._in_flight:
             late = [p for p in written.proposals if p.deadline <= now]
-            self._fail(late, OutcomeUnknown("the deadline passed before it was committed"))
+            self._fail(late, OutcomeUnknown("the deadline passed before the write committed"))
         for queue in (self._in_progress_work, self._new_work):
             for _ in range(len(queue)):
                 proposal = queue.leave()

@@ -55,7 +55,7 @@ class Promise(Generic[T]):
 
     def result(self) -> T:
         """Return the result or raise the error. Call at most once."""
-        assert self._done, "it is not settled yet"
+        assert self._done, "the promise is not settled yet"
         if self._error is not None:
             raise self._take_error()
         return cast(T, self._result)
@@ -101,7 +101,7 @@ class Promise(Generic[T]):
         return error.with_traceback(None)
 
     def _settle(self) -> None:
-        assert not self._done, "it is settled once"
+        assert not self._done, "a promise is settled only once"
         self._done = True
         watcher, self._watcher = self._watcher, None
         if watcher is not None:

@@ -136,7 +136,7 @@ def count_between(timetable: Timetable, after_ms: int, to_ms: int) -> int:
 
     Without walking them. Raises as `first_after` does.
     """
-    assert is_simple(timetable), "others are walked, a bounded way at a time"
+    assert is_simple(timetable), "only a simple timetable can be counted directly"
     after_ms, to_ms = bounds(timetable, after_ms, to_ms)
     return rules.count_between(timetable.rules[0], after_ms, to_ms)
 

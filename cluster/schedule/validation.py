@@ -28,14 +28,14 @@ def validate(timetable: Timetable) -> None:
     bounds, or match only times that their zones skip.
     """
     if not 1 <= len(timetable.rules) <= MAX_RULES:
-        raise TimetableError("rules", f"expected 1 to {MAX_RULES}")
+        raise TimetableError("rules", f"expected 1 to {MAX_RULES} rules")
     for position, rule in enumerate(timetable.rules):
         try:
             validate_rule(rule)
         except TimetableError as error:
             raise TimetableError(f"rules[{position}].{error.field}", error.detail) from error
     if len(timetable.exclusions) > MAX_EXCLUSIONS:
-        raise TimetableError("exclusions", f"expected at most {MAX_EXCLUSIONS}")
+        raise TimetableError("exclusions", f"expected at most {MAX_EXCLUSIONS} exclusions")
     for position, exclusion in enumerate(timetable.exclusions):
         try:
             validate_exclusion(exclusion)

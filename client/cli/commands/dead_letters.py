@@ -21,18 +21,19 @@ _FILTERS = (
     click.option("--job", help="Only dead letters of the job with this id."),
     click.option(
         "--error-type",
-        help='Only those whose last attempt failed with this error type ("" for no error type).',
+        help='Only dead letters whose last attempt had this error type ("" for no error type).',
     ),
     click.option(
         "--reason",
         type=click.Choice(get_args(DeadReason)),
-        help="Only those that died for this reason.",
+        help="Only executions that died for this reason.",
     ),
     click.option(
-        "--died-after", help="Only those that died at or after this time (ISO 8601 or epoch ms)."
+        "--died-after",
+        help="Only executions that died at or after this time (ISO 8601 or epoch ms).",
     ),
     click.option(
-        "--died-before", help="Only those that died before this time (ISO 8601 or epoch ms)."
+        "--died-before", help="Only executions that died before this time (ISO 8601 or epoch ms)."
     ),
 )
 

@@ -47,7 +47,7 @@ class Authenticator:
             return None
         digest = _key_digest(request)
         if permission is None:
-            raise PermissionDenied("this endpoint declares no permission, so nobody may call it")
+            raise PermissionDenied("this endpoint declares no permission, so it cannot be called")
         principal = self._static.get(digest)
         if principal is None:
             if self._services.state.api_key(digest) is None or not self._freshness.is_fresh():

@@ -117,7 +117,7 @@ async def revoke_api_key(call: Call) -> HandlerResult:
     _require_level(services)
     result = await Write(call, ApiKeyChanged).propose(RevokeApiKey(name))
     if any(static.name == name for static in _static_keys(services)):
-        also = "" if result.key is None else "the created key of this name is revoked, but "
+        also = "" if result.key is None else "the stored key with this name was revoked, but "
         raise Conflict(
             f"{also}API key {name!r} is defined in the configuration file: remove its [[auth.keys]]"
             " entry on every node, and restart the nodes one at a time"

@@ -66,8 +66,10 @@ _MOVED = Reply(messages.DeadMoved, "How many dead letters matched, and how many 
             "Filter by the exact error type of the last attempt. Empty matches those without one.",
         ),
         Parameter("reason", messages.DeadReason, "Filter by the reason why the execution died."),
-        Parameter("died_after", messages.Instant, "Only those that died at or after this time."),
-        Parameter("died_before", messages.Instant, "Only those that died before this time."),
+        Parameter(
+            "died_after", messages.Instant, "Only executions that died at or after this time."
+        ),
+        Parameter("died_before", messages.Instant, "Only executions that died before this time."),
         LIMIT,
         CURSOR,
     ),

@@ -227,7 +227,7 @@ class Forwarder:
             raise Unavailable("this node is stopping", retry_after_ms=ELECTION_MS)
         if len(self._claims) >= MAX_CLAIMS:
             raise Overloaded(
-                f"this node forwards {MAX_CLAIMS} waiting claims, which is its limit: send claims"
+                f"this node has reached its limit of {MAX_CLAIMS} forwarded claims: send claims"
                 f" to the leader, {url}",
                 retry_after_ms=RETRY_MS,
                 leader=url,

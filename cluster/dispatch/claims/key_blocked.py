@@ -161,7 +161,7 @@ class KeyBlockedSet:
                 self._remove_entry(lane, execution)
                 return execution
             del lane.heaps[priority]
-        raise AssertionError("a lane counts more than it holds")
+        raise AssertionError("the lane's count exceeds its entries")
 
     def _remove_entry(self, lane: _Lane, execution: Execution) -> None:
         _, place = self._places.pop(execution)

@@ -189,7 +189,7 @@ class Planner:
                 continue  # the log has moved it, as `moved` was told
             self.moved(job)
             if verdict is AdvanceResult.INVALID:
-                self._park(job, f"the step to {advance.planned_ms} was refused")
+                self._park(job, f"advancing the schedule to {advance.planned_ms} was rejected")
             elif verdict is AdvanceResult.NO_BUDGET:
                 self._waiting[job] = None
                 self._wait_for_budget()

@@ -132,7 +132,7 @@ class _Segment:
             entries.append(record[0])
         if not entries:
             self.corrupted = True
-            raise Corrupted(self.path, f"the record at byte {start}, of entry {index}, is bad")
+            raise Corrupted(self.path, f"the record at byte {start}, of entry {index}, is invalid")
         return entries
 
 
@@ -286,7 +286,7 @@ class Journal:
         segment = self._open_segment(path)
         self._take_records(segment, log)
         if not _only_zeros(segment.file, segment.end):
-            raise Corrupted(path, f"the record at byte {segment.end} is bad")
+            raise Corrupted(path, f"the record at byte {segment.end} is invalid")
 
     def _read_last(
         self, path: Path, log: MemoryLog, acked_index: int, truncating_from: int
@@ -309,7 +309,9 @@ class Journal:
         if not torn:
             return
         if _later_batch(rest, 0, log.last_index + 1) is not None:
-            raise Corrupted(path, f"the record at byte {segment.end} is bad, and others follow it")
+            raise Corrupted(
+                path, f"the record at byte {segment.end} is invalid, and others follow it"
+            )
         _logger.warning(
             "%s: discarded an incomplete last write (torn tail) at byte %d", path, segment.end
         )
@@ -382,7 +384,7 @@ class Journal:
         entries, data = batch
         if not entries:
             return
-        assert entries[0].index == self._durable_index + 1, "the latest batch, and once"
+        assert entries[0].index == self._durable_index + 1, "batches are synced once, in order"
         segment = self._segments[-1]
         if segment.offsets and (segment.corrupted or segment.end >= self._segment_bytes):
             segment = self._start_segment(entries[0].index, self._durable_term)

@@ -112,8 +112,8 @@ class MemoryLog:
         return min(index, max(last, self._base))
 
     def append(self, entry: Entry) -> None:
-        assert entry.index == self._last + 1, "entries must follow one another"
-        assert entry.term >= self._run_terms[-1], "terms never fall along the log"
+        assert entry.index == self._last + 1, "entries must be consecutive"
+        assert entry.term >= self._run_terms[-1], "terms must not decrease"
         self._entries.append(entry)
         self._size += len(entry.data) + _ENTRY_BYTES
         self._last = entry.index
@@ -143,7 +143,7 @@ class MemoryLog:
         return sum(len(entry.data) + _ENTRY_BYTES for entry in entries)
 
     def truncate_from(self, index: int) -> None:
-        assert index > self._base, "what is before the log cannot be cut"
+        assert index > self._base, "cannot truncate before the start of the log"
         kept = max(0, index - self._held - 1)
         self._size -= self._size_of(self._entries[kept:])
         del self._entries[kept:]

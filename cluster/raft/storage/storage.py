@@ -90,7 +90,7 @@ class Storage:
             except NotImplementedError as error:
                 raise Halted(f"{found.path} cannot be loaded: {error}") from error
             except ValueError as error:
-                corruptions.append(Corrupted(found.path, f"the state machine refused it: {error}"))
+                corruptions.append(Corrupted(found.path, f"the state machine rejected it: {error}"))
                 continue
             finally:
                 found.close()
@@ -164,7 +164,7 @@ class Storage:
         self.wait()
         before = self.metadata
         assert standing != BLANK
-        assert before.standing != VOTER or standing == VOTER, "a vote is given up by `disown`"
+        assert before.standing != VOTER or standing == VOTER, "use `disown`"
         known = dict(founders) or before.founders
         self._save(msgspec.structs.replace(before, standing=standing, founders=known))
 

@@ -48,7 +48,7 @@ class _Row:
         if place == len(self.places) and self.apart is None:
             self.places.append(job)
         else:
-            assert place > len(self.places), "job ids must rise"
+            assert place > len(self.places), "job ids must increase"
             if self.apart is None:
                 self.apart = {}
             self.apart[job.id] = job
@@ -115,7 +115,7 @@ class JobMap:
         key = job_id >> _SHARD_BITS
         shard = self._shards.get(key)
         if shard is None:
-            assert not self._keys or self._keys[-1] < key, "job ids must rise"
+            assert not self._keys or self._keys[-1] < key, "job ids must increase"
             shard = self._shards[key] = {}
             self._keys.append(key)
         found = shard.get(entry)
@@ -124,7 +124,7 @@ class JobMap:
         elif isinstance(found, _Row):
             found.add(job)
         else:
-            assert found.id < job_id, "job ids must rise"
+            assert found.id < job_id, "job ids must increase"
             row = shard[entry] = _Row()
             row.add(found)
             row.add(job)

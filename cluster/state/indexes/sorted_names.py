@@ -24,7 +24,7 @@ class SortedNames:
     def remove(self, name: str) -> None:
         """Remove a name that is there."""
         removed = self._names.pop(bisect_left(self._names, name))
-        assert removed == name, "a name that is here"
+        assert removed == name, "the name must be present"
 
     def after(self, name: str, limit: int) -> list[str]:
         """The first `limit` names that sort after `name`."""

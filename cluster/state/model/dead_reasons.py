@@ -22,11 +22,11 @@ EXHAUSTED_BY: Final[dict[Outcome, str]] = {
 }
 
 REASONS: Final[dict[str, str]] = {
-    EXHAUSTED_BY[Outcome.FAILED]: "no attempts left; its worker reported the last as failed",
-    EXHAUSTED_BY[Outcome.LEASE_EXPIRED]: "no attempts left; the lease of the last ran out",
-    EXHAUSTED_BY[Outcome.TIMED_OUT]: "no attempts left; the last exceeded `timeout_ms`",
-    NON_RETRYABLE: "its worker said that trying again is no use",
-    NON_RETRYABLE_ERROR: "the retry policy names the type of its error as not worth a retry",
+    EXHAUSTED_BY[Outcome.FAILED]: "no attempts left; the last attempt failed",
+    EXHAUSTED_BY[Outcome.LEASE_EXPIRED]: "no attempts left; the last attempt's lease expired",
+    EXHAUSTED_BY[Outcome.TIMED_OUT]: "no attempts left; the last attempt exceeded `timeout_ms`",
+    NON_RETRYABLE: "the worker reported the failure as not retryable",
+    NON_RETRYABLE_ERROR: "the retry policy lists the error type as not retryable",
 }
 """Each reason with its description."""
 

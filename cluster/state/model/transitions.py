@@ -53,7 +53,7 @@ _LATE: Final = "by the latest token, late: lease ended, not claimed since"
 _RETRY: Final = "attempts left"
 _EXHAUSTED: Final = "no attempts left, or not retryable"
 _CANCEL_ASKED: Final = "cancel was requested"
-_EXPIRED: Final = "it would be due again when it has expired"
+_EXPIRED: Final = "it would expire before the next attempt"
 
 TRANSITIONS: tuple[Transition, ...] = (
     Transition(
@@ -71,7 +71,10 @@ TRANSITIONS: tuple[Transition, ...] = (
     ),
     Transition(_SCHEDULED, TransitionEvent.SKIP, _SKIPPED, "expired by log-time"),
     Transition(
-        _SCHEDULED, TransitionEvent.WITHDRAW, _SKIPPED, "not due, and paused or edited: forgotten"
+        _SCHEDULED,
+        TransitionEvent.WITHDRAW,
+        _SKIPPED,
+        "not yet due, and the job was paused or edited: removed",
     ),
     Transition(_LEASED, TransitionEvent.START, _RUNNING, _HOLDER),
     Transition(_LEASED, TransitionEvent.SUCCEED, _SUCCEEDED, _HOLDER),

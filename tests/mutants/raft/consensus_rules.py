@@ -238,7 +238,7 @@ APPLICATION = (
         "verdict-of-another-term",
         "An entry of another term in its place never tells a proposal its verdict (F12).",
         f"{COMMIT}::GroupCommit.on_applied",
-        'assert written.term == term, "another leader\'s entry has taken the place of ours"',
+        'assert written.term == term, "another leader overwrote the log entry"',
         "pass",
         ["test_f12_a_verdict_is_of_the_own_entry_and_of_the_own_term"],
     ),

@@ -130,7 +130,7 @@ def test_a_node_that_logs_an_error(story: Story) -> None:
 @pytest.mark.parametrize(
     ("node", "index", "state"),
     [
-        ("b", 30, "running"),  # two states at one index
+        ("b", 30, "running"),  # different states at the same log index
         ("a", 40, "scheduled"),  # over, and not over later
         ("b", 31, None),  # known, and unknown later
         ("b", 15, "succeeded"),  # over at an earlier index than it was open at

@@ -343,7 +343,7 @@ class TestEarly:
     def test_it_was_delivered_as_of_an_earlier_time_than_it_is_listed(self, story: Story) -> None:
         story.delivered("1", 6_000, "1-7000", 6_500)
         assert {"once", "duplicate_occurrences"} <= broken(story)
-        assert "was delivered as of" in told(story, "once")
+        assert "nominal time delivered" in told(story, "once")
 
 
 class TestFolded:
@@ -372,7 +372,7 @@ class TestFolded:
         for job in ("1", "2"):
             story.change_timetable(job, coalesced=12)
         assert broken(story) == {"folded"}
-        assert "`one` runs the last" in told(story, "folded")
+        assert "no catch-up run followed" in told(story, "folded")
 
     def test_too_few_are_counted(self, story: Story) -> None:
         story.silent(20_500, 33_100)

@@ -120,7 +120,7 @@ def judge_named(seen: Timetables) -> Iterator[str]:
         for view in views:
             nominal_ms = instant_ms(view.nominal_at)
             if view.origin != "trigger" and nominal_ms not in named:
-                yield f"{view.execution_id}: the schedule names no such time"
+                yield f"{view.execution_id}: ran at a time that is not in its schedule"
             if view.origin == "backfill" and not seen.backfilled(job_id, nominal_ms):
                 yield f"{view.execution_id}: nobody asked for this backfill"
 

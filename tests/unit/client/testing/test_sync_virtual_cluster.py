@@ -85,7 +85,7 @@ def test_a_handler_in_a_thread_uses_the_clusters_client(cluster, client) -> None
 
 
 def test_the_network_can_be_cut(cluster, client) -> None:
-    with cluster.unreachable(), pytest.raises(Unavailable, match="the network is cut"):
+    with cluster.unreachable(), pytest.raises(Unavailable, match="the network is disconnected"):
         client.create()
     client.create()
 

@@ -272,7 +272,7 @@ async def test_a_worker_without_a_network_loses_its_lease(cluster, client) -> No
     async with Worker(client, "default", handler, lease_ms=9_000):
         await cluster.advance(seconds=4)
         with cluster.unreachable():
-            with pytest.raises(Unavailable, match="the network is cut"):
+            with pytest.raises(Unavailable, match="the network is disconnected"):
                 await client.job(job.job_id)
             await cluster.advance(minutes=5)
         await cluster.run_until_idle()
@@ -287,7 +287,7 @@ async def test_a_poll_that_the_network_cuts_leaves_no_lease(cluster, client) -> 
     await cluster.advance(seconds=1)
     with cluster.unreachable():
         await cluster.advance(minutes=2)
-    with pytest.raises(OutcomeUnknown, match="the network is cut"):
+    with pytest.raises(OutcomeUnknown, match="the network is disconnected"):
         await claim
     assert (await client.execution(job.execution_id)).state == "scheduled"
 
