@@ -58,7 +58,7 @@ class TimeBuckets(Generic[T]):
         self._latest = 0
         self._latest_crowd: dict[T, None] = {}
         self._spans: dict[int, _Span[T]] = {}
-        # A heap; some numbers are of spans that are gone, some stand in it twice.
+        # A heap. It may contain duplicates, and numbers of spans that were removed.
         self._span_numbers: list[int] = []
 
     @property

@@ -210,8 +210,8 @@ class TimingWheel(Generic[T]):
                 if self._cascading:
                     break
             level, start = self._earliest()
-            # The wheel's time comes to stand at now + 1, and no slot that holds
-            # the wheel's time may be left above level 0: so that one cascades too.
+            # The wheel's time advances to now + 1. No slot that contains the wheel's time may
+            # remain above level 0, so that slot cascades too.
             if start is None or start > (now_ms if level == 0 else now_ms + 1):
                 if self._time <= now_ms:
                     self._time = now_ms + 1

@@ -17,11 +17,11 @@ from timeball.bench.verify.history import Delivered, FaultHealed, FaultOvercome,
 from timeball.bench.verify.run import Run
 
 AHEAD_US = 25_000
-"""What is due within this may have been granted before the fault, ahead of its time."""
+"""Work due within this time after a fault may have been leased ahead, before the fault."""
 
 
 class Gap(msgspec.Struct, frozen=True):
-    """What one fault cost, in milliseconds; None: nothing came any more."""
+    """The delays caused by one fault, in milliseconds. None means that no delivery followed."""
 
     kind: str
     number: int

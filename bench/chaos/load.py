@@ -50,13 +50,13 @@ LEASE_MS = 2_000
 ZOMBIE_LEASE_MS = 1_000
 ZOMBIE_HOLDS_S = (1.2, 2.5)
 AHEAD_MS = 8_000
-"""Jobs are due up to so long after their creation: longer than most outages."""
+"""Maximum delay from a job's creation to its due time. It exceeds most outages."""
 FAR_MS = 3_600_000
 BATCH = (2, 12)
 REPEATED = 0.15
-"""The share of creates that are sent once more although they were answered."""
+"""The fraction of creates that are sent again even though they were acknowledged."""
 LAST_CREATES_S = 60.0
-"""How long creates may take to be answered when the load ends."""
+"""How long to wait for outstanding creates when the load ends."""
 TIMEOUT_MS = 2_500
 """Of a submitter's call, with all its attempts: short, so that outcomes stay unknown."""
 CREW_REST_S = (3.0, 8.0)
@@ -66,7 +66,7 @@ SIDECAR_TIMEOUT_MS = 1_000
 START_S = 30.0
 """How long workers may take to start."""
 REMEMBERED = 1_000
-"""One-shot jobs whose status may be asked for."""
+"""Number of one-shot jobs kept for status reads."""
 READ_SPACING_S = 0.1
 RETRY = Retry(max_attempts=100, initial_ms=100, max_ms=1_000)
 """Attempts end with killed and frozen workers all the time: none is to die of that."""
@@ -75,7 +75,7 @@ _executions = msgspec.json.Decoder(ExecutionList)
 
 
 class Submitter:
-    """Creates jobs of all kinds until told to stop; repeats what was not answered."""
+    """Creates jobs of all kinds until stopped, and retries requests that got no response."""
 
     def __init__(
         self, client: RecordingClient, rng: random.Random, rate: float, remembered: deque[str]
@@ -87,7 +87,7 @@ class Submitter:
         self._remembered = remembered
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Submit until `stop`; returns when the last create is answered."""
+        """Submit until `stop`, then wait for the response to the last create."""
         while not stop.is_set():
             jobs = await self._submit()
             await asyncio.sleep(self._rng.expovariate(self._rate / jobs))
@@ -129,7 +129,7 @@ class Submitter:
         return workload.job(label, schedule, RETRY)
 
     def _timetable(self) -> Schedule:
-        """A short one, half-way between two nominal times at its end, so that all can be asked."""
+        """Build a short schedule that ends between two nominal times, so all can be checked."""
         rng = self._rng
         until_ms = (self._now_ms() + rng.randint(3_000, AHEAD_MS)) // 1000 * 1000 + 550
         if rng.random() < 0.5:
@@ -137,7 +137,7 @@ class Submitter:
         return Every(rng.choice((300, 700, 1_100)), until=until_ms, catch_up="all")
 
     async def _answered(self, label: str, jobs: list[NewJob], *, single: bool = False) -> list[str]:
-        """Submit until it is answered, and now and then once more; the job ids."""
+        """Submit until acknowledged, and occasionally once more. Return the job ids."""
         request_id = self._client.name_request()
         async with asyncio.timeout(LAST_CREATES_S):
             again = True
@@ -183,15 +183,16 @@ async def zombie(
             late = [Success(execution_id=e.execution_id, token=e.token) for e in claimed.executions]
             if late:
                 await client.complete(late)
-        except TimeballError:  # no answer came in time: what it may have done is recorded as sent
+        except TimeballError:  # timed out; the request is already recorded as sent
             await asyncio.sleep(0.2)
 
 
 async def sidecar(client: RecordingClient, name: str, stop: asyncio.Event) -> None:
-    """Claim and complete at once, over one node alone, like a worker that runs beside it.
+    """Claim and complete immediately through a single node, like a worker on its machine.
 
-    Workers wander to where they are answered, and may all hang on a node that falls silent; with
-    one of these at every node, the first fire tells of the cluster and not of their luck.
+    Ordinary workers move to a node that responds, and may all hang on one that goes silent. With a
+    sidecar at every node, the first delivery after a fault measures the cluster, not the workers'
+    choice of node.
     """
     while not stop.is_set():
         try:
@@ -300,7 +301,7 @@ async def read_statuses(
 async def _read(
     session: aiohttp.ClientSession, node: str, url: str, job_id: str, recorder: Recorder
 ) -> StatusRead | None:
-    """What a node says; None when it does not answer."""
+    """Read a status from one node. Return None if it does not respond."""
     try:
         async with session.get(f"{url}/v1/executions?job={job_id}") as answer:
             body = await answer.read()

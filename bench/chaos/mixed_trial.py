@@ -41,7 +41,7 @@ class MixedLoad:
 
     @property
     def histories(self) -> list[Path]:
-        """What the worker processes wrote."""
+        """Return the histories recorded by the worker processes."""
         return self._crew.histories
 
     async def start(self) -> None:
@@ -105,5 +105,5 @@ class MixedTrial:
         await nemesis.run_faults(self._faults, asyncio.get_running_loop().time() + self._seconds)
 
     def judge(self, run: Run) -> dict[str, Finding]:
-        """What must hold of every run, and of every run under faults."""
+        """Check the general invariants and those for runs with faults."""
         return check(run) | check_conduct(run)

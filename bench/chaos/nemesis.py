@@ -30,8 +30,7 @@ from timeball.bench.verify.history import (
 from timeball.cluster.dev.local_cluster import NodeFailed
 
 LOOK_S = 0.7
-"""How long before a fault's instant it is asked who leads: longer than a silent node is waited for.
-"""
+"""How long before a fault the leader is looked up. Exceeds the timeout for a silent node."""
 LATE_MS = 20
 """A fault that would miss its instant by more is left out."""
 OVERCOME_S = 30.0
@@ -61,11 +60,11 @@ class Nemesis:
         self._recorder = recorder
         self._tell = tell
         self._standing = 0
-        """How many faults stand."""
+        """Number of active faults."""
         self._recovering = 0
         """How many are healed, and not overcome though nothing is broken any more."""
         self._whole = asyncio.Event()
-        """Set while no fault stands."""
+        """Set while no fault is active."""
 
     async def run_faults(self, faults: Iterator[Fault], until_s: float) -> None:
         """Inject faults until the loop's clock reaches `until_s`. Raises `NotRecovered`."""
@@ -165,7 +164,7 @@ class Nemesis:
         await self._healed(fault)
 
     async def _stop(self, fault: Fault, leader: str, targets: list[str]) -> None:
-        """Ask one node after another to end, and start it anew."""
+        """Stop and restart the nodes gracefully, one at a time."""
         for place, name in enumerate(targets):
             self._signal(name, "terminate", leader)
             if not place:

@@ -21,10 +21,10 @@ class Kind(msgspec.Struct, frozen=True):
     """One kind of fault."""
 
     what: str
-    """What is done, for who reads the report."""
+    """Description of the fault, for the report."""
     shortest_s: float
     longest_s: float
-    """How long it stands; drawn between the two."""
+    """Upper bound of the fault's random duration."""
     weight: int = 1
     """How many of it a deck holds."""
     gap_from: From = "fault"
@@ -67,7 +67,7 @@ KINDS: dict[str, Kind] = {
 
 
 class Fault(msgspec.Struct, frozen=True):
-    """One fault to come: `pick` chooses among candidates, `hold_s` is how long it stands."""
+    """A planned fault. `pick` selects among the candidate nodes, and `hold_s` is its duration."""
 
     number: int
     """Counts the faults of a run from 1."""

@@ -31,7 +31,7 @@ HOST = "127.0.0.1"
 
 
 class Rule(msgspec.Struct, frozen=True):
-    """What becomes of the bytes that go one way."""
+    """How the proxy treats the bytes in one direction."""
 
     passing: bool = True
     refusing: bool = False
@@ -50,7 +50,7 @@ REFUSED = Rule(passing=False, refusing=True)
 
 
 class Direction:
-    """One direction between two parties, whoever dialled."""
+    """One direction of traffic between two parties, regardless of which one connected."""
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng

@@ -30,7 +30,7 @@ class Spread(msgspec.Struct, frozen=True):
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
-    """What is known when a run is over."""
+    """The results of a run."""
 
     seed: int
     rounds: int
@@ -43,7 +43,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     broken: dict[str, int]
     """Violations by rule."""
     examined: dict[str, int]
-    """What each checker had to look at."""
+    """Number of items that each checker examined."""
     counts: dict[str, int]
     """Recorded events by kind, and executions."""
 
@@ -146,7 +146,7 @@ def _faults_table(found: Sequence[Gap]) -> Table:
 
 
 def rules_table(examined: Mapping[str, int], broken: Mapping[str, int]) -> Table:
-    """What each checker looked at, and how often its rule was broken."""
+    """Tabulate the items examined and the violations found by each checker."""
     table = Table(title="Rules checked", box=box.SIMPLE, title_justify="left")
     table.add_column("rule")
     table.add_column("examined", justify="right")

@@ -102,7 +102,7 @@ class RoundRunner:
         self._tell = tell
         self._history = folder / f"{CLIENT}.history.jsonl"
         self.run: Run | None = None
-        """What was seen, once the round is over, for who measures more than its rules do."""
+        """The recorded run, available after the round for further measurements."""
 
     async def execute(self, number: int) -> RoundResult:
         """Run the round. No process outlives it; start-up errors propagate."""
@@ -137,7 +137,7 @@ class RoundRunner:
             try:
                 raging = asyncio.create_task(self._trial.strike(nemesis))
                 tasks.append(raging)
-                # A load that ends before it is told to has failed: no use in going on.
+                # A load that ends before it is stopped has failed, so end the round.
                 await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
                 stop.set()
                 if raging.done():
@@ -160,7 +160,7 @@ class RoundRunner:
         try:
             await nodes.idle(IDLE_S)
         except WaitTimedOut as error:
-            self._tell(str(error))  # the checkers name what is left, and why it should not be
+            self._tell(str(error))  # the checkers report the unfinished work
 
     def _judge(
         self,
@@ -181,7 +181,7 @@ class RoundRunner:
         run = self.run = Run(events, final)
         if stuck is None:
             findings = self._trial.judge(run)
-        else:  # what the cluster would say in the end is not known: its conduct alone is judged
+        else:  # the final state is unknown, so check only the recorded history
             findings = check_conduct(run)
             stuck_there = Violation("overcome", "run", stuck)
             known = findings["overcome"]

@@ -18,7 +18,7 @@ from timeball.cluster.dev.local_cluster import LocalCluster, NodeFailed
 
 FACTOR: Final = 10
 MAX_RATIO: Final = 15.0
-"""`FACTOR` times as many may cost so many times as much."""
+"""Maximum growth in cost when the count grows by `FACTOR`."""
 _LIMIT_S: Final = 300.0
 _PROBE_S: Final = 0.05
 _PROBE_JOB: Final = {"queue": "probe", "schedule": {"type": "after", "delay_ms": 3_600_000}}
@@ -27,15 +27,15 @@ _CPU_STEP_S, _MEMORY_STEP_MB = 0.01, 0.1
 
 
 class Run(msgspec.Struct, frozen=True):
-    """What one workload cost."""
+    """The cost of one workload."""
 
     count: int
     cpu_s: float
-    """Of the three nodes together."""
+    """Total CPU time of the three nodes."""
     memory_mb: float
     """How far the resident memory of the three nodes together rose above where it started."""
     longest_stall_ms: float
-    """Of the event loop of any node."""
+    """Longest event loop stall on any node."""
     elections: int
     creates: int
     """Single creates that were sent beside the workload, none of them retried."""
@@ -65,7 +65,7 @@ class Growth(msgspec.Struct, frozen=True):
 
     @property
     def violations(self) -> list[str]:
-        """What must not be, one line each."""
+        """Return one line for each violation."""
         ratios = {"CPU time": self.cpu_ratio, "memory": self.memory_ratio}
         found = [
             f"{name} grew {ratio} times" for name, ratio in ratios.items() if ratio > MAX_RATIO

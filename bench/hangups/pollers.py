@@ -19,8 +19,9 @@ import msgspec
 from timeball.cluster.config import Address
 
 HangupMode = Literal["reset", "close", "half"]
-"""How one hangs up: the connection is reset; it is closed, whatever has come of an answer by then;
-or it is closed after the first bytes of an answer, if there is one."""
+"""How a poller disconnects: it resets the connection, closes it regardless of any response, or
+closes it after the first bytes of a response, if one arrives.
+"""
 
 MANNERS: tuple[HangupMode, ...] = get_args(HangupMode)
 QUEUE = "hangups"
@@ -35,8 +36,9 @@ SHORTEST_S = 0.02
 LONGEST_S = 0.5
 """From the claim to the hang-up, chosen for each."""
 IN_TIME_S = 0.9
-"""A poller that hangs up later than this, for the machine was too slow to wake it, proves nothing:
-a client that has had its answer for a second is believed to have read it."""
+"""A poller that disconnects later than this, because the machine was slow, proves nothing: a client
+that has had its response for a second is assumed to have read it.
+"""
 FIRST_BYTES = 40
 _RESET = struct.pack("ii", 1, 0)
 
@@ -54,7 +56,7 @@ class HangupPollers:
         """Connections that a node did not take."""
 
     async def wave(self, name: str, count: int) -> None:
-        """So many ask, as workers whose names begin so; returns when all have hung up."""
+        """Run one wave of pollers with a common name prefix, until all have disconnected."""
         await asyncio.gather(*(self._haunt(name, place, count) for place in range(count)))
 
     async def _haunt(self, name: str, place: int, count: int) -> None:
@@ -77,7 +79,7 @@ class HangupPollers:
             if manner == "reset":
                 connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
             elif manner == "half":
-                with contextlib.suppress(BlockingIOError):  # there is no answer yet
+                with contextlib.suppress(BlockingIOError):  # no response yet
                     connection.recv(FIRST_BYTES)
         self.hung_up[manner] += 1
         if loop.time() - asked_s > IN_TIME_S:

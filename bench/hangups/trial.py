@@ -30,13 +30,13 @@ WORKERS = 4
 WORKERS_TAKE = 50
 DRAIN_S = 20.0
 SHARE = 0.25
-"""Of the waves: memory before it has settled, and at the end."""
+"""Fraction of the waves in each memory sample: the warm-up, and the end."""
 GROWTH = 1.2
 GROWTH_MB = 16.0
 """Memory is flat if it grows by no more than this factor and this addend, from the end of the
 first share of the waves to the end of the last: allocators take and return it in steps."""
 LIMITS = {"claim_memory_ms": 5_000, "keep_finished": 2_000, "request_memory": 1_000}
-"""What a node remembers of the past has settled well within the first share of a minute."""
+"""Short retention, so that a node's memory use settles early in the warm-up."""
 
 Tell = Callable[[str], None]
 
@@ -54,7 +54,7 @@ class Memory(msgspec.Struct, frozen=True):
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
-    """What came of a trial."""
+    """The results of a trial."""
 
     pollers: int
     waves: int
@@ -171,7 +171,7 @@ class Trial:
                     self._tell(f"Wave {wave + 1}: {len(self._done)} of {self._created} jobs done")
             stop.set()
             await asyncio.sleep(AFTER_S)
-            held = await _held_by(client, "ghost-")  # what was granted to them after their wave
+            held = await _held_by(client, "ghost-")  # leases left after their wave
             await client.release([hold for worker, hold in held if worker in ghosts.overslept])
 
     async def _wave(self, client: Client, ghosts: HangupPollers, name: str) -> None:
@@ -183,7 +183,7 @@ class Trial:
         await client.release(slow)
 
     async def _create(self, client: Client, stop: asyncio.Event) -> None:
-        """Create jobs that are due at once, evenly, until told to stop."""
+        """Create immediately due jobs at a steady rate until stopped."""
         loop = asyncio.get_running_loop()
         begin_s = loop.time()
         while not stop.is_set():
@@ -230,7 +230,7 @@ class Trial:
 
 
 async def _held_by(client: Client, name: str) -> list[tuple[str, Hold]]:
-    """What workers hold whose names begin so, as the leader sees it now."""
+    """Count the leases that the leader shows for workers with this name prefix."""
     held: list[tuple[str, Hold]] = []
     for state in ("leased", "running"):
         async for execution in client.executions(

@@ -25,9 +25,9 @@ POLL_S = 0.02
 """How often a condition is looked at."""
 IDLE_POLL_S = 0.1
 PAGE_SIZE = 500
-"""Of the lists of final answers."""
+"""Page size for listing the final state."""
 ANSWER_MS = 600
-"""A node that takes longer than this to say how it stands counts as silent."""
+"""A node that takes longer than this to return its status counts as silent."""
 
 E = TypeVar("E", bound=Event)
 T = TypeVar("T")
@@ -124,7 +124,7 @@ class Nodes:
         return view
 
     async def _first_leader(self, above_term: int) -> ClusterView | None:
-        """Ask all at once and take the first that leads: a dead node keeps nobody waiting."""
+        """Query all nodes at once and return the first leader, so a dead node causes no delay."""
         asked = [asyncio.create_task(self.view(name)) for name in self._clients]
         try:
             for answer in asyncio.as_completed(asked):

@@ -16,7 +16,7 @@ COMMIT = "timeball_commit_seconds"
 WHEEL_LAG = "timeball_wheel_lag_seconds"
 LOOP_STALL = "timeball_loop_stall_seconds"
 LONGEST_STALL = "timeball_loop_stall_seconds_max"
-"""Of the last minute, exactly, whether it lies between the scrapes or not."""
+"""The exact maximum of the last minute, even if it occurred outside the two scrapes."""
 SNAPSHOTS = "timeball_raft_snapshots_taken_total"
 SNAPSHOT_BYTES = "timeball_raft_snapshot_bytes"
 SNAPSHOT_S = "timeball_raft_snapshot_seconds"
@@ -48,7 +48,7 @@ def read_usage(pid: int) -> Usage | None:
 
 
 async def scrape(session: aiohttp.ClientSession, url: str) -> Samples:
-    """Read a node's metrics; empty when it doesn't answer."""
+    """Read a node's metrics. The result is empty if the node does not respond."""
     try:
         async with session.get(f"{url}/metrics") as answer:
             text = await answer.text()
@@ -64,7 +64,7 @@ async def scrape(session: aiohttp.ClientSession, url: str) -> Samples:
 
 
 class Buckets:
-    """What a node's histogram counted between two scrapes; as exact as its buckets are."""
+    """A histogram's counts between two scrapes. Precision is limited by its buckets."""
 
     def __init__(self, name: str, before: Samples, after: Samples) -> None:
         prefix = f"{name}_bucket{{"

@@ -48,7 +48,7 @@ class RecordingClient(Client):
         self._name = name or recorder.source
         self._requests = 0
         self._first_sent_us: dict[str, int] = {}
-        """When claims were first sent that have had no answer, by their request id."""
+        """First send time of each claim that has had no response, by request id."""
 
     def name_request(self) -> str:
         """A new request id, for a `submit` that may have to be repeated."""
@@ -63,9 +63,9 @@ class RecordingClient(Client):
         single: bool = False,
         request_id: str | None = None,
     ) -> list[messages.JobCreated]:
-        """Create jobs in one request (`single`: the request for one job) and record the answer.
+        """Create jobs in one request and record the response. `single` uses the one-job endpoint.
 
-        Raises RuntimeError when the cluster refuses one, beside what `Client` raises.
+        Raises RuntimeError if the cluster rejects a job, in addition to the errors of `Client`.
         """
         assert 1 <= len(jobs) <= messages.MAX_BATCH
         request_id = request_id or self.name_request()
@@ -104,7 +104,7 @@ class RecordingClient(Client):
         return results
 
     async def cancel(self, job_id: str) -> messages.JobCancelled:
-        """Cancel a job and record the answer."""
+        """Cancel a job and record the response."""
         sent_us = self.recorder.clock_us()
         answer = await super().cancel(job_id)
         self.recorder.record(
@@ -119,7 +119,7 @@ class RecordingClient(Client):
         return answer
 
     async def replay(self, execution_ids: Sequence[str]) -> list[messages.Replayed]:
-        """Replay dead executions and record the answers."""
+        """Replay dead executions and record the results."""
         sent_us = self.recorder.clock_us()
         answers = await super().replay(execution_ids)
         for answer in answers:
@@ -147,12 +147,12 @@ class RecordingClient(Client):
         tags: Sequence[str] = (),
         prefetch: bool = False,
     ) -> messages.Claimed:
-        """Claim, and record every delivery before the worker gets hold of it.
+        """Claim, and record every delivery before the worker receives it.
 
-        A worker repeats a claim that had no answer: what comes may have been granted to the first.
+        A worker retries a claim that got no response, so a lease may date from the first request.
         """
         sent_us = self.recorder.clock_us()
-        if request_id is not None:  # else nobody can repeat it
+        if request_id is not None:  # otherwise it cannot be retried
             sent_us = self._first_sent_us.setdefault(request_id, sent_us)
         claimed = await super().claim(
             worker=worker,
@@ -187,7 +187,7 @@ class RecordingClient(Client):
     async def complete(
         self, items: Sequence[Success], *, timeout_ms: messages.Duration | None = None
     ) -> list[messages.Report]:
-        """Report successes; recorded before they are sent and when they are answered."""
+        """Report successes, recording both the request and the response."""
         sent_us = self._sent("complete", items)
         reports = await super().complete(items, timeout_ms=timeout_ms)
         return self._answered("complete", items, reports, sent_us)
@@ -195,7 +195,7 @@ class RecordingClient(Client):
     async def fail(
         self, items: Sequence[Failure], *, timeout_ms: messages.Duration | None = None
     ) -> list[messages.Report]:
-        """Report failures; recorded before they are sent and when they are answered."""
+        """Report failures, recording both the request and the response."""
         sent_us = self._sent("fail", items)
         reports = await super().fail(items, timeout_ms=timeout_ms)
         return self._answered("fail", items, reports, sent_us)
@@ -203,7 +203,7 @@ class RecordingClient(Client):
     async def release(
         self, items: Sequence[Hold], *, timeout_ms: messages.Duration | None = None
     ) -> list[messages.Report]:
-        """Give executions back; recorded before they are sent and when they are answered."""
+        """Release executions, recording both the request and the response."""
         sent_us = self._sent("release", items)
         reports = await super().release(items, timeout_ms=timeout_ms)
         return self._answered("release", items, reports, sent_us)

@@ -26,11 +26,11 @@ DRAIN_MS = 5_000
 
 
 class Poisoned(Exception):
-    """The job can't succeed before somebody repairs what is broken."""
+    """The job fails until its handler is fixed."""
 
 
 class Handlers:
-    """What the demo's jobs do. `cure` is a file whose existence heals the poison job."""
+    """The demo's job handlers. The poison job succeeds once the file `cure` exists."""
 
     def __init__(self, client: RecordingClient, cure: Path) -> None:
         self._client = client

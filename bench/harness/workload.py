@@ -39,7 +39,7 @@ IMMEDIATE_JOBS = 100
 DELAYED_JOBS = 300
 STREAM_SPACING_S = 0.04
 STREAM_LIMIT = 200
-"""Most creates of the stream that may wait for their answer at one time."""
+"""Maximum number of the stream's creates in flight."""
 WAVE_JOBS = 1_000
 WAVE_SPACING_MS = 4
 """Dense, so that even a fail-over of a tenth of a second has a load to carry over."""
@@ -51,10 +51,10 @@ def job(label: str, schedule: Schedule | None = None, retry: Retry = QUICK_RETRY
 
 
 async def submit_base_load(client: RecordingClient, now_ms: int, end_ms: int) -> None:
-    """Submit immediate, delayed, interval and every-second jobs; the timetables end at `end_ms`.
+    """Submit immediate, delayed, interval and every-second jobs. Schedules end at `end_ms`.
 
-    The timetables end half-way between two of their nominal times, and catch up on all, so
-    that every single one of them can be asked for afterwards.
+    The schedules end halfway between two nominal times and catch up on all missed times, so that
+    every occurrence can be checked afterwards.
     """
     await client.submit(IMMEDIATE, [job(IMMEDIATE)] * IMMEDIATE_JOBS)
     span_ms = end_ms - now_ms
@@ -80,10 +80,10 @@ async def submit_wave(client: RecordingClient, now_ms: int) -> None:
 
 
 async def submit_stream(client: RecordingClient, stop: asyncio.Event) -> None:
-    """Create one job after another at a steady pace until `stop`, whatever becomes of them.
+    """Create jobs at a steady rate until `stop`, regardless of their outcome.
 
-    An open loop: a slow answer does not slow the next request down. Returns when every
-    create is answered; raises (a group) when one failed.
+    This is an open loop: a slow response does not delay the next request. Returns when every create
+    has a response. Raises an exception group if any failed.
     """
     loop = asyncio.get_running_loop()
     free = asyncio.Semaphore(STREAM_LIMIT)

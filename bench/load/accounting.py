@@ -29,13 +29,13 @@ from timeball.bench.load.records import (
 
 
 class Account(msgspec.Struct, frozen=True, kw_only=True):
-    """What became of the executions of a run, warm-up included."""
+    """The outcomes of a run's executions, including the warm-up."""
 
     acknowledged: int
     refused: int
-    """Creates that the cluster had no room for: it said so, and they don't exist."""
+    """Creates rejected because the cluster was overloaded. These jobs do not exist."""
     unanswered: int
-    """Creates without an answer in the end; they may exist or not."""
+    """Creates that never got a response. These jobs may or may not exist."""
     delivered: int
     accepted: int
     early: int
@@ -52,7 +52,7 @@ class Account(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def failures(self) -> list[str]:
-        """What must never be, one line each."""
+        """Return one line for each violation."""
         counts = {
             "early": self.early,
             "lost": self.lost,
@@ -68,7 +68,7 @@ class Arrivals(msgspec.Struct, frozen=True, kw_only=True):
     at_us: array[int]
     """uint64: epoch microseconds."""
     counts: array[int]
-    """uint32: how many came then, in one answer."""
+    """uint32: the number of executions in the response that arrived at that time."""
 
     @property
     def count(self) -> int:
@@ -118,7 +118,7 @@ def merge(
 
 
 def _answers(worker: WorkerRecord) -> Iterator[tuple[int, tuple[array[int], ...]]]:
-    """When each answer came, and its deliveries: numbers, jobs, tokens and due times."""
+    """Yield each response's arrival time and deliveries: numbers, jobs, tokens and due times."""
     columns = (
         numbers(worker.numbers, "I"),
         numbers(worker.jobs, "Q"),
@@ -134,7 +134,7 @@ def _answers(worker: WorkerRecord) -> Iterator[tuple[int, tuple[array[int], ...]
 
 
 class _Deliveries:
-    """What came, by execution; fed in order of time."""
+    """Deliveries by execution. They must be added in time order."""
 
     def __init__(self, plan: Plan, start_ms: int) -> None:
         self._plan = plan
@@ -199,10 +199,10 @@ def _account(
 
 
 def out_of_order(merged: Merged) -> int:
-    """Grants of executions all due at one instant that overtook an older job's.
+    """Count the grants that overtook an older job, among executions with the same due time.
 
-    Within one partition the older job goes first. Both the order of jobs and that of grants
-    are positions in the log, so it does not matter which answer arrived first where.
+    Within one partition the older job goes first. Jobs and grants are both ordered by log position,
+    so the arrival order of responses does not matter.
     """
     granted = sorted(
         (token, job) for token, job in zip(merged.tokens, merged.jobs, strict=True) if token

@@ -43,12 +43,12 @@ REQUEST_S = 5.0
 VIEW_S = 30.0
 """How long a leader is looked for."""
 SCRAPE_AHEAD_S = 0.4
-"""Metrics are read so long outside of the window: the reading costs the node some time."""
+"""Metrics are read this long outside the window, because a scrape takes time on the node."""
 RESTART_S = 600.0
 SNAPSHOT_S = 300.0
 """Longer, a restart or a snapshot does not take."""
 SNAPSHOT_PAUSE_S = 0.5
-"""Before a node is asked again that took no snapshot, because another node does, for instance."""
+"""Delay before retrying a node that declined to take a snapshot, such as during another's."""
 ACCEPTED = 202
 QUIET_MARGIN_S = 5.0
 """A run that makes no progress for a lease and this is over."""
@@ -85,9 +85,9 @@ class Observed(msgspec.Struct, frozen=True, kw_only=True):
     window_ms: tuple[int, int]
     """The measured window; the executions due in it count for the figures."""
     go_ms: int
-    """When the workers were told to begin."""
+    """When the workers were signalled to start."""
     leader: str | None
-    """Who led from the window's begin to its end; None: it changed."""
+    """The leader throughout the window, or None if it changed."""
     began: Moment
     ended: Moment
     metrics_before: dict[str, Samples]
@@ -189,7 +189,7 @@ class Driver:
             return None
 
     async def metrics(self) -> dict[str, Samples]:
-        """The metrics of each node, by its name; empty for a node that doesn't answer."""
+        """Return each node's metrics by name. They are empty for a node that does not respond."""
         view = await self.view()
         names = {node.http_url: node.name for node in view.nodes}
         found = await asyncio.gather(*(scrape(self._session, url) for url in self.urls))
@@ -245,11 +245,11 @@ class Driver:
         kill_leader_every_s: float = 0.0,
         snapshots: bool = False,
     ) -> Observed:
-        """Run a plan; the first execution is due `lead_ms` from its begin.
+        """Run a plan. The first execution is due `lead_ms` after the start.
 
-        `window_s` is what is measured, from the first due instant on. `hold_workers_ms`
-        makes the workers begin so long after it. With `snapshots`, each node is asked for
-        one in the window. Raises GeneratorFailed or RunFailed.
+        `window_s` is the measured period, from the first due time. `hold_workers_ms` starts the
+        workers that long after it. With `snapshots`, each node takes one during the window. Raises
+        GeneratorFailed or RunFailed.
         """
         if kill_leader_every_s and self.cluster is None:
             raise RunFailed("cannot kill nodes of an external cluster; omit --urls")
@@ -308,7 +308,7 @@ class _Run:
             generator.go(start_ms)
         go_ms = await self._begin_work(start_ms, hold_workers_ms)
         await self._until(first - SCRAPE_AHEAD_S * 1000, start_ms, last)
-        # A cluster that is overloaded answers late, which must not shift the window.
+        # An overloaded cluster responds late, which must not shift the window.
         sampling = asyncio.create_task(self._ask())
         beside = [asyncio.create_task(self._kill_leaders(kill_leader_every_s, first, last))]
         if snapshots:
@@ -406,7 +406,7 @@ class _Run:
         return workers, submitters
 
     async def _kill_leaders(self, every_s: float, begin_ms: int, end_ms: int) -> None:
-        """Kill whoever leads, again and again until the window ends, and restart it."""
+        """Kill and restart the current leader repeatedly until the window ends."""
         cluster = self._driver.cluster
         if not every_s:
             return
@@ -426,7 +426,7 @@ class _Run:
         self, reading: asyncio.Task[object], begin_ms: int, end_ms: int
     ) -> None:
         """Have each node take a snapshot, one after another, in a part of the window of its own."""
-        await reading  # of the nodes' counts, or the first might count as one from before
+        await reading  # the baseline counters must not include the first snapshot
         urls = self._driver.urls
         for place, url in enumerate(urls):
             await _sleep_until(begin_ms + (end_ms - begin_ms) * place / len(urls))

@@ -42,7 +42,7 @@ class Generator:
         self.progress = 0
         """Executions acknowledged or completed, as it last said."""
         self.sent = False
-        """Whether a submitter's last create is answered."""
+        """Whether a submitter's last create has a response."""
         self.done = False
 
     async def start(self) -> None:
@@ -71,7 +71,7 @@ class Generator:
         self._tell(f"go {start_ms}")
 
     def stop(self) -> None:
-        """Have it finish what is under way and write its record."""
+        """Make the process finish its requests in flight and write its record."""
         self._tell("stop")
 
     async def wait(self) -> None:

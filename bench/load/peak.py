@@ -24,7 +24,7 @@ NONE_OF = ("refused", "unanswered", *MUST_NOT_BE)
 
 
 class Search(msgspec.Struct, frozen=True):
-    """What was found: the highest rate that was held, and the lowest one that was not."""
+    """The search result: the highest rate sustained, and the lowest rate not sustained."""
 
     held: float | None
     not_held: float | None
@@ -63,7 +63,7 @@ def shortfalls(figures: Figures, p99_ms: float) -> list[str]:
 
 
 def probe_figures(figures: Figures, why_not: Sequence[str]) -> Figures:
-    """What is told of each rate that was tried."""
+    """Return the figures reported for each rate that was tried."""
     lag = figures["fire_lag_ms"]
     return {
         "rate": figures["rate_requested"],

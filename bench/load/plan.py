@@ -55,12 +55,12 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     jobs_per_post: int
     submitters: int = 1
     submitter_connections: int = 64
-    """Most creates that one submitter has under way."""
+    """Maximum creates in flight per submitter."""
     workers: int
     pollers: int = 16
-    """Claims that one worker has under way."""
+    """Claims in flight per worker."""
     reporters: int = 4
-    """Batches of completions that one worker has under way."""
+    """Completion batches in flight per worker."""
     executions_per_claim: int
     completions_per_post: int = 1_000
     gather_ms: int = 5

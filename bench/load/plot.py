@@ -157,5 +157,5 @@ def _draw_curve(axes: Any, observed: Observed) -> None:
 
 
 def _place(percentile: float) -> float:
-    """Where a percentile stands on the axis: each nine takes as much room as the one before."""
+    """Return a percentile's position on the axis. Each additional nine takes equal width."""
     return 1 / (1 - percentile / 100)

@@ -24,7 +24,7 @@ REFUSED = 2
 
 
 class Delivered(Protocol):
-    """What is written down of a delivery."""
+    """The recorded fields of a delivery."""
 
     @property
     def job_id(self) -> str: ...
@@ -43,9 +43,10 @@ class WorkerRecord(msgspec.Struct, kw_only=True):
     """What a worker saw, in order; array fields are the bytes of arrays."""
 
     arrived_ns: bytes
-    """uint64 by answer to a claim that delivered anything: when it was decoded."""
+    """uint64 per non-empty claim response: when it was decoded."""
     sizes: bytes
-    """uint32 by such an answer: its deliveries, which stand one after another in the next five."""
+    """uint32 per such response: its number of deliveries, stored in order in the next five arrays.
+    """
     numbers: bytes
     """uint32 by delivery: the execution."""
     jobs: bytes
@@ -55,7 +56,7 @@ class WorkerRecord(msgspec.Struct, kw_only=True):
     attempts: bytes
     """uint16: which attempt it is."""
     dues_ms: bytes
-    """uint64: the due time that it tells."""
+    """uint64: the due time given in the delivery."""
     accepted: bytes
     """uint32 by accepted completion: the execution."""
     verdicts: dict[str, int]
@@ -74,7 +75,7 @@ class SubmitterRecord(msgspec.Struct, kw_only=True):
     lateness_us: bytes
     """uint32 by batch that had an instant (steady mode): how long after it it was sent."""
     latency_us: bytes
-    """uint32 by batch that it sent: from the request to the answer."""
+    """uint32 per batch sent: time from request to response."""
     sent_after_due: int
     """Executions sent when they were due already: their lag is the generator's own."""
     began_ns: int
@@ -130,12 +131,12 @@ class Log:
         return len(self._accepted)
 
     def arrived(self, now_ns: int, executions: int) -> None:
-        """So many came into this worker's hands at `now_ns`, in one answer."""
+        """Record the size of a response that reached this worker at `now_ns`."""
         self._arrived_ns.append(now_ns)
         self._sizes.append(executions)
 
     def delivered(self, numbers: Sequence[int], deliveries: Sequence[Delivered]) -> None:
-        """Which ones have arrived since this was told last, in order."""
+        """Record the deliveries that arrived since the last call, in order."""
         self._numbers.extend(numbers)
         self._jobs.extend([int(delivery.job_id) for delivery in deliveries])
         self._tokens.extend([delivery.token for delivery in deliveries])
@@ -143,9 +144,9 @@ class Log:
         self._dues_ms.extend([delivery.due_ms for delivery in deliveries])
 
     def reported(self, numbers: Sequence[int], others: Mapping[int, str]) -> None:
-        """Completions were answered: as accepted but for `others`, by their place among them.
+        """Record a response to completions. All were accepted except `others`, given by position.
 
-        `duplicate`: the first sending counted, unheard.
+        `duplicate` means that an earlier request was accepted, but its response was lost.
         """
         self._verdicts["accepted"] += len(numbers) - len(others)
         self._verdicts.update(others.values())
@@ -157,7 +158,7 @@ class Log:
     def record(
         self, *, claims: int, reports: int, repeats: int | None, internal_errors: int | None
     ) -> WorkerRecord:
-        """All of it, to be written down."""
+        """Return the complete record, ready to be written."""
         return WorkerRecord(
             arrived_ns=self._arrived_ns.tobytes(),
             sizes=self._sizes.tobytes(),

@@ -16,7 +16,7 @@ _ELSEWHERE = ("settings", "versions", "machine", "account", "fire_lag_hdr")
 
 
 def failures(figures: Figures) -> list[str]:
-    """What must never be, one line each."""
+    """Return one line for each violation."""
     return [f"{name} = {figures[name]}" for name in MUST_NOT_BE if figures.get(name)]
 
 

@@ -35,7 +35,7 @@ STALL_GOAL_S = 0.02
 Figures = dict[str, Any]
 
 MUST_NOT_BE = ("early", "lost", "double_accepted", "duplicates")
-"""What must be zero in every run, however overloaded."""
+"""Counts that must be zero in every run, even under overload."""
 
 
 def measured(observed: Observed) -> range:
@@ -56,7 +56,7 @@ def fire_lags(observed: Observed) -> Lags:
 
 
 def fire_lag_figures(observed: Observed, driver: Driver) -> Figures:
-    """All that a run of open-loop load tells."""
+    """Return all figures of an open-loop run."""
     account = observed.merged.account
     lags = fire_lags(observed)
     first_ms, last_ms = observed.window_ms
@@ -91,11 +91,10 @@ def fire_lag_figures(observed: Observed, driver: Driver) -> Figures:
 
 
 def node_figures(observed: Observed) -> Figures:
-    """From the nodes' own metrics, read before and after the window.
+    """Compute figures from the nodes' metrics, read before and after the window.
 
-    The wheel lag is observed in whole milliseconds, rounded down, and told as the bound of its
-    bucket. After a change of leader there is no one node to ask, and an overloaded one may not
-    answer in time: null.
+    The wheel lag is observed in whole milliseconds, rounded down, and reported as the bound of its
+    bucket. It is null if the leader changed, or if an overloaded node did not respond in time.
     """
     leader = observed.leader or ""
     before = observed.metrics_before.get(leader, {})
@@ -136,7 +135,7 @@ def longest_stalls(told: Mapping[str, tuple[Samples, Samples]]) -> dict[str, flo
 
 
 def stall_figures(observed: Observed) -> Figures:
-    """The longest hold-up of an event loop in the window, and which node's; null: nobody tells."""
+    """Return the longest event loop stall in the window and its node; null if none reported."""
     told = _told_twice(observed)
     longest = longest_stalls(told)
     over = sum(Buckets(LOOP_STALL, *told[name]).above(STALL_GOAL_S) for name in longest)

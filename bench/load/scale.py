@@ -72,7 +72,7 @@ async def _save_and_restart(driver: Driver) -> Figures:
 
 
 async def _snapshot(driver: Driver, name: str) -> Figures | None:
-    """What one node's snapshot took, and the longest stall of any node then; None: it took none."""
+    """Measure one node's snapshot and the longest stall of any node; None if it took none."""
     assert driver.cluster is not None
     before = await driver.metrics()
     taken = await driver.take_snapshot(driver.cluster.url(name))

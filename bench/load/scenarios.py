@@ -33,21 +33,22 @@ POLLERS = 32
 POLLERS_UNBATCHED = 128
 CREATES = 64
 CREATES_UNBATCHED = 96
-"""Requests of a generator that are under way at most. By Little's law they bound the rate: 64
-single creates that take 13 ms each are 4,900 a second, however idle the cluster."""
+"""Maximum requests in flight per generator. By Little's law this bounds the rate: 64 single creates
+that take 13 ms each give 4,900 a second, even on an idle cluster.
+"""
 PRELOAD_JOBS_PER_POST = 500
 PRELOAD_MIN_MS = 1_500
 PRELOAD_JOBS_PER_S = 5_000
 """A preload is given time as if it went at this rate, which is far below what it reaches."""
 DELIVERED_PER_S = 20_000
-"""What is due on one instant is watched as if it were delivered at this rate, or for a second."""
+"""A burst is observed for as long as delivery at this rate would take, or for a second."""
 HEADROOM = 1_000_000
 GATHERED_S = 0.01
 MIN_GATHERED = 100
 
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):
-    """What may be asked of any bench of a cluster."""
+    """Options common to all cluster benchmarks."""
 
     urls: list[str] = []
     secure: bool = False
@@ -62,7 +63,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     batch: int | None = None
     """Jobs in a POST; None: see `jobs_per_post`."""
     claim: int | None = None
-    """Most executions in a claim; None: 1 when `batch` is 1, else `CLAIM`."""
+    """Maximum executions per claim. None means 1 if `batch` is 1, otherwise `CLAIM`."""
     pending: int = 0
     kill_leader_every_s: float = 0.0
     snapshot_meanwhile: bool = False
@@ -123,7 +124,7 @@ def _preload_ms(total: int) -> int:
 
 
 async def fill(driver: Driver, options: Options) -> None:
-    """Have so many other jobs pending, due far ahead."""
+    """Create the background jobs, which stay pending because they are due far ahead."""
     if not options.pending:
         return
     plan = make_plan(
@@ -219,7 +220,7 @@ async def peak(folder: Path, options: Options, show: Show) -> tuple[Figures, Obs
 
 
 async def submit(folder: Path, options: Options, show: Show) -> Figures:
-    """Creates only, as fast as they are answered: jobs due far ahead, and no worker."""
+    """Measure the maximum create rate, with jobs due far ahead and no workers."""
     async with Driver.opened(folder, show, urls=options.urls, limits=options.limits) as driver:
         plan = make_plan(
             driver,

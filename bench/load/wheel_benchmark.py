@@ -29,7 +29,7 @@ SORTED_LIST_LIMIT = 100_000
 
 
 class TimerStore(Protocol):
-    """What is compared."""
+    """The interface of the timer stores being compared."""
 
     def insert(self, due_ms: int, item: int) -> object: ...
 

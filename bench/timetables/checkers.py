@@ -16,16 +16,16 @@ from timeball.bench.verify.history import Delivered, ReportAnswered, ReportSent
 from timeball.bench.verify.run import Run, instant_ms
 
 GRACE_MS = 10_000
-"""What is late by no more runs on its own: only a longer silence may fold nominal times."""
+"""A run at most this late is not coalesced. Only a longer outage may coalesce nominal times."""
 SLACK_MS = 1_000
 """A fold begins after what was made ahead, so up to one beat of a second later than the silence."""
 
 
 def check_accounted(run: Run) -> Finding:
-    """Every nominal time has run, or is counted as folded into one that did; nothing else has.
+    """Check that every nominal time ran or was coalesced into a run, and that nothing else ran.
 
-    The cluster's own count is held against what is missing of the reference: too low, and a time
-    is lost; too high, and the job's history tells of times that never were.
+    The cluster's count is compared with the reference times that are missing. If it is too low, a
+    time was lost. If it is too high, the job's history lists times that never existed.
     """
     case = Case("accounted")
     for ledger in ledgers(run):
@@ -97,7 +97,7 @@ def check_once(run: Run) -> Finding:
 
 
 def _renamed(run: Run, case: Case) -> None:
-    """What a worker was told of an execution's nominal time is what the listing says of it."""
+    """Check that the nominal time in each delivery matches the one in the listing."""
     for delivery in run.of(Delivered):
         view = run.executions.get(delivery.execution_id)
         if view is None:
@@ -110,10 +110,10 @@ def _renamed(run: Run, case: Case) -> None:
 
 
 def check_folded(run: Run) -> Finding:
-    """Nominal times are folded only after a silence longer than the grace, into their last one.
+    """Check that times are coalesced only after an outage longer than the grace, into the last.
 
-    The silence is everybody's: whoever fired anything of a later nominal time led and served
-    while the oldest folded one was not too late to run on its own.
+    The outage must affect all jobs. A delivery with a later nominal time proves that a leader was
+    serving while the oldest coalesced time could still have run separately.
     """
     case = Case("folded")
     heard = sorted((d.at_us, d.nominal_ms) for d in run.of(Delivered))

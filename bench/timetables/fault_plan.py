@@ -15,20 +15,21 @@ from timeball.bench.chaos.plan import Fault
 BEFORE_MS = 100
 SPACING_S = 15
 PAUSE_S = 20.0
-"""Longer than the spacing: the next leader is struck while this one stands still, and for the rest
-of the pause no majority is left."""
+"""Longer than the interval between faults. The next leader fails while this one is stopped, which
+leaves no majority for the rest of the pause.
+"""
 KILLED_S = (0.5, 3.0)
 CUT_S = (4.0, 8.0)
 CUTS = ("isolate_leader", "vanish_leader")
-"""Both directions to its peers; clients reach it, or nobody does."""
+"""Partitions from the peers in both directions, with and without access for clients."""
 
 
 def strikes(
     seed: int, from_ms: int, until_ms: int, *, spacing_s: int, pause_s: float
 ) -> Iterator[tuple[int, Fault]]:
-    """Yield faults with their instants (epoch ms), from the first mark after `from_ms` on.
+    """Yield faults with their times (epoch ms), from the first mark after `from_ms`.
 
-    The three kinds take turns; which begins, and how long each stands, is drawn from the seed.
+    The three kinds alternate. The seed determines the first kind and each fault's duration.
     """
     rng = random.Random(seed)
     turns = ["kill_leader", "freeze_leader", "cut"]

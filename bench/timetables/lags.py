@@ -14,10 +14,10 @@ QUIET = "none"
 
 
 def lags_ms(run: Run) -> dict[str, list[float]]:
-    """From each nominal time to the first delivery of its occurrence, by kind of fault.
+    """Return the lag from each nominal time to its first delivery, by kind of fault.
 
-    Where two faults stand, it is the later one's. What fell due just before a fault counts as its:
-    the grant was under way.
+    If two faults overlap, the later one counts. An occurrence due just before a fault counts
+    towards that fault, because its grant was in flight.
     """
     struck = run.of(FaultStruck)
     starts = [event.at_us - BEFORE_MS * 1000 for event in struck]

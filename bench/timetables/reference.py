@@ -53,7 +53,7 @@ def beats(label: str, after_ms: int, until_ms: int) -> range:
 
 
 class Ledger(msgspec.Struct, frozen=True):
-    """A timetable as it was asked for and as the cluster shows it in the end."""
+    """A recurring job as it was requested, and its final state in the cluster."""
 
     creation: Creation
     view: JobView
@@ -65,10 +65,10 @@ class Ledger(msgspec.Struct, frozen=True):
 
 
 def ledgers(run: Run) -> Iterator[Ledger]:
-    """Every timetable of a run that the cluster still knows.
+    """Return a ledger for every recurring job of a run that the cluster still has.
 
-    A timetable begins when its create reaches the leader, which is some time between its sending
-    and its answer. A beat in between belongs to it if it ran.
+    A schedule starts when its create reaches the leader, some time between the request and the
+    response. A nominal time in that interval belongs to the schedule if it ran.
     """
     for creation in run.creations.values():
         schedule = creation.schedule

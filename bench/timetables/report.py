@@ -31,7 +31,7 @@ class Lag(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
-    """What is known when a run is over."""
+    """The results of a run."""
 
     seed: int
     seconds: float
@@ -51,11 +51,11 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     lag: Spread | None
     """Of all occurrences."""
     lags: dict[str, Lag]
-    """By the kind of fault that stood when they fell due."""
+    """Lags by the kind of fault that was active at the due time."""
     broken: dict[str, int]
     """Violations by rule."""
     examined: dict[str, int]
-    """What each checker had to look at."""
+    """Number of items that each checker examined."""
     counts: dict[str, int]
     """Recorded events by kind, and executions."""
 

@@ -48,7 +48,7 @@ class Timetables:
 
     @property
     def histories(self) -> list[Path]:
-        """What the worker processes wrote."""
+        """Return the histories recorded by the worker processes."""
         return self._crew.histories
 
     async def start(self) -> None:
@@ -82,7 +82,7 @@ class Timetables:
 
 
 class TimetablesTrial:
-    """Has the leader struck on the mark, for as long as the timetables run."""
+    """Injects leader faults just as recurring jobs fire, for as long as they run."""
 
     def __init__(
         self, seed: int, seconds: float, counts: dict[str, int], spacing_s: int, pause_s: float
@@ -113,7 +113,7 @@ class TimetablesTrial:
         await asyncio.sleep(until_ms / 1000 - wall_clock_us() / 1e6)
 
     def judge(self, run: Run) -> dict[str, Finding]:
-        """What must hold of every run, of every node under faults, and of these timetables."""
+        """Check the general invariants, those for nodes under faults, and those for schedules."""
         conduct = {
             "overcome": check_recovery(run),
             "ended": check_ended(run),

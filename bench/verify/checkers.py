@@ -21,7 +21,7 @@ from timeball.bench.verify.run import Creation, Run, instant_ms
 from timeball.client.messages import After, At, Cron, Every
 
 SETTLED_MS = 2_000
-"""What was due this long before the final answers must have been delivered by then."""
+"""Work due this long before the final state was read must have been delivered by then."""
 
 
 class Violation(msgspec.Struct, frozen=True):
@@ -33,7 +33,7 @@ class Violation(msgspec.Struct, frozen=True):
 
 
 class Finding(msgspec.Struct, frozen=True):
-    """What one checker found."""
+    """The result of one checker."""
 
     rule: str
     examined: int
@@ -56,7 +56,7 @@ class Case:
         self._violations.append(Violation(self._rule, subject, detail))
 
     def finding(self) -> Finding:
-        """What was found."""
+        """Return the result."""
         return Finding(self._rule, self.examined, self._violations)
 
 
@@ -352,7 +352,7 @@ def check_tokens(run: Run) -> Finding:
 
 
 def _tokens_fell(run: Run, case: Case) -> None:
-    """A grant asked for after another was in hand must have the higher token."""
+    """Check that a claim sent after a token was received gets a higher token."""
     received = sorted(run.of(Delivered), key=lambda delivery: delivery.at_us)
     highest = 0
     position = 0

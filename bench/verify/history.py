@@ -55,7 +55,7 @@ class CreateSent(Event, frozen=True, kw_only=True, tag="create_sent"):
 
 
 class JobAcknowledged(Event, frozen=True, kw_only=True, tag="job_acknowledged"):
-    """The cluster answered a create; `sent_us` is when its request was first sent."""
+    """The cluster acknowledged a create. `sent_us` is when the request was first sent."""
 
     request_id: str
     position: int = 0
@@ -70,7 +70,7 @@ class JobAcknowledged(Event, frozen=True, kw_only=True, tag="job_acknowledged"):
 
 
 class CancelAcknowledged(Event, frozen=True, kw_only=True, tag="cancel_acknowledged"):
-    """The cluster answered a cancel."""
+    """The cluster acknowledged a cancel."""
 
     job_id: str
     status: Literal["cancelled", "requested", "finished"]
@@ -78,7 +78,7 @@ class CancelAcknowledged(Event, frozen=True, kw_only=True, tag="cancel_acknowled
 
 
 class ReplayAcknowledged(Event, frozen=True, kw_only=True, tag="replay_acknowledged"):
-    """The cluster answered the replay of a dead execution."""
+    """The cluster acknowledged the replay of a dead execution."""
 
     execution_id: str
     status: Literal["replayed", "expired", "not_dead", "unknown", "key_taken"]
@@ -118,7 +118,7 @@ class ReportSent(Event, frozen=True, kw_only=True, tag="report_sent"):
 
 
 class ReportAnswered(Event, frozen=True, kw_only=True, tag="report_answered"):
-    """The cluster answered a report; `sent_us` is when it was first sent."""
+    """The cluster responded to a report. `sent_us` is when it was first sent."""
 
     kind: ReportKind
     execution_id: str
@@ -152,7 +152,7 @@ class FaultStruck(Event, frozen=True, kw_only=True, tag="fault_struck"):
     targets: list[str]
     """The nodes that it is about."""
     leader: str | None
-    """Who led and served just before."""
+    """The active leader just before the fault."""
 
 
 class FaultHealed(Event, frozen=True, kw_only=True, tag="fault_healed"):
@@ -173,7 +173,7 @@ class NodeEnded(Event, frozen=True, kw_only=True, tag="node_ended"):
     node: str
     code: int
     asked: Literal["kill", "terminate"] | None
-    """What the harness had done to have it end; None: nothing."""
+    """How the harness ended the process, or None if it exited by itself."""
 
 
 class NodeComplained(Event, frozen=True, kw_only=True, tag="node_complained"):
@@ -221,12 +221,12 @@ class FinalAnswers(msgspec.Struct, frozen=True, kw_only=True):
     jobs: list[JobView]
     executions: list[ExecutionView]
     nodes: list[ClusterView]
-    """One view from each node, asked with `digest=true`."""
+    """One view from each node, requested with `digest=true`."""
     expected_nodes: int
 
 
 class Stamp(TypedDict):
-    """What every event has: who saw it, and when."""
+    """Fields common to all events: the observer and the time."""
 
     at_us: int
     source: str

@@ -26,7 +26,7 @@ from timeball.bench.verify.run import Run
 FAILOVER_SEARCH_MS = 10_000
 """The longest silence that begins this soon after a leader's death is its fail-over gap."""
 IN_FLIGHT_MS = 250
-"""A fault's window opens this long before it: what was due just then was still under way."""
+"""A fault's window opens this long before it, to include work that was still in flight."""
 SETTLING_MS = 1_000
 """A fault's window stays open this long after its end, for the backlog to drain."""
 

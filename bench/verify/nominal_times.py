@@ -22,9 +22,8 @@ class NotEnumerable(Exception):
 def nominal_times(creation: Creation, until_ms: int) -> Iterator[int]:
     """Yield the nominal times (epoch ms) of a recurring job from its creation to `until_ms`.
 
-    The first lie after the creation was *sent*; whether those before its answer came
-    belong to the job is for the caller to judge. `until` of the schedule is a bound too.
-    Raises NotEnumerable.
+    They start after the create was *sent*. The caller decides whether times before its response
+    belong to the job. The schedule's `until` also applies. Raises NotEnumerable.
     """
     schedule = creation.schedule
     if not isinstance(schedule, Every | Cron):

@@ -48,7 +48,7 @@ class Creation(msgspec.Struct, frozen=True):
 
 
 class Run:
-    """The history and the final answers, with the indexes that checkers share."""
+    """The history and the final state, with the indexes that checkers share."""
 
     def __init__(self, events: Sequence[AnyEvent], final: FinalAnswers) -> None:
         self.events = events
@@ -60,10 +60,10 @@ class Run:
 
     @cached_property
     def creations(self) -> dict[str, Creation]:
-        """Every acknowledged job, by id, with the answer that came first.
+        """Every acknowledged job, by id, with its first response.
 
-        A request may have been sent more than once before it was answered, and any of them
-        may have made the job: it was sent when it was first sent.
+        A request may have been sent several times, and any of them may have created the job, so the
+        first send time counts.
         """
         first_sent: dict[str, int] = {}
         for sent in self.of(CreateSent):
@@ -101,7 +101,7 @@ class Run:
 
     @cached_property
     def answers(self) -> dict[str, list[ReportAnswered]]:
-        """Answered reports on each execution, in the order in which the answers came."""
+        """Responses to the reports on each execution, in order of arrival."""
         answers: dict[str, list[ReportAnswered]] = defaultdict(list)
         for answer in self.of(ReportAnswered):
             answers[answer.execution_id].append(answer)

@@ -26,7 +26,7 @@ Clock = Callable[[], float]
 
 
 def clock_of(loop: asyncio.AbstractEventLoop) -> Clock:
-    """Choose the clock of a loop's timers. That of uvloop stands still while a callback runs."""
+    """Choose the clock for a loop's timers. uvloop's does not advance while a callback runs."""
     return loop.time if isinstance(loop, asyncio.BaseEventLoop) else time.monotonic
 
 

@@ -1,7 +1,7 @@
-"""What clients would rather have: `Prefer` (RFC 7240).
+"""Parses the `Prefer` header (RFC 7240).
 
-A preference is no demand: one that cannot be read, or that this node has no room for, is passed
-over, and only an answer that honoured it says so, by the header `APPLIED`.
+A preference is optional: the node ignores one that it cannot parse or has no capacity for. Only a
+response that honours a preference has the header `APPLIED`.
 """
 
 # Compiled with mypyc.
@@ -25,7 +25,7 @@ def preferred_wait_s(prefer: str) -> int:
 
 
 def prefers_minimal(request: Request) -> bool:
-    """Whether a client would rather be told of a batch only what did not go as it asked."""
+    """Return whether the client wants a batch response to list only the items that failed."""
     prefer = request.headers.get("prefer")
     return prefer is not None and _preferred(prefer, "return") == "minimal"
 

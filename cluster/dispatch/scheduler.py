@@ -104,7 +104,7 @@ class Scheduler(SchedulerHooks):
         return max(self._state.log_time_ms, self._wall_clock_ms())
 
     def start(self) -> None:
-        """Rebuild from the state, in bounded steps: leases first, then what is near."""
+        """Rebuild from the state in bounded steps: leases first, then work that is due soon."""
         self._to_load.append(iter(list(self._state.leased.values())))
         self._tick()
 

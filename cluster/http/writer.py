@@ -26,7 +26,7 @@ def render_chunk(part: bytes) -> bytes:
 
 
 def render_head(response: Response, *, date: str, connection: str, chunked: bool = True) -> bytes:
-    """The head of an answer; `date` and `connection` are left out when they are empty.
+    """Render a response head, omitting `date` and `connection` if they are empty.
 
     A stream that is not `chunked` ends with the connection.
     """

@@ -48,7 +48,7 @@ STALL_BUCKETS_S = (
 SYNC_BUCKETS_S = (0.00025, 0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.25, 1.0)
 
 _ENTRIES_AWAITED = 100
-"""A scrape waits for a node to catch up if it is at most so many entries behind."""
+"""A scrape waits for a node to catch up if it is at most this many entries behind."""
 _TOTALS = {
     "created": "Executions created",
     "duplicates": "Create requests that returned an existing job",

@@ -158,7 +158,7 @@ def _covered(exclusion: Dates | Window, local: str) -> str:
 
 
 def _local(at_ms: int, tz: Zone) -> str:
-    """What the clocks show, with milliseconds where there are any."""
+    """Format the local time, with milliseconds unless they are zero."""
     offset_s = tz.offset(at_ms // 1000)
     wall = datetime.datetime.fromtimestamp(at_ms // 1000 + offset_s, _UTC).replace(tzinfo=None)
     fraction = f".{at_ms % 1000:03}" if at_ms % 1000 else ""

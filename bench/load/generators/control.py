@@ -68,7 +68,7 @@ class Control:
         self._tell("sent")
 
     def done(self, count: int) -> None:
-        """Say that everything is written down."""
+        """Signal that the record has been written."""
         self._tell(f"progress {count}")
         self._tell("done")
 

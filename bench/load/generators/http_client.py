@@ -24,13 +24,13 @@ from timeball.client.messages import ClusterView
 PAUSE_S = 0.02
 """Between two tries to reach a leader."""
 STUCK_S = 15.0
-"""A request without an answer for so long is given up with its connection, and repeated."""
+"""After this long without a response, the connection is closed and the request is retried."""
 INTERNAL_ERROR = 500
 UNAVAILABLE = (INTERNAL_ERROR, 503)
 BUSY = (429, 503)
-"""What `LeaderConnection.post` returns when the cluster has no room for the request at present."""
+"""Statuses that `LeaderConnection.post` returns when the cluster is overloaded."""
 MINIMAL = b"Prefer: return=minimal\r\n"
-"""A header line: of a batch only what did not go as asked is answered, by its place."""
+"""Header line that limits a batch response to the failed items, by position."""
 
 _LENGTH = re.compile(rb"\r\ncontent-length: *(\d+)", re.IGNORECASE)
 _HEAD_END = b"\r\n\r\n"
@@ -48,31 +48,31 @@ class Address(NamedTuple):
 
 Answer = tuple[int, bytes]
 Ended = Callable[[Answer | None], None]
-"""Called with the answer; with None when the connection ended before: the outcome is unknown."""
+"""Called with the response, or with None if the connection ended first (outcome unknown)."""
 Then = Callable[[int, bytes], None]
-"""Called with the status and the body of an answer."""
+"""Called with the status and the body of a response."""
 
 
 class Lost(ConnectionError):
-    """The connection ended before the answer: the outcome is unknown."""
+    """The connection ended before the response, so the outcome is unknown."""
 
 
 class Connection(asyncio.Protocol):
-    """One connection with at most one request under way.
+    """One connection with at most one request in flight.
 
-    An answer is handed to a callback within the turn that read it: a task to be woken for it
-    would cost as much as all the rest.
+    The response goes to a callback in the loop iteration that read it. Waking a task instead would
+    double the cost.
     """
 
     def __init__(self) -> None:
         self._transport: asyncio.Transport | None = None
         self._ended: Ended | None = None
         self._buffer = bytearray()
-        """What has come of an answer that came in parts."""
+        """The bytes received so far of a fragmented response."""
         self._status = 0
         self._body_at = 0
         self._end = 0
-        """Length of the answer under way; 0: its head is not complete."""
+        """Length of the response being received, or 0 until its head is complete."""
         self._identity = b""
         """The Host header line, and the Authorization line if there is an API key."""
 
@@ -95,7 +95,7 @@ class Connection(asyncio.Protocol):
         return self._transport is None or self._transport.is_closing()
 
     async def get(self, path: bytes) -> Answer:
-        """Ask; the answer in MessagePack. Raises Lost."""
+        """Send a GET and return the MessagePack response. Raises Lost."""
         answered: asyncio.Future[Answer | None] = asyncio.get_running_loop().create_future()
 
         def ended(answer: Answer | None) -> None:
@@ -120,7 +120,7 @@ class Connection(asyncio.Protocol):
         )
 
     def close(self) -> None:
-        """End the connection; a request under way is lost."""
+        """Close the connection. A request in flight is lost."""
         if self._transport is not None:
             self._transport.abort()
 
@@ -139,7 +139,7 @@ class Connection(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)  # uvloop's is no subclass of it
 
     def data_received(self, data: bytes) -> None:
-        """A part of an answer, or a whole one, which is the rule."""
+        """Handle a whole response (the common case) or a part of one."""
         buffer = self._buffer
         came: bytes | bytearray = data
         if buffer:
@@ -152,7 +152,7 @@ class Connection(asyncio.Protocol):
         ended, self._ended = self._ended, None
         if ended is None or len(came) > self._end:
             self._ended = ended
-            self.close()  # an answer to nothing
+            self.close()  # unsolicited response
             return
         body = bytes(came[self._body_at :])
         buffer.clear()
@@ -172,7 +172,7 @@ class Connection(asyncio.Protocol):
             return False
         length = _LENGTH.search(came, 0, at)
         if length is None:
-            self.close()  # no node sends such an answer
+            self.close()  # no node sends such a response
             return False
         self._status = int(came[9:12])
         self._body_at = at + len(_HEAD_END)
@@ -181,7 +181,7 @@ class Connection(asyncio.Protocol):
 
 
 class Leaders:
-    """Which node leads, as far as this process knows; asked again when a line suspects it."""
+    """Tracks the leader, and looks it up again when a connection suspects a change."""
 
     def __init__(self, urls: Sequence[str]) -> None:
         self._addresses = [_address(url) for url in urls]
@@ -199,7 +199,7 @@ class Leaders:
         return self._current
 
     def suspect(self, address: Address) -> None:
-        """It didn't answer as a leader does."""
+        """Record that a node did not respond as a leader would."""
         if self._current == address:
             self._current = None
 
@@ -237,7 +237,7 @@ async def _ask(address: Address) -> ClusterView | None:
 
 
 class LeaderConnection:
-    """A connection to whoever leads, for one request at a time."""
+    """A connection to the current leader, for one request at a time."""
 
     def __init__(self, leaders: Leaders) -> None:
         self._leaders = leaders
@@ -250,12 +250,12 @@ class LeaderConnection:
         self._recovery: asyncio.Task[None] | None = None
         self._closed = False
         self.repeats = 0
-        """Requests sent again because the outcome of the first was unknown or nobody led."""
+        """Requests retried because their outcome was unknown or there was no leader."""
         self.internal_errors = 0
-        """Answers among these that told of a defect of the node."""
+        """Number of those retries that were caused by an internal server error."""
 
     def post(self, path: bytes, body: bytes, then: Then, extra: bytes = b"") -> None:
-        """Send until a node answers that can; the answer may be that it has no room (`BUSY`)."""
+        """Retry until a node handles the request. The response may be an overload (`BUSY`)."""
         assert self._then is None, "one request at a time"
         self._request = (path, body, extra)
         self._then = then
@@ -271,7 +271,7 @@ class LeaderConnection:
                 await self._elsewhere()
 
     def close(self) -> None:
-        """Give the connection up, and a request under way."""
+        """Close the connection and abandon any request in flight."""
         self._closed = True
         if self._recovery is not None:
             self._recovery.cancel()

@@ -64,7 +64,7 @@ class LibrarySubmitter(Submissions):
 
 
 async def submit(plan: Plan, number: int, control: Control) -> None:
-    """Submit from the driver's "go" until everything is answered."""
+    """Submit from the driver's "go" until every request has a response."""
     async with Client(plan.urls) as client, asyncio.TaskGroup() as group:
         start_ms = await control.ready()
         await LibrarySubmitter(plan, number, start_ms, client, group).run(control)

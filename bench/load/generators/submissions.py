@@ -44,7 +44,7 @@ class Submissions(ABC):
 
     @abstractmethod
     def _submit(self, batch: int, numbers: range, dues_ms: list[int], sent_ns: int) -> None:
-        """Start to send a batch, and call `_answered` when it is answered."""
+        """Start sending a batch, and call `_answered` with its response."""
 
     def _retries(self) -> tuple[int | None, int | None]:
         """Return the number of repeated requests and of internal errors; None if unknown."""
@@ -60,7 +60,7 @@ class Submissions(ABC):
         self._freed.set()
 
     async def submit_all(self) -> None:
-        """Send everything and wait for every answer."""
+        """Send all batches and wait for every response."""
         plan = self._plan
         for batch in range(self._number, plan.batches, plan.submitters):
             planned_ns = plan.planned_ns(self._start_ms, batch) if self._steady else 0

@@ -32,7 +32,7 @@ KEY_CHARACTERS = 36
 OK = (200, 201)
 UNAVAILABLE = 503
 BUSY_PAUSE_S = 0.05
-"""Before a create is repeated in preloaded mode that the node had no room for at present."""
+"""In preloaded mode, the delay before retrying a create that was rejected for overload."""
 
 CallLater = Callable[[float, Callable[[], None]], object]
 
@@ -160,7 +160,7 @@ class Submitter(Submissions):
 
 
 async def submit(plan: Plan, number: int, control: Control) -> None:
-    """Submit from the driver's word until everything is answered."""
+    """Submit from the driver's start signal until every request has a response."""
     leaders = Leaders(plan.urls)
     lines = [LeaderConnection(leaders) for _ in range(plan.submitter_connections)]
     async with watching(lines):

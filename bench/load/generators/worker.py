@@ -29,13 +29,13 @@ from timeball.client.messages import Claim, ReportVerdict
 OK = 200
 REQUEST_DIGITS = 10
 BUSY_PAUSE_S = 0.05
-"""Before a request is repeated that the cluster had no room for."""
+"""Delay before retrying a request that was rejected for overload."""
 FINISH_S = 10.0
 """How long the last completions may take after the word to stop."""
 
 
 class _Delivery(msgspec.Struct, frozen=True, gc=False):
-    """What the load needs of a delivery."""
+    """The fields of a delivery that the load generator uses."""
 
     execution_id: str
     job_id: str
@@ -101,10 +101,10 @@ class LoadWorker:
         self.claims = 0
         self.reports = 0
         self._arrived: list[_Delivery] = []
-        """What is stamped and not written down yet: that is cheaper by the batch."""
+        """Timestamped deliveries that are not recorded yet. Recording in batches is cheaper."""
         self._numbers: list[int] = []
         self._successes: list[_Success] = []
-        """What was delivered and is not reported yet, with its numbers beside."""
+        """Completions that are not reported yet. Their numbers are kept alongside."""
         self._gathering = False
         self._free = list(reporters)
         self._reporters = len(self._free)
@@ -204,7 +204,7 @@ async def work(plan: Plan, number: int, control: Control) -> None:
         telling = asyncio.create_task(control.report(lambda: worker.log.settled))
         try:
             await control.stopped()
-            with contextlib.suppress(TimeoutError):  # the account tells what is missing
+            with contextlib.suppress(TimeoutError):  # the accounting reports what is missing
                 async with asyncio.timeout(FINISH_S):
                     await worker.finish()
         finally:

@@ -133,7 +133,7 @@ class HeldResponses:
         return self._dues_ms[0] if self._dues_ms else None
 
     def due(self, now_ms: int) -> list[tuple[Waiter, list[Lease]]]:
-        """Take out what is due by now, in order."""
+        """Remove and return the entries that are due, in order."""
         answers: list[tuple[Waiter, list[Lease]]] = []
         while self._dues_ms and self._dues_ms[0] <= now_ms:
             answers += self._groups.pop(heappop(self._dues_ms)).answers
@@ -173,7 +173,7 @@ class LoneClaims:
             kept.popitem(last=False)
 
     def forget(self, waiter: Waiter) -> None:
-        """A claim is answered, or waits again."""
+        """Forget a claim that got its response or is waiting again."""
         if self.bound and self.bound.get(waiter.request.queue) is waiter:
             del self.bound[waiter.request.queue]
 

@@ -40,7 +40,7 @@ from timeball.cluster.state.schema.feature_levels import SECOND_LEVEL
 from timeball.cluster.state.schema.operations import Claim
 
 _LOOKUPS_PER_ENTRY: Final = 50_000
-"""Matching tags for one entry ends after so many lookups, a few milliseconds."""
+"""Maximum tag-matching lookups per log entry. They take a few milliseconds."""
 
 
 class _BoundClaim:

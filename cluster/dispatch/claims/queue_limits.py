@@ -129,7 +129,7 @@ class QueueLimiter:
 
 
 class Taken(NamedTuple):
-    """What a claim gets of a queue with settings."""
+    """The executions that a claim takes from a queue with custom settings."""
 
     executions: list[Execution]
     looked: int

@@ -80,7 +80,7 @@ class Lease:
         self.place = 0
         """Its index in that check's group."""
         self.answers = 0
-        """Claim answers that carry it and may still arrive."""
+        """Number of claim responses that carry this lease and may still arrive."""
         self.awaits_start = False
         """Whether it is reserved and its timeout does not run yet."""
         self.ending = False

@@ -134,7 +134,7 @@ class _Decision(NamedTuple):
     """Times up to this have no run."""
     outcomes: list[OccurrenceOutcome]
     pending: OccurrenceOutcome | None
-    """The fate of the planned occurrence, if that has no run either."""
+    """The outcome of the planned occurrence, if it does not run either."""
     whole: bool
     """Whether the decision covers all times up to now. If not, the next step continues."""
 
@@ -212,7 +212,7 @@ class _Step:
         timetable, at_ms, present_ms = self._timetable, self._at_ms, self._present_ms
         rule = timetable.catch_up
         keep = {"none": 0, "one": 1}.get(rule, timetable.catch_up_limit)
-        since_ms = at_ms  # what is earlier is not caught up
+        since_ms = at_ms  # earlier times are not caught up
         if keep and timetable.catch_up_window_ms:
             since_ms = max(at_ms, present_ms - timetable.catch_up_window_ms)
         times: CountedTimes | WalkedTimes
@@ -225,10 +225,10 @@ class _Step:
             if reached_ms >= old_ms - 1:
                 old = walk(timetable, at_ms, present_ms, _MAX_TIMES_PER_STEP)
             elif len(old) > keep:
-                # The first are sure to be beyond what is kept, and the others are old enough
-                # for the rule to go on with the next step.
+                # The first times certainly exceed the catch-up limit, and the others are old enough
+                # for the rule to continue in the next step.
                 old, whole = old[: min(len(old) - keep, MAX_WALKED)], False
-            # Else it is so dear to walk that each that was found is kept: none is lost.
+            # Otherwise the search is so expensive that every time found is kept, so none is lost.
             times = WalkedTimes(at_ms, old)
         cut_ms = max(times.cut(keep), since_ms - 1, at_ms) if whole else times.cut(0)
         out_ms = max(min(since_ms - 1, cut_ms), at_ms)
@@ -269,7 +269,7 @@ class _Step:
                     return _Made((*nominals, following_ms), following_ms)
         if not nominals and following_ms is None:
             return _Made((), position_ms, ended=True)
-        # What is made is decided: the timetable stands a moment after it, where nothing pends.
+        # The created runs are final: the schedule moves to just after them, with nothing pending.
         position_ms = nominals[-1] if nominals else position_ms
         return _Made(nominals, position_ms if following_ms == position_ms + 1 else position_ms + 1)
 

@@ -46,7 +46,7 @@ class CountedTimes:
     def fate(
         self, after_ms: int, to_ms: int, kind: OutcomeKind, reason: str
     ) -> OccurrenceOutcome | None:
-        """The same fate for all times in a part of the stretch; None if there are none."""
+        """Return one outcome for all times in a part of the range, or None if there are none."""
         count = count_between(self._timetable, after_ms, to_ms)
         if not count:
             return None
@@ -73,7 +73,7 @@ class WalkedTimes:
     def fate(
         self, after_ms: int, to_ms: int, kind: OutcomeKind, reason: str
     ) -> OccurrenceOutcome | None:
-        """The same fate for all times in a part of the stretch; None if there are none."""
+        """Return one outcome for all times in a part of the range, or None if there are none."""
         begin, end = bisect_right(self._times, after_ms), bisect_right(self._times, to_ms)
         if begin >= end:
             return None

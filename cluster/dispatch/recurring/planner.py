@@ -186,7 +186,7 @@ class Planner:
         for advance, verdict in zip(advances, verdicts, strict=True):
             job = self._state.job(advance.job)
             if job is None or self._steps.get(job) is not advance:
-                continue  # the log has moved it, as `moved` was told
+                continue  # the log advanced it, and `moved` was notified
             self.moved(job)
             if verdict is AdvanceResult.INVALID:
                 self._park(job, f"advancing the schedule to {advance.planned_ms} was rejected")

@@ -24,7 +24,7 @@ MAX_ROUND_TRIP_S = 1.0
 """A longer one is taken for the time to transmit a large message, not for distance."""
 MESSAGES_PER_WINDOW = 4
 MESSAGE_OVERHEAD_BYTES = 64
-"""What a message counts for besides its data: frame, MAC and fields."""
+"""Bytes charged to a message in addition to its data: frame, MAC and fields."""
 
 
 class SendWindow:

@@ -370,7 +370,7 @@ class Journal:
         self._last_term = entry.term
 
     def batch(self) -> Batch:
-        """What was appended and is not durable yet."""
+        """Return the appended entries that are not durable yet."""
         entries = self._unwritten.copy()
         records = [encode_record(entry, BATCH_START) for entry in entries[:1]]
         records += [encode_record(entry, 0) for entry in entries[1:]]

@@ -112,7 +112,7 @@ class Snapshot:
         self.size = file.size()
 
     def chunks(self) -> Iterator[bytes]:
-        """What `StateMachine.dump` gave, each chunk verified; Corrupted if any is invalid."""
+        """Yield the verified chunks of `StateMachine.dump`, or raise Corrupted."""
         return _read_chunks(self.path, self._file)
 
     def verify(self) -> None:
