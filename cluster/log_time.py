@@ -23,7 +23,7 @@ from timeball.cluster.state.schema.operations import RewindLogTime
 _log = logging.getLogger(__name__)
 
 MAX_AHEAD_MS = 5_000
-"""A node is not ready while log time is further ahead. Less than this passes by itself."""
+"""A node is not ready while log time is further ahead. A smaller lead resolves itself."""
 DRAIN_S = 0.5
 """How long the leader refuses proposals before the repair, so that open requests can end."""
 RETRY_S = 0.05

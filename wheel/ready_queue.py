@@ -18,7 +18,7 @@ PRIORITIES: Final = 10
 """Priorities are the integers from 0 to 9; 9 goes first."""
 
 _STALE_ENTRIES_ALLOWED: Final = 64
-# 2**64 divided by the golden ratio and by 1 + sqrt(2), made odd; as words with a sign.
+# 2**64 divided by the golden ratio and by 1 + sqrt(2), made odd, as signed 64-bit integers.
 _GOLDEN_RATIO: Final[i64] = 0x9E3779B97F4A7C15 - (1 << 64)
 _SILVER_RATIO: Final[i64] = 0x6A09E667F3BCC909
 _32_BITS: Final = (1 << 32) - 1
@@ -44,7 +44,7 @@ class _Entry:
         self.item: Final = item
 
 
-# Due time, sequence, number of the push, entry: the first three decide.
+# Due time, sequence, push number, entry. The first three determine the order.
 _Place: TypeAlias = tuple[int, int, int, _Entry]
 
 
@@ -67,7 +67,7 @@ def partition_of_numbers(first: int, second: int, partitions: int) -> int:
     its own. Takes a fraction of the time that a text and its CRC would take.
     """
     assert partitions >= 1
-    # Compiled, the products wrap around; the bits that are looked at are the same either way.
+    # When compiled, the products overflow, but the bits that are used stay the same.
     spread = i64(first & _62_BITS) * _GOLDEN_RATIO + i64(second & _62_BITS) * _SILVER_RATIO
     return int(spread >> 32 & _32_BITS) * partitions >> 32
 
@@ -112,7 +112,7 @@ class _Lane(Generic[T]):
 
 
 def _next_partition(occupied: int, turn: int) -> int:
-    """The next occupied partition from the turn on, else the first of all."""
+    """Return the next occupied partition in round-robin order, wrapping around."""
     ahead = occupied >> turn << turn or occupied
     return (ahead & -ahead).bit_length() - 1
 
@@ -147,11 +147,11 @@ class ReadyQueue(Generic[T]):
         self._lanes: list[list[_Lane[T] | None]] = [_UNUSED] * PRIORITIES
         self._occupied = [0] * PRIORITIES
         self._turns = [0] * PRIORITIES
-        self._entries = 0  # in all lanes, those of discarded items too
+        self._entries = 0  # in all lanes, including discarded items
         self._pushes = 0
 
     def __len__(self) -> int:
-        """Items that wait to be taken."""
+        """Return the number of waiting items."""
         return len(self._waiting)
 
     def __contains__(self, item: T) -> bool:
@@ -213,7 +213,7 @@ class ReadyQueue(Generic[T]):
         return None
 
     def discard(self, item: T) -> bool:
-        """Remove `item`, as when it is cancelled; False if it does not wait here."""
+        """Remove `item`, for example on cancellation. Return False if it is not queued."""
         if self._waiting.pop(item, None) is None:
             return False
         # The entry stays in its lane and is skipped as stale when it is reached.
@@ -238,7 +238,7 @@ class ReadyQueue(Generic[T]):
         return oldest
 
     def _take_of(self, priority: int, limit: int, taken: list[T]) -> None:
-        """Take from the partitions of one priority in turn until `taken` has `limit` items."""
+        """Take round-robin from one priority's partitions until `taken` has `limit` items."""
         lanes, waiting = self._lanes[priority], self._waiting
         occupied, turn = self._occupied[priority], self._turns[priority]
         entries = self._entries

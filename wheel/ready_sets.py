@@ -67,7 +67,7 @@ class ReadySets(Generic[T]):
         self._sets: dict[_Tags, ReadyQueue[T]] = {}
         # The trie: how many keys of `_sets` begin with each prefix.
         self._prefixes: dict[_Tags, int] = {}
-        # Sets that ran empty lately, oldest first; they remember whose turn it is.
+        # Recently emptied sets, oldest first. They keep their round-robin position.
         self._idle: dict[_Tags, ReadyQueue[T]] = {}
         self._arrivals: dict[_Tags, None] = {}
         self._merge: _Merge[T] | None = None
@@ -112,11 +112,11 @@ class ReadySets(Generic[T]):
         return arrivals
 
     def has(self, offered: frozenset[str]) -> bool:
-        """Whether something waits that may be taken with these tags."""
+        """Return whether these tags satisfy the requirements of any waiting item."""
         return len(self._plain) > 0 or (bool(self._sets) and bool(self._fit(offered, 1)))
 
     def count(self, offered: frozenset[str]) -> int:
-        """How many items wait that may be taken with these tags."""
+        """Count the waiting items whose requirements these tags satisfy."""
         return self._merge_for(offered).count if self._sets else len(self._plain)
 
     def take(self, limit: int, offered: frozenset[str] = NOTHING) -> list[T]:
@@ -196,7 +196,7 @@ class ReadySets(Generic[T]):
         return merge
 
     def _fit(self, offered: frozenset[str], limit: int) -> list[tuple[_Tags, ReadyQueue[T]]]:
-        """Up to `limit` non-empty sets that require nothing but what is offered."""
+        """Return up to `limit` non-empty sets whose requirements the offered tags satisfy."""
         tags = sorted(offered)
         found: list[tuple[_Tags, ReadyQueue[T]]] = []
         stack: list[tuple[_Tags, int]] = [((), 0)]

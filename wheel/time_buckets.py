@@ -53,8 +53,8 @@ class TimeBuckets(Generic[T]):
         assert width_ms >= 1
         self._width_ms = width_ms
         self._count = 0
-        # The crowded bucket that was used last, unless it is gone (then this one is empty): the
-        # next item mostly belongs to it, too.
+        # The most recently used multi-item bucket (empty if it was removed). The next item usually
+        # belongs to it too.
         self._latest = 0
         self._latest_crowd: dict[T, None] = {}
         self._spans: dict[int, _Span[T]] = {}
@@ -81,7 +81,7 @@ class TimeBuckets(Generic[T]):
             crowd = self._latest_crowd
             held = len(crowd)
             crowd[item] = None
-            if len(crowd) == held:  # one look at a map that no cache holds, in place of two
+            if len(crowd) == held:  # one uncached map lookup instead of two
                 return
         elif not self._add_alone(number, item):
             return
@@ -99,7 +99,7 @@ class TimeBuckets(Generic[T]):
         return True
 
     def _add_alone(self, number: int, item: T) -> bool:
-        """Add to a bucket that holds one item, or none; False if it is there already."""
+        """Add to a bucket with at most one item. Return False if the item is already there."""
         span = self._spans.get(number >> _SPAN_BITS)
         if span is None:
             span = self._spans[number >> _SPAN_BITS] = _Span()
@@ -146,7 +146,7 @@ class TimeBuckets(Generic[T]):
         return min(self._spans[heap[0]].numbers()) * self._width_ms if heap else None
 
     def items(self, start_ms: int) -> list[T]:
-        """A copy of what the bucket that starts at `start_ms` holds, in order of adding."""
+        """Return a copy of the items in the bucket at `start_ms`, in insertion order."""
         number, remainder = divmod(start_ms, self._width_ms)
         assert remainder == 0, "a bucket's key is its start time"
         span = self._spans.get(number >> _SPAN_BITS)
@@ -172,14 +172,14 @@ class TimeBuckets(Generic[T]):
         return self._read(starts)
 
     def _read(self, starts: list[int]) -> Iterator[tuple[int, list[T]]]:
-        """The buckets that start then, each read when its turn comes (see `upto`)."""
+        """Yield the buckets with these start times, reading each one lazily (see `upto`)."""
         for start in starts:
             items = self.items(start)
             if items:
                 yield start, items
 
     def _span_numbers_upto(self, last: int) -> set[int]:
-        """The spans numbered `last` or less; beneath a higher number the heap holds none."""
+        """Return the span numbers up to `last`, skipping heap subtrees with a higher root."""
         heap, found, nodes = self._span_numbers, set[int](), [0]
         while nodes:
             node = nodes.pop()
@@ -189,7 +189,7 @@ class TimeBuckets(Generic[T]):
         return found & self._spans.keys()
 
     def _close_span(self, span_number: int) -> None:
-        """Forget an empty span; drop stale numbers once they are the greater part."""
+        """Remove an empty span. Drop stale numbers once they are the majority."""
         del self._spans[span_number]
         if len(self._span_numbers) > 2 * len(self._spans) + _STALE_ENTRIES_ALLOWED:
             self._span_numbers = sorted(self._spans)

@@ -13,17 +13,17 @@ from mypy_extensions import mypyc_attr
 
 T = TypeVar("T")
 
-# One entry a level; the last one is the overflow, which has no last slot.
+# One entry per level. The last level is the overflow, which is unbounded.
 _SHIFTS: Final = (0, 8, 14, 20, 26)  # a slot of level L lasts 2**_SHIFTS[L] ms
-_MASKS: Final = (255, 63, 63, 63)  # slots of the level, less one
-_FIRST_SLOTS: Final = (0, 256, 320, 384)  # where the level begins in the numbers of slots
+_MASKS: Final = (255, 63, 63, 63)  # number of slots in the level, minus one
+_FIRST_SLOTS: Final = (0, 256, 320, 384)  # number of the level's first slot
 _LEVEL_OF_SLOT: Final = (*[0] * 256, *[1] * 64, *[2] * 64, *[3] * 64)
 _OVERFLOW: Final = 4
 _WHEEL_BITS: Final = _SHIFTS[_OVERFLOW]
 
 # Level by the number of low bits in which a due time differs from the wheel's time.
 _LEVEL_OF_BITS: Final = (*[0] * 9, *[1] * 6, *[2] * 6, *[3] * 6)
-# By the same: (shift, mask, first slot), all that is needed to number a slot.
+# Indexed likewise: (shift, mask, first slot), from which a slot's number is computed.
 _PLACES: Final = tuple(
     (_SHIFTS[level], _MASKS[level], _FIRST_SLOTS[level]) for level in _LEVEL_OF_BITS
 )
@@ -135,7 +135,7 @@ class TimingWheel(Generic[T]):
         self._moves_limit = moves_limit
         self._count = 0
         self._instants: dict[int, dict[Timer, T]] = {}  # none of them empty
-        # The instant that was used last, unless it is gone (then this one is empty).
+        # The most recently used instant (empty if it was removed).
         self._latest: dict[Timer, T] = {}
         self._latest_ms = 0
         # Instants before _time are in the late heap, those in slots and blocks at or after it.
@@ -144,7 +144,7 @@ class TimingWheel(Generic[T]):
         self._slots: dict[int, set[int]] = {}  # of the upper levels, by number; none is empty
         self._blocks: dict[int, set[int]] = {}
         self._block_numbers: list[int] = []
-        self._cascading: set[int] = set()  # instants of the slot entered that are still to move
+        self._cascading: set[int] = set()  # instants of the current slot yet to cascade
         self._late: list[int] = []
         # The timers of the instant that is being fired in steps, those of the next steps.
         self._run: Iterator[Timer] = iter(())
@@ -303,7 +303,7 @@ class TimingWheel(Generic[T]):
         return _OVERFLOW, numbers[0] << _WHEEL_BITS if numbers else None
 
     def _open(self, level: int, start: int) -> None:
-        """The wheel's time has entered the slot or block at `start`: its instants are to move."""
+        """Start cascading the slot or block at `start`, which the wheel's time has entered."""
         if level == _OVERFLOW:
             self._cascading = self._blocks.pop(start >> _WHEEL_BITS)
         else:
@@ -312,7 +312,7 @@ class TimingWheel(Generic[T]):
             self._occupied &= ~(1 << number)
 
     def _cascade(self, limit: int) -> int:
-        """Move instants of the slot entered to lower levels, at most `limit`; how many it moved."""
+        """Move up to `limit` instants of the current slot to lower levels. Return how many."""
         cascading, moved = self._cascading, 0
         while cascading and moved < limit:
             self._enter(cascading.pop())
@@ -326,7 +326,7 @@ class TimingWheel(Generic[T]):
                 heappop(late)
 
     def _fire(self, due_ms: int, limit: int, fired: list[T]) -> bool:
-        """Fire items of an instant until `fired` has `limit`; True when these were its last."""
+        """Fire an instant's items until `fired` has `limit`. Return True if none remain."""
         instant = self._instants[due_ms]
         room = limit - len(fired)
         if len(instant) > room:
@@ -352,11 +352,11 @@ class TimingWheel(Generic[T]):
         return first
 
     def _sweep_late(self) -> None:
-        """Drop stale numbers from the late heap once they are the greater part."""
+        """Drop stale numbers from the late heap once they are the majority."""
         if len(self._late) > 2 * len(self._instants) + _STALE_ENTRIES_ALLOWED:
             self._late = sorted({due_ms for due_ms in self._late if due_ms in self._instants})
 
     def _sweep_blocks(self) -> None:
-        """The same for the numbers of blocks."""
+        """Drop stale block numbers once they are the majority."""
         if len(self._block_numbers) > 2 * len(self._blocks) + _STALE_ENTRIES_ALLOWED:
             self._block_numbers = sorted(self._blocks)

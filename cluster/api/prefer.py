@@ -18,7 +18,7 @@ MINIMAL: Final = "return=minimal"
 
 
 def preferred_wait_s(prefer: str) -> int:
-    """How long a client would wait, at most `MAX_WAIT_S`; 0 when it would not, or cannot say."""
+    """Return the wait that the client requests, at most `MAX_WAIT_S`; 0 if absent or invalid."""
     text = _preferred(prefer, "wait")
     sound = text.isascii() and text.isdigit() and len(text) <= 9
     return min(int(text), MAX_WAIT_S) if sound else 0
@@ -37,7 +37,7 @@ def prefers_prefetch(request: Request) -> bool:
 
 
 def _preferred(prefer: str, wanted: str) -> str:
-    """The value of a preference, "" for none; of a name that comes twice the first counts."""
+    """Return a preference's value, or "" if it has none. If repeated, the first one counts."""
     for preference in prefer.split(","):
         name, _, value = preference.partition(";")[0].partition("=")
         if name.strip().lower() == wanted:

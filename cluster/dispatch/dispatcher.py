@@ -76,7 +76,7 @@ class Dispatcher:
             scheduler.close()
 
     def applied(self, applied: ApplyResult) -> None:
-        """Follow an applied entry; nothing to do on a node that does not serve."""
+        """Process an applied entry. Does nothing unless this node is dispatching."""
         if self._scheduler is not None:
             self._scheduler.applied(applied.touched, applied.queues)
             if applied.workers:
@@ -85,10 +85,10 @@ class Dispatcher:
                 self._instruments.observe_transitions(applied.events.transitions)
 
     def claim(self, request: ClaimRequest) -> Promise[list[Lease]]:
-        """Lease due executions, waiting up to `wait_ms` for the first; empty when none came.
+        """Lease due executions, waiting up to `wait_ms` for the first. The result may be empty.
 
-        Raises NotServing or TooManyClaims; the promise may fail with NotServing or OutcomeUnknown
-        (repeat with the same request id). Abandoning it leaves no lease behind, at whatever moment.
+        Raises NotServing or TooManyClaims. The promise may fail with NotServing or OutcomeUnknown
+        (retry with the same request id). Abandoning it at any time leaves no lease behind.
         """
         return self._serving().claims.claim(request)
 
@@ -132,7 +132,7 @@ class Dispatcher:
         return None if self._scheduler is None else self._scheduler.ready.oldest_due_ms(queue)
 
     def waiting_claims(self, queue: str | None = None) -> int:
-        """Claims that wait, for a queue or for all."""
+        """Return the number of waiting claims, for one queue or for all."""
         if self._scheduler is None:
             return 0
         claims = self._scheduler.claims

@@ -129,7 +129,7 @@ class Scheduler(SchedulerHooks):
         now_ms, monotonic_ms = self.now_ms(), self._timers.monotonic_ms()
         log_time_ms, leases, places = self._state.log_time_ms, self.leases, self._places
         scheduled: dict[Execution, None] = {}  # an entry may touch one more than once
-        expirer = self.expirer if self.expirer else None  # few jobs expire: ask once
+        expirer = self.expirer if self.expirer else None  # few jobs expire, so check once
         for record in touched:
             if type(record) is not Execution:
                 assert isinstance(record, Job)
@@ -397,7 +397,7 @@ class Scheduler(SchedulerHooks):
             self.wake_by(monotonic_ms)
             return
         if self._wakeup is not None and self._wake_at_ms <= monotonic_ms + 1:
-            return  # nothing that lies ahead can be sooner
+            return  # no future work can be due sooner
         at_ms = monotonic_ms + self._settings.max_sleep_ms
         for due_ms in (
             self._next_due_ms(now_ms),

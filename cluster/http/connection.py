@@ -520,8 +520,10 @@ def _half_close_error() -> HttpError:
 
 
 def peer_key(name: object) -> str:
-    """The peer of a socket's peer name: its address; a network of 64 bits is one peer, since
-    hosts have such a one to themselves under IPv6."""
+    """Return the key that identifies a peer: its address, or its /64 network for IPv6.
+
+    An IPv6 host usually has a whole /64 to itself.
+    """
     host = name[0] if isinstance(name, tuple) and name else ""
     if ":" not in host:
         return str(host)

@@ -21,7 +21,7 @@ LAST_CHUNK = b"0\r\n\r\n"
 
 
 def render_chunk(part: bytes) -> bytes:
-    """One part of a body whose length is not known beforehand; an empty one would end it."""
+    """Render one chunk of a streamed body. An empty chunk would end the body."""
     return b"%x\r\n%b\r\n" % (len(part), part)
 
 

@@ -269,7 +269,7 @@ class _TotalsCollector(Collector):
         self._caught_up = False
 
     async def confirm(self) -> None:
-        """Find out whether the node has caught up, unless it is known or evidently has not."""
+        """Check whether the node has caught up, unless the result is already clear."""
         consensus = self._node.group.consensus
         behind = consensus.known_commit_index - consensus.applied_index
         if self._caught_up or not consensus.quorum_seen or behind > _ENTRIES_AWAITED:

@@ -22,7 +22,7 @@ from timeball.cluster.state.schema.settings import PAUSED, QUEUE_STATES
 LABELLED_QUEUES: Final = 100
 OTHER_QUEUES: Final = "(other)"
 _SLICE: Final = 250
-"""Queues, and sets of requirements in them, that are read in one turn of the loop."""
+"""Number of queues and requirement sets read per loop iteration."""
 
 _REPLICATED: Final = {
     "scheduled_executions": "Executions waiting for their due time or a worker",
@@ -52,7 +52,7 @@ class QueueMetrics(Collector):
         self._work = 0
 
     async def read(self) -> None:
-        """Read every queue. Entries are applied in between, so a queue may be gone by its turn."""
+        """Read every queue. Entries are applied between slices, so a queue may disappear."""
         for place, name in enumerate(list(self._state.queue_names)):
             counts = self._state.queues.get(name)
             if counts is not None:

@@ -56,7 +56,7 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     sync_every_s: float = 0.1
     sync_every_bytes: int = 512 * 1024
-    """A busy leader whose followers make the majority syncs its own copy after either."""
+    """A busy leader whose followers form the majority syncs its journal at either limit."""
 
     sync_patience_s: float = 0.004
     """How long a busy leader lets a commit wait for a slow follower before it syncs its own copy
@@ -75,7 +75,7 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     max_entry_bytes: int = 2 * 1024 * 1024
     max_append_entries: int = 512
     max_append_bytes: int = 1024 * 1024
-    """One message carries entries up to these (but always at least one entry)."""
+    """Limits of one message. It always carries at least one entry."""
 
     min_inflight_bytes: int = 16 * 1024
     max_inflight_bytes: int = 8 * 1024 * 1024

@@ -27,7 +27,7 @@ class ConsensusError(Exception):
 
 
 class NotLeader(ConsensusError):
-    """This node does not lead; nothing was proposed. `leader` is the leader's name, if known."""
+    """This node is not the leader; nothing was proposed. `leader` names the leader, if known."""
 
     def __init__(self, leader: str | None) -> None:
         super().__init__(f"not the leader; the leader is {leader or 'unknown'}")
@@ -47,7 +47,7 @@ class LevelTooLow(ConsensusError):
 
 
 class Overloaded(ConsensusError):
-    """The queue of proposals is full, or moves too slowly for new work; nothing was proposed."""
+    """The proposal queue is full, or drains too slowly for new work; nothing was proposed."""
 
     def __init__(self) -> None:
         super().__init__("the leader is overloaded: too many writes are waiting; retry later")
@@ -123,7 +123,7 @@ class Corrupted(ConsensusError):
 
 
 class Misconfigured(ConsensusError):
-    """The data directory and the configuration do not belong together."""
+    """The data directory does not match the configuration."""
 
 
 class Halted(ConsensusError):

@@ -390,7 +390,7 @@ class GroupCommit(Observer):
                     proposal = Proposal(op, _slots_for(weight), 0, waiter, deadline, False)
                     if proposal.slots > slots:
                         self._in_progress_work.join(proposal)
-                        self._woken = True  # it may have more: ask again for the next entry
+                        self._woken = True  # it may have more: poll it for the next entry
                         break
                     slots -= proposal.slots
                     found.append(proposal)

@@ -1,4 +1,4 @@
-"""The time that a node uses: its wall clock, unless that has moved without the majority's.
+"""The time that a node uses: its wall clock, unless only a minority of clocks has stepped.
 
 The node's time is an offset from its monotonic clock, and only `ClockMonitor` changes the offset.
 Every read compares the wall clock with it. A wall clock that has just stepped is therefore ignored

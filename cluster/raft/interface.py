@@ -140,7 +140,7 @@ class Replica(Protocol):
 
     @property
     def quorum_seen(self) -> bool:
-        """Whether this node leads with a live majority, or hears from a leader."""
+        """Whether this node is a leader with a live majority, or is in contact with a leader."""
 
     def peers(self) -> list[PeerStatus]: ...
 

@@ -77,7 +77,7 @@ class AlignedTimers:
         return self._call_soon(callback)
 
     def call_later(self, delay_ms: int, callback: Callable[[], None]) -> Handle:
-        """Call as soon as `monotonic_ms` has risen by `delay_ms`."""
+        """Schedule a call for when `monotonic_ms` has advanced by `delay_ms`."""
         at_ms, call = self.monotonic_ms() + delay_ms, _Call(callback)
         if at_ms in self._calls:
             self._calls[at_ms].append(call)

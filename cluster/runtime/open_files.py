@@ -7,7 +7,7 @@ import resource
 from typing import Final
 
 _WANTED: Final = (65_536, 10_240)
-"""The second is what macOS may grant at most, whatever its hard limit says."""
+"""The second value is the most that macOS may grant, regardless of its hard limit."""
 
 
 def raise_open_files_limit() -> int:

@@ -34,7 +34,7 @@ class TimerFd:
     def set(self, at_ns: int) -> None:
         """Fire at a time of `time.monotonic_ns`, replacing the previous time. 0 disarms."""
         when = _itimerspec(0, 0, *divmod(at_ns, 1_000_000_000))
-        if not self._closed:  # else the number may be another file's by now
+        if not self._closed:  # otherwise the descriptor may have been reused
             _checked(_libc.timerfd_settime(self._fd, _ABSOLUTE, when, None))
 
     def close(self) -> None:

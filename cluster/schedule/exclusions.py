@@ -64,7 +64,7 @@ def coverage_at(exclusion: Dates | Window, instant_s: int) -> Coverage:
 
 
 def _dates(dates: Dates, wall_s: int) -> tuple[bool, int]:
-    """Whether the date of a wall time is excluded, and before which wall time that stays so."""
+    """Return whether a wall time's date is excluded, and the wall time until which that holds."""
     day = wall_s // _DAY_S + EPOCH
     position = bisect_right(dates.days, (day, _LAST_DAY))
     if position and day <= dates.days[position - 1][1]:

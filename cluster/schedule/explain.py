@@ -32,7 +32,7 @@ class Fire(NamedTuple):
     """ISO 8601, with the offset from UTC, on the clocks of `time_zone`."""
     time_zone: str
     due_ms: int
-    """The nominal time and the job's jitter."""
+    """The nominal time plus the job's jitter."""
     excluded: bool
     why: list[str]
     """One sentence for each thing that may surprise the reader. Usually empty."""
@@ -60,7 +60,7 @@ def explain_fires(
 
 
 def _excluded(timetable: Timetable, after_ms: int, before_ms: int, offset_ms: int) -> list[Fire]:
-    """The first times of those between two fires, or between one and the end."""
+    """Return the first excluded times between two fires, or between a fire and the end."""
     if not timetable.exclusions:
         return []
     times = takewhile(lambda at_ms: at_ms < before_ms, union_times(timetable.rules, after_ms))

@@ -81,7 +81,7 @@ def next_fires(timetable: Timetable, after_ms: int, count: int) -> list[int]:
 
 
 class Walk(NamedTuple):
-    """The first nominal times after an instant: all that there are up to `reached_ms`."""
+    """All nominal times after a timestamp, up to `reached_ms`."""
 
     times: list[int]
     reached_ms: int
@@ -142,7 +142,7 @@ def count_between(timetable: Timetable, after_ms: int, to_ms: int) -> int:
 
 
 def union_times(named: Sequence[Every | Cron | At], after_ms: int) -> Iterator[int]:
-    """The times that any of the rules names after `after_ms`, each once, in order."""
+    """Return the times of all rules after `after_ms`, in order and without duplicates."""
     if len(named) == 1:
         return rules.times_after(named[0], after_ms)
     return _deduplicated(heapq.merge(*(rules.times_after(rule, after_ms) for rule in named)))

@@ -48,7 +48,7 @@ class OffsetPeriod(NamedTuple):
         if shown_s <= self.end_s:
             return shown_s
         if self.end_s - instant_s < _MAX_SHIFT_S:
-            return self.end_s  # right after it, clocks may show again what they showed before
+            return self.end_s  # right after it, local times may repeat
         return max(self.end_s, shown_s - _MAX_SHIFT_S)
 
 

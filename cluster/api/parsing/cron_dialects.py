@@ -1,8 +1,8 @@
 """Rewrites common spellings of cron expressions and zone names into the form that is logged.
 
-The log holds only what `cron_text` and `zones` read, which is the same in every release. Text
-that is already in that form stays as it is. Another scheduler's dialect is refused with its
-name and the equivalent here.
+The log holds only the syntax that `schedule.cron.parser` and `schedule.zones` accept, which is the
+same in every release. Text already in that form is unchanged. Another scheduler's dialect is
+rejected, with its name and the equivalent here.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def canonical_expression(text: str, field: str) -> str:
 
 
 def _is_command(word: str) -> bool:
-    """Whether a sixth field starts like a command and is no day of the week."""
+    """Return whether a sixth field looks like a command rather than a day of the week."""
     starts_like_one = re.match(r"[A-Za-z_]{2}|[/~$.]", word) is not None
     has_day_syntax = re.search(r"[#,]|/[0-9]", word) is not None
     return starts_like_one and not has_day_syntax and not _is_readable(_rewritten([*"****", word]))

@@ -43,9 +43,9 @@ def named_etag_of(job: int, version: int) -> str:
 
 
 def with_etag(request: Request, view: object, etag: str, level: int) -> HandlerResult:
-    """The response to a GET, with an entity tag that differs whenever its body does.
+    """Add an entity tag to a GET response. The tag changes whenever the body does.
 
-    Below the second feature level the leader may be of a release that knows plain tags only.
+    Below feature level 2, the leader may run a release that understands only plain tags.
     """
     if level >= SECOND_LEVEL:
         digest = hashlib.blake2b(encode(view, request.response_format), digest_size=8).hexdigest()

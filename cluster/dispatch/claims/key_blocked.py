@@ -17,7 +17,7 @@ from timeball.cluster.state.model.records import Execution, definition_of
 _Place: TypeAlias = tuple[int, int, int, Execution]
 """Due time, sequence, entry number and execution. The first three give the order."""
 _Kind: TypeAlias = tuple[str, str, tuple[str, ...]]
-"""A queue, a concurrency key, and what is required of a worker."""
+"""A queue name, a concurrency key and the required worker tags."""
 _STALE_ALLOWED: Final = 64
 
 
@@ -75,12 +75,12 @@ class KeyBlockedSet:
 
     def __init__(self) -> None:
         self._lanes: dict[str, dict[str, dict[tuple[str, ...], _Lane]]] = {}
-        """By the parts of their kind."""
+        """Lanes, keyed by the three parts of `_Kind`."""
         self._places: dict[Execution, tuple[_Lane, _Place]] = {}
         self._back: dict[Execution, _Lane] = {}
         """Executions that were returned to the ready queue and are still there."""
         self._due_times: dict[str, _DueTimes] = {}
-        """By queue; none is empty."""
+        """Due times by queue. No value is empty."""
         self._number = 0
 
     def depth(self, queue: str) -> int:
@@ -146,7 +146,7 @@ class KeyBlockedSet:
         return list(self._lanes.get(queue, ()))
 
     def oldest_due_ms(self, queue: str) -> int | None:
-        """The earliest due time of those of a queue; None when there are none."""
+        """Return the earliest due time of a queue's blocked executions, or None."""
         due_times = self._due_times.get(queue)
         return None if due_times is None else due_times.earliest()
 

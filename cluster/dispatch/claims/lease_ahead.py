@@ -129,7 +129,7 @@ class HeldResponses:
         instant.answers.append((waiter, leases))
 
     def next_due_ms(self) -> int | None:
-        """When to take `due` next, by the wall clock."""
+        """Return the wall-clock time at which to call `due` next."""
         return self._dues_ms[0] if self._dues_ms else None
 
     def due(self, now_ms: int) -> list[tuple[Waiter, list[Lease]]]:
@@ -148,7 +148,7 @@ class HeldResponses:
         return answers
 
     def take_all(self) -> list[Waiter]:
-        """Take out every claim, whenever it would have been due."""
+        """Remove and return every claim, regardless of its due time."""
         return [waiter for waiter, _ in self.due(max(self._dues_ms, default=0))]
 
 
@@ -217,7 +217,7 @@ class LeaseAhead:
         return least + round((most - least) * self._busy())
 
     def _busy(self) -> float:
-        """0 while entries are up to a quarter full, 1 from three quarters on."""
+        """Return the load: 0 up to quarter-full entries, 1 from three-quarters full."""
         return min(max(2 * self._commit.load - 0.5, 0.0), 1.0)
 
     def assign(

@@ -140,11 +140,11 @@ class ClaimMatcher:
 
     @property
     def count(self) -> int:
-        """Claims that wait, over all queues."""
+        """The number of waiting claims in all queues."""
         return self._waiters.count
 
     def depth(self, queue: str) -> int:
-        """Claims that wait for work of a queue."""
+        """Return the number of claims waiting on a queue."""
         return self._waiters.depth(queue)
 
     def wants(self, execution: Execution) -> bool:
@@ -232,7 +232,7 @@ class ClaimMatcher:
         return bool(instructions) and request.worker in instructions
 
     def _has_work(self, request: ClaimRequest) -> bool:
-        """Whether a claim can have something at once."""
+        """Return whether an execution is available for a claim now."""
         if not self._ready.has(request.queue, request.offered):
             return False
         limiter = self._limits.limiter(request.queue)
@@ -344,7 +344,7 @@ class ClaimMatcher:
             self._fail(waiter, error)
 
     def deliver_due(self, now_ms: int) -> None:
-        """Answer the claims whose executions, leased ahead of time, are due by now."""
+        """Respond to the claims whose executions were leased ahead and are now due."""
         by_queue: dict[str, list[int]] = {}
         for waiter, granted in self.ahead.held.due(now_ms):
             leases = self.ahead.still_wanted(granted)

@@ -29,7 +29,7 @@ class OfferIndex:
     def __init__(self, waiters: Iterable[Waiter]) -> None:
         """`waiters` come in the order of their places."""
         self.line: _Line = OrderedDict()
-        """All of them, in order."""
+        """All waiting claims, in order."""
         self._by_tag: dict[str, _Line] = {}
         self._unchecked: _Line = OrderedDict()
         self._heap: list[tuple[int, _Tags]] = []
@@ -39,7 +39,7 @@ class OfferIndex:
             self.join(waiter, first=False)
 
     def join(self, waiter: Waiter, *, first: bool) -> None:
-        """Add a claim behind all others, or before them."""
+        """Add a claim at the back or the front of the line."""
         lines = [self._by_tag.setdefault(tag, OrderedDict()) for tag in waiter.request.offered]
         for line in (self.line, self._unchecked, *lines):
             line[waiter] = None
@@ -57,12 +57,12 @@ class OfferIndex:
                 del self._by_tag[tag]
 
     def candidates(self, requires: Iterable[str]) -> Iterable[Waiter]:
-        """In order, the claims that offer the rarest of these tags: no other can offer all."""
+        """Return, in order, the claims offering the rarest of these tags. No others can match."""
         lines: list[Collection[Waiter]] = [self._by_tag.get(tag, ()) for tag in requires]
         return min(lines, key=len, default=self.line)
 
     def first(self, ready: ReadySets[Execution]) -> Waiter | None:
-        """The first claim in line that can take something; the line is not empty."""
+        """Return the first claim that can take work. The line must not be empty."""
         if ready.holds(()):
             return next(iter(self.line))
         for requires in ready.take_arrivals():

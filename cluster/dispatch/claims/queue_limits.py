@@ -46,7 +46,7 @@ class QueueLimiter:
         """Fires when the rate limit has capacity again."""
 
     def room(self, now_ms: int) -> int:
-        """How many executions may be bound now, whatever their keys."""
+        """Return how many executions may be bound now, ignoring concurrency keys."""
         configured = self._state.configured.get(self.queue)
         if configured is None:
             return _UNBOUNDED
@@ -133,7 +133,7 @@ class Taken(NamedTuple):
 
     executions: list[Execution]
     looked: int
-    """How many executions were looked at for it."""
+    """Number of executions examined for the claim."""
 
 
 class QueueLimits:
@@ -167,7 +167,7 @@ class QueueLimits:
         self._keys_to_check: OrderedDict[tuple[str, str], None] = OrderedDict()
         """(queue, key) pairs whose blocked executions may be able to return."""
         self._unreviewed: OrderedDict[str, list[str]] = OrderedDict()
-        """By queue, the keys still to look at since its settings changed, the next one last."""
+        """By queue, the keys still to check since its settings changed. The next one is last."""
 
     def limiter(self, queue: str) -> QueueLimiter | None:
         """Return a queue's limiter, or None if it has no settings."""
@@ -228,7 +228,7 @@ class QueueLimits:
             self._recheck(limiter, executions)
 
     def applied(self, touched: Iterable[Execution | Job], queues: Iterable[str]) -> None:
-        """The log changed these records, and the settings of these queues."""
+        """Process the records and queue settings that a log entry changed."""
         for queue in queues:
             self._reconfigured(queue)
         if not self._limiters:
@@ -300,7 +300,7 @@ class QueueLimits:
             back = self._ready.blocked.take(queue, key, room, left)
             left -= 1 + len(back)
             if left <= 0:
-                self._keys_to_check[queue, key] = None  # there may be more of it
+                self._keys_to_check[queue, key] = None  # the key may have more executions
             for name in self._ready.push(back):
                 self._on_work_ready(name)
         if self._keys_to_check:
@@ -320,7 +320,7 @@ class QueueLimits:
             self._release(limiter, self._now_ms())
 
     def _review(self) -> None:
-        """Look at the next keys of queues whose settings changed, a bounded number a turn."""
+        """Check a bounded number of keys of the queues whose settings changed."""
         while self._unreviewed and len(self._keys_to_check) < self._step:
             queue = next(iter(self._unreviewed))
             keys = self._unreviewed[queue]

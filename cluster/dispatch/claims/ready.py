@@ -79,7 +79,7 @@ class ReadyWork:
         if ready is None:
             return []
         taken = ready.take(limit, offered)
-        self.blocked.left(taken)  # whatever bounds their keys by now, if anything does
+        self.blocked.left(taken)  # regardless of the current limit on their keys
         self._drop_if_idle(queue, ready)
         return taken
 
@@ -93,7 +93,7 @@ class ReadyWork:
         self.blocked = KeyBlockedSet()
 
     def has(self, queue: str, offered: frozenset[str] = NOTHING) -> bool:
-        """Whether there is an execution in a queue that requires nothing else."""
+        """Return whether a queue has an execution whose requirements the offered tags satisfy."""
         ready = self._queues.get(queue)
         return ready is not None and ready.has(offered)
 
@@ -107,7 +107,7 @@ class ReadyWork:
         return 0 if ready is None else len(ready)
 
     def oldest_due_ms(self, queue: str) -> int | None:
-        """The earliest due time of all that wait; None when nothing does."""
+        """Return the earliest due time of the waiting executions, or None if there are none."""
         ready = self._queues.get(queue)
         first_ms = None if ready is None else ready.oldest_due_ms()
         blocked_ms = self.blocked.oldest_due_ms(queue)

@@ -17,7 +17,7 @@ from timeball.cluster.state.model.records import Execution
 from timeball.wheel import ReadySets, TimingWheel
 
 _Group: TypeAlias = OrderedDict[Waiter, None]
-"""Claims of one queue that offer the same, in line."""
+"""The claims on one queue that offer the same tags, in order."""
 
 
 _NO_GROUPS: Final[dict[frozenset[str], _Group]] = {}
@@ -37,7 +37,7 @@ class WaiterQueue:
         self._deadlines: TimingWheel[tuple[Waiter, Listener]] = TimingWheel(monotonic_ms)
         self._earlier = earlier
         self.count = 0
-        """Claims, over all queues."""
+        """The number of waiting claims in all queues."""
         self._first_place = self._last_place = 0
 
     @property
@@ -54,7 +54,7 @@ class WaiterQueue:
                 yield from waiters
 
     def depth(self, queue: str) -> int:
-        """Claims that wait for work of a queue."""
+        """Return the number of claims waiting on a queue."""
         if queue in self._indexes:
             return len(self._indexes[queue].line)
         return sum(map(len, self._queues.get(queue, _NO_GROUPS).values()))

@@ -22,7 +22,7 @@ LeaseId = tuple[int, int, int]
 
 
 class ProgressReports:
-    """The progress of live leases that the state does not have yet; bounded by their number."""
+    """Progress reports not yet in the state. There is at most one per live lease."""
 
     def __init__(
         self,

@@ -82,12 +82,12 @@ class Lease:
         self.answers = 0
         """Number of claim responses that carry this lease and may still arrive."""
         self.awaits_start = False
-        """Whether it is reserved and its timeout does not run yet."""
+        """Whether the lease is reserved and its timeout has not started."""
         self.ending = False
         self.start_proposed = False
 
     def extend(self, now_ms: int) -> None:
-        """One lease from now, within the attempt's timeout."""
+        """Extend the deadline to one lease duration from now, capped by the attempt's timeout."""
         end = now_ms + self.lease_ms
         self.deadline_ms = end if self.limit_ms is None else min(end, self.limit_ms)
 
@@ -174,7 +174,7 @@ class LeaseTracker:
         assert execution.state in HELD
         attempt = execution.latest
         lease_ms = attempt.lease_ms
-        begin_ms = monotonic_ms + 1  # a millisecond that has begun is not over
+        begin_ms = monotonic_ms + 1  # round up: the current millisecond has partly elapsed
         if (ahead_ms := execution.due_ms - log_time_ms) > 0:
             begin_ms += ahead_ms
         deadline_ms = begin_ms + lease_ms
@@ -199,7 +199,7 @@ class LeaseTracker:
         lease = live.get(execution)
         if lease is None:
             return False
-        del live[execution]  # for each execution, so not by `pop`: compiled, that is a slow call
+        del live[execution]  # hot path: `pop` is a slow call when compiled
         if (check_ms := lease.check_ms) is not None:
             group = self._groups[check_ms]
             group.leases[lease.place] = None
@@ -232,7 +232,7 @@ class LeaseTracker:
         now_ms = self._timers.monotonic_ms()
         lease = self.hold(execution, now_ms, self._state.log_time_ms)
         if lease.ending or lease.deadline_ms <= now_ms:
-            return Heartbeat("lost")  # its end is on the way into the log
+            return Heartbeat("lost")  # its end has already been proposed
         lease.extend(now_ms)
         starts = not (buffered and is_unstarted_reservation(execution))
         if starts and execution.state is ExecutionState.LEASED and not lease.start_proposed:
@@ -307,7 +307,7 @@ class LeaseTracker:
         group.held += 1
 
     def _holder(self, name: LeaseId) -> Execution | None:
-        """The execution that a lease of this name holds."""
+        """Return the execution that the given lease holds."""
         job, nominal_ms, token = name
         execution = self._state.execution(job, nominal_ms)
         if execution is None or execution not in self._live or execution.token != token:

@@ -34,7 +34,7 @@ from timeball.cluster.state.model.records import (
 from timeball.cluster.state.schema.operations import Advance, OccurrenceOutcome
 
 PAUSED: Final = "paused"
-"""Skipped: it fell into a pause."""
+"""Skipped because the job was paused."""
 CATCH_UP: Final = "catch_up"
 """Missed under the rule `none`, or coalesced under the rule `one`."""
 LIMIT: Final = "limit"
@@ -85,9 +85,9 @@ def plan(job: Job, now_ms: int, *, grace_ms: int, limit: int, room: int) -> Adva
 
 
 def undecided_occurrence(job: Job) -> Execution | None:
-    """The planned occurrence of a job, if the catch-up rule may still decide about it.
+    """Return a job's planned occurrence, if the catch-up rule still applies to it.
 
-    Not so once it was leased, nor if it came due before a pause.
+    The rule does not apply once it has been leased, or if it became due before a pause.
     """
     recurrence, executions = job.recurrence, job.executions
     if recurrence is None or not recurrence.moves or type(executions) is Execution:
@@ -118,7 +118,7 @@ def is_undecided(execution: Execution, now_ms: int, grace_ms: int) -> bool:
 
 
 def weight(job: Job, now_ms: int, grace_ms: int) -> int:
-    """About how long planning the job's next step takes, in units of some thirty microseconds."""
+    """Estimate the cost of planning the job's next step, in units of about 30 microseconds."""
     timetable = job.timetable
     assert timetable is not None
     parts = len(timetable.rules) + len(timetable.exclusions)
@@ -159,16 +159,16 @@ class _Step:
         self._limit = limit
 
     def left(self) -> int:
-        """How many occurrences the timetable may still make."""
+        """Return how many more occurrences the schedule may create."""
         most = self._timetable.max_runs
         return most - self._recurrence.made if most else _UNBOUNDED
 
     def end(self) -> Advance:
-        """The planned occurrence was the last."""
+        """End the schedule: the planned occurrence was the last."""
         return self._advance(_Made((), self._at_ms, ended=True))
 
     def skip(self) -> Advance | None:
-        """Leave out what fell into a pause; None if nothing did."""
+        """Skip the times within a pause. Return None if there are none."""
         timetable, at_ms, to_ms = self._timetable, self._at_ms, self._recurrence.skip_to_ms
         if is_simple(timetable):
             fate = CountedTimes(timetable, at_ms, to_ms).fate(
@@ -180,7 +180,7 @@ class _Step:
         return None if fate is None else self._advance(_Made((), fate.last_ms), [fate])
 
     def each(self, following_ms: int) -> Advance:
-        """A run for each time up to the present, and the next one ahead."""
+        """Plan a run for each time up to now, and for the next future time."""
         if following_ms > self._present_ms:
             return self._advance(_Made((following_ms,), following_ms))
         made = self._make(self._at_ms, self._at_ms, self.left(), _UNBOUNDED)
@@ -258,7 +258,7 @@ class _Step:
             late, reached_ms = walk_far(self._timetable, after_ms, present_ms, most + 1)
         nominals = late[:most]
         if len(late) <= most and reached_ms < present_ms:
-            return _Made(nominals, reached_ms)  # where nothing pends: that time is excluded
+            return _Made(nominals, reached_ms)  # nothing is pending there: that time is excluded
         following_ms: int | None = None
         if left > len(nominals):
             if len(late) > most:

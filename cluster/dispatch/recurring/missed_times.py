@@ -25,7 +25,7 @@ class CountedTimes:
         self.count = count_between(timetable, after_ms, to_ms)
 
     def cut(self, keep: int) -> int:
-        """After which instant the newest `keep` lie."""
+        """Return the timestamp after which the newest `keep` times lie."""
         if keep >= self.count:
             return self._after_ms
         if keep == 0:
@@ -57,7 +57,7 @@ class CountedTimes:
 
 
 class WalkedTimes:
-    """The given times, which are all that there are from `after_ms` to the last of them."""
+    """An explicit list of all times from `after_ms` up to the last one given."""
 
     def __init__(self, after_ms: int, times: Sequence[int]) -> None:
         self._after_ms = after_ms
@@ -65,7 +65,7 @@ class WalkedTimes:
         self.count = len(times)
 
     def cut(self, keep: int) -> int:
-        """After which instant the newest `keep` lie."""
+        """Return the timestamp after which the newest `keep` times lie."""
         if keep >= self.count:
             return self._after_ms
         return self._times[self.count - keep - 1]

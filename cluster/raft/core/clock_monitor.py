@@ -69,7 +69,8 @@ class ClockMonitor:
         self._clocks = clocks if engine.others else None
         self._quorum = quorum(len(engine.members))
         self._answers_probes: dict[str, bool] = {}
-        """For each connected peer that has said so. An older release disconnects on a probe."""
+        """Whether each connected peer supports probes, if known. Older releases disconnect on one.
+        """
         self._latest: dict[str, _Report] = {}
         self._rounds: dict[int, _Round] = {}
         self._probed_at = self._stepped_at = float("-inf")
@@ -99,7 +100,7 @@ class ClockMonitor:
 
     @property
     def fit(self) -> bool:
-        """Whether this node has a time and its wall clock shows it."""
+        """Whether this node has established its time and its wall clock agrees with it."""
         return self._has_time and self._skewed_since is None
 
     def peer_is_fit(self, peer: str) -> bool:
@@ -184,7 +185,7 @@ class ClockMonitor:
             self._decide(clocks, number, final=True)
 
     def disconnected(self, peer: str) -> None:
-        """The peer may come back with another release or another clock."""
+        """Forget a peer's state: it may reconnect with another release or another clock."""
         self._answers_probes.pop(peer, None)
         self._latest.pop(peer, None)
 

@@ -21,7 +21,7 @@ from collections import deque
 QUEUE_S = 0.2
 """How long a message should wait behind others, at most."""
 MAX_ROUND_TRIP_S = 1.0
-"""A longer one is taken for the time to transmit a large message, not for distance."""
+"""A longer round trip is attributed to transmitting a large message, not to distance."""
 MESSAGES_PER_WINDOW = 4
 MESSAGE_OVERHEAD_BYTES = 64
 """Bytes charged to a message in addition to its data: frame, MAC and fields."""

@@ -46,7 +46,7 @@ class FollowerProgress:
         self.state = PROBING
         self.last_response = now
         self.level: int | None = None
-        """The feature level that the follower supports; None until it has said so."""
+        """The feature level that the follower supports, or None until it reports one."""
         self.sent_at = float("-inf")
         """When the last message was sent."""
         self.commit_sent = 0

@@ -33,7 +33,7 @@ class DiskSpace:
 
     @property
     def low(self) -> bool:
-        """Whether the node must not lead; also when it is full."""
+        """Whether free space is too low for this node to be the leader. Also true when full."""
         return self.room != "plenty"
 
     @property

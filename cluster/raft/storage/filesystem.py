@@ -80,7 +80,7 @@ class DiskFile(Protocol):
         """Write all of `data` at the end; it is durable only after `sync`."""
 
     def write(self, offset: int, data: bytes) -> None:
-        """Write all of `data` over what is there from `offset` on, within the file."""
+        """Overwrite the bytes at `offset` with `data`, which must fit within the file."""
 
     def read(self, offset: int, length: int) -> bytes:
         """Up to `length` bytes from `offset`; fewer only at the end of the file."""
@@ -151,7 +151,7 @@ class RealFile:
     def write(self, offset: int, data: bytes) -> None:
         view = memoryview(data)
         with self._naming:
-            while view:  # a write may be short, on a full disk for one
+            while view:  # a write may be partial, as on a full disk
                 written = os.pwrite(self._fd, view, offset)
                 offset += written
                 self._size = max(self._size, offset)

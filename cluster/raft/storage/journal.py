@@ -66,7 +66,7 @@ def encode_segment_header(first_index: int, previous_term: int) -> bytes:
 
 
 def segment_name(first_index: int) -> str:
-    """Names sort like the indexes they hold."""
+    """Return a segment's file name. Names sort in index order."""
     return f"{_PREFIX}{first_index:020d}"
 
 
@@ -105,7 +105,7 @@ class _Segment:
             del self.offsets[position:]
 
     def _count_within(self, first: int, limit: int) -> int:
-        """How many of its records end at `limit` or before, if the one at `first` begins there."""
+        """Count the records that end at or before `limit`, starting with the one at `first`."""
         if self.end <= limit:
             return len(self.offsets)
         return bisect_right(self.offsets, limit, first) - 1
@@ -189,7 +189,7 @@ def _is_cut_short(rest: bytes) -> bool:
 
 
 def _only_zeros(file: PreallocatedFile, offset: int) -> bool:
-    """Whether nothing but zeros follows, read in pieces."""
+    """Return whether the rest of the file is all zeros, reading it in pieces."""
     while piece := file.read(offset, _WINDOW):
         if piece.count(0) < len(piece):
             return False
@@ -431,7 +431,7 @@ class Journal:
 
     @property
     def wants_zeros(self) -> bool:
-        """Whether `prepare` has something to do."""
+        """Whether `prepare` needs to preallocate more space."""
         if not self._segments:
             return False  # the journal is closed
         file = self._segments[-1].file

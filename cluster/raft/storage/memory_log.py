@@ -75,7 +75,7 @@ class MemoryLog:
         return bisect_right(self._run_starts, index) - 1
 
     def term_at(self, index: int) -> int | None:
-        """The term of the entry at `index`; None outside of what the log knows."""
+        """Return the term of the entry at `index`, or None if it is outside the log."""
         if not self._base <= index <= self._last:
             return None
         if index >= self._run_starts[-1]:
@@ -101,7 +101,7 @@ class MemoryLog:
         return chosen
 
     def first_index_of_term(self, index: int, floor: int) -> int:
-        """The first index above `floor` from which on all up to `index` share its term."""
+        """Return the first index above `floor` of the run of entries with the term of `index`."""
         assert floor < index
         return max(self._run_starts[self._run_at(index)], floor + 1)
 

@@ -21,7 +21,7 @@ MAGIC = b"TBMETA02"
 _FILE = "metadata"
 _MAX_BYTES = 4096
 MAX_INCARNATION = 2**48
-"""Incarnations are drawn below this: any JSON reader can hold them."""
+"""Upper bound of random incarnation numbers, so that any JSON reader can represent them."""
 
 BLANK: MemberStatus = "blank"
 JOINING: MemberStatus = "joining"

@@ -48,7 +48,7 @@ class SnapshotPosition(msgspec.Struct, frozen=True):
 
 
 def snapshot_name(index: int) -> str:
-    """Names sort like the indexes they cover."""
+    """Return a snapshot's file name. Names sort in index order."""
     return f"{_PREFIX}{index:020d}"
 
 
@@ -162,7 +162,7 @@ class SnapshotFileWriter:
         self._append(struct.pack(">II", _END, crc32(tail)) + tail)
 
     def sync(self) -> None:
-        """Make durable what was written."""
+        """Make the written chunks durable."""
         self._file.sync()
         self.unsynced = 0
 
@@ -192,13 +192,13 @@ class SnapshotStore:
         return self._directory / snapshot_name(index)
 
     def clean(self) -> None:
-        """Remove what a crash left half-written."""
+        """Remove the partial files left by a crash."""
         leftovers = {_INCOMING, _WRITING} & set(self._disk.names(self._directory))
         for name in sorted(leftovers):
             self._disk.remove(self._directory / name)
 
     def candidates(self) -> Iterator[Snapshot | Corrupted]:
-        """The stored snapshots, newest first, each verified or the reason why not."""
+        """Yield the stored snapshots, newest first: each one verified, or the reason it failed."""
         for index in self._indexes():
             path = self._path(index)
             file: DiskFile | None = None
@@ -272,7 +272,7 @@ class SnapshotStore:
         self._disk.sync_directory(self._directory)
 
     def incoming_start(self) -> None:
-        """Begin to receive a snapshot; what was received of another is dropped."""
+        """Start receiving a snapshot, discarding any other partly received one."""
         self.incoming_drop()
         self._incoming = self._disk.create(self._directory / _INCOMING)
 
@@ -294,7 +294,7 @@ class SnapshotStore:
         return Snapshot(self._directory / _INCOMING, self._incoming)
 
     def incoming_sync(self) -> None:
-        """Make durable what was received."""
+        """Make the received bytes durable."""
         if self._incoming is not None:
             self._incoming.sync()
 

@@ -120,8 +120,8 @@ class Storage:
                 f"the journal begins here, but the snapshot ends at {position.index}",
             )
         elif log.term_at(position.index) != position.term:
-            # Either all of the journal is older than an installed snapshot, or what follows the
-            # snapshot's place followed another entry there and was never committed.
+            # Either the whole journal is older than an installed snapshot, or its entries after the
+            # snapshot's index followed a different entry and were never committed.
             self._restart_log_after(position)
         else:
             log.forget_to(position.index - self._settings.trailing_entries)

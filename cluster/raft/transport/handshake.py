@@ -49,7 +49,7 @@ class Challenge(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Proof(msgspec.Struct, frozen=True, array_like=True):
-    """The HMAC that only a holder of the secret can make."""
+    """The HMAC that proves knowledge of the secret."""
 
     mac: bytes
 
@@ -84,7 +84,7 @@ class Transcript:
         return Proof(self._derive(b"proof of the " + role.encode()))
 
     def check(self, role: str, proof: Proof) -> None:
-        """Raises Refused unless the proof is that of `role`."""
+        """Raise Refused unless the proof is valid for `role`."""
         if not hmac.compare_digest(self.proof(role).mac, proof.mac):
             raise PeerRejected("authentication failed: secret mismatch")
 

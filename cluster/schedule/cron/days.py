@@ -89,7 +89,7 @@ class DaysOfWeek(NamedTuple):
 class CronDays:
     """The days of an expression: those of `months` that are in both fields, or in either.
 
-    Every method answers for the days from 0001-01-01 to the end of `LAST_YEAR`.
+    Every method covers the days from 0001-01-01 to the end of `LAST_YEAR`.
     """
 
     __slots__ = ("_both", "_known", "_months", "_of_month", "_of_week")
@@ -128,7 +128,7 @@ class CronDays:
                 yield eve + day_in_month
 
     def first_not_from(self, day: int) -> int | None:
-        """The first day at or after `day` that is not one of these; None: every day is."""
+        """Return the first non-matching day at or after `day`, or None if every day matches."""
         if self.is_every_day():
             return None
         expected = day

@@ -175,7 +175,7 @@ class _Times:
         self.a_day: Final = len(hours) * len(minutes) * len(seconds)
         self.first: Final = self._at(0)
         self.stride: Final = _stride(len(hours), len(minutes), len(seconds))
-        """The longest unit of time (seconds) that matches wholly where it matches at all."""
+        """The largest time unit, in seconds, that matches either entirely or not at all."""
 
     def includes(self, second: int) -> bool:
         """Whether this second of the day is one of the times."""
@@ -216,7 +216,7 @@ class _Times:
 
 
 def _mask(values: tuple[int, ...]) -> int:
-    """The number whose binary digits at these places are 1."""
+    """Return a bit mask with the given bits set."""
     return sum(1 << value for value in values)
 
 

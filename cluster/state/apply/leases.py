@@ -273,7 +273,7 @@ def _release_attempt(store: Store, execution: Execution) -> None:
     """End the latest attempt without counting it."""
     due_ms = execution.due_ms if is_unstarted_reservation(execution) else store.log_time_ms
     _close_attempt(store, execution, Outcome.RELEASED)
-    # A late release may follow a replay, which has given the attempt back already.
+    # A late release may follow a replay, which has already refunded the attempt.
     execution.attempts_used = max(execution.attempts_used - 1, 0)
     store.counters.released += 1
     if execution.cancel_requested:

@@ -75,8 +75,8 @@ def _delay_while_ahead(execution: Execution, now_ms: int, from_ms: int) -> int:
         return -1
     if job.delay_ms >= 0:
         return job.delay_ms if execution.nominal_ms - job.delay_ms > now_ms else -1
-    # Feature level 1 did not record whether a delay or an instant was given. A time that is nearer
-    # to the wrong log time than that is to the present is taken for a delay.
+    # Feature level 1 did not record whether a delay or a timestamp was given. A time counts as a
+    # delay if it is closer to the wrong log time than that log time is to the present.
     since_ms = from_ms if job.version > 1 and execution.nominal_ms >= from_ms else job.created_ms
     delay_ms = execution.nominal_ms - since_ms
     return delay_ms if since_ms > now_ms and 0 <= delay_ms < from_ms - now_ms else -1
@@ -91,7 +91,7 @@ def _due_ms(execution: Execution, now_ms: int, delay_ms: int) -> int:
         return now_ms + delay_ms if delay_ms >= 0 else execution.due_ms
     if execution.state is not ExecutionState.SCHEDULED:
         return now_ms  # a lease, a release and a replay all wait for the due time
-    # A job that was handed out before its instant, and came back, waits for that instant.
+    # A job that was delivered early and then returned waits for its original time.
     first_ms = execution.nominal_ms if job.recurrence is None and delay_ms < 0 else now_ms
     failed_ms = execution.latest.finished_ms
     if not execution.attempts_used:  # released or replayed: no backoff

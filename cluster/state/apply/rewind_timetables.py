@@ -82,7 +82,7 @@ def rewind_timetable(store: Store, job: Job, from_ms: int, forgotten: list[Execu
 
 
 def _went_ahead(recurrence: Recurrence, present_ms: int) -> bool:
-    """Whether the timetable is further than at its next occurrence after the present."""
+    """Return whether the schedule has advanced past its next occurrence after the present."""
     if recurrence.passed_ms > present_ms:
         return True
     planned = recurrence.live.get(recurrence.planned_ms)
@@ -178,7 +178,7 @@ def _merged(ranges: list[tuple[int, int]]) -> list[tuple[int, int]]:
 
 
 def _uncount(recurrence: Recurrence, outcome: OccurrenceOutcome) -> None:
-    """Take nominal times out of the job's totals. The cluster's counters never fall."""
+    """Subtract nominal times from the job's totals. The cluster's counters never decrease."""
     if outcome.kind == OutcomeKind.COALESCED:
         recurrence.coalesced -= outcome.count
     elif outcome.kind == OutcomeKind.SKIPPED:
@@ -210,7 +210,7 @@ def _forget(store: Store, execution: Execution) -> None:
     assert recurrence is not None
     assert isinstance(job.executions, dict)
     _uncount(recurrence, outcome_of(execution))
-    if not _dropped_by_catch_up(execution):  # catch-up has given its share of `max_runs` back
+    if not _dropped_by_catch_up(execution):  # catch-up already refunded these to `max_runs`
         recurrence.made -= 1
     del job.executions[execution.nominal_ms]
     store.queues[job.queue].skipped -= 1
