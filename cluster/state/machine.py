@@ -491,7 +491,7 @@ def _check_limits(index: int, entry: Entry) -> str | None:
             claimed += len(operation.executions)
     if max(created, claimed) > NUMBERED_PER_ENTRY:
         return (
-            f"entry {index} numbers {created} jobs and {claimed} leases;"
-            f" an entry may number {NUMBERED_PER_ENTRY} of a kind"
+            f"entry {index} creates {created} jobs and {claimed} leases;"
+            f" the limit is {NUMBERED_PER_ENTRY} of each per entry"
         )
     return None

@@ -105,7 +105,7 @@ class _Segment:
             del self.offsets[position:]
 
     def _count_within(self, first: int, limit: int) -> int:
-        """Count the records that end at or before `limit`, starting with the one at `first`."""
+        """Count the segment's records that end at or before `limit`, searching from `first`."""
         if self.end <= limit:
             return len(self.offsets)
         return bisect_right(self.offsets, limit, first) - 1

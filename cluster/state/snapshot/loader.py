@@ -318,7 +318,7 @@ class SnapshotLoader:
             if recurrence.name and recurrence.name in self._store.names:
                 _refuse(f"the name {recurrence.name!r} appears twice")
             if not recurrence.ended and record.state is not JobState.ACTIVE:
-                _refuse(f"job {record.id} has ended, and its timetable has not")
+                _refuse(f"job {record.id} has ended, but its schedule has not")
         self._check_time(record.created_ms)
         if record.options is not None and not is_valid_options(record.options):
             _refuse(f"job {record.id} has invalid options")
@@ -482,7 +482,7 @@ class SnapshotLoader:
     def _keep_key(self, job: Job, held: HeldKey) -> None:
         """Remember the key that a job holds until it has ended."""
         if not job.idempotency_key:
-            _refuse(f"job {job.id} holds no key")
+            _refuse(f"job {job.id} is listed as holding an idempotency key, but has none")
         self._check_time(held.nominal_ms)
         name = key_name(job.idempotency_key, job.queue, within_queue=held.within_queue)
         self._store.keys.keep(

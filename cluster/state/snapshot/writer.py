@@ -330,7 +330,7 @@ class SnapshotWriter(ChangeListener):
             job = jobs.get(job_id)
             record = kept.get(job_id)
             if record is None:
-                assert job is not None, "a job was dropped, and its record not kept"
+                assert job is not None, "a job was removed before its record was saved"
                 record = _job_record(job, self._store.keys)
             self._reading = self._open = job_id
             yield JOBS, record

@@ -111,7 +111,7 @@ def test_an_entry_numbers_a_bounded_number_of_each_kind(log):
     assert log.claim(*holds)[-1] == (log.index + 1) * NUMBERED_PER_ENTRY - 1
     digest = log.machine.digest()
     over = encode_entry(log.now_ms, [CreateJobs("", full), CreateJobs("", full[:1])])
-    assert "numbers 4097 jobs" in log.machine.apply(log.index + 1, over).halt
+    assert "creates 4097 jobs" in log.machine.apply(log.index + 1, over).halt
     assert log.machine.digest() == digest
 
 
