@@ -85,6 +85,7 @@ def _summary(settings: Settings) -> Iterator[tuple[str, str]]:
     yield "cluster", settings.name
     yield "queues", "any" if settings.queues is None else ", ".join(sorted(settings.queues))
     yield "tls", "off" if settings.tls is None else settings.tls.mode
+    yield "api keys", "not required" if settings.auth is None else "required"
     for node in settings.nodes:
         yield "node", node.name
         yield "  http", node.http_url + _listening(node.http, node.http_bind)

@@ -164,6 +164,7 @@ def test_check_summarises_a_file_without_its_secret_and_changes_nothing(tmp_path
     ):
         assert result.exit_code == 0, result.output
         assert "http://127.0.0.1:7001, listening on 127.0.0.2:7001" in result.stdout
+        assert "api keys  not required" in result.stdout
         assert SECRET not in result.output
     assert list(tmp_path.iterdir()) == [file]
 
