@@ -16,7 +16,7 @@ from timeball.bench.verify.history import (
 from timeball.bench.verify.run import Run
 
 FINAL_STATES = frozenset(("succeeded", "cancelled", "skipped"))
-"""States of a one-shot job's execution that nothing leads out of."""
+"""Terminal states of a one-shot job's execution."""
 
 
 def check_recovery(run: Run) -> Finding:

@@ -22,7 +22,7 @@ from timeball.bench.harness.console import progress_printer, until_signalled
 from timeball.cluster.dev.local_cluster import NodeFailed
 
 ROUND_S = 180.0
-"""The longest round: a long run is several, so that what is recorded and compared stays bounded."""
+"""Maximum length of a round. Long runs use several, to bound the recorded history."""
 EXIT_BROKEN = 1
 EXIT_INTERRUPTED = 130
 WIDTH = 140
@@ -119,7 +119,7 @@ async def _rounds(
     keep: Path | None,
     tell: Callable[[str], None],
 ) -> list[RoundResult]:
-    """Run one round after another until the time is up or a promise was broken."""
+    """Run rounds until the time is up or an invariant is violated."""
     faults = schedule(seed, kinds)
     rng = random.Random(seed)
     base = Path(tempfile.mkdtemp(prefix="timeball-chaos-")) if keep is None else keep

@@ -30,7 +30,7 @@ class Gap(msgspec.Struct, frozen=True):
 
 
 def gaps(run: Run) -> list[Gap]:
-    """Measure every fault that was overcome, in order."""
+    """Measure every fault that the cluster recovered from, in order."""
     received = sorted(run.of(Delivered), key=lambda delivery: delivery.at_us)
     instants = [delivery.at_us for delivery in received]
     healed = {event.number: event.at_us for event in run.of(FaultHealed)}

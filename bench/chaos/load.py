@@ -58,7 +58,7 @@ REPEATED = 0.15
 LAST_CREATES_S = 60.0
 """How long to wait for outstanding creates when the load ends."""
 TIMEOUT_MS = 2_500
-"""Of a submitter's call, with all its attempts: short, so that outcomes stay unknown."""
+"""Timeout of a submitter's call, including retries. Short, to produce unknown outcomes."""
 CREW_REST_S = (3.0, 8.0)
 WORKER_FROZEN_S = (2.5, 4.0)
 SIDECAR_REST_S = 0.1
@@ -69,7 +69,7 @@ REMEMBERED = 1_000
 """Number of one-shot jobs kept for status reads."""
 READ_SPACING_S = 0.1
 RETRY = Retry(max_attempts=100, initial_ms=100, max_ms=1_000)
-"""Attempts end with killed and frozen workers all the time: none is to die of that."""
+"""Killed and frozen workers end many attempts, which must not cause dead letters."""
 
 _executions = msgspec.json.Decoder(ExecutionList)
 
@@ -93,7 +93,7 @@ class Submitter:
             await asyncio.sleep(self._rng.expovariate(self._rate / jobs))
 
     async def _submit(self) -> int:
-        """Make one request, whatever it takes; how many jobs it was for."""
+        """Send one request until it is acknowledged. Return its number of jobs."""
         rng = self._rng
         match rng.choices(("single", "batch", "keyed", "cancelled", "recurring"), _SHARES)[0]:
             case "single":
@@ -173,7 +173,7 @@ _SHARES = (55, 33, 4, 4, 4)
 async def zombie(
     client: RecordingClient, name: str, rng: random.Random, stop: asyncio.Event
 ) -> None:
-    """Claim, say nothing until the lease is over, and complete then, as if nothing had been."""
+    """Claim, stay silent until the lease expires, then complete as if it were still held."""
     while not stop.is_set():
         try:
             claimed = await client.claim(
@@ -209,7 +209,7 @@ async def sidecar(client: RecordingClient, name: str, stop: asyncio.Event) -> No
 async def sidecars(
     urls: Mapping[str, str], recorder: Recorder, stop: asyncio.Event, stack: AsyncExitStack
 ) -> list[Coroutine[Any, Any, None]]:
-    """One at every node, by name, each to run as a task of its own; `stack` closes its client."""
+    """Return one sidecar per node, by name, to run as tasks. `stack` closes their clients."""
     parts = []
     for name, url in urls.items():
         client = RecordingClient([url], recorder, timeout_ms=SIDECAR_TIMEOUT_MS)
@@ -219,7 +219,7 @@ async def sidecars(
 
 
 class WorkerPool:
-    """Worker processes, of which one after another is killed or frozen past its lease."""
+    """Worker processes that are killed, or frozen past their leases, one at a time."""
 
     def __init__(
         self, urls: Sequence[str], folder: Path, recorder: Recorder, rng: random.Random
@@ -284,7 +284,7 @@ async def read_statuses(
     remembered: deque[str],
     stop: asyncio.Event,
 ) -> None:
-    """Ask one node after another, by name, what has become of one-shot jobs."""
+    """Read the status of one-shot jobs from each node in turn."""
     limit = aiohttp.ClientTimeout(total=1.0)
     async with aiohttp.ClientSession(timeout=limit) as session:
         while not stop.is_set():

@@ -22,7 +22,7 @@ from timeball.bench.verify.run import Run
 
 
 class MixedLoad:
-    """Submitters, workers that suffer too, zombies, sidecars and status readers."""
+    """Submitters, workers subject to faults, zombies, sidecars and status readers."""
 
     def __init__(
         self,
@@ -51,7 +51,7 @@ class MixedLoad:
     async def parts(
         self, stop: asyncio.Event, stack: AsyncExitStack
     ) -> list[Coroutine[Any, Any, None]]:
-        """Everybody, each to run as a task of its own until `stop`."""
+        """Return all parts of the load, each to run as a task until `stop`."""
         urls, recorder = self._urls, self._recorder
         remembered: deque[str] = deque(maxlen=load.REMEMBERED)
         parts: list[Coroutine[Any, Any, None]] = [self._crew.inject_faults(stop)]
@@ -85,19 +85,19 @@ class MixedLoad:
 
 
 class MixedTrial:
-    """Lets faults strike the mixture for some seconds, one after another."""
+    """Injects faults one at a time under a mixed load."""
 
     def __init__(
         self, rng: random.Random, rate: float, faults: Iterator[Fault], seconds: float
     ) -> None:
-        """`rate` is in one-shot jobs a second; `faults` go on in the next trial."""
+        """`rate` is in one-shot jobs per second. The next trial continues `faults`."""
         self._rng = rng
         self._rate = rate
         self._faults = faults
         self._seconds = seconds
 
     def load(self, cluster: ProxiedCluster, folder: Path, recorder: Recorder) -> MixedLoad:
-        """The mixture, drawn from the trial's seed."""
+        """Build the mixed load from the trial's seed."""
         return MixedLoad(cluster, folder, recorder, self._rng, self._rate)
 
     async def strike(self, nemesis: Nemesis) -> None:

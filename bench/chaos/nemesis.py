@@ -32,9 +32,9 @@ from timeball.cluster.dev.local_cluster import NodeFailed
 LOOK_S = 0.7
 """How long before a fault the leader is looked up. Exceeds the timeout for a silent node."""
 LATE_MS = 20
-"""A fault that would miss its instant by more is left out."""
+"""A fault that would start later than planned by more than this is skipped."""
 OVERCOME_S = 30.0
-"""How long after its healing a fault may be felt before it counts as never overcome."""
+"""How long the cluster may take to recover after a fault is healed."""
 SLOW = Rule(delay_ms=20, jitter_ms=40)
 LOSSY = Rule(delay_ms=1, jitter_ms=4, lost=0.03, repeat_ms=200, broken=0.001)
 
@@ -62,7 +62,7 @@ class Nemesis:
         self._standing = 0
         """Number of active faults."""
         self._recovering = 0
-        """How many are healed, and not overcome though nothing is broken any more."""
+        """Number of healed faults that the cluster has not yet recovered from."""
         self._whole = asyncio.Event()
         """Set while no fault is active."""
 
@@ -267,7 +267,7 @@ def _between(one: str, others: Iterable[str]) -> list[Direction]:
 
 
 def _cut_by(fault: Fault, leader: str, followers: list[str]) -> tuple[list[str], list[Direction]]:
-    """The nodes that a cut is about, and the ways that it closes."""
+    """Return the nodes that a partition targets, and the directions that it blocks."""
     chosen = followers[fault.pick % 2]
     match fault.kind:
         case "isolate_leader":

@@ -26,15 +26,15 @@ class Kind(msgspec.Struct, frozen=True):
     longest_s: float
     """Upper bound of the fault's random duration."""
     weight: int = 1
-    """How many of it a deck holds."""
+    """Relative frequency of this kind."""
     gap_from: From = "fault"
-    """From when the gap counts: a cluster without a majority can fire only when healed."""
+    """Where the gap starts. A cluster without a majority can fire only once healed."""
     deposes: bool = False
-    """Whether the leader is lost for good, and another must take over in time."""
+    """Whether the leader is lost permanently, so another must take over in time."""
 
 
 REST_S = (0.8, 2.0)
-"""The quiet between a recovery and the next fault."""
+"""The pause between a recovery and the next fault."""
 
 KINDS: dict[str, Kind] = {
     "kill_leader": Kind("SIGKILL to the leader", 0.5, 3.0, weight=2, deposes=True),

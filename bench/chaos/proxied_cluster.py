@@ -16,7 +16,7 @@ from timeball.bench.chaos.proxy import Links
 from timeball.cluster.dev.local_cluster import LOOPBACK, LocalCluster, free_ports
 
 CLIENTS = "clients"
-"""The party that all clients and workers are."""
+"""The name that represents all clients and workers in proxy rules."""
 
 
 class ProxiedCluster(LocalCluster):

@@ -24,9 +24,9 @@ import msgspec
 
 CHUNK_BYTES = 64 * 1024
 HELD_CHUNKS = 16
-"""Of one direction of a connection; then no more is read."""
+"""Chunks buffered per direction of a connection before reading pauses."""
 MAX_CONNECTIONS = 1_000
-"""Of one proxy; more are refused."""
+"""Maximum connections per proxy. Further ones are refused."""
 HOST = "127.0.0.1"
 
 
@@ -38,7 +38,7 @@ class Rule(msgspec.Struct, frozen=True):
     delay_ms: float = 0.0
     jitter_ms: float = 0.0
     lost: float = 0.0
-    """The share of chunks that are held up for `repeat_ms`, with all behind them."""
+    """Fraction of chunks delayed by `repeat_ms`, along with everything behind them."""
     repeat_ms: float = 200.0
     broken: float = 0.0
     """The share of chunks at which the connection breaks."""
@@ -59,7 +59,7 @@ class Direction:
         self._open.set()
 
     def set_rule(self, rule: Rule) -> None:
-        """Put a rule in force, for what comes and for what is held."""
+        """Apply a rule to both new and buffered data."""
         self.rule = rule
         if rule.passing:
             self._open.set()
@@ -71,7 +71,7 @@ class Direction:
         await self._open.wait()
 
     def draw_delay_s(self) -> float:
-        """How long to hold up what has just come; raises ConnectionResetError for a break."""
+        """Return the delay for a new chunk, or raise ConnectionResetError to break the link."""
         rule = self.rule
         if rule == CLEAR:
             return 0.0
@@ -84,7 +84,7 @@ class Direction:
 
 
 class Proxy:
-    """Listens where `source` dials `target`, and dials on."""
+    """Accepts connections from `source` and forwards them to `target`."""
 
     def __init__(self, port: int, target_port: int, forth: Direction, back: Direction) -> None:
         self.port = port
@@ -99,7 +99,7 @@ class Proxy:
         self._server = await asyncio.start_server(self._accepted, HOST, self.port)
 
     async def close(self) -> None:
-        """Listen no more and break every connection."""
+        """Stop listening and break every connection."""
         if self._server is not None:
             self._server.close()
         self.break_connections()
@@ -147,7 +147,7 @@ class Proxy:
 
 
 async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, way: Direction) -> None:
-    """Carry one direction to its end."""
+    """Forward one direction until it ends."""
     held: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(HELD_CHUNKS)
     reading = asyncio.create_task(_read(reader, held, way))
     writing = asyncio.create_task(_write(writer, held, way))
@@ -164,7 +164,7 @@ async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, way:
 async def _read(
     reader: asyncio.StreamReader, held: asyncio.Queue[tuple[float, bytes]], way: Direction
 ) -> None:
-    """Take what comes, each with the instant at which it may go on; nothing overtakes."""
+    """Read chunks and queue them in order, each with its release time."""
     clock = asyncio.get_running_loop().time
     due = 0.0
     while True:
@@ -191,7 +191,7 @@ async def _write(
 
 
 class Links:
-    """All proxies of a run, and the rules of all ways between its parties."""
+    """All proxies of a run, and the rule for each direction between its parties."""
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
@@ -199,7 +199,7 @@ class Links:
         self._proxies: list[tuple[str, str, Proxy]] = []
 
     def add(self, source: str, target: str, port: int, target_port: int) -> None:
-        """Add a proxy at `port` for what `source` dials at `target_port` of `target`."""
+        """Add a proxy at `port` for connections from `source` to `target_port` of `target`."""
         forth, back = self._way(source, target), self._way(target, source)
         self._proxies.append((source, target, Proxy(port, target_port, forth, back)))
 
@@ -218,7 +218,7 @@ class Links:
         await asyncio.gather(*(proxy.close() for _, _, proxy in self._proxies))
 
     def set_rule(self, ways: Iterable[tuple[str, str]], rule: Rule) -> None:
-        """Put a rule in force on ways, given as (from, to)."""
+        """Apply a rule to directions, given as (from, to)."""
         governed = set(ways)
         for way in governed:
             self._ways[way].set_rule(rule)

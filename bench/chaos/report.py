@@ -49,7 +49,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def spread(values: Sequence[float]) -> Spread | None:
-    """Sum up gaps; None when there is none."""
+    """Summarise gaps. Return None if there are none."""
     ordered = sorted(values)
     if not ordered:
         return None

@@ -31,7 +31,7 @@ from timeball.bench.verify.history import (
 from timeball.bench.verify.run import Run
 
 IDLE_S = 60.0
-"""How long the last executions may take once nothing is broken any more."""
+"""How long the last executions may take after all faults are healed."""
 AGREE_S = 10.0
 END_S = 90.0
 """How long the load may take to end after the last fault."""
@@ -40,7 +40,7 @@ LIMITS = {
     "keep_finished": 1_000_000,
     "keep_dead": 1_000_000,
 }
-"""Nothing is trimmed: checkers ask for all of it at the end."""
+"""Retain everything, because the checkers read it all at the end."""
 LOGGED_ERRORS = (" ERROR ", " CRITICAL ", "Traceback")
 
 
@@ -130,7 +130,7 @@ class RoundRunner:
         return self._judge(number, load.histories, final, stuck, wall_clock_us() - began)
 
     async def _rage(self, nemesis: Nemesis, load: Load) -> None:
-        """Let the nemesis rage over the load; the load ends in order afterwards."""
+        """Inject faults while the load runs, then stop the load gracefully."""
         stop = asyncio.Event()
         async with AsyncExitStack() as stack:
             tasks = [asyncio.create_task(part) for part in await load.parts(stop, stack)]

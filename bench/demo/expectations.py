@@ -24,7 +24,7 @@ from timeball.bench.verify.run import Run
 from timeball.client.messages import ExecutionView
 
 LOAD_OVER_FAILOVER = 10
-"""Fewer executions due while there was no leader would not be a fail-over under load."""
+"""Minimum executions due during the leaderless gap for a failover to count as under load."""
 
 
 class Expectation(msgspec.Struct, frozen=True):

@@ -24,7 +24,7 @@ PROMISES = {
     "undelivered": ("Everything due is eventually delivered", "executions"),
     "replicas": ("All nodes hold the same state", "nodes' hashes"),
 }
-"""Each checker's rule in a reader's words, and what it counts."""
+"""Each checker's rule in plain words, and the unit that it counts."""
 
 SHOWN_FAILURES = 20
 

@@ -32,7 +32,7 @@ LOAD_MS = 22_000
 """How long the base load lasts; the faults fit in."""
 FAR_MS = 600_000
 STEP_S = 15.0
-"""How long any single consequence may take to be seen."""
+"""How long to wait for each expected effect."""
 STREAM_AFTER_RETURN_S = 1.0
 
 
@@ -185,7 +185,7 @@ class Scenario:
         return created.job_id
 
     async def _started(self, label: str) -> tuple[str, WorkerProcess]:
-        """Submit a job of that label; the execution and the worker whose handler has it."""
+        """Submit a job with this label. Return its execution and the worker that runs it."""
         await self._one(label)
         started = await self.watch.event(
             f"the start of the {label} job", HandlerStarted, lambda e: e.label == label, STEP_S

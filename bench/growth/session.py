@@ -37,7 +37,7 @@ class Session:
         """Whether jobs that were to come due together were still being created by then."""
 
     async def request(self, method: str, path: str, body: Json | None = None) -> Any:
-        """The decoded response. Backpressure is obeyed; any other refusal is a failure."""
+        """Return the decoded response. Retry on backpressure, and fail on any other error."""
         encoded = b"" if body is None else msgspec.json.encode(body)
         while True:
             status, response = await self._send(method, path, encoded)
@@ -118,7 +118,7 @@ class Session:
     async def serve_waiting(
         self, claims: Sequence[Json], meanwhile: Callable[[], Awaitable[None]]
     ) -> None:
-        """Have all claims wait, run `meanwhile`, which creates their work, and complete that."""
+        """Open all claims, run `meanwhile` to create their work, then complete it."""
         waiting: list[asyncio.Task[list[Json]]] = []
         async with asyncio.TaskGroup() as tasks:
             for start in range(0, len(claims), _CLAIMS_PER_WAVE):

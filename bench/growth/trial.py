@@ -23,7 +23,7 @@ _LIMIT_S: Final = 300.0
 _PROBE_S: Final = 0.05
 _PROBE_JOB: Final = {"queue": "probe", "schedule": {"type": "after", "delay_ms": 3_600_000}}
 _CPU_STEP_S, _MEMORY_STEP_MB = 0.01, 0.1
-"""The resolution of the readings: the least that a ratio is divided by."""
+"""Resolution of the readings, used as the minimum divisor of a ratio."""
 
 
 class Run(msgspec.Struct, frozen=True):
@@ -60,7 +60,7 @@ class Growth(msgspec.Struct, frozen=True):
 
     @property
     def memory_ratio(self) -> float:
-        """The same of memory."""
+        """Memory growth of the large run divided by that of the small one."""
         return round(self.large.memory_mb / max(self.small.memory_mb, _MEMORY_STEP_MB), 1)
 
     @property
@@ -93,7 +93,7 @@ class _Probe:
         self.peak_mb = 0.0
 
     def usage(self) -> Usage:
-        """Of all nodes together."""
+        """Return the total usage of all nodes."""
         cpu_s = rss_mb = 0.0
         for name in self._cluster.names:
             usage = read_usage(self._cluster.pid(name))

@@ -27,14 +27,14 @@ MANNERS: tuple[HangupMode, ...] = get_args(HangupMode)
 QUEUE = "hangups"
 WAIT_MS = 30_000
 LEASE_MS = 600_000
-"""Longer than any run: a lease that is not given back is found, for it does not end by itself."""
+"""Longer than any run, so an unreleased lease cannot expire before it is detected."""
 MOST = 3
-"""Executions that one asks for."""
+"""Maximum executions per claim."""
 SPREAD_S = 1.0
-"""Within which the pollers of a wave come, evenly: the next wave follows on it."""
+"""The period over which a wave's pollers arrive evenly. The next wave follows at once."""
 SHORTEST_S = 0.02
 LONGEST_S = 0.5
-"""From the claim to the hang-up, chosen for each."""
+"""Maximum of the random time from a claim to its disconnect."""
 IN_TIME_S = 0.9
 """A poller that disconnects later than this, because the machine was slow, proves nothing: a client
 that has had its response for a second is assumed to have read it.
@@ -44,7 +44,7 @@ _RESET = struct.pack("ii", 1, 0)
 
 
 class HangupPollers:
-    """Waves of pollers, spread over the nodes and over the manners of hanging up."""
+    """Waves of pollers, spread over the nodes and the ways of disconnecting."""
 
     def __init__(self, addresses: Sequence[Address], seed: int) -> None:
         self._addresses = addresses
@@ -53,7 +53,7 @@ class HangupPollers:
         self.overslept: set[str] = set()
         """Those that did not hang up in time, by their worker's name."""
         self.refused = 0
-        """Connections that a node did not take."""
+        """Connections that a node did not accept."""
 
     async def wave(self, name: str, count: int) -> None:
         """Run one wave of pollers with a common name prefix, until all have disconnected."""

@@ -49,7 +49,7 @@ class Memory(msgspec.Struct, frozen=True):
 
     @property
     def flat(self) -> bool:
-        """Whether it has not grown but for what is in the nature of allocators."""
+        """Whether memory grew no more than allocator behaviour explains."""
         return self.last <= self.first * GROWTH + GROWTH_MB
 
 
@@ -60,9 +60,9 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     waves: int
     hung_up: dict[HangupMode, int]
     refused: int
-    """Pollers whose connection no node took."""
+    """Pollers whose connection was not accepted."""
     overslept: int
-    """Pollers that the harness woke too late to tell anything; what they hold is given back."""
+    """Pollers that woke too late to be conclusive. Their leases are released."""
     created: int
     completed: int
     given_back: int
@@ -157,7 +157,7 @@ class Trial:
         )
 
     async def _haunt(self, cluster: LocalCluster, client: Client, ghosts: HangupPollers) -> None:
-        """All waves, with their jobs and their workers, to the end of the last job."""
+        """Run all waves, with their jobs and workers, until the last job ends."""
         stop = asyncio.Event()
         async with asyncio.TaskGroup() as group:
             creating = group.create_task(self._create(client, stop))
@@ -196,7 +196,7 @@ class Trial:
     async def _work(
         self, client: Client, name: str, stop: asyncio.Event, creating: asyncio.Task[None]
     ) -> None:
-        """Complete what comes, until all is done, or too long after the last wave."""
+        """Complete jobs until all are done, or until a timeout after the last wave."""
         loop = asyncio.get_running_loop()
         until_s: float | None = None
         while not (creating.done() and len(self._done) >= self._created):

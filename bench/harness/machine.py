@@ -43,7 +43,7 @@ class Processors(msgspec.Struct, frozen=True):
 
     busy_s: float
     stolen_s: float
-    """Taken by other guests of the same host."""
+    """CPU steal time: taken by other guests of the same host."""
 
 
 def measure_speed(folder: Path) -> Speed:

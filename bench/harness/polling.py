@@ -22,7 +22,7 @@ from timeball.client.errors import TimeballError
 from timeball.client.messages import ClusterView
 
 POLL_S = 0.02
-"""How often a condition is looked at."""
+"""How often a condition is checked."""
 IDLE_POLL_S = 0.1
 PAGE_SIZE = 500
 """Page size for listing the final state."""
@@ -69,7 +69,7 @@ class Watch:
         self._readers.append(HistoryReader(path))
 
     def refresh(self) -> None:
-        """Read what is new."""
+        """Read new events."""
         for reader in self._readers:
             self.events.extend(reader.read())
 

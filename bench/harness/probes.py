@@ -86,7 +86,7 @@ class Buckets:
         return None if place is None else _finite_ms(self._cumulated[place][0])
 
     def highest_ms(self, hint_ms: float) -> float | None:
-        """The highest observation: `hint_ms` if that may be it, else its bucket's upper bound."""
+        """Return the maximum: `hint_ms` if plausible, otherwise its bucket's upper bound."""
         place = self._place(100)
         if place is None:
             return None

@@ -22,7 +22,7 @@ from timeball.client.transport.failover import Backoff
 from timeball.client.transport.flow import Call, encode_request
 
 QUICK = Backoff(base_ms=20, cap_ms=150)
-"""Pauses between attempts: a demo on one machine looks for the next leader eagerly."""
+"""Short retry delays, so that the demo finds the next leader quickly."""
 
 
 class RecordingClient(Client):
@@ -40,7 +40,7 @@ class RecordingClient(Client):
         attempt_timeout_ms: int = 2_000,
         name: str | None = None,
     ) -> None:
-        """`name` begins request ids, where several clients share a recorder."""
+        """`name` prefixes request ids when several clients share a recorder."""
         super().__init__(
             urls, backoff=QUICK, timeout_ms=timeout_ms, attempt_timeout_ms=attempt_timeout_ms
         )

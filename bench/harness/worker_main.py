@@ -66,10 +66,10 @@ class Handlers:
         return {"by": recorder.source}
 
     def _complete_when_lost(self, context: ExecutionContext) -> None:
-        """Report a success under the lost lease, as a program that knows of no leases would.
+        """Report a success under a lost lease, like a program that ignores leases.
 
-        The library drops a lost lease by itself and reports nothing; going round it shows
-        that the cluster does not depend on that.
+        The library drops a lost lease and reports nothing. Bypassing it shows that the cluster does
+        not depend on that.
         """
 
         async def complete() -> None:

@@ -83,7 +83,7 @@ class WorkerProcess:
             self._kill(signal.SIGKILL)
             await self.wait()
         finally:
-            if self.running:  # cancelled while waiting: no more patience
+            if self.running:  # cancelled while waiting: kill it now
                 self._kill(signal.SIGKILL)
 
     def _kill(self, *numbers: signal.Signals) -> None:

@@ -42,7 +42,7 @@ STREAM_LIMIT = 200
 """Maximum number of the stream's creates in flight."""
 WAVE_JOBS = 1_000
 WAVE_SPACING_MS = 4
-"""Dense, so that even a fail-over of a tenth of a second has a load to carry over."""
+"""Dense enough that even a 100 ms failover happens under load."""
 
 
 def job(label: str, schedule: Schedule | None = None, retry: Retry = QUICK_RETRY) -> NewJob:

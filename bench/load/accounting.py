@@ -46,7 +46,7 @@ class Account(msgspec.Struct, frozen=True, kw_only=True):
     duplicates: int
     """Numbers that came with more than one job: a repeated create made a second one."""
     redelivered: int
-    """Deliveries of what had been delivered before, to whichever worker."""
+    """Repeated deliveries of an execution, to any worker."""
     later_attempts: int
     stale_refused: int
 
@@ -63,7 +63,7 @@ class Account(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Arrivals(msgspec.Struct, frozen=True, kw_only=True):
-    """When executions first came into workers' hands, in order of time."""
+    """The times at which executions first reached a worker, in order."""
 
     at_us: array[int]
     """uint64: epoch microseconds."""
@@ -72,11 +72,11 @@ class Arrivals(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def count(self) -> int:
-        """Executions that came."""
+        """The number of executions delivered."""
         return sum(self.counts)
 
     def between(self, first_ms: int, last_ms: int) -> int:
-        """How many came from one instant until before another."""
+        """Count the deliveries in a half-open time range."""
         first = bisect_left(self.at_us, first_ms * 1000)
         last = bisect_left(self.at_us, last_ms * 1000)
         return sum(self.counts[first:last])

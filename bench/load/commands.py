@@ -42,7 +42,7 @@ def bench() -> None:
 
 
 def _options(*names: str) -> Callable[[Command], Command]:
-    """The options of a bench, from those that several have."""
+    """Combine shared options into those of one benchmark."""
 
     def add(command: Command) -> Command:
         for name in reversed((*names, "json")):

@@ -37,7 +37,7 @@ from timeball.client.messages import ClusterView
 from timeball.cluster.dev.local_cluster import LocalCluster
 
 LEAD_MS = 1_000
-"""From the word to go until the first batch is sent."""
+"""Time from the start signal until the first batch is sent."""
 LOOK_S = 0.05
 REQUEST_S = 5.0
 VIEW_S = 30.0
@@ -46,19 +46,19 @@ SCRAPE_AHEAD_S = 0.4
 """Metrics are read this long outside the window, because a scrape takes time on the node."""
 RESTART_S = 600.0
 SNAPSHOT_S = 300.0
-"""Longer, a restart or a snapshot does not take."""
+"""Timeout for a restart or a snapshot."""
 SNAPSHOT_PAUSE_S = 0.5
 """Delay before retrying a node that declined to take a snapshot, such as during another's."""
 ACCEPTED = 202
 QUIET_MARGIN_S = 5.0
-"""A run that makes no progress for a lease and this is over."""
+"""A run ends if it makes no progress for one lease duration plus this margin."""
 
 Show = Callable[[str, float], None]
-"""Shows what happens, and which share of it is done."""
+"""Displays the current step and its completed fraction."""
 
 
 class RunFailed(Exception):
-    """The run could not show what it should: why."""
+    """The run could not produce its measurement. The message gives the reason."""
 
 
 class Kill(msgspec.Struct, frozen=True):
@@ -78,7 +78,7 @@ class Moment(msgspec.Struct, frozen=True):
 
 
 class Observed(msgspec.Struct, frozen=True, kw_only=True):
-    """All that was seen of a run."""
+    """All observations of a run."""
 
     plan: Plan
     start_ms: int
@@ -196,7 +196,7 @@ class Driver:
         return {names.get(url, url): samples for url, samples in zip(self.urls, found, strict=True)}
 
     async def take_snapshot(self, url: str) -> Samples:
-        """Have a node take a snapshot; its metrics then, or nothing when it takes none."""
+        """Take a snapshot on a node and return its metrics, or nothing if it took none."""
         self.show("Taking a snapshot", 0.5)
         taken = (await scrape(self._session, url)).get(SNAPSHOTS, 0)
         until = time.monotonic() + SNAPSHOT_S
@@ -210,7 +210,7 @@ class Driver:
         return {}
 
     async def restart(self, *names: str) -> None:
-        """Start nodes again that have ended; they may have much to load."""
+        """Restart stopped nodes, allowing time to load a large state."""
         assert self.cluster is not None
         for name in names:
             await self.cluster.start_node(name)
@@ -349,7 +349,7 @@ class _Run:
         return await self._driver.view(), await self._driver.metrics()
 
     async def _begin_work(self, start_ms: int, hold_workers_ms: int) -> int:
-        """Have the workers begin, once what must be submitted before is."""
+        """Start the workers once any preloading is complete."""
         if self._plan.mode == "preloaded":
             await self._preloaded(start_ms)
         if hold_workers_ms:
@@ -379,7 +379,7 @@ class _Run:
             await asyncio.sleep(min(left_ms / 1000, 0.2))
 
     async def _drained(self) -> None:
-        """Wait until all that was acknowledged is completed, or nothing moves any more."""
+        """Wait until all acknowledged jobs are completed, or progress stops."""
         quiet_s = self._plan.lease_ms / 1000 + QUIET_MARGIN_S
         moved_at, seen = time.monotonic(), (-1, -1)
         while time.monotonic() - moved_at < quiet_s:

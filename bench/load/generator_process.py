@@ -67,7 +67,7 @@ class Generator:
         return None if self._process is None else read_usage(self._process.pid)
 
     def go(self, start_ms: int) -> None:
-        """Have it begin; the first execution is due at `start_ms`."""
+        """Start the load. The first execution is due at `start_ms`."""
         self._tell(f"go {start_ms}")
 
     def stop(self) -> None:
@@ -86,7 +86,7 @@ class Generator:
             raise GeneratorFailed(f"{self.name} ended: {end.strip() or 'its log is empty'}")
 
     async def end(self) -> None:
-        """End it: the end of its input asks, SIGKILL follows."""
+        """Stop the process by closing its input, then with SIGKILL."""
         process = self._process
         if process is None:
             return

@@ -14,13 +14,13 @@ import msgspec
 from timeball.bench.load.results import MUST_NOT_BE, Figures
 
 GROWTH = 1.5
-"""From one rising rate to the next."""
+"""Factor between successive rates while the rate is rising."""
 RESOLUTION = 0.03
-"""Halving ends when the gap is this share of the rate."""
+"""Bisection ends when the interval is this fraction of the rate."""
 MIN_ACHIEVED = 0.995
 
 NONE_OF = ("refused", "unanswered", *MUST_NOT_BE)
-"""A rate at which any of these happened is not held."""
+"""A rate is not sustained if any of these occurred."""
 
 
 class Search(msgspec.Struct, frozen=True):
@@ -33,7 +33,7 @@ class Search(msgspec.Struct, frozen=True):
 async def find_peak(
     holds: Callable[[float], Awaitable[bool]], lowest: float, highest: float
 ) -> Search:
-    """Find the highest rate between the two that holds, if `lowest` does."""
+    """Find the highest sustained rate in the range, provided that `lowest` is sustained."""
     held: float | None = None
     rate = lowest
     while await holds(rate):
@@ -52,7 +52,7 @@ async def find_peak(
 
 
 def shortfalls(figures: Figures, p99_ms: float) -> list[str]:
-    """Why a rate was not held, one line each; empty: it was."""
+    """Return the reasons why a rate was not sustained, one per line. Empty if it was."""
     found = [f"{figures[name]} {name}" for name in NONE_OF if figures[name]]
     share = figures["rate_achieved"] / figures["rate_requested"]
     if share < MIN_ACHIEVED:

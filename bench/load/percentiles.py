@@ -35,7 +35,7 @@ class Lags:
         return round(int(self._histogram.max_value) / 1000, 3)
 
     def summary(self, *names: str) -> dict[str, float]:
-        """`p50`, `p999`, `max`… by name: the digits behind `p` are a percentile's."""
+        """Return figures by name: `max`, and percentiles such as `p50` and `p999` (99.9)."""
         return {
             name: self.max_ms if name == "max" else self.at_ms(_percentile(name)) for name in names
         }

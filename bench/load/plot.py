@@ -12,7 +12,7 @@ from timeball.bench.load.results import Figures, fire_lags, measured
 
 SPANS_MS = (100, 200, 500, 1_000, 2_000, 5_000, 10_000, 30_000, 60_000, 300_000, 600_000)
 MAX_POINTS = 150
-"""Points of a line over time; what a point stands for grows with the run."""
+"""Maximum points per time series. Each point covers more time in a longer run."""
 CURVE = (0, 10, 25, 50, 75, 90, 95, 97.5, 99, 99.5, 99.75, 99.9, 99.95, 99.99, 99.999)
 MARKED = (50, 90, 99, 99.9, 99.99, 99.999)
 ROUND_MS = [step * 10**power for power in range(-1, 6) for step in (1, 2, 5)]
@@ -20,7 +20,7 @@ _BLUE, _ORANGE, _RED, _GREY, _INK = "#2563c9", "#e08600", "#b3372e", "#8a8f98", 
 
 
 class PlotUnavailable(Exception):
-    """The library that draws is not installed."""
+    """The plotting library is not installed."""
 
 
 def plot(figures: Figures, observed: Observed, path: Path) -> None:

@@ -17,7 +17,7 @@ import msgspec
 NEVER = 0xFFFF_FFFF
 """In an array of lags: not delivered."""
 MOST = 255
-"""Where counters by execution stop counting."""
+"""The value at which per-execution counters saturate."""
 UNKNOWN = 0
 ACKNOWLEDGED = 1
 REFUSED = 2
@@ -73,7 +73,7 @@ class SubmitterRecord(msgspec.Struct, kw_only=True):
     outcomes: bytes
     """uint8 by execution: 0 unknown or not this one's, 1 acknowledged, 2 refused."""
     lateness_us: bytes
-    """uint32 by batch that had an instant (steady mode): how long after it it was sent."""
+    """uint32 per scheduled batch (steady mode): how late it was sent."""
     latency_us: bytes
     """uint32 per batch sent: time from request to response."""
     sent_after_due: int
@@ -101,17 +101,17 @@ def read_submitter(path: Path) -> SubmitterRecord:
 
 
 def numbers(data: bytes, kind: str) -> array[int]:
-    """The array that the bytes are of."""
+    """Decode bytes into an array."""
     values: array[int] = array(kind)
     values.frombytes(data)
     return values
 
 
 class Log:
-    """A worker's record while it works: columns that grow by the batch, whatever comes.
+    """A worker's record during the run: columns that are appended to in batches.
 
-    Nothing is counted before the load is over, since what a generator spends is missing from
-    the cluster that shares its processor.
+    Nothing is counted until the load is over, because the generator shares its CPU with the
+    cluster.
     """
 
     def __init__(self) -> None:

@@ -113,7 +113,7 @@ def node_figures(observed: Observed) -> Figures:
 
 
 def _told_twice(observed: Observed) -> dict[str, tuple[Samples, Samples]]:
-    """The metrics of the nodes that ran all through the window, before and after it."""
+    """Return the metrics before and after the window, for the nodes that ran throughout."""
     killed = {kill.node for kill in observed.kills}
     before, after = observed.metrics_before, observed.metrics_after
     return {
@@ -124,7 +124,7 @@ def _told_twice(observed: Observed) -> dict[str, tuple[Samples, Samples]]:
 
 
 def longest_stalls(told: Mapping[str, tuple[Samples, Samples]]) -> dict[str, float]:
-    """The longest hold-up of each node's event loop between two readings, in milliseconds."""
+    """Return each node's longest event loop stall between two readings, in milliseconds."""
     longest: dict[str, float] = {}
     for name, (before, after) in told.items():
         hint_ms = after.get(LONGEST_STALL, 0.0) * 1000
@@ -200,7 +200,7 @@ def rss_by_role(observed: Observed) -> Figures:
 
 
 def submitter_figures(observed: Observed) -> Figures:
-    """How well the load was generated: what of the lag may be the generators' own fault."""
+    """Return figures that show how much of the lag the generators may have caused."""
     lateness = (late for s in observed.submitters for late in numbers(s.lateness_us, "I"))
     latency = (span for s in observed.submitters for span in numbers(s.latency_us, "I"))
     return {
@@ -213,7 +213,7 @@ def submitter_figures(observed: Observed) -> Figures:
 
 
 def worker_figures(observed: Observed) -> Figures:
-    """The requests of all workers; internal errors are defects of a node, repeated like losses."""
+    """Return request counts of all workers. Internal errors are node defects, and are retried."""
     names = ("claims", "reports", "repeats", "internal_errors")
     return {name: _total(observed.workers, name) for name in names}
 
@@ -249,7 +249,7 @@ def _median(values: list[float]) -> float:
 
 
 def surroundings(observed: Observed, driver: Driver) -> Figures:
-    """Settings, versions and machine: without them a figure means nothing."""
+    """Return the settings, versions and machine needed to interpret the figures."""
     told = msgspec.structs.asdict(observed.plan)
     unused = RAW_WORKER_SETTINGS if observed.plan.client == "library" else ("concurrency",)
     omitted = ("urls", "folder", "name", *unused)

@@ -37,7 +37,7 @@ async def scale(folder: Path, options: Options, show: Show) -> tuple[Figures, Ob
 
 
 async def _weigh(driver: Driver, options: Options) -> Figures:
-    """Have the jobs pending, and tell their memory."""
+    """Create the pending jobs and report their memory use."""
     if driver.cluster is None:
         raise RunFailed("memory and restarts cannot be measured on an external cluster")
     empty, before = driver.usage(), await driver.metrics()
@@ -91,7 +91,7 @@ def _longest_stall(before: dict[str, Samples], after: dict[str, Samples]) -> flo
 
 
 async def _restart(driver: Driver, cluster: LocalCluster, name: str) -> float:
-    """One node in good order; seconds until its next process is ready."""
+    """Restart one node gracefully. Return the seconds until it is ready."""
     driver.show("Restarting a follower", 0.5)
     await cluster.stop_node(name)
     began = time.monotonic()

@@ -27,7 +27,7 @@ from timeball.client.messages import MAX_BATCH
 QUEUE = "bench"
 LATER_QUEUE = "later"
 LATER_MS = 86_400_000
-"""Other pending jobs are due from this long ahead, over as long a time."""
+"""Background jobs are due from this far ahead, spread over a period of the same length."""
 CLAIM = 500
 POLLERS = 32
 POLLERS_UNBATCHED = 128
@@ -39,7 +39,7 @@ that take 13 ms each give 4,900 a second, even on an idle cluster.
 PRELOAD_JOBS_PER_POST = 500
 PRELOAD_MIN_MS = 1_500
 PRELOAD_JOBS_PER_S = 5_000
-"""A preload is given time as if it went at this rate, which is far below what it reaches."""
+"""The rate used to budget time for preloading. It is far below the actual rate."""
 DELIVERED_PER_S = 20_000
 """A burst is observed for as long as delivery at this rate would take, or for a second."""
 HEADROOM = 1_000_000
@@ -76,8 +76,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def jobs_per_post(self) -> int:
-        """A submitter that can gather does so for a time, so it sends what comes in 10 ms; but 100
-        jobs at least."""
+        """Jobs per request. The default is 10 ms worth of jobs, but at least 100."""
         gathered = max(MIN_GATHERED, int(self.rate * GATHERED_S))
         return self.batch or min(gathered, MAX_BATCH)
 
@@ -185,7 +184,7 @@ async def fire_lag(folder: Path, options: Options, show: Show) -> tuple[Figures,
 
 
 async def peak(folder: Path, options: Options, show: Show) -> tuple[Figures, Observed]:
-    """The highest rate that is held: the figures of its run, and a line for each rate tried."""
+    """Find the highest sustained rate. Return its figures, and a line for each rate tried."""
     probes: list[Figures] = []
     broken: Counter[str] = Counter()
     kept: tuple[Figures, Observed] | None = None
@@ -246,7 +245,7 @@ async def submit(folder: Path, options: Options, show: Show) -> Figures:
 
 
 async def claim(folder: Path, options: Options, show: Show) -> Figures:
-    """Claims and completions as fast as they go, of a backlog that was due before they began."""
+    """Measure the maximum rate of claims and completions on a backlog that is already due."""
     async with Driver.opened(folder, show, urls=options.urls, limits=options.limits) as driver:
         observed = await _at_one_instant(driver, options, hold_workers_ms=1_000)
         arrivals = observed.merged.arrivals

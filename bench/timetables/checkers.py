@@ -18,7 +18,7 @@ from timeball.bench.verify.run import Run, instant_ms
 GRACE_MS = 10_000
 """A run at most this late is not coalesced. Only a longer outage may coalesce nominal times."""
 SLACK_MS = 1_000
-"""A fold begins after what was made ahead, so up to one beat of a second later than the silence."""
+"""Coalescing starts after the run planned ahead, so up to a second after the outage begins."""
 
 
 def check_accounted(run: Run) -> Finding:
@@ -138,7 +138,7 @@ def check_folded(run: Run) -> Finding:
 
 
 def _folds(ledger: Ledger) -> Iterator[tuple[int, int | None]]:
-    """The oldest of each row of missing nominal times, with the one after it that ran."""
+    """Find the start of each series of missing nominal times, and the next time that ran."""
     oldest: int | None = None
     for nominal in ledger.named:
         if nominal not in ledger.ran:

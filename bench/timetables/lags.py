@@ -10,7 +10,7 @@ from timeball.bench.verify.history import Delivered, FaultOvercome, FaultStruck
 from timeball.bench.verify.run import Run
 
 QUIET = "none"
-"""Stands for no fault in what follows."""
+"""The label for periods without a fault."""
 
 
 def lags_ms(run: Run) -> dict[str, list[float]]:

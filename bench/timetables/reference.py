@@ -16,7 +16,7 @@ from timeball.bench.verify.run import Creation, Run, instant_ms
 from timeball.client.messages import Cron, Every, ExecutionView, JobView, Schedule, TimetableView
 
 PERIODS_MS = {"each-second": 1_000, "each-minute": 60_000}
-"""The labels of timetables, each with the time from one beat to the next."""
+"""The period of each kind of schedule, by label."""
 ZONES = (
     "UTC",
     "Europe/Berlin",
@@ -35,7 +35,7 @@ _CRON = {"each-second": ("* * * * * *",), "each-minute": ("* * * * *", "0 * * * 
 
 
 def timetables(label: str, count: int, until_ms: int) -> list[Schedule]:
-    """Timetables of all forms that beat alike: cron in many zones, every third an interval."""
+    """Build equivalent schedules: cron in many zones, and every third one an interval."""
     period_ms = PERIODS_MS[label]
     crons = _CRON[label]
     return [

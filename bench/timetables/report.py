@@ -27,7 +27,7 @@ class Lag(msgspec.Struct, frozen=True, kw_only=True):
     lag: Spread | None
     """From the nominal time to the first delivery, in milliseconds."""
     silence_ms: float | None
-    """The longest time without any delivery until such a fault was overcome."""
+    """The longest time without a delivery until the cluster recovered from such a fault."""
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
@@ -38,14 +38,14 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     violations: int
     timetables: int
     nominal_times: int
-    """Those that the reference names, of all timetables."""
+    """Total nominal times of all schedules, according to the reference."""
     fired: int
     coalesced: int
     """As the cluster counts them."""
     missed: int
     strikes: int
     strikes_before: int
-    """Those just before a full second; the others fell upon one."""
+    """Faults injected just before a full second. The others were exactly on one."""
     longest_silence_ms: float
     """The longest time without any delivery, from the first one to the last."""
     lag: Spread | None

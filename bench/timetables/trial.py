@@ -25,7 +25,7 @@ from timeball.bench.verify.run import Run
 CREATED_WITHIN_MS = 5_000
 """A timetable whose only time is sooner may be created after it."""
 SETTLE_MS = 2_000
-"""From the creation of the timetables to the first strike."""
+"""Time from the creation of the schedules to the first fault."""
 
 
 class Timetables:
@@ -95,7 +95,7 @@ class TimetablesTrial:
         self._pause_s = pause_s
 
     def load(self, cluster: ProxiedCluster, folder: Path, recorder: Recorder) -> Timetables:
-        """The timetables and who works on them."""
+        """Build the schedules and their workers."""
         return Timetables(cluster, folder, recorder, self._counts, self._seconds)
 
     async def strike(self, nemesis: Nemesis) -> None:

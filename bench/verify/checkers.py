@@ -113,7 +113,7 @@ def _cancels_lost(run: Run, case: Case) -> None:
         for execution in run.executions_by_job.get(job_id, []):
             for attempt in execution.attempts:
                 if attempt.outcome == "released" and attempt.token not in delivered:
-                    continue  # leased ahead of its due time, and given back by then
+                    continue  # leased ahead of its due time, and released by then
                 if instant_ms(attempt.claimed_at) * 1000 > cancel.at_us:
                     case.violated(
                         execution.execution_id,

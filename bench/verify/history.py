@@ -48,7 +48,7 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, tag_field="event"):
 
 
 class CreateSent(Event, frozen=True, kw_only=True, tag="create_sent"):
-    """A client is about to ask for `jobs` new jobs under one request id."""
+    """A client is about to request `jobs` new jobs under one request id."""
 
     request_id: str
     jobs: int = 1
@@ -137,7 +137,7 @@ class ProcessSignalled(Event, frozen=True, kw_only=True, tag="process_signalled"
 
 
 class LeaderObserved(Event, frozen=True, kw_only=True, tag="leader_observed"):
-    """A node said that it leads and serves."""
+    """A node reported that it is the active leader."""
 
     leader: str
     term: int
@@ -150,7 +150,7 @@ class FaultStruck(Event, frozen=True, kw_only=True, tag="fault_struck"):
     """Counts the faults of a run from 1; the events of one fault share it."""
     kind: str
     targets: list[str]
-    """The nodes that it is about."""
+    """The nodes that the fault targets."""
     leader: str | None
     """The active leader just before the fault."""
 
@@ -256,7 +256,7 @@ class Recorder:
             raise OSError(f"only {written} of {len(line)} bytes of history were written")
 
     def close(self) -> None:
-        """Close the file; the recorder is of no further use."""
+        """Close the file. The recorder cannot be used afterwards."""
         os.close(self._file)
 
     def __enter__(self) -> Self:

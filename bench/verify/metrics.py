@@ -115,7 +115,7 @@ def _ms(span_us: int) -> float:
 
 
 def leader_kills(run: Run) -> list[ProcessSignalled]:
-    """Every SIGKILL of a node that led."""
+    """Return every SIGKILL of a leader."""
     return [s for s in run.of(ProcessSignalled) if s.signal == "kill" and s.led]
 
 
@@ -195,7 +195,7 @@ def _duplicates(run: Run) -> int:
 
 
 def _dead(run: Run) -> set[str]:
-    """Executions that were dead at some time: they are, or they were replayed."""
+    """Find executions that were ever dead: those still dead, and those replayed."""
     return {view.execution_id for view in run.final.executions if view.state == "dead"} | {
         replay.execution_id for replay in run.of(ReplayAcknowledged) if replay.status == "replayed"
     }

@@ -37,7 +37,7 @@ def instant_ms(text: str) -> int:
 
 
 class Creation(msgspec.Struct, frozen=True):
-    """How a job came to be, as its creator saw it: between `sent_us` and `acked_us`."""
+    """A job's creation as its client saw it: between `sent_us` and `acked_us`."""
 
     job_id: str
     label: str
@@ -84,7 +84,7 @@ class Run:
 
     @cached_property
     def cancels(self) -> dict[str, CancelAcknowledged]:
-        """The first acknowledged cancel of each job that one had an effect on."""
+        """The first acknowledged, effective cancel of each job."""
         cancels: dict[str, CancelAcknowledged] = {}
         for ack in self.of(CancelAcknowledged):
             if ack.status != "finished":

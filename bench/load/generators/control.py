@@ -24,11 +24,11 @@ Generate = Callable[[Plan, int, "Control"], Coroutine[Any, Any, None]]
 
 
 class DriverGone(Exception):
-    """The driver ended without a word."""
+    """The driver exited without sending a stop command."""
 
 
 class Control:
-    """A generator's end of the conversation."""
+    """A generator's end of the control channel."""
 
     def __init__(self, reader: asyncio.StreamReader) -> None:
         self._reader = reader
@@ -44,7 +44,7 @@ class Control:
         return cls(reader)
 
     async def ready(self) -> int:
-        """Say that everything is prepared; the start in epoch milliseconds."""
+        """Signal readiness, and return the start time in epoch milliseconds."""
         self._tell("ready")
         words = await self._hear()
         assert words[0] == "go", words
@@ -57,7 +57,7 @@ class Control:
         await self._listening
 
     async def report(self, count: Callable[[], int]) -> None:
-        """Tell the count again and again, until cancelled."""
+        """Report the count periodically until cancelled."""
         while True:
             self._tell(f"progress {count()}")
             await asyncio.sleep(PROGRESS_S)
@@ -90,8 +90,8 @@ class Control:
 
 def run_generator(generate: Generate) -> None:
     """Run a raw generator process, given its plan's file and its number as arguments."""
-    # A pause of the generator's own collector would be measured as the cluster's lag; what
-    # it makes has no cycles, and the process is short-lived.
+    # A garbage collection pause in the generator would be measured as cluster lag. It creates no
+    # reference cycles, and the process is short-lived.
     gc.disable()
     uvloop.run(_main(generate))
 
@@ -107,7 +107,7 @@ async def _main(generate: Generate) -> None:
 
 
 async def until_broken(generating: Coroutine[Any, Any, None]) -> None:
-    """Generate; what goes wrong in a callback of the loop ends it, too, instead of being logged."""
+    """Run the generator. An exception in a loop callback ends it instead of being logged."""
     broken: list[BaseException] = []
     main = asyncio.current_task()
     assert main is not None

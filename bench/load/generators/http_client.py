@@ -279,7 +279,7 @@ class LeaderConnection:
             self._connection.close()
 
     def drop_if_stuck(self, now: float) -> None:
-        """Give a connection up whose request has gone unanswered for too long."""
+        """Close a connection whose request has had no response for too long."""
         stuck = self._sent_at is not None and now - self._sent_at > STUCK_S
         if stuck and self._connection is not None:
             self._connection.close()
@@ -325,7 +325,7 @@ class LeaderConnection:
 
 @contextlib.asynccontextmanager
 async def watching(lines: Sequence[LeaderConnection]) -> AsyncIterator[None]:
-    """Drop stuck connections of these lines meanwhile, and close all in the end."""
+    """Drop stuck connections while the block runs, and close all of them afterwards."""
     loop = asyncio.get_running_loop()
 
     async def watch() -> None:

@@ -64,7 +64,7 @@ _answer = msgspec.msgpack.Decoder(_Answer)
 
 
 class Jobs:
-    """Writes jobs: one is encoded, and for each other only what differs is replaced."""
+    """Encodes jobs quickly by substituting the varying fields into one encoded template."""
 
     def __init__(self, plan: Plan) -> None:
         digits = f"{NUMBER_SAMPLE:0{NUMBER_DIGITS}d}"
@@ -133,7 +133,7 @@ class Submitter(Submissions):
         sent_ns: int,
     ) -> None:
         def answered(status: int, answer: bytes) -> None:
-            if status == UNAVAILABLE and not self._steady:  # nothing hurries, and all must exist
+            if status == UNAVAILABLE and not self._steady:  # no deadline, and every job must exist
                 self._call_later(BUSY_PAUSE_S, lambda: self._send(line, numbers, request, sent_ns))
                 return
             self._free.append(line)

@@ -31,7 +31,7 @@ REQUEST_DIGITS = 10
 BUSY_PAUSE_S = 0.05
 """Delay before retrying a request that was rejected for overload."""
 FINISH_S = 10.0
-"""How long the last completions may take after the word to stop."""
+"""How long the last completions may take after the stop signal."""
 
 
 class _Delivery(msgspec.Struct, frozen=True, gc=False):
@@ -112,7 +112,7 @@ class LoadWorker:
         self._finished = asyncio.Event()
 
     def poll(self, line: LeaderConnection) -> None:
-        """Claim on this line, again and again until `finish`."""
+        """Claim repeatedly on this connection until `finish`."""
 
         def claim() -> None:
             if self._stopping:
@@ -156,7 +156,7 @@ class LoadWorker:
         self._successes += [_Success(e.execution_id, e.token) for e in executions]
 
     def _report(self) -> None:
-        """Complete what was gathered, as far as reporters are free; others go on when they are."""
+        """Send gathered completions on the free reporters. Busy ones continue when they finish."""
         self._write_down()
         most = self._plan.completions_per_post
         self._gathering = False
@@ -189,7 +189,7 @@ class LoadWorker:
 
 
 async def work(plan: Plan, number: int, control: Control) -> None:
-    """Work from the driver's word to its word."""
+    """Work from the driver's start signal to its stop signal."""
     leaders = Leaders(plan.urls)
     pollers = [LeaderConnection(leaders) for _ in range(plan.pollers)]
     reporters = [LeaderConnection(leaders) for _ in range(plan.reporters)]
