@@ -21,7 +21,7 @@ from timeball.cluster.dev.local_cluster import NodeFailed
     type=click.IntRange(min=1, max=5_000_000),
     default=100_000,
     show_default=True,
-    help="Number of pending jobs. A million need about 5 GB of memory.",
+    help="Number of pending jobs. Each of the five new nodes holds them all in memory.",
 )
 def restore(jobs: int) -> None:
     """Back up three nodes under load, restore the backup to five, and check every job.
