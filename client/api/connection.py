@@ -117,7 +117,7 @@ def _check_url(base: str) -> None:
     except ValueError:
         raise ValueError(f"the URL {shown!r} has an invalid host or port") from None
     if not host or url.scheme not in ("http", "https"):
-        raise ValueError(f"not an http or https URL: {shown!r}; write it as {DEFAULT_URLS[0]}")
+        raise ValueError(f"not an http or https URL: {shown!r}; start it with http:// or https://")
     if url.query_string or url.fragment:
         raise ValueError(f"a node URL must not have a query or a fragment: {shown!r}")
 

@@ -180,4 +180,4 @@ def _text(view: ClusterView, counts: dict[str, QueueDetails]) -> str:
             for queue in shown
         ],
     )
-    return f"{head}\n\n{nodes}\n\n{queues}"
+    return f"{head}\n\n{nodes}" + (f"\n\n{queues}" if shown else "")
