@@ -115,7 +115,7 @@ class Copy:
         return Run(process.returncode, frozenset(failed), said, self._stale_names_in(said))
 
     def _stale_names_in(self, output: str) -> list[str]:
-        failures = rf"^(?:FAILED|ERROR) .*? - ((?:{broken_patch.NAMES}):.*)"
+        failures = rf"^(?:(?:FAILED|ERROR) .*? - |E +)((?:{broken_patch.NAMES}):.*)"
         reported = self._stale_names.read_text("utf-8").splitlines()
         return [*reported, *re.findall(failures, output, re.MULTILINE)]
 

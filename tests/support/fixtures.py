@@ -159,10 +159,11 @@ def absent(kind):
     return Absent()
 
 
-@pytest.fixture
-def services_with():
-    """Makes the services of a node that has the given parts, and no others; `decide` stands for
-    its log: what it returns or raises is the verdict on an operation."""
+def make_services(decide=None, **parts):
+    """Return the services of a node that has only the given parts.
+
+    `decide` replaces its log: it returns or raises the result of each proposed operation.
+    """
     nothing = {
         field.name: None
         for field in dataclasses.fields(Services)
@@ -174,18 +175,20 @@ def services_with():
         "openapi_document": b"",
     }
 
-    def make(decide=None, **parts):
-        def propose(operation):
-            verdict = Promise()
-            try:
-                verdict.set_result(decide(operation))
-            except ConsensusError as error:
-                verdict.set_exception(error)
-            return verdict
+    def propose(operation):
+        result = Promise()
+        try:
+            result.set_result(decide(operation))
+        except ConsensusError as error:
+            result.set_exception(error)
+        return result
 
-        return Services(**nothing | {"propose": propose} | parts)
+    return Services(**nothing | {"propose": propose} | parts)
 
-    return make
+
+@pytest.fixture
+def services_with():
+    return make_services
 
 
 def call_handler(services, request):

@@ -122,14 +122,14 @@ def _no_barrier() -> list[Patch]:
 
 def _stale_tokens_count() -> list[Patch]:
     """A completion counts whoever holds the execution by now."""
-    judge = leases._judge
+    judge = leases._check_report
 
     def lenient(store: Any, execution: Any, token: int, reported: Any) -> ItemResult:
         verdict = judge(store, execution, token, reported)
         stale = verdict is ItemResult.STALE and execution.state not in TERMINAL
         return ItemResult.ACCEPTED if stale else verdict
 
-    return [(leases, "_judge", lenient)]
+    return [(leases, "_check_report", lenient)]
 
 
 def _early_answers() -> list[Patch]:

@@ -127,8 +127,8 @@ class Served:
         )
         self._writers: list[asyncio.StreamWriter] = []
 
-    async def connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        reader, writer = await asyncio.open_connection(LOOPBACK, self.port)
+    async def connect(self, source=LOOPBACK) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        reader, writer = await asyncio.open_connection(LOOPBACK, self.port, local_addr=(source, 0))
         self._writers.append(writer)
         return reader, writer
 
@@ -685,7 +685,7 @@ async def test_http_03_a_burst_of_connections_is_taken_up_in_few_turns(served: S
 async def test_http_03_connections_are_bounded_for_each_peer(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Who holds many idle ones has no more of them; others are served, and so is he by those."""
+    """A peer at its limit gets no new connection; its open ones and other peers are served."""
     monkeypatch.setattr(served.server, "_max_per_peer", 3)
     held = [await served.connect() for _ in range(3)]
     other, writer = await served.connect()
@@ -694,14 +694,9 @@ async def test_http_03_connections_are_bounded_for_each_peer(
     assert b"too many connections from 127.0.0.1" in body
     assert await asyncio.wait_for(other.read(), LIMIT_S) == b""
     writer.close()
-    monkeypatch.setattr(
-        connection_module, "peer_key", lambda name: "another" if name else "without a name"
-    )
-    reader, writer = await served.connect()
+    reader, writer = await served.connect(source="127.0.0.2")
     writer.write(get("/ok"))
     assert (await answer(reader))[0] == 200
-    monkeypatch.undo()
-    monkeypatch.setattr(served.server, "_max_per_peer", 3)
     for _, writer in held:
         writer.write(get("/ok"))
     for reader, writer in held:

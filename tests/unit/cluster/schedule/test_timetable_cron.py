@@ -233,7 +233,7 @@ def test_the_search_for_a_rare_date_leaps(monkeypatch: pytest.MonkeyPatch) -> No
         looks.append(instant_s)
         return look(zone, instant_s)
 
-    monkeypatch.setattr(Zone, "stretch", count)
+    monkeypatch.setattr(Zone, "period", count)
     leap_sundays = cron("0 9 29 2 */7", "Europe/Berlin")
     assert first_after(leap_sundays, ms("2026-01-01T00:00")) == ms("2032-02-29T08:00")
     assert len(looks) <= 3

@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from support.fixtures import make_services
 from timeball.client.messages import EventType
 from timeball.cluster.api.app import ApiApplication, GroupAccess
 from timeball.cluster.api.encoding.event_names import TYPES
@@ -50,9 +51,8 @@ class Stage:
             return applied
 
         log.machine.apply = applying
-        services: Any = SimpleNamespace(
+        services = make_services(
             replica=Replica(log),
-            applied_index=7,
             history=self.history,
             settings=SimpleNamespace(process=SimpleNamespace(event_streams=streams)),
         )

@@ -50,13 +50,15 @@ def example(kind: inspect.Type) -> Any:
         return first.ge or 0
     if isinstance(first, inspect.LiteralType):
         return first.values[0]
+    if isinstance(first, inspect.StrType) and first.pattern:
+        return "name"
     return "2030-01-01T00:00:00Z"
 
 
 def slots(kind: inspect.Type) -> Iterator[tuple[Any, inspect.IntType, bool]]:
     """Documents with a slot for one integer: its type, and whether it may be null.
 
-    Fields that take text too are instants: they are read by another hand (TIMR-01).
+    Fields that take text too are instants: a different parser reads them.
     """
     kinds = alternatives(kind)
     if any(isinstance(inner, inspect.StrType) for inner in kinds):
