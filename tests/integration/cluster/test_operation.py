@@ -28,6 +28,7 @@ from timeball.cluster.raft.storage.memory_log import Entry
 from timeball.cluster.raft.storage.metadata import cluster_id
 from timeball.cluster.raft.storage.storage import Storage
 from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 from timeball.cluster.state.schema.operations import RaiseLevel, encode_entry
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -386,7 +387,7 @@ async def test_oper_03_a_node_that_is_too_old_for_its_data_ends_with_code_4_and_
     for _ in range(2):  # at the entry in the journal, each time
         code, output = await run_to_its_end(one)
         assert code == 4, output
-        line = "raises the cluster to feature level 3; this release supports level 2"
+        line = f"feature level {SUPPORTED_LEVEL + 1}; this release supports level {SUPPORTED_LEVEL}"
         assert line in output.splitlines()[-1], output
         assert "Traceback" not in output
 
@@ -398,7 +399,7 @@ def raise_level_on(one: LocalCluster) -> None:
     storage = Storage(RealDisk(), one.settings.data_dir(node.name), settings)
     storage.open(cluster_id(settings.cluster, members), node.name, StateMachine())
     log = storage.log
-    entry = encode_entry(0, [RaiseLevel(2, 3)])
+    entry = encode_entry(0, [RaiseLevel(SUPPORTED_LEVEL, SUPPORTED_LEVEL + 1)])
     storage.append(Entry(entry, log.last_index + 1, log.last_term))
     storage.journal.write(storage.journal.batch())
     storage.close()
