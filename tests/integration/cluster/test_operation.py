@@ -382,6 +382,8 @@ async def test_oper_03_a_node_that_is_too_old_for_its_data_ends_with_code_4_and_
     """A newer release has raised the level on this disk; then the old one is started again."""
     one = LocalCluster.in_directory(tmp_path, names=("solo",))
     async with one:
+        while (await one.view("solo")).feature_level < SUPPORTED_LEVEL:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
         assert await one.stop_node("solo") == 0
     raise_level_on(one)
     for _ in range(2):  # at the entry in the journal, each time
