@@ -121,7 +121,7 @@ class RoundRunner:
             nemesis = Nemesis(cluster, nodes, recorder, self._tell)
             try:
                 await load.start()
-                await self._rage(nemesis, load)
+                await self._inject_faults(nemesis, load)
                 await self._settle(nodes)
                 await load.end()
                 final = await final_answers(client, nodes, len(urls), recorder.clock_us(), AGREE_S)
@@ -129,7 +129,7 @@ class RoundRunner:
                 stuck = str(error)
         return self._judge(number, load.histories, final, stuck, wall_clock_us() - began)
 
-    async def _rage(self, nemesis: Nemesis, load: Load) -> None:
+    async def _inject_faults(self, nemesis: Nemesis, load: Load) -> None:
         """Inject faults while the load runs, then stop the load gracefully."""
         stop = asyncio.Event()
         async with AsyncExitStack() as stack:

@@ -28,7 +28,7 @@ QUEUE = "hangups"
 WAIT_MS = 30_000
 LEASE_MS = 600_000
 """Longer than any run, so an unreleased lease cannot expire before it is detected."""
-MOST = 3
+MAX_EXECUTIONS = 3
 """Maximum executions per claim."""
 SPREAD_S = 1.0
 """The period over which a wave's pollers arrive evenly. The next wave follows at once."""
@@ -57,9 +57,11 @@ class HangupPollers:
 
     async def wave(self, name: str, count: int) -> None:
         """Run one wave of pollers with a common name prefix, until all have disconnected."""
-        await asyncio.gather(*(self._haunt(name, place, count) for place in range(count)))
+        await asyncio.gather(
+            *(self._poll_and_hang_up(name, place, count) for place in range(count))
+        )
 
-    async def _haunt(self, name: str, place: int, count: int) -> None:
+    async def _poll_and_hang_up(self, name: str, place: int, count: int) -> None:
         worker = f"{name}-{place}"
         address = self._addresses[place % len(self._addresses)]
         manner = MANNERS[place // len(self._addresses) % len(MANNERS)]
@@ -91,7 +93,7 @@ def _claim(address: Address, worker: str) -> bytes:
         {
             "queue": QUEUE,
             "worker": worker,
-            "max_executions": MOST,
+            "max_executions": MAX_EXECUTIONS,
             "wait_ms": WAIT_MS,
             "lease_ms": LEASE_MS,
         }

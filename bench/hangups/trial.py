@@ -132,19 +132,19 @@ class Trial:
             )
             client = await stack.enter_async_context(Client(cluster.urls))
             session = await stack.enter_async_context(aiohttp.ClientSession())
-            ghosts = HangupPollers([node.http for node in cluster.settings.nodes], seed=0)
+            pollers = HangupPollers([node.http for node in cluster.settings.nodes], seed=0)
             leader = cluster.url(await cluster.leader())
             before = await scrape(session, leader)
-            await self._haunt(cluster, client, ghosts)
+            await self._run_waves(cluster, client, pollers)
             await cluster.caught_up()  # a node that is behind would still show leases
             after = await scrape(session, leader)
             at_end = [await scrape(session, url) for url in cluster.urls]
         return Report(
             pollers=self._pollers,
             waves=self._waves,
-            hung_up=dict(ghosts.hung_up),
-            refused=ghosts.refused,
-            overslept=len(ghosts.overslept),
+            hung_up=dict(pollers.hung_up),
+            refused=pollers.refused,
+            overslept=len(pollers.overslept),
             created=self._created,
             completed=len(self._done),
             given_back=_grown("timeball_released_total", before, after),
@@ -156,7 +156,9 @@ class Trial:
             rss_mb={name: self._memory(samples) for name, samples in self._rss.items()},
         )
 
-    async def _haunt(self, cluster: LocalCluster, client: Client, ghosts: HangupPollers) -> None:
+    async def _run_waves(
+        self, cluster: LocalCluster, client: Client, pollers: HangupPollers
+    ) -> None:
         """Run all waves, with their jobs and workers, until the last job ends."""
         stop = asyncio.Event()
         async with asyncio.TaskGroup() as group:
@@ -165,20 +167,20 @@ class Trial:
                 group.create_task(self._work(client, f"living-{number}", stop, creating))
             async with asyncio.TaskGroup() as waves:
                 for wave in range(self._waves):
-                    waves.create_task(self._wave(client, ghosts, f"ghost-{wave}"))
+                    waves.create_task(self._wave(client, pollers, f"ghost-{wave}"))
                     await asyncio.sleep(WAVE_S)
                     self._weigh(cluster)
                     self._tell(f"Wave {wave + 1}: {len(self._done)} of {self._created} jobs done")
             stop.set()
             await asyncio.sleep(AFTER_S)
             held = await _held_by(client, "ghost-")  # leases left after their wave
-            await client.release([hold for worker, hold in held if worker in ghosts.overslept])
+            await client.release([hold for worker, hold in held if worker in pollers.overslept])
 
-    async def _wave(self, client: Client, ghosts: HangupPollers, name: str) -> None:
-        await ghosts.wave(name, self._pollers)
+    async def _wave(self, client: Client, pollers: HangupPollers, name: str) -> None:
+        await pollers.wave(name, self._pollers)
         await asyncio.sleep(AFTER_S)
         held = await _held_by(client, f"{name}-")
-        slow = [hold for worker, hold in held if worker in ghosts.overslept]
+        slow = [hold for worker, hold in held if worker in pollers.overslept]
         self._left[name] = len(held) - len(slow)
         await client.release(slow)
 

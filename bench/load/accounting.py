@@ -18,7 +18,7 @@ import msgspec
 from timeball.bench.load.plan import Plan
 from timeball.bench.load.records import (
     ACKNOWLEDGED,
-    MOST,
+    MAX_COUNT,
     NEVER,
     REFUSED,
     UNKNOWN,
@@ -106,7 +106,7 @@ def merge(
     accepts = bytearray(plan.total)
     for worker in workers:
         for number in numbers(worker.accepted, "I"):
-            accepts[number] = min(accepts[number] + 1, MOST)
+            accepts[number] = min(accepts[number] + 1, MAX_COUNT)
     account = _account(plan, workers, submitters, deliveries, accepts)
     return Merged(
         account=account,

@@ -16,7 +16,7 @@ import msgspec
 
 NEVER = 0xFFFF_FFFF
 """In an array of lags: not delivered."""
-MOST = 255
+MAX_COUNT = 255
 """The value at which per-execution counters saturate."""
 UNKNOWN = 0
 ACKNOWLEDGED = 1

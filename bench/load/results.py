@@ -112,7 +112,7 @@ def node_figures(observed: Observed) -> Figures:
     }
 
 
-def _told_twice(observed: Observed) -> dict[str, tuple[Samples, Samples]]:
+def _sampled_twice(observed: Observed) -> dict[str, tuple[Samples, Samples]]:
     """Return the metrics before and after the window, for the nodes that ran throughout."""
     killed = {kill.node for kill in observed.kills}
     before, after = observed.metrics_before, observed.metrics_after
@@ -136,7 +136,7 @@ def longest_stalls(told: Mapping[str, tuple[Samples, Samples]]) -> dict[str, flo
 
 def stall_figures(observed: Observed) -> Figures:
     """Return the longest event loop stall in the window and its node; null if none reported."""
-    told = _told_twice(observed)
+    told = _sampled_twice(observed)
     longest = longest_stalls(told)
     over = sum(Buckets(LOOP_STALL, *told[name]).above(STALL_GOAL_S) for name in longest)
     worst = max(longest, key=longest.__getitem__, default=None)
@@ -155,7 +155,7 @@ def stall_figures(observed: Observed) -> Figures:
 def snapshot_figures(observed: Observed) -> Figures:
     """The snapshots that were completed in the window, of all nodes, and how long one took."""
     taken, seconds = 0, 0.0
-    for before, after in _told_twice(observed).values():
+    for before, after in _sampled_twice(observed).values():
         mine = int(after.get(SNAPSHOTS, 0) - before.get(SNAPSHOTS, 0))
         taken += mine
         if mine:

@@ -18,13 +18,13 @@ from timeball.cluster.dispatch.claims.matcher import ClaimMatcher
 from timeball.cluster.dispatch.claims.queue_limits import QueueLimits
 from timeball.cluster.dispatch.claims.ready import ReadyWork
 from timeball.cluster.dispatch.config import DispatchSettings
-from timeball.cluster.dispatch.expirer import Expirer
 from timeball.cluster.dispatch.hooks import SchedulerHooks
 from timeball.cluster.dispatch.interfaces import Commit, Instruments
 from timeball.cluster.dispatch.lag import count_by_lag
 from timeball.cluster.dispatch.leases.tracker import HELD, LeaseTracker
 from timeball.cluster.dispatch.recurring.catchup import is_undecided
 from timeball.cluster.dispatch.recurring.planner import Planner
+from timeball.cluster.dispatch.unclaimed_expiry import Expirer
 from timeball.cluster.runtime.timers import Handle, Timers
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.overlap import waits

@@ -29,7 +29,7 @@ def validate_rule(rule: Every | Cron | At) -> None:
         parse(rule.expression)
         zone(rule.time_zone)
     elif isinstance(rule, Every):
-        _within("interval_ms", rule.interval_ms, MIN_INTERVAL_MS, MAX_INTERVAL_MS)
+        require_range("interval_ms", rule.interval_ms, MIN_INTERVAL_MS, MAX_INTERVAL_MS)
         if not 0 <= rule.anchor_ms <= LAST_INSTANT_MS:
             raise TimetableError("anchor", f"expected a time {_RANGE}")
     else:
@@ -84,7 +84,8 @@ def count_between(rule: Every | Cron | At, after_ms: int, to_ms: int) -> int:
 _RANGE: Final = "from 1970 to the end of the year 9990"
 
 
-def _within(field: str, value: int, low: int, high: int) -> None:
+def require_range(field: str, value: int, low: int, high: int) -> None:
+    """Raise TimetableError unless the value of `field` is from `low` to `high`."""
     if not low <= value <= high:
         raise TimetableError(field, f"expected {low} to {high}")
 

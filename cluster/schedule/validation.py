@@ -6,7 +6,7 @@ from typing import Final
 
 from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.exclusions import validate_exclusion
-from timeball.cluster.schedule.rules import LAST_INSTANT_MS, validate_rule
+from timeball.cluster.schedule.rules import LAST_INSTANT_MS, require_range, validate_rule
 from timeball.cluster.state.schema.definitions import OVERLAPS, Timetable
 
 MAX_RULES: Final = 16
@@ -52,19 +52,14 @@ def _validate_bounds(timetable: Timetable) -> None:
         raise TimetableError("until", "expected a time from 1970 to the end of the year 9999")
     if 0 < timetable.until_ms < timetable.start_ms:
         raise TimetableError("until", "must not be earlier than start")
-    _within("max_runs", timetable.max_runs, 0, MAX_RUNS)
-    _within("jitter_ms", timetable.jitter_ms, 0, MAX_JITTER_MS)
+    require_range("max_runs", timetable.max_runs, 0, MAX_RUNS)
+    require_range("jitter_ms", timetable.jitter_ms, 0, MAX_JITTER_MS)
 
 
 def _validate_policies(timetable: Timetable) -> None:
     if timetable.catch_up not in CATCH_UP_RULES:
         raise TimetableError("catch_up", f"expected one of {', '.join(CATCH_UP_RULES)}")
-    _within("catch_up_window_ms", timetable.catch_up_window_ms, 0, MAX_CATCH_UP_WINDOW_MS)
-    _within("catch_up_limit", timetable.catch_up_limit, 1, MAX_CATCH_UP_LIMIT)
+    require_range("catch_up_window_ms", timetable.catch_up_window_ms, 0, MAX_CATCH_UP_WINDOW_MS)
+    require_range("catch_up_limit", timetable.catch_up_limit, 1, MAX_CATCH_UP_LIMIT)
     if timetable.overlap not in OVERLAPS:
         raise TimetableError("overlap", f"expected one of {', '.join(OVERLAPS)}")
-
-
-def _within(field: str, value: int, low: int, high: int) -> None:
-    if not low <= value <= high:
-        raise TimetableError(field, f"expected {low} to {high}")

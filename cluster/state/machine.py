@@ -20,7 +20,6 @@ from timeball.cluster.state.apply import (
     audit,
     catchup_budget,
     dead_letters,
-    expiry,
     job_updates,
     jobs,
     leases,
@@ -28,6 +27,7 @@ from timeball.cluster.state.apply import (
     receipts,
     rewind,
     timetables,
+    unclaimed_expiry,
     workers,
 )
 from timeball.cluster.state.apply.retention import trim
@@ -157,7 +157,7 @@ _RULES: Final[dict[type, Callable[[Store, Any], object]]] = {
     ParkTimetables: timetables.park_timetables,
     PurgeDead: dead_letters.purge_dead,
     ConfigureQueue: queues.configure_queue,
-    SkipExpired: expiry.skip_expired,
+    SkipExpired: unclaimed_expiry.skip_expired,
     InstructWorker: workers.instruct_worker,
     RewindLogTime: rewind.rewind_log_time,
     Idempotent: _apply_once,

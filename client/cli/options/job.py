@@ -28,7 +28,7 @@ _OPTIONS = (
         "tags",
         multiple=True,
         metavar="TAG",
-        help="Label to filter job and execution lists by. Repeatable.",
+        help="Attach this label to the job, so that lists can be filtered by it. Repeatable.",
     ),
     click.option(
         "--expires-at",

@@ -215,10 +215,10 @@ async def test_expiries_are_batched(world):
     for _ in range(3):
         await world.claim(n=1_000)
     await world.pass_ms(11_500)
-    expirer = [op for entry in world.commit.entries for op in entry if isinstance(op, Expire)]
-    assert sum(len(op.holds) for op in expirer) == 3_000
-    assert max(len(op.holds) for op in expirer) <= 1_000
-    assert len(expirer) <= 5
+    expiries = [op for entry in world.commit.entries for op in entry if isinstance(op, Expire)]
+    assert sum(len(op.holds) for op in expiries) == 3_000
+    assert max(len(op.holds) for op in expiries) <= 1_000
+    assert len(expiries) <= 5
     assert world.dispatcher.live_leases == 0
 
 
