@@ -1028,7 +1028,7 @@ async def test_f12_a_verdict_is_of_the_own_entry_and_of_the_own_term():
     others = Applied(["another's verdict"])
     bench.replica.observer.on_applied(9, bench.replica.term, b"another's", others)
     assert not mine.done(), "that was another entry"
-    with pytest.raises(AssertionError, match="another leader's entry"):
+    with pytest.raises(AssertionError, match="another leader overwrote"):
         bench.replica.observer.on_applied(1, bench.replica.term + 1, b"another's", others)
     assert not mine.done(), "that was another leader's: the engine halts on it"
 

@@ -241,9 +241,9 @@ def test_the_log_finds_the_bounds_of_a_term(terms: list[int], index: int, floor:
 
 def test_the_log_refuses_gaps_and_falling_terms():
     log = log_of([1, 3])
-    with pytest.raises(AssertionError, match="follow"):
+    with pytest.raises(AssertionError, match="consecutive"):
         log.append(Entry(b"", 4, 3))
-    with pytest.raises(AssertionError, match="never fall"):
+    with pytest.raises(AssertionError, match="term"):
         log.append(Entry(b"", 3, 2))
 
 

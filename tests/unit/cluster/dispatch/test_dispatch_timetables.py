@@ -414,7 +414,7 @@ async def test_a_step_that_the_state_refuses_parks_the_job_instead_of_looping(wo
     monkeypatch.setattr(catchup, "plan", backwards)
     await world.pass_ms(3_500)
     assert world.seen.parked == [job.id]
-    assert "refused" in job.recurrence.parked
+    assert "rejected" in job.recurrence.parked
     assert len(advances(world)) == 1
 
 
