@@ -13,7 +13,8 @@ from typing import Final
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.sizes import kept_bytes
 from timeball.cluster.state.schema.limits import INSTRUCTION_KEPT_MS, TRIM_STEP
-from timeball.cluster.state.store import EndedJob, Store
+from timeball.cluster.state.store import Store
+from timeball.cluster.state.store_records import EndedJob
 
 RETENTION: Final = "retention"
 """The event reason for a dead execution that retention removed."""

@@ -31,7 +31,8 @@ from timeball.cluster.state.model.timetable_history import outcome_of
 from timeball.cluster.state.schema.definitions import At, Cron, Every
 from timeball.cluster.state.schema.limits import HISTORY_KEPT
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
-from timeball.cluster.state.store import EndedJob, Store
+from timeball.cluster.state.store import Store
+from timeball.cluster.state.store_records import EndedJob
 
 _ANCHOR_SLACK_MS: Final = 10_000
 """A default anchor is read from the leader's clock at most this long before its entry."""

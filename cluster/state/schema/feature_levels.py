@@ -16,5 +16,6 @@ FIRST_LEVEL: Final = 1
 SECOND_LEVEL: Final = 2
 """Code that is new at this level checks `level >= SECOND_LEVEL` and otherwise works as before."""
 THIRD_LEVEL: Final = 3
-SUPPORTED_LEVEL: Final = THIRD_LEVEL
+FOURTH_LEVEL: Final = 4
+SUPPORTED_LEVEL: Final = FOURTH_LEVEL
 """The highest level that this release supports."""

@@ -58,7 +58,8 @@ from timeball.cluster.state.snapshot.format import (
     RecurrenceRecord,
     sections_at,
 )
-from timeball.cluster.state.store import NO_EXECUTIONS, ChangeListener, EndedJob, Store
+from timeball.cluster.state.store import NO_EXECUTIONS, Store
+from timeball.cluster.state.store_records import ChangeListener, EndedJob
 
 RECORDS_PER_CHUNK = 250
 BYTES_PER_CHUNK = 262_144

@@ -78,7 +78,7 @@ from timeball.wheel import TimeBuckets
 
 HERE = Path(__file__).parent
 EPOCH_MS = 1_764_480_000_000
-RELEASED_LEVEL = 2
+RELEASED_LEVEL = 3
 """The highest feature level that has been released."""
 ENTRIES = 800
 UPGRADE_AT = 100

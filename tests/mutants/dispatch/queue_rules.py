@@ -9,7 +9,7 @@ DUTY = "cluster/dispatch/scheduler.py"
 JOBS = "cluster/state/apply/jobs.py"
 LEASES = "cluster/state/apply/leases.py"
 QUEUES = "cluster/state/apply/queues.py"
-RESTORE = "cluster/state/snapshot/loader.py"
+RESTORE = "cluster/state/snapshot/job_loader.py"
 STORE = "cluster/state/store.py"
 
 RANDOM = "test_no_more_than_the_settings_allow_and_no_wake_up_lost"
@@ -76,7 +76,7 @@ LIMITS = (
     Mutant(
         "restored-leases-have-no-key",
         "A state from a snapshot has the counts of the one that it is a copy of.",
-        f"{RESTORE}::SnapshotLoader._index",
+        f"{RESTORE}::JobLoader._index",
         "count_key(counts, execution.job, 1)",
         "pass",
         ["test_counts_are_those_of_a_state_that_was_restored"],

@@ -50,7 +50,7 @@ RULES = (
     Mutant(
         "restart-frees-held-keys",
         "A restored state holds the keys of jobs that have not ended.",
-        "cluster/state/snapshot/loader.py::SnapshotLoader._hold_key",
+        "cluster/state/snapshot/job_loader.py::JobLoader._hold_key",
         "keys.hold(record)",
         "pass",
         ["test_a_key_holds_until_its_job_has_ended_and_is_free_at_once"],

@@ -6,6 +6,7 @@ JOBS = "cluster/state/apply/jobs.py"
 LEASES = "cluster/state/apply/leases.py"
 MACHINE = "cluster/state/machine.py"
 STORE = "cluster/state/store.py"
+RECORDS = "cluster/state/store_records.py"
 KEYS = "cluster/state/indexes/idempotency_keys.py"
 
 REPORTS = (
@@ -143,7 +144,7 @@ GRANTS = (
     Mutant(
         "tokens-repeat-within-an-entry",
         "Every grant of an entry has a number of its own.",
-        f"{STORE}::Store.number_tokens",
+        f"{RECORDS}::StoreRecords.number_tokens",
         "self._next_token += count",
         "pass",
         ["test_tokens_are_numbered_over_the_whole_entry"],
@@ -151,7 +152,7 @@ GRANTS = (
     Mutant(
         "tokens-overlap-between-entries",
         "Tokens rise with the log: the numbers of an entry end where the next one's begin.",
-        f"{STORE}::Store.begin_entry",
+        f"{RECORDS}::StoreRecords.begin_entry",
         "self._next_job = self._next_token = index * NUMBERED_PER_ENTRY",
         "self._next_job = self._next_token = index",
         ["test_a_claim_leases_and_grants_the_token_of_its_place_in_the_log"],
@@ -226,7 +227,7 @@ ONCE = (
     Mutant(
         "log-time-falls",
         "Log-time never goes back.",
-        f"{STORE}::Store.begin_entry",
+        f"{RECORDS}::StoreRecords.begin_entry",
         "self.log_time_ms = max(self.log_time_ms, log_time_ms)",
         "self.log_time_ms = log_time_ms",
         ["test_log_time_is_clamped_to_the_latest"],

@@ -1,0 +1,250 @@
+"""Loads the jobs and executions of a snapshot into a store, and checks them."""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from typing import Final, NoReturn
+
+import msgspec
+
+from timeball.cluster.state.apply.jobs import shared_policy
+from timeball.cluster.state.indexes.idempotency_keys import (
+    UNTIL_ENDED,
+    IdempotencyKey,
+    key_name,
+)
+from timeball.cluster.state.model.records import (
+    Attempt,
+    Execution,
+    ExecutionState,
+    Job,
+    JobState,
+    Outcome,
+    Recurrence,
+)
+from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema.defaults import NO_OPTIONS
+from timeball.cluster.state.schema.definitions import RetryPolicy
+from timeball.cluster.state.schema.validation import (
+    is_valid_options,
+)
+from timeball.cluster.state.snapshot.format import (
+    AttemptRecord,
+    ExecutionRecord,
+    HeldKey,
+    JobRecord,
+)
+from timeball.cluster.state.store import NO_EXECUTIONS, Store, count_key, is_idle
+
+_TEXTS_SHARED: Final = 10_000
+_HELD: Final = (ExecutionState.LEASED, ExecutionState.RUNNING)
+# Module constants: reading an enum member from its class takes ten times as long.
+_SCHEDULED: Final = ExecutionState.SCHEDULED
+_ACTIVE: Final = JobState.ACTIVE
+
+
+def refuse(why: str) -> NoReturn:
+    """Reject the snapshot."""
+    raise ValueError(f"invalid snapshot: {why}")
+
+
+class JobLoader:
+    """The part of `SnapshotLoader` that loads jobs and executions."""
+
+    def __init__(self) -> None:
+        self._store = Store()
+        self._highest_number = 0
+        self._last_job = -1
+        self._texts: dict[str, str] = {}
+        self._dead = 0
+        self._finished = 0
+        self._recurring: list[Job] = []
+
+    def _job(self, record: JobRecord) -> None:
+        recurrence, execution = record.recurrence, record.execution
+        if not self._last_job < record.id <= self._highest_number:
+            refuse(f"job id {record.id} is out of order or beyond the log position")
+        if record.queue not in self._store.queues:
+            refuse(f"job {record.id} belongs to an unknown queue")
+        if (recurrence is None) is (execution is None):
+            refuse(f"job {record.id} is neither one-shot nor recurring")
+        if recurrence is not None:
+            self._check_time(recurrence.planned_ms)
+            if recurrence.name and recurrence.name in self._store.names:
+                refuse(f"the name {recurrence.name!r} appears twice")
+            if not recurrence.ended and record.state is not JobState.ACTIVE:
+                refuse(f"job {record.id} has ended, but its schedule has not")
+        self._check_time(record.created_ms)
+        if record.options is not None and not is_valid_options(record.options):
+            refuse(f"job {record.id} has invalid options")
+        if record.version < 1:
+            refuse(f"job {record.id} has the invalid version {record.version}")
+        self._last_job = record.id
+        job = Job(
+            record.id,
+            record.queue,
+            record.payload,
+            record.created_ms,
+            self._policy(record),
+            record.priority,
+            self._share(record.partition_key),
+            record.timeout_ms,
+            record.idempotency_key,
+            NO_EXECUTIONS if recurrence is None else {},
+            None if recurrence is None else Recurrence(**msgspec.structs.asdict(recurrence)),
+            record.options or NO_OPTIONS,
+        )
+        job.state = record.state
+        job.version, job.delay_ms = record.version, record.delay_ms
+        self._store.add_job(job)
+        if record.held_key is not None:
+            self._keep_key(job, record.held_key)
+        if execution is not None:
+            if execution.job != job.id:
+                refuse(f"job {job.id} holds an execution that is not its own")
+            job.executions = occurrence = self._execution(job, execution)
+            if job.state is _ACTIVE and occurrence.state in TERMINAL:
+                self._refuse_idle(job)
+            self._hold_key(job)
+        else:
+            self._recurring.append(job)
+
+    def _policy(self, record: JobRecord) -> RetryPolicy:
+        """Return the interned retry policy of a job record."""
+        policy = shared_policy(self._store, record.retry)
+        if policy is None:
+            refuse(f"job {record.id} has an invalid retry policy")
+        return policy
+
+    def _occurrence(self, record: ExecutionRecord) -> None:
+        job = self._store.jobs.get(record.job)
+        if job is None or not isinstance(job.executions, dict) or job.recurrence is None:
+            refuse(f"execution {record.job}-{record.nominal_ms} belongs to no recurring job")
+        latest = next(reversed(job.executions), -1)
+        if record.nominal_ms <= latest:
+            refuse(f"execution {record.job}-{record.nominal_ms} is out of order")
+        execution = job.executions[record.nominal_ms] = self._execution(job, record)
+        if execution.state not in TERMINAL:
+            job.recurrence.live[record.nominal_ms] = execution
+
+    def _execution(self, job: Job, record: ExecutionRecord) -> Execution:
+        self._check_execution(record)
+        execution = Execution(job, record.nominal_ms, record.due_ms, record.sequence, record.state)
+        execution.attempts_used = record.attempts_used
+        execution.cancel_requested = record.cancel_requested
+        execution.finished_ms = record.finished_ms
+        execution.reason = self._share(record.reason)
+        execution.result = record.result
+        execution.tries = self._tries(record.attempts)
+        self._index(execution)
+        return execution
+
+    def _tries(self, records: list[AttemptRecord] | None) -> Attempt | tuple[Attempt, ...] | None:
+        """Convert attempt records to the form of `Execution.tries`."""
+        if records is None:
+            return None
+        attempts = tuple([self._attempt(record) for record in records])
+        return attempts[0] if len(attempts) == 1 else attempts
+
+    def _attempt(self, record: AttemptRecord) -> Attempt:
+        worker = self._share(record.worker)
+        attempt = Attempt(record.token, worker, record.lease_ms, record.claimed_ms, record.number)
+        attempt.started_ms = record.started_ms
+        attempt.finished_ms = record.finished_ms
+        attempt.outcome = record.outcome
+        attempt.error = record.error
+        attempt.progress = record.progress
+        attempt.reserved = record.reserved
+        return attempt
+
+    def _check_execution(self, record: ExecutionRecord) -> None:
+        self._check_time(record.nominal_ms)
+        self._check_time(record.due_ms)
+        self._check_time(record.finished_ms)
+        if not 0 < record.sequence <= self._highest_number:
+            refuse(f"execution {record.job}-{record.nominal_ms} has an invalid sequence number")
+        attempts = record.attempts
+        if attempts is None:
+            valid = record.token == 0 and record.state not in _HELD
+        else:
+            valid = (
+                0 < len(attempts) <= limits.ATTEMPTS_KEPT
+                and attempts[-1].token == record.token <= self._highest_number
+                and (attempts[-1].outcome is Outcome.OPEN) is (record.state in _HELD)
+                and all(len(one.progress) <= limits.MAX_PROGRESS_BYTES for one in attempts)
+            )
+        if not valid or (record.state in TERMINAL) is not (record.finished_ms > 0):
+            name = f"{record.job}-{record.nominal_ms}"
+            refuse(f"state, token and attempts of execution {name} do not agree")
+
+    def _index(self, execution: Execution) -> None:
+        store = self._store
+        counts = store.queues[execution.job.queue]
+        state = execution.state
+        if state is _SCHEDULED:
+            store.pending.add(execution.due_ms, execution)
+            counts.scheduled += 1
+        elif state in _HELD:
+            if execution.token in store.leased:
+                refuse(f"token {execution.token} is held twice")
+            store.leased[execution.token] = execution
+            counts.leased += 1
+            count_key(counts, execution.job, 1)
+        elif state is ExecutionState.DEAD:
+            self._dead += 1
+            counts.dead += 1
+        else:
+            self._finished += 1
+            if state is ExecutionState.SUCCEEDED:
+                counts.succeeded += 1
+            elif state is ExecutionState.SKIPPED:
+                counts.skipped += 1
+            else:
+                counts.cancelled += 1
+
+    def _check_whole(self, job: Job) -> None:
+        recurrence = job.recurrence
+        assert recurrence is not None
+        if job.state is _ACTIVE and recurrence.ended and not recurrence.live:
+            self._refuse_idle(job)
+        kept = job.executions
+        assert isinstance(kept, dict)
+        if not (recurrence.asked.keys() <= kept.keys() and recurrence.begun.keys() <= kept.keys()):
+            refuse(f"job {job.id} refers to executions that it does not have")
+        self._hold_key(job)
+
+    def _refuse_idle(self, job: Job) -> NoReturn:
+        refuse(f"job {job.id} is active but has no current or future execution")
+
+    def _keep_key(self, job: Job, held: HeldKey) -> None:
+        """Remember the key that a job holds until it has ended."""
+        if not job.idempotency_key:
+            refuse(f"job {job.id} is listed as holding an idempotency key, but has none")
+        self._check_time(held.nominal_ms)
+        name = key_name(job.idempotency_key, job.queue, within_queue=held.within_queue)
+        self._store.keys.keep(
+            IdempotencyKey(
+                name, job.created_ms, held.fingerprint, job.id, held.nominal_ms, UNTIL_ENDED
+            )
+        )
+
+    def _hold_key(self, job: Job) -> None:
+        """Let a job that has not ended hold its key."""
+        keys = self._store.keys
+        record = keys.kept(job.id) if job.idempotency_key else None
+        if record is not None and (job.state is _ACTIVE or not is_idle(job)):
+            known = keys.find(record.name, self._store.log_time_ms)
+            if known is not None and known.window_ms == UNTIL_ENDED:
+                refuse(f"the key of job {job.id} is held twice")
+            keys.hold(record)
+
+    def _share(self, text: str) -> str:
+        if len(self._texts) >= _TEXTS_SHARED:
+            self._texts.clear()
+        return self._texts.setdefault(text, text)
+
+    def _check_time(self, time_ms: int) -> None:
+        if not 0 <= time_ms <= limits.MAX_TIME_MS:
+            refuse("a time is out of range")

@@ -1,0 +1,217 @@
+"""All replicated records, the indexes derived from them, and lookups."""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import Final
+
+from mypy_extensions import mypyc_attr
+
+from timeball.cluster.state.indexes.api_keys import ApiKeys
+from timeball.cluster.state.indexes.dedup import (
+    DedupCache,
+    Receipt,
+    RememberedClaim,
+    RememberedRequest,
+)
+from timeball.cluster.state.indexes.fifo import Fifo
+from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
+from timeball.cluster.state.indexes.job_map import JobMap
+from timeball.cluster.state.indexes.sorted_names import SortedNames
+from timeball.cluster.state.model.events import EventBatch
+from timeball.cluster.state.model.records import (
+    ConfiguredQueue,
+    Counters,
+    Execution,
+    Job,
+    QueueCounts,
+)
+from timeball.cluster.state.schema.definitions import RetryPolicy
+from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL
+from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
+from timeball.cluster.state.schema.settings import ClusterSettings
+from timeball.wheel import TimeBuckets
+
+_BUCKET_MS: Final = 1_000
+_POLICIES_SHARED: Final = 1_024
+
+
+@mypyc_attr(acyclic=True)
+class EndedJob:
+    """A recurring job that ended without executions. Retention treats it like an execution."""
+
+    __slots__ = ("finished_ms", "job")
+
+    def __init__(self, job: Job, finished_ms: int) -> None:
+        self.job = job
+        self.finished_ms = finished_ms
+
+
+class ChangeListener:
+    """A snapshot in progress, as the store sees it: it is notified before a record changes.
+
+    This is a base class and not a protocol, so that compiled code calls it directly.
+    """
+
+    def __init__(self) -> None:
+        self.older: ChangeListener | None = None
+        """The next listener in the chain that starts at `Store.dump`."""
+
+    def keep_job(self, job: Job) -> None:
+        """A job's record is about to change."""
+        raise NotImplementedError
+
+    def keep_execution(self, execution: Execution) -> None:
+        """An execution is about to change, and possibly its job."""
+        raise NotImplementedError
+
+    def read_ahead(self) -> None:
+        """Any record may change without further notice."""
+        raise NotImplementedError
+
+
+class StoreRecords:
+    """The records, their indexes and the lookups. `Store` adds the changes."""
+
+    def __init__(self) -> None:
+        self.settings = ClusterSettings()
+        self.level = FIRST_LEVEL
+        """The feature level of the cluster."""
+        self.applied_index = 0
+        self.log_time_ms = 0
+        self.counters = Counters()
+        self.jobs = JobMap()
+        self.keys = IdempotencyKeys()
+        self.requests: DedupCache[RememberedRequest] = DedupCache()
+        self.claims: DedupCache[RememberedClaim] = DedupCache()
+        self.receipts: DedupCache[Receipt] = DedupCache()
+        self.finished: Fifo[Execution | EndedJob] = Fifo()
+        """Finished records in the order in which they ended, for retention. Excludes dead ones."""
+        self.dead: OrderedDict[Execution, None] = OrderedDict()
+        """Dead executions in the order in which they died."""
+        self.finished_bytes = self.dead_bytes = 0
+        """The sizes of `finished` and `dead`, by `sizes.kept_bytes`."""
+        self.catch_up_us = 0
+        """When the catch-up budget will be full again, in microseconds of log time."""
+        self.configured: dict[str, ConfiguredQueue] = {}
+        """The queues whose settings are not the default."""
+        self.instructions: OrderedDict[str, tuple[str, int]] = OrderedDict()
+        """Each worker's instruction and the log time at which it was given, oldest first."""
+        self.api_keys = ApiKeys()
+        # Derived from the records:
+        self.pending: TimeBuckets[Execution] = TimeBuckets(_BUCKET_MS)
+        self.timetables: TimeBuckets[Job] = TimeBuckets(_BUCKET_MS)
+        self.leased: dict[int, Execution] = {}
+        """Leased and running executions by token, that is, in the order of their grants."""
+        self.names: dict[str, Job] = {}
+        """Recurring jobs by name, until their timetable ends."""
+        self.paused = self.parked = 0
+        """The numbers of paused and of parked timetables. One timetable can be both."""
+        self.queues: dict[str, QueueCounts] = {}
+        self.queue_names = SortedNames()
+        self.configured_names = SortedNames()
+        """The keys of `queues` and of `configured`."""
+        self.policies: dict[RetryPolicy, RetryPolicy] = {}
+        """Interned retry policies. Most jobs use one of a few."""
+        self.dump: ChangeListener | None = None
+        """The newest snapshot in progress. It is notified before each change, and notifies older
+        ones.
+        """
+        # Only within one entry:
+        self.touched: list[Execution | Job] = []
+        self.reconfigured: list[str] = []
+        """Queues whose settings changed."""
+        self.instructed: list[str] = []
+        """Workers whose instruction changed."""
+        self.events = EventBatch()
+        self._next_job = 0
+        self._next_token = 0
+        self._next_occurrence = 0
+
+    def begin_entry(self, index: int, log_time_ms: int) -> None:
+        """Start applying the entry at `index`. Log time never decreases here."""
+        self.applied_index = index
+        self.log_time_ms = max(self.log_time_ms, log_time_ms)
+        self.touched = []
+        self.reconfigured = []
+        self.instructed = []
+        self.events = EventBatch()
+        self._next_job = self._next_token = index * NUMBERED_PER_ENTRY
+        self._next_occurrence = self._next_job
+
+    def number_job(self) -> int:
+        """Allocate a job id."""
+        self._next_job += 1
+        return self._next_job - 1
+
+    def number_occurrence(self) -> int:
+        """Allocate a sequence number for an occurrence of a recurring job.
+
+        It only breaks ties between due times, so occurrences beyond an entry's range share its last
+        number.
+        """
+        highest = (self.applied_index + 1) * NUMBERED_PER_ENTRY - 1
+        self._next_occurrence = min(self._next_occurrence + 1, highest)
+        return self._next_occurrence
+
+    def number_tokens(self, count: int) -> int:
+        """Allocate `count` consecutive fencing tokens and return the first."""
+        first = self._next_token
+        self._next_token += count
+        return first
+
+    def share_policy(self, policy: RetryPolicy) -> RetryPolicy:
+        """Intern a retry policy and return the shared instance."""
+        if len(self.policies) >= _POLICIES_SHARED:
+            self.policies.clear()
+        return self.policies.setdefault(policy, policy)
+
+    def execution(self, job_id: int, nominal_ms: int) -> Execution | None:
+        """Look up an execution for reading."""
+        job = self.jobs.get(job_id)
+        if job is None:
+            return None
+        executions = job.executions
+        if type(executions) is Execution:
+            return executions if executions.nominal_ms == nominal_ms else None
+        assert isinstance(executions, dict)
+        return executions.get(nominal_ms)
+
+    def job_to_change(self, job_id: int) -> Job | None:
+        """Look up a job whose own record is about to change."""
+        job = self.jobs.get(job_id)
+        if self.dump is not None and job is not None:
+            self.dump.keep_job(job)
+        return job
+
+    def execution_to_change(self, job_id: int, nominal_ms: int) -> Execution | None:
+        """Look up an execution that is about to change, together with its job."""
+        execution = self.execution(job_id, nominal_ms)
+        if self.dump is not None and execution is not None:
+            self.dump.keep_execution(execution)
+        return execution
+
+    def will_change(self, execution: Execution) -> None:
+        """Call this before changing an execution that was not looked up for a change."""
+        if self.dump is not None:
+            self.dump.keep_execution(execution)
+
+    def held(self, job_id: int, nominal_ms: int, token: int) -> Execution | None:
+        """Look up an execution for a change, if it is currently leased under `token`."""
+        execution = self.leased.get(token)
+        if (
+            execution is not None
+            and execution.nominal_ms == nominal_ms
+            and execution.job.id == job_id
+        ):
+            if self.dump is not None:
+                self.dump.keep_execution(execution)
+            return execution
+        return None
+
+    def executions_of(self, job: Job) -> list[Execution]:
+        """Return a job's stored executions by nominal time."""
+        executions = job.executions
+        return list(executions.values()) if isinstance(executions, dict) else [executions]
