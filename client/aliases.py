@@ -13,6 +13,7 @@ MOVED = {
         "failover": "transport.failover",
         "processes": "handlers.process_pool",
         "surroundings": "api.environment",
+        "task_arguments": "tasks.arguments",
     },
     "timeball.client.messages": {
         "changes": "job_updates",

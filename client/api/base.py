@@ -28,7 +28,8 @@ from timeball.client.transport.flow import (
     flow,
     target,
 )
-from timeball.client.transport.scopes import running_loop
+from timeball.client.transport.long_polls import LongPolls
+from timeball.client.transport.scopes import PerProcess, running_loop
 from timeball.client.transport.seen_index import SeenIndex
 from timeball.client.transport.sse import ResponseStream
 
@@ -94,6 +95,7 @@ class BaseClient:
             nodes, backoff or Backoff(), self.rng, now_ms, SeenIndex(), authorization
         )
         self._transport: Transport = transport or AsyncTransport(connections, settings.trust)
+        self._long_polls = PerProcess(LongPolls)
 
     @property
     def seen_index(self) -> int:

@@ -1,14 +1,4 @@
-"""The `@task` decorator: typed Python functions whose calls run as jobs.
-
-    @task(queue="mail", retry=Retry(max_attempts=3))
-    async def send(to: str, copies: int = 1) -> str: ...
-
-    await send.submit(client, to="ann")             # creates a job
-    await send("ann")                               # calls the function directly
-    await Worker(client, tasks=[send]).run()        # runs the jobs
-
-The job's payload is an `Envelope`, which programs in other languages can also create.
-"""
+"""`Task` and the `@task` decorator."""
 
 from __future__ import annotations
 
@@ -16,50 +6,25 @@ import inspect
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import Any, Generic, ParamSpec, TypeVar, Unpack, cast, overload
 
-import msgspec
-
 from timeball.client.api.client import Client
 from timeball.client.api.job_keywords import CreateKeywords, job_fields
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.executors import (
-    HandlerSpec,
     RunIn,
-    check_importable,
     handling,
     is_async,
 )
 from timeball.client.messages import JobCreated, NewJob
-from timeball.client.messages.validation import explain
-from timeball.client.task_arguments import InvalidArguments as InvalidArguments
-from timeball.client.task_arguments import Parameters, TypeHint
+from timeball.client.tasks.arguments import Parameters, TypeHint
+from timeball.client.tasks.envelope import Envelope, envelope_of
 
 P = ParamSpec("P")
 R = TypeVar("R")
 
 CallArguments = Mapping[str, Any] | tuple[Any, ...]
 """The arguments of one call: a dict of keyword arguments, or a tuple of positional ones."""
-
-
-class Envelope(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The payload of a task's job: the task's name and its arguments by name.
-
-    `headers` carry metadata of the call, such as a trace context. `types` restore Python types that
-    the annotations do not specify, such as bytes in a `dict[str, Any]`.
-    """
-
-    task: str
-    args: dict[str, Any] = {}
-    headers: dict[str, str] = {}
-    types: list[TypeHint] = []
-
-
-class UnknownTask(Exception):
-    """The worker has no task with the name in the payload.
-
-    The attempt fails and is retried by the retry policy, because a newer worker may have the task.
-    """
 
 
 Options = CreateKeywords
@@ -234,54 +199,6 @@ def task(
         return Task(function, name=name, run_in=run_in, options=options)
 
     return make if function is None else make(function)
-
-
-class TaskRoute:
-    """Selects the task of one queue that a payload names."""
-
-    def __init__(self, queue: str, tasks: Sequence[Task[..., Any]]) -> None:
-        self._queue = queue
-        self._tasks = {each.name: each for each in tasks}
-
-    @classmethod
-    def by_queue(cls, tasks: Sequence[Task[..., Any]]) -> dict[str, TaskRoute]:
-        """Return a route per queue. Raises ValueError if two tasks of a queue share a name."""
-        queues: dict[str, dict[str, Task[..., Any]]] = {}
-        for each in tasks:
-            if not isinstance(each, Task):
-                raise TypeError(
-                    f"not a task: {each!r}; decorate it with @task, or use Worker.serve"
-                )
-            named = queues.setdefault(each.queue, {})
-            if each.name in named:
-                raise ValueError(f"two tasks of queue {each.queue!r} are named {each.name!r}")
-            check_importable(each.handling, f"the task {each.name!r}")
-            named[each.name] = each
-        return {queue: cls(queue, list(named.values())) for queue, named in queues.items()}
-
-    def __call__(self, context: ExecutionContext) -> HandlerSpec:
-        payload = context.payload
-        name = payload.get("task") if isinstance(payload, dict) else None
-        if not isinstance(name, str):
-            name = envelope_of(payload).task  # raises, with the reason
-        if name not in self._tasks:
-            known = ", ".join(sorted(self._tasks))
-            raise UnknownTask(
-                f"this worker has no task {name!r} for queue {self._queue!r}; it has: {known}"
-            )
-        return self._tasks[name].handling
-
-
-def envelope_of(payload: object) -> Envelope:
-    """Decode a payload as an `Envelope`. Raises `InvalidArguments`."""
-    try:
-        return msgspec.convert(payload, Envelope)
-    except msgspec.ValidationError as error:
-        field, detail = explain(error, Envelope, payload)
-        raise InvalidArguments(
-            f"the payload is not a task call ({field or 'payload'}: {detail}); create the job with "
-            'task.submit, or with the payload {"task": name, "args": {...}}'
-        ) from None
 
 
 def _checked(options: Options, task: str) -> Options:

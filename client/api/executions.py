@@ -1,0 +1,96 @@
+"""Client methods that read, list and wait for executions."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+
+from timeball.client import messages
+from timeball.client.api.base import read_call, segment
+from timeball.client.api.dead_letters import DeadLetterCalls
+from timeball.client.messages import Consistency
+from timeball.client.times import Duration, Time, duration_ms
+from timeball.client.transport.flow import pausing
+
+MAX_WAIT_S = 20
+"""Maximum duration of one long poll of `wait`, so that a silent node is eventually replaced."""
+
+
+class ExecutionCalls(DeadLetterCalls):
+    """The execution methods of `Client`."""
+
+    async def execution(
+        self, execution_id: str, *, consistency: Consistency = "applied", min_index: int = 0
+    ) -> messages.ExecutionView:
+        """Return an execution with its attempts. Raises `NotFound`."""
+        path = f"/v1/executions/{segment(execution_id)}"
+        fresh = self._freshness(consistency, min_index)
+        return await self._get(path, messages.ExecutionView, **fresh)
+
+    async def wait(
+        self, execution_id: str, *, wait_ms: Duration = 30_000
+    ) -> messages.ExecutionView:
+        """Wait up to `wait_ms` for an execution to end, and return it whether or not it has.
+
+        Check `state` for the outcome ("dead" counts as ended) and `result` for the handler's return
+        value. This is a long poll that fails over to another node. Any number of waits may be open.
+        Raises `NotFound`.
+        """
+        by_ms = self._policy.now_ms() + duration_ms(wait_ms, "wait_ms")
+        path = f"/v1/executions/{segment(execution_id)}"
+        polls = self._long_polls.get()
+        early_returns = 0
+        while True:
+            began_ms = self._policy.now_ms()
+            call = read_call(path, messages.ExecutionView, {"seen_index": self.seen_index})
+            with polls.reserve() as may_wait:
+                wait_s = min(-(-(by_ms - began_ms) // 1_000), MAX_WAIT_S) if may_wait else 0
+                if wait_s > 0:
+                    call = call._replace(wait_ms=wait_s * 1_000, prefer=f"wait={wait_s}")
+                view = await self._call(call)
+            now_ms = self._policy.now_ms()
+            if view.state in messages.ENDED or now_ms >= by_ms:
+                return view
+            early_returns = 0 if 0 < call.wait_ms <= now_ms - began_ms else early_returns + 1
+            with polls.pause(early_returns) as pause_ms:
+                await self._transport.drive(pausing(min(pause_ms, by_ms - now_ms)))
+
+    async def executions(
+        self,
+        *,
+        queue: str | None = None,
+        job: str | None = None,
+        state: str | None = None,
+        tag: str | None = None,
+        due_after: Time | None = None,
+        due_before: Time | None = None,
+        page_size: int = 100,
+        consistency: Consistency = "applied",
+        min_index: int = 0,
+    ) -> AsyncIterator[messages.ExecutionView]:
+        """Iterate over the executions that match all given filters, newest first.
+
+        Args:
+            queue: Only executions of this queue.
+            job: Only executions of the job with this id.
+            state: Only executions in this state, such as "running".
+            tag: Only executions of jobs with this tag.
+            due_after: Inclusive lower bound on the due time. For an execution that has ended, this
+                is the due time of its last attempt.
+            due_before: Exclusive upper bound on the due time.
+            page_size: Executions per request. `consistency` and `min_index` apply to each page.
+
+        Raises:
+            NotFound: The queue or the job does not exist.
+        """
+        query = {
+            "queue": queue,
+            "job": job,
+            "state": state,
+            "tag": tag,
+            "due_after": due_after,
+            "due_before": due_before,
+            "limit": page_size,
+        }
+        pages = self._execution_pages("/v1/executions", query, consistency, min_index)
+        async for execution in pages:
+            yield execution

@@ -1,0 +1,72 @@
+"""Client methods that read, list and cancel jobs."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+
+from timeball.client import messages
+from timeball.client.api.base import BaseClient, segment
+from timeball.client.messages import Consistency
+from timeball.client.times import Time
+from timeball.client.transport.flow import Call
+
+
+class JobCalls(BaseClient):
+    """The methods of `Client` for existing jobs."""
+
+    async def job(
+        self, job_id: str, *, consistency: Consistency = "applied", min_index: int = 0
+    ) -> messages.JobView:
+        """Return the job with this id. Raises `NotFound`."""
+        fresh = self._freshness(consistency, min_index)
+        return await self._get(f"/v1/jobs/{segment(job_id)}", messages.JobView, **fresh)
+
+    async def jobs(
+        self,
+        *,
+        queue: str | None = None,
+        state: str | None = None,
+        tag: str | None = None,
+        created_after: Time | None = None,
+        created_before: Time | None = None,
+        page_size: int = 100,
+        consistency: Consistency = "applied",
+        min_index: int = 0,
+    ) -> AsyncIterator[messages.JobView]:
+        """Iterate over the jobs that match all given filters, newest first.
+
+        Args:
+            queue: Only jobs of this queue.
+            state: "active", "completed" or "cancelled".
+            tag: Only jobs with this tag.
+            created_after: Inclusive lower bound on the creation time.
+            created_before: Exclusive upper bound on the creation time.
+            page_size: Jobs per request. `consistency` and `min_index` apply to each page.
+
+        Raises:
+            NotFound: The cluster does not serve `queue`.
+        """
+        query = {
+            "queue": queue,
+            "state": state,
+            "tag": tag,
+            "created_after": created_after,
+            "created_before": created_before,
+            "limit": page_size,
+        }
+        cursor: str | None = None
+        while True:
+            fresh = self._freshness(consistency, min_index)
+            page = await self._get("/v1/jobs", messages.JobList, **query, **fresh, cursor=cursor)
+            for job in page.jobs:
+                yield job
+            if (cursor := page.cursor) is None:
+                return
+
+    async def cancel(self, job_id: str) -> messages.JobCancelled:
+        """Cancel a job. Raises `NotFound`.
+
+        If the first response was lost, the retry may return "finished" for a job that it cancelled.
+        """
+        path = f"/v1/jobs/{segment(job_id)}/cancel"
+        return await self._call(Call("POST", path, messages.JobCancelled))

@@ -1,0 +1,173 @@
+"""Client methods of the worker protocol: claims, heartbeats and reports."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+
+from timeball.client import messages
+from timeball.client.api.base import BaseClient
+from timeball.client.api.job_keywords import as_tags
+from timeball.client.times import Duration, duration_ms
+from timeball.client.transport.flow import Call, Lane, Repeat, encode_request, in_batches
+
+
+class LeaseCalls(BaseClient):
+    """The methods of `Client` that `Worker` is built on."""
+
+    async def claim(
+        self,
+        *,
+        worker: str,
+        queue: str = "default",
+        max_executions: int = 1,
+        wait_ms: Duration = 0,
+        lease_ms: Duration = 10_000,
+        request_id: str | None = None,
+        timeout_ms: Duration | None = None,
+        tags: Sequence[str] = (),
+        prefetch: bool = False,
+    ) -> messages.Claimed:
+        """Lease due executions. Most programs use `Worker` instead.
+
+        The leases start before this call returns, so measure them on a monotonic clock from the
+        moment of the call.
+
+        Args:
+            worker: The worker's name, which is recorded in each attempt.
+            queue: The queue to claim from.
+            max_executions: The most executions to lease, up to 1,000.
+            wait_ms: How long to wait for the first execution, up to 60 s.
+            lease_ms: The lease duration, 500 ms to 1 h.
+            request_id: A repeat with the same id returns the same leases. Default: random.
+            timeout_ms: Overrides the client's `timeout_ms`.
+            tags: The worker's tags. A job is delivered only if they include all that it requires.
+            prefetch: Request reserved leases, which may wait in a buffer; see `Claimed`.
+
+        Raises:
+            NotFound: The cluster does not serve `queue`.
+        """
+        claim = messages.Claim(
+            queue=queue,
+            worker=worker,
+            max_executions=max_executions,
+            wait_ms=duration_ms(wait_ms, "wait_ms"),
+            lease_ms=duration_ms(lease_ms, "lease_ms"),
+            request_id=request_id or self.new_request_id(),
+            tags=as_tags("tags", tags),
+        )
+        body = encode_request(claim)
+        call = Call(
+            "POST",
+            "/v1/claims",
+            messages.Claimed,
+            body,
+            prefer="lease=reserved" if prefetch else "",
+            wait_ms=claim.wait_ms,
+            lane=Lane.LEASES,
+            repeat=Repeat.ALWAYS_SAFE,
+        )
+        return await self._call(call, timeout_ms)
+
+    async def withdraw_claims(
+        self, request_ids: Sequence[str], *, timeout_ms: Duration | None = None
+    ) -> list[messages.Report]:
+        """Release any leases that were granted to the cancelled claims with these request ids."""
+        results: list[messages.Report] = []
+        for batch in in_batches(request_ids):
+            call = Call(
+                "POST",
+                "/v1/claims/withdraw",
+                messages.Reports,
+                encode_request({"request_ids": batch}),
+                lane=Lane.LEASES,
+                repeat=Repeat.ALWAYS_SAFE,
+            )
+            results += (await self._call(call, timeout_ms)).results
+        return results
+
+    async def start(self, items: Sequence[messages.Hold]) -> list[messages.Report]:
+        """Report that attempts have started (optional for short work). Returns one result each."""
+        return await self._report("start", items)
+
+    async def complete(
+        self, items: Sequence[messages.Success], *, timeout_ms: Duration | None = None
+    ) -> list[messages.Report]:
+        """Report successful attempts, and return one result per item, in order.
+
+        For a repeated report, "unknown" means that the execution ended and is no longer retained.
+        """
+        return await self._report("complete", items, timeout_ms)
+
+    async def fail(
+        self, items: Sequence[messages.Failure], *, timeout_ms: Duration | None = None
+    ) -> list[messages.Report]:
+        """Report failed attempts, which the retry policy then handles. Returns one result each."""
+        return await self._report("fail", items, timeout_ms)
+
+    async def release(
+        self, items: Sequence[messages.Hold], *, timeout_ms: Duration | None = None
+    ) -> list[messages.Report]:
+        """Return executions to their queue without using an attempt. Returns one result each."""
+        return await self._report("release", items, timeout_ms)
+
+    async def heartbeat(
+        self,
+        items: Sequence[messages.Hold | messages.Beat],
+        *,
+        timeout_ms: Duration | None = None,
+    ) -> list[messages.Heartbeat]:
+        """Extend leases, and return one result per item, in order. A `Beat` may carry progress.
+
+        Measure `lease_remaining_ms` from the moment of the call, not from its return.
+        """
+        results: list[messages.Heartbeat] = []
+        for batch in in_batches(items):
+            body = encode_request({"items": batch})
+            path = "/v1/executions/heartbeat"
+            call = Call(
+                "POST", path, messages.HeartbeatAnswers, body, writes=False, lane=Lane.LEASES
+            )
+            results.extend((await self._call(call, timeout_ms)).results)
+        return results
+
+    async def _report(
+        self, verb: str, items: Sequence[_Held], timeout_ms: Duration | None = None
+    ) -> list[messages.Report]:
+        results: list[messages.Report] = []
+        for batch in in_batches(items):
+            body = encode_request({"items": batch})
+            path, prefer = f"/v1/executions/{verb}", "return=minimal"
+            call = Call(
+                "POST",
+                path,
+                messages.Reports,
+                body,
+                prefer=prefer,
+                lane=Lane.LEASES,
+                repeat=Repeat.ALWAYS_SAFE,
+            )
+            reported = (await self._call(call, timeout_ms)).results
+            results += _expand_minimal(reported, items[len(results) :][: len(batch)])
+        return results
+
+
+_Held = messages.Hold | messages.Success | messages.Failure
+"""One item of a report request."""
+
+
+def _expand_minimal(
+    reported: list[messages.Report], items: Sequence[_Held]
+) -> list[messages.Report]:
+    """Return one result per item from a minimal response, which omits accepted reports.
+
+    A node of an earlier release responds in full.
+    """
+    if reported and reported[0].place is None:
+        return reported
+    others = {report.place: msgspec.structs.replace(report, place=None) for report in reported}
+    return [
+        others.get(place) or messages.Report(item.execution_id, "accepted", 200)
+        for place, item in enumerate(items)
+    ]

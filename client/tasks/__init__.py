@@ -1,0 +1,28 @@
+"""The `@task` decorator: typed Python functions whose calls run as jobs.
+
+    @task(queue="mail", retry=Retry(max_attempts=3))
+    async def send(to: str, copies: int = 1) -> str: ...
+
+    await send.submit(client, to="ann")             # creates a job
+    await send("ann")                               # calls the function directly
+    await Worker(client, tasks=[send]).run()        # runs the jobs
+
+The job's payload is an `Envelope`, which programs in other languages can also create.
+"""
+
+from timeball.client.tasks.arguments import InvalidArguments
+from timeball.client.tasks.definition import CallArguments, Options, Task, task
+from timeball.client.tasks.envelope import Envelope, envelope_of
+from timeball.client.tasks.routing import TaskRoute, UnknownTask
+
+__all__ = [
+    "CallArguments",
+    "Envelope",
+    "InvalidArguments",
+    "Options",
+    "Task",
+    "TaskRoute",
+    "UnknownTask",
+    "envelope_of",
+    "task",
+]

@@ -1,0 +1,35 @@
+"""The payload of a task's job."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from timeball.client.messages.validation import explain
+from timeball.client.tasks.arguments import InvalidArguments, TypeHint
+
+
+class Envelope(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The payload of a task's job: the task's name and its arguments by name.
+
+    `headers` carry metadata of the call, such as a trace context. `types` restore Python types that
+    the annotations do not specify, such as bytes in a `dict[str, Any]`.
+    """
+
+    task: str
+    args: dict[str, Any] = {}
+    headers: dict[str, str] = {}
+    types: list[TypeHint] = []
+
+
+def envelope_of(payload: object) -> Envelope:
+    """Decode a payload as an `Envelope`. Raises `InvalidArguments`."""
+    try:
+        return msgspec.convert(payload, Envelope)
+    except msgspec.ValidationError as error:
+        field, detail = explain(error, Envelope, payload)
+        raise InvalidArguments(
+            f"the payload is not a task call ({field or 'payload'}: {detail}); create the job with "
+            'task.submit, or with the payload {"task": name, "args": {...}}'
+        ) from None

@@ -1,0 +1,57 @@
+"""Selects the task that a delivered job names."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from timeball.client.handlers.context import ExecutionContext
+from timeball.client.handlers.executors import (
+    HandlerSpec,
+    check_importable,
+)
+from timeball.client.tasks.definition import Task
+from timeball.client.tasks.envelope import envelope_of
+
+
+class UnknownTask(Exception):
+    """The worker has no task with the name in the payload.
+
+    The attempt fails and is retried by the retry policy, because a newer worker may have the task.
+    """
+
+
+class TaskRoute:
+    """Selects the task of one queue that a payload names."""
+
+    def __init__(self, queue: str, tasks: Sequence[Task[..., Any]]) -> None:
+        self._queue = queue
+        self._tasks = {each.name: each for each in tasks}
+
+    @classmethod
+    def by_queue(cls, tasks: Sequence[Task[..., Any]]) -> dict[str, TaskRoute]:
+        """Return a route per queue. Raises ValueError if two tasks of a queue share a name."""
+        queues: dict[str, dict[str, Task[..., Any]]] = {}
+        for each in tasks:
+            if not isinstance(each, Task):
+                raise TypeError(
+                    f"not a task: {each!r}; decorate it with @task, or use Worker.serve"
+                )
+            named = queues.setdefault(each.queue, {})
+            if each.name in named:
+                raise ValueError(f"two tasks of queue {each.queue!r} are named {each.name!r}")
+            check_importable(each.handling, f"the task {each.name!r}")
+            named[each.name] = each
+        return {queue: cls(queue, list(named.values())) for queue, named in queues.items()}
+
+    def __call__(self, context: ExecutionContext) -> HandlerSpec:
+        payload = context.payload
+        name = payload.get("task") if isinstance(payload, dict) else None
+        if not isinstance(name, str):
+            name = envelope_of(payload).task  # raises, with the reason
+        if name not in self._tasks:
+            known = ", ".join(sorted(self._tasks))
+            raise UnknownTask(
+                f"this worker has no task {name!r} for queue {self._queue!r}; it has: {known}"
+            )
+        return self._tasks[name].handling
