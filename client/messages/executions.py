@@ -51,6 +51,18 @@ class ExecutionView(Answer, frozen=True):
     """No attempt starts at or after this time."""
 
 
+class HistoryStatus(Answer, frozen=True, kw_only=True):
+    """Whether a response is based on the node's whole history.
+
+    "incomplete": the node missed part of it, and may be copying that from a peer. "degraded": its
+    archive is slow, full or damaged. "off": it has no archive and responds from memory alone.
+    """
+
+    state: Literal["complete", "incomplete", "degraded", "off"]
+    detail: str = ""
+    """What is missing and why, as a sentence for the user; empty if the history is complete."""
+
+
 class ExecutionList(Answer, frozen=True, omit_defaults=True):
     """One page of executions, newest first."""
 
@@ -59,3 +71,5 @@ class ExecutionList(Answer, frozen=True, omit_defaults=True):
     applied_index: int
     warnings: list[str] = msgspec.field(default_factory=list)
     """Input that was accepted but probably does not mean what was intended."""
+    history: HistoryStatus | None = None
+    """Set if the list includes the archive."""

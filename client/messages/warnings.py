@@ -13,6 +13,7 @@ from timeball.client.messages.base import Request
 INSTANT_FIELDS = frozenset(
     {"time", "times", "start", "until", "anchor", "after", "expires_at"}
     | {f"{what}_{side}" for what in ("created", "due", "died") for side in ("after", "before")}
+    | {"before", "finished_after", "finished_before"}
 )
 """Fields and query parameters that hold timestamps."""
 SCHEDULE_FIELDS = frozenset({"schedule", "schedules", "exclude"})
