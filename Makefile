@@ -1,4 +1,5 @@
 # Every target needs only python3 and make, and `test`, `wheel` and `core` a C compiler too.
+# `lint`, `types`, `format` and `test` need Node.js and npm, to check the web UI.
 # `test` also installs `programs`, with the package managers that tests/support/programs.py names.
 PYTHON ?= python3
 VENV := .venv
@@ -8,6 +9,8 @@ PINNED := PIP_CONSTRAINT=$(CURDIR)/constraints.txt PIP_BUILD_CONSTRAINT=$(CURDIR
 INSTALL := -m pip install --quiet --use-pep517 --disable-pip-version-check
 SERVER := $(VENV)/.installed-server
 TOOLS := $(VENV)/.installed
+NODE_BIN := node_modules/.bin
+NODE_TOOLS := node_modules/.package-lock.json
 export PYTHONSAFEPATH := 1
 # Runs a script under tests/, which imports `support` as the tests do.
 SCRIPT := PYTHONPATH=tests $(BIN)/python
@@ -31,7 +34,7 @@ SEEDS ?= 200
 FIRST ?= 0
 
 .PHONY: demo wheel core core-0 core-1 test test-fast test-all test-lowest check lint types layers \
-	format simulate chaos timetables mutants cost record-release pins programs clean
+	format simulate chaos timetables mutants cost record-release pins programs node_modules clean
 
 demo: $(SERVER) $(EVERYDAY_CORE)
 	$(BIN)/timeball demo
@@ -75,17 +78,22 @@ test-lowest: core-0
 
 check: lint types layers test
 
-lint: $(TOOLS)
+lint: $(TOOLS) $(NODE_TOOLS)
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
+	$(NODE_BIN)/biome ci --error-on-warnings
+	$(SCRIPT) tests/ui/vendor.py --check
 
-types: $(TOOLS) build/types/timeball
+types: $(TOOLS) $(NODE_TOOLS) build/types/timeball
 	$(BIN)/mypy
+	$(SCRIPT) tests/ui/api_types.py > build/types/api.d.ts
+	$(NODE_BIN)/tsc
 
 layers: $(TOOLS)
 	$(BIN)/lint-imports
 
-format: $(TOOLS)
+format: $(TOOLS) $(NODE_TOOLS)
+	$(NODE_BIN)/biome check --write
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 
@@ -134,6 +142,11 @@ $(TOOLS): pyproject.toml constraints.txt | $(BIN)/python
 	TIMEBALL_COMPILE=0 $(PINNED) $(BIN)/python $(INSTALL) --editable '.[dev]'
 	touch $(SERVER) $@
 
+node_modules: $(NODE_TOOLS)
+
+$(NODE_TOOLS): package.json package-lock.json
+	npm ci --ignore-scripts --no-audit --no-fund
+
 core-0:
 	@$(REMOVE_COMPILED)
 	@rm -f $(COMPILED_STAMP)
@@ -154,4 +167,4 @@ build/types/timeball:
 
 clean:
 	$(REMOVE_COMPILED)
-	rm -rf $(VENV) build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
+	rm -rf $(VENV) node_modules build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis

@@ -13,6 +13,7 @@ import logging
 import random
 import socket
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 
 from prometheus_client import Gauge
 
@@ -40,6 +41,7 @@ from timeball.cluster.runtime.memory import configure_gc
 from timeball.cluster.runtime.timers import Timers
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.tls import NodeTls
+from timeball.cluster.ui.routes import ui_routes
 
 _log = logging.getLogger(__name__)
 
@@ -119,7 +121,7 @@ class Node:
         )
         auth = settings.auth
         self.application = ApiApplication(
-            all_routes(group.services),
+            [*all_routes(replace(group.services, ask_node=self.forwarder.ask)), *ui_routes()],
             GroupAccess(
                 serving=lambda: group.serving,
                 has_space=group.has_space,

@@ -15,7 +15,11 @@ from timeball.client.transport.flow import Call, encode_request
 
 
 class ApiKeyCalls(BaseClient):
-    """The API key methods of `Client`. They need an admin key that is not limited to queues."""
+    """The API key methods of `Client`. Managing keys needs an admin key for all queues."""
+
+    async def identity(self) -> messages.Identity:
+        """Return the name, roles and queues of this client's API key. Any key may call it."""
+        return await self._get("/v1/identity", messages.Identity)
 
     async def create_api_key(
         self,

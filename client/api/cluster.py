@@ -62,6 +62,10 @@ class ClusterCalls(BaseClient):
         query = {"digest": "true" if digest else None, **self._freshness(consistency, min_index)}
         return await self._get("/v1/cluster", messages.ClusterView, **query)
 
+    async def node_statuses(self) -> messages.NodeStatusList:
+        """Return every node's own status, including its version and free disk space."""
+        return await self._get("/v1/cluster/nodes", messages.NodeStatusList)
+
     async def replacement(self, node: str) -> messages.Replacement:
         """Return the catch-up progress of a node with a new disk. Raises `NotFound`."""
         return await self._get(f"/v1/cluster/nodes/{segment(node)}", messages.Replacement)

@@ -176,6 +176,7 @@ class SyncClient:
     queue = blocking(Client.queue)
     create_api_key = blocking(Client.create_api_key)
     api_keys = iterating(Client.api_keys)
+    identity = blocking(Client.identity)
     revoke_api_key = blocking(Client.revoke_api_key)
     queues = iterating(Client.queues)
     put_queue = blocking(Client.put_queue)
@@ -209,6 +210,7 @@ class SyncClient:
     events = iterating(Client.events)
 
     cluster = blocking(Client.cluster)
+    node_statuses = blocking(Client.node_statuses)
     replacement = blocking(Client.replacement)
     repair_time = blocking(Client.repair_time)
     backup = blocking(Client.backup)

@@ -72,3 +72,12 @@ class ApiKeyList(Answer, frozen=True):
     api_keys: list[ApiKeyView]
     cursor: str | None
     applied_index: int
+
+
+class Identity(Answer, frozen=True, kw_only=True):
+    """What the caller may do. An empty `queues` means all queues."""
+
+    key_name: str | None
+    """None if the cluster requires no API key. Every caller is then an admin."""
+    roles: tuple[str, ...]
+    queues: tuple[str, ...]

@@ -91,6 +91,27 @@ class ClusterView(Answer, frozen=True, kw_only=True):
     """Names the nodes whose wall clocks disagree with the cluster's time."""
     security_warning: str | None = None
     """Names the nodes that listen beyond loopback although no API key is required."""
+    disk_free_bytes: int | None = None
+    """Free space on the responding node's data disk."""
+    disk_state: Literal["plenty", "low", "full"] | None = None
+    """A node that is low on space does not lead. A full disk stops its journal."""
+
+
+class NodeStatus(Answer, frozen=True, kw_only=True):
+    """One node's own view of the cluster, without the queues."""
+
+    name: str
+    http_url: str
+    view: ClusterView | None
+    problem: str | None = None
+    """Why there is no `view`."""
+
+
+class NodeStatusList(Answer, frozen=True):
+    """The status of every node, gathered by the responding `node`."""
+
+    node: str
+    nodes: list[NodeStatus]
 
 
 class SnapshotBegun(Answer, frozen=True, kw_only=True):

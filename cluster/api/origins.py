@@ -18,6 +18,7 @@ from http import HTTPStatus
 from timeball.client.errors import PermissionDenied
 from timeball.cluster.http.messages import Request, Response
 
+UI_PATH = "/ui/"
 PREFLIGHT_MAX_AGE_S = 600
 _METHODS = "GET, HEAD, POST, PUT, PATCH, DELETE"
 _LOCAL_NAMES = frozenset({"localhost", "host.docker.internal", "host.containers.internal"})
@@ -50,7 +51,7 @@ class OriginPolicy:
             return ""
         if origin in self._origins:
             return origin
-        if site == "same-origin" or (site is None and _names_own_host(origin, headers)):
+        if site == "same-origin" or (site is None and _is_own_page(origin, request)):
             return ""
         raise PermissionDenied(
             f"browser requests from the origin {origin[:_SHOWN]!r} are not allowed;"
@@ -76,6 +77,20 @@ def grant(response: Response, origin: str) -> None:
     """Let a page of `origin` read the response and its headers. Cookies are never granted."""
     headers = {"Access-Control-Allow-Origin": origin, "Access-Control-Expose-Headers": "*"}
     response.headers = {**response.headers, **headers, "Vary": "Origin"}
+
+
+def _is_own_page(origin: str, request: Request) -> bool:
+    """Return whether a request without Sec-Fetch-Site, as over plain HTTP, is same-origin.
+
+    A proxy may hide the host that the browser called. The web UI therefore repeats its origin in a
+    header, which a page of another origin cannot set without a preflight. Requests for the UI's
+    scripts cannot carry that header, but those files are public and change nothing.
+    """
+    return (
+        request.headers.get("timeball-page-origin") == origin
+        or (request.method == "GET" and request.path.startswith(UI_PATH))
+        or _names_own_host(origin, request.headers)
+    )
 
 
 def _names_own_host(origin: str, headers: Mapping[str, str]) -> bool:

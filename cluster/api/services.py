@@ -15,6 +15,7 @@ from timeball.cluster.api.encoding.codec import check_queue_name
 from timeball.cluster.config import NodeSettings, Settings
 from timeball.cluster.dispatch.dispatcher import Dispatcher
 from timeball.cluster.event_log import EventLog
+from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.log_time import LogTime
 from timeball.cluster.raft.errors import OutcomeUnknown as ConsensusOutcomeUnknown
 from timeball.cluster.raft.errors import Overloaded
@@ -57,6 +58,8 @@ class Services:
     """Renders the node's metrics in the Prometheus text format."""
     openapi_document: bytes
     """Built before the node serves, because building it would stall the event loop."""
+    ask_node: Callable[[str, Request], Awaitable[Response]] | None = None
+    """Sends a read to the node at a base URL. Raises Unavailable if there is no response."""
     version: str = ""
     core: str = ""
     """The node's release, and whether its hot paths are compiled."""

@@ -100,6 +100,26 @@ async def list_api_keys(call: Call) -> HandlerResult:
 
 
 @endpoints.declare(
+    "GET",
+    "/v1/identity",
+    id="getIdentity",
+    summary="Get the name, roles and queues of the caller's API key",
+    kind="local",
+    permission=permissions.ANY_KEY,
+    replies={200: Reply(messages.Identity, "What the caller may do.")},
+)
+async def get_identity(call: Call) -> HandlerResult:
+    principal = call.principal
+    return HandlerResult(
+        messages.Identity(
+            key_name=call.key_name or None,
+            roles=("admin",) if principal is None else tuple(sorted(principal.roles)),
+            queues=() if call.scope is None else tuple(call.scope.patterns),
+        )
+    )
+
+
+@endpoints.declare(
     "POST",
     "/v1/apikeys/{name}/revoke",
     id="revokeApiKey",

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from contextlib import closing
 from dataclasses import asdict
+from functools import partial
+from http import HTTPStatus
 from typing import Literal
 
 import msgspec
@@ -14,11 +16,13 @@ from timeball.client.errors import Conflict, NotFound, Unavailable
 from timeball.cluster.api.audit import record_action
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
-from timeball.cluster.api.handler import HandlerResult
+from timeball.cluster.api.handler import AUTHORIZATION, HandlerResult
 from timeball.cluster.api.problems import RETRY_MS
 from timeball.cluster.api.query import parse_choice
 from timeball.cluster.api.services import Services
 from timeball.cluster.api.spec import CONFLICT, NOT_FOUND, UNAVAILABLE, Endpoints, Parameter, Reply
+from timeball.cluster.config import NodeSettings
+from timeball.cluster.http.messages import Request
 from timeball.cluster.log_time import ClocksDisagree
 from timeball.cluster.raft.core.election import quorum
 from timeball.cluster.raft.interface import PeerStatus, Replica
@@ -79,7 +83,7 @@ async def _state_digest(state: StateMachine) -> str:
     return digest.hexdigest()
 
 
-def _cluster_view(call: Call) -> messages.ClusterView:
+def _cluster_view(call: Call, *, with_queues: bool = True) -> messages.ClusterView:
     services = call.services
     replica, state = services.replica, services.state
     return messages.ClusterView(
@@ -96,12 +100,14 @@ def _cluster_view(call: Call) -> messages.ClusterView:
         log_time_ms=state.log_time_ms,
         feature_level=state.level,
         nodes=_node_views(services),
-        queues=_queue_views(call) if _may(call, permissions.READ) else [],
+        queues=_queue_views(call) if with_queues and _may(call, permissions.READ) else [],
         totals=asdict(state.counters) if _may(call, permissions.READ_CLUSTER) else {},
         obstacle=replica.obstacle or services.log_time.problem,
         log_time_ahead_ms=services.log_time.ahead_ms,
         clock_warning=services.log_time.warning(services.me.name),
         security_warning=services.settings.exposure_warning(services.settings.nodes),
+        disk_free_bytes=replica.free_bytes,
+        disk_state=replica.room,
     )
 
 
@@ -162,6 +168,42 @@ def _queue_views(call: Call) -> list[messages.QueueView]:
             )
         )
     return views
+
+
+@endpoints.declare(
+    "GET",
+    "/v1/cluster/nodes",
+    id="listNodes",
+    summary="Get every node's own status: its version, disk and view of the cluster",
+    permission=permissions.READ_CLUSTER,
+    kind="local",
+    replies={200: Reply(messages.NodeStatusList, "Every node, whether it responded or not.")},
+)
+async def list_nodes(call: Call) -> HandlerResult:
+    services = call.services
+    statuses = await asyncio.gather(*(_status_of(node, call) for node in services.settings.nodes))
+    return HandlerResult(messages.NodeStatusList(services.me.name, statuses))
+
+
+async def _status_of(node: NodeSettings, call: Call) -> messages.NodeStatus:
+    """Ask a node for its view with the caller's key. Nodes of every release can respond."""
+    status = partial(messages.NodeStatus, name=node.name, http_url=node.http_url)
+    ask_node = call.services.ask_node
+    if node.name == call.services.me.name:
+        return status(view=_cluster_view(call, with_queues=False))
+    assert ask_node is not None, "a node of a cluster can reach its peers"
+    headers = {name: value for name, value in call.request.headers.items() if name == AUTHORIZATION}
+    try:
+        response = await ask_node(node.http_url, Request("GET", "/v1/cluster", headers=headers))
+        if response.status != HTTPStatus.OK:
+            problem = msgspec.json.decode(response.body, type=messages.Problem)
+            return status(view=None, problem=problem.detail)
+        view = msgspec.json.decode(response.body, type=messages.ClusterView)
+    except Unavailable as error:
+        return status(view=None, problem=error.detail)
+    except msgspec.DecodeError:
+        return status(view=None, problem=f"{node.http_url}: the response is not a Timeball node's")
+    return status(view=msgspec.structs.replace(view, queues=[]))
 
 
 @endpoints.declare(

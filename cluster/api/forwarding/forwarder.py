@@ -55,6 +55,7 @@ MAX_CONNECTIONS = MAX_CLAIMS + 1_000
 CONNECT_TIMEOUT_S = 1.0
 RESPONSE_TIMEOUT_S = 75.0
 """Longer than the longest long-poll."""
+ASK_TIMEOUT_S = 2.0
 LEADER_CHECK_S = 0.05
 """How often requests in flight are checked against the current leader."""
 _REQUEST_HEADERS = (
@@ -138,6 +139,26 @@ class Forwarder:
         if not write:
             return await sending
         return await shielded(sending)
+
+    async def ask(self, url: str, request: Request) -> Response:
+        """Send a GET to any node, leader or not. Raises Unavailable unless it responds soon."""
+        return await self._start(self._ask(url, request))
+
+    async def _ask(self, url: str, request: Request) -> Response:
+        assert self._session is not None, "start() comes first"
+        try:
+            async with self._session.get(
+                URL(f"{url}{request.path}", encoded=True),
+                headers=_forwarded_headers(request),
+                allow_redirects=False,
+                ssl=True if self._tls_context is None else self._tls_context(),
+                timeout=aiohttp.ClientTimeout(total=ASK_TIMEOUT_S),
+                skip_auto_headers=("Accept-Encoding",),
+            ) as reply:
+                return Response(reply.status, await reply.read())
+        except (aiohttp.ClientError, TimeoutError) as error:
+            cause = "the TLS handshake failed" if isinstance(error, aiohttp.ClientSSLError) else ""
+            raise Unavailable(f"{url}: {cause or 'no response'}") from error
 
     def _start(self, sending: Coroutine[Any, Any, Response]) -> asyncio.Task[Response]:
         """Send in a Task, which aiohttp needs. Handlers do not run in one."""

@@ -17,15 +17,15 @@ ROLES = ("submit", "work", "read", "admin")
 PUBLIC = {"getHealth", "getReadiness"}
 GRANTED = {
     "submit": "(create|put|update|delete|cancel|pause|resume|trigger|backfill|explain)Job"
-    "|createJobs|getJob|getNamedJob|getExecution|previewSchedule|getCluster|getDescription",
+    "|createJobs|getJob|getNamedJob|getExecution|previewSchedule|getCluster|getDescription|getIdentity",
     "work": "claimExecutions|withdrawClaims?|(start|heartbeat|complete|fail|release)Executions?"
-    "|getCluster|getDescription",
+    "|getCluster|getDescription|getIdentity",
     "read": "list(Jobs|Executions|Dead|Queues)|get(Job|NamedJob|Execution|Queue|Worker|Node)"
-    "|getMetrics|explainJob|previewSchedule|followEvents|getCluster|getDescription",
+    "|listNodes|getMetrics|explainJob|previewSchedule|followEvents|getCluster|getDescription|getIdentity",
     "admin": ".*",
 }
 """The operation ids that each role may call, as the security guide states them."""
-HARMLESS = {"getCluster", "getDescription", "previewSchedule", *PUBLIC}
+HARMLESS = {"getCluster", "getIdentity", "getDescription", "previewSchedule", *PUBLIC}
 """Endpoints that name no queue, and that a key limited to queues may call."""
 FILTERED = {"listJobs", "listExecutions", "listDead", "listQueues", "followEvents"}
 SECRET = "classified"
@@ -135,7 +135,7 @@ async def test_a_key_for_another_queue_learns_and_changes_nothing(endpoint):
         return
     assert reply.status in (200, 404), reply
     text = await read_stream(reply) if reply.response.stream else reply.response.body
-    assert SECRET.encode() not in text
+    assert SECRET.encode() not in text.replace(b'"classified-*"', b"")  # the key's own pattern
     if endpoint.id in HARMLESS | FILTERED:
         return
     # Anything else must look exactly like a request for objects that do not exist.

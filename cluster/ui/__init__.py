@@ -1,0 +1,1 @@
+"""The web UI: its static files, and the routes that serve them."""
