@@ -172,6 +172,8 @@ class SyncClient:
     backfill_job = blocking(Client.backfill_job)
     explain_job = blocking(Client.explain_job)
     preview_schedule = blocking(Client.preview_schedule)
+    schedules = iterating(Client.schedules)
+    check_schedules = blocking(Client.check_schedules)
 
     queue = blocking(Client.queue)
     create_api_key = blocking(Client.create_api_key)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from typing import Any, Unpack
 
 from msgspec import UNSET, UnsetType
@@ -209,6 +209,49 @@ class TimetableCalls(BaseClient):
         preview = messages.SchedulePreview(schedule=schedule, after=after, count=count)
         path, body = "/v1/schedules/preview", encode_request(preview)
         return await self._call(Call("POST", path, messages.SchedulePreviewed, body, writes=False))
+
+    async def schedules(
+        self,
+        *,
+        queue: str | None = None,
+        tag: str | None = None,
+        state: messages.ScheduleState | None = None,
+        search: str | None = None,
+        outcomes: int = 1,
+        page_size: int = 100,
+        consistency: Consistency = "applied",
+        min_index: int = 0,
+    ) -> AsyncIterator[messages.ScheduleView]:
+        """Iterate, by name, over the recurring jobs that have not ended. Unnamed ones come last.
+
+        `search` is part of a name, in any letter case. Each job comes with a description, its next
+        run and its latest `outcomes` (0 to 100).
+        """
+        query: dict[str, Time | None] = {"queue": queue, "tag": tag, "state": state}
+        query |= {"search": search, "outcomes": outcomes, "limit": page_size}
+        cursor: str | None = None
+        while True:
+            fresh = self._freshness(consistency, min_index)
+            page = await self._get(
+                "/v1/schedules", messages.ScheduleList, **query, **fresh, cursor=cursor
+            )
+            for schedule in page.schedules:
+                yield schedule
+            if (cursor := page.cursor) is None:
+                return
+
+    async def check_schedules(
+        self, jobs: Sequence[messages.NamedJob], *, reserved: int = 0
+    ) -> list[messages.CheckedJob]:
+        """Return what `put_job` would do for each of up to 1,000 jobs, without changing anything.
+
+        A definition that the cluster would reject has the status "refused" and a `problem`.
+        `reserved` is the number of other jobs that the caller is about to create.
+        """
+        body = encode_request(messages.ScheduleCheck(list(jobs), reserved))
+        path = "/v1/schedules/check?consistency=strong"
+        call = Call("POST", path, messages.ScheduleChecked, body, writes=False)
+        return (await self._call(call)).results
 
     async def _change(
         self, job_id: str, verb: str, request: messages.Request

@@ -18,5 +18,6 @@ from timeball.client.messages.job_updates import *
 from timeball.client.messages.jobs import *
 from timeball.client.messages.options import *
 from timeball.client.messages.queues import *
+from timeball.client.messages.schedule_list import *
 from timeball.client.messages.schedules import *
 from timeball.client.messages.worker import *

@@ -169,6 +169,8 @@ class JobExplained(Answer, frozen=True):
     past: list[FateView]
     next: list[FireView]
     applied_index: int
+    description: str = ""
+    """The schedule in English. The wording may change between releases."""
 
 
 class SchedulePreview(Request, frozen=True, kw_only=True):
@@ -187,3 +189,5 @@ class SchedulePreviewed(Answer, frozen=True, omit_defaults=True):
     fires: list[FireView]
     warnings: list[str] = msgspec.field(default_factory=list)
     """Input that was accepted but probably does not mean what was intended."""
+    description: str = ""
+    """The schedule in English. The wording may change between releases."""

@@ -23,6 +23,7 @@ from timeball.cluster.api.endpoints import (
     jobs,
     queues,
     reports,
+    schedules,
     triggers,
     workers,
 )
@@ -38,6 +39,7 @@ ENDPOINTS: tuple[Endpoint, ...] = (
     *job_updates.endpoints,
     *triggers.endpoints,
     *explain.endpoints,
+    *schedules.endpoints,
     *executions.endpoints,
     *dead_letters.endpoints,
     *claims.endpoints,

@@ -32,6 +32,7 @@ from timeball.cluster.state.apply import (
 )
 from timeball.cluster.state.apply.retention import trim
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey
+from timeball.cluster.state.indexes.recurring_jobs import RecurringJobs
 from timeball.cluster.state.indexes.sorted_names import SortedNames
 from timeball.cluster.state.model.events import NO_EVENTS, EventBatch
 from timeball.cluster.state.model.records import (
@@ -299,6 +300,11 @@ class StateMachine:
     def named(self, name: str) -> Job | None:
         """Return the recurring job with this name; None once its timetable has ended."""
         return self._store.names.get(name)
+
+    @property
+    def recurring(self) -> RecurringJobs:
+        """The recurring jobs that have not ended, by name."""
+        return self._store.recurring
 
     @property
     def paused_timetables(self) -> int:

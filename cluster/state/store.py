@@ -63,8 +63,10 @@ class Store(StoreRecords):
         self.jobs.add(job)
         self.plan(job)
         recurrence = job.recurrence
-        if recurrence is not None and recurrence.name and not recurrence.ended:
-            self.names[recurrence.name] = job
+        if recurrence is not None and not recurrence.ended:
+            self.recurring.add(job)
+            if recurrence.name:
+                self.names[recurrence.name] = job
 
     def plan(self, job: Job) -> None:
         """Index a job's timetable by the time of its next advance."""
@@ -289,6 +291,7 @@ class Store(StoreRecords):
             self.unplan(job)
             recurrence.ended = True
             self.names.pop(recurrence.name, None)
+            self.recurring.remove(job)
             self.touched.append(job)
             if not job.executions:
                 self.finished.append(EndedJob(job, self.log_time_ms))

@@ -19,6 +19,7 @@ from timeball.cluster.state.indexes.dedup import (
 from timeball.cluster.state.indexes.fifo import Fifo
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
 from timeball.cluster.state.indexes.job_map import JobMap
+from timeball.cluster.state.indexes.recurring_jobs import RecurringJobs
 from timeball.cluster.state.indexes.sorted_names import SortedNames
 from timeball.cluster.state.model.events import EventBatch
 from timeball.cluster.state.model.records import (
@@ -107,6 +108,7 @@ class StoreRecords:
         """Leased and running executions by token, that is, in the order of their grants."""
         self.names: dict[str, Job] = {}
         """Recurring jobs by name, until their timetable ends."""
+        self.recurring = RecurringJobs()
         self.paused = self.parked = 0
         """The numbers of paused and of parked timetables. One timetable can be both."""
         self.queues: dict[str, QueueCounts] = {}

@@ -21,6 +21,7 @@ from timeball.cluster.api.parsing.jobs import parse_job_id
 from timeball.cluster.api.parsing.schedules import SchedulePlan, parse_schedule
 from timeball.cluster.api.query import parse_number
 from timeball.cluster.api.spec import CONFLICT, NOT_FOUND, Endpoints, Parameter, Reply
+from timeball.cluster.api.views.descriptions import describe_timetable
 from timeball.cluster.api.views.jobs import job_state, timetable_view
 from timeball.cluster.api.views.schedules import NEXT_FIRES, render_timetable
 from timeball.cluster.api.views.timetable_history import fire_view, history_views, upcoming_fires
@@ -87,6 +88,7 @@ async def explain_job(call: Call) -> HandlerResult:
             past=history_views(recurrence, executions, limit, now_ms),
             next=upcoming,
             applied_index=services.applied_index,
+            description=describe_timetable(recurrence.timetable),
         )
     )
 
@@ -110,7 +112,9 @@ async def preview_schedule(call: Call) -> HandlerResult:
         message = _preview_one_shot(plan, now_ms)
     else:
         fires = _preview_fires(plan.timetable, after_ms, body.count)
-        message = messages.SchedulePreviewed(render_timetable(plan.timetable), fires)
+        message = messages.SchedulePreviewed(
+            render_timetable(plan.timetable), fires, description=describe_timetable(plan.timetable)
+        )
     return HandlerResult(msgspec.structs.replace(message, warnings=warnings_for(body)))
 
 
@@ -134,4 +138,6 @@ def _preview_one_shot(plan: SchedulePlan, now_ms: int) -> messages.SchedulePrevi
     why = ["the time is in the past: due immediately"] if due_ms > nominal_ms else []
     local = at.replace("Z", "+00:00")
     fire = Fire(nominal_ms, local, "UTC", due_ms, excluded=False, why=why)
-    return messages.SchedulePreviewed(messages.At(time=at), [fire_view(fire)])
+    return messages.SchedulePreviewed(
+        messages.At(time=at), [fire_view(fire)], description=f"Once, at {at}"
+    )

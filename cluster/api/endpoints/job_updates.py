@@ -104,12 +104,12 @@ async def _put(call: Call, write: Write[Changed], body: messages.JobPut, only_ne
     name = call.request.parameters["name"]
     job = call.named_job(name)
     if job is None and call.scope is not None:
-        _require_own_name(call, name, body.queue)
+        require_own_name(call, name, body.queue)
     new = _parse_definition(call, body, job)
     return await write.propose(operations.PutJob(name, new, only_new))
 
 
-def _require_own_name(call: Call, name: str, queue: str) -> None:
+def require_own_name(call: Call, name: str, queue: str) -> None:
     """Check a name that a key limited to queues wants to take.
 
     Names are cluster-wide. If such a key could try any name, it would learn which ones other

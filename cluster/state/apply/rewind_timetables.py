@@ -97,6 +97,7 @@ def _reopen(store: Store, job: Job, recurrence: Recurrence) -> bool:
         return False
     job.state = JobState.ACTIVE
     recurrence.ended = False
+    store.recurring.add(job)
     if recurrence.name:
         store.names[recurrence.name] = job
     store.plan(job)

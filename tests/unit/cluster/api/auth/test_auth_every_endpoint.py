@@ -17,17 +17,19 @@ ROLES = ("submit", "work", "read", "admin")
 PUBLIC = {"getHealth", "getReadiness"}
 GRANTED = {
     "submit": "(create|put|update|delete|cancel|pause|resume|trigger|backfill|explain)Job"
-    "|createJobs|getJob|getNamedJob|getExecution|previewSchedule|getCluster|getDescription|getIdentity",
+    "|checkSchedules|createJobs|getJob|getNamedJob|getExecution|previewSchedule"
+    "|getCluster|getDescription|getIdentity",
     "work": "claimExecutions|withdrawClaims?|(start|heartbeat|complete|fail|release)Executions?"
     "|getCluster|getDescription|getIdentity",
-    "read": "list(Jobs|Executions|Dead|Queues)|get(Job|NamedJob|Execution|Queue|Worker|Node)"
+    "read": "list(Schedules|Jobs|Executions|Dead|Queues)"
+    "|get(Job|NamedJob|Execution|Queue|Worker|Node)"
     "|listNodes|getMetrics|explainJob|previewSchedule|followEvents|getCluster|getDescription|getIdentity",
     "admin": ".*",
 }
 """The operation ids that each role may call, as the security guide states them."""
 HARMLESS = {"getCluster", "getIdentity", "getDescription", "previewSchedule", *PUBLIC}
 """Endpoints that name no queue, and that a key limited to queues may call."""
-FILTERED = {"listJobs", "listExecutions", "listDead", "listQueues", "followEvents"}
+FILTERED = {"listSchedules", "listJobs", "listExecutions", "listDead", "listQueues", "followEvents"}
 SECRET = "classified"
 """Part of the name of the foreign queue, and of its payloads, workers and errors."""
 HOURLY = {"type": "every", "interval_ms": 3_600_000}
@@ -68,6 +70,9 @@ def sample(endpoint, ids):
         "createJob": {"queue": queue},
         "createJobs": {"jobs": [{"queue": "mine"}, {"queue": queue}]},
         "putJob": {"queue": queue, "schedule": HOURLY},
+        "checkSchedules": {
+            "jobs": [{"name": "nightly", "job": {"queue": queue, "schedule": HOURLY}}]
+        },
         "updateJob": {"priority": 1},
         "backfillJob": {"start": "2025-11-01T00:00:00Z", "until": "2025-11-02T00:00:00Z"},
         "previewSchedule": {"schedule": HOURLY},

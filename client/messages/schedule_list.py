@@ -1,0 +1,87 @@
+"""Messages that list recurring jobs, and that check named jobs before they are put."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Annotated, Literal
+
+import msgspec
+from msgspec import Meta
+
+from timeball.client.messages.base import MAX_BATCH, Answer, JobName, Problem, Request
+from timeball.client.messages.job_updates import FateView, JobPut
+from timeball.client.messages.jobs import JobView
+from timeball.client.messages.options import MAX_TAG
+
+OWNER_TAG = "managed-by:"
+"""The prefix of the tag that names what manages a job: a schedule file, a crontab or code."""
+MAX_OWNER = MAX_TAG - len(OWNER_TAG)
+
+ScheduleState = Literal["active", "paused", "parked"]
+
+
+def owner_of(tags: Iterable[str]) -> str:
+    """Return the owner that a job's tags name, or "" if it has none."""
+    return next((tag.removeprefix(OWNER_TAG) for tag in tags if tag.startswith(OWNER_TAG)), "")
+
+
+class ScheduleView(Answer, frozen=True):
+    """A recurring job that has not ended, with its next run and its latest outcomes."""
+
+    job_id: str
+    name: str | None
+    state: ScheduleState
+    owner: str
+    """What manages the job, from its `managed-by:` tag; empty if it has none."""
+    description: str
+    """The schedule in English. The wording may change between releases."""
+    next_at: str | None
+    recent: list[FateView]
+    """The outcomes of the latest occurrences that have come due, newest first."""
+    job: JobView
+
+
+class ScheduleList(Answer, frozen=True):
+    """One page of recurring jobs, by name. `cursor` selects the next page; null on the last."""
+
+    schedules: list[ScheduleView]
+    cursor: str | None
+    applied_index: int
+
+
+class NamedJob(Request, frozen=True):
+    """A name, and the definition to put under it."""
+
+    name: JobName
+    job: JobPut
+
+
+class ScheduleCheck(Request, frozen=True):
+    """A request to find out what putting these jobs would do, without changing anything."""
+
+    jobs: Annotated[list[NamedJob], Meta(min_length=1, max_length=MAX_BATCH)]
+    reserved: Annotated[int, Meta(ge=0, le=10**9)] = 0
+    """How many other jobs the caller is about to create. They count against `max_pending`."""
+
+
+class CheckedJob(Answer, frozen=True, omit_defaults=True):
+    """What a put would do. "ended" means that the job is absent and has no future run time."""
+
+    status: Literal["create", "change", "unchanged", "ended", "refused"]
+    job_id: str = ""
+    """The job that has the name now, if any. `version` and `owner` are also that job's."""
+    version: int = 0
+    owner: str = ""
+    changes: list[str] = msgspec.field(default_factory=list)
+    """The fields that would change."""
+    description: str = ""
+    problem: Problem | None = None
+    warnings: list[str] = msgspec.field(default_factory=list)
+    """Input that was accepted but probably does not mean what was intended."""
+
+
+class ScheduleChecked(Answer, frozen=True):
+    """The response to a check: one result per job, in request order."""
+
+    results: list[CheckedJob]
+    applied_index: int

@@ -1,0 +1,99 @@
+"""Listing recurring jobs, and checking named jobs before they are put."""
+
+import random
+
+from support.auth_nodes import AuthNodes
+from support.raft_harness import virtual
+from timeball.client import Cron, Every
+from timeball.client.testing import SyncVirtualCluster
+from timeball.cluster.api.endpoints import schedules
+from timeball.cluster.state.indexes import recurring_jobs
+
+HOURLY = {"type": "every", "interval_ms": 3_600_000}
+
+
+def test_recurring_jobs_are_listed_by_name_with_their_last_outcome():
+    with SyncVirtualCluster() as cluster:
+        client = cluster.client()
+        client.create(queue="a")
+        unnamed = client.create(queue="a", schedule=Every(3_600_000))
+        client.put_job("Nightly", queue="b", schedule=Cron("0 3 * * *"), tags=["managed-by:ops"])
+        ticks = client.put_job("ticks", queue="c", schedule=Every(1_000))
+        client.cancel(client.put_job("gone", schedule=Every(1_000)).job_id)
+        cluster.advance(seconds=1.5)
+        client.pause_job(ticks.job_id)
+
+        nightly, paused, last = client.schedules(page_size=1)
+        assert (nightly.name, nightly.owner, nightly.recent) == ("Nightly", "ops", [])
+        assert nightly.description == "At 03:00 every day (UTC)"
+        assert nightly.next_at.endswith("T03:00:00.000Z")
+        assert (paused.state, paused.next_at) == ("paused", None)
+        assert [(fate.fate, fate.state) for fate in paused.recent] == [("fired", "scheduled")]
+        assert (last.name, last.job_id) == (None, unnamed.job_id)
+        for wanted in ({"queue": "b"}, {"tag": "managed-by:ops"}, {"search": "nIGHT"}):
+            assert list(client.schedules(**wanted)) == [nightly]
+        assert list(client.schedules(state="paused")) == [paused]
+        assert client.explain_job(nightly.job_id).description == nightly.description
+        assert client.preview_schedule(Cron("0 3 * * *")).description == nightly.description
+
+
+def test_the_order_holds_while_jobs_come_and_go(monkeypatch):
+    monkeypatch.setattr(recurring_jobs, "_CHUNK", 2)
+    rng, ids = random.Random(1), {}
+    with SyncVirtualCluster() as cluster:
+        client = cluster.client()
+        for step in range(300):
+            name = f"job{rng.randrange(40)}"
+            if name in ids:
+                client.cancel(ids.pop(name))
+            else:
+                ids[name] = client.put_job(name, schedule=Every(3_600_000)).job_id
+            if step % 10 == 0:
+                assert [view.name for view in client.schedules(page_size=7)] == sorted(ids)
+
+
+@virtual
+async def test_a_cursor_never_names_a_job_of_another_queue(monkeypatch):
+    monkeypatch.setattr(schedules, "MAX_SCANNED", 2)
+    nodes = await AuthNodes().start()
+    for name in ("a.1", "hidden.1", "hidden.2", "hidden.3", "z.1"):
+        job = {"queue": name.partition(".")[0], "schedule": HOURLY}
+        await nodes.admin("PUT", f"/v1/jobs/by-name/{name}", job)
+    key = await nodes.create_key("tenant", "read", queues=["a", "z"])
+    reply = await nodes.ask(key, "GET", "/v1/schedules")
+    assert [view["name"] for view in reply.body["schedules"]] == ["a.1", "z.1"]
+    assert b"hidden" not in reply.response.body
+    assert (await nodes.ask(key, "GET", "/v1/schedules?cursor=a%20b")).status == 400
+
+
+@virtual
+async def test_a_check_predicts_each_put_and_changes_nothing():
+    nodes = await AuthNodes().start()
+    job = {"queue": "q", "schedule": HOURLY, "tags": ["managed-by:ops"]}
+    await nodes.admin("PUT", "/v1/jobs/by-name/old", job)
+    await nodes.admin("POST", "/v1/queues/closing/drain", {})
+    over = {**HOURLY, "until": "2001-01-01T00:00:00Z"}
+    cases = [
+        ("new", job, "create"),
+        ("old", job, "unchanged"),
+        ("old", {**job, "priority": 1, "tags": []}, "change"),
+        ("new", {**job, "schedule": over}, "ended"),
+        ("old", {**job, "schedule": over}, "refused"),
+        ("old", {**job, "queue": "other"}, "refused"),
+        ("new", {**job, "queue": "closing"}, "refused"),
+        ("new", {**job, "schedule": {"type": "cron", "expression": "61 * * * *"}}, "refused"),
+    ]
+    state = nodes.nodes["a"].group.state
+    before = state.digest()
+    body = {"jobs": [{"name": name, "job": job} for name, job, _ in cases]}
+    results = (await nodes.admin("POST", "/v1/schedules/check", body))["results"]
+    assert [result["status"] for result in results] == [status for *_, status in cases]
+    assert (results[2]["changes"], results[2]["owner"]) == (["priority", "tags"], "ops")
+    assert results[-1]["problem"]["errors"][0]["field"] == "schedule.expression"
+    assert state.digest() == before
+
+    room = state.settings.max_pending - len(state.pending)
+    body = {"jobs": [{"name": name, "job": job} for name in "ab"], "reserved": room - 1}
+    fits, exceeds = (await nodes.admin("POST", "/v1/schedules/check", body))["results"]
+    assert fits["status"] == "create"
+    assert "max_pending" in exceeds["problem"]["detail"]
