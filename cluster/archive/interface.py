@@ -1,0 +1,93 @@
+"""The archive as request handlers see it."""
+
+from __future__ import annotations
+
+from typing import Literal, NamedTuple
+
+import msgspec
+
+from timeball.cluster.archive.queries import DeadGroups, Filter, Statistics, StatisticsQuery
+from timeball.cluster.state.model.records import Execution, Job
+from timeball.cluster.state.snapshot.format import JobRecord
+
+
+class ArchiveUnavailable(Exception):
+    """The archive is off, or did not respond in time. The message is a sentence for the user."""
+
+
+class Archived(NamedTuple):
+    """A finished execution, rebuilt from the archive. It is not part of the replicated state."""
+
+    execution: Execution
+    """Its `job` is the job as it was when the execution finished, and holds no other execution."""
+    position: int
+    record: JobRecord
+    """The same as snapshots store it. `record.execution` is set for a recurring job too."""
+
+
+class Page(NamedTuple):
+    """Executions, most recently finished first. It may be short or empty and have a next page."""
+
+    items: list[Archived]
+    next_after: int | None
+
+
+class Status(msgspec.Struct, frozen=True, kw_only=True):
+    """The condition of a node's archive."""
+
+    state: Literal["complete", "incomplete", "degraded", "off"]
+    """`incomplete`: a gap is yet to be filled from a peer. `degraded`: slow, full or failing."""
+    detail: str = ""
+    """What is wrong, as a sentence for the user; empty if the state is `complete`."""
+    bytes: int = 0
+    max_bytes: int = 0
+    executions: int = 0
+    oldest_ms: int = 0
+    """When the oldest archived execution finished; 0 if there is none."""
+    complete_since_ms: int = 0
+    """Some executions that finished before this time were never archived by any node; else 0."""
+
+
+_OFF = "this node keeps no archive: set archive.enabled = true in its configuration"
+
+
+class Archive:
+    """An archive that is switched off, and the base class of the working one.
+
+    An execution is archived when it finishes, and removed when it is replayed or purged on request.
+    Every read sees all entries that the node had applied when it was called, does bounded work away
+    from the event loop, and may raise ArchiveUnavailable.
+    """
+
+    def status(self) -> Status:
+        """Return the current condition, without any I/O."""
+        return Status(state="off", detail=_OFF)
+
+    async def execution(self, job_id: int, nominal_ms: int) -> Archived | None:  # noqa: ARG002
+        """Look up a finished execution."""
+        return None
+
+    async def job(self, job_id: int) -> Job | None:  # noqa: ARG002
+        """Look up a job as it was last archived. Only a one-shot job holds its execution."""
+        return None
+
+    async def executions_of(
+        self,
+        job_id: int,  # noqa: ARG002
+        before_nominal_ms: int | None,  # noqa: ARG002
+        limit: int,  # noqa: ARG002
+    ) -> Page:
+        """List a job's executions by descending nominal time. `next_after` is a nominal time."""
+        return Page([], None)
+
+    async def search(self, wanted: Filter, after: int | None, limit: int) -> Page:  # noqa: ARG002
+        """List matching executions by descending position, starting below `after`."""
+        raise ArchiveUnavailable(_OFF)
+
+    async def dead_groups(self, wanted: Filter, limit: int) -> DeadGroups:  # noqa: ARG002
+        """Group matching dead letters by queue, task and error type. `states` is ignored."""
+        raise ArchiveUnavailable(_OFF)
+
+    async def statistics(self, query: StatisticsQuery) -> Statistics:  # noqa: ARG002
+        """Return statistics over time."""
+        raise ArchiveUnavailable(_OFF)
