@@ -12,6 +12,7 @@ from typing import Any, Final
 from timeball.client.errors import NotFound, OutcomeUnknown
 from timeball.cluster.api.completion_waiters import CompletionWaiters
 from timeball.cluster.api.encoding.codec import check_queue_name
+from timeball.cluster.archive.interface import Archive
 from timeball.cluster.config import NodeSettings, Settings
 from timeball.cluster.dispatch.dispatcher import Dispatcher
 from timeball.cluster.event_log import EventLog
@@ -63,6 +64,8 @@ class Services:
     version: str = ""
     core: str = ""
     """The node's release, and whether its hot paths are compiled."""
+    archive: Archive = field(default_factory=Archive)
+    """Finished executions and statistics on this node's disk."""
     time_slice: TimeSlice = field(default_factory=TimeSlice)
     """Shared by all requests that parse or render large batches."""
     digest_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
