@@ -61,6 +61,9 @@ class HistoryStatus(Answer, frozen=True, kw_only=True):
     state: Literal["complete", "incomplete", "degraded", "off"]
     detail: str = ""
     """What is missing and why, as a sentence for the user; empty if the history is complete."""
+    workflow_id: str | None = None
+    """The workflow of which this execution is a step, while that workflow is retained."""
+    step: str | None = None
 
 
 class ExecutionList(Answer, frozen=True, omit_defaults=True):

@@ -18,7 +18,9 @@ from timeball.client.messages.base import (
     Token,
     WorkerName,
 )
+from timeball.client.messages.jobs import NewJob
 from timeball.client.messages.options import MAX_OFFERED, Tag
+from timeball.client.messages.workflows import NewStep, StepContext
 
 
 class Claim(Request, frozen=True, kw_only=True):
@@ -42,7 +44,7 @@ class Withdrawals(Request, frozen=True):
     request_ids: Annotated[list[RequestId], Meta(min_length=1, max_length=MAX_BATCH)]
 
 
-class Delivery(Answer, frozen=True):
+class Delivery(Answer, frozen=True, omit_defaults=True):
     """A leased execution. Send `token`, its fencing token, with every heartbeat and report.
 
     `idempotency_key` is the same on every attempt; use it to deduplicate side effects. `lease_ms`
@@ -61,6 +63,8 @@ class Delivery(Answer, frozen=True):
     timeout_ms: int
     idempotency_key: str
     payload: Any
+    step: StepContext | None = None
+    """Set if the execution is a step of a workflow."""
 
 
 Instruction = Literal["quiet", "terminate"]
@@ -117,13 +121,20 @@ class Heartbeats(Request, frozen=True):
     items: Annotated[list[Beat], Meta(min_length=1, max_length=MAX_BATCH)]
 
 
-class Success(Request, frozen=True):
-    """Reports a successful attempt. `result` is stored; `started_ms` is by the worker's clock."""
+class Success(Request, frozen=True, omit_defaults=True):
+    """Reports a successful attempt. `result` is stored; `started_ms` is by the worker's clock.
+
+    Follow-ups exist exactly once if the report is accepted. `jobs` are independent one-time jobs.
+    `steps` are added to the execution's workflow, whose later steps wait for them; outside a
+    workflow they start a new one. Their `after` can name only each other.
+    """
 
     execution_id: str
     token: Token
     result: Any = None
     started_ms: Annotated[int, Meta(ge=0, le=MAX_INSTANT_MS)] | None = None
+    jobs: list[NewJob] | None = None
+    steps: dict[str, NewStep] | None = None
 
 
 class Successes(Request, frozen=True):
@@ -169,12 +180,14 @@ class SingleBeat(Request, frozen=True, omit_defaults=True):
     buffered: bool = False
 
 
-class SingleSuccess(Request, frozen=True):
+class SingleSuccess(Request, frozen=True, omit_defaults=True):
     """Reports the success of the execution in the request path; see `Success`."""
 
     token: Token
     result: Any = None
     started_ms: Annotated[int, Meta(ge=0, le=MAX_INSTANT_MS)] | None = None
+    jobs: list[NewJob] | None = None
+    steps: dict[str, NewStep] | None = None
 
 
 class SingleFailure(Request, frozen=True):
@@ -189,7 +202,7 @@ class SingleFailure(Request, frozen=True):
     backtrace: str = ""
 
 
-ReportVerdict = Literal["accepted", "duplicate", "stale", "finished", "unknown"]
+ReportVerdict = Literal["accepted", "duplicate", "stale", "finished", "unknown", "refused"]
 
 
 class Report(Answer, frozen=True, omit_defaults=True):
@@ -200,6 +213,7 @@ class Report(Answer, frozen=True, omit_defaults=True):
     - `stale` (409): the lease was lost and the execution was leased again
     - `finished` (409): the execution ended with another outcome
     - `unknown` (404): it never existed, or was deleted after its retention period
+    - `refused` (409): a completion's follow-ups cannot be created, so its attempt has failed
     """
 
     execution_id: str
@@ -207,6 +221,8 @@ class Report(Answer, frozen=True, omit_defaults=True):
     status: int
     place: int | None = None
     """The report's zero-based position in the batch. Set only in a minimal response."""
+    detail: str = ""
+    """Why the follow-ups were refused."""
 
 
 class Reports(Answer, frozen=True):
