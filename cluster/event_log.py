@@ -60,6 +60,7 @@ class LoggedEvent(NamedTuple):
     place: int
     log_time_ms: int
     happening: RawEvent
+    task: str = ""
 
 
 class Counts(msgspec.Struct):
@@ -231,8 +232,10 @@ class Reader:
             return None
         if self._unpacked is None or self._unpacked[0] != self._number:
             self._unpacked = self._number, EventBatch.unpack(batch.packed)
-        happening = self._unpacked[1][self._place]
-        found = LoggedEvent(batch.entry, self._place, batch.log_time_ms, happening)
+        events = self._unpacked[1]
+        happening = events[self._place]
+        task = events.task_of(happening[3])
+        found = LoggedEvent(batch.entry, self._place, batch.log_time_ms, happening, task)
         self._place += 1
         self._leave_batch_when_read(batch)
         return found

@@ -76,3 +76,5 @@ class Event(Answer, frozen=True, kw_only=True, omit_defaults=True):
     """The endpoint's OpenAPI operation id, such as `pauseQueue`."""
     target: str = ""
     """The name of the queue, worker or API key that was changed."""
+    task: str = ""
+    """The name of the job's task; empty if it has none."""

@@ -49,6 +49,8 @@ class ExecutionView(Answer, frozen=True):
     attempts: list[AttemptView]
     expires_at: str | None = None
     """No attempt starts at or after this time."""
+    task: str = ""
+    """The name of the job's task; empty if it has none."""
 
 
 class HistoryStatus(Answer, frozen=True, kw_only=True):

@@ -58,7 +58,7 @@ class JobUpdate(Request, frozen=True, kw_only=True):
         ) -> None: ...
 
 
-class JobPut(JobOptions, frozen=True, kw_only=True):
+class JobPut(JobOptions, frozen=True, kw_only=True, omit_defaults=True):
     """The complete definition of a named recurring job, which is created or updated to match."""
 
     queue: NamedQueue = "default"

@@ -183,6 +183,8 @@ class JobView(Answer, frozen=True):
     tags: tuple[str, ...] = ()
     expires_at: str | None = None
     expires_after_ms: int | None = None
+    task: str = ""
+    """The name of the job's task; empty if it has none."""
 
 
 class JobList(Answer, frozen=True, omit_defaults=True):

@@ -1,4 +1,4 @@
-"""Optional job settings: concurrency key, required worker tags, search tags and expiry."""
+"""Optional job settings: task, concurrency key, required worker tags, search tags and expiry."""
 
 from __future__ import annotations
 
@@ -14,7 +14,12 @@ MAX_TAGS = 16
 """Maximum number of `tags`, and of `requires`, of one job."""
 MAX_OFFERED = 64
 """Maximum number of tags in a claim."""
+MAX_TASK_NAME = 200
+MAX_CLAIMED_TASKS = 1_000
+"""Maximum number of tasks in a claim."""
 
+TaskName = Annotated[str, Meta(min_length=1, max_length=MAX_TASK_NAME)]
+TaskNames = Annotated[tuple[TaskName, ...], Meta(max_length=MAX_CLAIMED_TASKS)]
 Tag = Annotated[str, Meta(min_length=1, max_length=MAX_TAG)]
 Tags = Annotated[tuple[Tag, ...], Meta(max_length=MAX_TAGS)]
 """A set: order and duplicates are ignored."""
@@ -27,13 +32,15 @@ class JobOptions(Request, frozen=True, kw_only=True):
     The queue's settings limit how many jobs with the same `concurrency_key` run at once. Only
     workers whose tags include all of `requires` receive the job. `tags` are for searching. An
     execution is skipped if no attempt has started `expires_after_ms` after its nominal time, and no
-    retry starts after that.
+    retry starts after that. `task` names what the job runs; workers that list their tasks receive
+    it only if they have that one. It defaults to the name in a payload `{"task": …, "args": …}`.
     """
 
     concurrency_key: Annotated[str, Meta(max_length=255)] = ""
     requires: Tags = ()
     tags: Tags = ()
     expires_after_ms: ExpiresAfter | None = None
+    task: Annotated[str, Meta(max_length=MAX_TASK_NAME)] = ""
 
 
 class JobOptionKeywords(TypedDict, total=False):
@@ -43,3 +50,4 @@ class JobOptionKeywords(TypedDict, total=False):
     requires: Sequence[str]
     tags: Sequence[str]
     expires_after_ms: Duration | None
+    task: str

@@ -63,6 +63,8 @@ class Delivery(Answer, frozen=True, omit_defaults=True):
     timeout_ms: int
     idempotency_key: str
     payload: Any
+    task: str = ""
+    """The name of the job's task; empty if it has none."""
     step: StepContext | None = None
     """Set if the execution is a step of a workflow."""
 

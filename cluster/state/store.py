@@ -58,7 +58,8 @@ class Store(StoreRecords):
             self.queue_names.add(job.queue)
         counts.jobs += 1
         if job.options is not NO_OPTIONS:
-            counts.count_requirements(job.options.requires, 1)
+            job.options = self.share_options(job.options)
+            counts.count_options(job.options, 1)
         job.queue = counts.name
         self.jobs.add(job)
         self.plan(job)
@@ -113,8 +114,10 @@ class Store(StoreRecords):
         self.counters.created += 1
         self.touched.append(execution)
         self.events.add(_CREATED, 0, job.queue, job.id, nominal_ms, 0, 0, execution.due_ms, "", "")
-        if job.options is not NO_OPTIONS and expires_by(execution, execution.due_ms):
-            self.skip_expired(execution, TransitionEvent.SKIP)
+        if job.options is not NO_OPTIONS:
+            self.events.note_task(job)
+            if expires_by(execution, execution.due_ms):
+                self.skip_expired(execution, TransitionEvent.SKIP)
         return execution
 
     def put_in_order(self, job: Job) -> None:
@@ -136,6 +139,7 @@ class Store(StoreRecords):
         counts.leased += 1
         if job.options is not NO_OPTIONS:
             count_key(counts, job, 1)
+            self.events.note_task(job)
         self.touched.append(execution)
 
     def reschedule(self, execution: Execution, event: TransitionEvent, due_ms: int) -> None:
@@ -361,7 +365,7 @@ class Store(StoreRecords):
         counts = self.queues[job.queue]
         counts.jobs -= 1
         if job.options is not NO_OPTIONS:
-            counts.count_requirements(job.options.requires, -1)
+            counts.count_options(job.options, -1)
         if counts.jobs == 0:
             del self.queues[job.queue]
             self.queue_names.remove(job.queue)

@@ -29,7 +29,7 @@ from timeball.cluster.state.model.records import (
     Job,
     QueueCounts,
 )
-from timeball.cluster.state.schema.definitions import RetryPolicy
+from timeball.cluster.state.schema.definitions import Options, RetryPolicy
 from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
 from timeball.cluster.state.schema.settings import ClusterSettings
@@ -37,6 +37,7 @@ from timeball.wheel import TimeBuckets
 
 _BUCKET_MS: Final = 1_000
 _POLICIES_SHARED: Final = 1_024
+_OPTIONS_SHARED: Final = 4_096
 
 
 @mypyc_attr(acyclic=True)
@@ -117,6 +118,7 @@ class StoreRecords:
         """The keys of `queues` and of `configured`."""
         self.policies: dict[RetryPolicy, RetryPolicy] = {}
         """Interned retry policies. Most jobs use one of a few."""
+        self._options: dict[Options, Options] = {}
         self.dump: ChangeListener | None = None
         """The newest snapshot in progress. It is notified before each change, and notifies older
         ones.
@@ -169,6 +171,14 @@ class StoreRecords:
         if len(self.policies) >= _POLICIES_SHARED:
             self.policies.clear()
         return self.policies.setdefault(policy, policy)
+
+    def share_options(self, options: Options) -> Options:
+        """Intern the options of a task's job, unless they probably differ from job to job."""
+        if not options.task or options.concurrency_key or options.expires_ms:
+            return options
+        if len(self._options) >= _OPTIONS_SHARED:
+            self._options.clear()
+        return self._options.setdefault(options, options)
 
     def execution(self, job_id: int, nominal_ms: int) -> Execution | None:
         """Look up an execution for reading."""

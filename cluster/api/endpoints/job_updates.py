@@ -29,6 +29,8 @@ from timeball.cluster.api.parsing.preconditions import (
     reject_conditions,
 )
 from timeball.cluster.api.parsing.schedules import SchedulePlan, parse_schedule
+from timeball.cluster.api.parsing.tasks import task_after_update
+from timeball.cluster.api.services import Services
 from timeball.cluster.api.spec import (
     CONFLICT,
     LIMIT_REACHED,
@@ -197,7 +199,7 @@ async def update_job(call: Call) -> HandlerResult:
 
     async def attempt() -> Changed:
         job = await call.find_job()
-        change = _parse_change(body, job, services.now_ms())
+        change = _parse_change(body, job, services)
         version = 0 if condition is None else condition.version_of(job)
         if version is None:
             raise version_mismatch(request, job.version)
@@ -206,11 +208,12 @@ async def update_job(call: Call) -> HandlerResult:
     return _render_change(call, await write.run(attempt), body)
 
 
-def _parse_change(body: messages.JobUpdate, job: Job, now_ms: int) -> operations.Change:
+def _parse_change(body: messages.JobUpdate, job: Job, services: Services) -> operations.Change:
     given: dict[str, object] = {}
     plan: SchedulePlan | None = None
     if body.payload is not msgspec.UNSET:
         given["payload"] = pack_value(body.payload, "payload")
+        given["task"] = task_after_update(services.state, job, body.payload)
     if body.retry is not msgspec.UNSET:
         given["retry"] = parse_retry_policy(body.retry, "") or DEFAULT_POLICY
     if body.priority is not msgspec.UNSET:
@@ -218,7 +221,7 @@ def _parse_change(body: messages.JobUpdate, job: Job, now_ms: int) -> operations
     if body.timeout_ms is not msgspec.UNSET:
         given["timeout_ms"] = body.timeout_ms or 0
     if body.schedule is not msgspec.UNSET:
-        plan = parse_schedule(body.schedule, "", now_ms, former=job.timetable).settled()
+        plan = parse_schedule(body.schedule, "", services.now_ms(), former=job.timetable).settled()
         if plan.timetable is not None:
             given["timetable"] = plan.timetable
         elif plan.first_ms:

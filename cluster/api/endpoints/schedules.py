@@ -35,6 +35,7 @@ from timeball.cluster.state.model.records import Job, QueueCounts
 from timeball.cluster.state.queries import MAX_SCANNED
 from timeball.cluster.state.schema import limits, operations
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
+from timeball.cluster.state.schema.definitions import Options
 from timeball.cluster.state.schema.results import Changed, ChangeStatus
 from timeball.cluster.state.schema.settings import DRAINING
 
@@ -241,7 +242,7 @@ class _Checker:
         requires = (new.options or NO_OPTIONS).requires
         if not counts.can_add_requirements(requires, state.level):
             raise too_many_requirements("")
-        counts.count_requirements(requires, 1)
+        counts.count_options(Options(requires=requires), 1)
 
 
 def _changes(job: Job, new: operations.NewJob) -> list[str]:

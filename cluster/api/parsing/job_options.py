@@ -76,7 +76,7 @@ def weight_of_options(options: definitions.Options | None) -> int:
     """Return an upper estimate of the options' size in the log, in bytes."""
     if options is None:
         return 0
-    texts = (options.concurrency_key, *options.requires, *options.tags)
+    texts = (options.concurrency_key, options.task, *options.requires, *options.tags)
     return sum(4 * len(text) + 2 for text in texts)
 
 

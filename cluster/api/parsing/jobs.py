@@ -18,11 +18,12 @@ from timeball.cluster.api.encoding.ids import decode_job_id
 from timeball.cluster.api.encoding.payloads import pack_value
 from timeball.cluster.api.job_errors import no_such_job
 from timeball.cluster.api.parsing.job_options import parse_options, weight_of_options
-from timeball.cluster.api.parsing.schedules import parse_one_shot, parse_schedule
+from timeball.cluster.api.parsing.schedules import SchedulePlan, parse_one_shot, parse_schedule
+from timeball.cluster.api.parsing.tasks import TaskNamer, called_task, check_task, with_task
 from timeball.cluster.api.services import Services
 from timeball.cluster.http.messages import Request
 from timeball.cluster.state.schema import definitions, operations
-from timeball.cluster.state.schema.defaults import DEFAULT_KEY_RULE, DEFAULT_POLICY
+from timeball.cluster.state.schema.defaults import DEFAULT_KEY_RULE, DEFAULT_POLICY, NO_OPTIONS
 
 # Module constants: an attribute of another module would be looked up on each use.
 _NewJob: Final = operations.NewJob
@@ -97,6 +98,7 @@ class JobParser:
         """The current time, read once for all timetables of the request."""
         self._queue: str | None = None
         """The last queue that was checked. Most requests name only one."""
+        self._namer: TaskNamer | None = None
 
     def build(
         self, spec: messages.NewJob, prefix: str, former: definitions.Timetable | None = None
@@ -135,9 +137,10 @@ class JobParser:
         if not (self._repeatable or key):  # otherwise it may be a retry, which the log decides
             plan.settled()
         policy = parse_retry_policy(retry, prefix)
+        called = called_task(value)
         options = None
         if expires_at is not None or _has_options(all_fields):
-            options = parse_options(spec, plan, prefix)
+            options = self._parse_options(spec, plan, called, prefix)
         payload = pack_value(value, "payload", prefix)
         request_hash = b""
         if key:
@@ -145,6 +148,9 @@ class JobParser:
             request_hash = fingerprint(
                 queue, value, plan.meaning, priority, partition_key, policy, timeout_ms, *given
             )
+        # After the fingerprint, which must not depend on the feature level.
+        if called and self._tasks().accepts(queue, called):
+            options = with_task(options, called)
         job = _NewJob(
             queue,
             payload,
@@ -166,6 +172,22 @@ class JobParser:
         may_warn = recurs or expires_at is not None or 0 < plan.first_ms < _MIN_PLAUSIBLE_MS
         warnings = warnings_for(spec, prefix) if may_warn else None
         return ParsedJob(job, weight, recurs, plan.over, warnings)
+
+    def _parse_options(
+        self, spec: messages.NewJob, plan: SchedulePlan, called: str, prefix: str
+    ) -> definitions.Options | None:
+        """Convert the optional settings, except a task that the payload names too."""
+        check_task(spec.task, called, prefix)
+        options = parse_options(spec, plan, prefix)
+        if spec.task and not called:
+            self._tasks().require_room(spec.queue, spec.task, prefix)
+            return with_task(options, spec.task)
+        return None if options == NO_OPTIONS else options
+
+    def _tasks(self) -> TaskNamer:
+        if self._namer is None:
+            self._namer = TaskNamer(self._services.state)
+        return self._namer
 
 
 def _has_options(fields: tuple[Any, ...]) -> bool:

@@ -41,6 +41,7 @@ def event_view(event: LoggedEvent) -> messages.Event:
         "queue": queue,
         "job_id": str(job),
         "reason": why,
+        "task": event.task,
     }
     if what == EventKind.ADMIN_ACTION:
         action, _, target = why.partition(" ")

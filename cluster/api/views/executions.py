@@ -24,7 +24,7 @@ from timeball.cluster.state.model.records import (
     retry_of,
     timeout_of,
 )
-from timeball.cluster.state.schema.defaults import DEFAULT_POLICY
+from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
 from timeball.cluster.state.schema.definitions import AttemptError
 
 EXECUTION_STATES: Final[dict[str, ExecutionState]] = {
@@ -96,6 +96,7 @@ def execution_view(execution: Execution, form: Format, now_ms: int) -> messages.
         execution_id=encode_execution_id(str(job.id), execution.nominal_ms),
         job_id=str(job.id),
         queue=job.queue,
+        task=job.options.task,
         state=execution_state(execution),
         reason=execution.reason,
         origin=origin,
@@ -127,6 +128,7 @@ def deliveries(leases: list[Lease], form: Format) -> list[messages.Delivery]:
             max_attempts = policy.max_attempts
         job_id = str(execution.job.id)
         identity = job_id + id_ending
+        options = execution.job.options
         delivery = _Delivery(
             identity,
             job_id,
@@ -140,6 +142,7 @@ def deliveries(leases: list[Lease], form: Format) -> list[messages.Delivery]:
             timeout_of(execution),
             identity,
             render_value(payload_of(execution), form),
+            "" if options is NO_OPTIONS else options.task,
         )
         rendered.append(delivery)
     return rendered

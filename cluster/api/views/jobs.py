@@ -76,6 +76,7 @@ def job_view(
         concurrency_key=options.concurrency_key,
         requires=options.requires,
         tags=options.tags,
+        task=options.task,
         expires_at=render_expiry(options.expires_ms),
         expires_after_ms=options.expires_after_ms or None,
     )

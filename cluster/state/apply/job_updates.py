@@ -142,6 +142,7 @@ def _changed_options(before: Options, change: Change) -> Options:
     return replace(
         before,
         requires=before.requires if change.requires is None else change.requires,
+        task=before.task if change.task is None else change.task,
         tags=before.tags if change.tags is None else change.tags,
         expires_ms=before.expires_ms if change.expires_ms < 0 else change.expires_ms,
         expires_after_ms=(
@@ -261,8 +262,8 @@ def _differs(job: Job, definition: Definition) -> bool:
 
 def _define(store: Store, job: Job, definition: Definition, options: Options) -> None:
     counts = store.queues[job.queue]
-    counts.count_requirements(job.options.requires, -1)
-    counts.count_requirements(options.requires, 1)
+    counts.count_options(job.options, -1)
+    counts.count_options(options, 1)
     job.version = definition.version
     job.payload = definition.payload
     job.retry = definition.retry

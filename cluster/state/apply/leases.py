@@ -36,7 +36,7 @@ from timeball.cluster.state.model.records import (
 from timeball.cluster.state.model.transitions import TERMINAL, TransitionEvent, move
 from timeball.cluster.state.schema import limits
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
-from timeball.cluster.state.schema.definitions import AttemptError, RetryPolicy
+from timeball.cluster.state.schema.definitions import AttemptError, Options, RetryPolicy
 from timeball.cluster.state.schema.operations import (
     Claim,
     Expire,
@@ -84,11 +84,11 @@ def claim(store: Store, operation: Claim) -> list[int]:
             tokens_by_hold = {(job, nominal_ms): token for job, nominal_ms, token in remembered}
             return [tokens_by_hold.get(hold, 0) for hold in wanted]
     worker, lease_ms = operation.worker[: limits.MAX_WORKER_CHARS], operation.lease_ms
-    offered, reserve = operation.offered, operation.reserve
+    reserve = operation.reserve
     token = store.number_tokens(len(wanted))
     tokens: list[int] = []
     for job, nominal_ms in wanted:
-        leased = _lease(store, job, nominal_ms, token, worker, lease_ms, offered, reserve)
+        leased = _lease(store, job, nominal_ms, token, worker, lease_ms, operation, reserve)
         tokens.append(token if leased else 0)
         token += 1
     granted = tokens if all(tokens) else [one for one in tokens if one]
@@ -114,7 +114,7 @@ def _lease(
     token: int,
     worker: str,
     lease_ms: int,
-    offered: tuple[str, ...],
+    operation: Claim,
     reserve: bool,
 ) -> bool:
     execution = store.execution_to_change(job_id, nominal_ms)
@@ -122,8 +122,8 @@ def _lease(
     if execution is None or execution.state is not _SCHEDULED or waits(execution):
         return False
     options = execution.job.options
-    if options is not NO_OPTIONS and not (
-        set(options.requires).issubset(offered) and not expires_by(execution, now_ms)
+    if options is not NO_OPTIONS and (
+        not _can_run(operation, options) or expires_by(execution, now_ms)
     ):
         return False
     claimed_ms = execution.due_ms
@@ -147,6 +147,14 @@ def _lease(
         _LEASED_EVENT, 1, job.queue, job_id, nominal_ms, token, number, due_ms, worker, ""
     )
     return True
+
+
+def _can_run(operation: Claim, options: Options) -> bool:
+    """Whether a claim has the tags and the task that a job needs."""
+    requires, tasks, task = options.requires, operation.tasks, options.task
+    if requires and not set(requires).issubset(operation.offered):
+        return False
+    return tasks is None or not task or task in tasks
 
 
 def start(store: Store, operation: Start) -> list[ItemResult]:

@@ -24,6 +24,7 @@ from timeball.cluster.state.model.records import (
     OutcomeKind,
 )
 from timeball.cluster.state.model.transitions import TransitionEvent
+from timeball.cluster.state.schema.defaults import NO_OPTIONS
 
 
 class EventKind(enum.IntEnum):
@@ -77,11 +78,13 @@ where nominal times and a count are set for `JOB_COALESCED`, `JOB_SKIPPED` and `
 Transitions = dict[tuple[str, int, int], list[int]]
 """Summarizes an entry for metrics. Maps a queue, an `EventKind` and the resulting `ExecutionState`
 to the duration in ms of each such execution's latest attempt (0 if it had none)."""
+TaskTransitions = dict[tuple[str, str, int, int], list[int]]
+"""The same for the jobs that have a task, with its name after the queue."""
 
 _WIDTH: Final = 54
 """Bytes per event: kind and state, five integers, and three indexes into the string table."""
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(tuple[bytes, list[str]]).decode
+_decode = msgspec.msgpack.Decoder(tuple[bytes, list[str], dict[int, int]]).decode
 
 
 class EventBatch:
@@ -98,10 +101,12 @@ class EventBatch:
         "_queue",
         "_queue_place",
         "_read",
+        "_tasks",
         "_texts",
         "_who",
         "_who_place",
         "_written",
+        "task_transitions",
         "transitions",
     )
 
@@ -112,10 +117,13 @@ class EventBatch:
         """A copy of the written bytes, as of the last read."""
         self._texts = [""]
         self._places = {"": 0}
+        self._tasks: dict[int, int] = {}
+        """For each job that has a task, the index of its name in the string table."""
         self._queue = ""
         self._queue_place: i64 = 0
         self._who = ""
         self._who_place: i64 = 0
+        self.task_transitions: TaskTransitions = {}
         self.transitions: Transitions = {}
         """Not part of the packed form."""
         self._last_key: tuple[str, int, int] = ("", 0, 0)
@@ -125,13 +133,13 @@ class EventBatch:
     def unpack(cls, packed: bytes) -> EventBatch:
         """Rebuild a batch from the result of `pack`."""
         happenings = cls()
-        written, happenings._texts = _decode(packed)
+        written, happenings._texts, happenings._tasks = _decode(packed)
         happenings._written.write(written)
         return happenings
 
     def pack(self) -> bytes:
         """Serialise the batch, at about 60 bytes per event."""
-        return _encode((self._written.getvalue(), self._texts))
+        return _encode((self._written.getvalue(), self._texts, self._tasks))
 
     def add(
         self,
@@ -163,6 +171,16 @@ class EventBatch:
         write_i32_le(written, i32(self._who_place))
         write_i32_le(written, i32(self._place_of(why)) if why else 0)
 
+    def note_task(self, job: Job) -> None:
+        """Record the task of a job that has an event in this batch."""
+        task = job.options.task
+        if task:
+            self._tasks[job.id] = self._place_of(task)
+
+    def task_of(self, job_id: int) -> str:
+        """Return the task of a job that has an event in this batch; "" if it has none."""
+        return self._texts[self._tasks.get(job_id, 0)]
+
     def _place_of(self, text: str) -> i64:
         place = self._places.get(text)
         if place is None:
@@ -182,7 +200,11 @@ class EventBatch:
         if execution.tries is not None:
             attempt = execution.latest
             duration_ms = max(0, attempt.finished_ms - (attempt.started_ms or attempt.claimed_ms))
-        self._durations_of(execution.job.queue, kind, execution.state).append(duration_ms)
+        job = execution.job
+        self._durations_of(job.queue, kind, execution.state).append(duration_ms)
+        if job.options is not NO_OPTIONS and (task := job.options.task):
+            key = (job.queue, task, int(kind), int(execution.state))
+            self.task_transitions.setdefault(key, []).append(duration_ms)
 
     def _durations_of(self, queue: str, kind: int, state: int) -> list[int]:
         """Return a list of `transitions`. It is usually the previous one, which needs no lookup."""
@@ -207,10 +229,13 @@ class EventBatch:
             number, token = latest.number, latest.token
         nominal_ms, due_ms = execution.nominal_ms, execution.due_ms
         self.add(what, state, job.queue, job.id, nominal_ms, token, number, due_ms, who, why)
+        if job.options is not NO_OPTIONS:
+            self.note_task(job)
 
     def of_job(self, job: Job, what: EventKind, why: str = "") -> None:
         """Record an event of a job. Call it after the change."""
         self.add(what, 0, job.queue, job.id, 0, 0, job.version, 0, _name_of(job), why)
+        self.note_task(job)
 
     def of_outcome(
         self, job: Job, kind: OutcomeKind, count: int, first_ms: int, last_ms: int, why: str
@@ -218,6 +243,7 @@ class EventBatch:
         """Record that `count` nominal times of a job get no execution."""
         what, name = _BY_OUTCOME[kind], _name_of(job)
         self.add(what, 0, job.queue, job.id, last_ms, 0, count, first_ms, name, why)
+        self.note_task(job)
 
     def __len__(self) -> int:
         return len(self._written) // _WIDTH

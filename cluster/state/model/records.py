@@ -417,9 +417,18 @@ class QueueCounts:
     """Leased executions by concurrency key, for jobs that have one."""
     requirements: dict[tuple[str, ...], int] = field(default_factory=dict)
     """The number of jobs that require each non-empty tag set."""
+    tasks: dict[str, int] = field(default_factory=dict)
+    """The number of jobs of each task."""
 
-    def count_requirements(self, requires: tuple[str, ...], one: int) -> None:
-        """Add (1) or remove (-1) a job that requires these tags."""
+    def count_options(self, options: Options, one: int) -> None:
+        """Add (1) or remove (-1) a job with these options."""
+        task, requires = options.task, options.requires
+        if task:
+            count = self.tasks.get(task, 0) + one
+            if count:
+                self.tasks[task] = count
+            else:
+                del self.tasks[task]
         if requires:
             count = self.requirements.get(requires, 0) + one
             if count:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import msgspec
 
-from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL
+from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, FOURTH_LEVEL
 
 EXPONENTIAL, LINEAR, FIXED, LIST = BACKOFFS = ("exponential", "linear", "fixed", "list")
 """How the delay grows from one attempt to the next (see `backoff`)."""
@@ -109,7 +109,7 @@ class Timetable(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 _FIRST_LEVEL_OPTIONS = 5
-OPTION_LEVELS: dict[str, int] = {}
+OPTION_LEVELS: dict[str, int] = {"task": FOURTH_LEVEL}
 """The feature level of each field of `Options` that was added after level 1."""
 
 
@@ -119,7 +119,8 @@ class Options(msgspec.Struct, frozen=True, array_like=True, gc=False):
     The queue's settings limit how many jobs with the same `concurrency_key` are leased at a time.
     A claim must offer every tag in `requires`. No attempt starts at or after `expires_ms` (epoch
     ms), or `expires_after_ms` after the nominal time; 0 means no limit. `tags` are labels for
-    searching. Both tuples are sorted and have no duplicates.
+    searching. Both tuples are sorted and have no duplicates. A claim that names tasks must name
+    `task`, if it is set.
     """
 
     concurrency_key: str = ""
@@ -127,6 +128,7 @@ class Options(msgspec.Struct, frozen=True, array_like=True, gc=False):
     tags: tuple[str, ...] = ()
     expires_ms: int = 0
     expires_after_ms: int = 0
+    task: str = ""
 
     def stored(self) -> tuple[object, ...]:
         """Return the fields as snapshots and request fingerprints contain them.

@@ -55,6 +55,7 @@ MAX_NON_RETRYABLE_ERRORS: Final = 16
 MAX_TAGS: Final = 16
 """Tags of a job, and separately the tags that it requires of a worker."""
 MAX_TAG_CHARS: Final = 64
+MAX_TASK_CHARS: Final = 200
 MAX_REQUIREMENTS = 10_000
 """Distinct non-empty tag sets that the jobs of one queue require."""
 MAX_OCCURRENCES_PER_ADVANCE: Final = 1_000

@@ -118,3 +118,5 @@ class Change(msgspec.Struct, frozen=True, array_like=True, gc=False):
     expires_after_ms: int = -1
     options: Options | None = None
     """Replaces all options but the concurrency key, instead of the four fields above. Level 3."""
+    task: str | None = None
+    """Level 4. Ignored if `options` is set."""

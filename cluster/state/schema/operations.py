@@ -21,7 +21,12 @@ from typing import TYPE_CHECKING, ClassVar
 import msgspec
 
 from timeball.cluster.state.schema.api_keys import ApiKey
-from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, SECOND_LEVEL, THIRD_LEVEL
+from timeball.cluster.state.schema.feature_levels import (
+    FIRST_LEVEL,
+    FOURTH_LEVEL,
+    SECOND_LEVEL,
+    THIRD_LEVEL,
+)
 from timeball.cluster.state.schema.operation_items import Advance as Advance
 from timeball.cluster.state.schema.operation_items import Change as Change
 from timeball.cluster.state.schema.operation_items import Failure as Failure
@@ -100,7 +105,8 @@ class Claim(Operation, frozen=True, tag=3):
     The token is 0 if the lease was refused: the execution is not scheduled, is not due within
     `limits.MAX_LOOKAHEAD_MS`, has expired, requires a tag that is not `offered`, or is blocked by
     its queue's settings. `request_id` deduplicates retries. `reserve` (level 2) grants reserved
-    leases, which the worker may buffer; see `leases`.
+    leases, which the worker may buffer; see `leases`. Unless `tasks` (level 4) is None, a job that
+    has another task is refused too.
     """
 
     ITEMS = "executions"
@@ -111,9 +117,12 @@ class Claim(Operation, frozen=True, tag=3):
     executions: Sequence[tuple[int, int]]
     offered: tuple[str, ...] = ()
     reserve: bool = False
+    tasks: tuple[str, ...] | None = None
 
     def required_level(self) -> int:
-        """Return level 2 for reserved leases."""
+        """Return level 2 for reserved leases, and level 4 for tasks."""
+        if self.tasks is not None:
+            return FOURTH_LEVEL
         return SECOND_LEVEL if self.reserve else self.LEVEL
 
 
@@ -263,7 +272,9 @@ class UpdateJob(AdminOperation, frozen=True, tag=17):
     change: Change
 
     def required_level(self) -> int:
-        """Return level 3 or more if the change replaces all options."""
+        """Return level 3 or more if the change replaces all options, and 4 if it sets a task."""
+        if self.change.task is not None:
+            return FOURTH_LEVEL
         options = self.change.options
         return self.LEVEL if options is None else max(THIRD_LEVEL, options.required_level())
 

@@ -46,6 +46,7 @@ def is_valid_options(options: Options) -> bool:
     """Check a job's optional settings."""
     return (
         len(options.concurrency_key) <= limits.MAX_KEY_CHARS
+        and len(options.task) <= limits.MAX_TASK_CHARS
         and _are_tags(options.requires)
         and _are_tags(options.tags)
         and 0 <= options.expires_ms <= limits.MAX_TIME_MS
@@ -59,7 +60,7 @@ def is_valid_key_rule(rule: KeyRule, max_window_ms: int) -> bool:
 
 
 def _are_tags(tags: tuple[str, ...]) -> bool:
-    return (
+    return not tags or (
         len(tags) <= limits.MAX_TAGS
         and all(0 < len(tag) <= limits.MAX_TAG_CHARS for tag in tags)
         and all(one < other for one, other in itertools.pairwise(tags))

@@ -107,6 +107,8 @@ OPTIONS = [
     Options(requires=("gpu", "linux"), tags=("é",)),
     Options(expires_ms=4_000_000_000_000, expires_after_ms=86_400_000),
     Options(expires_after_ms=2_000),
+    Options(task="send"),
+    Options("tenant-1", task="é"),
 ]
 KEY_RULES = [
     None,
@@ -206,7 +208,8 @@ class Recorder:
                 offered = rng.choice([(), ("gpu", "linux"), ("gpu", "linux")])
                 request_id = rng.choice(["", f"c{rng.randrange(99)}"])
                 reserve = self.machine.level > FIRST_LEVEL and rng.random() < 0.5
-                return Claim(worker, request_id, 5_000, named, offered, reserve)
+                tasks = rng.choice([None, None, ("send",)]) if reserve else None
+                return Claim(worker, request_id, 5_000, named, offered, reserve, tasks)
             case 10 | 11:
                 return Start(self.holds())
             case 12 | 13 | 14 | 15:
@@ -311,6 +314,7 @@ class Recorder:
             expires_ms=rng.choice([-1, -1, 0]),
             expires_after_ms=rng.choice([-1, -1, 0, 7_000]),
             options=rng.choice([None] * 8 + OPTIONS),
+            task=rng.choice([None] * 6 + ["", "send"]),
         )
 
     def job(self) -> NewJob:

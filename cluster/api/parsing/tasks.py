@@ -1,0 +1,95 @@
+"""Determines the task of a job: its `task` field, or the task that its payload calls.
+
+Taking the name from the payload gives it to the jobs of every client release, and lets a client
+submit tasks to any server release with the same request.
+"""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+import functools
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from timeball.client.errors import InvalidRequest
+from timeball.client.messages import MAX_TASK_NAME
+from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.model.records import Job
+from timeball.cluster.state.schema.definitions import Options
+from timeball.cluster.state.schema.feature_levels import FOURTH_LEVEL
+
+MAX_TASKS_PER_QUEUE: Final = 1_000
+"""Distinct tasks among a queue's stored jobs. Requests in flight may exceed it slightly."""
+_CALL_KEYS: Final = frozenset({"task", "headers", "types"})
+
+
+def called_task(payload: Any) -> str:
+    """Return the name in a payload like `{"task": name, "args": …}`; "" for any other payload."""
+    if not isinstance(payload, dict):
+        return ""
+    name = payload.get("task")
+    if not isinstance(name, str) or len(name) > MAX_TASK_NAME:
+        return ""
+    return name if "args" in payload or _CALL_KEYS.issuperset(payload) else ""
+
+
+def check_task(given: str, called: str, prefix: str) -> None:
+    """Raise InvalidRequest if the `task` field and the payload name different tasks."""
+    if given and called and given != called:
+        detail = f"differs from the task that the payload calls, {called!r}: omit `task`"
+        raise InvalidRequest.at(f"{prefix}task", detail)
+
+
+class TaskNamer:
+    """Applies the limit on a queue's tasks to the jobs of one request."""
+
+    def __init__(self, state: StateMachine) -> None:
+        self._state: Final = state
+        self._added: dict[str, set[str]] = {}
+        """By queue, the tasks that no stored job has yet."""
+
+    def require_room(self, queue: str, task: str, prefix: str) -> None:
+        """Raise InvalidRequest if a queue cannot have another task."""
+        if not self._admit(queue, task):
+            raise InvalidRequest.at(
+                f"{prefix}task",
+                f"queue {queue!r} has reached its limit of {MAX_TASKS_PER_QUEUE:,} different tasks:"
+                " put what varies into the payload, or spread the tasks over several queues",
+            )
+
+    def accepts(self, queue: str, called: str) -> bool:
+        """Whether a job gets the name in its payload. If not, it is created without a task."""
+        return self._state.level >= FOURTH_LEVEL and self._admit(queue, called)
+
+    def _admit(self, queue: str, task: str) -> bool:
+        counts = self._state.queues.get(queue)
+        if counts is not None and task in counts.tasks:
+            return True
+        added = self._added.setdefault(queue, set())
+        if len(added) + (0 if counts is None else len(counts.tasks)) < MAX_TASKS_PER_QUEUE:
+            added.add(task)
+        return task in added
+
+
+def task_after_update(state: StateMachine, job: Job, payload: Any) -> str | None:
+    """Return the task of a job that gets a new payload; None to leave it unchanged."""
+    called = called_task(payload)
+    if called and TaskNamer(state).accepts(job.queue, called):
+        return called
+    task = job.options.task
+    if task and (called or called_task(msgspec.msgpack.decode(job.payload))):
+        return ""  # the name came from the old payload, or contradicts the new one
+    return None
+
+
+def with_task(options: Options | None, task: str) -> Options:
+    """Return a job's options with this task."""
+    return _only_task(task) if options is None else replace(options, task=task)
+
+
+@functools.lru_cache(maxsize=1024)
+def _only_task(task: str) -> Options:
+    return Options(task=task)
