@@ -87,7 +87,16 @@ from timeball.client.messages import (
     WindowExcluded,
 )
 from timeball.client.middleware import CreateMiddleware, HandlerMiddleware
-from timeball.client.tasks import Envelope, InvalidArguments, Task, UnknownTask, task
+from timeball.client.tasks import (
+    Envelope,
+    InvalidArguments,
+    SyncTaskJob,
+    Task,
+    TaskFailed,
+    TaskJob,
+    UnknownTask,
+    task,
+)
 from timeball.client.times import ScheduleWarning
 from timeball.client.transport.failover import Backoff
 from timeball.client.worker import Worker
@@ -173,7 +182,10 @@ __all__ = [
     "StorageFull",
     "Success",
     "SyncClient",
+    "SyncTaskJob",
     "Task",
+    "TaskFailed",
+    "TaskJob",
     "TimeRepaired",
     "TimeballError",
     "Timetable",

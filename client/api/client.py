@@ -14,6 +14,7 @@ from timeball.client.api.base import Transport, loop_ms
 from timeball.client.api.batching import CreateBatcher
 from timeball.client.api.cluster import ClusterCalls
 from timeball.client.api.connection import FilePath, Urls, resolve
+from timeball.client.api.create_middleware import CreateMiddleware, around_create_many, chain
 from timeball.client.api.environment import Environment
 from timeball.client.api.executions import ExecutionCalls
 from timeball.client.api.job_keywords import CreateKeywords, job_fields, shows_keywords
@@ -24,7 +25,6 @@ from timeball.client.api.timetables import TimetableCalls
 from timeball.client.api.workers import WorkerCalls
 from timeball.client.errors import TimeballError
 from timeball.client.messages import NewJob
-from timeball.client.middleware import CreateMiddleware, around_create_many, chain
 from timeball.client.times import Duration, duration_ms
 from timeball.client.transport.failover import Backoff
 from timeball.client.transport.flow import Call, Repeat, encode_request, in_batches

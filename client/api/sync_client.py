@@ -10,7 +10,15 @@ from __future__ import annotations
 import functools
 import inspect
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterator,
+    Callable,
+    Coroutine,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from random import Random
 from types import TracebackType
 from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, Self, TypeVar, overload
@@ -18,7 +26,7 @@ from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, Self, TypeVar
 from timeball.client.api.base import Transport
 from timeball.client.api.client import Client
 from timeball.client.api.connection import FilePath, Urls, resolve
-from timeball.client.middleware import CreateMiddleware
+from timeball.client.api.create_middleware import CreateMiddleware
 from timeball.client.times import Duration
 from timeball.client.transport.failover import Backoff
 from timeball.client.transport.sync_http import SyncTransport
@@ -41,10 +49,10 @@ class blocking(Generic[P, T]):  # noqa: N801 - named like a decorator
     def __get__(self, client: SyncClient | None, owner: type[SyncClient]) -> Self | Callable[P, T]:
         if client is None:
             return self
-        stepped = client.stepped
 
         def call(*args: P.args, **kwargs: P.kwargs) -> T:
-            return _run_sync(self.method(stepped, *args, **kwargs))
+            value: T = client._invoke(self.method, args, kwargs)
+            return value
 
         return _described(call, self.method)
 
@@ -65,19 +73,9 @@ class iterating(Generic[P, T]):  # noqa: N801 - named like a decorator
     ) -> Self | Callable[P, Iterator[T]]:
         if client is None:
             return self
-        stepped = client.stepped
 
         def call(*args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
-            items = self.method(stepped, *args, **kwargs)
-            try:
-                while True:
-                    try:
-                        item = _run_sync(_next(items))
-                    except StopAsyncIteration:
-                        return
-                    yield item
-            finally:
-                _run_sync(_close(items))
+            return client._iterate(self.method, args, kwargs)
 
         return _described(call, self.method)
 
@@ -154,6 +152,25 @@ class SyncClient:
     def new_request_id(self) -> str:
         """Return a new request id: a random version-4 UUID in hexadecimal."""
         return self.stepped.new_request_id()
+
+    def _invoke(
+        self, method: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> Any:
+        return _run_sync(method(self.stepped, *args, **kwargs))
+
+    def _iterate(
+        self, method: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> Iterator[Any]:
+        items = method(self.stepped, *args, **kwargs)
+        try:
+            while True:
+                try:
+                    item = _run_sync(_next(items))
+                except StopAsyncIteration:
+                    return
+                yield item
+        finally:
+            _run_sync(_close(items))
 
     close = blocking(Client.close)
 

@@ -8,8 +8,11 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
+from timeball.client.api.client import Client
+from timeball.client.api.proxy import ProxyTarget
+from timeball.client.api.sync_client import SyncClient
 from timeball.client.errors import LeaseLost
 from timeball.client.handlers.progress import pack_progress
 from timeball.client.messages import Delivery
@@ -110,6 +113,14 @@ def _ignore() -> None:
     """Do nothing."""
 
 
+class WorkerAccess(NamedTuple):
+    """What a handler can use of its worker. `target` is None in another process."""
+
+    name: str
+    sync_client: SyncClient
+    target: ProxyTarget | None
+
+
 class ExecutionContext:
     """One attempt of an execution, as its handler sees it.
 
@@ -130,6 +141,7 @@ class ExecutionContext:
 
     __slots__ = (
         "_signals", "delivery", "error", "is_interrupted", "packed_progress", "tell_progress",
+        "worker_access",
     )  # fmt: skip
 
     def __init__(self, delivery: Delivery) -> None:
@@ -141,6 +153,8 @@ class ExecutionContext:
         """The latest progress, in MessagePack (for the worker)."""
         self.tell_progress: Callable[[], None] = _ignore
         """Called in any thread after each change of the progress. The worker sets this."""
+        self.worker_access: WorkerAccess | None = None
+        """The worker sets this before the handler starts."""
         self._signals: dict[str, Signal] | None = None
 
     def _signal(self, name: str) -> Signal:
@@ -171,6 +185,27 @@ class ExecutionContext:
     def interrupted(self) -> Signal:
         """Set together with any of the other three signals."""
         return self._signal("interrupted")
+
+    @property
+    def client(self) -> Client:
+        """The worker's client, for async handlers: ``await send.submit(context.client, …)``.
+
+        Do not close it. A job that it creates exists even if this attempt then fails.
+        """
+        target = self._access().target
+        if target is None:
+            raise RuntimeError("a handler in a process has only context.sync_client")
+        return target.client
+
+    @property
+    def sync_client(self) -> SyncClient:
+        """The worker's client with blocking methods, for handlers in threads and processes."""
+        return self._access().sync_client
+
+    def _access(self) -> WorkerAccess:
+        if self.worker_access is None:
+            raise RuntimeError("this context was not created by a worker, so it has no client")
+        return self.worker_access
 
     def progress(self, value: Any) -> None:
         """Publish this attempt's progress, which is shown with the execution.

@@ -2,10 +2,12 @@
 
 It exchanges pickles with its worker over one pipe:
 
-    worker → child   Run        handle this delivery
-                     Interrupt  the lease is lost, the job is cancelled, or the worker stops
-    child → worker   Progress   the handler's latest progress
-                     Finished   the outcome
+    worker → child   Run          handle this delivery
+                     Interrupt    the lease is lost, the job is cancelled, or the worker stops
+                     ClientReply  the outcome of a `ClientCall`
+    child → worker   Progress     the handler's latest progress
+                     ClientCall   a call of `context.sync_client`
+                     Finished     the outcome
 
 When the pipe closes, the worker is dead. The running handler is notified that its lease is lost,
 and the process kills itself and its descendants after `ORPHAN_GRACE_MS`.
@@ -26,11 +28,13 @@ from typing import NamedTuple, NoReturn
 
 import msgspec
 
+from timeball.client.api.proxy import ClientProxy
 from timeball.client.errors import LeaseLost
 from timeball.client.handlers import process_tree
-from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
+from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext, WorkerAccess
 from timeball.client.handlers.executors import call_plain
 from timeball.client.handlers.outcomes import Failed, encode_result, failed
+from timeball.client.handlers.process_client import ChildCalls, ClientCall, ClientReply
 from timeball.client.messages import Delivery
 
 PROGRESS_INTERVAL_MS = 250
@@ -46,6 +50,7 @@ class Run(NamedTuple):
 
     function: bytes
     delivery: bytes
+    worker: str
 
 
 class Interrupt(NamedTuple):
@@ -97,6 +102,8 @@ class _Child:
         self._context: ExecutionContext | None = None
         self._send_lock = threading.Lock()
         self._progress_changed = threading.Event()
+        self._calls = ChildCalls(self._send)
+        self._client = ClientProxy(self._calls.perform)
         threading.Thread(target=self._listen, daemon=True).start()
         threading.Thread(target=self._send_progress, daemon=True).start()
 
@@ -117,7 +124,7 @@ class _Child:
                     stream.flush()
             self._send(Finished(outcome, process_tree.has_children()))
 
-    def _send(self, message: Finished | Progress) -> None:
+    def _send(self, message: Finished | Progress | ClientCall) -> None:
         with contextlib.suppress(OSError), self._send_lock:  # `_listen` handles a dead worker
             self._pipe.send(message)
 
@@ -130,9 +137,12 @@ class _Child:
             if isinstance(message, Run):
                 context = self._context = ExecutionContext(_decode_delivery(message.delivery))
                 context.tell_progress = self._progress_changed.set
+                context.worker_access = WorkerAccess(message.worker, self._client, None)
                 self._runs.put((message, context))
             elif isinstance(message, Interrupt):
                 self._interrupt(message)
+            elif isinstance(message, ClientReply):
+                self._calls.replied(message)
 
     def _send_progress(self) -> None:
         while self._progress_changed.wait():

@@ -21,11 +21,13 @@ from multiprocessing.connection import Connection
 
 import msgspec
 
+from timeball.client.api.proxy import ProxyTarget
 from timeball.client.handlers import process_tree
-from timeball.client.handlers.context import ExecutionContext, post
+from timeball.client.handlers.context import ExecutionContext, WorkerAccess, post
 from timeball.client.handlers.executors import Handler
 from timeball.client.handlers.outcomes import Failed, RemoteError
-from timeball.client.handlers.process_main import Finished, Interrupt, Progress, Run, serve
+from timeball.client.handlers.process_client import ClientCall, ClientReply, WorkerCalls
+from timeball.client.handlers.process_main import Finished, Interrupt, Run, serve
 from timeball.client.handlers.process_scope import scoped
 
 END_GRACE_MS = 750
@@ -41,7 +43,10 @@ class ProcessDied(Exception):
 class ProcessPool:
     """Processes that are started on demand, one for each thread that calls `run` at a time."""
 
-    def __init__(self, name: str, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, name: str, loop: asyncio.AbstractEventLoop, access: WorkerAccess) -> None:
+        assert access.target is not None
+        self._worker = access.name
+        self._target = access.target
         self._name = name
         self._loop = loop
         self._all: set[_Process] = set()
@@ -55,11 +60,13 @@ class ProcessPool:
         Raises `ProcessDied`, `RemoteError` for an exception of the handler, or what
         `raise_if_cancelled` raises if the handler ended because it was interrupted.
         """
-        run = Run(pickle.dumps(scoped(function)), msgspec.msgpack.encode(context.delivery))
+        run = Run(
+            pickle.dumps(scoped(function)), msgspec.msgpack.encode(context.delivery), self._worker
+        )
         process = self._take()
         reusable = False
         try:
-            outcome, left_children = process.handle(run, context, self._loop)
+            outcome, left_children = process.handle(run, context, self._loop, self._target)
             reusable = not (left_children or context.is_interrupted or self._closed)
         except ProcessDied:
             context.raise_if_cancelled()
@@ -127,18 +134,26 @@ class _Process:
         return not self._killed and self._process.is_alive()
 
     def handle(
-        self, run: Run, context: ExecutionContext, loop: asyncio.AbstractEventLoop
+        self,
+        run: Run,
+        context: ExecutionContext,
+        loop: asyncio.AbstractEventLoop,
+        target: ProxyTarget,
     ) -> Finished:
-        """Send a delivery and wait for its outcome, passing on progress. Raises `ProcessDied`."""
+        """Send a delivery and wait for its outcome, serving the handler. Raises `ProcessDied`."""
+        calls = WorkerCalls(target, self._reply)
         try:
             self._pipe.send(run)
             with context.interrupted.calling(partial(self._interrupt, context, loop)):
-                while isinstance(message := self._pipe.recv(), Progress):
-                    if message.token == context.token:  # else it belongs to an earlier handler
+                while not isinstance(message := self._pipe.recv(), Finished):
+                    if isinstance(message, ClientCall):
+                        calls.start(message)
+                    elif message.token == context.token:  # else of an earlier handler
                         context.set_packed_progress(message.packed)
         except (EOFError, OSError) as error:
             raise ProcessDied(self._describe_exit()) from error
-        assert isinstance(message, Finished)
+        finally:
+            calls.cancel()
         return message
 
     def kill(self) -> None:
@@ -160,6 +175,10 @@ class _Process:
     def _pid(self) -> int:
         assert self._process.pid is not None
         return self._process.pid
+
+    def _reply(self, reply: ClientReply) -> None:
+        with self._lock, contextlib.suppress(OSError):
+            self._pipe.send(reply)
 
     def _interrupt(self, context: ExecutionContext, loop: asyncio.AbstractEventLoop) -> None:
         lost = str(context.error) if context.error is not None else ""

@@ -13,6 +13,7 @@ The job's payload is an `Envelope`, which programs in other languages can also c
 from timeball.client.tasks.arguments import InvalidArguments
 from timeball.client.tasks.definition import CallArguments, Options, Task, task
 from timeball.client.tasks.envelope import Envelope, envelope_of
+from timeball.client.tasks.results import SyncTaskJob, TaskFailed, TaskJob
 from timeball.client.tasks.routing import TaskRoute, UnknownTask
 
 __all__ = [
@@ -20,7 +21,10 @@ __all__ = [
     "Envelope",
     "InvalidArguments",
     "Options",
+    "SyncTaskJob",
     "Task",
+    "TaskFailed",
+    "TaskJob",
     "TaskRoute",
     "UnknownTask",
     "envelope_of",

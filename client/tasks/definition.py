@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any, Generic, ParamSpec, TypeVar, Unpack, cast, overload
 
 from timeball.client.api.client import Client
@@ -16,12 +17,23 @@ from timeball.client.handlers.executors import (
     handling,
     is_async,
 )
-from timeball.client.messages import JobCreated, NewJob
-from timeball.client.tasks.arguments import Parameters, TypeHint
+from timeball.client.messages import NewJob
+from timeball.client.tasks.arguments import Parameters, ResultType, TypeHint
 from timeball.client.tasks.envelope import Envelope, envelope_of
+from timeball.client.tasks.results import (
+    JobsOf,
+    SyncTaskJob,
+    TaskJob,
+    bind,
+    result_of,
+    then,
+    wait_limit,
+)
+from timeball.client.times import Duration
 
 P = ParamSpec("P")
-R = TypeVar("R")
+R = TypeVar("R", covariant=True)
+T = TypeVar("T")
 
 CallArguments = Mapping[str, Any] | tuple[Any, ...]
 """The arguments of one call: a dict of keyword arguments, or a tuple of positional ones."""
@@ -51,6 +63,7 @@ class Task(Generic[P, R]):
                 "return a list instead of yielding"
             )
         self._parameters = Parameters(function, self.name)
+        self._result_type = ResultType(function, self.name)
         self.handling = handling(self._handler(), run_in, f"the task {self.name!r}")
         self.__doc__ = function.__doc__
         self.__module__ = function.__module__
@@ -80,14 +93,29 @@ class Task(Generic[P, R]):
 
     @overload
     def submit(
-        self, client: Client, /, *args: P.args, **kwargs: P.kwargs
-    ) -> Coroutine[Any, Any, JobCreated]: ...
-
+        self: Task[P, Coroutine[Any, Any, T]], client: Client, /, *args: P.args, **kwargs: P.kwargs
+    ) -> Coroutine[Any, Any, TaskJob[T]]: ...
     @overload
-    def submit(self, client: SyncClient, /, *args: P.args, **kwargs: P.kwargs) -> JobCreated: ...
+    def submit(
+        self: Task[P, Coroutine[Any, Any, T]],
+        client: SyncClient,
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> SyncTaskJob[T]: ...
+    @overload
+    def submit(
+        self, client: Client, /, *args: P.args, **kwargs: P.kwargs
+    ) -> Coroutine[Any, Any, TaskJob[R]]: ...
+    @overload
+    def submit(
+        self, client: SyncClient, /, *args: P.args, **kwargs: P.kwargs
+    ) -> SyncTaskJob[R]: ...
 
     def submit(self, client: Client | SyncClient, /, *args: P.args, **kwargs: P.kwargs) -> Any:
         """Create a job that calls the function with these arguments. Await it with a `Client`.
+
+        Returns a `JobCreated` with a `result` method, which waits for the function's return value.
 
         Raises:
             TypeError: The arguments do not match the function's signature.
@@ -95,17 +123,25 @@ class Task(Generic[P, R]):
                 unchanged.
             TimeballError: As for `Client.create`.
         """
-        return client.create(payload=self.envelope(*args, **kwargs), **self.options)
+        payload = self.envelope(*args, **kwargs)
+        return self._bound(client, partial(client.create, payload=payload, **self.options))
 
+    @overload
+    def submit_many(
+        self: Task[P, Coroutine[Any, Any, T]], client: Client, calls: Iterable[CallArguments], /
+    ) -> Coroutine[Any, Any, JobsOf[TaskJob[T]]]: ...
+    @overload
+    def submit_many(
+        self: Task[P, Coroutine[Any, Any, T]], client: SyncClient, calls: Iterable[CallArguments], /
+    ) -> JobsOf[SyncTaskJob[T]]: ...
     @overload
     def submit_many(
         self, client: Client, calls: Iterable[CallArguments], /
-    ) -> Coroutine[Any, Any, list[JobCreated]]: ...
-
+    ) -> Coroutine[Any, Any, JobsOf[TaskJob[R]]]: ...
     @overload
     def submit_many(
         self, client: SyncClient, calls: Iterable[CallArguments], /
-    ) -> list[JobCreated]: ...
+    ) -> JobsOf[SyncTaskJob[R]]: ...
 
     def submit_many(self, client: Client | SyncClient, calls: Iterable[CallArguments], /) -> Any:
         """Create one job per call, up to 1,000 per request. Await it with a `Client`.
@@ -127,16 +163,67 @@ class Task(Generic[P, R]):
             except (TypeError, InvalidRequest) as error:
                 error.add_note(f"In calls[{index}]; nothing was submitted.")
                 raise
-        return client.create_many(jobs)
+        return self._bound(client, partial(client.create_many, jobs))
+
+    @overload
+    def result(
+        self: Task[P, Coroutine[Any, Any, T]],
+        client: Client,
+        execution_id: str,
+        /,
+        *,
+        wait_ms: Duration | None = None,
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def result(
+        self: Task[P, Coroutine[Any, Any, T]],
+        client: SyncClient,
+        execution_id: str,
+        /,
+        *,
+        wait_ms: Duration | None = None,
+    ) -> T: ...
+    @overload
+    def result(
+        self, client: Client, execution_id: str, /, *, wait_ms: Duration | None = None
+    ) -> Coroutine[Any, Any, R]: ...
+    @overload
+    def result(
+        self, client: SyncClient, execution_id: str, /, *, wait_ms: Duration | None = None
+    ) -> R: ...
+
+    def result(
+        self, client: Client | SyncClient, execution_id: str, /, *, wait_ms: Duration | None = None
+    ) -> Any:
+        """Wait for an execution of this task, and return its result. Await it with a `Client`.
+
+        The result has the function's return type. Retries are awaited.
+
+        Args:
+            client: Any client of the cluster.
+            execution_id: The `execution_id` that `submit` returned.
+            wait_ms: The longest wait; 0 only checks. Default: no limit.
+
+        Raises:
+            TaskFailed: It is dead, cancelled or skipped. The exception has the remote traceback.
+            TimeoutError: It did not finish within `wait_ms`. It keeps running.
+            TypeError: The stored result does not match the return annotation.
+            NotFound: The execution does not exist, or is no longer retained.
+        """
+        wait = partial(client.wait, execution_id, wait_ms=wait_limit(wait_ms))
+        return then(client, wait, partial(result_of, self.name, self._result_type.decode))
 
     def envelope(self, /, *args: P.args, **kwargs: P.kwargs) -> Envelope:
         """Return the payload for a call with these arguments. Validates them like `submit`."""
-        plain, types = self._parameters.encode(args, kwargs)
+        plain, types = self._parameters.encode(self._parameters.bind(args, kwargs))
         return Envelope(self.name, plain, types=types)
 
     def arguments(self, args: dict[str, Any], types: Sequence[TypeHint] = ()) -> dict[str, Any]:
         """Decode an envelope's `args` and `types` for the function. Raises `InvalidArguments`."""
         return self._parameters.decode(args, types)
+
+    def _bound(self, client: Client | SyncClient, create: Callable[[], Any]) -> Any:
+        return then(client, create, partial(bind, client, partial(self.result, client)))
 
     def _envelope_of_call(self, call: CallArguments) -> Envelope:
         envelope: Callable[..., Envelope] = self.envelope
@@ -152,15 +239,17 @@ class Task(Generic[P, R]):
     def _handler(self) -> Callable[[ExecutionContext], Any]:
         return self._handle_async if is_async(self.function) else self._handle
 
-    def _handle(self, context: ExecutionContext) -> R:
+    def _handle(self, context: ExecutionContext) -> object:
         function: Callable[..., R] = self.function
         envelope = envelope_of(context.payload)
-        return function(**self._parameters.decode(envelope.args, envelope.types))
+        result = function(**self._parameters.decode(envelope.args, envelope.types))
+        return self._result_type.encode(result)
 
     async def _handle_async(self, context: ExecutionContext) -> object:
         function: Callable[..., Any] = self.function
         envelope = envelope_of(context.payload)
-        return await function(**self._parameters.decode(envelope.args, envelope.types))
+        result = await function(**self._parameters.decode(envelope.args, envelope.types))
+        return self._result_type.encode(result)
 
 
 @overload
@@ -184,7 +273,7 @@ def task(
     """Turn a function into a `Task`: ``@task``, or ``@task(queue=…, retry=…)``.
 
     Args:
-        function: A plain or async function whose parameters have types that msgspec can decode.
+        function: A plain or async function whose parameters can be passed by name.
         name: The name stored in each job. Default: the function's name. Do not change it while jobs
             are pending.
         run_in: "loop", "thread" or "process". Default: the event loop for an async function, else a

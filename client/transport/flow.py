@@ -17,7 +17,7 @@ from urllib.parse import urlencode
 
 import msgspec
 
-from timeball.client import errors
+from timeball.client import errors, pydantic_models
 from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, MAX_INDEX, Problem
 from timeball.client.messages.validation import explain_encoding
 from timeball.client.times import encode_time, normalized
@@ -33,7 +33,13 @@ _ENVELOPE_BYTES = 4 * 1024
 """Space in a batch's body that is reserved for the fields around its items."""
 _INDEX_DIGITS = len(str(MAX_INDEX))
 
-encode = msgspec.msgpack.Encoder(enc_hook=encode_time).encode
+
+def _encode_other(value: Any) -> object:
+    is_model = pydantic_models.is_model_class(type(value))
+    return pydantic_models.dump(value) if is_model else encode_time(value)
+
+
+encode = msgspec.msgpack.Encoder(enc_hook=_encode_other).encode
 
 
 class Secret(str):

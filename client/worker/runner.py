@@ -22,7 +22,12 @@ from typing import NamedTuple
 
 import msgspec
 
-from timeball.client.handlers.context import CURRENT, ExecutionCancelled, ExecutionContext
+from timeball.client.handlers.context import (
+    CURRENT,
+    ExecutionCancelled,
+    ExecutionContext,
+    WorkerAccess,
+)
 from timeball.client.handlers.executors import HandlerSpec, call_plain
 from timeball.client.handlers.exits import HandlerExited
 from timeball.client.handlers.outcomes import encode_result
@@ -54,6 +59,7 @@ class RunnerEnvironment(NamedTuple):
     wall_clock_ms: Callable[[], int]
     outside_loop: Callable[[], AbstractContextManager[None]]
     """Entered around work in threads and processes; see `Environment`."""
+    access: WorkerAccess
 
 
 class HandlerRunner:
@@ -77,7 +83,8 @@ class HandlerRunner:
         self.on_capacity: Callable[[], None] = lambda: None
         """Called when a lease has left a slot or the buffer."""
         self._route = route
-        self._keeper, self._reporter, middleware, self._wall_clock_ms, outside = environment
+        self._keeper, self._reporter, middleware, self._wall_clock_ms, outside, access = environment
+        self._access = access
         self._outside_loop = outside
         self._loop = asyncio.get_running_loop()
         self._clock = clock_of(self._loop)
@@ -85,7 +92,7 @@ class HandlerRunner:
         self._middleware = tuple(middleware)
         self._threads_pull = outside is nullcontext
         self._threads = ThreadPool(f"{queue}-handler")
-        self._processes = ProcessPool(f"{queue}-handler", self._loop)
+        self._processes = ProcessPool(f"{queue}-handler", self._loop, access)
         self._mailbox = Mailbox(self._loop)
         self._awaiting_start: set[Lease] = set()
         self._closed = False
@@ -198,6 +205,7 @@ class HandlerRunner:
         if lease.context.is_interrupted:
             raise ExecutionCancelled
         lease.started = True
+        lease.context.worker_access = self._access
         lease.started_wall_ms = self._wall_clock_ms()
         if lease.reserved and lease.delivery.timeout_ms:
             lease.start_timeout(now_ms)

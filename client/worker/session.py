@@ -10,8 +10,9 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from timeball.client.api.client import Client
+from timeball.client.api.proxy import ClientProxy, ProxyTarget
 from timeball.client.errors import ACCESS_ERRORS
-from timeball.client.handlers.context import ExecutionContext, Signal
+from timeball.client.handlers.context import ExecutionContext, Signal, WorkerAccess
 from timeball.client.handlers.exits import contain_exits
 from timeball.client.messages import Instruction
 from timeball.client.middleware import HandlerMiddleware
@@ -95,12 +96,14 @@ class Session:
             started=lambda lease, ok: self._fetchers[lease.queue].runner.start_settled(lease, ok),
             denied=self._fail,
         )
+        target = ProxyTarget(client)
         running = RunnerEnvironment(
             keeper,
             reporter,
             options.middleware,
             options.wall_clock_ms,
             client.surroundings.elsewhere,
+            WorkerAccess(options.name, ClientProxy(target.perform), target),
         )
         fetching = FetcherEnvironment(
             client,

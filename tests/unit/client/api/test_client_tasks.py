@@ -173,13 +173,12 @@ def test_a_task_is_called_like_its_function() -> None:
 
 
 def test_functions_that_can_not_be_tasks_are_refused_by_parameter() -> None:
-    def bare(x): ...
     def many(*xs: int): ...
     def odd(x: int): ...
     def ahead(x: int, /): ...
 
     odd.__annotations__ = {"x": type("Lock", (), {})}
-    for function, says in ((bare, "'x'.*no annotation"), (many, "'xs'"), (odd, "'x'.*type")):
+    for function, says in ((many, "'xs'"), (odd, "'x'.*type")):
         with pytest.raises(TypeError, match=says):
             task(function)
     with pytest.raises(TypeError, match="'x'"):

@@ -1,0 +1,104 @@
+"""A `SyncClient` whose calls are made by a `Client` in another thread or process.
+
+Handlers in threads and processes use their worker's client this way. They share its connections,
+API key and middleware, and it also works in the virtual cluster, which has no address.
+
+    ClientProxy ── Request ──▶ (thread or pipe) ──▶ ProxyTarget, in the worker's event loop
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import itertools
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
+from typing import Any, Literal, NamedTuple
+
+from timeball.client.api.client import Client
+from timeball.client.api.sync_client import SyncClient
+
+
+class Request(NamedTuple):
+    """Call a method of the client, or advance or close an iterator that a call has returned."""
+
+    action: Literal["call", "next", "close"]
+    target: str | int
+    args: Sequence[Any] = ()
+    kwargs: Mapping[str, Any] = {}
+
+
+class ProxyTarget:
+    """Performs requests with a client, in the event loop in which it was created."""
+
+    def __init__(self, client: Client) -> None:
+        self.client = client
+        self._loop = asyncio.get_running_loop()
+        self._iterators: dict[int, AsyncGenerator[Any, None]] = {}
+        self._numbers = itertools.count()
+
+    def start(self, request: Request) -> Future[Any]:
+        """Start a request; from any thread."""
+        if not self._loop.is_running():
+            raise RuntimeError("the worker has stopped, so its client cannot be used")
+        return asyncio.run_coroutine_threadsafe(self._perform(request), self._loop)
+
+    def perform(self, request: Request) -> Any:
+        """Perform a request, blocking this thread. Raises RuntimeError in the event loop."""
+        try:
+            in_loop = asyncio.get_running_loop() is self._loop
+        except RuntimeError:
+            in_loop = False
+        if in_loop:
+            raise RuntimeError(
+                "context.sync_client would block the worker's event loop: in an async handler, "
+                "use context.client and await the call"
+            )
+        return self.start(request).result()
+
+    async def _perform(self, request: Request) -> Any:
+        action, target, args, kwargs = request
+        if isinstance(target, int):
+            if action == "close":
+                return await self._iterators.pop(target).aclose()
+            try:
+                return [await anext(self._iterators[target])]
+            except StopAsyncIteration:
+                return []
+        member = getattr(self.client, target)
+        value = member(*args, **kwargs) if callable(member) else member
+        if isinstance(value, AsyncGenerator):
+            self._iterators[number := next(self._numbers)] = value
+            return number
+        return await value if inspect.iscoroutine(value) else value
+
+
+class ClientProxy(SyncClient):
+    """Passes each call to `perform`. Closing it does nothing: the worker owns the client."""
+
+    def __init__(self, perform: Callable[[Request], Any]) -> None:
+        self._perform = perform
+
+    @property
+    def seen_index(self) -> int:
+        return int(self._perform(Request("call", "seen_index")))
+
+    def new_request_id(self) -> str:
+        return str(self._perform(Request("call", "new_request_id")))
+
+    def _invoke(
+        self, method: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> Any:
+        if method is Client.close:
+            return None
+        return self._perform(Request("call", method.__name__, args, kwargs))
+
+    def _iterate(
+        self, method: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> Iterator[Any]:
+        number = self._invoke(method, args, kwargs)
+        try:
+            while items := self._perform(Request("next", number)):
+                yield items[0]
+        finally:
+            self._perform(Request("close", number))

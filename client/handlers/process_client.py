@@ -1,0 +1,92 @@
+"""Carries the client calls of a handler in a process over the pipe to its worker."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import pickle
+from collections.abc import Callable
+from concurrent.futures import Future
+from functools import partial
+from typing import Any, NamedTuple
+
+from timeball.client.api.proxy import ProxyTarget, Request
+
+
+class ClientCall(NamedTuple):
+    """A pickled `Request`. It is pickled separately, because loading it may fail."""
+
+    number: int
+    request: bytes
+
+
+class ClientReply(NamedTuple):
+    """The pickled value or exception of a call."""
+
+    number: int
+    outcome: bytes
+
+
+class ChildCalls:
+    """The handler's side: sends calls from any thread, and waits for their replies."""
+
+    def __init__(self, send: Callable[[ClientCall], None]) -> None:
+        self._send = send
+        self._pid = os.getpid()
+        self._numbers = itertools.count()
+        self._waiting: dict[int, Future[bytes]] = {}
+
+    def perform(self, request: Request) -> Any:
+        """Return what the call returned in the worker, or raise what it raised."""
+        if os.getpid() != self._pid:
+            raise RuntimeError("context.sync_client does not work after a fork: use SyncClient()")
+        call = ClientCall(next(self._numbers), pickle.dumps(request))
+        reply = self._waiting[call.number] = Future()
+        self._send(call)
+        outcome = pickle.loads(reply.result())
+        if isinstance(outcome, BaseException):
+            raise outcome
+        return outcome
+
+    def replied(self, reply: ClientReply) -> None:
+        """Wake the thread that waits for this reply."""
+        self._waiting.pop(reply.number).set_result(reply.outcome)
+
+
+class WorkerCalls:
+    """The worker's side, for one attempt: starts calls without blocking, and sends the replies."""
+
+    def __init__(self, target: ProxyTarget, send: Callable[[ClientReply], None]) -> None:
+        self._target = target
+        self._send = send
+        self._in_flight: set[Future[Any]] = set()
+
+    def start(self, call: ClientCall) -> None:
+        """Start a call. Its reply is sent when it ends."""
+        try:
+            future = self._target.start(pickle.loads(call.request))
+        except Exception as error:  # noqa: BLE001 (the handler gets it)
+            self._send(ClientReply(call.number, _pickled(error)))
+        else:
+            self._in_flight.add(future)
+            future.add_done_callback(partial(self._reply, call.number))
+
+    def cancel(self) -> None:
+        """Cancel the calls in flight, because their attempt has ended."""
+        for future in self._in_flight.copy():
+            future.cancel()
+
+    def _reply(self, number: int, future: Future[Any]) -> None:
+        self._in_flight.discard(future)
+        if future.cancelled():
+            outcome: object = RuntimeError("the attempt ended before this call did")
+        else:
+            outcome = future.exception() or future.result()
+        self._send(ClientReply(number, _pickled(outcome)))
+
+
+def _pickled(outcome: object) -> bytes:
+    try:
+        return pickle.dumps(outcome)
+    except Exception:  # noqa: BLE001 (middleware may return or raise anything)
+        return pickle.dumps(RuntimeError(f"cannot be passed to the handler's process: {outcome!r}"))

@@ -1,0 +1,237 @@
+"""Converts values to the form in which they travel and back, and finds what that would change."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import math
+from collections.abc import Mapping, Sequence
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from typing import Any
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import msgspec
+
+from timeball.client import pydantic_models
+from timeball.client.errors import InvalidRequest, TooLarge
+from timeball.client.messages import MAX_PAYLOAD_BYTES
+
+TypeHint = list[str | int]
+_Path = tuple[str | int, ...]
+
+MAX_DEPTH = 62
+"""Maximum nesting of one argument: a payload may be 64 levels deep, and the envelope uses two."""
+
+_CONTAINERS: dict[str, type] = {kind.__name__: kind for kind in (list, tuple, set, frozenset)}
+_SCALARS: dict[str, type] = {
+    kind.__name__: kind
+    for kind in (bytes, bytearray, datetime, date, time, timedelta, UUID, Decimal, ZoneInfo)
+}
+_NATIVE = (bytes, bytearray, datetime, date, time, timedelta, UUID, Decimal)
+_UNSET_FIELDS = "unset:"
+"""Begins a hint that lists the fields of a Pydantic model that were left at their defaults."""
+_EXACT = frozenset({str, int, bool, type(None)})
+"""Types whose values always travel unchanged."""
+
+
+# --- encoding --------------------------------------------------------------------------------
+
+
+class _Altered(Exception):
+    """A value would not arrive as it is."""
+
+    def __init__(self, detail: str, path: _Path = ()) -> None:
+        self.detail = detail
+        self.path = path
+
+
+def _encode_other(value: Any) -> Any:
+    if isinstance(value, ZoneInfo) and value.key:
+        return value.key
+    if pydantic_models.is_model_class(type(value)):
+        try:
+            return pydantic_models.dump(value)
+        except ValueError as error:
+            raise _Altered(f"this {type(value).__name__} cannot be sent as JSON: {error}") from None
+    raise _Altered(
+        f"a value of type {type(value).__qualname__} cannot be sent; use built-in types, "
+        "dataclasses, msgspec structs or Pydantic models"
+    )
+
+
+_pack = msgspec.msgpack.Encoder().encode
+_to_builtins = functools.partial(msgspec.to_builtins, str_keys=True, enc_hook=_encode_other)
+
+
+def to_plain(value: Any, field: str) -> Any:
+    """Return a value as a worker will find it in the payload. Raises `InvalidRequest`."""
+    try:
+        if type(value) in _EXACT:
+            plain, packed = value, _pack(value)
+        else:
+            packed = _pack(_to_builtins(value))
+            plain = msgspec.msgpack.decode(packed)
+            _check_storable(plain, 1)
+    except _Altered as altered:
+        detail = altered.detail
+    except OverflowError:
+        detail = "an integer does not fit in 64 bits; send it as a string or a Decimal"
+    except UnicodeError:
+        detail = "a string contains a lone surrogate, which is not valid Unicode; send bytes"
+    except RecursionError:
+        detail = f"the value contains itself, or is nested more than {MAX_DEPTH} deep"
+    except (TypeError, ValueError):
+        detail = "a dict key or an enum value has an unsupported type; use strings or numbers"
+    else:
+        if len(packed) <= MAX_PAYLOAD_BYTES:
+            return plain
+        detail = f"{len(packed)} bytes, but a payload holds at most {MAX_PAYLOAD_BYTES}"
+        raise TooLarge.at(field, f"{detail}; pass a reference to the data")
+    raise InvalidRequest.at(field, detail)
+
+
+def with_native_types(value: Any) -> Any:
+    """Return a value as built-in types, but keep those that would travel as strings."""
+    return _to_builtins(value, builtin_types=_NATIVE)
+
+
+def find_hints(task: str, sent: Mapping[str, Any], decoded: Mapping[str, Any]) -> list[TypeHint]:
+    """Return the hints that make decoded arguments equal to those sent. Raises `InvalidRequest`."""
+    hints: list[TypeHint] = []
+    try:
+        for name, value in sent.items():
+            _compare(value, decoded[name], (name,), hints)
+    except _Altered as altered:
+        raise InvalidRequest.at(f"{task}.{_render(altered.path)}", altered.detail) from None
+    return hints
+
+
+def convert(plain: Any, kind: Any) -> Any:
+    """Convert a value that has travelled to a type. Raises `msgspec.ValidationError`."""
+    return msgspec.convert(plain, kind, str_keys=True, dec_hook=_decode_other)
+
+
+def _decode_other(kind: type, value: Any) -> Any:
+    if pydantic_models.is_model_class(kind):
+        return pydantic_models.load(kind, value)
+    if kind is not ZoneInfo:
+        return value
+    try:
+        return ZoneInfo(value)
+    except (LookupError, ValueError, TypeError, OSError):
+        raise ValueError(f"expected an IANA time zone, got {value!r}") from None
+
+
+def _check_storable(plain: Any, depth: int) -> None:
+    """Refuse here, by argument, what a node would refuse for the whole payload."""
+    if type(plain) is float and not math.isfinite(plain):
+        raise _Altered(f"{plain} cannot be stored; send None or a string instead")
+    if isinstance(plain, dict | list):
+        if depth > MAX_DEPTH:
+            raise RecursionError
+        for inner in plain.values() if isinstance(plain, dict) else plain:
+            if type(inner) not in _EXACT:
+                _check_storable(inner, depth + 1)
+
+
+def _compare(sent: Any, decoded: Any, path: _Path, hints: list[TypeHint]) -> None:
+    """Add the hints that make `decoded` equal to `sent`, innermost first. Raises `_Altered`."""
+    kind = type(sent)
+    if (kind in _EXACT or kind is float) and kind is type(decoded) and sent == decoded:
+        return
+    if isinstance(sent, dict) and isinstance(decoded, dict):
+        if list(sent) != list(decoded):
+            remedy = "use string keys, or annotate the key type, as in dict[int, str]"
+            raise _Altered(f"the keys would not arrive as they are; {remedy}", path)
+        for position, (key, inner) in enumerate(decoded.items()):
+            _compare(sent[key], inner, (*path, key if type(key) is str else position), hints)
+    elif isinstance(sent, list | tuple | set | frozenset) and isinstance(decoded, list | tuple):
+        if len(sent) != len(decoded):
+            raise _Altered(f"{len(sent)} items would arrive as {len(decoded)}", path)
+        for index, (item, inner) in enumerate(zip(sent, decoded, strict=True)):
+            _compare(item, inner, (*path, index), hints)
+        name = next(name for name, base in _CONTAINERS.items() if isinstance(sent, base))
+        if not isinstance(decoded, _CONTAINERS[name]):
+            hints.append([name, *path])
+    elif kind is type(decoded) and pydantic_models.is_model_class(kind):
+        for name in kind.model_fields:
+            _compare(getattr(sent, name), getattr(decoded, name), (*path, name), hints)
+        if sent.model_extra != decoded.model_extra:
+            raise _Altered("the model's extra fields would not arrive as they are", path)
+        if unset := sorted(decoded.model_fields_set - sent.model_fields_set):
+            hints.append([_UNSET_FIELDS + ",".join(unset), *path])
+    elif kind is type(decoded) and (names := _field_names(sent)) is not None:
+        for name in names:
+            _compare(getattr(sent, name), getattr(decoded, name), (*path, name), hints)
+    elif not _equal(sent, decoded):
+        name = kind.__name__
+        if _SCALARS.get(name) is kind and isinstance(decoded, str):
+            hints.append([name, *path])
+            decoded = _retyped(decoded, name)
+        if not _equal(sent, decoded):
+            if "Secret" in name and kind.__module__.startswith("pydantic"):
+                raise _Altered("a secret would arrive masked; pass a reference to it", path)
+            arrives = type(decoded).__name__
+            raise _Altered(
+                f"this {name} would arrive as {'a different ' if arrives == name else ''}{arrives}"
+                "; pass the type that the annotation names, or annotate the type that you pass",
+                path,
+            )
+
+
+def _field_names(record: Any) -> Sequence[str] | None:
+    if isinstance(record, msgspec.Struct):
+        return record.__struct_fields__
+    if pydantic_models.is_model_class(kind := type(record)):
+        return list(kind.model_fields)
+    if dataclasses.is_dataclass(record):
+        return [field.name for field in dataclasses.fields(record)]
+    attributes = getattr(record, "__attrs_attrs__", None)
+    return None if attributes is None else [attribute.name for attribute in attributes]
+
+
+def _equal(sent: Any, decoded: Any) -> bool:
+    if isinstance(sent, datetime) and isinstance(decoded, datetime):
+        # Not ==, which is false across zones during the hour that daylight saving time repeats.
+        return sent.isoformat() == decoded.isoformat()
+    if isinstance(sent, Decimal):
+        return isinstance(decoded, Decimal) and sent.compare_total(decoded) == 0
+    return bool(sent == decoded)
+
+
+def _render(path: _Path) -> str:
+    return "".join(f"[{step}]" if isinstance(step, int) else f".{step}" for step in path)[1:]
+
+
+# --- decoding --------------------------------------------------------------------------------
+
+
+def restore(value: Any, path: Sequence[Any], name: str) -> Any:
+    """Give the part of a decoded value at `path` the type `name`; return the value."""
+    if not path:
+        return _retyped(value, name)
+    step, rest = path[0], path[1:]
+    if isinstance(value, tuple):
+        items = restore(list(value), path, name)
+        return getattr(value, "_make", tuple)(items)
+    if isinstance(value, dict | list):
+        key = list(value)[step] if isinstance(value, dict) and isinstance(step, int) else step
+        value[key] = restore(value[key], rest, name)
+    elif step not in (_field_names(value) or ()):
+        raise LookupError(step)
+    elif isinstance(value, msgspec.Struct):
+        msgspec.structs.force_setattr(value, step, restore(getattr(value, step), rest, name))
+    else:
+        object.__setattr__(value, step, restore(getattr(value, step), rest, name))
+    return value
+
+
+def _retyped(value: Any, name: str) -> Any:
+    if name in _CONTAINERS:
+        return _CONTAINERS[name](value)
+    if name.startswith(_UNSET_FIELDS):
+        value.model_fields_set.difference_update(name.removeprefix(_UNSET_FIELDS).split(","))
+        return value
+    return convert(value, _SCALARS[name])
