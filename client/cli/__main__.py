@@ -1,0 +1,6 @@
+"""`python -m timeball.client.cli` is the `timeball` command, wherever its script is installed."""
+
+from timeball.client.cli.app import main
+
+if __name__ == "__main__":
+    main(prog_name="timeball")

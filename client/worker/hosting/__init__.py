@@ -1,0 +1,1 @@
+"""Runs a worker as a whole program: finds tasks, runs hooks, logs, and supervises processes."""

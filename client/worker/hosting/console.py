@@ -1,0 +1,51 @@
+"""What a worker program logs: its start-up banner, and one line per failure."""
+
+from __future__ import annotations
+
+import io
+import logging
+import re
+import sys
+from collections.abc import Mapping, Sequence
+from importlib.metadata import version
+from typing import Any
+
+from timeball.client.logs import LogFormat, log_to_stderr
+from timeball.client.tasks import Task
+from timeball.client.worker.hosting.locations import innermost, location_of_error
+
+log = logging.getLogger("timeball.worker")
+
+_TRACEBACK = "\nTraceback (most recent call last):"
+_FRAME = re.compile(r'^  File "(.+)", line (\d+)', re.MULTILINE)
+
+
+def configure_logging(log_format: LogFormat, level: str, tracebacks: bool) -> None:
+    """Log to standard error, unless the program has configured logging itself."""
+    log_to_stderr(log_format, level)
+    if log_format == "text" and not tracebacks:
+        log.addFilter(_without_traceback)
+    if isinstance(sys.stdout, io.TextIOWrapper):  # a task's `print` should show through a pipe
+        sys.stdout.reconfigure(line_buffering=True)
+
+
+def log_banner(
+    urls: Sequence[str], tasks: Sequence[Task[..., Any]], concurrency: Mapping[str, int]
+) -> None:
+    """Log the cluster, and each queue with its tasks."""
+    log.info("timeball %s, cluster %s", version("timeball"), ", ".join(urls))
+    for queue, slots in sorted(concurrency.items()):
+        names = sorted(task.name for task in tasks if task.queue == queue)
+        log.info("queue %r, %d at a time: %s", queue, slots, ", ".join(names))
+
+
+def _without_traceback(record: logging.LogRecord) -> bool:
+    """Replace a traceback with the line that raised. The attempt stores the whole traceback."""
+    message, _, remote = record.getMessage().partition(_TRACEBACK)
+    if record.exc_info and record.exc_info[1] is not None:
+        where = location_of_error(record.exc_info[1])
+    else:
+        where = innermost([(path, int(line)) for path, line in _FRAME.findall(remote)])
+    if where:
+        record.msg, record.args, record.exc_info = f"{message} (at {where})", None, None
+    return True

@@ -1,0 +1,57 @@
+"""Start-up and shutdown hooks: functions that open and close what a process's tasks share."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from typing import Any, Literal, TypeVar
+
+Hook = Callable[[], object]
+"""A plain or async function without arguments."""
+HookKind = Literal["startup", "shutdown"]
+H = TypeVar("H", bound=Hook)
+
+_MARK = "_timeball_hook"
+
+
+def on_startup(function: H) -> H:
+    """Mark a function of a tasks module to run in each worker process before it claims jobs.
+
+    If it raises, the worker does not start. Hooks run in the order of their definition.
+    """
+    return _mark(function, "startup")
+
+
+def on_shutdown(function: H) -> H:
+    """Mark a function of a tasks module to run in each worker process after its last job.
+
+    Hooks run in the reverse order of their definition, also if a start-up hook has failed.
+    """
+    return _mark(function, "shutdown")
+
+
+def kinds_of(value: Any) -> tuple[HookKind, ...]:
+    """Return what a module's attribute is marked as, without evaluating a lazy object."""
+    kinds: tuple[HookKind, ...] = inspect.getattr_static(value, _MARK, ())
+    return kinds
+
+
+async def call_hook(hook: Hook) -> None:
+    """Call a hook in the worker's event loop, and await it if it is async."""
+    if inspect.isawaitable(result := hook()):
+        await result
+
+
+def _mark(function: H, kind: HookKind) -> H:
+    name = getattr(function, "__name__", repr(function))
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise TypeError(
+            f"the hook {name!r} is a generator, so its body would never run: "
+            "split it into an @on_startup and an @on_shutdown function"
+        )
+    try:
+        inspect.signature(function).bind()
+    except TypeError:
+        raise TypeError(f"the hook {name!r} must take no arguments") from None
+    setattr(function, _MARK, (*kinds_of(function), kind))
+    return function

@@ -1,0 +1,71 @@
+"""The socket between a supervisor and one of its worker processes.
+
+    process → supervisor   one `Status` per line
+    supervisor → process   any byte: end the grace period now
+                           end of file: the supervisor has died, so drain and exit
+
+The supervisor asks for a graceful stop with SIGTERM. A terminal or a service manager signals the
+whole group, so a supervised process treats a second signal like the first.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import socket
+import threading
+import time
+from collections.abc import Callable
+from typing import Literal
+
+import msgspec
+
+LINK_VARIABLE = "TIMEBALL_SUPERVISOR"
+"""Marks a supervised process: `descriptor,slot,generation`."""
+EXIT_S = 20.0
+"""How long a process may take for its last reports and its shutdown hooks before it is killed."""
+
+
+class Status(msgspec.Struct, frozen=True):
+    """What a process tells its supervisor.
+
+    "failed" means that it could not start, "refused" that the cluster rejects it, and "terminated"
+    that the cluster instructed it to exit.
+    """
+
+    state: Literal["ready", "failed", "refused", "terminated"]
+    error: str = ""
+    directories: list[str] = []
+    """Where its source files are."""
+
+
+class SupervisorLink:
+    """A worker process's end of the socket."""
+
+    def __init__(self, description: str, drain_ms: int) -> None:
+        descriptor, self.slot, self.generation = map(int, description.split(","))
+        self.on_hurry: Callable[[], None] = lambda: None
+        """Called in another thread."""
+        self._socket = socket.socket(fileno=descriptor)
+        self._socket.set_inheritable(False)
+        threading.Thread(target=self._listen, args=(drain_ms,), daemon=True).start()
+
+    @classmethod
+    def inherited(cls, drain_ms: int) -> SupervisorLink | None:
+        """Return the link if a supervisor started this process. Its children do not inherit it."""
+        description = os.environ.pop(LINK_VARIABLE, None)
+        return None if description is None else cls(description, drain_ms)
+
+    def send(self, status: Status) -> None:
+        """Notify the supervisor, if it is alive."""
+        with contextlib.suppress(OSError):
+            self._socket.sendall(msgspec.json.encode(status) + b"\n")
+
+    def _listen(self, drain_ms: int) -> None:
+        with contextlib.suppress(OSError):
+            while self._socket.recv(1):
+                self.on_hurry()
+        os.kill(os.getpid(), signal.SIGTERM)
+        time.sleep(drain_ms / 1_000 + EXIT_S)
+        os._exit(1)  # nobody is left to kill a process that hangs

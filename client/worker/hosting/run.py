@@ -1,0 +1,156 @@
+"""`run_worker`: the main function of a program that runs tasks, such as `timeball worker`."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import sys
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from timeball.client.api.client import Client
+from timeball.client.api.connection import FilePath, Urls, resolve
+from timeball.client.errors import TimeballError
+from timeball.client.logs import LogFormat
+from timeball.client.middleware import HandlerMiddleware
+from timeball.client.tasks import Task
+from timeball.client.times import Duration, duration_ms
+from timeball.client.worker.hosting.console import configure_logging, log_banner
+from timeball.client.worker.hosting.discovery import WorkerStartError, discover, import_object
+from timeball.client.worker.hosting.hooks import Hook
+from timeball.client.worker.hosting.link import Status, SupervisorLink
+from timeball.client.worker.hosting.process import HostedWorker, WorkerProcess
+from timeball.client.worker.hosting.recycling import Recycler
+from timeball.client.worker.hosting.source_files import source_directories
+from timeball.client.worker.hosting.supervisor import Supervisor
+from timeball.client.worker.worker import CONCURRENCY
+
+log = logging.getLogger("timeball.worker")
+
+
+def run_worker(
+    tasks: Sequence[Task[..., Any] | str],
+    *,
+    queues: Sequence[str] = (),
+    concurrency: int | Mapping[str, int] = CONCURRENCY,
+    prefetch: int | None = None,
+    processes: int = 1,
+    max_jobs: int | None = None,
+    max_memory_bytes: int | None = None,
+    reload: bool = False,
+    on_startup: Sequence[Hook] = (),
+    on_shutdown: Sequence[Hook] = (),
+    middleware: Sequence[HandlerMiddleware | str] = (),
+    name: str | None = None,
+    tags: Sequence[str] = (),
+    lease_ms: Duration = 10_000,
+    drain_ms: Duration = 30_000,
+    log_format: LogFormat = "text",
+    log_level: str = "info",
+    tracebacks: bool = False,
+    urls: Urls = None,
+    api_key: str | None = None,
+    api_key_file: FilePath | None = None,
+    ca_file: FilePath | None = None,
+) -> None:
+    """Run tasks until SIGTERM or SIGINT, as `timeball worker` does. Call it in the main thread.
+
+    With `processes`, `max_jobs`, `max_memory_bytes` or `reload`, this process becomes a supervisor.
+    Each worker process runs the program's command line again, and must reach this same call.
+
+    Args:
+        tasks: Tasks, and names of modules whose tasks and hooks are used.
+        queues: Serve only these queues. Default: those of all tasks.
+        concurrency: Jobs at a time per queue and process: one number, or one per queue name. The
+            name "*" stands for the other queues.
+        processes: The number of worker processes.
+        max_jobs: Replace a process after this many jobs.
+        max_memory_bytes: Replace a process whose resident memory exceeds this after a job.
+        reload: Replace the processes when a source file changes. For development.
+        on_startup: Plain or async functions that each process calls before it claims jobs.
+        on_shutdown: Functions that each process calls after its last job, in reverse order.
+        middleware: As for `Worker`. An item may also be a reference such as "myapp.tasks:timed".
+        name: The worker's name. With several processes, each appends its number.
+        drain_ms: How long running jobs may continue after a signal.
+        log_format, log_level: Used unless the program has configured logging itself.
+        tracebacks: Log the traceback of each failure in text logs, not only one line.
+        prefetch, tags, lease_ms, urls, api_key, api_key_file, ca_file: As for `Worker`.
+
+    Raises:
+        WorkerStartError: A module, task or start-up hook is broken, or the cluster refused a
+            supervised process.
+        TimeballError: As for `Worker.run`, without a supervisor.
+    """
+    _check(tasks, queues, processes=processes, max_jobs=max_jobs, max_memory_bytes=max_memory_bytes)
+    drain_ms = duration_ms(drain_ms, "drain_ms")
+    connection = resolve(urls, api_key, api_key_file, ca_file)
+    configure_logging(log_format, log_level, tracebacks)
+    recycles = max_jobs is not None or max_memory_bytes is not None
+    link = SupervisorLink.inherited(drain_ms)
+    if link is None and (processes > 1 or recycles or reload):
+        if os.name != "posix":
+            raise WorkerStartError("several processes, recycling and reloading need Linux or macOS")
+        asyncio.run(Supervisor(processes, drain_ms, reload).run())
+        return
+    if link is not None and name is not None and processes > 1:
+        name = f"{name}-{link.slot}"
+    process = WorkerProcess(link, drain_ms)
+
+    async def work() -> None:
+        async with Client(connection) as client:
+            try:
+                worker = HostedWorker(
+                    client, middleware=chain, lease_ms=lease_ms, name=name, tags=tags
+                ).serve_tasks(served, concurrency=slots, prefetch=prefetch)
+            except (TypeError, ValueError) as error:
+                raise WorkerStartError(str(error)) from error
+
+            def ready() -> None:
+                log.info("worker %s is ready (process %d)", worker.name, os.getpid())
+                if link is not None:
+                    link.send(Status("ready", directories=source_directories() if reload else []))
+
+            startup = [*on_startup, *application.startup]
+            await process.run(worker, startup, [*on_shutdown, *application.shutdown], ready)
+
+    try:
+        application = discover(tasks)
+        served = application.tasks_of(queues)
+        slots = _slots_by_queue(concurrency, {task.queue for task in served})
+        chain = [import_object(each) if isinstance(each, str) else each for each in middleware]
+        if recycles:
+            chain.insert(0, Recycler(max_jobs, max_memory_bytes, process.recycle))
+        if link is None or link.generation == 0:
+            log_banner(connection.urls, served, slots)
+        asyncio.run(work())
+    except (WorkerStartError, TimeballError) as error:
+        if tracebacks and error.__cause__ is not None:
+            log.error("the worker cannot continue", exc_info=error.__cause__)
+        if link is None:
+            raise
+        state: Any = "failed" if isinstance(error, WorkerStartError) else "refused"
+        link.send(Status(state, str(error), source_directories(error.__cause__)))
+        sys.exit(1)  # the supervisor reports it, once
+    if link is not None:
+        sys.exit(0)  # what follows this call in the program is for the supervisor
+
+
+def _check(tasks: object, queues: object, **counts: int | None) -> None:
+    for what, given in (("tasks", tasks), ("queues", queues)):
+        if isinstance(given, str | Task):
+            raise TypeError(f"{what} takes a list, such as [{given!r}]")
+    for what, count in counts.items():
+        if count is not None and count < 1:
+            raise ValueError(f"{what} must be at least 1, got {count}")
+
+
+def _slots_by_queue(concurrency: int | Mapping[str, int], queues: set[str]) -> dict[str, int]:
+    if isinstance(concurrency, int):
+        return dict.fromkeys(queues, concurrency)
+    for queue in concurrency.keys() - queues - {"*"}:
+        raise WorkerStartError(
+            f"a concurrency is given for queue {queue!r}, but this worker serves only: "
+            + ", ".join(sorted(queues))
+        )
+    return {queue: concurrency.get(queue, concurrency.get("*", CONCURRENCY)) for queue in queues}
