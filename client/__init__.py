@@ -99,7 +99,7 @@ from timeball.client.tasks import (
 )
 from timeball.client.times import ScheduleWarning
 from timeball.client.transport.failover import Backoff
-from timeball.client.worker import Worker
+from timeball.client.worker import Worker, WorkerStartError, on_shutdown, on_startup, run_worker
 
 aliases.install(__name__)
 aliases.install(f"{__name__}.messages")
@@ -197,6 +197,10 @@ __all__ = [
     "UnknownTask",
     "WindowExcluded",
     "Worker",
+    "WorkerStartError",
     "current_execution",
+    "on_shutdown",
+    "on_startup",
+    "run_worker",
     "task",
 ]

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from timeball.client.logs import LogFormat, log_format_option, log_to_stderr
 from timeball.cluster.config import ConfigError, Settings, load_settings
+from timeball.cluster.dev.companion import Companion
 from timeball.cluster.dev.local_cluster import LocalCluster, NodeFailed, write_config
 from timeball.cluster.monitoring.connectivity import ConnectivityMonitor
 from timeball.cluster.node import EXIT_CONFIG, EXIT_DAMAGED, EXIT_HALTED, Node
@@ -159,6 +160,7 @@ def _unusable_data_dir(error: OSError, settings: Settings, name: str) -> Unusabl
 
 
 @click.command()
+@click.argument("worker_arguments", nargs=-1, metavar="[MODULE]... [-- WORKER_OPTION...]")
 @click.option(
     "--data",
     type=click.Path(path_type=Path, file_okay=False),
@@ -173,8 +175,12 @@ def _unusable_data_dir(error: OSError, settings: Settings, name: str) -> Unusabl
     show_default=True,
     help=f"First of three consecutive HTTP ports. The Raft ports are {RAFT_PORT_OFFSET} higher.",
 )
-def dev(data: Path, base_port: int) -> None:
-    """Run a three-node development cluster on this machine, until Ctrl-C."""
+def dev(worker_arguments: tuple[str, ...], data: Path, base_port: int) -> None:
+    """Run a three-node development cluster on this machine, until Ctrl-C.
+
+    With a MODULE, such as myapp.tasks, also run `timeball worker MODULE --reload`. Options after
+    -- are passed to that worker.
+    """
     http_ports = [base_port + place for place in range(len(NODES))]
     raft_ports = [port + RAFT_PORT_OFFSET for port in http_ports]
     config = data / "timeball.toml"
@@ -191,17 +197,28 @@ def dev(data: Path, base_port: int) -> None:
             f"{config} was created with other ports; pass the same --base-port, or another --data"
         )
         raise WrongConfiguration(detail)
-    asyncio.run(_develop(cluster))
+    companions = []
+    if worker_arguments:
+        arguments = ("worker", "--reload", *worker_arguments)
+        companions.append(Companion("the worker", "timeball.client.cli", arguments))
+    asyncio.run(_develop(cluster, companions))
 
 
-async def _develop(cluster: LocalCluster) -> None:
+async def _develop(cluster: LocalCluster, companions: list[Companion]) -> None:
     stopping = asyncio.Event()
     loop = asyncio.get_running_loop()
+
+    def signalled() -> None:
+        if stopping.is_set():
+            for companion in companions:
+                companion.terminate()
+        stopping.set()
+
     # The nodes run in their own sessions, so a closing terminal sends SIGHUP only to this process.
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-        loop.add_signal_handler(number, stopping.set)
+        loop.add_signal_handler(number, signalled)
     stopped = asyncio.ensure_future(stopping.wait())
-    running = asyncio.ensure_future(_run_all(cluster))
+    running = asyncio.ensure_future(_run_all(cluster, companions))
     try:
         await asyncio.wait((stopped, running), return_when=asyncio.FIRST_COMPLETED)
         if running.done():
@@ -218,17 +235,31 @@ async def _develop(cluster: LocalCluster) -> None:
     finally:
         running.cancel()
         stopped.cancel()
-        with contextlib.suppress(asyncio.CancelledError, ConfigError, NodeFailed, TimeoutError):
-            await running
+        await asyncio.gather(running, return_exceptions=True)
+        for companion in companions:
+            companion.terminate()
+        for companion in companions:
+            await companion.wait()
         await cluster.close()
 
 
-async def _run_all(cluster: LocalCluster) -> None:
+async def _run_all(cluster: LocalCluster, companions: list[Companion]) -> None:
     await cluster.start()
     click.echo(f"started {len(cluster.names)} nodes, with their data in {cluster.config.parent}")
     for name in cluster.names:
         click.echo(f"  {name}  {cluster.url(name)}")
+    click.echo(f"web UI: {cluster.urls[0]}/ui/")
     click.echo(f"leader: {await cluster.leader()}. Press Ctrl-C to stop.")
+    watched = [_watch_nodes(cluster), *(_watch(companion, cluster) for companion in companions)]
+    await asyncio.gather(*watched)
+
+
+async def _watch(companion: Companion, cluster: LocalCluster) -> None:
+    if code := await companion.run(cluster):
+        raise CommandFailed(f"{companion.name} exited with code {code}")
+
+
+async def _watch_nodes(cluster: LocalCluster) -> None:
     codes = await asyncio.gather(*(cluster.wait(name) for name in cluster.names))
     raise NodeFailed(cluster.names[0], codes[0], cluster.log_end(cluster.names[0]))
 

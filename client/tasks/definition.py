@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, Generic, ParamSpec, TypeVar, Unpack, cast, overload
 
@@ -42,6 +43,18 @@ CallArguments = Mapping[str, Any] | tuple[Any, ...]
 Options = CreateKeywords
 """The options of a task's jobs: the arguments of `Client.create`, except the payload."""
 
+_recordings: list[list[Task[..., Any]]] = []
+
+
+@contextmanager
+def recording_definitions() -> Iterator[list[Task[..., Any]]]:
+    """Collect the tasks that are defined meanwhile, such as while a module is imported."""
+    _recordings.append([])
+    try:
+        yield _recordings[-1]
+    finally:
+        _recordings.pop()
+
 
 class Task(Generic[P, R]):
     """A function whose calls can be submitted as jobs. Create one with the `task` decorator."""
@@ -68,6 +81,10 @@ class Task(Generic[P, R]):
         self.__doc__ = function.__doc__
         self.__module__ = function.__module__
         self.__qualname__ = getattr(function, "__qualname__", self.name)
+        self.declared_options = self.options
+        """The options of the decorator. A copy made by `with_options` keeps them."""
+        for recording in _recordings:
+            recording.append(self)
 
     def __repr__(self) -> str:
         return f"<task {self.name!r} of queue {self.queue!r}>"

@@ -1,4 +1,4 @@
-"""`timeball worker`: run a command or call a URL for each execution, without writing a program."""
+"""`timeball worker`: run Python tasks, or a command or a URL for each execution."""
 
 from __future__ import annotations
 
@@ -18,17 +18,25 @@ from timeball.client.cli.context import format_error, require_utf8
 from timeball.client.cli.options.connection import connection_options
 from timeball.client.cli.options.documents import read_text
 from timeball.client.cli.options.duration import DURATION
+from timeball.client.cli.options.task_worker import (
+    ALL_QUEUES,
+    TASK_OPTIONS,
+    Concurrency,
+    task_worker_options,
+)
 from timeball.client.errors import TimeballError
 from timeball.client.handlers import Handler
 from timeball.client.logs import LogFormat, log_format_option, log_to_stderr
 from timeball.client.runners import CommandRunner, WebhookRunner
 from timeball.client.runners.webhook import parse_url
-from timeball.client.worker import Worker
+from timeball.client.worker import Worker, WorkerStartError, run_worker
 
 _log = logging.getLogger("timeball.cli")
 
 LEASE_MS = (500, 3_600_000)
 """The shortest and longest lease that the cluster grants."""
+RUNNER_CONCURRENCY = 4
+RETRY_AFTER_MS = 30_000
 
 
 class WorkerOptions(NamedTuple):
@@ -44,7 +52,14 @@ class WorkerOptions(NamedTuple):
 
 
 @click.command()
-@click.option("--queue", default="default", show_default=True, help="Queue to claim jobs from.")
+@click.argument("modules", nargs=-1, metavar="[MODULE]...")
+@click.option(
+    "--queue",
+    "queues",
+    multiple=True,
+    help="Queue to claim jobs from. Repeatable with modules. [default: the queues of all tasks; "
+    "'default' with --exec and --http]",
+)
 @click.option(
     "--exec", "command", metavar="COMMAND", help="Shell command to run for each execution."
 )
@@ -53,11 +68,12 @@ class WorkerOptions(NamedTuple):
 )
 @click.option(
     "--concurrency",
-    type=click.IntRange(1, 10_000),
-    default=4,
-    show_default=True,
-    help="Maximum number of executions running at once.",
+    type=Concurrency(),
+    multiple=True,
+    help="Maximum number of executions running at once, per queue and process. Repeat as QUEUE=N "
+    "for single queues. [default: 10; 4 with --exec and --http]",
 )
+@task_worker_options
 @click.option(
     "--timeout",
     "timeout_ms",
@@ -69,9 +85,8 @@ class WorkerOptions(NamedTuple):
     "--retry-after",
     "retry_after_ms",
     type=DURATION,
-    default="30s",
-    show_default=True,
-    help="Retry delay after exit code 75, or after a 429 or 503 response without Retry-After.",
+    help="Retry delay after exit code 75, or after a 429 or 503 response without Retry-After. "
+    "[default: 30s]",
 )
 @click.option(
     "--fatal",
@@ -134,47 +149,87 @@ class WorkerOptions(NamedTuple):
     multiple=True,
     help="Capability of this worker, matched against a job's --requires. Repeatable.",
 )
-@click.option("--quiet", is_flag=True, help="Do not log a line for each execution.")
+@click.option("--quiet", is_flag=True, help="Log only warnings and failures.")
 @log_format_option
 @connection_options
 def worker(
     connection: ConnectionSettings,
+    modules: tuple[str, ...],
     command: str | None,
     target: str | None,
     quiet: bool,
     log_format: LogFormat,
-    queue: str,
-    concurrency: int,
+    queues: tuple[str, ...],
+    concurrency: tuple[tuple[str, int], ...],
     lease_ms: int,
     drain_ms: int,
     name: str | None,
     tags: tuple[str, ...],
     **options: Any,
 ) -> None:
-    """Run a command, or call a URL, for each execution in a queue.
+    """Run Python tasks, or a command or a URL for each execution.
 
-    The job's payload is passed as JSON, on standard input or as the request body. Details of the
-    execution are passed in the environment variables TIMEBALL_EXECUTION_ID, _JOB_ID, _QUEUE,
-    _TOKEN, _ATTEMPT, _MAX_ATTEMPTS, _NOMINAL_MS, _DUE_MS, _TIMEOUT_MS and _IDEMPOTENCY_KEY, or in
-    the corresponding HTTP headers.
+    Each MODULE, such as myapp.tasks, is imported from the current directory. The worker runs the
+    functions that it decorates with @task, and creates or updates the jobs of periodic ones.
 
-    Exit code 0 or a 2xx status means success, and the output becomes the job's result. On SIGTERM
-    the worker finishes its running jobs and exits.
+    With --exec or --http, the job's payload is passed as JSON, on standard input or as the request
+    body. Details of the execution are passed in the environment variables TIMEBALL_EXECUTION_ID,
+    _JOB_ID, _QUEUE, _TOKEN, _ATTEMPT, _MAX_ATTEMPTS, _NOMINAL_MS, _DUE_MS, _TIMEOUT_MS and
+    _IDEMPOTENCY_KEY, or in the corresponding HTTP headers. Exit code 0 or a 2xx status means
+    success, and the output becomes the job's result.
+
+    On SIGTERM the worker finishes its running jobs and exits.
     """
-    require_utf8({"queue": queue, "exec": command, "http": target, "name": name, "tag": tags})
+    require_utf8({"queue": queues, "exec": command, "http": target, "name": name, "tag": tags})
     if not LEASE_MS[0] <= lease_ms <= LEASE_MS[1]:
         raise click.BadParameter("the lease must be between 500ms and 1h", param_hint="--lease")
-    if (command is None) == (target is None):
-        raise click.UsageError("specify exactly one of --exec COMMAND and --http URL")
-    settings = WorkerOptions(connection, queue, concurrency, lease_ms, drain_ms, name, tags)
+    if bool(modules) + (command is not None) + (target is not None) != 1:
+        raise click.UsageError(
+            "specify modules with tasks, or exactly one of --exec COMMAND and --http URL"
+        )
+    slots = dict(concurrency)
+    if modules:
+        shared = {"lease_ms": lease_ms, "drain_ms": drain_ms, "name": name, "tags": tags}
+        shared |= {"urls": connection, "queues": queues, "concurrency": slots}
+        _run_tasks(modules, quiet, options, log_format=log_format, **shared)
+        return
+    _reject_options(options, "requires a module with tasks", *TASK_OPTIONS)
+    if options["retry_after_ms"] is None:
+        options["retry_after_ms"] = RETRY_AFTER_MS
+    queue = queues[-1] if queues else "default"
+    if slots.keys() - {queue, ALL_QUEUES}:
+        raise click.BadParameter(f"this worker serves only {queue!r}", param_hint="--concurrency")
+    most = slots.get(queue, slots.get(ALL_QUEUES, RUNNER_CONCURRENCY))
+    settings = WorkerOptions(connection, queue, most, lease_ms, drain_ms, name, tags)
     _configure_logging(log_format, quiet)
     if command is not None:
         runner: CommandRunner | WebhookRunner = _command_runner(command, connection, **options)
     else:
         assert target is not None
-        runner = _webhook_runner(target, concurrency, **options)
+        runner = _webhook_runner(target, most, **options)
     try:
         asyncio.run(_work(settings, runner))
+    except TimeballError as error:
+        raise click.ClickException(format_error(error)) from error
+
+
+def _run_tasks(modules: Sequence[str], quiet: bool, options: dict[str, Any], **shared: Any) -> None:
+    _reject_options(options, "requires --exec or --http", *sorted(options.keys() - TASK_OPTIONS))
+    try:
+        run_worker(
+            modules,
+            prefetch=options["prefetch"],
+            processes=options["processes"] or 1,
+            max_jobs=options["max_jobs"],
+            max_memory_bytes=options["max_memory"],
+            reload=bool(options["reload"]),
+            middleware=options["middleware"],
+            log_level=options["log_level"] or ("warning" if quiet else "info"),
+            tracebacks=bool(options["tracebacks"]),
+            **shared,
+        )
+    except WorkerStartError as error:
+        raise click.ClickException(str(error)) from error
     except TimeballError as error:
         raise click.ClickException(format_error(error)) from error
 
@@ -282,8 +337,9 @@ def read_headers(given: Sequence[str], file: Path | None) -> dict[str, str]:
 def _reject_options(options: dict[str, Any], why: str, *names: str) -> None:
     shown = {"grace_ms": "--kill-grace", "headers": "--header", "headers_file": "--headers-file"}
     for name in names:
+        flag = shown.get(name, "--" + name.removesuffix("_ms").replace("_", "-"))
         if options.get(name) not in (None, ()) and options[name] is not False:
-            raise click.UsageError(f"{shown.get(name, '--' + name.replace('_', '-'))} {why}")
+            raise click.UsageError(f"{flag} {why}")
 
 
 def _configure_logging(log_format: LogFormat, quiet: bool) -> None:

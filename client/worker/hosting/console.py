@@ -7,7 +7,6 @@ import logging
 import re
 import sys
 from collections.abc import Mapping, Sequence
-from importlib.metadata import version
 from typing import Any
 
 from timeball.client.logs import LogFormat, log_to_stderr
@@ -33,6 +32,8 @@ def log_banner(
     urls: Sequence[str], tasks: Sequence[Task[..., Any]], concurrency: Mapping[str, int]
 ) -> None:
     """Log the cluster, and each queue with its tasks."""
+    from importlib.metadata import version  # slow to import
+
     log.info("timeball %s, cluster %s", version("timeball"), ", ".join(urls))
     for queue, slots in sorted(concurrency.items()):
         names = sorted(task.name for task in tasks if task.queue == queue)
