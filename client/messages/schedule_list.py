@@ -15,6 +15,8 @@ from timeball.client.messages.options import MAX_TAG
 
 OWNER_TAG = "managed-by:"
 """The prefix of the tag that names what manages a job: a schedule file, a crontab or code."""
+CODE_OWNER = "code"
+"""The owner of the jobs that `@task(schedule=…)` declares."""
 MAX_OWNER = MAX_TAG - len(OWNER_TAG)
 
 ScheduleState = Literal["active", "paused", "parked"]

@@ -16,11 +16,13 @@ import asyncio
 import logging
 import os
 import signal
+from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping
 from typing import Any
 
 from timeball.client.api.connection import API_KEY_FILE_VARIABLE, API_KEY_VARIABLE
 from timeball.client.handlers.context import ExecutionContext, NonRetryable, RetryLater
+from timeball.client.messages import Delivery
 from timeball.client.runners.execution_env import environment, payload_json
 from timeball.client.runners.output import result_of, tail_text
 from timeball.client.runners.process_group import ProcessGroup
@@ -55,56 +57,36 @@ class CommandNotNow(RetryLater):
     """The command exited with code 75 to request a later retry."""
 
 
-class CommandRunner:
-    """A handler that runs a shell command for each execution.
-
-    Args:
-        command: Run with `/bin/sh -c`. It receives the payload as JSON on standard input.
-        timeout_ms: Time limit per attempt (milliseconds or a timedelta). The job's own limit also
-            applies.
-        grace_ms: Time between SIGTERM and SIGKILL when the command is stopped.
-        retry_after_ms: Retry delay after exit code 75.
-        fatal: Exit codes that fail the execution permanently.
-        extra_env: Additional environment variables. The command inherits this process's
-            variables, except `TIMEBALL_API_KEY` and `TIMEBALL_API_KEY_FILE`.
-
-    Raises:
-        ValueError: The command is empty, or a duration or `fatal` code is invalid.
-    """
+class CommandExecutor(ABC):
+    """A handler that runs one child process per execution. `CommandRunner` has the arguments."""
 
     def __init__(
         self,
-        command: str,
         *,
         timeout_ms: Duration | None = None,
         grace_ms: Duration = 5_000,
         retry_after_ms: Duration = 30_000,
         fatal: Collection[int] = FATAL_EXITS,
-        extra_env: Mapping[str, str] | None = None,
     ) -> None:
-        if not command.strip() or "\0" in command:
-            raise ValueError("the command must not be empty or contain a NUL character")
         wrong = sorted(code for code in fatal if not 1 <= code <= 255 or code == EX_TEMPFAIL)
         if wrong:
             raise ValueError(
                 f"a fatal exit code must be 1 to 255 and not {EX_TEMPFAIL}, got {wrong[0]}"
             )
-        self._command = command
         self._timeout_ms = None if timeout_ms is None else duration_ms(timeout_ms, "timeout_ms")
         self._grace_ms = duration_ms(grace_ms, "grace_ms")
         self._retry_after_ms = duration_ms(retry_after_ms, "retry_after_ms")
         self._fatal = frozenset(fatal)
-        self._extra_env = dict(extra_env or {})
+
+    @abstractmethod
+    def _start(self, delivery: Delivery) -> ProcessGroup:
+        """Start the process for one attempt."""
 
     async def __call__(self, context: ExecutionContext) -> Any:
         """Run the command for one execution and return its output as the result."""
         delivery = context.delivery
         timeouts = attempt_timeouts(delivery.timeout_ms, self._timeout_ms, self._grace_ms)
-        child = ProcessGroup.start(
-            self._command,
-            {**_inherited_environment(), **self._extra_env, **environment(delivery)},
-            payload_json(delivery.payload) + b"\n",
-        )
+        child = self._start(delivery)
         try:
             await self._run(child, context, timeouts)
             code = await child.collect()
@@ -141,6 +123,49 @@ class CommandRunner:
         if code in self._fatal:
             raise CommandRefused(message)
         raise CommandFailed(message)
+
+
+class CommandRunner(CommandExecutor):
+    """A handler that runs a shell command for each execution.
+
+    Args:
+        command: Run with `/bin/sh -c`. It receives the payload as JSON on standard input.
+        timeout_ms: Time limit per attempt (milliseconds or a timedelta). The job's own limit also
+            applies.
+        grace_ms: Time between SIGTERM and SIGKILL when the command is stopped.
+        retry_after_ms: Retry delay after exit code 75.
+        fatal: Exit codes that fail the execution permanently.
+        extra_env: Additional environment variables. The command inherits this process's
+            variables, except `TIMEBALL_API_KEY` and `TIMEBALL_API_KEY_FILE`.
+
+    Raises:
+        ValueError: The command is empty, or a duration or `fatal` code is invalid.
+    """
+
+    def __init__(
+        self,
+        command: str,
+        *,
+        timeout_ms: Duration | None = None,
+        grace_ms: Duration = 5_000,
+        retry_after_ms: Duration = 30_000,
+        fatal: Collection[int] = FATAL_EXITS,
+        extra_env: Mapping[str, str] | None = None,
+    ) -> None:
+        if not command.strip() or "\0" in command:
+            raise ValueError("the command must not be empty or contain a NUL character")
+        super().__init__(
+            timeout_ms=timeout_ms, grace_ms=grace_ms, retry_after_ms=retry_after_ms, fatal=fatal
+        )
+        self._command = command
+        self._extra_env = dict(extra_env or {})
+
+    def _start(self, delivery: Delivery) -> ProcessGroup:
+        return ProcessGroup.start(
+            self._command,
+            {**_inherited_environment(), **self._extra_env, **environment(delivery)},
+            payload_json(delivery.payload) + b"\n",
+        )
 
 
 def describe(code: int) -> str:

@@ -16,6 +16,7 @@ import contextlib
 import errno
 import logging
 import os
+import pwd
 import signal
 import subprocess
 import tempfile
@@ -51,15 +52,32 @@ class ProcessGroup:
         self._pipes: list[_Pipe] = []
 
     @classmethod
-    def start(cls, command: str, environment: Mapping[str, str], stdin: bytes) -> Self:
-        """Start `command` with `stdin` as its standard input. Raises OSError."""
+    def start(
+        cls,
+        command: str,
+        environment: Mapping[str, str],
+        stdin: bytes,
+        *,
+        shell: str = "",
+        directory: str | None = None,
+        account: pwd.struct_passwd | None = None,
+    ) -> Self:
+        """Start `command` with `stdin` as its standard input. Raises OSError.
+
+        With `account`, it runs as that user, with that user's groups only.
+        """
+        groups = None if account is None else os.getgrouplist(account.pw_name, account.pw_gid)
         with _input_file(stdin) as file:
             process = subprocess.Popen(
-                [SHELL, "-c", command],
+                [shell or SHELL, "-c", command],
                 stdin=file,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,
                 env=dict(environment),
+                cwd=directory,
+                user=None if account is None else account.pw_uid,
+                group=None if account is None else account.pw_gid,
+                extra_groups=groups,
                 start_new_session=True,
             )
         child = cls(process)

@@ -1,10 +1,13 @@
-"""`timeball schedule`: preview schedules without creating a job."""
+"""`timeball schedule`: list, preview, apply, import and export recurring jobs."""
 
 from __future__ import annotations
+
+from typing import get_args
 
 import click
 
 from timeball.client.cli import output
+from timeball.client.cli.commands.schedule_files import apply, export, import_crontab
 from timeball.client.cli.commands.timetables import fires_table
 from timeball.client.cli.context import CliContext, with_client
 from timeball.client.cli.options.schedule import (
@@ -13,12 +16,95 @@ from timeball.client.cli.options.schedule import (
     parse_timestamp,
     schedule_options,
 )
-from timeball.client.messages import Schedule, SchedulePreviewed
+from timeball.client.messages import (
+    OWNER_TAG,
+    Schedule,
+    SchedulePreviewed,
+    ScheduleState,
+    ScheduleView,
+)
+from timeball.client.runners.job_command import Command
 
 
 @click.group()
 def schedule() -> None:
-    """Preview schedules without creating a job."""
+    """List and preview schedules, and keep them in files or import them from a crontab."""
+
+
+for _command in (apply, import_crontab, export):
+    schedule.add_command(_command)
+
+
+@schedule.command("list")
+@click.option("--queue", "-q", help="Only jobs of this queue.")
+@click.option("--owner", help="Only the jobs that this file, crontab or code manages.")
+@click.option(
+    "--state", type=click.Choice(get_args(ScheduleState)), help="Only jobs in this state."
+)
+@click.option("--search", help="Only jobs whose name contains this text.")
+@click.option(
+    "--limit",
+    type=click.IntRange(1, 1_000_000),
+    default=1_000,
+    show_default=True,
+    help="Maximum number of rows.",
+)
+@with_client
+def list_schedules(
+    cli: CliContext,
+    /,
+    queue: str | None,
+    owner: str | None,
+    state: ScheduleState | None,
+    search: str | None,
+    limit: int,
+) -> None:
+    """List recurring jobs by name, each with its next run and its last outcome."""
+    tag = OWNER_TAG + owner if owner else None
+    views = cli.collect(
+        lambda client, size: client.schedules(
+            queue=queue, tag=tag, state=state, search=search, page_size=size
+        ),
+        limit + 1,
+    )
+    cli.show(views[:limit], lambda: _listed(views[:limit]))
+    if len(views) > limit:
+        click.echo(f"There are more than {limit:,}: raise --limit or add a filter.", err=True)
+
+
+def _listed(views: list[ScheduleView]) -> str:
+    rows = [
+        (
+            view.name,
+            view.job_id,
+            view.job.queue,
+            view.owner,
+            view.next_at if view.state == "active" else view.state,
+            _last_outcome(view),
+        )
+        for view in views
+    ]
+    headings = ("name", "job", "queue", "owner", "next run", "last outcome")
+    return output.table(headings, rows, notes=[[_summary(view)] for view in views])
+
+
+def _summary(view: ScheduleView) -> str:
+    command = Command.of(view.job.payload)
+    what = view.job.task if command is None else command.command
+    return f"{view.description}: {what}" if what else view.description
+
+
+def _last_outcome(view: ScheduleView) -> str | None:
+    if not view.recent:
+        return None
+    last = view.recent[0]
+    if last.state == "scheduled":
+        outcome = "waiting"
+    elif last.state not in (None, "skipped"):
+        outcome = str(last.state)
+    else:
+        outcome = last.reason if last.fate == "fired" else f"{last.fate} ({last.reason})"
+    return f"{outcome} {last.last_at}"
 
 
 @schedule.command()
@@ -57,6 +143,10 @@ def preview(
 
 def _previewed(response: SchedulePreviewed) -> str:
     head = output.key_values(
-        [("schedule", describe(response.schedule)), *details(response.schedule)]
+        [
+            ("schedule", describe(response.schedule)),
+            ("meaning", response.description),
+            *details(response.schedule),
+        ]
     )
     return f"{head}\n\n{fires_table(response.fires) if response.fires else 'never fires'}"

@@ -14,16 +14,16 @@ from timeball.client.messages.text import decode_text
 from timeball.client.messages.validation import explain, explain_json
 
 
-def read_text(name: str, option: str) -> str:
+def read_text(name: str, option: str, max_bytes: int = MAX_BODY_BYTES) -> str:
     """Read a text file, or standard input for `-`. A failure is a usage error of `option`."""
     try:
         if name == "-":
-            data = sys.stdin.buffer.read(MAX_BODY_BYTES + 1)
+            data = sys.stdin.buffer.read(max_bytes + 1)
         else:
             with Path(name).expanduser().open("rb") as file:
-                data = file.read(MAX_BODY_BYTES + 1)
-        if len(data) > MAX_BODY_BYTES:
-            raise ValueError(f"it is larger than {MAX_BODY_BYTES} bytes")
+                data = file.read(max_bytes + 1)
+        if len(data) > max_bytes:
+            raise ValueError(f"it is larger than {max_bytes} bytes")
         return decode_text(data)
     except (OSError, ValueError, RuntimeError) as error:
         why = error.strerror if isinstance(error, OSError) else error

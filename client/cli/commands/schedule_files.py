@@ -1,0 +1,206 @@
+"""`timeball schedule apply`, `import` and `export`: recurring jobs that are kept in files."""
+
+from __future__ import annotations
+
+import sys
+import warnings
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import get_args
+
+import click
+
+from timeball.client import messages
+from timeball.client.api.client import Client
+from timeball.client.cli.context import CliContext, with_client
+from timeball.client.cli.options.documents import read_text
+from timeball.client.cli.schedule_files import crontab_jobs, reconcile
+from timeball.client.cli.schedule_files.crontab import read_crontab
+from timeball.client.cli.schedule_files.declarations import InvalidFile
+from timeball.client.cli.schedule_files.toml_reader import read_schedule_file
+from timeball.client.cli.schedule_files.toml_writer import write_schedule_file
+from timeball.client.logs import printable
+from timeball.client.times import ScheduleWarning
+
+MAX_FILE_BYTES = 256 * 1024 * 1024
+_PROGRESS_STEP = 500
+_MAX_CRONTAB_NAME = messages.MAX_OWNER - len("crontab:")
+_DONE = {"create": "created", "change": "changed", "remove": "removed"}
+
+_dry_run = click.option(
+    "--dry-run", is_flag=True, help="Check and show the changes, but make none."
+)
+
+
+@click.command()
+@click.argument("file")
+@_dry_run
+@click.option(
+    "--prune", is_flag=True, help="Also cancel the jobs of the file's owner that it no longer has."
+)
+@click.option("--take-over", is_flag=True, help="Also replace jobs that have another owner.")
+@with_client
+def apply(cli: CliContext, /, file: str, dry_run: bool, prune: bool, take_over: bool) -> None:
+    """Create or update the recurring jobs of a TOML file (- for standard input).
+
+    The whole file is checked against the cluster before anything changes.
+
+    \b
+        owner = "billing"
+        [schedules.nightly-report]
+        cron = "0 3 * * mon-fri"
+        time_zone = "Europe/Berlin"
+        task = "myapp.tasks.report"
+    """
+    owner, declarations = read_schedule_file(file, read_text(file, "FILE", MAX_FILE_BYTES))
+    if prune and not owner:
+        raise InvalidFile([f'{file}:1: --prune needs an owner, such as owner = "billing"'])
+
+    async def plan(client: Client) -> reconcile.Plan:
+        owned = await reconcile.owned_by(client, owner) if prune else []
+        return await reconcile.plan(client, declarations, owned, _progress, take_over=take_over)
+
+    _run(cli, plan, [], dry_run)
+
+
+@click.command("import")
+@click.argument("crontab")
+@click.option("--queue", "-q", required=True, help="Queue of the jobs.")
+@click.option("--system", is_flag=True, help="The file has a user column, like /etc/crontab.")
+@click.option(
+    "--time-zone",
+    "--tz",
+    "time_zone",
+    help="IANA time zone of the jobs without a CRON_TZ. [default: this machine's]",
+)
+@click.option(
+    "--name", help="Tells this crontab from the others in the queue. [default: the file's name]"
+)
+@click.option(
+    "--overlap",
+    type=click.Choice(get_args(messages.Overlap)),
+    default="skip",
+    show_default=True,
+    help="What to do when a run is due while the previous one is waiting or running.",
+)
+@click.option(
+    "--replace",
+    is_flag=True,
+    help="Replace the previous import even if it has nothing in common with this file.",
+)
+@_dry_run
+@with_client
+def import_crontab(
+    cli: CliContext,
+    /,
+    crontab: str,
+    queue: str,
+    system: bool,
+    time_zone: str | None,
+    name: str | None,
+    overlap: messages.Overlap,
+    replace: bool,
+    dry_run: bool,
+) -> None:
+    """Turn a crontab (- for standard input) into recurring jobs that run its commands.
+
+    Like `crontab FILE`, it replaces the previous import of that name into that queue. The jobs run
+    on workers that are started with --allow-commands.
+    """
+    entries, notes = read_crontab(
+        crontab, read_text(crontab, "CRONTAB", MAX_FILE_BYTES), system=system
+    )
+    time_zone = time_zone or crontab_jobs.local_time_zone()
+    if time_zone is None and not all(entry.time_zone for entry in entries):
+        raise click.UsageError("cannot find this machine's time zone: pass --time-zone")
+    name = crontab_jobs.slug(name or Path(crontab).name) or name or "crontab"
+    if len(name) > _MAX_CRONTAB_NAME:
+        raise click.UsageError(f"pass a --name of at most {_MAX_CRONTAB_NAME} characters")
+    how = crontab_jobs.Import(crontab, name, queue, time_zone or "UTC", overlap)
+
+    async def plan(client: Client) -> reconcile.Plan:
+        existing = await reconcile.owned_by(client, how.owner, queue)
+        if crontab_jobs.is_unrelated(entries, existing) and not replace:
+            problem = (
+                f"{crontab}: queue {queue!r} has {len(existing)} jobs from a crontab named"
+                f" {name!r}, and this file shares nothing with it; pass another --name to keep"
+                " them, or --replace to remove them"
+            )
+            raise InvalidFile([problem])
+        declarations = crontab_jobs.declare(how, entries, existing)
+        return await reconcile.plan(client, declarations, existing, _progress)
+
+    _run(cli, plan, notes, dry_run)
+    if entries and not cli.as_json:
+        users = sorted({entry.command.user for entry in entries} - {""})
+        run_as = "".join(f" --run-as {user}" for user in users)
+        click.echo(f"These jobs need: timeball worker --queue {queue} --allow-commands{run_as}")
+
+
+@click.command()
+@click.option("--queue", "-q", help="Only jobs of this queue.")
+@click.option("--owner", help="Only the jobs of this owner.")
+@with_client
+def export(cli: CliContext, /, queue: str | None, owner: str | None) -> None:
+    """Print the named recurring jobs as a file for `timeball schedule apply`."""
+
+    async def fetch(client: Client) -> list[messages.ScheduleView]:
+        tag = messages.OWNER_TAG + owner if owner else None
+        schedules = client.schedules(
+            queue=queue, tag=tag, outcomes=0, page_size=500, consistency="strong"
+        )
+        return [view async for view in schedules]
+
+    views = cli.call(fetch)
+    named = [view for view in views if view.name]
+    if unnamed := [view.job_id for view in views if not view.name]:
+        shown = ", ".join(unnamed[:10]) + ", …" * (len(unnamed) > 10)
+        click.echo(f"Warning: recurring jobs without a name are left out: {shown}", err=True)
+    # Only a file with all jobs of a file's owner may prune them.
+    of_file = owner and ":" not in owner and owner != messages.CODE_OWNER
+    whole = owner if owner and of_file and queue is None else ""
+    cli.show(named, lambda: write_schedule_file(whole, named).removesuffix("\n"))
+
+
+def _run(
+    cli: CliContext,
+    plan: Callable[[Client], Awaitable[reconcile.Plan]],
+    notes: list[str],
+    dry_run: bool,
+) -> None:
+    async def run(client: Client) -> list[reconcile.Change]:
+        warnings.simplefilter("ignore", ScheduleWarning)  # the plan has them, with their lines
+        planned = await plan(client)
+        notes.extend(planned.warnings)
+        for note in notes:
+            click.echo(f"Warning: {printable(note)}", err=True)
+        if not dry_run:
+            await reconcile.carry_out(client, planned, _progress)
+        return planned.changes
+
+    changes = cli.call(run)
+    result = {"dry_run": dry_run, "changes": changes, "warnings": notes}
+    cli.show(result, lambda: _report(changes, dry_run))
+
+
+def _report(changes: list[reconcile.Change], dry_run: bool) -> str:
+    verbs = {action: f"would {action}" if dry_run else done for action, done in _DONE.items()}
+    lines = []
+    for change in changes:
+        if change.action == "ended":
+            lines.append(f"skipped {change.name}: it has no future run time")
+        elif change.action != "unchanged":
+            fields = f" ({', '.join(change.fields)})" if change.fields else ""
+            lines.append(f"{verbs[change.action]} {change.name}{fields}: {change.description}")
+    counts: Counter[str] = Counter(change.action for change in changes)
+    words = {action: f"to {action}" for action in _DONE} if dry_run else _DONE
+    totals = [f"{counts[action]:,} {word}" for action, word in words.items()]
+    return "\n".join([*lines, f"{', '.join(totals)}, {counts['unchanged']:,} unchanged"])
+
+
+def _progress(stage: str, done: int, total: int) -> None:
+    """Show progress on standard error, for files that take noticeable time."""
+    if total >= _PROGRESS_STEP and (done % _PROGRESS_STEP == 0 or done == total):
+        end = "\r" if sys.stderr.isatty() and done < total else "\n"
+        click.echo(f"{stage} {done:,} of {total:,}{end}", nl=False, err=True)

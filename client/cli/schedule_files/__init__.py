@@ -1,0 +1,1 @@
+"""Schedule files and crontabs: reading, writing, and applying them to a cluster."""

@@ -1,0 +1,153 @@
+"""Turns the entries of a crontab into named jobs whose names survive edits of the crontab.
+
+A job is identified by its user and command, never by its position. Moving a line, or changing its
+schedule or a variable, updates the job. Changing its command replaces it.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import os
+import re
+import unicodedata
+from collections import defaultdict
+from collections.abc import Sequence
+from itertools import count
+from pathlib import Path
+from typing import NamedTuple
+
+from timeball.client import messages
+from timeball.client.cli.schedule_files.crontab import Entry
+from timeball.client.cli.schedule_files.declarations import Declaration
+from timeball.client.runners.job_command import Command
+
+_MAX_READABLE = 48
+"""The rest of a name's 64 characters is for the hash and the number of a repeated command."""
+_PREAMBLE = re.compile(
+    r"(?:(?:cd|test|\[|\.|source|sleep) [^&|;]*(?:&&|\|\||;) *|\w+=\S* +|[({] *)*"
+)
+
+
+class Import(NamedTuple):
+    """How a crontab is imported. `name` and `queue` together identify it."""
+
+    source: str
+    name: str
+    queue: str
+    time_zone: str
+    overlap: messages.Overlap
+
+    @property
+    def owner(self) -> str:
+        """The owner of the crontab's jobs."""
+        return f"crontab:{self.name}"
+
+
+def declare(
+    how: Import, entries: Sequence[Entry], existing: Sequence[messages.ScheduleView]
+) -> list[Declaration]:
+    """Name each entry. `existing` are the jobs of the crontab's previous import."""
+    by_name: defaultdict[str, list[Entry]] = defaultdict(list)
+    for entry in entries:
+        by_name[_name(how, entry.command)].append(entry)
+    previous: defaultdict[str, list[messages.ScheduleView]] = defaultdict(list)
+    for view in existing:
+        if numbered := re.fullmatch(r"(.*-[0-9a-f]{10})(?:-[0-9]+)?", view.name or ""):
+            previous[numbered[1]].append(view)
+    names: dict[int, str] = {}
+    for name, same in by_name.items():
+        names |= _number(name, same, previous[name])
+    return [
+        Declaration(names[entry.line], _job(how, entry), functools.partial(_locate, how, entry))
+        for entry in entries
+    ]
+
+
+def is_unrelated(entries: Sequence[Entry], existing: Sequence[messages.ScheduleView]) -> bool:
+    """Whether the jobs of an earlier import share neither a command nor a time with `entries`."""
+    commands = {entry.command.command for entry in entries}
+    expressions = {entry.expression for entry in entries}
+    for view in existing:
+        command = Command.of(view.job.payload)
+        if _expression(view) in expressions or (command and command.command in commands):
+            return False
+    return bool(existing)
+
+
+def slug(text: str) -> str:
+    """Reduce text to lower-case letters, digits and hyphens."""
+    plain = unicodedata.normalize("NFKD", text).encode("ascii", "ignore").decode()
+    return re.sub("[^a-z0-9]+", "-", plain.lower()).strip("-")
+
+
+def local_time_zone() -> str | None:
+    """Return the IANA name of this machine's time zone, or None if it cannot be found."""
+    setting = os.environ.get("TZ", "").removeprefix(":") or "/etc/localtime"
+    if not setting.startswith("/"):
+        return setting
+    if not Path(setting).exists():
+        return "UTC"
+    _, found, name = str(Path(setting).resolve()).partition("/zoneinfo/")
+    return name.removeprefix("posix/").replace("Etc/UTC", "UTC") if found else None
+
+
+def _name(how: Import, command: Command) -> str:
+    """Build a name such as `QUEUE.backup-sh-3f2a9c01de`, which a key for that queue may create."""
+    identity = "\0".join((how.name, how.queue, command.user, command.command, command.stdin))
+    digest = hashlib.sha256(identity.encode()).hexdigest()[:10]
+    words = _PREAMBLE.sub("", command.command, count=1).split()
+    program = slug(words[0].rpartition("/")[2]) if words else ""
+    return f"{f'{how.queue}.{program}'[:_MAX_READABLE]}-{digest}"
+
+
+def _number(
+    name: str, entries: Sequence[Entry], previous: Sequence[messages.ScheduleView]
+) -> dict[int, str]:
+    """Name the lines that have the same command. Each keeps the most similar earlier job."""
+    free, names = list(previous), {}
+    for likeness in (2, 1, 0):
+        for entry in entries:
+            if entry.line not in names:
+                view = next((one for one in free if _likeness(entry, one) >= likeness), None)
+                if view is not None:
+                    free.remove(view)
+                    names[entry.line] = str(view.name)
+    taken = set(names.values())
+    candidates = (name if number == 1 else f"{name}-{number}" for number in count(1))
+    unused = (candidate for candidate in candidates if candidate not in taken)
+    return {entry.line: names.get(entry.line) or next(unused) for entry in entries}
+
+
+def _likeness(entry: Entry, view: messages.ScheduleView) -> int:
+    """2: the same times, zone and variables; 1: the same times; 0: only the same command."""
+    schedule = view.job.schedule
+    if not isinstance(schedule, messages.Cron) or schedule.expression != entry.expression:
+        return 0
+    same_zone = entry.time_zone.lower() in ("", schedule.time_zone.lower())
+    return 1 + (same_zone and Command.of(view.job.payload) == entry.command)
+
+
+def _expression(view: messages.ScheduleView) -> str:
+    schedule = view.job.schedule
+    return schedule.expression if isinstance(schedule, messages.Cron) else ""
+
+
+def _job(how: Import, entry: Entry) -> messages.JobPut:
+    zone = entry.time_zone or how.time_zone
+    return messages.JobPut(
+        queue=how.queue,
+        payload=entry.command.payload(),
+        schedule=messages.Cron(
+            entry.expression, zone, jitter_ms=entry.jitter_ms, overlap=how.overlap
+        ),
+        retry=messages.Retry(max_attempts=1),  # commands written for cron do not expect retries
+        requires=entry.command.requires(),
+        tags=(messages.OWNER_TAG + how.owner,),
+    )
+
+
+def _locate(how: Import, entry: Entry, field: str) -> str:
+    if field != "schedule.time_zone":
+        return f"{how.source}:{entry.line}"
+    return f"{how.source}:{entry.time_zone_line}: CRON_TZ" if entry.time_zone else "--time-zone"

@@ -1,0 +1,296 @@
+"""Reads a schedule file into job definitions. Every problem names its file, line and key."""
+
+from __future__ import annotations
+
+import base64
+import functools
+import re
+import tomllib
+from collections.abc import Collection, Mapping
+from datetime import date, time
+from typing import Any, NamedTuple
+
+import msgspec
+
+from timeball.client import messages
+from timeball.client.cli.options.duration import parse_duration
+from timeball.client.cli.schedule_files import keys
+from timeball.client.cli.schedule_files.declarations import Declaration, InvalidFile
+from timeball.client.cli.schedule_files.toml_lines import KeyLines
+from timeball.client.messages.validation import explain, explain_json, suggestion
+from timeball.client.runners.job_command import Command
+
+Table = dict[str, Any]
+
+_OWNER = re.compile(rf"[A-Za-z0-9][\w.-]{{0,{messages.MAX_OWNER - 1}}}", re.ASCII)
+_NO_OWNER = (
+    'owner: missing; begin the file with a line such as owner = "billing": a name that no other'
+    " file uses, by which --prune recognises this file's jobs"
+)
+_POSITION = re.compile(r" \(at (?:line (\d+), column \d+|end of document)\)\Z")
+
+
+class ScheduleFile(NamedTuple):
+    """The jobs of a file, and the owner that they have by default ("" for none)."""
+
+    owner: str
+    declarations: list[Declaration]
+
+
+class _InvalidKey(Exception):
+    def __init__(self, key: str, detail: str) -> None:
+        self.key, self.detail = key, detail
+
+
+def read_schedule_file(source: str, text: str) -> ScheduleFile:
+    """Parse the text of the file named `source`. Raises `InvalidFile` with all its problems."""
+    document, lines = _parse_toml(source, text), KeyLines(text)
+    try:
+        _check_keys(document, keys.TOP_LEVEL, "")
+        owner = _owner(document)
+        defaults = _table(document.get("defaults", {}), "defaults")
+        _check_keys(defaults, keys.DEFAULTS, "defaults.")
+        schedules = _table(document.get("schedules", {}), "schedules")
+    except _InvalidKey as error:
+        line = lines.line_of(error.key.split("."))
+        raise InvalidFile([f"{source}:{line}: {error.key}: {error.detail}"]) from None
+    if "owner" not in document:
+        raise InvalidFile([f"{source}:1: {_NO_OWNER}"])
+
+    def place(name: str, key: str) -> str:
+        path, table = [part.partition("[")[0] for part in key.split(".")], schedules[name]
+        if isinstance(table, dict) and path[0] not in table and path[0] in defaults:
+            return f"{source}:{lines.line_of(['defaults', *path])}: defaults.{key}"
+        return f"{source}:{lines.line_of(['schedules', name, *path])}: {name}: {key}".rstrip(": ")
+
+    def locate(name: str, field: str) -> str:
+        return place(name, keys.key_of(field))
+
+    declarations, problems = [], []
+    for name, table in schedules.items():
+        try:
+            job = _job(name, _table(table, ""), defaults, owner)
+            declarations.append(Declaration(name, job, functools.partial(locate, name)))
+        except _InvalidKey as error:
+            problems.append(f"{place(name, error.key)}: {error.detail}")
+    if problems:
+        raise InvalidFile(problems)
+    return ScheduleFile(owner, declarations)
+
+
+def _parse_toml(source: str, text: str) -> Table:
+    try:
+        return tomllib.loads(text)
+    except (ValueError, RecursionError) as error:
+        position, lines = _POSITION.search(str(error)), text.rstrip("\n").split("\n")
+        number = min(int(position[1]), len(lines)) if position and position[1] else len(lines)
+        line = lines[number - 1].strip(" \t")
+        detail = _POSITION.sub("", str(error))
+        if re.search("[“”‘’]", line):
+            detail += '; replace the typographic quotes with "'
+        elif re.search("[\xa0\u200b\ufeff]", line):
+            detail += "; the line has a no-break or zero-width space: retype it"
+        elif line.startswith("[") and not line.isascii():
+            detail += f"; expected {messages.NAME_RULE}, without accents"
+        elif re.match(r"[0-9*@]\S*\s+[^=\s]", line):
+            detail += "; for a crontab, use `timeball schedule import`"
+        elif detail == "Invalid value" or "newline or end of document" in detail:
+            detail += "; text must be in quotes"
+        raise InvalidFile([f"{source}:{number}: not valid TOML: {detail}: {line[:80]}"]) from None
+
+
+def _owner(document: Table) -> str:
+    owner = document.get("owner", "")
+    if not isinstance(owner, str) or not (owner == "" or _OWNER.fullmatch(owner)):
+        rule = f"up to {messages.MAX_OWNER} letters without accents, digits, '_', '.' or '-'"
+        raise _InvalidKey("owner", f"expected a name of {rule}, got {owner!r}")
+    if owner == messages.CODE_OWNER:
+        raise _InvalidKey("owner", f"{owner!r} is reserved for schedules declared with @task")
+    return owner
+
+
+def _job(name: str, own: Table, defaults: Table, owner: str) -> messages.JobPut:
+    if not re.match(messages.QUEUE_NAME, name):
+        raise _InvalidKey("", f"expected {messages.NAME_RULE}, without accents")
+    for key, value in own.items():
+        if key not in keys.SCHEDULE and isinstance(value, dict) and value.keys() & keys.WHEN:
+            raise _InvalidKey(key, f'put a name with a dot in quotes: [schedules."{name}.{key}"]')
+    _check_keys(own, keys.SCHEDULE, "")
+    table = _with_defaults(own, defaults)
+    document = {**_work(table, own), "schedule": _schedule(table, own)}
+    owner = table.get("owner", owner)
+    if not isinstance(owner, str) or len(owner) > messages.MAX_OWNER:
+        raise _InvalidKey("owner", f"expected a string of at most {messages.MAX_OWNER} characters")
+    if owner:
+        tags = _strings(document.get("tags", []), "tags")
+        if messages.owner_of(tags):
+            raise _InvalidKey("tags", f"set `owner` instead of a {messages.OWNER_TAG} tag")
+        document["tags"] = [*tags, messages.OWNER_TAG + owner]
+    try:
+        return msgspec.convert(document, messages.JobPut)
+    except msgspec.ValidationError as error:
+        field, detail = explain(error, messages.JobPut, document)
+        unit = " (in milliseconds)" if field.endswith("_ms") else ""
+        raise _InvalidKey(keys.key_of(field), detail + unit) from None
+
+
+def _with_defaults(own: Table, defaults: Table) -> Table:
+    table = defaults | own
+    for key in ("retry", "env"):
+        if isinstance(own.get(key), dict) and isinstance(defaults.get(key), dict):
+            table[key] = defaults[key] | own[key]
+    return table
+
+
+# --- what runs -------------------------------------------------------------------------------
+
+
+def _work(table: Table, own: Table) -> Table:
+    """Convert everything but the schedule. `own` is `table` without the defaults."""
+    document = _fields(table, keys.JOB, "")
+    if "retry" in table:
+        retry = _table(table["retry"], "retry")
+        _check_keys(retry, keys.RETRY, "retry.")
+        document["retry"] = _fields(retry, keys.RETRY, "retry.")
+    for key, needed in keys.QUALIFIERS.items():
+        if key in own and needed not in table:
+            raise _InvalidKey(key, f"allowed only together with `{needed}`")
+    match _one_of(table, keys.WHAT, "", required=False):
+        case "args" | "" if "task" in document:
+            arguments = _table(table.get("args", {}), "args")
+            document["payload"] = {"task": document["task"], "args": arguments}
+        case "command":
+            if "task" in document:
+                raise _InvalidKey("task", "`command` and `task` exclude each other")
+            command = _command(table)
+            requires = _strings(document.get("requires", []), "requires")
+            document |= {"payload": command.payload(), "requires": [*requires, *command.requires()]}
+        case "payload":
+            document["payload"] = table["payload"]
+        case "payload_json":
+            text = str(table["payload_json"]).encode()
+            try:
+                document["payload"] = msgspec.json.decode(text)
+            except (msgspec.DecodeError, RecursionError):
+                raise _InvalidKey("payload_json", explain_json(text)) from None
+        case "payload_msgpack":
+            try:
+                packed = base64.b64decode(table["payload_msgpack"], validate=True)
+                document["payload"] = msgspec.msgpack.decode(packed)
+            except (ValueError, TypeError, msgspec.DecodeError, RecursionError):
+                raise _InvalidKey("payload_msgpack", "expected MessagePack in Base64") from None
+    return document
+
+
+def _command(table: Table) -> Command:
+    given = {key: table[key] for key in Command.__struct_fields__ if key in table}
+    try:
+        return msgspec.convert(given, Command)
+    except msgspec.ValidationError as error:
+        field, detail = explain(error, Command, given)
+        raise _InvalidKey(field or "command", detail) from None
+
+
+# --- when it runs ----------------------------------------------------------------------------
+
+
+def _schedule(table: Table, own: Table) -> Table:
+    schedule = _fields(table, keys.RECURRING, "")
+    zone = table.get("time_zone")
+    if "exclude" in table:
+        schedule["exclude"] = [
+            _exclusion(item, key, zone) for key, item in _tables(table["exclude"], "exclude")
+        ]
+    kind = _one_of(table, keys.WHEN, "", required=True)
+    if "anchor" in own and kind != "every":
+        raise _InvalidKey("anchor", "allowed only together with `every`")
+    if kind == "every" and "time_zone" in own and "exclude" not in table:
+        raise _InvalidKey("time_zone", "has no effect on `every`; for times of day use `cron`")
+    if kind != "rules":
+        return schedule | _rule(table, kind, "", zone)
+    rules = []
+    for key, item in _tables(table["rules"], "rules"):
+        kind = _one_of(item, ("cron", "every", "at"), key, required=True)
+        extra = {"cron": ["time_zone"], "every": ["anchor"]}.get(kind, [])
+        _check_keys(item, [kind, *extra], f"{key}.")
+        rules.append(_rule(item, kind, f"{key}.", item.get("time_zone", zone)))
+    return schedule | {"type": "union", "schedules": rules}
+
+
+def _rule(table: Table, kind: str, prefix: str, zone: object) -> Table:
+    if kind == "cron":
+        zone = "UTC" if zone is None else zone
+        return {"type": "cron", "expression": table["cron"], "time_zone": zone}
+    if kind == "at":
+        return {"type": "at", "times": _plain(table["at"])}
+    return {"type": "every"} | _fields(table, {"every": "interval_ms", "anchor": "anchor"}, prefix)
+
+
+def _exclusion(table: Table, key: str, zone: object) -> Table:
+    kind = _one_of(table, ("dates", "window"), key, required=True)
+    _check_keys(table, (kind, "time_zone"), f"{key}.")
+    field = "dates" if kind == "dates" else "expression"
+    return {"type": kind, field: _plain(table[kind]), "time_zone": table.get("time_zone", zone)}
+
+
+# --- values ----------------------------------------------------------------------------------
+
+
+def _fields(table: Table, fields: Mapping[str, str], prefix: str) -> Table:
+    """Rename the keys that are in `fields`, and convert durations and times."""
+    return {
+        field: _duration(table[key], prefix + key) if field.endswith("_ms") else _plain(table[key])
+        for key, field in fields.items()
+        if key in table
+    }
+
+
+def _duration(value: object, key: str) -> object:
+    if isinstance(value, list):
+        return [_duration(item, key) for item in value]
+    try:
+        return parse_duration(str(value))
+    except ValueError as error:
+        raise _InvalidKey(key, str(error)) from None
+
+
+def _plain(value: object) -> object:
+    """Replace TOML's dates and times with their text, which the cluster validates."""
+    if isinstance(value, list):
+        return [_plain(item) for item in value]
+    return value.isoformat() if isinstance(value, date | time) else value
+
+
+def _one_of(table: Table, choices: Collection[str], key: str, *, required: bool) -> str:
+    given = [choice for choice in table if choice in choices]
+    if len(given) > 1:
+        raise _InvalidKey(key or given[1], f"`{given[0]}` and `{given[1]}` exclude each other")
+    if required and not given:
+        raise _InvalidKey(key, f"needs one of these keys: {', '.join(choices)}")
+    return given[0] if given else ""
+
+
+def _check_keys(table: Table, known: Collection[str], prefix: str) -> None:
+    for key in table:
+        if key not in known:
+            hint = suggestion(key.lower(), known) or f"; expected one of {', '.join(sorted(known))}"
+            raise _InvalidKey(prefix + key, f"unknown key{hint}")
+
+
+def _table(value: object, key: str) -> Table:
+    if not isinstance(value, dict):
+        example = "[schedules.NAME]" if key in ("", "schedules") else f"{key} = {{ key = value }}"
+        raise _InvalidKey(key, f"expected a table, such as {example}")
+    return value
+
+
+def _tables(value: object, key: str) -> list[tuple[str, Table]]:
+    if not isinstance(value, list) or not all(isinstance(item, dict) for item in value):
+        raise _InvalidKey(key, "expected an array of tables: [{ … }, { … }]")
+    return [(f"{key}[{index}]", item) for index, item in enumerate(value)]
+
+
+def _strings(value: object, key: str) -> list[str]:
+    if not isinstance(value, list) or not all(isinstance(item, str) for item in value):
+        raise _InvalidKey(key, 'expected an array of strings, such as ["a", "b"]')
+    return value

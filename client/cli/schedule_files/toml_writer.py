@@ -1,0 +1,132 @@
+"""Writes recurring jobs as a schedule file that applies without a change.
+
+Payloads are compared byte by byte, so they are written inline, which keeps the order of their keys.
+TOML libraries move nested tables to the end.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import msgspec
+
+from timeball.client import messages
+from timeball.client.cli.options.duration import format_duration
+from timeball.client.cli.schedule_files import keys
+from timeball.client.runners.job_command import Command
+
+Table = dict[str, Any]
+
+_DEFAULT_JOB = messages.JobPut(schedule=messages.Every(1_000))
+
+
+def write_schedule_file(owner: str, schedules: Iterable[messages.ScheduleView]) -> str:
+    """Return the text of a file whose default owner is `owner`. Every job must have a name."""
+    remark = "" if owner else "  # set a name to manage these jobs with this file"
+    lines = [f"owner = {_value(owner)}{remark}"]
+    for schedule in schedules:
+        assert schedule.name is not None
+        table = _schedule(schedule.job.schedule) | _work(schedule.job, schedule.owner)
+        if schedule.owner != owner:
+            table["owner"] = schedule.owner
+        lines += ["", f"# {schedule.description}", f"[schedules.{_key(schedule.name)}]"]
+        lines += [f"{key} = {_value(value)}" for key, value in table.items()]
+    return "\n".join(lines) + "\n"
+
+
+def _schedule(schedule: messages.Schedule | None) -> Table:
+    assert isinstance(schedule, messages.Timetable)
+    if isinstance(schedule, messages.Union):
+        table: Table = {"rules": [_rule(rule) for rule in schedule.schedules]}
+    else:
+        table = _rule(schedule)
+    table |= _changed(schedule, _DEFAULT_JOB.schedule, keys.RECURRING)
+    if schedule.exclude:
+        table["exclude"] = [_exclusion(exclusion) for exclusion in schedule.exclude]
+    return table
+
+
+def _rule(rule: object) -> Table:
+    if isinstance(rule, messages.Cron | messages.CronRule):
+        return {"cron": rule.expression, "time_zone": rule.time_zone}
+    if isinstance(rule, messages.Every | messages.EveryRule):
+        return {"every": format_duration(rule.interval_ms), "anchor": rule.anchor}
+    assert isinstance(rule, messages.AtRule)
+    return {"at": rule.times}
+
+
+def _exclusion(exclusion: messages.DatesExcluded | messages.WindowExcluded) -> Table:
+    if isinstance(exclusion, messages.DatesExcluded):
+        return {"dates": exclusion.dates, "time_zone": exclusion.time_zone}
+    return {"window": exclusion.expression, "time_zone": exclusion.time_zone}
+
+
+def _work(job: messages.JobView, owner: str) -> Table:
+    tags = tuple(tag for tag in job.tags if not owner or tag != messages.OWNER_TAG + owner)
+    job = msgspec.structs.replace(job, tags=tags)
+    command = Command.of(job.payload)
+    if command is not None and set(command.requires()) <= set(job.requires):
+        table: Table = msgspec.to_builtins(command)
+        requires = tuple(tag for tag in job.requires if tag not in command.requires())
+        job = msgspec.structs.replace(job, requires=requires, task="")
+    else:
+        table = _payload(job.payload, job.task)
+    table = {"queue": job.queue} | table | _changed(job, _DEFAULT_JOB, keys.JOB)
+    if retry := _changed(job.retry, _DEFAULT_JOB.retry, keys.RETRY):
+        table["retry"] = retry
+    return table
+
+
+def _payload(payload: object, task: str) -> Table:
+    if payload is None and not task:
+        return {}
+    kinds = _kinds(payload)
+    if not kinds <= {str, int, float, bool, type(None)}:
+        return {"payload_msgpack": base64.b64encode(msgspec.msgpack.encode(payload)).decode()}
+    if type(None) in kinds:
+        return {"payload_json": msgspec.json.encode(payload).decode()}
+    if isinstance(payload, dict) and list(payload) == ["task", "args"]:
+        arguments = payload["args"]
+        if task and payload["task"] == task and isinstance(arguments, dict):
+            return {"task": task, "args": arguments} if arguments else {}
+    return {"payload": payload}
+
+
+def _kinds(value: object) -> set[type]:
+    """Return the types of the scalars in a value."""
+    if isinstance(value, dict | list):
+        items = value.values() if isinstance(value, dict) else value
+        return set().union(*map(_kinds, items))
+    return {type(value)}
+
+
+def _changed(value: object, default: object, fields: Mapping[str, str]) -> Table:
+    """Return the fields that differ from their defaults, under their keys."""
+    table: Table = {}
+    for key, field in fields.items():
+        item = getattr(value, field)
+        if item != getattr(default, field):
+            if field.endswith("_ms"):
+                many = isinstance(item, tuple)
+                item = list(map(format_duration, item)) if many else format_duration(item)
+            table[key] = item
+    return table
+
+
+def _key(key: str) -> str:
+    return key if re.fullmatch(r"[\w-]+", key, re.ASCII) else _value(key)
+
+
+def _value(value: object) -> str:
+    if isinstance(value, dict):
+        pairs = ", ".join(f"{_key(key)} = {_value(item)}" for key, item in value.items())
+        return f"{{ {pairs} }}" if pairs else "{}"
+    if isinstance(value, list | tuple):
+        return f"[{', '.join(map(_value, value))}]"
+    # JSON's scalars are TOML's, except that JSON leaves some control characters unescaped.
+    text = json.dumps(value, ensure_ascii=False)
+    return "".join(char if char.isprintable() else f"\\U{ord(char):08X}" for char in text)

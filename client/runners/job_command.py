@@ -1,0 +1,148 @@
+"""Jobs that carry their own shell command, and the task that runs them as cron would.
+
+Such a job requires worker tags that only a worker with `--allow-commands` offers, so no other
+worker claims it, whatever its release.
+"""
+
+from __future__ import annotations
+
+import os
+import pwd
+import re
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from timeball.client.handlers.context import NonRetryable, current_execution
+from timeball.client.messages import Delivery
+from timeball.client.runners.command import CommandExecutor
+from timeball.client.runners.execution_env import environment
+from timeball.client.runners.process_group import SHELL, ProcessGroup
+from timeball.client.tasks.definition import Task
+from timeball.client.tasks.envelope import envelope_of
+
+TASK = "timeball.command"
+COMMANDS_TAG = "run-commands"
+USER_TAG = "run-as:"
+USER_NAME = re.compile(r"\w[\w.@-]{0,31}", re.ASCII)
+PATH = "/usr/bin:/bin"
+"""The search path of a command that sets none, as in cron."""
+
+
+class CommandNotStarted(NonRetryable):
+    """The job's user, shell or home directory cannot be used on this worker."""
+
+
+class Command(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    """A shell command with its user (default: the worker's), variables and standard input."""
+
+    command: str
+    user: str = ""
+    env: dict[str, str] = {}
+    stdin: str = ""
+
+    def __post_init__(self) -> None:
+        if not self.command.strip() or "\0" in self.command:
+            raise ValueError("the command must not be empty or contain a NUL character")
+        if self.user and not USER_NAME.fullmatch(self.user):
+            raise ValueError(f"{self.user[:40]!r} is not a user name")
+        for name, value in self.env.items():
+            if not name or "=" in name or "\0" in name + value:
+                raise ValueError(f"the variable {name[:40]!r} has '=' in its name, or a NUL")
+
+    @staticmethod
+    def of(payload: object) -> Command | None:
+        """Return the command whose `payload` this is exactly, or None."""
+        if not isinstance(payload, dict) or payload.get("task") != TASK:
+            return None
+        try:
+            command = msgspec.convert(payload.get("args"), Command)
+        except msgspec.ValidationError:
+            return None
+        encode = msgspec.msgpack.encode
+        return command if encode(command.payload()) == encode(payload) else None
+
+    def payload(self) -> dict[str, Any]:
+        """Return the payload of a job that runs this command."""
+        return {"task": TASK, "args": msgspec.to_builtins(self)}
+
+    def requires(self) -> tuple[str, ...]:
+        """Return the worker tags that such a job must require."""
+        return (COMMANDS_TAG, USER_TAG + self.user) if self.user else (COMMANDS_TAG,)
+
+
+class JobCommandRunner(CommandExecutor):
+    """Runs the command in a job's payload, as this process's user or as one of `users`.
+
+    The command gets cron's environment and nothing of the worker's, and starts in `HOME`.
+
+    Raises:
+        ValueError: One of `users` does not exist, or this process cannot switch to it.
+    """
+
+    def __init__(self, users: Iterable[str] = (), *, timeout_ms: int | None = None) -> None:
+        super().__init__(timeout_ms=timeout_ms)
+        self._own = _own_account()
+        self._accounts = {self._own.pw_name: self._own}
+        for user in users:
+            try:
+                self._accounts[user] = account = pwd.getpwnam(user)
+            except KeyError:
+                raise ValueError(f"this machine has no user {user!r}") from None
+            if self._own.pw_uid not in (0, account.pw_uid):
+                raise ValueError(f"only root can run commands as {user!r}; or run a worker as it")
+
+    @property
+    def tags(self) -> list[str]:
+        """The tags that a worker must offer to receive the jobs that this runner can run."""
+        return [COMMANDS_TAG, *(USER_TAG + user for user in self._accounts)]
+
+    def task(self, queue: str) -> Task[..., Any]:
+        """Return the task that serves the commands of a queue."""
+
+        async def run(**_command: Any) -> Any:
+            return await self(current_execution())
+
+        return Task(run, name=TASK, options={"queue": queue})
+
+    def _start(self, delivery: Delivery) -> ProcessGroup:
+        try:
+            job = msgspec.convert(envelope_of(delivery.payload).args, Command)
+        except msgspec.ValidationError as error:
+            raise CommandNotStarted(f"the payload is not a command: {error}") from None
+        account = self._accounts.get(job.user) if job.user else self._own
+        if account is None:
+            raise CommandNotStarted(
+                f"this worker does not run commands as {job.user!r}; the job must require the tag"
+                f" {USER_TAG}{job.user}, and a worker needs --run-as {job.user}"
+            )
+        env = {"SHELL": SHELL, "PATH": PATH, "HOME": account.pw_dir, **job.env}
+        env |= {"LOGNAME": account.pw_name, "USER": account.pw_name, **environment(delivery)}
+        if not Path(env["HOME"]).is_dir():
+            raise CommandNotStarted(
+                f"cannot start in {env['HOME']!r}: no such directory; set HOME for this job"
+            )
+        try:
+            return ProcessGroup.start(
+                job.command,
+                env,
+                job.stdin.encode(),
+                shell=env["SHELL"],
+                directory=env["HOME"],
+                account=None if account.pw_uid == self._own.pw_uid else account,
+            )
+        except (FileNotFoundError, PermissionError) as error:
+            raise CommandNotStarted(
+                f"cannot start {env['SHELL']!r} as {account.pw_name!r}: {error}"
+            ) from None
+
+
+def _own_account() -> pwd.struct_passwd:
+    uid = os.geteuid()
+    try:
+        return pwd.getpwuid(uid)
+    except KeyError:  # usual in containers
+        home = os.environ.get("HOME", "/")
+        return pwd.struct_passwd((str(uid), "", uid, os.getegid(), "", home, SHELL))
