@@ -17,6 +17,8 @@ from timeball.client.messages.base import (
     NamedQueue,
     Request,
 )
+from timeball.client.messages.executions import HistoryStatus
+from timeball.client.messages.options import MAX_TASK_NAME
 
 DeadIds = Annotated[list[str], Meta(min_length=1, max_length=MAX_BATCH)]
 
@@ -66,9 +68,9 @@ class PurgeAnswers(Answer, frozen=True):
 class DeadSelection(Request, frozen=True, kw_only=True):
     """Selects the newest `limit` dead letters that match all given filters.
 
-    `error_type` must equal the error type of the last attempt ("" for none). `died_after`
-    (inclusive) and `died_before` (exclusive) are ISO 8601 timestamps with an offset, or epoch
-    milliseconds. `cursor` continues from a previous response.
+    `error_type` must equal the error type of the last attempt, and `task` the job's task ("" for
+    none). `died_after` (inclusive) and `died_before` (exclusive) are ISO 8601 timestamps with an
+    offset, or epoch milliseconds. `cursor` continues from a previous response.
     """
 
     queue: NamedQueue | None = None
@@ -79,6 +81,7 @@ class DeadSelection(Request, frozen=True, kw_only=True):
     died_before: Instant | None = None
     limit: Limit = MAX_BATCH
     cursor: str | None = None
+    task: Annotated[str, Meta(max_length=MAX_TASK_NAME)] | None = None
 
 
 class DeadMoved(Answer, frozen=True, omit_defaults=True):
@@ -95,3 +98,5 @@ class DeadMoved(Answer, frozen=True, omit_defaults=True):
     applied_index: int
     warnings: list[str] = msgspec.field(default_factory=list)
     """Input that was accepted but probably does not mean what was intended."""
+    history: HistoryStatus | None = None
+    """Set if some dead letters have left memory. Unless it is complete, they were left alone."""

@@ -90,6 +90,8 @@ class StatisticsBucket(Answer, frozen=True, kw_only=True):
     dead: int = 0
     cancelled: int = 0
     skipped: int = 0
+    replayed: int = 0
+    """Dead letters that were run again. Each has counted as dead, and counts again when it ends."""
     failed_attempts: int = 0
     fire_lag_ms: Percentiles | None = None
     """From the due time to the lease; None if nothing ran."""

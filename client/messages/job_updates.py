@@ -18,6 +18,7 @@ from timeball.client.messages.base import (
     Request,
     Time,
 )
+from timeball.client.messages.executions import HistoryStatus
 from timeball.client.messages.jobs import TimetableView
 from timeball.client.messages.options import ExpiresAfter, JobOptions, Tags
 from timeball.client.messages.schedules import Retry, Schedule, Timetable
@@ -169,6 +170,8 @@ class JobExplained(Answer, frozen=True):
     past: list[FateView]
     next: list[FireView]
     applied_index: int
+    history: HistoryStatus | None = None
+    """Set if the archive could not supply the executions that have left memory."""
     description: str = ""
     """The schedule in English. The wording may change between releases."""
 

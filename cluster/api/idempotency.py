@@ -67,13 +67,16 @@ def marking_idempotent(handler: Handler, services: Services) -> Handler:
 class Write(Generic[T]):
     """One attempt of a request whose operation has a result of type `T`."""
 
-    def __init__(self, call: Call, result_type: type[T]) -> None:
+    def __init__(self, call: Call, result_type: type[T], part: int = 0) -> None:
+        """`part` tells apart the operations of a request that needs several."""
         self._call = call
         self._services = call.services
         self._request = call.request
         self._result_type = result_type
         self._client_id = _request_id(call.services, call.request)
         self._request_id = call.scoped(self._client_id)
+        if part and self._request_id:
+            self._request_id += f"\n{part}"  # no client's id contains a line break
         self.context = ""
         """What the response needs besides the result. Set it before `propose`; afterwards it is
         that of the attempt that took effect."""

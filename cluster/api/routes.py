@@ -27,6 +27,7 @@ from timeball.cluster.api.endpoints import (
     triggers,
     workers,
 )
+from timeball.cluster.api.endpoints.history import dead_groups, search, statistics
 from timeball.cluster.api.handler import Handler
 from timeball.cluster.api.idempotency import marking_idempotent
 from timeball.cluster.api.parameters import all_parameters
@@ -41,7 +42,10 @@ ENDPOINTS: tuple[Endpoint, ...] = (
     *explain.endpoints,
     *schedules.endpoints,
     *executions.endpoints,
+    *search.endpoints,
+    *statistics.endpoints,
     *dead_letters.endpoints,
+    *dead_groups.endpoints,
     *claims.endpoints,
     *reports.endpoints,
     *workers.endpoints,

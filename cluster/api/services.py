@@ -70,6 +70,8 @@ class Services:
     """Shared by all requests that parse or render large batches."""
     digest_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Allows one state digest at a time: each open snapshot makes every change more expensive."""
+    dead_letter_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Allows one replay or purge at a time (see `history.dead_moves`)."""
 
     @property
     def applied_index(self) -> int:

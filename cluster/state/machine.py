@@ -8,13 +8,13 @@ state, byte for byte (`digest`).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
 from mypy_extensions import mypyc_attr
 
-from timeball.cluster.state import queries
+from timeball.cluster.state import archived_letters, queries
 from timeball.cluster.state.apply import (
     api_keys,
     audit,
@@ -65,11 +65,13 @@ from timeball.cluster.state.schema.operations import (
     Lead,
     ParkTimetables,
     PauseJob,
+    PurgeArchived,
     PurgeDead,
     PutJob,
     RaiseLevel,
     Release,
     Replay,
+    ReplayArchived,
     ReportProgress,
     ResumeJob,
     RevokeApiKey,
@@ -165,6 +167,8 @@ _RULES: Final[dict[type, Callable[[Store, Any], object]]] = {
     Audited: _apply_audited,
     CreateApiKey: api_keys.create_api_key,
     RevokeApiKey: api_keys.revoke_api_key,
+    ReplayArchived: archived_letters.replay_archived,
+    PurgeArchived: archived_letters.purge_archived,
 }
 
 
@@ -292,6 +296,20 @@ class StateMachine:
     def leased(self) -> Mapping[int, Execution]:
         """Every leased or running execution by its token, in the order of the grants."""
         return self._store.leased
+
+    @property
+    def retrying(self) -> Collection[Execution]:
+        """Every scheduled execution that has used an attempt."""
+        return self._store.retrying
+
+    @property
+    def dead(self) -> Collection[Execution]:
+        """The dead executions in memory, in the order in which they died."""
+        return self._store.dead
+
+    def finished_executions(self) -> Iterator[Execution]:
+        """Iterate over the finished executions in memory as of now, while the state may change."""
+        return queries.finished_executions(self._store)
 
     def job(self, job_id: int) -> Job | None:
         """Return a job by id; None if it never existed or retention has removed it."""

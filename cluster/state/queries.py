@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from itertools import groupby
+from itertools import chain, groupby
 from typing import Final, Generic, NamedTuple, TypeVar
 
 from timeball.cluster.state.model.dead_reasons import matches_reason
@@ -117,6 +117,7 @@ class DeadFilter:
     """A filter on dead executions. All conditions must match; None matches anything."""
 
     queue: str | None = None
+    task: str | None = None
     job: int | None = None
     error_type: str | None = None
     """The last attempt's error type; "" matches attempts without one."""
@@ -134,6 +135,7 @@ class DeadFilter:
         return (
             (self.queue is None or job.queue == self.queue)
             and (self.visible is None or self.visible(job.queue))
+            and (self.task is None or job.options.task == self.task)
             and (self.job is None or job.id == self.job)
             and self.died_after_ms <= execution.finished_ms < self.died_before_ms
             and (self.reason is None or matches_reason(execution.reason, self.reason))
@@ -162,6 +164,17 @@ def list_dead(
                     yield execution, place, wanted.admits(execution)
 
     return _page(found(), limit)
+
+
+def finished_executions(store: Store) -> Iterator[Execution]:
+    """Iterate over the finished executions, dead ones included, unaffected by later changes."""
+    return _executions_among(chain(list(store.dead), iter(store.finished)))
+
+
+def _executions_among(records: Iterable[object]) -> Iterator[Execution]:
+    for record in records:
+        if isinstance(record, Execution):
+            yield record
 
 
 def _page(found: Iterable[tuple[R, C, bool]], limit: int) -> Page[R, C]:

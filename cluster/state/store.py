@@ -132,6 +132,8 @@ class Store(StoreRecords):
         """Move a scheduled execution to leased. The caller adds the attempt with this token."""
         move(execution, _CLAIM, _LEASED)
         self.pending.discard(execution.due_ms, execution)
+        if execution.attempts_used:
+            self.retrying.pop(execution, None)
         self.leased[token] = execution
         job = execution.job
         counts = self.queues[job.queue]
@@ -157,6 +159,8 @@ class Store(StoreRecords):
         move(execution, event, _SCHEDULED)
         execution.due_ms = due_ms
         self.pending.add(due_ms, execution)
+        if execution.attempts_used:
+            self.retrying[execution] = None
         counts.scheduled += 1
         self.touched.append(execution)
         self.events.moved(execution, event, "")
@@ -275,6 +279,7 @@ class Store(StoreRecords):
         state = execution.state
         if state is _SCHEDULED:
             self.pending.discard(execution.due_ms, execution)
+            self.retrying.pop(execution, None)
             counts.scheduled -= 1
         elif state is _LEASED or state is _RUNNING:
             del self.leased[execution.token]

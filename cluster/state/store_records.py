@@ -69,6 +69,10 @@ class ChangeListener:
         """An execution is about to change, and possibly its job."""
         raise NotImplementedError
 
+    def leave_out(self, job_id: int) -> None:
+        """A job that was removed earlier is about to be put back."""
+        raise NotImplementedError
+
     def read_ahead(self) -> None:
         """Any record may change without further notice."""
         raise NotImplementedError
@@ -107,6 +111,8 @@ class StoreRecords:
         self.timetables: TimeBuckets[Job] = TimeBuckets(_BUCKET_MS)
         self.leased: dict[int, Execution] = {}
         """Leased and running executions by token, that is, in the order of their grants."""
+        self.retrying: dict[Execution, None] = {}
+        """The pending executions that have used an attempt."""
         self.names: dict[str, Job] = {}
         """Recurring jobs by name, until their timetable ends."""
         self.recurring = RecurringJobs()

@@ -3,39 +3,30 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Annotated, Any, Final, TypeVar, get_args
-
-from msgspec import Meta
+from typing import TypeVar
 
 from timeball.client import messages
-from timeball.client.errors import InvalidRequest
 from timeball.client.messages.warnings import warnings_for
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.codec import check_queue_name
 from timeball.cluster.api.encoding.ids import decode_execution_id
-from timeball.cluster.api.encoding.timestamps import parse_timestamp
 from timeball.cluster.api.endpoints.executions import limit_page_by_size, render_page
 from timeball.cluster.api.handler import HandlerResult
-from timeball.cluster.api.idempotency import Write
+from timeball.cluster.api.history.dead_moves import Action, move_by_id, move_matching
+from timeball.cluster.api.history.dead_pages import dead_page, parse_dead_cursor, some_left_memory
+from timeball.cluster.api.history.filters import DEAD_FILTERS, parse_dead_filter, parse_death_range
+from timeball.cluster.api.history.lookups import history_status
 from timeball.cluster.api.job_errors import MAX_ID_SHOWN
 from timeball.cluster.api.pagination import (
     PagePosition,
-    decode_cursor,
-    encode_cursor,
-    parse_cursor,
     parse_limit,
 )
-from timeball.cluster.api.parameters import CURSOR, JOB, LIMIT, QUEUE
+from timeball.cluster.api.parameters import CURSOR, LIMIT
 from timeball.cluster.api.query import (
-    parse_choice,
     parse_job_field,
-    parse_job_filter,
-    parse_queue_filter,
-    parse_timestamp_parameter,
 )
-from timeball.cluster.api.spec import NOT_FOUND, Endpoints, Parameter, Reply
-from timeball.cluster.state.model.records import Execution
+from timeball.cluster.api.spec import LIMIT_REACHED, NOT_FOUND, Endpoints, Reply
 from timeball.cluster.state.queries import DeadFilter
 from timeball.cluster.state.schema.operations import PurgeDead, Replay
 from timeball.cluster.state.schema.results import ItemResult
@@ -43,10 +34,6 @@ from timeball.cluster.state.schema.results import ItemResult
 endpoints = Endpoints("dead letters")
 
 T = TypeVar("T")
-Action = type[Replay] | type[PurgeDead]
-_LIST: Final = "dead"
-"""The name of this list in cursors."""
-_REASONS: tuple[messages.DeadReason, ...] = get_args(messages.DeadReason)
 _MOVED = Reply(messages.DeadMoved, "How many dead letters matched, and how many were affected.")
 
 
@@ -57,49 +44,21 @@ _MOVED = Reply(messages.DeadMoved, "How many dead letters matched, and how many 
     summary="List dead letters, most recent first",
     permission=permissions.READ,
     kind="read",
-    parameters=(
-        QUEUE,
-        JOB,
-        Parameter(
-            "error_type",
-            Annotated[str, Meta(max_length=messages.MAX_ERROR_TYPE)],
-            "Filter by the exact error type of the last attempt. Empty matches those without one.",
-        ),
-        Parameter("reason", messages.DeadReason, "Filter by the reason why the execution died."),
-        Parameter(
-            "died_after", messages.Instant, "Only executions that died at or after this time."
-        ),
-        Parameter("died_before", messages.Instant, "Only executions that died before this time."),
-        LIMIT,
-        CURSOR,
-    ),
+    parameters=(*DEAD_FILTERS, LIMIT, CURSOR),
     replies={200: Reply(messages.ExecutionList, "One page of dead executions.")},
     problems=(NOT_FOUND,),
 )
 async def list_dead(call: Call) -> HandlerResult:
-    services, query = call.services, call.query
-    limit = parse_limit(query)
-    wanted = DeadFilter(
-        queue=parse_queue_filter(query),
-        job=parse_job_filter(query),
-        error_type=_parse_error_type(query),
-        reason=parse_choice(query, "reason", _REASONS),
-        visible=call.visible,
-        **_parse_range(
-            parse_timestamp_parameter(query, "died_after"),
-            parse_timestamp_parameter(query, "died_before"),
-        ),
-    )
-    position = parse_cursor(query, _LIST, 2)
+    limit = parse_limit(call.query)
+    wanted = parse_dead_filter(call)
+    after = parse_dead_cursor(call.query.get("cursor"))
     call.require_access(wanted.queue)
     await call.wait_until_fresh()
-    services.require_known_queue(wanted.queue)
-    page = services.state.list_dead(after=_pair(position), limit=limit, wanted=wanted)
-    found, next_after = limit_page_by_size(page.items), page.next_after
-    if len(found) < len(page.items):
-        next_after = (found[-1].finished_ms, found[-1].token)
-    cursor = None if next_after is None else encode_cursor(_LIST, next_after)
-    return render_page(call, found, cursor)
+    page = await dead_page(call, wanted, after, limit, limit)
+    if page.history is None or (after is None and page.next_after is None and not page.letters):
+        call.services.require_known_queue(wanted.queue)
+    found = limit_page_by_size([letter.execution for letter in page.letters])
+    return render_page(call, found, page.first(len(found)).cursor, page.history)
 
 
 @endpoints.declare(
@@ -112,6 +71,7 @@ async def list_dead(call: Call) -> HandlerResult:
     idempotent=True,
     body=messages.Replay,
     replies={200: Reply(messages.ReplayAnswers, "One result per execution, in order.")},
+    problems=(LIMIT_REACHED,),
 )
 async def replay_dead(call: Call) -> HandlerResult:
     body: messages.Replay = call.body()
@@ -146,7 +106,7 @@ async def purge_dead(call: Call) -> HandlerResult:
     idempotent=True,
     body=messages.DeadSelection,
     replies={200: _MOVED},
-    problems=(NOT_FOUND,),
+    problems=(LIMIT_REACHED, NOT_FOUND),
 )
 async def replay_matching(call: Call) -> HandlerResult:
     return await _act_on_matching(call, Replay)
@@ -179,8 +139,7 @@ async def _act_on_ids(
         except ValueError:
             continue  # a malformed id stays unknown
     if named:
-        operation = action([(call.accessible_id(job), at_ms, 0) for _, (job, at_ms) in named])
-        results = await Write(call, list[ItemResult]).propose(operation)
+        results = await move_by_id(call, action, [identity for _, identity in named])
         for (place, _), verdict in zip(named, results, strict=True):
             verdicts[place] = verdict
     return [
@@ -194,27 +153,15 @@ async def _act_on_matching(call: Call, action: Action) -> HandlerResult:
     body: messages.DeadSelection = call.body()
     wanted, position = _parse_selection(call, body)
     call.require_access(wanted.queue)
-    write = Write(call, list[ItemResult])
-
-    async def act_on_page() -> list[ItemResult]:
-        await services.confirm_current()
-        services.require_known_queue(wanted.queue)
-        page = services.state.list_dead(after=_pair(position), limit=body.limit, wanted=wanted)
-        if page.next_after is not None:
-            write.context = encode_cursor(_LIST, page.next_after)
-        # An empty page needs a receipt too: a delayed attempt must not move anything later.
-        if not page.items and not write.gets_receipt:
-            return []
-        return await write.propose(action([_death(execution) for execution in page.items]))
-
-    verdicts = await write.run(act_on_page)
+    verdicts, cursor = await move_matching(call, action, wanted, position, body.limit)
     return HandlerResult(
         messages.DeadMoved(
             matched=len(verdicts),
             moved=verdicts.count(ItemResult.ACCEPTED),
-            cursor=write.context or None,
+            cursor=cursor,
             applied_index=services.applied_index,
             warnings=warnings_for(body),
+            history=history_status(call) if some_left_memory(services.state) else None,
         )
     )
 
@@ -226,38 +173,14 @@ def _parse_selection(
         check_queue_name(body.queue)
     wanted = DeadFilter(
         queue=body.queue,
+        task=body.task,
         job=parse_job_field(body.job_id, "job_id"),
         error_type=body.error_type,
         reason=body.reason,
         visible=call.visible,
-        **_parse_range(body.died_after, body.died_before),
+        **parse_death_range(body.died_after, body.died_before),
     )
-    return wanted, decode_cursor(body.cursor, _LIST, 2)
-
-
-def _parse_range(after: str | int | None, before: str | int | None) -> dict[str, Any]:
-    bounds = {}
-    if after is not None:
-        bounds["died_after_ms"] = parse_timestamp(after, "died_after")
-    if before is not None:
-        bounds["died_before_ms"] = parse_timestamp(before, "died_before")
-    return bounds
-
-
-def _parse_error_type(query: dict[str, str]) -> str | None:
-    text = query.get("error_type")
-    if text is not None and len(text) > messages.MAX_ERROR_TYPE:
-        raise InvalidRequest.at("error_type", f"longer than {messages.MAX_ERROR_TYPE} characters")
-    return text
-
-
-def _pair(position: PagePosition | None) -> tuple[int, int] | None:
-    return None if position is None else (position[0], position[1])
-
-
-def _death(execution: Execution) -> tuple[int, int, int]:
-    """Identify this death by its token, so that a later one of the same execution is left alone."""
-    return execution.job.id, execution.nominal_ms, execution.token
+    return wanted, parse_dead_cursor(body.cursor)
 
 
 def _render_replayed(execution_id: str, verdict: ItemResult) -> messages.Replayed:

@@ -13,6 +13,13 @@ from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.ids import decode_execution_id
 from timeball.cluster.api.handler import HandlerResult
+from timeball.cluster.api.history.lookups import (
+    find_execution,
+    find_job,
+    history_status,
+    not_found,
+    with_archived,
+)
 from timeball.cluster.api.job_errors import MAY_BE_GONE, no_such_execution
 from timeball.cluster.api.pagination import count_fitting, encode_cursor, parse_cursor, parse_limit
 from timeball.cluster.api.parameters import CURSOR, JOB, LIMIT, QUEUE, TAG
@@ -27,8 +34,8 @@ from timeball.cluster.api.query import (
 )
 from timeball.cluster.api.spec import NOT_FOUND, Endpoints, Parameter, Reply
 from timeball.cluster.api.views.executions import EXECUTION_STATES, execution_state, execution_view
-from timeball.cluster.state.model.records import Execution
-from timeball.cluster.state.queries import Span
+from timeball.cluster.archive.interface import ArchiveUnavailable
+from timeball.cluster.state.model.records import Execution, Job
 
 endpoints: Final = Endpoints("executions")
 
@@ -64,7 +71,10 @@ async def list_executions(call: Call) -> HandlerResult:
     position = parse_cursor(query, "executions", 2)
     await call.wait_until_fresh()
     call.require_access(queue)
-    services.require_known_queue(queue)
+    job = None if job_id is None else await find_job(call, job_id)
+    if job is None or job.queue != queue:
+        services.require_known_queue(queue)
+    history: messages.HistoryStatus | None = None
     after = (position[0], position[1]) if position else None
     if job_id is None:
         page = services.state.list_executions(
@@ -77,8 +87,22 @@ async def list_executions(call: Call) -> HandlerResult:
             visible=call.visible,
         )
         found, next_after = page.items, page.next_after
+    elif job is None:
+        raise not_found(call, NotFound.at("job", f"no job {str(job_id)!r}; {MAY_BE_GONE}"))
     else:
-        found, next_after = _page_of_job(call, job_id, queue, state, tag, due, after, limit)
+        listed, horizon_ms, history = await _executions_of(call, job, state, after, limit)
+        found = [
+            execution
+            for execution in listed
+            if (after is None or (job_id, execution.nominal_ms) < after)
+            and queue in (None, job.queue)
+            and state in (None, execution_state(execution))
+            and (tag is None or tag in job.options.tags)
+            and due.holds(execution.due_ms)
+        ]
+        if len(found) > limit:
+            found, horizon_ms = found[:limit], found[limit - 1].nominal_ms
+        next_after = None if horizon_ms is None else (job_id, horizon_ms)
     whole = len(found)
     found = limit_page_by_size(found)
     if len(found) < whole:
@@ -86,48 +110,46 @@ async def list_executions(call: Call) -> HandlerResult:
     if state is not None:
         # `retry` and `scheduled` are one state in the log, but two in the API.
         found = [execution for execution in found if execution_state(execution) == state]
-    return render_page(call, found, encode_cursor("executions", next_after) if next_after else None)
+    cursor = encode_cursor("executions", next_after) if next_after else None
+    return render_page(call, found, cursor, history)
 
 
-def _page_of_job(
-    call: Call,
-    job_id: int,
-    queue: str | None,
-    state: str | None,
-    tag: str | None,
-    due: Span,
-    after: tuple[int, int] | None,
-    limit: int,
-) -> tuple[list[Execution], tuple[int, int] | None]:
-    job = call.job(job_id)
-    if job is None:
-        raise NotFound.at("job", f"no job {str(job_id)!r}; {MAY_BE_GONE}")
-    found = [
-        execution
-        for execution in reversed(call.services.state.executions_of(job))
-        if (after is None or (job_id, execution.nominal_ms) < after)
-        and queue in (None, job.queue)
-        and state in (None, execution_state(execution))
-        and (tag is None or tag in job.options.tags)
-        and due.holds(execution.due_ms)
-    ]
-    page = found[:limit]
-    return page, (job_id, page[-1].nominal_ms) if len(found) > limit else None
+async def _executions_of(
+    call: Call, job: Job, state: str | None, after: tuple[int, int] | None, limit: int
+) -> tuple[list[Execution], int | None, messages.HistoryStatus | None]:
+    """Return a job's executions from memory and the archive, as `with_archived` does."""
+    status = None
+    if job.recurrence is not None and (state is None or state in messages.ENDED):
+        before_ms = after[1] if after is not None and after[0] == job.id else None
+        try:
+            found, horizon_ms = await with_archived(call, job, before_ms, limit)
+        except ArchiveUnavailable as error:
+            status = history_status(call, str(error))
+        else:
+            listed = [one for one in found if horizon_ms is None or one.nominal_ms >= horizon_ms]
+            return listed, horizon_ms, history_status(call)
+    return list(reversed(call.services.state.executions_of(job))), None, status
 
 
 def limit_page_by_size(found: list[Execution]) -> list[Execution]:
     """Return the leading executions whose results, errors and progress fit in one response."""
-    return found[: count_fitting(map(_rendered_size, found))]
+    return found[: count_fitting(map(rendered_size, found))]
 
 
-def _rendered_size(execution: Execution) -> int:
+def rendered_size(execution: Execution) -> int:
+    """Estimate the size of an execution's view."""
     attempts = execution.attempts
     errors = [attempt.error for attempt in attempts if attempt.error is not None]
     texts = sum(len(one.error_type) + len(one.message) + len(one.backtrace) for one in errors)
     return len(execution.result) + texts + sum(len(attempt.progress) for attempt in attempts)
 
 
-def render_page(call: Call, found: Sequence[Execution], cursor: str | None) -> HandlerResult:
+def render_page(
+    call: Call,
+    found: Sequence[Execution],
+    cursor: str | None,
+    history: messages.HistoryStatus | None,
+) -> HandlerResult:
     """Render one page of executions."""
     services = call.services
     now_ms = services.wall_clock_ms()
@@ -138,6 +160,7 @@ def render_page(call: Call, found: Sequence[Execution], cursor: str | None) -> H
             cursor=cursor,
             applied_index=services.applied_index,
             warnings=query_warnings(call.query),
+            history=history,
         )
     )
 
@@ -163,25 +186,25 @@ def render_page(call: Call, found: Sequence[Execution], cursor: str | None) -> H
 async def get_execution(call: Call) -> HandlerResult:
     services, request = call.services, call.request
     await call.wait_until_fresh()
-    execution = _find_execution(call)
+    execution = await _find_execution(call)
     headers: dict[str, str] = {}
     wait_s = preferred_wait_s(request.headers.get("prefer", ""))
     if wait_s and services.completion_waiters.has_capacity:
         request.long_poll = True
         await services.completion_waiters.wait(execution, wait_s)
-        execution = _find_execution(call)
+        execution = await _find_execution(call)
         headers[APPLIED] = f"wait={wait_s}"
     view = execution_view(execution, request.response_format, services.wall_clock_ms())
     return HandlerResult(view, headers=headers)
 
 
-def _find_execution(call: Call) -> Execution:
+async def _find_execution(call: Call) -> Execution:
     text = call.request.parameters["execution_id"]
     try:
         job_id, nominal_ms = decode_execution_id(text)
-        execution = call.services.state.execution(call.accessible_id(job_id), nominal_ms)
     except ValueError:
-        execution = None
+        raise no_such_execution(text) from None
+    execution = await find_execution(call, job_id, nominal_ms)
     if execution is None:
-        raise no_such_execution(text)
+        raise not_found(call, no_such_execution(text))
     return execution

@@ -14,20 +14,22 @@ from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.timestamps import parse_timestamp, render_timestamp
 from timeball.cluster.api.handler import HandlerResult
+from timeball.cluster.api.history.lookups import find_job, history_status, not_found, with_archived
 from timeball.cluster.api.job_errors import no_such_job, not_recurring
 from timeball.cluster.api.pagination import parse_limit
 from timeball.cluster.api.parameters import LIMIT
 from timeball.cluster.api.parsing.jobs import parse_job_id
 from timeball.cluster.api.parsing.schedules import SchedulePlan, parse_schedule
-from timeball.cluster.api.query import parse_number
+from timeball.cluster.api.query import parse_number, parse_timestamp_parameter
 from timeball.cluster.api.spec import CONFLICT, NOT_FOUND, Endpoints, Parameter, Reply
 from timeball.cluster.api.views.descriptions import describe_timetable
 from timeball.cluster.api.views.jobs import job_state, timetable_view
 from timeball.cluster.api.views.schedules import NEXT_FIRES, render_timetable
 from timeball.cluster.api.views.timetable_history import fire_view, history_views, upcoming_fires
+from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.explain import Fire, explain_fires
-from timeball.cluster.state.model.records import JobState
+from timeball.cluster.state.model.records import Execution, JobState
 from timeball.cluster.state.schema.definitions import Timetable
 
 endpoints = Endpoints("timetables")
@@ -45,6 +47,7 @@ FIRES = range(101)
     kind="read",
     parameters=(
         LIMIT,
+        Parameter("before", messages.Instant, "Only the outcomes of times before this one."),
         Parameter(
             "fires",
             Annotated[int, Meta(ge=FIRES[0], le=FIRES[-1])],
@@ -61,14 +64,23 @@ async def explain_job(call: Call) -> HandlerResult:
     services, request = call.services, call.request
     limit = parse_limit(call.query)
     fires = parse_number(call.query, "fires", FIRES, NEXT_FIRES)
+    before_ms = parse_timestamp_parameter(call.query, "before")
     job_id = parse_job_id(request)
     await call.wait_until_fresh()
-    job = call.job(job_id)
+    job = await find_job(call, job_id)
     if job is None:
-        raise no_such_job(request)
+        raise not_found(call, no_such_job(request))
     recurrence = job.recurrence
     if recurrence is None:
         raise not_recurring(request)
+    archived: list[Execution] = []
+    history = None
+    try:
+        archived, _ = await with_archived(call, job, before_ms, limit)
+        if services.archive.status().state in ("incomplete", "degraded"):
+            history = history_status(call)
+    except ArchiveUnavailable as error:
+        history = history_status(call, str(error))
     now_ms = services.now_ms()
     executions = services.state.executions_of(job)
     timetable, upcoming = timetable_view(recurrence, executions), []
@@ -85,9 +97,10 @@ async def explain_job(call: Call) -> HandlerResult:
             version=job.version,
             schedule=render_timetable(recurrence.timetable),
             timetable=timetable,
-            past=history_views(recurrence, executions, limit, now_ms),
+            past=history_views(recurrence, executions, limit, now_ms, archived, before_ms),
             next=upcoming,
             applied_index=services.applied_index,
+            history=history,
             description=describe_timetable(recurrence.timetable),
         )
     )

@@ -19,6 +19,7 @@ from timeball.cluster.api.handler import (
     parse_idempotency_key,
     parse_request_id,
 )
+from timeball.cluster.api.history.lookups import find_job, not_found
 from timeball.cluster.api.job_errors import create_error, no_such_job, request_id_reused
 from timeball.cluster.api.pagination import count_fitting, encode_cursor, parse_cursor, parse_limit
 from timeball.cluster.api.parameters import (
@@ -351,9 +352,9 @@ async def list_jobs(call: Call) -> HandlerResult:
 )
 async def get_job(call: Call) -> HandlerResult:
     await call.wait_until_fresh()
-    job = call.job(parse_job_id(call.request))
+    job = await find_job(call, parse_job_id(call.request))
     if job is None:
-        raise no_such_job(call.request)
+        raise not_found(call, no_such_job(call.request))
     return _render_job(call, job, etag_of(job.version))
 
 

@@ -1,15 +1,19 @@
 """Renders the outcomes of a recurring job's past nominal times, and its upcoming ones.
 
-The past comes from two sources: the stored executions, and the job's history of times that have no
-execution.
+The past comes from the executions in memory and in the archive, and from the job's history of times
+that have no execution in memory.
 """
 
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterable
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
+from operator import itemgetter
 from typing import Literal
+
+from msgspec.structs import replace
 
 from timeball.client import messages
 from timeball.cluster.api.encoding.ids import encode_execution_id
@@ -23,11 +27,14 @@ from timeball.cluster.state.model.records import (
     ExecutionState,
     Job,
     Origin,
+    Outcome,
     OutcomeKind,
     Recurrence,
     origin_of,
 )
 from timeball.cluster.state.model.timetable_history import outcome_of
+from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.schema.limits import MAX_TIME_MS
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
 
 FateName = Literal["fired", "coalesced", "skipped", "missed", "planned", "triggered", "backfilled"]
@@ -37,6 +44,7 @@ _FATE_NAMES: dict[OutcomeKind, FateName] = {
     OutcomeKind.MISSED: "missed",
     OutcomeKind.FIRED: "fired",
 }
+_DEAD = (OutcomeKind.FIRED, "dead")
 _REQUESTED: dict[Origin, FateName] = {
     Origin.TRIGGER: "triggered",
     Origin.BACKFILL: "backfilled",
@@ -44,20 +52,63 @@ _REQUESTED: dict[Origin, FateName] = {
 
 
 def history_views(
-    recurrence: Recurrence, executions: Iterable[Execution], limit: int, now_ms: int
+    recurrence: Recurrence,
+    executions: Sequence[Execution],
+    limit: int,
+    now_ms: int,
+    archived: Sequence[Execution] = (),
+    before_ms: int | None = None,
 ) -> list[messages.FateView]:
     """Render the latest `limit` outcomes, newest first, starting with a planned occurrence."""
-    past: Iterable[OccurrenceOutcome | Execution] = chain(recurrence.history, executions)
+    if archived:
+        in_memory = {one.nominal_ms for one in executions}
+        archived = [one for one in archived if one.nominal_ms not in in_memory]
+    end_ms = MAX_TIME_MS + 1 if before_ms is None else before_ms
+    past: Iterable[tuple[int, OccurrenceOutcome | Execution]] = chain(
+        _not_covered(recurrence.history, executions, archived, end_ms),
+        ((one.nominal_ms, one) for one in chain(executions, archived) if one.nominal_ms < end_ms),
+    )
     return [
         _outcome_view(one)
         if isinstance(one, OccurrenceOutcome)
         else _execution_outcome_view(one, now_ms)
-        for one in heapq.nlargest(limit, past, key=_latest_ms)
+        for _, one in heapq.nlargest(limit, past, key=itemgetter(0))
     ]
 
 
-def _latest_ms(one: OccurrenceOutcome | Execution) -> int:
-    return one.last_ms if isinstance(one, OccurrenceOutcome) else one.nominal_ms
+def _not_covered(
+    history: Sequence[OccurrenceOutcome],
+    executions: Sequence[Execution],
+    archived: Sequence[Execution],
+    end_ms: int,
+) -> Iterator[tuple[int, OccurrenceOutcome]]:
+    """Yield the entries before `end_ms`, less the times that an execution shows, with a sort key.
+
+    An execution that leaves memory is merged into the history. One that was then replayed is in an
+    entry as dead, and also in memory or in a later entry.
+    """
+    shown: dict[tuple[int, str], list[int]] = {}
+    for execution in archived:
+        if origin_of(execution) is Origin.TIMETABLE and execution.state in TERMINAL:
+            outcome = outcome_of(execution)
+            shown.setdefault((outcome.kind, outcome.reason), []).append(execution.nominal_ms)
+    if any(entry.reason == _DEAD[1] for entry in history):
+        replayed = [one.nominal_ms for one in chain(executions, archived) if _was_replayed(one)]
+        shown.setdefault(_DEAD, []).extend(replayed)
+    for times in shown.values():
+        times.sort()
+    for entry in history:
+        times = shown.get((entry.kind, entry.reason), [])
+        count = bisect_right(times, entry.last_ms) - bisect_left(times, entry.first_ms)
+        if entry.first_ms < end_ms and count < entry.count:
+            place_ms = entry.first_ms if count else min(entry.last_ms, end_ms - 1)
+            yield place_ms, replace(entry, count=entry.count - count)
+
+
+def _was_replayed(execution: Execution) -> bool:
+    """A replay resets the count of used attempts; released attempts were never counted."""
+    counted = sum(one.outcome is not Outcome.RELEASED for one in execution.attempts)
+    return counted > execution.attempts_used
 
 
 def _outcome_view(fate: OccurrenceOutcome) -> messages.FateView:

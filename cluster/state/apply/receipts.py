@@ -46,6 +46,8 @@ def _is_final(verdict: object) -> bool:
     """Return False for a rejection that the client retries, because the retry may succeed."""
     if isinstance(verdict, list):
         return True
+    if verdict is None:  # see `archived_letters`
+        return False
     if isinstance(verdict, Backfilled) and verdict.status is ChangeStatus.OTHER_VERSION:
         return False
     return getattr(verdict, "status", verdict) not in _RETRYABLE

@@ -9,7 +9,7 @@ the same entry.
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, insort
 from collections.abc import Iterator
 from typing import Final
 
@@ -47,8 +47,10 @@ class _Row:
         place = job.id & _PLACES
         if place == len(self.places) and self.apart is None:
             self.places.append(job)
+        elif place < len(self.places):
+            assert self.places[place] is None, "the job must be absent"
+            self.places[place] = job
         else:
-            assert place > len(self.places), "job ids must increase"
             if self.apart is None:
                 self.apart = {}
             self.apart[job.id] = job
@@ -67,12 +69,12 @@ class _Row:
     def jobs(self) -> list[Job]:
         jobs = [job for job in self.places if job is not None]
         if self.apart is not None:
-            jobs += self.apart.values()
+            jobs += [self.apart[job_id] for job_id in sorted(self.apart)]
         return jobs
 
 
 class JobMap:
-    """Jobs by id. Ids are added in ascending order, so iteration follows creation time."""
+    """Jobs by id. Ids rise with the log, so iteration follows creation time."""
 
     __slots__ = ("_cached_row", "_count", "_entry", "_keys", "_shards")
 
@@ -105,7 +107,7 @@ class JobMap:
         return found if found.id == job_id else None
 
     def add(self, job: Job) -> None:
-        """Add a job whose id is higher than all earlier ones."""
+        """Add a job, which must be absent. Its id is the highest, unless it is put back."""
         job_id = job.id
         self._count += 1
         entry = job_id >> _ENTRY_BITS
@@ -115,16 +117,15 @@ class JobMap:
         key = job_id >> _SHARD_BITS
         shard = self._shards.get(key)
         if shard is None:
-            assert not self._keys or self._keys[-1] < key, "job ids must increase"
             shard = self._shards[key] = {}
-            self._keys.append(key)
+            insort(self._keys, key)
         found = shard.get(entry)
         if found is None:
             shard[entry] = job
         elif isinstance(found, _Row):
             found.add(job)
         else:
-            assert found.id < job_id, "job ids must increase"
+            assert found.id != job_id, "the job must be absent"
             row = shard[entry] = _Row()
             row.add(found)
             row.add(job)
@@ -177,7 +178,7 @@ class JobMap:
         if upto is not None:
             position = bisect_left(self._keys, (upto >> _SHARD_BITS) + 1)
         for at in range(position - 1, -1, -1):
-            for entry in reversed(self._shards[self._keys[at]]):
+            for entry in sorted(self._shards[self._keys[at]], reverse=True):
                 if upto is None or entry <= upto >> _ENTRY_BITS:
                     for job in reversed(self.jobs_of(entry)):
                         if upto is None or job.id <= upto:

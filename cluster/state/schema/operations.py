@@ -433,6 +433,35 @@ class Audited(AdminOperation, frozen=True, tag=29):
         return self.operation.item_count() if self.operation else 1
 
 
+class ReplayArchived(AdminOperation, frozen=True, tag=40):
+    """Like `Replay`, also for dead executions that have left memory. Result: `LettersMoved`.
+
+    Each is (job, nominal_ms, token, record). The record is from `snapshot.dead_letter`, or empty if
+    the execution was in memory. The token is 0 for one that was not found to be dead. `moved` is
+    `archived_letters.letters_moved` before any of them was read.
+    """
+
+    LEVEL = FOURTH_LEVEL
+    ITEMS = "executions"
+
+    moved: int
+    executions: Sequence[tuple[int, int, int, bytes]]
+
+
+class PurgeArchived(AdminOperation, frozen=True, tag=41):
+    """Like `PurgeDead`, also for dead executions that have left memory. Result: `LettersMoved`.
+
+    Each is (job, nominal_ms, token, queue), with the queue "" for one that was not found to be
+    dead. `moved` is as in `ReplayArchived`.
+    """
+
+    LEVEL = FOURTH_LEVEL
+    ITEMS = "executions"
+
+    moved: int
+    executions: Sequence[tuple[int, int, int, str]]
+
+
 def _tagged(base: type[Operation]) -> Iterator[type[Operation]]:
     """Yield the operations that derive from `base`."""
     for kind in base.__subclasses__():

@@ -21,12 +21,14 @@ from timeball.cluster.state.model.records import (
     Job,
     JobState,
     Outcome,
+    QueueCounts,
     Recurrence,
 )
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import limits
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.definitions import RetryPolicy
+from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
 from timeball.cluster.state.schema.validation import (
     is_valid_options,
 )
@@ -61,6 +63,26 @@ class JobLoader:
         self._dead = 0
         self._finished = 0
         self._recurring: list[Job] = []
+
+    def load_alone(self, record: JobRecord, index: int) -> tuple[Execution, IdempotencyKey | None]:
+        """Check and build one execution, and the key that its job held until it ended.
+
+        `record.execution` is set for a recurring job too, and `index` is the current log position.
+        The job holds no execution, so the two form no reference cycle.
+        """
+        self._highest_number = (index + 1) * NUMBERED_PER_ENTRY - 1
+        self._store.queues[record.queue] = QueueCounts(record.queue)
+        finished = record.execution
+        assert finished is not None
+        recurs = record.recurrence is not None
+        self._job(msgspec.structs.replace(record, execution=None) if recurs else record)
+        job = self._store.jobs.get(record.id)
+        assert job is not None
+        if recurs:
+            return self._execution(job, finished), self._store.keys.kept(job.id)
+        execution = self._store.executions_of(job)[0]
+        job.executions = NO_EXECUTIONS
+        return execution, self._store.keys.kept(job.id)
 
     def _job(self, record: JobRecord) -> None:
         recurrence, execution = record.recurrence, record.execution
@@ -185,6 +207,8 @@ class JobLoader:
         state = execution.state
         if state is _SCHEDULED:
             store.pending.add(execution.due_ms, execution)
+            if execution.attempts_used:
+                store.retrying[execution] = None
             counts.scheduled += 1
         elif state in _HELD:
             if execution.token in store.leased:

@@ -65,6 +65,8 @@ RECORDS_PER_CHUNK = 250
 BYTES_PER_CHUNK = 262_144
 """A chunk ends when it reaches either limit. A node pauses for one chunk at a time."""
 _encode = msgspec.msgpack.Encoder().encode
+_ABSENT: Final = b""
+"""Saved in place of the record of a job that was put back after the snapshot began."""
 _CHUNK_HEAD: Final = Layout(">BBBI")
 _PAIR, _ARRAY_32 = 0x92, 0xDD
 """MessagePack's marks of an array of two, and of one whose length follows in four bytes."""
@@ -279,6 +281,15 @@ class SnapshotWriter(ChangeListener):
             if execution.nominal_ms not in kept:
                 kept[execution.nominal_ms] = _execution_record(execution)
 
+    def leave_out(self, job_id: int) -> None:
+        """Note that a job is absent, unless it was present when the snapshot began."""
+        if self.older is not None:
+            self.older.leave_out(job_id)
+        if self._reading < job_id < self._end:
+            kept = self._jobs.setdefault(self._store.jobs.entry_of(job_id), {})
+            if job_id not in kept:
+                kept[job_id] = _ABSENT
+
     # Reading.
 
     def _stream(self) -> Generator[bytes, None, None]:
@@ -333,6 +344,8 @@ class SnapshotWriter(ChangeListener):
             if record is None:
                 assert job is not None, "a job was removed before its record was saved"
                 record = _job_record(job, self._store.keys)
+            elif record == _ABSENT:
+                continue
             self._reading = self._open = job_id
             yield JOBS, record
             executions = NO_EXECUTIONS if job is None else job.executions

@@ -23,6 +23,7 @@ GRANTED = {
     "|getCluster|getDescription|getIdentity",
     "read": "list(Schedules|Jobs|Executions|Dead|Queues)"
     "|get(Job|NamedJob|Execution|Queue|Worker|Node)"
+    "|searchExecutions|getStatistics|groupDead"
     "|listNodes|getMetrics|explainJob|previewSchedule|followEvents|getCluster|getDescription|getIdentity",
     "admin": ".*",
 }
@@ -30,6 +31,7 @@ GRANTED = {
 HARMLESS = {"getCluster", "getIdentity", "getDescription", "previewSchedule", *PUBLIC}
 """Endpoints that name no queue, and that a key limited to queues may call."""
 FILTERED = {"listSchedules", "listJobs", "listExecutions", "listDead", "listQueues", "followEvents"}
+FILTERED |= {"searchExecutions", "getStatistics", "groupDead"}
 SECRET = "classified"
 """Part of the name of the foreign queue, and of its payloads, workers and errors."""
 HOURLY = {"type": "every", "interval_ms": 3_600_000}
@@ -168,4 +170,4 @@ async def test_a_limited_key_has_full_use_of_its_own_queue(endpoint):
         assert reply.status in (200, 201), reply
         text = await read_stream(reply) if reply.response.stream else reply.response.body
         assert b'"unknown"' not in text or endpoint.id == "getDescription"
-        assert SECRET.encode() in text or endpoint.id not in FILTERED
+        assert SECRET.encode() in text or endpoint.id not in FILTERED - {"getStatistics"}

@@ -1,0 +1,1 @@
+"""Endpoints that search executions, group dead letters and report statistics."""

@@ -1,0 +1,1 @@
+"""Reads that combine the replicated state in memory with the node's archive."""

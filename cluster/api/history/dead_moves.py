@@ -1,0 +1,234 @@
+"""Replays and purges dead letters, in memory or in the archive (see `state.archived_letters`)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final, NamedTuple, cast
+
+from timeball.client.errors import OutcomeUnknown, Overloaded, TimeballError, Unavailable
+from timeball.cluster.api.call import NO_JOB, Call
+from timeball.cluster.api.history.dead_pages import dead_page, some_left_memory
+from timeball.cluster.api.history.lookups import may_be_archived, may_see, required
+from timeball.cluster.api.idempotency import Write
+from timeball.cluster.api.job_errors import FULL
+from timeball.cluster.api.pagination import PagePosition
+from timeball.cluster.api.problems import cluster_full
+from timeball.cluster.api.services import PARTLY_APPLIED
+from timeball.cluster.archive.interface import Archived
+from timeball.cluster.raft.errors import ConsensusError
+from timeball.cluster.state.archived_letters import LettersMoved, letters_moved
+from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.queries import DeadFilter
+from timeball.cluster.state.schema.feature_levels import FOURTH_LEVEL
+from timeball.cluster.state.schema.operations import (
+    AdminOperation,
+    PurgeArchived,
+    PurgeDead,
+    Replay,
+    ReplayArchived,
+)
+from timeball.cluster.state.schema.results import ItemResult
+from timeball.cluster.state.snapshot.dead_letter import encode_letter
+
+Action = type[Replay] | type[PurgeDead]
+MAX_ARCHIVED: Final = 100
+"""How many letters one operation takes from the archive. Every node decodes them in one step."""
+MAX_RECORD_BYTES: Final = 256 * 1024
+"""An operation ends with the letter whose record makes it this large."""
+_READS: Final = 5
+"""How often a request reads again after its operation was out of date."""
+
+
+class _Target(NamedTuple):
+    """An execution to act on. `dead` is None unless it was found to be a dead letter."""
+
+    job_id: int
+    nominal_ms: int
+    dead: Execution | None = None
+    archived: Archived | None = None
+
+
+_Propose = Callable[[bool], Awaitable[LettersMoved]]
+"""Reads and proposes. The argument says that the previous read was out of date."""
+
+
+async def move_by_id(
+    call: Call, action: Action, named: Sequence[tuple[int, int]]
+) -> list[ItemResult]:
+    """Act on executions given as (job id, nominal time), and return a result for each.
+
+    It may take several operations. Each has its own receipt, named by its first position, so a
+    retry of the request continues after the last one that was applied.
+    """
+    verdicts: list[ItemResult] = []
+    while len(verdicts) < len(named):
+        try:
+            verdicts += await _move_some(call, action, named[len(verdicts) :], len(verdicts))
+        except (TimeballError, ConsensusError) as error:
+            if verdicts:
+                raise OutcomeUnknown(f"{PARTLY_APPLIED} ({error})") from error
+            raise
+    return verdicts
+
+
+async def _move_some(
+    call: Call, action: Action, named: Sequence[tuple[int, int]], start: int
+) -> list[ItemResult]:
+    services = call.services
+    write = _write(call, start)
+    if services.state.level < FOURTH_LEVEL or services.archive.status().state == "off":
+        operation = action([(call.accessible_id(job), at_ms, 0) for job, at_ms in named])
+        return _verdicts(await write.propose(operation))
+
+    async def propose(again: bool) -> LettersMoved:
+        await services.confirm_current()
+        moved = letters_moved(services.state.counters)
+        targets = await _look_up(call, named, again)
+        operation, _ = await _operation(call, action, moved, targets)
+        return await write.propose(operation)
+
+    return await _until_current(call, write, propose)
+
+
+async def move_matching(
+    call: Call, action: Action, wanted: DeadFilter, after: PagePosition | None, limit: int
+) -> tuple[list[ItemResult], str | None]:
+    """Act on one page of the leader's dead letters. Returns the results and the next cursor."""
+    services = call.services
+    write = _write(call, 0)
+
+    async def propose(again: bool) -> LettersMoved:
+        await services.confirm_current()
+        moved = letters_moved(services.state.counters)
+        complete = services.archive.status().state == "complete"
+        page = await dead_page(call, wanted, after, limit, MAX_ARCHIVED if complete else 0)
+        if after is None and page.history is None:
+            services.require_known_queue(wanted.queue)
+        targets = [
+            _Target(one.job.id, one.nominal_ms, one, archived) for one, _, archived in page.letters
+        ]
+        operation: AdminOperation
+        if services.state.level < FOURTH_LEVEL or services.archive.status().state == "off":
+            operation = action([_death(one) for one in targets])
+        else:
+            if again and targets:
+                targets = await _with_records(call, targets[:MAX_ARCHIVED])
+            operation, count = await _operation(call, action, moved, targets)
+            page = page.first(max(count, 1))
+        write.context = page.cursor or ""
+        # An empty page needs a receipt too: a delayed attempt must not move anything later.
+        if not targets and not write.gets_receipt:
+            return []
+        return await write.propose(operation)
+
+    verdicts = await _until_current(call, write, propose)
+    return verdicts, write.context or None
+
+
+def _write(call: Call, part: int) -> Write[LettersMoved]:
+    return Write(call, cast("Any", LettersMoved), part)
+
+
+async def _until_current(
+    call: Call, write: Write[LettersMoved], propose: _Propose
+) -> list[ItemResult]:
+    """Propose until the read was current. Requests take turns, or they would outdate each other."""
+    async with call.services.dead_letter_lock:
+        for attempt in range(_READS):
+            result = await write.run(lambda: propose(attempt > 0))  # noqa: B023 — awaited here
+            if result is not None:
+                return _verdicts(result)
+    raise Overloaded("the dead letters kept changing during this request: retry", status=503)
+
+
+def _verdicts(result: LettersMoved) -> list[ItemResult]:
+    if not isinstance(result, list):
+        raise cluster_full(FULL)
+    return result
+
+
+async def _look_up(call: Call, named: Sequence[tuple[int, int]], again: bool) -> list[_Target]:
+    """Find the leading executions, stopping after `MAX_ARCHIVED` reads of the archive."""
+    state = call.services.state
+    elsewhere = some_left_memory(state)
+    targets: list[_Target] = []
+    unknown: list[int] = []
+    for job_id, nominal_ms in named:
+        execution = state.execution(job_id, nominal_ms)
+        dead = execution if execution and execution.state is ExecutionState.DEAD else None
+        missing = execution is None and elsewhere and may_be_archived(call, job_id)
+        if missing or (again and dead is not None):
+            if len(unknown) == MAX_ARCHIVED:
+                break
+            unknown.append(len(targets))
+        targets.append(_Target(job_id, nominal_ms, dead))
+    found = await _with_records(call, [targets[place] for place in unknown])
+    for place, target in zip(unknown, found, strict=True):
+        targets[place] = target
+        if target.dead is None:
+            _require_complete(call)
+    return targets
+
+
+async def _with_records(call: Call, targets: Sequence[_Target]) -> list[_Target]:
+    """Add each execution's record in the archive, where it is a dead letter there."""
+    archive = call.services.archive
+    if any(one.dead is not None for one in targets) and archive.status().state != "complete":
+        return list(targets)
+    reads = [archive.execution(one.job_id, one.nominal_ms) for one in targets]
+    return [
+        target._replace(dead=archived.execution, archived=archived)
+        if archived is not None and archived.execution.state is ExecutionState.DEAD
+        else target
+        for target, archived in zip(targets, await required(asyncio.gather(*reads)), strict=True)
+    ]
+
+
+async def _operation(
+    call: Call, action: Action, moved: int, targets: Sequence[_Target]
+) -> tuple[AdminOperation, int]:
+    """Build the operation for as many leading targets as fit, and return how many that are."""
+    if any(one.archived is not None for one in targets):
+        _require_complete(call)
+    targets = [_unless_hidden(call, one) for one in targets]
+    if action is PurgeDead:
+        purged = [(*_death(one), one.dead.job.queue if one.dead else "") for one in targets]
+        return PurgeArchived(moved, purged), len(purged)
+    letters: list[tuple[int, int, int, bytes]] = []
+    size = 0
+    for target in targets:
+        record = b"" if target.archived is None else await _record(call, target.archived)
+        letters.append((*_death(target), record))
+        size += len(record)
+        if size >= MAX_RECORD_BYTES:
+            break
+    return ReplayArchived(moved, letters), len(letters)
+
+
+def _unless_hidden(call: Call, target: _Target) -> _Target:
+    if target.dead is None:
+        return _Target(call.accessible_id(target.job_id), target.nominal_ms)
+    return target if may_see(call, target.dead.job) else _Target(NO_JOB, target.nominal_ms)
+
+
+async def _record(call: Call, archived: Archived) -> bytes:
+    job, ended = archived.execution.job, None
+    if job.recurrence is not None and call.services.state.job(job.id) is None:
+        ended = await required(call.services.archive.job(job.id)) or job
+    return encode_letter(archived.record, archived.execution, ended)
+
+
+def _require_complete(call: Call) -> None:
+    """Refuse to rely on an archive that may have missed a replay, a purge or a death."""
+    status = call.services.archive.status()
+    if status.state != "complete":
+        raise Unavailable(
+            f"dead letters that have left memory cannot be changed while the history of the leader,"
+            f" {call.services.me.name}, is {status.state}: {status.detail}"
+        )
+
+
+def _death(target: _Target) -> tuple[int, int, int]:
+    """Identify this death by its token, so that a later one of the same execution is left alone."""
+    return target.job_id, target.nominal_ms, 0 if target.dead is None else target.dead.token

@@ -1,0 +1,162 @@
+"""Searches the executions in memory, a time slice at a time.
+
+That is where unfinished executions are, and the only source on a node without an archive.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import AsyncIterator, Callable, Iterable
+from itertools import islice
+from typing import Final
+
+from timeball.cluster.api.call import Call
+from timeball.cluster.api.pagination import PagePosition
+from timeball.cluster.api.views.executions import execution_state
+from timeball.cluster.archive.queries import Filter
+from timeball.cluster.state.model.events import error_type_of
+from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.queries import MAX_SCANNED
+
+_CHUNK: Final = 250
+"""Executions between two checks of the clock."""
+
+Found = tuple[list[Execution], PagePosition | None]
+"""A page, and the position at which the next one starts."""
+
+
+async def in_chunks(call: Call, executions: Iterable[Execution]) -> AsyncIterator[list[Execution]]:
+    """Yield executions in small lists, and let other work run in between.
+
+    The iterable must tolerate changes of the state, and the executions may have changed.
+    """
+    time_slice, rest = call.services.time_slice, iter(executions)
+    await time_slice.begin()
+    while chunk := list(islice(rest, _CHUNK)):
+        yield chunk
+        if time_slice.clock() >= time_slice.ends_s:
+            await time_slice.yield_now()
+
+
+def by_finish(execution: Execution) -> PagePosition:
+    """The sort key of finished executions."""
+    return execution.finished_ms, execution.job.id, execution.nominal_ms
+
+
+def by_job(execution: Execution) -> PagePosition:
+    """The sort key of unfinished executions."""
+    return execution.job.id, execution.nominal_ms
+
+
+async def search_finished(
+    call: Call, wanted: Filter, after: PagePosition | None, limit: int
+) -> Found:
+    """Search the finished executions that retention has kept."""
+
+    def admits(execution: Execution) -> bool:
+        return (
+            execution.state in (wanted.states or TERMINAL)
+            and wanted.from_ms <= execution.finished_ms < wanted.before_ms
+            and _matches(call, wanted, execution)
+        )
+
+    candidates = call.services.state.finished_executions()
+    return await _newest(call, candidates, admits, by_finish, after, limit)
+
+
+async def search_unfinished(
+    call: Call, wanted: Filter, state: str, after: PagePosition | None, limit: int
+) -> Found:
+    """Search the executions in one unfinished state, or in any if `state` is "unfinished"."""
+    machine = call.services.state
+
+    def admits(execution: Execution) -> bool:
+        return (
+            execution.state not in TERMINAL
+            and state in ("unfinished", execution_state(execution))
+            and _matches(call, wanted, execution)
+        )
+
+    counts = machine.queues.get(wanted.queue or "")
+    if wanted.queue is not None and (counts is None or not counts.scheduled + counts.leased):
+        return [], None
+    if wanted.job is not None:
+        job = machine.job(wanted.job)
+        candidates = [] if job is None else list(machine.executions_of(job))
+    elif state in ("leased", "running"):
+        candidates = list(machine.leased.values())
+    elif state == "retry" and len(machine.retrying) <= MAX_SCANNED:
+        candidates = list(machine.retrying)
+    else:
+        return await _scan_jobs(call, wanted, admits, after, limit)
+    return await _newest(call, candidates, admits, by_job, after, limit)
+
+
+async def _scan_jobs(
+    call: Call,
+    wanted: Filter,
+    admits: Callable[[Execution], bool],
+    after: PagePosition | None,
+    limit: int,
+) -> Found:
+    """Walk the jobs from the newest. The page may end early, after a bounded number of them."""
+    time_slice = call.services.time_slice
+    position = None if after is None else (after[0], after[1])
+    found: list[Execution] = []
+    budget = 3 * MAX_SCANNED
+    await time_slice.begin()
+    while budget > 0:
+        page = call.services.state.list_executions(
+            after=position,
+            limit=_CHUNK,
+            queue=wanted.queue,
+            tag=wanted.tag,
+            visible=call.visible,
+        )
+        found += filter(admits, page.items)
+        position = page.next_after
+        if len(found) > limit:
+            return found[:limit], by_job(found[limit - 1])
+        if position is None or len(found) == limit:
+            break
+        budget -= _CHUNK if len(page.items) == _CHUNK else MAX_SCANNED
+        if time_slice.clock() >= time_slice.ends_s:
+            await time_slice.yield_now()
+    return found, position
+
+
+async def _newest(
+    call: Call,
+    candidates: Iterable[Execution],
+    admits: Callable[[Execution], bool],
+    key: Callable[[Execution], PagePosition],
+    after: PagePosition | None,
+    limit: int,
+) -> Found:
+    """Return the `limit` admitted executions with the highest keys below `after`."""
+    highest: list[tuple[PagePosition, int, Execution]] = []
+    async for chunk in in_chunks(call, candidates):
+        for execution in filter(admits, chunk):
+            position = key(execution)
+            if after is None or position < after:
+                heapq.heappush(highest, (position, id(execution), execution))
+                if len(highest) > limit + 1:
+                    heapq.heappop(highest)
+    highest.sort(reverse=True)
+    found = [execution for _, _, execution in highest[:limit] if admits(execution)]
+    return found, highest[limit - 1][0] if len(highest) > limit else None
+
+
+def _matches(call: Call, wanted: Filter, execution: Execution) -> bool:
+    job = execution.job
+    return (
+        wanted.queue in (None, job.queue)
+        and wanted.task in (None, job.options.task)
+        and wanted.job in (None, job.id)
+        and wanted.idempotency_key in (None, job.idempotency_key)
+        and (wanted.tag is None or wanted.tag in job.options.tags)
+        and (wanted.error_type is None or wanted.error_type == error_type_of(execution))
+        and (wanted.worker is None or any(a.worker == wanted.worker for a in execution.attempts))
+        and (call.scope is None or call.scope.allows(job.queue))
+    )

@@ -1,0 +1,192 @@
+"""Replaying and purging dead letters that retention may have removed from memory.
+
+The state cannot see the archives, so the leader reads a letter from its own and puts it into the
+operation. A letter stops being one only by a replay or a purge, and the state counts both. The
+operation carries that count as it was before the read. If it is unchanged, the letter is still
+dead. Otherwise nothing is applied and the leader reads again, so no letter runs twice.
+
+Every archive removes a letter when it sees the `REPLAYED` or `PURGED` event.
+"""
+
+from __future__ import annotations
+
+from timeball.cluster.state.apply import dead_letters
+from timeball.cluster.state.indexes.fifo import Fifo
+from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey
+from timeball.cluster.state.model.events import EventKind
+from timeball.cluster.state.model.expiry import NEVER_MS, expires_by
+from timeball.cluster.state.model.records import (
+    Counters,
+    Execution,
+    ExecutionState,
+    Job,
+    JobState,
+    Origin,
+)
+from timeball.cluster.state.model.sizes import kept_bytes
+from timeball.cluster.state.schema.defaults import DEFAULT_POLICY
+from timeball.cluster.state.schema.limits import max_queues
+from timeball.cluster.state.schema.operations import (
+    PurgeArchived,
+    PurgeDead,
+    Replay,
+    ReplayArchived,
+)
+from timeball.cluster.state.schema.results import ChangeStatus, ItemResult
+from timeball.cluster.state.snapshot.dead_letter import DeadLetter, decode_letter
+from timeball.cluster.state.store import Store
+from timeball.cluster.state.store_records import EndedJob
+
+LettersMoved = list[ItemResult] | ChangeStatus | None
+"""One result per letter; or `FULL`, or None if the leader's read is out of date. Both of these
+change nothing."""
+
+
+def letters_moved(counters: Counters) -> int:
+    """Return how many dead letters have ever been replayed or purged."""
+    return counters.replayed + counters.purged
+
+
+def purge_archived(store: Store, operation: PurgeArchived) -> LettersMoved:
+    """Delete dead executions from memory and from every archive."""
+    if operation.moved != letters_moved(store.counters):
+        return None
+    results: list[ItemResult] = []
+    purged: set[tuple[int, int]] = set()
+    for job_id, nominal_ms, token, queue in operation.executions:
+        result = dead_letters.purge_dead(store, PurgeDead([(job_id, nominal_ms, token)]))[0]
+        if result is ItemResult.UNKNOWN and queue and (job_id, nominal_ms) not in purged:
+            what, dead, why = EventKind.PURGED, ExecutionState.DEAD, dead_letters.REQUESTED
+            store.events.add(what, dead, queue, job_id, nominal_ms, token, 0, nominal_ms, "", why)
+            store.counters.purged += 1
+            result = ItemResult.ACCEPTED
+        purged.add((job_id, nominal_ms))
+        results.append(result)
+    return results
+
+
+def replay_archived(store: Store, operation: ReplayArchived) -> LettersMoved:
+    """Replay dead executions, first putting those that have left memory back."""
+    if operation.moved != letters_moved(store.counters):
+        return None
+    letters: dict[tuple[int, int], DeadLetter] = {}
+    for job_id, nominal_ms, token, record in operation.executions:
+        if token and store.execution(job_id, nominal_ms) is None:
+            if not record:
+                return None  # it has left memory since it was read there
+            letter = decode_letter(record, job_id, nominal_ms, store.applied_index)
+            if letter is None:
+                continue
+            if letter.execution.job.state is JobState.ACTIVE and store.jobs.get(job_id) is None:
+                return None  # its job has ended since, and may have been cancelled
+            letters[job_id, nominal_ms] = letter
+    if letters and not _has_capacity(store, [one.execution.job for one in letters.values()]):
+        return ChangeStatus.FULL
+    results: list[ItemResult] = []
+    for job_id, nominal_ms, token, _ in operation.executions:
+        letter = letters.pop((job_id, nominal_ms), None)
+        refusal = None if letter is None else _put_back(store, letter)
+        if refusal is None:
+            results += dead_letters.replay(store, Replay([(job_id, nominal_ms, token)]))
+        else:
+            results.append(refusal)
+    return results
+
+
+def _has_capacity(store: Store, jobs: list[Job]) -> bool:
+    """Whether the cluster has room. One operation may exceed `max_pending` by its own letters."""
+    new_queues = {job.queue for job in jobs if job.queue not in store.queues}
+    return (
+        len(store.pending) < store.settings.max_pending
+        and len(store.queues) + len(new_queues) <= max_queues(store.level)
+        and all(
+            store.queues[job.queue].can_add_requirements(job.options.requires, store.level)
+            for job in jobs
+            if job.queue not in new_queues
+        )
+    )
+
+
+def _put_back(store: Store, letter: DeadLetter) -> ItemResult | None:
+    """Make a letter a dead execution in memory, unless its replay would be refused."""
+    execution = letter.execution
+    stored = store.job_to_change(execution.job.id)
+    job = execution.job = stored or execution.job
+    if stored is not None and (stored.recurrence is None or letter.definition is None):
+        return ItemResult.UNKNOWN  # a damaged archive: this is not that job's letter
+    if job.state is JobState.CANCELLED:
+        return ItemResult.JOB_CANCELLED
+    if _has_expired(store, letter):
+        return ItemResult.EXPIRED
+    key = letter.held_key if stored is None else store.keys.kept(job.id)
+    if key is not None and _is_taken(store, key):
+        return ItemResult.KEY_TAKEN
+    if stored is None:
+        _put_job_back(store, job, key)
+    elif not stored.executions and stored.timetable_ended:
+        _keep_from_retention(store, stored)
+    _attach(store, job, letter)
+    _rewind(execution, store.log_time_ms)
+    store.dead[execution] = None
+    store.dead_bytes += kept_bytes(execution)
+    store.queues[job.queue].dead += 1
+    return None
+
+
+def _has_expired(store: Store, letter: DeadLetter) -> bool:
+    execution = letter.execution
+    now_ms = max(store.log_time_ms, execution.due_ms)
+    if letter.origin is Origin.BACKFILL:  # which its job does not know yet; see `expiry`
+        return NEVER_MS < execution.job.options.expires_ms <= now_ms
+    return expires_by(execution, now_ms)
+
+
+def _is_taken(store: Store, key: IdempotencyKey) -> bool:
+    holder = store.keys.find(key.name, store.log_time_ms)
+    return holder is not None and holder is not key
+
+
+def _put_job_back(store: Store, job: Job, key: IdempotencyKey | None) -> None:
+    if store.dump is not None:
+        store.dump.leave_out(job.id)
+    job.retry = store.share_policy(job.retry) if job.retry != DEFAULT_POLICY else DEFAULT_POLICY
+    store.add_job(job)
+    if key is not None:
+        store.keys.keep(key)
+
+
+def _attach(store: Store, job: Job, letter: DeadLetter) -> None:
+    execution, recurrence = letter.execution, job.recurrence
+    if recurrence is None:
+        job.executions = execution
+        return
+    assert isinstance(job.executions, dict)
+    # With a new number, a snapshot in progress leaves it out.
+    execution.sequence = store.number_occurrence()
+    job.executions[execution.nominal_ms] = execution
+    store.put_in_order(job)
+    if letter.origin is not Origin.TIMETABLE:
+        recurrence.asked[execution.nominal_ms] = letter.origin
+    if letter.definition is not None:
+        recurrence.begun[execution.nominal_ms] = letter.definition
+
+
+def _rewind(execution: Execution, now_ms: int) -> None:
+    """Log time may have been set back since the letter left memory; see `apply.rewind`."""
+    execution.job.created_ms = min(execution.job.created_ms, now_ms)
+    execution.due_ms = min(execution.due_ms, now_ms)
+    for attempt in execution.attempts:
+        attempt.claimed_ms = min(attempt.claimed_ms, now_ms)
+        attempt.started_ms = min(attempt.started_ms, now_ms)
+        attempt.finished_ms = min(attempt.finished_ms, now_ms)
+
+
+def _keep_from_retention(store: Store, job: Job) -> None:
+    """A job that ended without executions is in line for removal. It is about to have one."""
+    kept: Fifo[Execution | EndedJob] = Fifo()
+    for ended in store.finished:
+        if isinstance(ended, EndedJob) and ended.job is job:
+            store.finished_bytes -= kept_bytes(job)
+        else:
+            kept.append(ended)
+    store.finished = kept

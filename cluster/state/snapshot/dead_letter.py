@@ -1,0 +1,93 @@
+"""One dead execution with its job, in the form in which `ReplayArchived` carries it."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey
+from timeball.cluster.state.model.records import (
+    Execution,
+    ExecutionState,
+    Job,
+    JobState,
+    Origin,
+    definition_of,
+    origin_of,
+)
+from timeball.cluster.state.schema.definitions import Definition
+from timeball.cluster.state.snapshot.format import JobRecord, RecurrenceRecord
+from timeball.cluster.state.snapshot.job_loader import JobLoader
+
+
+class _Record(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """`job.execution` is set for a recurring job too. The state ACTIVE means "it is in memory"."""
+
+    job: JobRecord
+    origin: Origin = Origin.TIMETABLE
+    definition: Definition | None = None
+
+
+class DeadLetter(NamedTuple):
+    """A decoded letter. Its job holds no execution, and neither is in any index."""
+
+    execution: Execution
+    held_key: IdempotencyKey | None
+    origin: Origin
+    definition: Definition | None
+    """What an occurrence of a recurring job ran with; None for a one-shot job."""
+
+
+_decode = msgspec.msgpack.Decoder(_Record).decode
+
+
+def encode_letter(record: JobRecord, execution: Execution, ended: Job | None) -> bytes:
+    """Encode an archived dead execution.
+
+    `ended` is the final state of a recurring job that has left memory too, and otherwise None.
+    """
+    if record.recurrence is None:
+        return msgspec.msgpack.encode(_Record(record))
+    ran = definition_of(execution)
+    definition = Definition(ran.version, ran.payload, ran.retry, ran.priority, ran.timeout_ms)
+    if ended is None:
+        recurrence = replace(record.recurrence, history=[], asked={}, begun={})
+        record = replace(record, state=JobState.ACTIVE, payload=b"", recurrence=recurrence)
+    else:
+        record = _as_ended(record, ended)
+    return msgspec.msgpack.encode(_Record(record, origin_of(execution), definition))
+
+
+def _as_ended(record: JobRecord, job: Job) -> JobRecord:
+    fields = {name: getattr(job.recurrence, name) for name in RecurrenceRecord.__struct_fields__}
+    return replace(
+        record,
+        payload=job.payload,
+        retry=job.retry,
+        priority=job.priority,
+        timeout_ms=job.timeout_ms,
+        version=job.version,
+        options=job.options,
+        state=JobState.COMPLETED if job.state is JobState.ACTIVE else job.state,
+        recurrence=replace(RecurrenceRecord(**fields), ended=True, asked={}, begun={}),
+    )
+
+
+def decode_letter(encoded: bytes, job_id: int, nominal_ms: int, index: int) -> DeadLetter | None:
+    """Decode the letter with this identity; None if a snapshot with it would not load."""
+    try:
+        record = _decode(encoded)
+        job, dead = record.job, record.job.execution
+        if (
+            dead is None
+            or (job.id, dead.job, dead.nominal_ms) != (job_id, job_id, nominal_ms)
+            or dead.state is not ExecutionState.DEAD
+            or (job.recurrence is None) is not (record.definition is None)
+        ):
+            return None
+        execution, key = JobLoader().load_alone(job, index)
+    except ValueError:
+        return None
+    return DeadLetter(execution, key, record.origin, record.definition)
