@@ -8,6 +8,7 @@ from mutants.api import (
     https_rules,
     monitoring_rules,
     prefetch_rules,
+    schedule_file_rules,
 )
 from mutants.dispatch import (
     backup_rules,
@@ -84,4 +85,5 @@ MUTANTS = (
     *client_rules.RULES,
     *config_rules.RULES,
     *auth_rules.RULES,
+    *schedule_file_rules.RULES,
 )

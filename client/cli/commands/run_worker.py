@@ -28,7 +28,9 @@ from timeball.client.errors import TimeballError
 from timeball.client.handlers import Handler
 from timeball.client.logs import LogFormat, log_format_option, log_to_stderr
 from timeball.client.runners import CommandRunner, WebhookRunner
+from timeball.client.runners.job_command import JobCommandRunner
 from timeball.client.runners.webhook import parse_url
+from timeball.client.tasks import Task
 from timeball.client.worker import Worker, WorkerStartError, run_worker
 
 _log = logging.getLogger("timeball.cli")
@@ -65,6 +67,19 @@ class WorkerOptions(NamedTuple):
 )
 @click.option(
     "--http", "target", metavar="URL", help="URL to send a POST request to for each execution."
+)
+@click.option(
+    "--allow-commands",
+    is_flag=True,
+    help="Run the shell commands that jobs carry, such as those of an imported crontab. Whoever "
+    "can submit to the --queue can then run anything as this worker's user.",
+)
+@click.option(
+    "--run-as",
+    "users",
+    multiple=True,
+    metavar="USER",
+    help="With --allow-commands, as root: also run the commands of this user. Repeatable.",
 )
 @click.option(
     "--concurrency",
@@ -157,6 +172,8 @@ def worker(
     modules: tuple[str, ...],
     command: str | None,
     target: str | None,
+    allow_commands: bool,
+    users: tuple[str, ...],
     quiet: bool,
     log_format: LogFormat,
     queues: tuple[str, ...],
@@ -183,15 +200,23 @@ def worker(
     require_utf8({"queue": queues, "exec": command, "http": target, "name": name, "tag": tags})
     if not LEASE_MS[0] <= lease_ms <= LEASE_MS[1]:
         raise click.BadParameter("the lease must be between 500ms and 1h", param_hint="--lease")
-    if bool(modules) + (command is not None) + (target is not None) != 1:
+    if users and not allow_commands:
+        raise click.UsageError("--run-as requires --allow-commands")
+    if bool(modules or allow_commands) + (command is not None) + (target is not None) != 1:
         raise click.UsageError(
-            "specify modules with tasks, or exactly one of --exec COMMAND and --http URL"
+            "specify modules with tasks or --allow-commands, or exactly one of --exec COMMAND and"
+            " --http URL"
         )
     slots = dict(concurrency)
-    if modules:
+    tasks: list[Task[..., Any] | str] = [*modules]
+    if allow_commands:
+        commands = _job_command_runner(queues, users, options.pop("timeout_ms"))
+        tasks += [commands.task(queue) for queue in dict.fromkeys(queues)]
+        tags = (*tags, *commands.tags)
+    if tasks:
         shared = {"lease_ms": lease_ms, "drain_ms": drain_ms, "name": name, "tags": tags}
         shared |= {"urls": connection, "queues": queues, "concurrency": slots}
-        _run_tasks(modules, quiet, options, log_format=log_format, **shared)
+        _run_tasks(tasks, quiet, options, log_format=log_format, **shared)
         return
     _reject_options(options, "requires a module with tasks", *TASK_OPTIONS)
     if options["retry_after_ms"] is None:
@@ -213,11 +238,24 @@ def worker(
         raise click.ClickException(format_error(error)) from error
 
 
-def _run_tasks(modules: Sequence[str], quiet: bool, options: dict[str, Any], **shared: Any) -> None:
+def _job_command_runner(
+    queues: Sequence[str], users: Sequence[str], timeout_ms: int | None
+) -> JobCommandRunner:
+    if not queues:
+        raise click.UsageError("--allow-commands requires --queue: name the queues that you trust")
+    try:
+        return JobCommandRunner(users, timeout_ms=timeout_ms)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--run-as") from error
+
+
+def _run_tasks(
+    tasks: Sequence[Task[..., Any] | str], quiet: bool, options: dict[str, Any], **shared: Any
+) -> None:
     _reject_options(options, "requires --exec or --http", *sorted(options.keys() - TASK_OPTIONS))
     try:
         run_worker(
-            modules,
+            tasks,
             prefetch=options["prefetch"],
             processes=options["processes"] or 1,
             max_jobs=options["max_jobs"],

@@ -1,0 +1,78 @@
+"""The migrated crontab and the Node.js worker of `examples/`, against real nodes."""
+
+import asyncio
+import contextlib
+import os
+import sys
+from pathlib import Path
+
+import pytest
+
+from timeball.client import Client, Retry
+from timeball.cluster.dev.local_cluster import LocalCluster
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+EXAMPLES = Path(__file__).resolve().parents[3] / "examples"
+TIMEBALL = Path(sys.executable).with_name("timeball")
+WAIT_MS = 60_000
+
+
+@contextlib.asynccontextmanager
+async def running(*command, **variables):
+    """Run a program during the block; it must then exit cleanly on SIGTERM."""
+    process = await asyncio.create_subprocess_exec(*command, env=os.environ | variables)
+    try:
+        yield process
+        process.terminate()
+        assert await asyncio.wait_for(process.wait(), 30) == 0
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.wait()
+
+
+async def test_the_crontab_runs_on_a_worker_that_allows_commands(shared_cluster, tmp_path):
+    variables = {"TIMEBALL_URLS": ",".join(shared_cluster.urls)}
+    (tmp_path / "data").mkdir()
+    crontab = f"HOME={tmp_path}\n" + (EXAMPLES / "crontab/crontab").read_text()
+    importing = await asyncio.create_subprocess_exec(
+        *(TIMEBALL, "schedule", "import", "-", "--queue", "crontab"),
+        env=os.environ | variables,
+        stdin=asyncio.subprocess.PIPE,
+    )
+    await importing.communicate(crontab.encode())
+    assert importing.returncode == 0
+
+    worker = running(TIMEBALL, "worker", "--queue", "crontab", "--allow-commands", **variables)
+    async with Client(shared_cluster.urls) as client, worker:
+        views = [view async for view in client.schedules(queue="crontab", consistency="strong")]
+        assert len(views) == 3
+        for view in reversed(views):  # by name: the backup comes before the clean-up
+            triggered = await client.trigger_job(view.job_id)
+            if triggered.status == "created":  # otherwise its time has just come
+                ended = await client.wait(triggered.execution_id, wait_ms=WAIT_MS)
+                assert ended.state == "succeeded", ended
+    assert len(list(tmp_path.glob("backups/data-????-??-??.tgz"))) == 1
+    reminder = "Check last week's backups.\nThey must be 100% restorable.\n"
+    assert (tmp_path / "reminders.txt").read_text().startswith(reminder)
+
+
+async def test_the_node_worker_keeps_its_lease_through_the_death_of_the_leader(tmp_path):
+    async with LocalCluster.in_directory(tmp_path) as cluster, Client(cluster.urls) as client:
+        leader = await cluster.leader()
+        urls = sorted(cluster.urls, key=lambda url: url != cluster.url(leader))
+        script = EXAMPLES / "node_worker/worker.mjs"
+        async with running("node", script, "js", TIMEBALL_URLS=",".join(urls), LEASE_MS="3000"):
+            slow = await client.create(queue="js", payload={"name": "Ada", "work_ms": 5_500})
+            bad = await client.create(queue="js", priority=0, retry=Retry(max_attempts=1))
+            async with asyncio.timeout(WAIT_MS / 1_000):
+                while (await client.execution(slow.execution_id)).state != "running":  # noqa: ASYNC110
+                    await asyncio.sleep(0.05)
+            await cluster.kill(leader)
+
+            done = await client.wait(slow.execution_id, wait_ms=WAIT_MS)
+            assert (done.state, done.result) == ("succeeded", {"greeting": "Hello, Ada"})
+            assert [attempt.outcome for attempt in done.attempts] == ["succeeded"]
+            dead = await client.wait(bad.execution_id, wait_ms=WAIT_MS)
+            assert (dead.state, dead.attempts[0].error_type) == ("dead", "TypeError")

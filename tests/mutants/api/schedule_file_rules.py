@@ -1,0 +1,73 @@
+"""Schedule files and crontabs: nothing half-applied, nothing foreign changed, no wrong user."""
+
+from mutants.mutant import Mutant
+
+RECONCILE = "client/cli/schedule_files/reconcile.py"
+COMMAND = "client/runners/job_command.py"
+
+RULES = (
+    Mutant(
+        "file-applied-despite-problems",
+        "A file with a job that the cluster rejects changes nothing.",
+        f"{RECONCILE}::plan",
+        "if problems:",
+        "if False:",
+        ["test_a_change_that_the_cluster_forbids_stops_the_whole_file"],
+    ),
+    Mutant(
+        "file-replaces-foreign-jobs",
+        "A file does not replace a job of another owner.",
+        f"{RECONCILE}::plan",
+        "and not take_over",
+        "and False",
+        ["test_a_job_of_another_owner_is_replaced_only_on_request"],
+    ),
+    Mutant(
+        "file-overwrites-later-edits",
+        "A job is put only at the version that was checked.",
+        f"{RECONCILE}::carry_out",
+        "change.version or None",
+        "None",
+        ["test_a_job_that_changes_after_the_check_is_not_overwritten"],
+    ),
+    Mutant(
+        "import-prunes-other-queues",
+        "An import replaces only the same crontab in the same queue.",
+        f"{RECONCILE}::owned_by",
+        "queue=queue",
+        "queue=None",
+        ["test_other_crontabs_are_left_alone"],
+    ),
+    Mutant(
+        "repeated-commands-by-position",
+        "Crontab lines with the same command keep their own jobs.",
+        "client/cli/schedule_files/crontab_jobs.py::_number",
+        "(2, 1, 0)",
+        "(0,)",
+        ["test_lines_with_the_same_command_keep_their_own_jobs"],
+    ),
+    Mutant(
+        "command-user-is-ignored",
+        "A command runs only as its job's user.",
+        f"{COMMAND}::JobCommandRunner._start",
+        "self._accounts.get(job.user)",
+        "self._own",
+        ["test_a_command_is_not_run_in_any_other_way_than_its_job_says"],
+    ),
+    Mutant(
+        "command-goes-to-any-worker",
+        "Only a worker that allows commands can claim one.",
+        f"{COMMAND}::Command.requires",
+        "else (COMMANDS_TAG,)",
+        "else ()",
+        ["test_only_a_worker_for_commands_and_for_that_user_can_claim_the_job"],
+    ),
+    Mutant(
+        "schedule-list-shows-foreign-jobs",
+        "The list of schedules has only the queues of the caller's key.",
+        "cluster/api/endpoints/schedules.py::list_schedules",
+        "not call.scope.allows(job.queue)",
+        "False",
+        ["test_a_cursor_never_names_a_job_of_another_queue"],
+    ),
+)

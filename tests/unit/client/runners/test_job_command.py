@@ -1,0 +1,95 @@
+"""Commands that jobs carry: their environment, their user, and which workers receive them."""
+
+import os
+import pwd
+import subprocess
+from unittest import mock
+
+import pytest
+from click.testing import CliRunner
+
+from timeball.client import ExecutionContext
+from timeball.client.cli import main
+from timeball.client.messages import Delivery
+from timeball.client.runners import job_command
+from timeball.client.runners.job_command import Command, CommandNotStarted, JobCommandRunner
+from timeball.client.testing import SyncVirtualCluster
+
+ME = pwd.getpwuid(os.geteuid())
+NOBODY = pwd.getpwnam("nobody")
+
+
+async def run(command, *users):
+    delivery = Delivery("7-1", "7", "cron", 1, 1, 1, 1, 1, 10_000, 0, "key", command.payload())
+    return await JobCommandRunner(users)(ExecutionContext(delivery))
+
+
+async def test_a_command_gets_the_environment_of_cron_and_none_of_the_workers(monkeypatch):
+    monkeypatch.setenv("WORKER_SECRET", "x")
+    shown = 'echo "$0 $PATH $HOME $PWD $LOGNAME $USER $TIMEBALL_JOB_ID [$WORKER_SECRET$(cat)]"'
+    home, name = ME.pw_dir, ME.pw_name
+    assert await run(Command(shown)) == f"/bin/sh /usr/bin:/bin {home} {home} {name} {name} 7 []"
+
+
+async def test_a_job_sets_shell_home_variables_and_input_but_not_its_user_name(tmp_path):
+    env = {"SHELL": "/bin/bash", "HOME": str(tmp_path), "A": "$B c", "LOGNAME": "other"}
+    command = Command('echo "$0 $PWD $A $LOGNAME"; cat', ME.pw_name, env, "größe\n")
+    assert await run(command) == f"/bin/bash {tmp_path} $B c {ME.pw_name}\ngröße"
+
+
+@pytest.mark.parametrize(
+    ("fields", "message"),
+    [
+        ({"user": "daemon"}, "does not run commands as 'daemon'"),
+        ({"env": {"HOME": "/nonexistent"}}, "set HOME for this job"),
+        ({"env": {"SHELL": "/nonexistent"}}, "cannot start '/nonexistent'"),
+    ],
+)
+async def test_a_command_is_not_run_in_any_other_way_than_its_job_says(tmp_path, fields, message):
+    with pytest.raises(CommandNotStarted, match=message):
+        await run(Command(f"touch {tmp_path}/ran", **fields))
+    assert not list(tmp_path.iterdir())
+
+
+async def test_root_switches_to_the_user_and_drops_its_groups(monkeypatch):
+    command = Command("echo $(id -u) $(id -G) $USER", "nobody", {"HOME": "/"})
+    if os.geteuid() == 0:
+        assert await run(command, "nobody") == f"{NOBODY.pw_uid} {NOBODY.pw_gid} nobody"
+        return
+    monkeypatch.setattr(job_command, "_own_account", lambda: pwd.getpwuid(0))
+    monkeypatch.setattr(subprocess, "Popen", start := mock.Mock(side_effect=PermissionError))
+    with pytest.raises(CommandNotStarted):
+        await run(command, "nobody")
+    switched = [start.call_args.kwargs[name] for name in ("user", "group", "extra_groups")]
+    assert switched == [NOBODY.pw_uid, NOBODY.pw_gid, [NOBODY.pw_gid]]
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("--allow-commands", "requires --queue"),
+        ("--allow-commands --queue q --exec true", "exactly one of"),
+        ("--queue q --exec true --run-as root", "--run-as requires --allow-commands"),
+        ("--allow-commands --queue q --run-as no-such-user", "has no user 'no-such-user'"),
+        ("--allow-commands --queue q --run-as root", "only root can run commands as 'root'"),
+    ],
+)
+def test_a_worker_refuses_options_that_it_cannot_honour(monkeypatch, words, message):
+    monkeypatch.setattr(job_command, "_own_account", lambda: NOBODY)
+    result = CliRunner().invoke(main, ["worker", *words.split()])
+    assert result.exit_code == 2
+    assert message in result.stderr
+
+
+def test_only_a_worker_for_commands_and_for_that_user_can_claim_the_job():
+    with SyncVirtualCluster() as cluster:
+        client = cluster.client()
+        for command in (Command("a", "daemon"), Command("b"), Command("c", ME.pw_name)):
+            client.create(payload=command.payload(), requires=command.requires())
+
+        def claimed(tags):
+            claim = client.claim(queue="default", worker="w", max_executions=9, tags=tags)
+            return [one.payload["args"]["command"] for one in claim.executions]
+
+        assert claimed([]) == []
+        assert claimed(JobCommandRunner().tags) == ["b", "c"]
