@@ -9,6 +9,7 @@ API key and middleware, and it also works in the virtual cluster, which has no a
 from __future__ import annotations
 
 import asyncio
+import copy
 import inspect
 import itertools
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
@@ -36,6 +37,12 @@ class ProxyTarget:
         self._loop = asyncio.get_running_loop()
         self._iterators: dict[int, AsyncGenerator[Any, None]] = {}
         self._numbers = itertools.count()
+
+    def scoped(self) -> ProxyTarget:
+        """Return a copy for one process's attempt. Iterators that it leaves open end with it."""
+        scoped = copy.copy(self)
+        scoped._iterators = {}
+        return scoped
 
     def start(self, request: Request) -> Future[Any]:
         """Start a request; from any thread."""

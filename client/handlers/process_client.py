@@ -57,7 +57,7 @@ class WorkerCalls:
     """The worker's side, for one attempt: starts calls without blocking, and sends the replies."""
 
     def __init__(self, target: ProxyTarget, send: Callable[[ClientReply], None]) -> None:
-        self._target = target
+        self._target = target.scoped()
         self._send = send
         self._in_flight: set[Future[Any]] = set()
 

@@ -61,7 +61,11 @@ def clean_environment(home: Path, requirement: str) -> Path:
 @pytest.fixture(scope="module")
 def installed(built: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The Python of a clean environment with the distribution and the extras of its modules."""
-    return clean_environment(tmp_path_factory.mktemp("clean"), f"{built}[otel,server]")
+    python = clean_environment(
+        tmp_path_factory.mktemp("clean"), f"{built}[django,otel,pydantic,server]"
+    )
+    install(python, "pytest")  # for the plugin
+    return python
 
 
 def test_the_default_wheel_is_pure_python(built: Path) -> None:
@@ -107,7 +111,7 @@ def test_a_users_program_is_type_checked_against_the_installed_package(
     told = {int(line.split(":")[1]) for line in done.stdout.splitlines() if ": error:" in line}
     wanted = {n for n, line in enumerate(text.splitlines(), 1) if line.endswith("# error")}
     assert told == wanted, done.stdout
-    assert len(wanted) == 6
+    assert len(wanted) == 14
 
 
 def test_timeball_dev_runs_the_readme_example(installed: Path, tmp_path: Path) -> None:

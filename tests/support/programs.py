@@ -34,6 +34,7 @@ PROGRAMS = {
     "prometheus": (_PROMETHEUS, "usr/bin/prometheus"),
     "promtool": (_PROMETHEUS, "usr/bin/promtool"),
     "docker-compose": (Package("conda-forge", "docker-compose", "5.5.1"), "bin/docker-compose"),
+    "python3.12": (Package("conda-forge", "python", "3.12.15"), "bin/python3.12"),  # for Django 6
 }
 """Each program's package, and its path in the package."""
 

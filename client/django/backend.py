@@ -1,0 +1,148 @@
+"""`TimeballBackend`, which enqueues Django tasks as jobs and reads their results."""
+
+from __future__ import annotations
+
+import functools
+import re
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
+from django.utils import timezone
+from django.utils.module_loading import import_string
+
+from timeball.client.api.sync_client import SyncClient
+from timeball.client.django import jobs
+from timeball.client.django.jobs import Call, DjangoTask, TaskResult
+from timeball.client.django.tasks_api import backends, base, exceptions, normalize_json, signals
+from timeball.client.errors import InvalidRequest, NotFound
+from timeball.client.messages import NAME_RULE, QUEUE_NAME, At, Retry
+from timeball.client.messages.validation import suggestion
+from timeball.client.tasks import Envelope
+from timeball.client.times import duration_ms, normalized
+
+_CONNECTION_OPTIONS = ("URLS", "API_KEY", "API_KEY_FILE", "CA_FILE", "REQUEST_TIMEOUT_MS")
+_OPTIONS = (*_CONNECTION_OPTIONS, "RETRY", "TIMEOUT_MS")
+
+DEFINED: dict[str, DjangoTask] = {}
+"""Every task that this process has defined for a Timeball backend, by module path."""
+
+
+class TimeballBackend(backends.BaseTaskBackend):
+    """Runs Django tasks on a Timeball cluster. docs/guides/django.md lists its `OPTIONS`."""
+
+    supports_defer = True
+    supports_async_task = True
+    supports_get_result = True
+    supports_priority = True
+
+    @property
+    def client(self) -> SyncClient:
+        """The client, which all threads share. Raises `ImproperlyConfigured`."""
+        urls, *others = (self.options.get(name) for name in _CONNECTION_OPTIONS)
+        try:
+            return _client(tuple(urls) if isinstance(urls, list) else urls, *others)
+        except (TypeError, ValueError, InvalidRequest) as error:
+            raise ImproperlyConfigured(f"TASKS[{self.alias!r}]: {error}") from None
+
+    @property
+    def retry(self) -> Retry | None:
+        """The policy for tasks that raise, if there is one. Raises `ImproperlyConfigured`."""
+        given = self.options.get("RETRY")
+        try:
+            if given is None:
+                return None
+            retry = normalized(given if isinstance(given, Retry) else Retry(**given))
+            return msgspec.convert(msgspec.to_builtins(retry), Retry)
+        except (TypeError, msgspec.ValidationError, InvalidRequest) as error:
+            raise ImproperlyConfigured(f"TASKS[{self.alias!r}]: RETRY: {error}") from None
+
+    def validate_task(self, task: DjangoTask) -> None:
+        """Validate a task. Django calls this for each definition, so it also records them."""
+        super().validate_task(task)
+        DEFINED.setdefault(task.module_path, task)
+
+    def enqueue(self, task: DjangoTask, args: Any, kwargs: Any) -> TaskResult:
+        """Create the job at once, also inside a transaction. Raises as `Client.create` does."""
+        self.validate_task(task)
+        call = Call(
+            args=normalize_json(args),
+            kwargs=normalize_json(kwargs),
+            backend=self.alias,
+            priority=int(task.priority),
+            enqueued_at=jobs.to_utc(timezone.now()),
+            run_after=task.run_after and jobs.to_utc(task.run_after),
+        )
+        created = self.client.create(
+            payload=Envelope(task.module_path, {"call": msgspec.to_builtins(call, str_keys=True)}),
+            queue=task.queue_name,
+            priority=jobs.job_priority(call.priority),
+            schedule=At(call.run_after) if call.run_after else None,
+            retry=self.retry,
+            timeout_ms=self.options.get("TIMEOUT_MS"),
+        )
+        result = jobs.new_result(task, call, created.execution_id, task.queue_name)
+        signals.task_enqueued.send(type(self), task_result=result)
+        return result
+
+    def get_result(self, result_id: str) -> TaskResult:
+        """Return a result from any process, for as long as the cluster retains its execution."""
+        try:
+            execution = self.client.execution(result_id, consistency="strong")
+            envelope = msgspec.convert(self.client.job(execution.job_id).payload, Envelope)
+            call = msgspec.convert(envelope.args.get("call"), Call)
+        except (NotFound, InvalidRequest, msgspec.ValidationError):
+            raise exceptions.TaskResultDoesNotExist(result_id) from None
+        result = jobs.new_result(_find(envelope.task), call, result_id, execution.queue)
+        jobs.add_execution(result, execution)
+        return result
+
+    def check(self, **kwargs: Any) -> Iterator[checks.CheckMessage]:
+        """Report invalid settings, without contacting the cluster."""
+        yield from super().check(**kwargs)
+        where = f"TASKS[{self.alias!r}]"
+        for name in sorted(self.options.keys() - set(_OPTIONS)):
+            yield checks.Error(
+                f"{where}: unknown option {name!r}{suggestion(name, _OPTIONS)}",
+                hint=f"The options are {', '.join(_OPTIONS)}.",
+                id="timeball.E001",
+            )
+        for attribute in ("client", "retry"):
+            try:
+                getattr(self, attribute)
+            except ImproperlyConfigured as error:
+                yield checks.Error(str(error), id="timeball.E002")
+        try:
+            duration_ms(self.options.get("TIMEOUT_MS") or 0, "TIMEOUT_MS")
+        except (TypeError, ValueError, InvalidRequest) as error:
+            yield checks.Error(f"{where}: {error}", id="timeball.E002")
+        for queue in sorted(self.queues):
+            if not re.match(QUEUE_NAME, queue):
+                yield checks.Error(
+                    f"{where}: queue {queue!r} is not {NAME_RULE}", id="timeball.E003"
+                )
+
+
+@functools.cache
+def _client(urls: Any, api_key: Any, api_key_file: Any, ca_file: Any, limit_ms: Any) -> SyncClient:
+    """Django makes a backend per thread and per request task; their connections are shared."""
+    return SyncClient(
+        urls,
+        api_key=api_key,
+        api_key_file=api_key_file,
+        ca_file=ca_file,
+        timeout_ms=10_000 if limit_ms is None else limit_ms,
+    )
+
+
+def _find(path: str) -> DjangoTask:
+    """Return the task with this module path. Raises `TaskResultDoesNotExist`."""
+    try:
+        task = DEFINED.get(path) or import_string(path)
+    except ImportError:
+        task = None
+    if not isinstance(task, base.Task):
+        raise exceptions.TaskResultDoesNotExist(f"this project has no task {path!r}")
+    return task

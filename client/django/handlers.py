@@ -1,0 +1,170 @@
+"""Runs Django tasks in a worker: signals, errors and database connections.
+
+A task is treated like a request. Each thread keeps its connections for `CONN_MAX_AGE`, and drops
+broken ones before and after every task. An async task's synchronous calls share one thread, whose
+connections are closed when the task ends.
+"""
+
+from __future__ import annotations
+
+import inspect
+import pickle
+from functools import partial
+from typing import Any
+
+import django
+import msgspec
+from asgiref.sync import ThreadSensitiveContext, sync_to_async
+from django.apps import apps
+from django.db import close_old_connections, connections, reset_queries
+from django.utils import timezone
+
+from timeball.client.django import jobs
+from timeball.client.django.backend import TimeballBackend
+from timeball.client.django.jobs import Call, DjangoTask, TaskResult
+from timeball.client.django.tasks_api import base, normalize_json, root, signals
+from timeball.client.handlers.context import (
+    ExecutionCancelled,
+    ExecutionContext,
+    NonRetryable,
+    RetryLater,
+    current_execution,
+)
+from timeball.client.handlers.executors import Handler, HandlerSpec
+from timeball.client.handlers.outcomes import RemoteError, ResultNotStored, encode_result, failed
+from timeball.client.messages import MAX_ERROR_TYPE, ExecutionView
+from timeball.client.tasks import Task
+
+
+def as_timeball_task(task: DjangoTask) -> Task[..., Any]:
+    """Return the task that runs the jobs of a Django task."""
+
+    def run(call: Call) -> object:
+        context = current_execution()
+        earlier = (
+            context.sync_client.execution(context.execution_id) if context.attempt > 1 else None
+        )
+        attempt = _Attempt(task, call, context, earlier)
+        try:
+            attempt.start()
+            value = _storable(task.func(*attempt.args, **call.kwargs))
+        except (Exception, SystemExit) as error:  # noqa: BLE001 (it is reported)
+            raise attempt.fail(error) from None
+        return attempt.succeed(value)
+
+    async def run_async(call: Call) -> object:
+        context = current_execution()
+        earlier = (
+            await context.client.execution(context.execution_id) if context.attempt > 1 else None
+        )
+        attempt = _Attempt(task, call, context, earlier)
+        try:
+            await sync_to_async(attempt.start)()
+            value = _storable(await task.func(*attempt.args, **call.kwargs))
+        except (Exception, SystemExit) as error:  # noqa: BLE001 (it is reported)
+            raise await sync_to_async(attempt.fail)(error) from None
+        return await sync_to_async(attempt.succeed)(value)
+
+    function = run_async if inspect.iscoroutinefunction(task.func) else run
+    return Task(function, name=task.module_path, options={"queue": task.queue_name})
+
+
+class _Attempt:
+    """One attempt of a Django task. It keeps the `TaskResult` current and sends the signals."""
+
+    def __init__(
+        self, task: DjangoTask, call: Call, context: ExecutionContext, earlier: ExecutionView | None
+    ) -> None:
+        self._context = context
+        self._backend = root.task_backends[call.backend]
+        self._result: TaskResult = jobs.new_result(task, call, context.execution_id, context.queue)
+        if earlier is not None:
+            attempts = [each for each in earlier.attempts if each.token < context.token]
+            jobs.add_attempts(self._result, attempts)
+        self.args = list(call.args)
+        if task.takes_context:
+            self.args.insert(0, base.TaskContext(task_result=self._result))
+
+    def start(self) -> None:
+        access = self._context.worker_access
+        jobs.add_attempt(self._result, access.name if access else "", timezone.now())
+        jobs.update(self._result, status=base.TaskResultStatus.RUNNING)
+        signals.task_started.send(type(self._backend), task_result=self._result)
+
+    def succeed(self, value: Any) -> Any:
+        jobs.update(self._result, _return_value=value)
+        self._finish(base.TaskResultStatus.SUCCESSFUL)
+        return value
+
+    def fail(self, error: BaseException) -> BaseException:
+        """Return what to raise. Call it while handling `error`, which Django's logging reads."""
+        if self._context.is_interrupted and isinstance(error, ExecutionCancelled):
+            return error
+        path = f"{type(error).__module__}.{type(error).__qualname__}"[:MAX_ERROR_TYPE]
+        final = self._is_final(error, path)
+        failure = failed(error)._replace(error_type=path, non_retryable=final)
+        self._result.errors.append(
+            base.TaskError(exception_class_path=path, traceback=failure.backtrace)
+        )
+        if final or self._context.attempt >= self._context.max_attempts:
+            self._finish(base.TaskResultStatus.FAILED)
+        return RemoteError(failure)
+
+    def _is_final(self, error: BaseException, path: str) -> bool:
+        if isinstance(error, NonRetryable | RetryLater):
+            return isinstance(error, NonRetryable)
+        retry = self._backend.retry if isinstance(self._backend, TimeballBackend) else None
+        names = {path, type(error).__qualname__}
+        return retry is None or not names.isdisjoint(retry.non_retryable_errors)
+
+    def _finish(self, status: base.TaskResultStatus) -> None:
+        jobs.update(self._result, status=status, finished_at=timezone.now())
+        # A receiver that raises must not make finished work run again.
+        signals.task_finished.send_robust(type(self._backend), task_result=self._result)
+
+
+def _storable(value: Any) -> Any:
+    """Return a task's return value as JSON. Raises `ResultNotStored`."""
+    try:
+        plain = msgspec.to_builtins(normalize_json(value), str_keys=True)
+    except (TypeError, ValueError) as error:
+        raise ResultNotStored(str(error)) from None
+    encode_result(plain)
+    return plain
+
+
+def with_connections(task: Task[..., Any]) -> Task[..., Any]:
+    """Return a copy of a task whose handler manages Django's database connections."""
+    function, run_in = task.handling
+    managed = task.with_options()
+    if run_in == "process":
+        managed.handling = HandlerSpec(partial(_call_in_process, pickle.dumps(function)), run_in)
+    else:
+        managed.handling = HandlerSpec(
+            partial(_await if run_in == "loop" else _call, function), run_in
+        )
+    return managed
+
+
+def _call(function: Handler, context: ExecutionContext) -> object:
+    reset_queries()  # with DEBUG, the query log would grow
+    close_old_connections()
+    try:
+        return function(context)
+    finally:
+        close_old_connections()
+
+
+async def _await(function: Handler, context: ExecutionContext) -> object:
+    async with ThreadSensitiveContext():  # type: ignore[no-untyped-call]
+        try:
+            return await function(context)
+        finally:
+            await sync_to_async(connections.close_all)()
+
+
+def _call_in_process(pickled: bytes, context: ExecutionContext) -> object:
+    """Set Django up in a handler's new process, before the task's module imports its models."""
+    if not apps.ready:
+        django.setup()
+    return _call(pickle.loads(pickled), context)

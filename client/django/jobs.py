@@ -1,0 +1,134 @@
+"""Maps a Django task's call to a job, and the job's execution back to a `TaskResult`."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from typing import Any, TypeAlias
+
+import msgspec
+from django.conf import settings
+from django.utils import timezone
+
+from timeball.client.django.tasks_api import base
+from timeball.client.messages import AttemptView, ExecutionView
+
+DjangoTask: TypeAlias = "base.Task[..., Any]"
+TaskResult: TypeAlias = "base.TaskResult[Any]"
+
+_PRIORITY_BANDS = (-99, -49, -24, -9, 0, 1, 10, 50, 100)
+"""The lowest Django priority of each Timeball priority from 1 to 9. The defaults match: 0 is 5."""
+
+_STATUSES = {
+    "scheduled": base.TaskResultStatus.READY,
+    "retry": base.TaskResultStatus.READY,
+    "leased": base.TaskResultStatus.RUNNING,
+    "running": base.TaskResultStatus.RUNNING,
+    "succeeded": base.TaskResultStatus.SUCCESSFUL,
+}
+_ERROR_CLASSES = {
+    "lease_expired": "timeball.client.LeaseLost",
+    "timed_out": "builtins.TimeoutError",
+    "failed": "builtins.Exception",
+}
+
+
+class Call(msgspec.Struct, frozen=True):
+    """The `args` of the envelope of a Django task's job: all that its `TaskResult` shows."""
+
+    args: list[Any]
+    kwargs: dict[str, Any]
+    backend: str
+    priority: int
+    enqueued_at: datetime
+    run_after: datetime | None = None
+
+
+def job_priority(priority: int) -> int:
+    """Convert a Django priority (-100 to 100) to a job's (0 to 9)."""
+    return bisect_right(_PRIORITY_BANDS, priority)
+
+
+def to_utc(moment: datetime) -> datetime:
+    """Convert a time to UTC. A naive one, as with `USE_TZ = False`, is in `TIME_ZONE`."""
+    if timezone.is_naive(moment):
+        moment = timezone.make_aware(moment, timezone.get_default_timezone())
+    return moment.astimezone(UTC)
+
+
+def _local(moment: datetime | str | None) -> datetime | None:
+    """Return a time in the form of `timezone.now()`."""
+    if moment is None:
+        return None
+    aware = datetime.fromisoformat(moment) if isinstance(moment, str) else moment
+    return aware if settings.USE_TZ else timezone.make_naive(aware, timezone.get_default_timezone())
+
+
+def new_result(task: DjangoTask, call: Call, execution_id: str, queue: str) -> TaskResult:
+    """Return the result of a call that has not been attempted. `task` may have other options."""
+    return base.TaskResult(
+        task=task.using(
+            backend=call.backend,
+            queue_name=queue,
+            priority=call.priority,
+            run_after=_local(call.run_after),
+        ),
+        id=execution_id,
+        status=base.TaskResultStatus.READY,
+        enqueued_at=_local(call.enqueued_at),
+        started_at=None,
+        finished_at=None,
+        last_attempted_at=None,
+        args=call.args,
+        kwargs=call.kwargs,
+        backend=call.backend,
+        errors=[],
+        worker_ids=[],
+    )
+
+
+def update(result: TaskResult, **fields: Any) -> None:
+    """Change a result, which is frozen for everyone but its backend."""
+    for name, value in fields.items():
+        object.__setattr__(result, name, value)
+
+
+def add_attempt(result: TaskResult, worker: str, started_at: datetime | None) -> None:
+    """Record that an attempt has started."""
+    result.worker_ids.append(worker)
+    update(result, started_at=result.started_at or started_at, last_attempted_at=started_at)
+
+
+def add_attempts(result: TaskResult, attempts: Sequence[AttemptView]) -> None:
+    """Record attempts and their errors. One that a worker released does not count."""
+    for attempt in attempts:
+        if attempt.outcome != "released":
+            add_attempt(result, attempt.worker, _local(attempt.started_at or attempt.claimed_at))
+        if attempt.outcome in _ERROR_CLASSES:
+            # Only the Django handler reports importable names; Timeball's own errors have none.
+            importable = "." in attempt.error_type
+            path = attempt.error_type if importable else _ERROR_CLASSES[attempt.outcome]
+            summary = f"{attempt.error_type or attempt.outcome}: {attempt.message}"
+            result.errors.append(
+                base.TaskError(exception_class_path=path, traceback=attempt.backtrace or summary)
+            )
+
+
+def add_execution(result: TaskResult, execution: ExecutionView) -> None:
+    """Give a new result the state of its execution."""
+    add_attempts(result, execution.attempts)
+    status = _STATUSES.get(execution.state, base.TaskResultStatus.FAILED)
+    update(
+        result,
+        status=status,
+        finished_at=_local(execution.finished_at),
+        _return_value=execution.result,
+    )
+    if execution.state in ("cancelled", "skipped"):
+        result.errors.append(
+            base.TaskError(
+                exception_class_path="timeball.client.ExecutionCancelled",
+                traceback=f"the job was {execution.state}",
+            )
+        )

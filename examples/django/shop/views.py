@@ -1,0 +1,26 @@
+"""Views that enqueue a task and report its result."""
+
+from django.http import HttpRequest, JsonResponse
+from django.views.decorators.http import require_POST
+
+from shop.models import Order
+from shop.tasks import confirm
+
+
+@require_POST
+def create_order(request: HttpRequest) -> JsonResponse:
+    """Save an order and enqueue its confirmation.
+
+    The row is committed when `create` returns. Inside a transaction, use
+    `transaction.on_commit(partial(confirm.enqueue, order.pk))` instead.
+    """
+    order = Order.objects.create(email=request.POST["email"])
+    return JsonResponse({"id": confirm.enqueue(order.pk).id}, status=202)
+
+
+def get_confirmation(_request: HttpRequest, result_id: str) -> JsonResponse:
+    """Report the task's result; 202 means that it is still pending."""
+    result = confirm.get_result(result_id)
+    value = result.return_value if result.status == "SUCCESSFUL" else None
+    body = {"status": result.status, "value": value}
+    return JsonResponse(body, status=200 if result.is_finished else 202)

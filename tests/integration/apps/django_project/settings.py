@@ -1,0 +1,33 @@
+"""A project for the contract tests. Its database is the PostgreSQL server in `DATABASE`."""
+
+import os
+
+import django
+
+_database = dict(part.split("=") for part in os.environ["DATABASE"].split())
+
+SECRET_KEY = "test"
+TIME_ZONE = "Asia/Tokyo"
+DATABASES = {
+    "default": {
+        "ENGINE": "django.db.backends.postgresql",
+        "NAME": _database["dbname"],
+        "USER": _database["user"],
+        "HOST": _database["host"],
+        "CONN_MAX_AGE": 600,
+    }
+}
+INSTALLED_APPS = ["jobs", "timeball.client.django"]
+if django.VERSION < (6,):
+    INSTALLED_APPS.append("django_tasks")
+
+QUEUE = os.environ["QUEUE"]
+_backend = {
+    "BACKEND": "timeball.client.django.TimeballBackend",
+    "QUEUES": [QUEUE, f"{QUEUE}-other"],
+}
+TASKS = {
+    "default": _backend,
+    "retrying": {**_backend, "OPTIONS": {"RETRY": {"max_attempts": 3, "initial_ms": 1}}},
+    "limited": {**_backend, "OPTIONS": {"RETRY": {"max_attempts": 1}, "TIMEOUT_MS": 200}},
+}

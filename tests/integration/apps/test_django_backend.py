@@ -1,0 +1,65 @@
+"""The Django backend in a real project, with the backport and with Django's own `django.tasks`."""
+
+import os
+import subprocess
+import sys
+from importlib.metadata import distribution
+from pathlib import Path
+
+import pytest
+
+from support.building import ROOT
+from support.programs import program
+
+PROJECT = Path(__file__).with_name("django_project")
+DJANGO_6 = ("django==6.1.4", "aiohttp", "click", "httptools", "msgspec", "psycopg[binary]")
+
+
+def python_with_django_6(directory):
+    """Return Python 3.12 and an import path with Django 6 and this checkout's client."""
+    python, site = program("python3.12"), directory / "site"
+    pins = (ROOT / "constraints.txt").read_text().splitlines()
+    constraints = directory / "constraints.txt"
+    constraints.write_text("\n".join(pin for pin in pins if not pin.startswith("Django==")))
+    pip = (sys.executable, "-m", "pip", "--python", python, "install", "--quiet", "--no-compile")
+    subprocess.run([*pip, "--target", site, "--constraint", constraints, *DJANGO_6], check=True)
+    (site / "timeball").mkdir()
+    (site / "timeball/client").symlink_to(ROOT / "client")
+    (site / "timeball-0.dist-info").mkdir()
+    (site / "timeball-0.dist-info/METADATA").write_text(
+        distribution("timeball").read_text("METADATA")
+    )
+    return python, [site]
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("api", ["django_tasks", "django.tasks"])
+def test_the_backend_keeps_the_contract(api, start, database, tmp_path):
+    python, path = python_with_django_6(tmp_path) if api == "django.tasks" else (sys.executable, [])
+    variables = {
+        "PYTHONPATH": os.pathsep.join(map(str, [PROJECT, *path])),
+        "DJANGO_SETTINGS_MODULE": "settings",
+        "DATABASE": database,
+        "QUEUE": api,
+    }
+    command = ("-m", "django", "timeball_worker", "--concurrency=1", "--name=django-worker")
+    worker = start(python, *command, **variables)
+    contract = start(python, PROJECT / "contract.py", **variables)
+    assert contract.wait() == 0, contract.log.read_text()
+    assert "Ran 15 tests" in contract.log.read_text()
+    worker.terminate()
+    assert worker.wait() == 0
+    assert "jobs.tasks.OutOfStock: no tea" in worker.log.read_text()
+
+
+@pytest.mark.parametrize(
+    ("option", "says"),
+    [("--queue=nope", "no task uses queue 'nope'"), ("missing.tasks", "no module named")],
+)
+def test_the_command_rejects_bad_input_in_one_line(start, option, says):
+    variables = {"DATABASE": "dbname=none user=none host=/none", "QUEUE": "unused"}
+    command = (sys.executable, "-m", "django", "timeball_worker", "--settings=settings", option)
+    worker = start(*command, PYTHONPATH=str(PROJECT), **variables)
+    assert worker.wait() == 1
+    [line] = worker.log.read_text().splitlines()
+    assert says in line

@@ -1,0 +1,69 @@
+"""The pytest plugin, loaded through its entry point in a user's project."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+USES_THE_FIXTURES = """
+import pytest
+from timeball.client import After, task
+
+@task
+def double(number: int) -> int:
+    return 2 * number
+
+pytestmark = pytest.mark.timeball(tasks=[double], start="2030-01-01T00:00Z")
+
+@pytest.fixture
+def anyio_backend():
+    return "asyncio"
+
+@pytest.mark.{runner}
+async def test_async(timeball_cluster):
+    job = await double.with_options(schedule=After(3_600_000)).submit(timeball_cluster.client(), 2)
+    assert await job.result() == 4
+    assert (timeball_cluster.now.year, timeball_cluster.now.hour) == (2030, 1)
+
+@pytest.mark.timeball(start="2040-01-01T00:00Z")
+def test_plain(timeball_sync_cluster):
+    assert double.submit(timeball_sync_cluster.client(), 3).result() == 6
+    assert timeball_sync_cluster.now.year == 2040
+"""
+WITHOUT_THE_SERVER = """
+import sys
+
+def test_nothing_was_imported():
+    loaded = {name for name in sys.modules if name.startswith("timeball.")}
+    assert loaded == {"timeball.bench", "timeball.bench.pytest_plugin"}
+    sys.modules["timeball.cluster.dev.embedded"] = None
+
+def test_uses_the_fixture(timeball_sync_cluster):
+    pass
+"""
+
+
+def run_pytest(directory, source, *plugins):
+    (directory / "test_user.py").write_text(source)
+    options = ["-q", "-Werror", "--strict-markers", *(f"-p{name}" for name in plugins)]
+    return subprocess.run(
+        [sys.executable, "-m", "pytest", *options],
+        cwd=directory,
+        env={**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+        capture_output=True,
+        text=True,
+        check=False,
+    ).stdout
+
+
+@pytest.mark.parametrize("runner", ["asyncio", "anyio"])
+def test_the_fixtures_run_a_worker_in_virtual_time(tmp_path, runner):
+    output = run_pytest(tmp_path, USES_THE_FIXTURES.format(runner=runner), "timeball", runner)
+    assert "2 passed" in output, output
+
+
+def test_the_plugin_imports_nothing_and_names_the_missing_extra(tmp_path):
+    output = run_pytest(tmp_path, WITHOUT_THE_SERVER, "timeball")
+    assert "1 passed, 1 error" in output, output
+    assert "pip install 'timeball[server]'" in output
