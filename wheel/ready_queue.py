@@ -111,7 +111,7 @@ class _Lane(Generic[T]):
         return bool(heap) and (not row or heap[0] < _place(row[0]))
 
 
-def _next_partition(occupied: int, turn: int) -> int:
+def next_partition(occupied: int, turn: int) -> int:
     """Return the next occupied partition in round-robin order, wrapping around."""
     ahead = occupied >> turn << turn or occupied
     return (ahead & -ahead).bit_length() - 1
@@ -199,7 +199,7 @@ class ReadyQueue(Generic[T]):
         for priority in range(PRIORITIES - 1, -1, -1):
             lanes = self._lanes[priority]
             while occupied := self._occupied[priority]:
-                partition = _next_partition(occupied, self._turns[priority])
+                partition = next_partition(occupied, self._turns[priority])
                 lane = lanes[partition]
                 assert lane is not None, "an occupied partition has a lane"
                 entry = lane.first()
@@ -211,6 +211,35 @@ class ReadyQueue(Generic[T]):
                 if not lane:
                     self._occupied[priority] &= ~(1 << partition)
         return None
+
+    def occupied(self, priority: int) -> int:
+        """Return one bit for each partition that may have items of a priority."""
+        return self._occupied[priority]
+
+    def lane_head(self, priority: int, partition: int) -> tuple[int, int] | None:
+        """Return (due time, sequence) of a partition's first item of a priority, or None."""
+        if not self._occupied[priority] >> partition & 1:
+            return None
+        lane = self._lanes[priority][partition]
+        assert lane is not None, "an occupied partition has a lane"
+        while (entry := lane.first()) is not None:
+            if not self._is_stale(entry):
+                return entry.due_ms, entry.sequence
+            lane.pop()
+            self._entries -= 1
+        self._occupied[priority] &= ~(1 << partition)
+        return None
+
+    def pop_lane(self, priority: int, partition: int) -> T:
+        """Remove and return the item that `lane_head` found last."""
+        lane = self._lanes[priority][partition]
+        assert lane is not None, "the lane has an item"
+        item: T = lane.pop().item
+        self._entries -= 1
+        if not lane.row and not lane.heap:
+            self._occupied[priority] &= ~(1 << partition)
+        del self._waiting[item]
+        return item
 
     def discard(self, item: T) -> bool:
         """Remove `item`, for example on cancellation. Return False if it is not queued."""
@@ -243,7 +272,7 @@ class ReadyQueue(Generic[T]):
         occupied, turn = self._occupied[priority], self._turns[priority]
         entries = self._entries
         while occupied and len(taken) < limit:
-            partition = _next_partition(occupied, turn)
+            partition = next_partition(occupied, turn)
             lane = lanes[partition]
             assert lane is not None, "an occupied partition has a lane"
             row, heap = lane.row, lane.heap

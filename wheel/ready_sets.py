@@ -9,6 +9,7 @@ from heapq import heapify, heappop, heapreplace
 from typing import Final, Generic, TypeAlias, TypeVar
 
 from timeball.wheel.ready_queue import ReadyQueue
+from timeball.wheel.task_queues import TaskQueues, Tasks
 
 T = TypeVar("T", bound=Hashable)
 
@@ -22,18 +23,21 @@ _Tags: TypeAlias = tuple[str, ...]
 class _Merge(Generic[T]):
     """The non-empty queues that one offer may take from, with a heap of their first items."""
 
-    __slots__ = ("count", "heads", "offered", "queues")
+    __slots__ = ("count", "heads", "offered", "queues", "tasks")
 
-    def __init__(self, offered: frozenset[str], queues: list[tuple[_Tags, ReadyQueue[T]]]) -> None:
+    def __init__(
+        self, offered: frozenset[str], tasks: Tasks, queues: list[tuple[_Tags, TaskQueues[T]]]
+    ) -> None:
         self.offered: Final = offered
+        self.tasks: Final = tasks
         self.queues: Final = queues
         self.count = 0
         self.heads: list[tuple[int, int, int, int]] = []
         for number, (_, queue) in enumerate(queues):
-            place = queue.head()
+            place = queue.head(tasks)
             if place is not None:
                 self.heads.append((*place, number))
-                self.count += len(queue)
+                self.count += queue.count(tasks)
         heapify(self.heads)
 
 
@@ -41,7 +45,7 @@ class ReadySets(Generic[T]):
     """The due items of one named queue, each with the tags that a claim must offer to get it.
 
     `take` considers the sets whose required tags are all offered. Between sets it returns higher
-    priority first, then by (due time, sequence). Within a set the order is that of `ReadyQueue`.
+    priority first, then by (due time, sequence). Within a set the order is that of `TaskQueues`.
     Only the first item of each set is compared. While no item requires tags there is one queue and
     no merge.
 
@@ -63,12 +67,12 @@ class ReadySets(Generic[T]):
     def __init__(self, partitions: int = 16) -> None:
         """Create an empty collection whose queues have `partitions` partitions each."""
         self._partitions = partitions
-        self._plain: ReadyQueue[T] = ReadyQueue(partitions)
-        self._sets: dict[_Tags, ReadyQueue[T]] = {}
+        self._plain: TaskQueues[T] = TaskQueues(partitions)
+        self._sets: dict[_Tags, TaskQueues[T]] = {}
         # The trie: how many keys of `_sets` begin with each prefix.
         self._prefixes: dict[_Tags, int] = {}
         # Recently emptied sets, oldest first. They keep their round-robin position.
-        self._idle: dict[_Tags, ReadyQueue[T]] = {}
+        self._idle: dict[_Tags, TaskQueues[T]] = {}
         self._arrivals: dict[_Tags, None] = {}
         self._merge: _Merge[T] | None = None
         self.searched = 0
@@ -80,75 +84,87 @@ class ReadySets(Generic[T]):
 
     def __bool__(self) -> bool:
         """Whether any item waits."""
-        return len(self._plain) > 0 or (bool(self._sets) and any(self._sets.values()))
+        return self._plain.has(None) or len(self._sets) > 0
 
-    def of(self, requires: _Tags) -> ReadyQueue[T]:
-        """Return the queue for items that require exactly these sorted tags.
+    def of(self, requires: _Tags, task: str = "") -> ReadyQueue[T]:
+        """Return the queue for a task's items that require exactly these sorted tags.
 
         Push into it immediately; do not keep the reference.
         """
         self._merge = None
-        if not requires:
-            return self._plain
-        queue = self._sets.get(requires)
+        queue = self._sets.get(requires) if requires else self._plain
         if queue is None:
             queue = self._idle.pop(requires, None)
             if queue is None:
-                queue = ReadyQueue(self._partitions)
+                queue = TaskQueues(self._partitions)
             self._sets[requires] = queue
-            self._arrivals[requires] = None
             self._count_prefixes(requires, 1)
-        return queue
+        ready = queue.of(task)
+        if len(ready) == 0 and (requires or task):
+            self._arrivals[requires] = None
+        return ready
 
-    def holds(self, requires: _Tags) -> bool:
-        """Whether an item waits that requires exactly these tags."""
+    def holds(self, requires: _Tags, tasks: Tasks = None) -> bool:
+        """Whether an item waits for a claim with these tasks, and requires exactly these tags."""
         queue = self._sets.get(requires) if requires else self._plain
-        return queue is not None and len(queue) > 0
+        return queue is not None and queue.has(tasks)
 
     def take_arrivals(self) -> list[_Tags]:
-        """The sets of requirements that have become non-empty since the last call."""
+        """The sets of requirements that got a task's first item since the last call."""
         arrivals = list(self._arrivals)
         self._arrivals.clear()
         return arrivals
 
-    def has(self, offered: frozenset[str]) -> bool:
-        """Return whether these tags satisfy the requirements of any waiting item."""
-        return len(self._plain) > 0 or (bool(self._sets) and bool(self._fit(offered, 1)))
+    def has(self, offered: frozenset[str], tasks: Tasks = None) -> bool:
+        """Return whether a claim with these tags and tasks can take any item."""
+        return self._plain.has(tasks) or (bool(self._sets) and bool(self._fit(offered, tasks, 1)))
 
-    def count(self, offered: frozenset[str]) -> int:
-        """Count the waiting items whose requirements these tags satisfy."""
-        return self._merge_for(offered).count if self._sets else len(self._plain)
+    def count(self, offered: frozenset[str], tasks: Tasks = None) -> int:
+        """Count the items that a claim with these tags and tasks can take."""
+        if self._sets:
+            return self._merge_for(offered, tasks).count
+        self.searched += len(self._plain.named)
+        return self._plain.count(tasks)
 
-    def take(self, limit: int, offered: frozenset[str] = NOTHING) -> list[T]:
+    def by_task(self) -> dict[str, int]:
+        """Count the items of each task."""
+        counts: dict[str, int] = {}
+        for queues in (self._plain, *self._sets.values()):
+            for task, queue in queues.named.items():
+                counts[task] = counts.get(task, 0) + len(queue)
+        return counts
+
+    def take(self, limit: int, offered: frozenset[str] = NOTHING, tasks: Tasks = None) -> list[T]:
         """Remove and return the next items in order that may be taken, at most `limit`."""
         if not self._sets:
-            return self._plain.take(limit)
-        merge = self._merge_for(offered)
+            return self._plain.take(limit, tasks)
+        merge = self._merge_for(offered, tasks)
         heads = merge.heads
         taken: list[T] = []
         while heads and len(taken) < limit:
             number = heads[0][-1]
             requires, queue = merge.queues[number]
-            taken += queue.take(1 if len(heads) > 1 else limit - len(taken))
-            place = queue.head()
+            taken += queue.take(1 if len(heads) > 1 else limit - len(taken), tasks)
+            place = queue.head(tasks)
             if place is None:
                 heappop(heads)
-                self._retire(requires)
+                if not queue.has(None):
+                    self._retire(requires)
             else:
                 heapreplace(heads, (*place, number))
         merge.count -= len(taken)
         return taken
 
-    def discard(self, item: T, requires: _Tags) -> bool:
+    def discard(self, item: T, requires: _Tags, task: str = "") -> bool:
         """Remove `item`. Return False if it is not in any set.
 
         The set for `requires` is searched first, then the others: requirements may have changed.
         """
-        if self._discard_from(requires, item) or self._discard_from((), item):
+        if self._discard_from(requires, task, item) or self._discard_from((), task, item):
             return True
-        for other, queue in self._sets.items():
-            if item in queue:
-                return self._discard_from(other, item)
+        for other in self._sets:  # noqa: SIM110 (it must stop once the dict has changed)
+            if self._discard_from(other, task, item):
+                return True
         return False
 
     def oldest_due_ms(self) -> int | None:
@@ -160,12 +176,12 @@ class ReadySets(Generic[T]):
                 oldest = due_ms
         return oldest
 
-    def _discard_from(self, requires: _Tags, item: T) -> bool:
+    def _discard_from(self, requires: _Tags, task: str, item: T) -> bool:
         queue = self._sets.get(requires) if requires else self._plain
-        if queue is None or not queue.discard(item):
+        if queue is None or not queue.discard(item, task):
             return False
         self._merge = None
-        if len(queue) == 0:
+        if not queue.has(None):
             self._retire(requires)
         return True
 
@@ -187,18 +203,20 @@ class ReadySets(Generic[T]):
             else:
                 del self._prefixes[prefix]
 
-    def _merge_for(self, offered: frozenset[str]) -> _Merge[T]:
+    def _merge_for(self, offered: frozenset[str], tasks: Tasks) -> _Merge[T]:
         merge = self._merge
-        if merge is None or merge.offered != offered:
-            queues = self._fit(offered, len(self._sets))
+        if merge is None or merge.offered != offered or merge.tasks != tasks:
+            queues = self._fit(offered, tasks, len(self._sets))
             queues.append(((), self._plain))
-            merge = self._merge = _Merge(offered, queues)
+            merge = self._merge = _Merge(offered, tasks, queues)
         return merge
 
-    def _fit(self, offered: frozenset[str], limit: int) -> list[tuple[_Tags, ReadyQueue[T]]]:
-        """Return up to `limit` non-empty sets whose requirements the offered tags satisfy."""
+    def _fit(
+        self, offered: frozenset[str], tasks: Tasks, limit: int
+    ) -> list[tuple[_Tags, TaskQueues[T]]]:
+        """Return up to `limit` sets that have an item for a claim with these tags and tasks."""
         tags = sorted(offered)
-        found: list[tuple[_Tags, ReadyQueue[T]]] = []
+        found: list[tuple[_Tags, TaskQueues[T]]] = []
         stack: list[tuple[_Tags, int]] = [((), 0)]
         while stack:
             prefix, start = stack.pop()
@@ -208,7 +226,7 @@ class ReadySets(Generic[T]):
                 below = self._prefixes.get(longer, 0)
                 if below:
                     queue = self._sets.get(longer)
-                    if queue is not None and len(queue) > 0:
+                    if queue is not None and queue.has(tasks):
                         found.append((longer, queue))
                         if len(found) == limit:
                             return found

@@ -153,6 +153,7 @@ class Client(
             tags: Labels for finding the job with `jobs`.
             expires_at: For a one-time job: no attempt starts at or after this timestamp.
             expires_after_ms: No attempt starts this long after the nominal time, or later.
+            task: The name of what the job runs. `@task` jobs have it without this argument.
             request_id: Lets the cluster recognise a repeat of this call. Default: random.
 
         Raises:

@@ -28,6 +28,7 @@ class LeaseCalls(BaseClient):
         timeout_ms: Duration | None = None,
         tags: Sequence[str] = (),
         prefetch: bool = False,
+        tasks: Sequence[str] = (),
     ) -> messages.Claimed:
         """Lease due executions. Most programs use `Worker` instead.
 
@@ -44,6 +45,7 @@ class LeaseCalls(BaseClient):
             timeout_ms: Overrides the client's `timeout_ms`.
             tags: The worker's tags. A job is delivered only if they include all that it requires.
             prefetch: Request reserved leases, which may wait in a buffer; see `Claimed`.
+            tasks: The worker's tasks. Jobs of other tasks are not delivered. Default: any task.
 
         Raises:
             NotFound: The cluster does not serve `queue`.
@@ -56,6 +58,7 @@ class LeaseCalls(BaseClient):
             lease_ms=duration_ms(lease_ms, "lease_ms"),
             request_id=request_id or self.new_request_id(),
             tags=as_tags("tags", tags),
+            tasks=as_tags("tasks", tasks) or msgspec.UNSET,
         )
         body = encode_request(claim)
         call = Call(

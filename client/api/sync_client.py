@@ -205,6 +205,10 @@ class SyncClient:
     resume_queue = blocking(Client.resume_queue)
 
     worker = blocking(Client.worker)
+    workers = iterating(Client.workers)
+    worker_executions = iterating(Client.worker_executions)
+    describe_worker = blocking(Client.describe_worker)
+    remove_worker = blocking(Client.remove_worker)
     quiet_worker = blocking(Client.quiet_worker)
     terminate_worker = blocking(Client.terminate_worker)
     resume_worker = blocking(Client.resume_worker)

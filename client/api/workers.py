@@ -1,22 +1,87 @@
-"""Client methods that instruct workers to go quiet, terminate or resume."""
+"""Client methods that list workers, and instruct them to go quiet, terminate or resume."""
 
 from __future__ import annotations
+
+from collections.abc import AsyncIterator, Sequence
 
 from timeball.client import messages
 from timeball.client.api.base import BaseClient, segment
 from timeball.client.messages import Consistency
-from timeball.client.transport.flow import Call
+from timeball.client.times import Duration
+from timeball.client.transport.flow import Call, encode_request
 
 
 class WorkerCalls(BaseClient):
     """The worker methods of `Client`.
 
-    An instruction applies to every worker that claims under the given name; the name is not
-    checked. It lasts until `resume_worker`, or for a day. The worker gets no more executions, and
-    learns why from its next heartbeat or claim, immediately if a claim is waiting. Instructions are
-    safe to retry. They raise `InvalidRequest` for an invalid name, and `Overloaded` if too many
-    workers have instructions.
+    An instruction applies to every worker that claims under the given name; `warnings` in the
+    response say if none does now. It lasts until `resume_worker`, or for a day. The worker gets no
+    more executions, and learns why from its next heartbeat or claim, immediately if a claim is
+    waiting. Instructions are safe to retry. They raise `InvalidRequest` for an invalid name, and
+    `Overloaded` if too many workers have instructions.
     """
+
+    async def workers(
+        self, *, queue: str | None = None, name: str | None = None, page_size: int = 100
+    ) -> AsyncIterator[messages.WorkerView]:
+        """Iterate by name over the workers that were active recently or hold a lease.
+
+        Args:
+            queue: Only workers of this queue.
+            name: Only the worker with this name.
+            page_size: Workers per request.
+        """
+        query = {"queue": queue, "name": name, "limit": page_size}
+        cursor: str | None = None
+        while True:
+            page = await self._get("/v1/workers", messages.WorkerList, **query, cursor=cursor)
+            for worker in page.workers:
+                yield worker
+            if (cursor := page.cursor) is None:
+                return
+
+    async def worker_executions(
+        self,
+        name: str,
+        *,
+        page_size: int = 100,
+        consistency: Consistency = "applied",
+        min_index: int = 0,
+    ) -> AsyncIterator[messages.ExecutionView]:
+        """Iterate over the executions that a worker holds now, in the order of their claims."""
+        path = f"/v1/workers/{segment(name)}/executions"
+        cursor: str | None = None
+        while True:
+            query = {
+                "limit": page_size,
+                "cursor": cursor,
+                **self._freshness(consistency, min_index),
+            }
+            page = await self._get(path, messages.ExecutionList, **query)
+            for execution in page.executions:
+                yield execution
+            if (cursor := page.cursor) is None:
+                return
+
+    async def describe_worker(
+        self,
+        name: str,
+        queues: Sequence[messages.ServedQueue],
+        *,
+        host: str = "",
+        version: str = "",
+    ) -> messages.WorkerRegistered:
+        """Add a worker's details to the list of workers. `Worker` does this every ten seconds."""
+        body = messages.WorkerDescription(queues=list(queues), host=host, version=version)
+        path, reply = f"/v1/workers/{segment(name)}", messages.WorkerRegistered
+        return await self._call(Call("PUT", path, reply, encode_request(body), writes=False))
+
+    async def remove_worker(
+        self, name: str, *, timeout_ms: Duration | None = None
+    ) -> messages.WorkerRemoved:
+        """Remove a worker that has stopped from the list of workers. `Worker` does this itself."""
+        call = Call("DELETE", f"/v1/workers/{segment(name)}", messages.WorkerRemoved, writes=False)
+        return await self._call(call, timeout_ms)
 
     async def worker(
         self, name: str, *, consistency: Consistency = "applied", min_index: int = 0

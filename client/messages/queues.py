@@ -77,6 +77,8 @@ class QueueDetails(Answer, frozen=True, kw_only=True):
     held_back_by: list[HeldBackBy] | None
     """The settings that currently prevent ready executions from being delivered."""
     applied_index: int
+    waiting_for_worker: dict[str, int] | None = None
+    """Ready executions by task, for up to 100 tasks that no current worker of the queue has."""
 
 
 class QueueList(Answer, frozen=True):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Literal
 
+import msgspec
 from msgspec import Meta
 
 from timeball.client.messages.base import (
@@ -19,7 +20,7 @@ from timeball.client.messages.base import (
     WorkerName,
 )
 from timeball.client.messages.jobs import NewJob
-from timeball.client.messages.options import MAX_OFFERED, Tag
+from timeball.client.messages.options import MAX_OFFERED, Tag, TaskNames
 from timeball.client.messages.workflows import NewStep, StepContext
 
 
@@ -27,6 +28,7 @@ class Claim(Request, frozen=True, kw_only=True):
     """A request for up to `max_executions` due executions, waiting up to `wait_ms` for the first.
 
     `tags` are the worker's capabilities: it receives only jobs whose `requires` are all among them.
+    If it names `tasks`, it receives only jobs of those tasks and jobs without a task.
     """
 
     queue: NamedQueue = "default"
@@ -36,6 +38,7 @@ class Claim(Request, frozen=True, kw_only=True):
     lease_ms: Annotated[int, Meta(ge=500, le=3_600_000)] = 10_000
     request_id: RequestId | None = None
     tags: Annotated[tuple[Tag, ...], Meta(max_length=MAX_OFFERED)] = ()
+    tasks: TaskNames | msgspec.UnsetType = msgspec.UNSET
 
 
 class Withdrawals(Request, frozen=True):
@@ -273,3 +276,5 @@ class WorkerDetails(Answer, frozen=True, kw_only=True):
     instructed_at: str | None
     """When the instruction was given. It expires a day later."""
     applied_index: int
+    warnings: list[str] = msgspec.field(default_factory=list)
+    """Says if the instruction went to a name that no current worker has."""

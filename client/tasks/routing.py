@@ -17,7 +17,8 @@ from timeball.client.tasks.envelope import envelope_of
 class UnknownTask(Exception):
     """The worker has no task with the name in the payload.
 
-    The attempt fails and is retried by the retry policy, because a newer worker may have the task.
+    A worker gets such a job only if it was created before all nodes ran release 0.4.0. The attempt
+    fails and is retried by the retry policy, because a newer worker may have the task.
     """
 
 
@@ -27,6 +28,11 @@ class TaskRoute:
     def __init__(self, queue: str, tasks: Sequence[Task[..., Any]]) -> None:
         self._queue = queue
         self._tasks = {each.name: each for each in tasks}
+
+    @property
+    def names(self) -> list[str]:
+        """The names of the tasks."""
+        return list(self._tasks)
 
     @classmethod
     def by_queue(cls, tasks: Sequence[Task[..., Any]]) -> dict[str, TaskRoute]:

@@ -24,6 +24,7 @@ from timeball.client.worker.lease import Lease
 from timeball.client.worker.prefetch import MAX_BUFFER_MS
 from timeball.client.worker.reporter import Reporter
 from timeball.client.worker.runner import HandlerRunner
+from timeball.client.worker.task_filter import TaskFilter
 
 log = logging.getLogger("timeball.worker")
 
@@ -68,6 +69,7 @@ class OpenClaim:
     size: int
     wait_ms: int
     sent_ms: int
+    tasks: tuple[str, ...] = ()
     withdrawn: bool = False
     """Whether the watchdog has returned its grants, so that they must not run here."""
 
@@ -81,6 +83,7 @@ class Fetcher:
         prefetch: int | None,
         runner: HandlerRunner,
         environment: FetcherEnvironment,
+        tasks: tuple[str, ...] = (),
     ) -> None:
         self.runner = runner
         self.claims: dict[OpenClaim, asyncio.Task[None]] = {}
@@ -88,12 +91,13 @@ class Fetcher:
         self._prefetch = prefetch
         self._env = environment
         self._claim_options: dict[str, Any] = {}
-        # A subclass of `Client` may override `claim` with a signature that predates the option.
-        parameters = inspect.signature(environment.client.claim).parameters.values()
-        if prefetch != 0 and any(
-            p.name == "prefetch" or p.kind is p.VAR_KEYWORD for p in parameters
-        ):
+        # A subclass of `Client` may override `claim` with a signature that predates an option.
+        parameters = inspect.signature(environment.client.claim).parameters
+        takes_any = any(p.kind is p.VAR_KEYWORD for p in parameters.values())
+        if prefetch != 0 and (takes_any or "prefetch" in parameters):
             self._claim_options["prefetch"] = True
+        self._names_tasks = bool(tasks) and (takes_any or "tasks" in parameters)
+        self._filter = TaskFilter(tasks if self._names_tasks else ())
         self._keeper, self._reporter = environment.keeper, environment.reporter
         self._loop = asyncio.get_running_loop()
         self._variables = contextvars.copy_context()
@@ -166,7 +170,8 @@ class Fetcher:
             if size < (share // 2 if self.claims else 1):
                 return
             request_id = self._env.client.new_request_id()
-            claim = OpenClaim(request_id, size, wait_ms, self._keeper.now_ms())
+            now_ms = self._keeper.now_ms()
+            claim = OpenClaim(request_id, size, wait_ms, now_ms, self._filter.for_claim(now_ms))
             self._requested += size
             self.claims[claim] = asyncio.Task(self._run_claim(claim), loop=self._loop)
 
@@ -194,17 +199,7 @@ class Fetcher:
         env = self._env
         for _ in range(2):
             try:
-                return await env.client.claim(
-                    worker=env.worker,
-                    queue=self._queue,
-                    max_executions=claim.size,
-                    wait_ms=claim.wait_ms,
-                    lease_ms=env.lease_ms,
-                    request_id=claim.request_id,
-                    timeout_ms=env.lease_ms - env.wait_ms,
-                    tags=env.tags,
-                    **self._claim_options,
-                )
+                return await self._request(claim)
             except (NotFound, InvalidRequest, *ACCESS_ERRORS):
                 raise
             except TimeballError as error:
@@ -213,6 +208,29 @@ class Fetcher:
                 self._failures += 1
                 await asyncio.sleep(Backoff().draw_ms(self._failures - 1, env.client.rng) / 1_000)
         return None
+
+    async def _request(self, claim: OpenClaim) -> Claimed:
+        env = self._env
+        options = (
+            {**self._claim_options, "tasks": claim.tasks} if claim.tasks else self._claim_options
+        )
+        try:
+            return await env.client.claim(
+                worker=env.worker,
+                queue=self._queue,
+                max_executions=claim.size,
+                wait_ms=claim.wait_ms,
+                lease_ms=env.lease_ms,
+                request_id=claim.request_id,
+                timeout_ms=env.lease_ms - env.wait_ms,
+                tags=env.tags,
+                **options,
+            )
+        except InvalidRequest as error:
+            if not (claim.tasks and self._filter.rejected_by(error, self._keeper.now_ms())):
+                raise
+        claim.tasks = ()
+        return await self._request(claim)
 
     async def _accept(self, claim: OpenClaim, claimed: Claimed) -> None:
         """Pass the deliveries of a response to the runner."""
@@ -227,6 +245,11 @@ class Fetcher:
         for surplus in leases[claim.size :]:
             self._reporter.release(surplus)
         del leases[claim.size :]
+        if self._names_tasks and not claim.tasks:
+            foreign = [lease for lease in leases if self._filter.is_foreign(lease.delivery)]
+            for lease in foreign:
+                self._reporter.release(lease)
+                leases.remove(lease)
         if late := [lease for lease in leases if lease.deadline_ms <= now_ms]:
             lost = set(late).difference(await self._keeper.confirm(late))
             leases = [lease for lease in leases if lease not in lost]

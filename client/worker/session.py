@@ -14,11 +14,12 @@ from timeball.client.api.proxy import ClientProxy, ProxyTarget
 from timeball.client.errors import ACCESS_ERRORS
 from timeball.client.handlers.context import ExecutionContext, Signal, WorkerAccess
 from timeball.client.handlers.exits import contain_exits
-from timeball.client.messages import Instruction
+from timeball.client.messages import Instruction, ServedQueue
 from timeball.client.middleware import HandlerMiddleware
 from timeball.client.worker.fetcher import Fetcher, FetcherEnvironment
 from timeball.client.worker.heartbeats import LeaseKeeper
 from timeball.client.worker.lease import NEVER_MS, Lease
+from timeball.client.worker.registration import Registration
 from timeball.client.worker.reporter import Reporter
 from timeball.client.worker.runner import HandlerRunner, Route, RunnerEnvironment
 from timeball.client.worker.watchdog import Watchdog
@@ -40,6 +41,8 @@ class QueueOptions(NamedTuple):
     handler_name: Callable[[ExecutionContext], str]
     concurrency: int
     prefetch: int | None
+    tasks: tuple[str, ...] = ()
+    """The tasks that its claims name; none if the handler takes any job."""
 
 
 class WorkerOptions(NamedTuple):
@@ -119,8 +122,15 @@ class Session:
         self._fetchers: dict[str, Fetcher] = {}
         for queue, served in queues.items():
             runner = HandlerRunner(queue, served.route, served.concurrency, running)
-            self._fetchers[queue] = fetcher = Fetcher(queue, served.prefetch, runner, fetching)
+            self._fetchers[queue] = fetcher = Fetcher(
+                queue, served.prefetch, runner, fetching, served.tasks
+            )
             runner.on_capacity = fetcher.wake
+        described = [
+            ServedQueue(queue=queue, tasks=served.tasks, concurrency=served.concurrency)
+            for queue, served in queues.items()
+        ]
+        self._registration = Registration(client, self._name, described)
         self.task = self.loop.create_task(self._run(), name=f"worker {self._name}")
         self.task.add_done_callback(lambda _: self.ended.set())
 
@@ -175,6 +185,7 @@ class Session:
         fetchers = list(self._fetchers.values())
         services = [self.loop.create_task(self._keeper.run())]
         services += [self.loop.create_task(queue.run()) for queue in self._reporter.queues]
+        services.append(self.loop.create_task(self._registration.run()))
         for service in services:
             service.add_done_callback(self._service_ended)
         watchdog = Watchdog(
@@ -195,6 +206,7 @@ class Session:
                 fetcher.close()
                 fetcher.runner.close()
         await asyncio.wait(tasks)
+        await self._registration.sign_off()
         if self._error is not None:
             raise self._error
 

@@ -28,6 +28,7 @@ from timeball.client.times import Duration, duration_ms
 from timeball.client.worker.runner import Route
 from timeball.client.worker.session import GRACE_MS, QueueOptions, Session, WorkerOptions
 from timeball.client.worker.signals import on_stop_signal
+from timeball.client.worker.task_filter import claimable
 
 CONCURRENCY = 10
 """Handlers of one queue that run at a time, by default."""
@@ -46,7 +47,7 @@ class Worker:
             omitted, the worker creates and closes its own.
         queue: The queue that `handler` serves.
         handler: A plain or async function that takes an `ExecutionContext`.
-        tasks: Functions decorated with `@task`.
+        tasks: Functions decorated with `@task`. Jobs of other tasks are left to other workers.
         concurrency: How many handlers of a queue run at once: one number, or a number per queue
             name.
         prefetch: How many executions to claim beyond the free slots; 0 turns it off. By default it
@@ -156,7 +157,7 @@ class Worker:
     ) -> Self:
         """Add tasks and their queues, and return this worker. See `Worker` for the arguments."""
         for queue, route in TaskRoute.by_queue(tasks).items():
-            self._add(queue, route, _task_name, concurrency, prefetch)
+            self._add(queue, route, _task_name, concurrency, prefetch, claimable(route.names))
         return self
 
     def _add(
@@ -166,6 +167,7 @@ class Worker:
         handler_name: Callable[[ExecutionContext], str],
         concurrency: int | Mapping[str, int],
         prefetch: int | None,
+        tasks: tuple[str, ...] = (),
     ) -> None:
         if self._session is not None:
             raise RuntimeError("cannot add a queue after the worker has started")
@@ -176,7 +178,7 @@ class Worker:
             raise ValueError(f"concurrency must be 1 to 100000, got {slots}")
         if prefetch is not None and not 0 <= prefetch <= 100_000:
             raise ValueError(f"prefetch must be 0 to 100000, or None to adapt, got {prefetch}")
-        self._queues[queue] = QueueOptions(route, handler_name, slots, prefetch)
+        self._queues[queue] = QueueOptions(route, handler_name, slots, prefetch, tasks)
 
     @property
     def counts(self) -> Counter[str]:

@@ -16,6 +16,7 @@ from timeball.cluster.dispatch.interfaces import Commit, Instruments
 from timeball.cluster.dispatch.leases.heartbeat import Heartbeat
 from timeball.cluster.dispatch.leases.tracker import Lease
 from timeball.cluster.dispatch.scheduler import Scheduler
+from timeball.cluster.dispatch.worker_registry import WorkerRegistry
 from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.runtime.timers import LoopTimers, Timers
 from timeball.cluster.state.machine import ApplyResult, StateMachine
@@ -83,6 +84,8 @@ class Dispatcher:
                 self._scheduler.claims.dismiss(applied.workers)
             if applied.events.transitions:
                 self._instruments.observe_transitions(applied.events.transitions)
+                if applied.events.task_transitions:
+                    self._instruments.observe_tasks(applied.events.task_transitions)
 
     def claim(self, request: ClaimRequest) -> Promise[list[Lease]]:
         """Lease due executions, waiting up to `wait_ms` for the first. The result may be empty.
@@ -90,7 +93,9 @@ class Dispatcher:
         Raises NotServing or TooManyClaims. The promise may fail with NotServing or OutcomeUnknown
         (retry with the same request id). Abandoning it at any time leaves no lease behind.
         """
-        return self._serving().claims.claim(request)
+        scheduler = self._serving()
+        scheduler.workers.serves(request.worker, request.queue, request.tasks, request.wait_ms)
+        return scheduler.claims.claim(request)
 
     def release_unused(self, leases: Sequence[Lease]) -> None:
         """Release leases whose response could not be delivered."""
@@ -109,9 +114,10 @@ class Dispatcher:
         NotServing."""
         scheduler = self._serving()
         beat = scheduler.leases.heartbeat(job, nominal_ms, token, progress, buffered)
-        if buffered and beat.verdict == "extended":
-            execution = self._state.execution(job, nominal_ms)
-            if execution is not None and scheduler.claims.wants(execution):
+        execution = self._state.leased.get(token) if beat.lease_remaining_ms else None
+        if execution is not None:
+            scheduler.workers.heard(execution.latest.worker, execution.job.queue, 0)
+            if buffered and beat.verdict == "extended" and scheduler.claims.wants(execution):
                 return Heartbeat(beat.verdict, beat.lease_remaining_ms, beat.instruction, True)
         return beat
 
@@ -126,6 +132,19 @@ class Dispatcher:
     def held_back_by(self, queue: str) -> list[str]:
         """Return the settings that currently keep a queue's due executions from claims."""
         return [] if self._scheduler is None else self._scheduler.limits.reasons(queue)
+
+    def workers(self) -> WorkerRegistry:
+        """Return the workers that this leader has heard from. Raises NotServing."""
+        return self._serving().workers
+
+    def waiting_for_worker(self, queue: str) -> dict[str, int]:
+        """Count a queue's due executions by task, for the tasks that no current worker has."""
+        scheduler = self._scheduler
+        sets = None if scheduler is None else scheduler.ready.sets_of(queue)
+        if scheduler is None or sets is None:
+            return {}
+        counts = sets.by_task()
+        return {task: counts[task] for task in sorted(scheduler.workers.unserved(queue, counts))}
 
     def oldest_due_ms(self, queue: str) -> int | None:
         """Return the earliest due time among a queue's unclaimed due executions, or None."""

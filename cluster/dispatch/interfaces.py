@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Protocol
 
 from timeball.cluster.raft.interface import Proposer
-from timeball.cluster.state.model.events import Transitions
+from timeball.cluster.state.model.events import TaskTransitions, Transitions
 
 Source = Callable[[int, int], Iterable[tuple[Any, int, Proposer]]]
 
@@ -45,6 +45,9 @@ class Instruments:
 
     def observe_transitions(self, transitions: Transitions) -> None:
         """The leader applied an entry that ended attempts or executions."""
+
+    def observe_tasks(self, transitions: TaskTransitions) -> None:
+        """Like `observe_transitions`, for the jobs that have a task."""
 
     def leases_refused(self, count: int) -> None:
         """The state machine did not grant executions that were bound to a claim."""

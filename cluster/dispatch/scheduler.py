@@ -25,6 +25,7 @@ from timeball.cluster.dispatch.leases.tracker import HELD, LeaseTracker
 from timeball.cluster.dispatch.recurring.catchup import is_undecided
 from timeball.cluster.dispatch.recurring.planner import Planner
 from timeball.cluster.dispatch.unclaimed_expiry import Expirer
+from timeball.cluster.dispatch.worker_registry import WorkerRegistry
 from timeball.cluster.runtime.timers import Handle, Timers
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.overlap import waits
@@ -81,6 +82,7 @@ class Scheduler(SchedulerHooks):
         self._wakeup: Handle | None = None
         self._wake_at_ms = 0
         self._closed = False
+        self.workers = WorkerRegistry(timers.monotonic_ms)
         self.ready = ReadyWork(settings.partitions)
         self.leases = LeaseTracker(state, commit, timers, settings, instruments)
         self.limits = QueueLimits(

@@ -25,13 +25,14 @@ from timeball.cluster.monitoring.histogram import BatchHistogram
 from timeball.cluster.monitoring.loop_lag import LoopLagMonitor
 from timeball.cluster.monitoring.queue_activity import QueueActivity
 from timeball.cluster.monitoring.queue_metrics import QueueMetrics
+from timeball.cluster.monitoring.task_activity import TaskActivity
 from timeball.cluster.raft.errors import NotCaughtUp, NotConfirmed, TooManyReads
 from timeball.cluster.raft.group_commit import GroupCommit
 from timeball.cluster.raft.guarded_clock import GuardedClock
 from timeball.cluster.raft.interface import Member
 from timeball.cluster.schedule.zones import data_version
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.model.events import Transitions
+from timeball.cluster.state.model.events import TaskTransitions, Transitions
 
 _log = logging.getLogger(__name__)
 
@@ -168,6 +169,7 @@ class Metrics:
         await queues.read()
         self._activity.assign_labels(node.group.state.queues, node.group.state.queue_names)
         activity = await self._activity.render()
+        activity += await self.dispatch.tasks.render(node.group.state.queues)
         return generate_latest(self.registry) + generate_latest(queues) + activity
 
     def clock_stepped(self, step_ms: int) -> None:
@@ -181,6 +183,7 @@ class DispatchInstruments(Instruments):
 
     def __init__(self, registry: CollectorRegistry, activity: QueueActivity) -> None:
         self._activity = activity
+        self.tasks = TaskActivity()
         self._fire_lag = BatchHistogram(
             "timeball_fire_lag_seconds",
             "Time from an execution's due time until the claim response with its lease, in seconds",
@@ -233,6 +236,10 @@ class DispatchInstruments(Instruments):
     def observe_transitions(self, transitions: Transitions) -> None:
         """Record the outcomes and durations of one log entry."""
         self._activity.observe_transitions(transitions)
+
+    def observe_tasks(self, transitions: TaskTransitions) -> None:
+        """Record the outcomes and durations of one log entry by task."""
+        self.tasks.observe(transitions)
 
     def leases_refused(self, count: int) -> None:
         """Count leases that the log rejected because the execution had changed."""

@@ -29,13 +29,14 @@ _FINAL_STATES = (
     ExecutionState.CANCELLED,
     ExecutionState.SKIPPED,
 )
-_REPORTED = frozenset({EventKind.SUCCEEDED, EventKind.FAILED})
+REPORTED = frozenset({EventKind.SUCCEEDED, EventKind.FAILED})
 """Only these have a duration: that of an expired or released attempt is not the handler's."""
 
-_ATTEMPTS = "timeball_queue_attempts_total"
-_EXECUTIONS = "timeball_queue_executions_total"
-_DURATION = "timeball_queue_attempt_duration_seconds"
-_LAG = "timeball_queue_fire_lag_seconds"
+_PREFIX = "timeball_queue"
+_ATTEMPTS = "attempts_total"
+_EXECUTIONS = "executions_total"
+_DURATION = "attempt_duration_seconds"
+_LAG = "fire_lag_seconds"
 _FAMILIES = {
     _ATTEMPTS: ("counter", "Attempts that ended, by outcome"),
     _EXECUTIONS: ("counter", "Executions that reached a final state, by outcome"),
@@ -44,18 +45,25 @@ _FAMILIES = {
 }
 
 
-class _Series:
-    """The series of one value of the `queue` label."""
+def label(name: str, value: str) -> str:
+    """Render one label in the Prometheus text format."""
+    escaped = value.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")
+    return f'{name}="{escaped}"'
 
-    def __init__(self, queue: str) -> None:
-        escaped = queue.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")
-        self._label = f'queue="{escaped}"'
+
+class Series:
+    """The series that have one set of labels, in the families whose names start with `prefix`."""
+
+    def __init__(self, prefix: str, labels: str) -> None:
+        self._prefix = prefix
+        self._label = labels
         self.transitions: Counter[tuple[int, int]] = Counter()
         """By event kind and resulting state."""
-        self.duration = BatchHistogram(_DURATION, "", DURATION_BUCKETS_S)
-        self.lag = BatchHistogram(_LAG, "", LAG_BUCKETS_S)
+        self.duration = BatchHistogram(f"{prefix}_{_DURATION}", "", DURATION_BUCKETS_S)
+        self.lag = BatchHistogram(f"{prefix}_{_LAG}", "", LAG_BUCKETS_S)
 
     def lines(self, family: str) -> Iterator[str]:
+        """Render the samples of a family, which is given without its prefix."""
         if family in (_DURATION, _LAG):
             yield from (self.duration if family == _DURATION else self.lag).lines(self._label)
             return
@@ -63,16 +71,17 @@ class _Series:
         for (kind, state), count in self.transitions.items():
             if kind != EventKind.WITHDRAWN:  # planned, and then replaced by a pause or an update
                 counts[kind if family == _ATTEMPTS else state] += count
+        name = f"{self._prefix}_{family}"
         for outcome in _ATTEMPT_OUTCOMES if family == _ATTEMPTS else _FINAL_STATES:
-            yield f'{family}{{outcome="{outcome.name.lower()}",{self._label}}} {counts[outcome]}\n'
+            yield f'{name}{{outcome="{outcome.name.lower()}",{self._label}}} {counts[outcome]}\n'
 
 
 class QueueActivity:
     """Records what happens in each queue. Its cost is per log entry and per claim."""
 
     def __init__(self) -> None:
-        self._labelled: dict[str, _Series] = {}
-        self._other = _Series(OTHER_QUEUES)
+        self._labelled: dict[str, Series] = {}
+        self._other = Series(_PREFIX, label("queue", OTHER_QUEUES))
         self._overflowed = False
 
     def observe_transitions(self, transitions: Transitions) -> None:
@@ -80,7 +89,7 @@ class QueueActivity:
         for (queue, kind, state), durations_ms in transitions.items():
             series = self._labelled.get(queue) or self._admit(queue)
             series.transitions[kind, state] += len(durations_ms)
-            if kind in _REPORTED:
+            if kind in REPORTED:
                 series.duration.observe_all_ms(durations_ms)
 
     def observe_lag(self, queue: str, lag_ms: int, count: int) -> None:
@@ -105,15 +114,16 @@ class QueueActivity:
         series = [*self._labelled.values(), *([self._other] if self._overflowed else [])]
         lines: list[str] = []
         for family, (kind, text) in _FAMILIES.items():
-            lines.append(f"# HELP {family} {text} (counted by the leader; sum over nodes)\n")
-            lines.append(f"# TYPE {family} {kind}\n")
+            name = f"{_PREFIX}_{family}"
+            lines.append(f"# HELP {name} {text} (counted by the leader; sum over nodes)\n")
+            lines.append(f"# TYPE {name} {kind}\n")
             lines += [line for each in series for line in each.lines(family)]
             await asyncio.sleep(0)
         return "".join(lines).encode()
 
-    def _admit(self, queue: str) -> _Series:
+    def _admit(self, queue: str) -> Series:
         if len(self._labelled) >= LABELLED_QUEUES:
             self._overflowed = True
             return self._other
-        series = self._labelled[queue] = _Series(queue)
+        series = self._labelled[queue] = Series(_PREFIX, label("queue", queue))
         return series

@@ -32,6 +32,7 @@ _REPLICATED: Final = {
 }
 _LEADER_ONLY: Final = {
     "ready_executions": "Due executions waiting for a worker (leader only)",
+    "unserved_executions": "Due executions of tasks that no current worker has (leader only)",
     "waiting_claims": "Long-polling claims waiting for work (leader only)",
 }
 
@@ -57,7 +58,7 @@ class QueueMetrics(Collector):
             counts = self._state.queues.get(name)
             if counts is not None:
                 self._read_queue(counts, name if place < LABELLED_QUEUES else OTHER_QUEUES)
-                await self._spend(1 + len(counts.requirements))
+                await self._spend(1 + len(counts.requirements) + len(counts.tasks))
         for name in list(self._state.configured_names):
             configured = self._state.configured.get(name)
             if configured is not None:
@@ -84,6 +85,8 @@ class QueueMetrics(Collector):
         if self._dispatcher is not None:
             depths["ready_executions"][label] += self._dispatcher.ready_depth(name)
             depths["waiting_claims"][label] += self._dispatcher.waiting_claims(name)
+            unserved = self._dispatcher.waiting_for_worker(name) if counts.tasks else {}
+            depths["unserved_executions"][label] += sum(unserved.values())
             due_ms = self._dispatcher.oldest_due_ms(name)
             if due_ms is not None:
                 self._oldest_ms[label] = min(due_ms, self._oldest_ms.get(label, due_ms))

@@ -200,6 +200,10 @@ def _rate(limit: RateLimit | None) -> str | None:
     return f"{limit.executions}/{format_duration(limit.per_ms)}, burst {limit.burst}"
 
 
+def _unserved(view: QueueDetails) -> list[str]:
+    return [f"task {task} ({count})" for task, count in (view.waiting_for_worker or {}).items()]
+
+
 def _format_details(view: QueueDetails) -> str:
     return output.key_values(
         [
@@ -215,6 +219,7 @@ def _format_details(view: QueueDetails) -> str:
             ("dead", view.dead),
             ("waiting claims", view.waiting_claims),
             ("held back by", ", ".join(view.held_back_by or ()) or None),
+            ("waiting for a worker", _unserved(view)),
         ]
     )
 

@@ -1,4 +1,4 @@
-"""`timeball workers`: quiet, resume or terminate running workers remotely."""
+"""`timeball workers`: list, quiet, resume or terminate running workers remotely."""
 
 from __future__ import annotations
 
@@ -7,13 +7,47 @@ from typing import Any
 import click
 
 from timeball.client.cli import output
+from timeball.client.cli.commands.executions import executions_table
 from timeball.client.cli.context import CliContext, consistency_options, with_client
-from timeball.client.messages import WorkerDetails
+from timeball.client.logs import printable
+from timeball.client.messages import WorkerDetails, WorkerView
 
 
 @click.group()
 def workers() -> None:
-    """Quiet, resume or terminate running workers by name."""
+    """List workers, and quiet, resume or terminate them by name."""
+
+
+_limit_option = click.option(
+    "--limit",
+    type=click.IntRange(1, 100_000),
+    default=1_000,
+    show_default=True,
+    help="Maximum number of rows.",
+)
+
+
+@workers.command("list")
+@click.option("--queue", help="Only workers of this queue.")
+@_limit_option
+@with_client
+def list_workers(cli: CliContext, queue: str | None, limit: int) -> None:
+    """List the workers that were active in the last 30 seconds or hold a lease."""
+    views = cli.collect(lambda client, size: client.workers(queue=queue, page_size=size), limit)
+    cli.show(views, lambda: _table(views))
+
+
+@workers.command()
+@click.argument("name")
+@_limit_option
+@consistency_options
+@with_client
+def running(cli: CliContext, /, name: str, limit: int, **read_options: Any) -> None:
+    """List the executions that worker NAME holds."""
+    views = cli.collect(
+        lambda client, size: client.worker_executions(name, page_size=size, **read_options), limit
+    )
+    cli.show(views, lambda: executions_table(views))
 
 
 @workers.command()
@@ -31,8 +65,7 @@ def show(cli: CliContext, /, name: str, **read_options: Any) -> None:
 @with_client
 def quiet(cli: CliContext, name: str) -> None:
     """Make worker NAME stop claiming jobs. It finishes its current jobs and keeps running."""
-    response = cli.call(lambda client: client.quiet_worker(name))
-    cli.show(response, lambda: _format_details(response))
+    _show_instructed(cli, cli.call(lambda client: client.quiet_worker(name)))
 
 
 @workers.command()
@@ -40,8 +73,7 @@ def quiet(cli: CliContext, name: str) -> None:
 @with_client
 def terminate(cli: CliContext, name: str) -> None:
     """Make worker NAME finish its current jobs and exit, as on SIGTERM."""
-    response = cli.call(lambda client: client.terminate_worker(name))
-    cli.show(response, lambda: _format_details(response))
+    _show_instructed(cli, cli.call(lambda client: client.terminate_worker(name)))
 
 
 @workers.command()
@@ -49,8 +81,32 @@ def terminate(cli: CliContext, name: str) -> None:
 @with_client
 def resume(cli: CliContext, name: str) -> None:
     """Clear the instruction for worker NAME, so that a quiet worker claims jobs again."""
-    response = cli.call(lambda client: client.resume_worker(name))
+    _show_instructed(cli, cli.call(lambda client: client.resume_worker(name)))
+
+
+def _show_instructed(cli: CliContext, response: WorkerDetails) -> None:
+    for warning in response.warnings:
+        click.echo(f"Warning: {printable(warning)}", err=True)
     cli.show(response, lambda: _format_details(response))
+
+
+def _table(views: list[WorkerView]) -> str:
+    return output.table(
+        ["worker", "host", "version", "queues", "tasks", "running", "last seen", "state"],
+        [
+            (
+                view.name,
+                view.host,
+                view.version,
+                view.queues,
+                view.tasks,
+                f"{view.running}/{view.concurrency}" if view.concurrency else view.running,
+                view.last_seen_at,
+                view.instruction or "active",
+            )
+            for view in views
+        ],
+    )
 
 
 def _format_details(view: WorkerDetails) -> str:

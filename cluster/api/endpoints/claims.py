@@ -17,6 +17,7 @@ from timeball.cluster.api.endpoints.reports import render_report, report_all
 from timeball.cluster.api.endpoints.workers import instruction_of
 from timeball.cluster.api.handler import Deferred, HandlerResult, parse_request_id
 from timeball.cluster.api.parameters import REQUEST_ID_HEADER
+from timeball.cluster.api.parsing.tasks import task_set
 from timeball.cluster.api.prefer import prefers_prefetch
 from timeball.cluster.api.problems import cluster_full
 from timeball.cluster.api.services import PARTLY_APPLIED, Services
@@ -100,6 +101,7 @@ def claim_executions(call: Call) -> Deferred:
     call.require_access(body.queue)
     call.services.require_queue(body.queue)
     request_id = parse_request_id(request, body.request_id) or uuid.uuid4().hex
+    tasks = body.tasks
     claim = ClaimRequest(
         queue=body.queue,
         worker=body.worker,
@@ -109,6 +111,7 @@ def claim_executions(call: Call) -> Deferred:
         lease_ms=body.lease_ms,
         offered=frozenset(body.tags) if body.tags else NOTHING,
         prefetch=prefers_prefetch(request),
+        tasks=task_set(tasks) if isinstance(tasks, tuple) and tasks else None,
     )
     try:
         return _PendingClaim(call, claim, request_id)

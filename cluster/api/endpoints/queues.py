@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from itertools import islice
 from typing import Any, cast
 
 import msgspec
@@ -51,6 +52,7 @@ _TOO_MANY = (
     "the limit of queues with custom settings is reached: reset some of them to the defaults"
     " with an empty PUT"
 )
+_TASKS_SHOWN = 100
 _NO_RATE = RateLimit(0, 0, 0)
 """In a change, removes the rate limit."""
 _CONFIGURES: dict[str, Any] = {
@@ -233,6 +235,7 @@ def _view(
     counts = services.state.queues.get(name) or QueueCounts(name)
     serving = services.serving()
     held_back_by = cast("list[messages.HeldBackBy]", dispatcher.held_back_by(name))
+    waiting = dispatcher.waiting_for_worker(name).items()
     rate = settings.rate_limit
     return messages.QueueDetails(
         name=name,
@@ -248,6 +251,7 @@ def _view(
         oldest_due_ms=dispatcher.oldest_due_ms(name) if serving else None,
         waiting_claims=dispatcher.waiting_claims(name) if serving else None,
         held_back_by=held_back_by if serving else None,
+        waiting_for_worker=dict(islice(waiting, _TASKS_SHOWN)) if serving else None,
         applied_index=services.applied_index,
     )
 

@@ -1,4 +1,4 @@
-"""Endpoints that instruct a worker to stop claiming or to exit, and show its instruction."""
+"""Endpoints that register and list workers, and instruct one to stop claiming or to exit."""
 
 from __future__ import annotations
 
@@ -13,11 +13,18 @@ from timeball.client.messages.validation import explain
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.timestamps import render_timestamp
+from timeball.cluster.api.endpoints.executions import limit_page_by_size, render_page
 from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.idempotency import Write
+from timeball.cluster.api.pagination import count_fitting, encode_cursor, parse_cursor, parse_limit
+from timeball.cluster.api.parameters import CURSOR, LIMIT, QUEUE
+from timeball.cluster.api.parsing.tasks import task_set
 from timeball.cluster.api.problems import cluster_full
+from timeball.cluster.api.query import parse_queue_filter
 from timeball.cluster.api.services import Services
-from timeball.cluster.api.spec import LIMIT_REACHED, Endpoints, Reply
+from timeball.cluster.api.spec import LIMIT_REACHED, NOT_FOUND, Endpoints, Parameter, Reply
+from timeball.cluster.api.views.workers import leases_by_worker, worker_view
+from timeball.cluster.dispatch.worker_registry import LISTED_MS, Presence
 from timeball.cluster.http.messages import Request
 from timeball.cluster.state.schema.operations import QUIET, TERMINATE, InstructWorker
 from timeball.cluster.state.schema.results import ChangeStatus
@@ -29,6 +36,125 @@ _TOO_MANY = (
     " (an instruction expires after a day)"
 )
 _NO_INSTRUCTION = ("", 0)
+_HELD = "held"
+"""The name of the list of a worker's executions in cursors."""
+
+
+@endpoints.declare(
+    "GET",
+    "/v1/workers",
+    id="listWorkers",
+    summary="List workers by name",
+    permission=permissions.READ,
+    kind="leader",
+    parameters=(
+        QUEUE,
+        Parameter("name", messages.WorkerName, "Only the worker with this name."),
+        LIMIT,
+        Parameter("cursor", messages.WorkerName, CURSOR.description),
+    ),
+    replies={200: Reply(messages.WorkerList, "One page of workers.")},
+)
+async def list_workers(call: Call) -> HandlerResult:
+    """A worker is listed if the leader has heard from it recently, or if it holds a lease."""
+    services, query = call.services, call.query
+    limit, queue = parse_limit(query), parse_queue_filter(query)
+    only, after = _parse_query_name(call, "name"), _parse_query_name(call, "cursor")
+    call.require_access(queue)
+    leases = await leases_by_worker(call)
+    registry = services.dispatcher.workers()
+    views: list[messages.WorkerView] = []
+    cursor = None
+    for name in [only] if only else sorted({*registry.names(), *leases}):
+        if name <= after:
+            continue
+        await services.time_slice.begin()
+        entries, held = _entries(call, name), leases.get(name, [])
+        if entries or held:
+            view = worker_view(services, name, entries, held, registry.monotonic_ms())
+            if queue is None or queue in view.queues:
+                if len(views) == limit:
+                    cursor = views[-1].name
+                    break
+                views.append(view)
+    fitting = count_fitting(sum(map(len, (*one.tasks, *one.queues))) for one in views)
+    if fitting < len(views):
+        cursor = views[fitting - 1].name
+    return HandlerResult(messages.WorkerList(views[:fitting], cursor))
+
+
+@endpoints.declare(
+    "GET",
+    "/v1/workers/{worker}/executions",
+    id="listWorkerExecutions",
+    summary="List the executions that a worker holds, in the order of their claims",
+    permission=permissions.READ,
+    kind="read",
+    parameters=(LIMIT, CURSOR),
+    replies={200: Reply(messages.ExecutionList, "One page of executions. Any name is accepted.")},
+)
+async def list_worker_executions(call: Call) -> HandlerResult:
+    name, limit = _parse_name(call.request), parse_limit(call.query)
+    (after,) = parse_cursor(call.query, _HELD, 1) or (0,)
+    await call.wait_until_fresh()
+    held = [
+        execution
+        for execution, attempt in (await leases_by_worker(call)).get(name, [])
+        if attempt.token > after and not attempt.finished_ms
+    ]
+    page = limit_page_by_size(held[:limit])
+    cursor = encode_cursor(_HELD, (page[-1].token,)) if len(page) < len(held) else None
+    return render_page(call, page, cursor)
+
+
+@endpoints.declare(
+    "PUT",
+    "/v1/workers/{worker}",
+    id="describeWorker",
+    summary="Describe a worker for the list of workers",
+    permission=permissions.WORK,
+    kind="leader",
+    body=messages.WorkerDescription,
+    replies={200: Reply(messages.WorkerRegistered, "The worker is listed.")},
+    problems=(NOT_FOUND,),
+)
+async def describe_worker(call: Call) -> HandlerResult:
+    """Optional: claims alone list a worker, but without its host, version and concurrency."""
+    body: messages.WorkerDescription = call.body()
+    name = _parse_name(call.request)
+    for place, served in enumerate(body.queues):
+        call.require_access(served.queue)
+        call.services.require_queue(served.queue, f"queues[{place}].")
+    registry = call.services.dispatcher.workers()
+    for served in body.queues:
+        tasks = task_set(served.tasks) if served.tasks else None
+        entry = registry.serves(name, served.queue, tasks, 0)
+        entry.host, entry.version = body.host, body.version
+        entry.concurrency = served.concurrency or 0
+    return HandlerResult(messages.WorkerRegistered(LISTED_MS))
+
+
+@endpoints.declare(
+    "DELETE",
+    "/v1/workers/{worker}",
+    id="removeWorker",
+    summary="Remove a worker that has stopped from the list of workers",
+    permission=permissions.WORK,
+    kind="leader",
+    replies={200: Reply(messages.WorkerRemoved, "Its leases and its instruction are unchanged.")},
+)
+async def remove_worker(call: Call) -> HandlerResult:
+    entries = _entries(call, _parse_name(call.request))
+    for entry in entries:
+        call.services.dispatcher.workers().remove(entry)
+    return HandlerResult(messages.WorkerRemoved(bool(entries)))
+
+
+def _entries(call: Call, name: str) -> list[Presence]:
+    """Return a worker's entries in the queues that the caller may use."""
+    visible = call.visible
+    entries = call.services.dispatcher.workers().of_worker(name)
+    return [one for one in entries if visible is None or visible(one.queue)]
 
 
 @endpoints.declare(
@@ -43,7 +169,7 @@ _NO_INSTRUCTION = ("", 0)
 async def get_worker(call: Call) -> HandlerResult:
     name = _parse_name(call.request)
     await call.wait_until_fresh()
-    return _render_worker(call.services, name)
+    return _render_worker(call.services, name, [])
 
 
 def _declare_instruction(verb: str, instruction: str, summary: str, outcome: str) -> None:
@@ -63,11 +189,20 @@ def _declare_instruction(verb: str, instruction: str, summary: str, outcome: str
     async def instruct(call: Call) -> HandlerResult:
         call.body()  # it has no fields; this rejects any that are sent
         name = _parse_name(call.request)
+        warnings = await _warn_if_unknown(call, name, instruction)
         status = await Write(call, ChangeStatus).propose(InstructWorker(name, instruction))
         if status is ChangeStatus.FULL:
             raise cluster_full(_TOO_MANY)
         assert status is not ChangeStatus.INVALID, "the state accepts every name that the API does"
-        return _render_worker(call.services, name)
+        return _render_worker(call.services, name, warnings)
+
+
+async def _warn_if_unknown(call: Call, name: str, instruction: str) -> list[str]:
+    clears = not instruction and name in call.services.state.instructions
+    if clears or _entries(call, name) or name in await leases_by_worker(call):
+        return []
+    effect = "; the instruction applies if one starts within a day" if instruction else ""
+    return [f"no current worker is named {name!r}{effect}. See `timeball workers list`"]
 
 
 _STOPPED = "The worker gets no more executions."
@@ -84,7 +219,7 @@ def instruction_of(
     return cast("messages.Instruction | None", instruction or None)
 
 
-def _render_worker(services: Services, name: str) -> HandlerResult:
+def _render_worker(services: Services, name: str, warnings: list[str]) -> HandlerResult:
     instruction, since_ms = services.state.instructions.get(name, _NO_INSTRUCTION)
     return HandlerResult(
         messages.WorkerDetails(
@@ -92,13 +227,22 @@ def _render_worker(services: Services, name: str) -> HandlerResult:
             instruction=cast("messages.Instruction | None", instruction or None),
             instructed_at=render_timestamp(since_ms) if instruction else None,
             applied_index=services.applied_index,
+            warnings=warnings,
         )
     )
 
 
 def _parse_name(request: Request) -> str:
+    return _checked_name(request.parameters["worker"], "worker")
+
+
+def _parse_query_name(call: Call, field: str) -> str:
+    return _checked_name(call.query[field], field) if field in call.query else ""
+
+
+def _checked_name(text: str, field: str) -> str:
     try:
-        return msgspec.convert(request.parameters["worker"], messages.WorkerName)
+        return msgspec.convert(text, messages.WorkerName)
     except msgspec.ValidationError as error:
-        _, detail = explain(error, messages.WorkerName, request.parameters["worker"])
-        raise InvalidRequest.at("worker", detail) from error
+        _, detail = explain(error, messages.WorkerName, text)
+        raise InvalidRequest.at(field, detail) from error

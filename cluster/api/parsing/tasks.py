@@ -93,3 +93,9 @@ def with_task(options: Options | None, task: str) -> Options:
 @functools.lru_cache(maxsize=1024)
 def _only_task(task: str) -> Options:
     return Options(task=task)
+
+
+@functools.lru_cache(maxsize=128)
+def task_set(names: tuple[str, ...]) -> frozenset[str]:
+    """Return a worker's tasks as a set, which its claims and similar workers share."""
+    return frozenset(names)

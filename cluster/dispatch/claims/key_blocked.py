@@ -1,9 +1,9 @@
 """Due executions that are blocked because their concurrency key is at its limit.
 
 They are moved out of the ready queue so that they do not delay executions with other keys. When a
-key has capacity, that many return: higher priority first, then by due time. Each set of required
-tags gets the full capacity, because a worker for one set may never arrive. Operations are
-logarithmic in the size of a lane.
+key has capacity, that many return: higher priority first, then by due time. Each task and set of
+required tags gets the full capacity, because a worker for one of them may never arrive. Operations
+are logarithmic in the size of a lane.
 """
 
 from __future__ import annotations
@@ -16,8 +16,10 @@ from timeball.cluster.state.model.records import Execution, definition_of
 
 _Place: TypeAlias = tuple[int, int, int, Execution]
 """Due time, sequence, entry number and execution. The first three give the order."""
-_Kind: TypeAlias = tuple[str, str, tuple[str, ...]]
-"""A queue name, a concurrency key and the required worker tags."""
+_Needs: TypeAlias = tuple[str, tuple[str, ...]]
+"""A task and the required worker tags."""
+_Kind: TypeAlias = tuple[str, str, _Needs]
+"""A queue name, a concurrency key, and what a worker needs."""
 _STALE_ALLOWED: Final = 64
 
 
@@ -74,7 +76,7 @@ class KeyBlockedSet:
     """The blocked executions of all queues."""
 
     def __init__(self) -> None:
-        self._lanes: dict[str, dict[str, dict[tuple[str, ...], _Lane]]] = {}
+        self._lanes: dict[str, dict[str, dict[_Needs, _Lane]]] = {}
         """Lanes, keyed by the three parts of `_Kind`."""
         self._places: dict[Execution, tuple[_Lane, _Place]] = {}
         self._back: dict[Execution, _Lane] = {}
@@ -91,11 +93,12 @@ class KeyBlockedSet:
     def put(self, execution: Execution) -> None:
         """Block an execution that was taken out of the ready queue."""
         job = execution.job
-        queue, key, requires = job.queue, job.options.concurrency_key, job.options.requires
+        queue, key = job.queue, job.options.concurrency_key
+        needs = (job.options.task, job.options.requires)
         lanes = self._lanes.setdefault(queue, {}).setdefault(key, {})
-        lane = lanes.get(requires)
+        lane = lanes.get(needs)
         if lane is None:
-            lane = lanes[requires] = _Lane((queue, key, requires))
+            lane = lanes[needs] = _Lane((queue, key, needs))
         self._number += 1
         place = (execution.due_ms, execution.sequence, self._number, execution)
         self._places[execution] = lane, place
@@ -192,9 +195,9 @@ class KeyBlockedSet:
         """Delete a lane that is no longer in use."""
         if lane.waiting or lane.back:
             return
-        queue, key, requires = lane.kind
+        queue, key, needs = lane.kind
         keys = self._lanes[queue]
-        del keys[key][requires]
+        del keys[key][needs]
         if not keys[key]:
             del keys[key]
             if not keys:

@@ -23,7 +23,7 @@ from typing import Final
 from timeball.cluster.dispatch.claims.queue_limits import QueueLimiter, QueueLimits
 from timeball.cluster.dispatch.claims.ready import ReadyWork
 from timeball.cluster.dispatch.claims.waiter_queue import WaiterQueue
-from timeball.cluster.dispatch.claims.waiters import Waiter
+from timeball.cluster.dispatch.claims.waiters import ClaimRequest, Waiter
 from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.dispatch.hooks import SchedulerHooks
 from timeball.cluster.dispatch.interfaces import Commit
@@ -74,7 +74,8 @@ def assign_to_claims(
     """Divide the executions that are due by `until_ms` among claims.
 
     Executions within `span_ms` go to one claim. A span that extends beyond `until_ms` is left for a
-    later entry. Assignment stops before the first due time that the claims cannot take completely.
+    later entry. Assignment stops before the first due time that the claims cannot take completely,
+    or at which a claim would get a task that it does not have.
     """
     given: list[tuple[Waiter, list[Execution]]] = []
     at = 0
@@ -86,6 +87,13 @@ def assign_to_claims(
         taken = [one for one in executions[at : at + most] if one.due_ms <= last_ms]
         if last_ms > until_ms and len(taken) < most:
             return given
+        request = waiter.request
+        if request.tasks is not None:
+            known = _known_prefix(request, taken)
+            if known < len(taken):
+                at += known
+                given.append((waiter, taken[:known]))
+                break
         at += len(taken)
         given.append((waiter, taken))
     if at < len(executions):
@@ -96,6 +104,14 @@ def assign_to_claims(
             if (before := [one for one in taken if one.due_ms < full_ms])
         ]
     return given
+
+
+def _known_prefix(request: ClaimRequest, executions: list[Execution]) -> int:
+    """Count the executions before the first whose task a claim does not have."""
+    for place, execution in enumerate(executions):
+        if not request.has_task(execution.job.options.task):
+            return place
+    return len(executions)
 
 
 class _DueGroup:
@@ -284,7 +300,7 @@ class LeaseAhead:
         leases = waiter.early
         if not leases or leases[0].execution.due_ms <= self._scheduler.now_ms():
             return None
-        if self._ready.has(queue, waiter.request.offered):
+        if self._ready.has(queue, waiter.request.offered, waiter.request.tasks):
             self.lone.keep_last(queue, self._timers.monotonic_ms())
             for lease in leases:
                 self._leases.release_undelivered(lease.execution, lease.token)

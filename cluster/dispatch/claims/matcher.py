@@ -36,7 +36,7 @@ from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.runtime.timers import Timers
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Execution
-from timeball.cluster.state.schema.feature_levels import SECOND_LEVEL
+from timeball.cluster.state.schema.feature_levels import FOURTH_LEVEL, SECOND_LEVEL
 from timeball.cluster.state.schema.operations import Claim
 
 _LOOKUPS_PER_ENTRY: Final = 50_000
@@ -150,7 +150,8 @@ class ClaimMatcher:
     def wants(self, execution: Execution) -> bool:
         """Whether another worker has a waiting claim that could take this leased execution."""
         job = execution.job
-        return self._waiters.wants(job.queue, job.options.requires, execution.latest.worker)
+        options, holder = job.options, execution.latest.worker
+        return self._waiters.wants(job.queue, options.requires, holder, options.task)
 
     def claim(self, request: ClaimRequest) -> Promise[list[Lease]]:
         """Wait for executions; see `Dispatcher.claim`."""
@@ -167,10 +168,10 @@ class ClaimMatcher:
                     " later, or poll with fewer claims and a higher max_executions"
                 )
             offers = self._waiters.offers(request.queue)
-            if request.offered not in offers and len(offers) >= self._settings.max_offers:
+            if request.offer not in offers and len(offers) >= self._settings.max_offers:
                 raise TooManyClaims(
                     f"claims on queue {request.queue!r} offer {len(offers)} different sets of"
-                    " tags, which is the limit; offer only tags that jobs require, or"
+                    " tags and tasks, which is the limit; offer only tags that jobs require, or"
                     " spread the workers over several queues"
                 )
         deadline_ms = self._timers.monotonic_ms() + (
@@ -233,7 +234,7 @@ class ClaimMatcher:
 
     def _has_work(self, request: ClaimRequest) -> bool:
         """Return whether an execution is available for a claim now."""
-        if not self._ready.has(request.queue, request.offered):
+        if not self._ready.has(request.queue, request.offered, request.tasks):
             return False
         limiter = self._limits.limiter(request.queue)
         return limiter is None or limiter.room(self._scheduler.now_ms()) > 0
@@ -257,7 +258,8 @@ class ClaimMatcher:
                 del self._matched[queue]
                 continue
             request = waiter.request
-            most = min(request.max_executions, sets.count(request.offered))
+            offered, tasks = request.offered, request.tasks
+            most = min(request.max_executions, sets.count(offered, tasks))
             most = min(most, allowed)
             lookups += sets.searched
             sets.searched = 0
@@ -266,10 +268,10 @@ class ClaimMatcher:
                 self._timers.call_soon(self._commit.wake)
                 break
             if limiter is None:
-                taken = self._ready.take(queue, min(most, left), request.offered)
+                taken = self._ready.take(queue, min(most, left), offered, tasks)
                 left -= len(taken)
             else:
-                taken, looked = self._limits.take(limiter, min(most, left), left, request.offered)
+                taken, looked = self._limits.take(limiter, min(most, left), left, offered, tasks)
                 left -= looked
                 if not taken:
                     continue
@@ -302,8 +304,15 @@ class ClaimMatcher:
             [(execution.job.id, execution.nominal_ms) for execution in taken],
             tuple(sorted(request.offered)) if request.offered else (),
             request.prefetch and self._state.level >= SECOND_LEVEL,
+            None if request.tasks is None else self._tasks_of(taken),
         )
         return operation, len(taken), _BoundClaim(self, waiter, taken, limiter)
+
+    def _tasks_of(self, taken: list[Execution]) -> tuple[str, ...] | None:
+        """Return the tasks for the log: the state refuses a job whose task changes meanwhile."""
+        if self._state.level < FOURTH_LEVEL:
+            return None
+        return tuple(sorted({execution.job.options.task for execution in taken}))
 
     def let_go(self, taken: list[Execution], limiter: QueueLimiter | None) -> None:
         """Stop counting executions as bound: their claim has its result."""
@@ -422,7 +431,7 @@ class ClaimMatcher:
         queue = waiter.request.queue
         self.ahead.lone.forget(waiter)
         self._waiters.join(waiter, first=first)
-        if self._ready.has(queue, waiter.request.offered):
+        if self._ready.has(queue, waiter.request.offered, waiter.request.tasks):
             self._match(queue)
         elif self.ahead.may_bind_lone(queue):
             self._scheduler.retry_lease_ahead()

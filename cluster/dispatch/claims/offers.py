@@ -6,6 +6,9 @@ looks only at claims that can have work. A claim that can take a ready set of re
 - either joined the line after the set got work: it is then still `_unchecked`;
 - or was in line by then: the set is then in `_heap`, under the place of the first claim that
   satisfies it, and moves on to the next such claim when that one leaves.
+
+A claim satisfies a set only if it also has the task of one of its executions. So a set is matched
+again whenever it gets work of another task.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ from typing import TypeAlias
 
 from timeball.cluster.dispatch.claims.waiters import Waiter
 from timeball.cluster.state.model.records import Execution
-from timeball.wheel import ReadySets
+from timeball.wheel import NOTHING, ReadySets
 
 _Tags: TypeAlias = tuple[str, ...]
 _Line: TypeAlias = "OrderedDict[Waiter, None]"
@@ -63,7 +66,7 @@ class OfferIndex:
 
     def first(self, ready: ReadySets[Execution]) -> Waiter | None:
         """Return the first claim that can take work. The line must not be empty."""
-        if ready.holds(()):
+        if ready.holds((), NOTHING):  # work that any claim can take
             return next(iter(self.line))
         for requires in ready.take_arrivals():
             self._match(requires, ready)
@@ -72,7 +75,7 @@ class OfferIndex:
             waiter = next(iter(self._unchecked))
             if matched is not None and matched.place <= waiter.place:
                 break
-            if ready.has(waiter.request.offered):
+            if ready.has(waiter.request.offered, waiter.request.tasks):
                 return waiter
             del self._unchecked[waiter]
         return matched
@@ -84,12 +87,13 @@ class OfferIndex:
             if match is None or match[0] != place:
                 heappop(self._heap)
                 continue
-            waiter, has_work = match[1], ready.holds(requires)
+            waiter = match[1]
+            has_work = ready.holds(requires, waiter.request.tasks)
             if has_work and waiter.in_line and waiter.place == place:
                 return waiter
             heappop(self._heap)
             del self._matches[requires]
-            if has_work:
+            if ready.holds(requires):
                 self._match(requires, ready)
         return None
 
@@ -97,7 +101,8 @@ class OfferIndex:
         """Enter a ready set under the first claim that satisfies it, if there is one."""
         for waiter in self.candidates(requires):
             ready.searched += 1
-            if waiter.request.offered.issuperset(requires):
+            request = waiter.request
+            if request.offered.issuperset(requires) and ready.holds(requires, request.tasks):
                 if self._matches.get(requires) != (waiter.place, waiter):
                     self._matches[requires] = waiter.place, waiter
                     heappush(self._heap, (waiter.place, requires))

@@ -22,7 +22,7 @@ from timeball.cluster.state.apply.queues import rate_available_at_ms, rate_capac
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.schema.settings import PAUSED
-from timeball.wheel import Timer, TimingWheel
+from timeball.wheel import Tasks, Timer, TimingWheel
 
 HELD_BACK_BY: Final = ("paused", "max_concurrency", "rate_limit", "max_concurrency_per_key")
 """The settings that can keep due executions from claims."""
@@ -180,20 +180,22 @@ class QueueLimits:
             self._hold(limiter, now_ms)
         return room
 
-    def take(self, limiter: QueueLimiter, limit: int, looks: int, offered: frozenset[str]) -> Taken:
+    def take(
+        self, limiter: QueueLimiter, limit: int, looks: int, offered: frozenset[str], tasks: Tasks
+    ) -> Taken:
         """Take up to `limit` executions for a claim, examining at most `looks`.
 
         Executions whose key is at its limit are blocked.
         """
         if not limiter.limits_keys:
-            executions = self._ready.take(limiter.queue, limit, offered)
+            executions = self._ready.take(limiter.queue, limit, offered, tasks)
             limiter.bind(executions)
             return Taken(executions, len(executions))
         taken: list[Execution] = []
         looked = 0
         while len(taken) < limit:
             found = self._ready.take(
-                limiter.queue, min(limit - len(taken), looks - looked), offered
+                limiter.queue, min(limit - len(taken), looks - looked), offered, tasks
             )
             if not found:
                 break

@@ -1,4 +1,4 @@
-"""The leader's due executions, by queue and by required tags."""
+"""The leader's due executions, by queue, required tags and task."""
 
 # Compiled with mypyc.
 
@@ -14,6 +14,7 @@ from timeball.wheel import (
     NOTHING,
     ReadyQueue,
     ReadySets,
+    Tasks,
     partition_of,
     partition_of_numbers,
 )
@@ -40,9 +41,9 @@ class ReadyWork:
         for execution in executions:
             job = execution.job
             name, key, one_shot = job.queue, job.partition_key, job.recurrence is None
-            if job.options is not NO_OPTIONS and job.options.requires:
+            if job.options is not NO_OPTIONS and (job.options.task or job.options.requires):
                 demanding[name] = None
-                queue = self._queue_named(name).of(job.options.requires)
+                queue = self._queue_named(name).of(job.options.requires, job.options.task)
             elif (known := plain.get(name)) is not None:
                 queue = known
             else:
@@ -68,17 +69,19 @@ class ReadyWork:
             return True
         job = execution.job
         ready = self._queues.get(job.queue)
-        if ready is None or not ready.discard(execution, job.options.requires):
+        if ready is None or not ready.discard(execution, job.options.requires, job.options.task):
             return False
         self._drop_if_idle(job.queue, ready)
         return True
 
-    def take(self, queue: str, limit: int, offered: frozenset[str] = NOTHING) -> list[Execution]:
-        """Remove and return the next executions of a queue that the offered tags satisfy."""
+    def take(
+        self, queue: str, limit: int, offered: frozenset[str] = NOTHING, tasks: Tasks = None
+    ) -> list[Execution]:
+        """Remove and return the next executions of a queue for these tags and tasks."""
         ready = self._queues.get(queue)
         if ready is None:
             return []
-        taken = ready.take(limit, offered)
+        taken = ready.take(limit, offered, tasks)
         self.blocked.left(taken)  # regardless of the current limit on their keys
         self._drop_if_idle(queue, ready)
         return taken
@@ -92,10 +95,10 @@ class ReadyWork:
         self._queues.clear()
         self.blocked = KeyBlockedSet()
 
-    def has(self, queue: str, offered: frozenset[str] = NOTHING) -> bool:
-        """Return whether a queue has an execution whose requirements the offered tags satisfy."""
+    def has(self, queue: str, offered: frozenset[str] = NOTHING, tasks: Tasks = None) -> bool:
+        """Return whether a queue has an execution for a claim with these tags and tasks."""
         ready = self._queues.get(queue)
-        return ready is not None and ready.has(offered)
+        return ready is not None and ready.has(offered, tasks)
 
     def depth(self, queue: str) -> int:
         """Due executions that wait for a claim."""

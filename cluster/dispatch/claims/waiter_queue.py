@@ -17,21 +17,21 @@ from timeball.cluster.state.model.records import Execution
 from timeball.wheel import ReadySets, TimingWheel
 
 _Group: TypeAlias = OrderedDict[Waiter, None]
-"""The claims on one queue that offer the same tags, in order."""
+"""The claims on one queue that have the same tags and tasks, in order."""
 
 
-_NO_GROUPS: Final[dict[frozenset[str], _Group]] = {}
+_NO_GROUPS: Final[dict[object, _Group]] = {}
 
 OFFERS_SCANNED = 16
 """With more different offers than this, a queue's claims are indexed until none waits."""
 
 
 class WaiterQueue:
-    """Claims without work, first come first served per queue, grouped by the tags they offer."""
+    """Claims without work, first come first served per queue, grouped by their tags and tasks."""
 
     def __init__(self, monotonic_ms: int, earlier: Callable[[int], None]) -> None:
         """`earlier` is called with each new deadline, on the monotonic clock."""
-        self._queues: dict[str, dict[frozenset[str], _Group]] = {}
+        self._queues: dict[str, dict[object, _Group]] = {}
         self._indexes: dict[str, OfferIndex] = {}
         self._by_worker: dict[str, dict[Waiter, None]] = {}
         self._deadlines: TimingWheel[tuple[Waiter, Listener]] = TimingWheel(monotonic_ms)
@@ -59,15 +59,15 @@ class WaiterQueue:
             return len(self._indexes[queue].line)
         return sum(map(len, self._queues.get(queue, _NO_GROUPS).values()))
 
-    def wants(self, queue: str, requires: Collection[str], holder: str) -> bool:
+    def wants(self, queue: str, requires: Collection[str], holder: str, task: str = "") -> bool:
         """Whether a worker other than `holder` waits for work with these requirements."""
         if queue in self._indexes:
             return any(
-                one.request.worker != holder and one.request.offered.issuperset(requires)
+                one.request.worker != holder and _fits(one, requires, task)
                 for one in self._indexes[queue].candidates(requires)
             )
-        for offered, waiters in self._queues.get(queue, _NO_GROUPS).items():
-            if offered.issuperset(requires):
+        for waiters in self._queues.get(queue, _NO_GROUPS).values():
+            if _fits(next(iter(waiters)), requires, task):
                 for waiter in waiters:
                     if waiter.request.worker != holder:
                         return True
@@ -77,8 +77,8 @@ class WaiterQueue:
         """The claims of one worker, in all queues."""
         return list(self._by_worker.get(worker, ()))
 
-    def offers(self, queue: str) -> Collection[frozenset[str]]:
-        """Return the distinct tag sets offered by a queue's waiting claims."""
+    def offers(self, queue: str) -> Collection[object]:
+        """Return the distinct offers of a queue's waiting claims."""
         return self._queues.get(queue, _NO_GROUPS).keys()
 
     def first(self, queue: str, ready: ReadySets[Execution] | None) -> Waiter | None:
@@ -88,9 +88,10 @@ class WaiterQueue:
         if queue in self._indexes:
             return self._indexes[queue].first(ready)
         first: Waiter | None = None
-        for offered, waiters in self._queues.get(queue, _NO_GROUPS).items():
+        for waiters in self._queues.get(queue, _NO_GROUPS).values():
             waiter = next(iter(waiters))
-            if (first is None or waiter.place < first.place) and ready.has(offered):
+            offered, tasks = waiter.request.offered, waiter.request.tasks
+            if (first is None or waiter.place < first.place) and ready.has(offered, tasks):
                 first = waiter
         return first
 
@@ -108,9 +109,9 @@ class WaiterQueue:
         """Add a claim at the back of its queue's line, or at the front."""
         request = waiter.request
         groups = self._queues.setdefault(request.queue, {})
-        waiters = groups.get(request.offered)
+        waiters = groups.get(request.offer)
         if waiters is None:
-            waiters = groups[request.offered] = OrderedDict()
+            waiters = groups[request.offer] = OrderedDict()
         waiters[waiter] = None
         if first:
             waiters.move_to_end(waiter, last=False)
@@ -133,10 +134,10 @@ class WaiterQueue:
         """Remove a claim from the line. It keeps its listeners."""
         request = waiter.request
         groups = self._queues[request.queue]
-        waiters = groups[request.offered]
+        waiters = groups[request.offer]
         del waiters[waiter]
         if not waiters:
-            del groups[request.offered]
+            del groups[request.offer]
             if not groups:
                 del self._queues[request.queue]
         if request.queue in self._indexes:
@@ -186,3 +187,7 @@ class WaiterQueue:
         if listener.timer is not None:
             self._deadlines.cancel(listener.timer)
             listener.timer = None
+
+
+def _fits(waiter: Waiter, requires: Collection[str], task: str) -> bool:
+    return waiter.request.offered.issuperset(requires) and waiter.request.has_task(task)

@@ -12,7 +12,7 @@ from typing import Final
 
 from timeball.cluster.dispatch.leases.tracker import Lease
 from timeball.cluster.runtime.promise import Promise
-from timeball.wheel import NOTHING, Timer
+from timeball.wheel import NOTHING, Tasks, Timer
 
 
 class ClaimRequest:
@@ -29,6 +29,7 @@ class ClaimRequest:
         lease_ms: int,
         offered: frozenset[str] = NOTHING,
         prefetch: bool = False,
+        tasks: Tasks = None,
     ) -> None:
         self.queue: Final = queue
         self.worker: Final = worker
@@ -40,6 +41,14 @@ class ClaimRequest:
         """The worker's tags. The claim gets executions whose required tags are among them."""
         self.prefetch: Final = prefetch
         """Whether the worker may buffer executions, and therefore wants reserved leases."""
+        self.tasks: Final = tasks
+        self.offer: Final[object] = offered if tasks is None else (offered, tasks)
+        """Equal for claims that can take the same executions."""
+
+    def has_task(self, task: str) -> bool:
+        """Whether the claim may get a job with this task ("": none)."""
+        tasks = self.tasks
+        return tasks is None or not task or task in tasks
 
 
 class Listener(Promise[list[Lease]]):

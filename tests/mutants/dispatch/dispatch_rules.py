@@ -37,7 +37,7 @@ RULES = (
         "lone-claim-overtakes",
         "A lone claim that was leased ahead gives way to a job that is due earlier.",
         f"{AHEAD}::LeaseAhead.recall_lone",
-        "if self._ready.has(queue, waiter.request.offered):",
+        "if self._ready.has(queue, waiter.request.offered, waiter.request.tasks):",
         "if False:",
         ["test_a_lone_claim_gives_way_to_a_job_that_is_due_earlier"],
     ),

@@ -59,7 +59,7 @@ def test_claims_ask_for_the_free_slots_only(kit) -> None:
     async def scenario() -> None:
         grant = kit.granted(*[kit.delivery(n) for n in range(3)])
         async with working(kit, endless, grant, concurrency=5) as (peer, worker):
-            await peer.until(lambda: len(peer.to(CLAIMS)) == 2)
+            await peer.until(lambda: len(peer.to(CLAIMS)) >= 2)
             asked = [seen.body["max_executions"] for seen in peer.to(CLAIMS)]
             await worker.stop(0)
         assert asked == [5, 2]
@@ -293,7 +293,7 @@ def test_a_heartbeat_that_says_so_ends_the_handler_and_nothing_is_reported(kit, 
 
         async with working(kit, handler, kit.granted(kit.delivery(1)), concurrency=1) as (peer, w):
             peer.then(BEAT, answer)
-            await peer.until(lambda: len(peer.to(CLAIMS)) == 2)
+            await peer.until(lambda: len(peer.to(CLAIMS)) >= 2)
         assert isinstance(contexts[0].error, LeaseLost)
         assert not peer.to(COMPLETE) + peer.to(FAIL) + peer.to(RELEASE)
         assert len(peer.to(BEAT)) == 1
@@ -355,7 +355,7 @@ def test_heartbeats_continue_until_the_report_is_answered(kit) -> None:
 
         async with working(kit, handler, kit.granted(kit.delivery(1)), concurrency=1) as (peer, w):
             peer.then(COMPLETE, slow)
-            await peer.until(lambda: len(peer.to(CLAIMS)) == 2)
+            await peer.until(lambda: len(peer.to(CLAIMS)) >= 2)
             assert w.counts == {"claimed": 1}, "the slot is free before the report is answered"
             await asyncio.sleep(4)
             assert len(peer.to(BEAT)) == 2
@@ -433,7 +433,7 @@ def test_reports_outlive_an_outage_and_too_many_of_them_stop_the_claims(kit, mon
             peer.then(COMPLETE, *[unavailable] * 100)
             await peer.until(lambda: len(peer.to(COMPLETE)) == 101)
             assert len(peer.to(CLAIMS)) == 3
-            await peer.until(lambda: len(peer.to(CLAIMS)) == 5)
+            await peer.until(lambda: len(peer.to(CLAIMS)) >= 5)
         assert worker.counts["completed"] == 4
 
     kit.run(scenario())
@@ -475,7 +475,7 @@ def test_a_stop_lets_handlers_finish_within_the_grace_and_releases_the_rest(kit)
 
         grant = kit.granted(kit.delivery(2), kit.delivery(60))
         async with working(kit, handler, grant, concurrency=3) as (peer, worker):
-            await peer.until(lambda: len(peer.to(CLAIMS)) == 2)
+            await peer.until(lambda: len(peer.to(CLAIMS)) >= 2)
             began = now()
             await worker.stop(5_000)
             assert 4.9 < now() - began < 5.2
@@ -500,7 +500,7 @@ def test_a_handler_that_ignores_its_cancellation_is_left_not_released(kit) -> No
                     continue
 
         async with working(kit, handler, kit.granted(kit.delivery(1))) as (peer, worker):
-            await peer.until(lambda: len(peer.to(CLAIMS)) == 2)
+            await peer.until(lambda: len(peer.to(CLAIMS)) >= 2)
             await worker.stop(0)
             stubborn.set()
         assert not peer.to(RELEASE)
@@ -511,7 +511,7 @@ def test_a_handler_that_ignores_its_cancellation_is_left_not_released(kit) -> No
 def test_a_stop_without_a_cluster_ends_too(kit) -> None:
     async def scenario() -> None:
         async with working(kit, endless, kit.granted(kit.delivery(1))) as (peer, worker):
-            await peer.until(lambda: len(peer.to(CLAIMS)) == 2)
+            await peer.until(lambda: len(peer.to(CLAIMS)) >= 2)
             await peer.stop()
             began = now()
             await worker.stop(1_000)

@@ -160,4 +160,4 @@ def test_workers_on_the_command_line(kit, verb) -> None:
         assert shown.exit_code == 0, shown.output
         assert "quiet" in shown.output
         told = CliRunner().invoke(main, ["workers", verb, "w 1", "--json"], env=env)
-        assert json.loads(told.output) == TOLD
+        assert json.loads(told.output) == {**TOLD, "warnings": []}

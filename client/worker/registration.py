@@ -1,0 +1,64 @@
+"""Keeps a worker's description in the cluster's list of workers.
+
+The list is informational, so no failure here stops the worker. A server of an earlier release
+rejects these requests.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import importlib.metadata
+import logging
+import socket
+from collections.abc import Sequence
+
+from timeball.client.api.client import Client
+from timeball.client.errors import TimeballError
+from timeball.client.messages import MAX_SERVED_QUEUES, ServedQueue
+
+log = logging.getLogger("timeball.worker")
+
+DESCRIBE_MS = 10_000
+"""How often the description is repeated, because a new leader does not have it."""
+SIGN_OFF_MS = 500
+"""How long a stopping worker tries to remove itself from the list."""
+
+
+class Registration:
+    """The entry of one worker."""
+
+    def __init__(self, client: Client, name: str, queues: Sequence[ServedQueue]) -> None:
+        self._client = client
+        self._name = name
+        self._queues = queues[:MAX_SERVED_QUEUES]
+        self._host, self._version = socket.gethostname(), _client_version()
+        self._listed = False
+
+    async def run(self) -> None:
+        """Describe the worker until cancelled."""
+        while True:
+            try:
+                await self._client.describe_worker(
+                    self._name, self._queues, host=self._host, version=self._version
+                )
+                self._listed = True
+            except TimeballError as error:
+                log.debug("could not describe worker %s: %s", self._name, error)
+            await asyncio.sleep(DESCRIBE_MS / 1_000)
+
+    async def sign_off(self) -> None:
+        """Remove the worker from the list. If that fails, its entry expires."""
+        if self._listed:
+            try:
+                await self._client.remove_worker(self._name, timeout_ms=SIGN_OFF_MS)
+            except TimeballError as error:
+                log.debug("could not sign off worker %s: %s", self._name, error)
+
+
+@functools.cache
+def _client_version() -> str:
+    try:
+        return importlib.metadata.version("timeball")
+    except importlib.metadata.PackageNotFoundError:  # vendored or frozen
+        return ""

@@ -1,0 +1,145 @@
+"""The workers that the leader has heard from recently.
+
+The registry is in the leader's memory only. Claims, heartbeats and the descriptions that workers
+send refresh it, so a new leader's registry fills within seconds. Each entry is one worker in one
+queue, so an API key that is limited to some queues sees and changes only their entries.
+"""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Collection
+from typing import Final
+
+from timeball.wheel import Tasks
+
+LISTED_MS: Final = 30_000
+"""How long a worker is listed after its next request could be expected."""
+CAPACITY = 500_000
+"""The limit on the total weight of all entries. The least recently seen are dropped first."""
+_ENTRY_WEIGHT: Final = 20
+"""An entry weighs this much, plus one for each task that it names."""
+_EXPIRED_AT_ONCE: Final = 8
+
+
+class Presence:
+    """One worker in one queue. Times are on the monotonic clock."""
+
+    __slots__ = (
+        "concurrency",
+        "host",
+        "queue",
+        "seen_ms",
+        "tasks",
+        "until_ms",
+        "version",
+        "worker",
+    )
+
+    def __init__(self, worker: str, queue: str) -> None:
+        self.worker: Final = worker
+        self.queue: Final = queue
+        self.seen_ms = 0
+        self.until_ms = 0
+        self.tasks: Tasks = None
+        """None if the worker takes any task, or has not said yet."""
+        self.host = ""
+        self.version = ""
+        self.concurrency = 0
+
+
+class WorkerRegistry:
+    """The entries of one leader term."""
+
+    def __init__(self, monotonic_ms: Callable[[], int]) -> None:
+        self.monotonic_ms: Final = monotonic_ms
+        self._by_queue: dict[str, dict[str, Presence]] = {}
+        self._by_worker: dict[str, dict[str, Presence]] = {}
+        self._by_age: OrderedDict[Presence, None] = OrderedDict()
+        self._weight = 0
+
+    def __len__(self) -> int:
+        return len(self._by_age)
+
+    def heard(self, worker: str, queue: str, next_within_ms: int) -> Presence:
+        """Record a request of a worker whose next one may take `next_within_ms`."""
+        now_ms = self.monotonic_ms()
+        workers = self._by_queue.get(queue)
+        presence = None if workers is None else workers.get(worker)
+        if presence is None:
+            presence = self._add(worker, queue, now_ms)
+        elif presence.seen_ms != now_ms:
+            self._by_age.move_to_end(presence)
+        presence.seen_ms = now_ms
+        presence.until_ms = max(presence.until_ms, now_ms + next_within_ms + LISTED_MS)
+        return presence
+
+    def serves(self, worker: str, queue: str, tasks: Tasks, next_within_ms: int) -> Presence:
+        """Like `heard`, for a request that names the worker's tasks."""
+        presence = self.heard(worker, queue, next_within_ms)
+        if presence.tasks is not tasks:
+            self._weight += _count(tasks) - _count(presence.tasks)
+            presence.tasks = tasks
+            self._make_room()
+        return presence
+
+    def remove(self, presence: Presence) -> None:
+        """Drop an entry."""
+        del self._by_age[presence]
+        self._weight -= _ENTRY_WEIGHT + _count(presence.tasks)
+        _delete(self._by_queue, presence.queue, presence.worker)
+        _delete(self._by_worker, presence.worker, presence.queue)
+
+    def names(self) -> list[str]:
+        """Return the names of all workers, including some whose entries have expired."""
+        return list(self._by_worker)
+
+    def of_worker(self, worker: str) -> list[Presence]:
+        """Return a worker's current entries."""
+        queues = self._by_worker.get(worker)
+        now_ms = self.monotonic_ms()
+        return [] if queues is None else [one for one in queues.values() if one.until_ms > now_ms]
+
+    def unserved(self, queue: str, tasks: Collection[str]) -> set[str]:
+        """Return those of `tasks` that no current worker of a queue takes."""
+        left = set(tasks)
+        workers = self._by_queue.get(queue)
+        if workers is not None:
+            now_ms = self.monotonic_ms()
+            for presence in workers.values():
+                if not left:
+                    break
+                if presence.until_ms > now_ms:
+                    left = set() if presence.tasks is None else left - presence.tasks
+        return left
+
+    def _add(self, worker: str, queue: str, now_ms: int) -> Presence:
+        for _ in range(min(_EXPIRED_AT_ONCE, len(self._by_age))):
+            oldest = next(iter(self._by_age))
+            if oldest.until_ms > now_ms:
+                break
+            self.remove(oldest)
+        presence = Presence(worker, queue)
+        self._by_queue.setdefault(queue, {})[worker] = presence
+        self._by_worker.setdefault(worker, {})[queue] = presence
+        self._by_age[presence] = None
+        self._weight += _ENTRY_WEIGHT
+        self._make_room()
+        return presence
+
+    def _make_room(self) -> None:
+        while self._weight > CAPACITY and len(self._by_age) > 1:
+            self.remove(next(iter(self._by_age)))
+
+
+def _count(tasks: Tasks) -> int:
+    return 0 if tasks is None else len(tasks)
+
+
+def _delete(index: dict[str, dict[str, Presence]], outer: str, inner: str) -> None:
+    entries = index[outer]
+    del entries[inner]
+    if not entries:
+        del index[outer]
