@@ -121,7 +121,10 @@ class Node:
         )
         auth = settings.auth
         self.application = ApiApplication(
-            [*all_routes(replace(group.services, ask_node=self.forwarder.ask)), *ui_routes()],
+            [
+                *all_routes(replace(group.services, ask_node=self.forwarder.ask)),
+                *ui_routes(requires_key=auth is not None),
+            ],
             GroupAccess(
                 serving=lambda: group.serving,
                 has_space=group.has_space,

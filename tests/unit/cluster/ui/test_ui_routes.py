@@ -48,7 +48,8 @@ async def test_every_file_is_served_without_a_key_and_with_a_strict_policy():
 
 def test_a_change_to_one_file_changes_the_address_of_all():
     def addresses(changed):
-        routes = ui_routes({"index.html": b"", "same.js": b"1", "changed.js": changed})
+        files = {"index.html": b"", "same.js": b"1", "changed.js": changed}
+        routes = ui_routes(requires_key=False, files=files)
         return {route.pattern for route in routes if route.pattern.endswith(".js")}
 
     assert len(addresses(b"old") | addresses(b"new")) == 4

@@ -1,0 +1,1 @@
+"""Drives the web UI in a browser: its benchmarks, and the README's screenshot."""

@@ -1,0 +1,57 @@
+"""Starts the system's Chromium through Playwright, which is imported only when it is needed."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from importlib.util import find_spec
+from typing import TYPE_CHECKING
+
+import click
+
+if TYPE_CHECKING:
+    from playwright.async_api import Browser, Page
+
+NAMES = ("chromium", "chromium-browser", "google-chrome")
+ARGUMENTS = [
+    "--disable-background-networking",
+    "--disable-component-update",
+    "--disable-gpu",
+    "--disable-quic",
+    "--disable-sync",
+    "--no-first-run",
+]
+"""With these, the browser connects only to what a page asks for."""
+
+
+def find_chromium() -> str:
+    """Return the browser's path: TIMEBALL_CHROMIUM, or the first one on PATH."""
+    names = [os.environ["TIMEBALL_CHROMIUM"]] if "TIMEBALL_CHROMIUM" in os.environ else NAMES
+    for name in names:
+        if path := shutil.which(name):
+            return path
+    raise click.ClickException(
+        f"found no browser ({', '.join(names)}): install Chromium, or set TIMEBALL_CHROMIUM"
+    )
+
+
+@asynccontextmanager
+async def chromium() -> AsyncIterator[Browser]:
+    """Run a headless browser."""
+    if find_spec("playwright") is None:
+        raise click.ClickException("this needs Playwright: run `pip install playwright`")
+    from playwright.async_api import async_playwright
+
+    async with async_playwright() as playwright:
+        browser = await playwright.chromium.launch(executable_path=find_chromium(), args=ARGUMENTS)
+        try:
+            yield browser
+        finally:
+            await browser.close()
+
+
+async def until_loaded(page: Page) -> None:
+    """Wait until a page of the UI shows all its data, or its errors."""
+    await page.wait_for_selector("main:has(h1):not(:has([aria-busy=true]))")

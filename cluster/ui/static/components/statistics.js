@@ -1,0 +1,127 @@
+/** The four charts of the overview and of a queue: throughput, failures, fire lag and backlog. */
+
+import { get } from "../lib/api.js";
+import { compact, count, duration } from "../lib/format.js";
+import { html } from "../lib/html.js";
+import { usePoll } from "../lib/polling.js";
+import { hrefWith, route } from "../lib/router.js";
+import { DAY, HOUR, MINUTE, now, toMs } from "../lib/time.js";
+import { chart } from "./chart.js";
+import { historyNotice, loaded, segments } from "./layout.js";
+
+const RANGES = [
+  { name: "5m", text: "5 min", ms: 5 * MINUTE, pollMs: 5_000 },
+  { name: "1h", text: "1 h", ms: HOUR, pollMs: 5_000 },
+  { name: "6h", text: "6 h", ms: 6 * HOUR, pollMs: 30_000 },
+  { name: "24h", text: "24 h", ms: DAY, pollMs: 60_000 },
+  { name: "7d", text: "7 d", ms: 7 * DAY, pollMs: 60_000 },
+];
+
+export function chosenRange() {
+  return RANGES.find(({ name }) => name === route.value.query.range) ?? RANGES[0];
+}
+
+export function rangePicker() {
+  const links = RANGES.map((range) => ({
+    text: range.text,
+    href: hrefWith({ range: range.name }),
+    current: range === chosenRange(),
+  }));
+  return segments("Time range", links);
+}
+
+/**
+ * @param {import("../lib/api.js").Query} query
+ * @returns {import("../lib/polling.js").Polled<Api.Statistics>}
+ */
+export function useStatistics(query) {
+  const { ms, pollMs } = chosenRange();
+  const load = () => get("v1/history/statistics", { ...query, after: Math.round(now() - ms) });
+  return usePoll(load, [query, ms], pollMs);
+}
+
+/** @param {{queue?: string}} props */
+export function StatisticsCharts({ queue }) {
+  return loaded(useStatistics({ queue }), (statistics) => [
+    historyNotice(statistics.history),
+    html`<div class="charts">${panels(statistics).map(panel)}</div>`,
+  ]);
+}
+
+/** @param {ReturnType<typeof panels>[number]} props */
+function panel({ title, figure, note, ...drawn }) {
+  return html`<section class="card" aria-label=${title}>
+    <header class="figure">
+      <h2>${title}</h2>
+      <p><strong>${figure}</strong> <span class="muted">${note}</span></p>
+    </header>
+    ${chart({ ...drawn, label: `${title} over time: ${figure} ${note}` })}
+  </section>`;
+}
+
+/** @param {Api.Statistics} statistics */
+function panels({ series, step_ms: stepMs }) {
+  const total = series[0]?.total;
+  const all = series[0]?.buckets ?? [];
+  // The interval in progress would look like a sudden drop in the rate.
+  const complete = (/** @type {Api.StatisticsBucket} */ { start_at }) =>
+    toMs(start_at) + stepMs <= now() - 1_000;
+  const times = all.map((bucket) => toMs(bucket.start_at));
+  /**
+   * @param {string} name
+   * @param {string} tone
+   * @param {(bucket: Api.StatisticsBucket) => number | null | undefined} value
+   */
+  const line = (name, tone, value) => ({
+    name,
+    tone,
+    values: all.map((one) => value(one) ?? null),
+  });
+  return [
+    {
+      title: "Throughput",
+      figure: count(total?.succeeded ?? 0),
+      note: "succeeded",
+      times,
+      format: compact,
+      lines: [
+        line("Succeeded per second", "good", (bucket) =>
+          complete(bucket) ? ((bucket.succeeded ?? 0) * 1_000) / stepMs : null,
+        ),
+      ],
+    },
+    {
+      title: "Failures",
+      figure: count(total?.failed_attempts ?? 0),
+      note: `failed attempts, ${count(total?.dead ?? 0)} dead`,
+      times,
+      format: compact,
+      lines: [
+        line("Failed attempts", "warning", (bucket) => bucket.failed_attempts ?? 0),
+        line("Dead", "bad", (bucket) => bucket.dead ?? 0),
+      ],
+    },
+    {
+      title: "Fire lag",
+      figure: duration(total?.fire_lag_ms?.p99),
+      note: "p99, from due to leased",
+      times,
+      format: duration,
+      lines: [
+        line("p99", "busy", (bucket) => bucket.fire_lag_ms?.p99),
+        line("p50", "neutral", (bucket) => bucket.fire_lag_ms?.p50),
+      ],
+    },
+    {
+      title: "Backlog",
+      figure: count(all.findLast((bucket) => bucket.scheduled != null)?.scheduled),
+      note: "waiting, due or not",
+      times,
+      format: compact,
+      lines: [
+        line("Waiting", "busy", (bucket) => bucket.scheduled),
+        line("Running", "good", (bucket) => bucket.leased),
+      ],
+    },
+  ];
+}

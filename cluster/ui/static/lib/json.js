@@ -1,0 +1,43 @@
+/** JSON that keeps integers beyond 2^53 exact, as BigInt, in browsers that support it. */
+
+/** @type {((text: string) => unknown) | undefined} */
+const rawJSON = Reflect.get(JSON, "rawJSON");
+
+/**
+ * @param {string} _key
+ * @param {unknown} value
+ * @param {{source?: string}} [context]
+ */
+function reviveInteger(_key, value, context) {
+  if (typeof value !== "number" || Number.isSafeInteger(value)) return value;
+  return context?.source && /^-?\d+$/.test(context.source) ? BigInt(context.source) : value;
+}
+
+/** @param {string} text */
+export function parseJson(text) {
+  return /\d{16}/.test(text) ? JSON.parse(text, reviveInteger) : JSON.parse(text);
+}
+
+/**
+ * Parses numbers as opaque values that `toJson` writes back as they were: 1.0 does not become 1.
+ * @param {string} text
+ */
+export function parseVerbatim(text) {
+  if (!rawJSON) throw new Error("this browser cannot copy numbers exactly: use a newer one");
+  /** @type {(key: string, value: unknown, context?: {source?: string}) => unknown} */
+  const keep = (_key, value, context) =>
+    typeof value === "number" ? rawJSON(context?.source ?? "") : value;
+  return JSON.parse(text, keep);
+}
+
+/**
+ * @param {unknown} value
+ * @param {number} [indent]
+ */
+export function toJson(value, indent) {
+  return JSON.stringify(
+    value,
+    (_key, item) => (typeof item === "bigint" ? rawJSON?.(String(item)) : item),
+    indent,
+  );
+}

@@ -1,0 +1,103 @@
+/** The cluster: its leader, each node's replication, disk, clock and version, and API keys. */
+
+import { Card, facts, loaded, notice, PageHeader } from "../../components/layout.js";
+import { table } from "../../components/table.js";
+import { badge } from "../../components/values.js";
+import { get } from "../../lib/api.js";
+import { bytes, count, duration, NONE } from "../../lib/format.js";
+import { html } from "../../lib/html.js";
+import { usePoll } from "../../lib/polling.js";
+import { canOnCluster } from "../../lib/session.js";
+import { ApiKeys } from "./api-keys.js";
+import { lagOf, leaderView, nodeFindings } from "./findings.js";
+
+export function ClusterPage() {
+  return html`
+    <${PageHeader} title="Cluster" />
+    ${canOnCluster("read") ? html`<${Nodes} />` : html`<${Members} />`}
+    ${canOnCluster("admin") && html`<${ApiKeys} />`}`;
+}
+
+/** @param {Api.ClusterView} view */
+function summary(view) {
+  return html`<div class="card body">
+    ${facts([
+      ["Name", view.cluster],
+      ["Leader", view.leader ?? "None"],
+      ["Term", count(view.term)],
+      ["Commit index", count(view.commit_index)],
+      ["Feature level", view.feature_level],
+    ])}
+  </div>`;
+}
+
+function Nodes() {
+  /** @type {import("../../lib/polling.js").Polled<Api.NodeStatusList>} */
+  const polled = usePoll(() => get("v1/cluster/nodes"), []);
+  return loaded(polled, (list) => {
+    const leader = leaderView(list.nodes);
+    const best = leader ?? list.nodes.find(({ name }) => name === list.node)?.view;
+    const seen = (/** @type {Api.NodeStatus} */ { name }) =>
+      best?.nodes.find((node) => node.name === name);
+    return html`
+      ${nodeFindings(list).map(({ tone, title, detail }) => notice(tone, html`<strong>${title}.</strong> ${detail}`))}
+      ${best && summary(best)}
+      <${Card} title="Nodes">
+        ${table("Nodes", list.nodes, (node) => node.name, [
+          {
+            title: "Node",
+            cell: ({ name, http_url }) =>
+              html`<strong>${name}</strong>${name === list.node && html`<span class="muted"> (this node)</span>`}<small>${http_url}</small>`,
+          },
+          { title: "Role", cell: (node) => role(node, seen(node)) },
+          {
+            title: "Entries behind",
+            kind: "number",
+            cell: (node) => count(lagOf(node.name, leader)),
+          },
+          {
+            title: "Last contact",
+            kind: "number optional",
+            cell: (node) => duration(seen(node)?.last_contact_ms),
+          },
+          { title: "Clock skew", kind: "number", cell: (node) => skew(seen(node)?.clock_skew_ms) },
+          { title: "Disk free", kind: "number", cell: ({ view }) => bytes(view?.disk_free_bytes) },
+          {
+            title: "Version",
+            cell: ({ view }) => (view ? html`${view.version}<small>${view.core}</small>` : NONE),
+          },
+        ])}
+      <//>`;
+  });
+}
+
+/**
+ * @param {Api.NodeStatus} node
+ * @param {Api.NodeView | undefined} seen
+ */
+function role({ view }, seen) {
+  const catchingUp = view && seen?.standing && seen.standing !== "voter";
+  return catchingUp ? badge("catching up", "warning") : badge(view?.role ?? "unreachable");
+}
+
+/** @param {number | null | undefined} ms */
+function skew(ms) {
+  return ms ? `${ms < 0 ? "−" : "+"}${duration(Math.abs(ms))}` : duration(ms);
+}
+
+/** What a key may see that cannot read the whole cluster. */
+function Members() {
+  /** @type {import("../../lib/polling.js").Polled<Api.ClusterView>} */
+  const polled = usePoll(() => get("v1/cluster"), []);
+  return loaded(
+    polled,
+    (view) => html`${summary(view)}
+      <${Card} title="Nodes">
+        ${table("Nodes", view.nodes, (node) => node.name, [
+          { title: "Node", cell: (node) => node.name },
+          { title: "Role", cell: (node) => badge(node.connected ? node.role : "unreachable") },
+          { title: "Address", cell: (node) => node.http_url },
+        ])}
+      <//>`,
+  );
+}

@@ -1,0 +1,70 @@
+/** The attempts of an execution: a timeline, and each one's worker, error and output. */
+
+import { facts } from "../../components/layout.js";
+import { badge, codeBlock, jsonBlock, timestamp, toneOf } from "../../components/values.js";
+import { duration } from "../../lib/format.js";
+import { html } from "../../lib/html.js";
+import { href } from "../../lib/router.js";
+import { dateTime, now, toMs } from "../../lib/time.js";
+import { attemptMs, errorText } from "./results.js";
+
+/** @param {Api.ExecutionView} execution It has at least one attempt. */
+export function attemptTimeline({ attempts, nominal_at }) {
+  const endOf = (/** @type {Api.AttemptView} */ attempt) => toMs(attempt.finished_at ?? now());
+  const startMs = Math.min(toMs(nominal_at), toMs(attempts[0].claimed_at));
+  const endMs = Math.max(startMs + 1, ...attempts.map(endOf));
+  /** @type {(tone: string, fromMs: number, untilMs: number) => unknown} */
+  const bar = (tone, fromMs, untilMs) => {
+    const percent = (/** @type {number} */ ms) => `${(100 * Math.max(ms, 0)) / (endMs - startMs)}%`;
+    return html`<i class=${tone} style=${{ left: percent(fromMs - startMs), width: percent(untilMs - fromMs) }}></i>`;
+  };
+  const rows = attempts.map((attempt, place) => {
+    const claimedMs = toMs(attempt.claimed_at);
+    return html`<span class="name">Attempt ${attempt.number}</span>
+      <div class="track">
+        ${bar("neutral faint", place ? endOf(attempts[place - 1]) : startMs, claimedMs)}
+        ${bar(toneOf(attempt.outcome), claimedMs, endOf(attempt))}
+      </div>`;
+  });
+  const span = duration(endMs - startMs);
+  return html`<div class="timeline" role="img" aria-label="Timeline of the attempts over ${span}">
+    ${rows}
+    <span></span>
+    <div class="axis ends">
+      <span>${dateTime(startMs).slice(11)}</span>
+      <span>${span}; waiting is grey</span>
+      <span>${dateTime(endMs).slice(11)}</span>
+    </div>
+  </div>`;
+}
+
+/**
+ * @param {Api.AttemptView} attempt
+ * @param {boolean} open
+ */
+export function attemptDetails(attempt, open) {
+  const { number, worker, outcome, backtrace, output, progress } = attempt;
+  /** @type {(title: string, text: string | undefined) => unknown} */
+  const section = (title, text) =>
+    text && html`<h3>${title}</h3>${codeBlock(`${title} of attempt ${number}`, text)}`;
+  return html`<details class="attempt" key=${attempt.token} open=${open}>
+    <summary>
+      <strong>Attempt ${number}</strong>
+      ${badge(outcome === "open" ? "running" : outcome)}
+      <span class="muted">${duration(attemptMs(attempt))} on ${worker}</span>
+    </summary>
+    <div class="body">
+      ${errorText(attempt) && html`<p class="error-message bad mono">${errorText(attempt)}</p>`}
+      ${facts([
+        ["Worker", html`<a href=${href("executions", "", { worker })}>${worker}</a>`],
+        ["Fencing token", String(attempt.token)],
+        ["Leased", timestamp(attempt.claimed_at, true)],
+        ["Started", timestamp(attempt.started_at, true)],
+        ["Finished", timestamp(attempt.finished_at, true)],
+      ])}
+      ${progress != null && html`<h3>Progress</h3>${jsonBlock(`Progress of attempt ${number}`, progress)}`}
+      ${section("Traceback", backtrace)}
+      ${section("Output", output)}
+    </div>
+  </details>`;
+}

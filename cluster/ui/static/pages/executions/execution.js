@@ -1,0 +1,133 @@
+/** The page of one execution, and the redirect from a job to its page. */
+
+import { Card, empty, facts, loaded, notice, PageHeader } from "../../components/layout.js";
+import { badge, jsonBlock, link, tags, timestamp } from "../../components/values.js";
+import { get, path } from "../../lib/api.js";
+import { duration, words } from "../../lib/format.js";
+import { html } from "../../lib/html.js";
+import { usePoll } from "../../lib/polling.js";
+import { href } from "../../lib/router.js";
+import { can } from "../../lib/session.js";
+import { relative } from "../../lib/time.js";
+import { useEffect } from "../../vendor/preact-hooks.js";
+import { whyWaiting } from "../queues/waiting.js";
+import { attemptDetails, attemptTimeline } from "./attempts.js";
+import { executionControls } from "./controls.js";
+
+/** @import {Route} from "../../lib/router.js" */
+/** @import {Polled} from "../../lib/polling.js" */
+
+/** @param {Route} route */
+export function ExecutionPage({ id }) {
+  /** @type {Polled<Api.ExecutionView>} */
+  const polled = usePoll(() => get(path`v1/executions/${id}`), [id], 2_000);
+  const execution = polled.data;
+  const jobId = execution?.job_id;
+  /** @type {Polled<Api.JobView | undefined>} */
+  const job = usePoll(async () => jobId && get(path`v1/jobs/${jobId}`), [jobId], 10_000);
+  return html`
+    <${PageHeader} title=${execution?.task || job.data?.timetable?.name || "Execution"}
+      parent=${["executions", "Executions"]} status=${execution && badge(execution.state)} subtitle=${id}>
+      ${execution && executionControls(execution, job.data)}
+    <//>
+    ${loaded(polled, (found) => details(found, job))}`;
+}
+
+/**
+ * @param {Api.ExecutionView} execution
+ * @param {Polled<Api.JobView | undefined>} job
+ */
+function details(execution, job) {
+  const { attempts, finished_at, state } = execution;
+  const waits = state === "scheduled" || state === "retry";
+  // A recurring job may have been edited since this run.
+  const payloadTitle =
+    job.data?.timetable && job.data.version > 1 ? "Payload of the schedule now" : "Payload";
+  return html`
+    ${execution.cancel_requested && !finished_at && notice("warning", "Its worker was asked to stop.")}
+    ${waits && html`<${Waiting} execution=${execution} />`}
+    <div class="card body">${summary(execution, job.data)}</div>
+    <${Card} title="Attempts">
+      ${attempts.length ? html`<div class="body">${attemptTimeline(execution)}</div>` : empty("No attempt has started")}
+      ${attempts.toReversed().map((attempt, place) => attemptDetails(attempt, place === 0))}
+    <//>
+    <div class="columns">
+      <${Card} title=${payloadTitle}>
+        ${loaded(job, (found) => html`<div class="body">${jsonBlock("Payload", found?.payload)}</div>`)}
+      <//>
+      <${Card} title="Result"><div class="body">${jsonBlock("Result", execution.result)}</div><//>
+    </div>`;
+}
+
+/**
+ * @param {Api.ExecutionView} execution
+ * @param {Api.JobView | undefined} job
+ */
+function summary(execution, job) {
+  const { job_id, workflow_id, origin, queue } = execution;
+  return facts([
+    ["Queue", link("queues", queue)],
+    job?.timetable
+      ? ["Schedule", link("schedules", job_id, job.timetable.name ?? job_id)]
+      : ["Job", job_id],
+    [
+      "Workflow step",
+      workflow_id &&
+        html`<a href=${href("workflows", workflow_id, { step: execution.step })}>${execution.step}</a>`,
+    ],
+    ["Started by", origin !== "timetable" && origin],
+    ["Reason", words(execution.reason)],
+    ["Attempts", `${execution.attempts_used} of ${execution.max_attempts}`],
+    ["Scheduled for", timestamp(execution.nominal_at)],
+    ["Finished", timestamp(execution.finished_at)],
+    ["Expires", timestamp(execution.expires_at)],
+    ["Priority", job?.priority],
+    ["Timeout", job?.timeout_ms && duration(job.timeout_ms)],
+    ["Idempotency key", job?.idempotency_key],
+    ["Partition key", job?.partition_key],
+    ["Concurrency key", job?.concurrency_key],
+    ["Requires", tags(job?.requires)],
+    ["Tags", tags(job?.tags)],
+  ]);
+}
+
+/** @param {{execution: Api.ExecutionView}} props */
+function Waiting({ execution: { queue, due, due_at, state } }) {
+  /** @type {Polled<Api.QueueDetails | false>} */
+  const { data } = usePoll(async () => due && can("read") && get(path`v1/queues/${queue}`), [due]);
+  if (!due)
+    return notice(
+      "info",
+      `${state === "retry" ? "The next attempt" : "It"} is due ${relative(due_at)}.`,
+    );
+  const reason = data && whyWaiting(data);
+  return notice(
+    "warning",
+    `It was due ${relative(due_at)} and waits in queue ${queue}. ${reason ? `${reason.text}.` : ""}`,
+  );
+}
+
+/**
+ * Finds the page of a job: its schedule, or its only execution.
+ * @param {string} id
+ */
+async function pageOfJob(id) {
+  /** @type {Api.JobView} */
+  const job = await get(path`v1/jobs/${id}`);
+  if (job.timetable) return href("schedules", id);
+  const search = { job: id, state: job.state === "active" ? "unfinished" : null };
+  /** @type {Api.SearchPage} */
+  const { executions } = await get("v1/history/executions", { ...search, limit: 1 });
+  return executions.length
+    ? href("executions", executions[0].execution_id)
+    : href("executions", "", search);
+}
+
+/** @param {Route} route */
+export function JobPage({ id }) {
+  const polled = usePoll(() => pageOfJob(id), [id]);
+  useEffect(() => {
+    if (polled.data) location.replace(polled.data);
+  }, [polled.data]);
+  return html`<${PageHeader} title="Job ${id}" parent=${["executions", "Executions"]} />${loaded(polled, () => null)}`;
+}

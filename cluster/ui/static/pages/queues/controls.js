@@ -1,0 +1,75 @@
+/** Pauses, resumes, drains and edits a queue. */
+
+import { actionButton, dialogButton, formDialog } from "../../components/actions.js";
+import { durationField, durationValue, field } from "../../components/forms.js";
+import { path, send } from "../../lib/api.js";
+import { html } from "../../lib/html.js";
+import { can } from "../../lib/session.js";
+
+/** @param {Api.QueueDetails} queue */
+export function queueControls(queue) {
+  if (!can("admin")) return null;
+  const { name, state } = queue;
+  const subject = `queue ${name}`;
+  const change = (/** @type {string} */ verb, /** @type {string} */ outcome) => async () => {
+    await send("POST", path`v1/queues/${name}/${verb}`);
+    return `Queue ${name} is ${outcome}.`;
+  };
+  const drainDialog = () =>
+    formDialog(
+      {
+        title: `Drain queue ${name}?`,
+        confirm: "Drain",
+        danger: true,
+        submit: change("drain", "draining"),
+      },
+      html`<p>The queue will reject new jobs until you resume it. Existing jobs still run.</p>`,
+    );
+  return [
+    state === "active"
+      ? actionButton("Pause", subject, change("pause", "paused"))
+      : actionButton("Resume", subject, change("resume", "active")),
+    state === "draining"
+      ? actionButton("Pause", subject, change("pause", "paused"))
+      : dialogButton("Drain", subject, drainDialog),
+    dialogButton("Edit", subject, () => editDialog(queue)),
+  ];
+}
+
+/** @param {Api.QueueDetails} queue */
+function editDialog(queue) {
+  const { name, rate_limit: rate } = queue;
+  /** @param {Record<string, string>} values */
+  async function submit(values) {
+    const number = (/** @type {string} */ key) => (values[key] ? Number(values[key]) : null);
+    const executions = number("executions");
+    const per_ms = durationValue(values, "per") ?? undefined;
+    /** @type {Api.QueueUpdate} */
+    const update = {
+      max_concurrency: number("max_concurrency"),
+      max_concurrency_per_key: number("max_concurrency_per_key"),
+      rate_limit: executions === null ? null : { executions, per_ms, burst: number("burst") },
+    };
+    await send("PATCH", path`v1/queues/${name}`, update, { "If-Match": `"${queue.version}"` });
+    return `Saved the limits of queue ${name}.`;
+  }
+  const limit = { type: "number", min: 1, max: 1_000_000, placeholder: "No limit" };
+  const burst = rate?.burst === rate?.executions ? null : rate?.burst;
+  return formDialog(
+    { title: `Limits of queue ${name}`, confirm: "Save", submit },
+    html`
+      <div class="pair">
+        ${field("Running at once", "max_concurrency", queue.max_concurrency, limit)}
+        ${field("Running per concurrency key", "max_concurrency_per_key", queue.max_concurrency_per_key, limit)}
+      </div>
+      <div class="pair">
+        ${field("Rate limit", "executions", rate?.executions, limit)}
+        ${durationField("Per", "per", rate?.per_ms ?? 1_000)}
+      </div>
+      ${field("Burst", "burst", burst, {
+        ...limit,
+        placeholder: "Same as the rate limit",
+        hint: "The most executions that start at once after an idle period.",
+      })}`,
+  );
+}

@@ -1,0 +1,113 @@
+/** The list of queues, and the page of one queue. */
+
+import { empty, facts, loaded, notice, PageHeader } from "../../components/layout.js";
+import { rangePicker, StatisticsCharts } from "../../components/statistics.js";
+import { pager, table } from "../../components/table.js";
+import { badge, link, tally } from "../../components/values.js";
+import { get, path } from "../../lib/api.js";
+import { count, duration } from "../../lib/format.js";
+import { html } from "../../lib/html.js";
+import { usePoll } from "../../lib/polling.js";
+import { href } from "../../lib/router.js";
+import { can } from "../../lib/session.js";
+import { RecentExecutions } from "../executions/results.js";
+import { queueControls } from "./controls.js";
+import { rateText, waitedMs, whyWaiting } from "./waiting.js";
+
+/** @import {Route} from "../../lib/router.js" */
+/** @import {Polled} from "../../lib/polling.js" */
+
+/** @param {Route} route */
+export function QueuesPage({ query: { cursor } }) {
+  /** @type {Polled<Api.QueueList>} */
+  const polled = usePoll(() => get("v1/queues", { limit: 100, cursor }), [cursor]);
+  return html`
+    <${PageHeader} title="Queues" />
+    <div class="card">${loaded(polled, (list) => [queueTable(list.queues, true), pager(list.cursor)])}</div>`;
+}
+
+/** @param {Api.QueueDetails} queue */
+function limitsText(queue) {
+  return [
+    queue.max_concurrency && `${count(queue.max_concurrency)} at once`,
+    queue.max_concurrency_per_key && `${count(queue.max_concurrency_per_key)} per key`,
+    queue.rate_limit && rateText(queue.rate_limit),
+  ]
+    .filter(Boolean)
+    .join(", ");
+}
+
+/** @param {Api.QueueDetails} queue */
+function tallies({ name: queue, scheduled, ready, leased, dead }) {
+  const search = (/** @type {string} */ state) => href("executions", "", { queue, state });
+  return {
+    waiting: tally(scheduled, search("unfinished")),
+    due: tally(ready),
+    running: tally(leased),
+    dead: tally(dead, href("dead", "", { queue }), "bad"),
+  };
+}
+
+/**
+ * @param {Api.QueueDetails[]} queues
+ * @param {boolean} full Whether to include the limits and controls.
+ */
+export function queueTable(queues, full) {
+  if (!queues.length) return empty("No queues", "A queue appears with its first job.");
+  return table("Queues", queues, (queue) => queue.name, [
+    { title: "Queue", kind: full ? "" : "fill", cell: (queue) => link("queues", queue.name) },
+    { title: "State", cell: (queue) => badge(queue.state) },
+    { title: "Waiting", kind: "number", cell: (queue) => tallies(queue).waiting },
+    { title: "Due", kind: "number", cell: (queue) => tallies(queue).due },
+    { title: "Oldest due", kind: "number optional", cell: (queue) => duration(waitedMs(queue)) },
+    { title: "Running", kind: "number", cell: (queue) => tallies(queue).running },
+    full && { title: "Dead", kind: "number optional", cell: (queue) => tallies(queue).dead },
+    full && {
+      title: "Limits",
+      kind: "optional",
+      cell: (queue) => limitsText(queue) || html`<span class="muted">None</span>`,
+    },
+    full && { title: "Held back", kind: "fill wrap optional", cell: heldBack },
+    full && can("admin") && { title: "Actions", kind: "actions optional", cell: queueControls },
+  ]);
+}
+
+/** @param {Api.QueueDetails} queue */
+function heldBack(queue) {
+  const reason = whyWaiting(queue);
+  return (
+    reason && html`<span class="problem ${reason.stuck ? "bad" : "warning"}">${reason.text}</span>`
+  );
+}
+
+/** @param {Route} route */
+export function QueuePage({ id }) {
+  /** @type {Polled<Api.QueueDetails>} */
+  const polled = usePoll(() => get(path`v1/queues/${id}`), [id]);
+  const { data } = polled;
+  return html`
+    <${PageHeader} title=${id} parent=${["queues", "Queues"]} status=${data && badge(data.state)}>
+      ${data && queueControls(data)}${rangePicker()}
+    <//>
+    ${loaded(polled, queueDetails)}`;
+}
+
+/** @param {Api.QueueDetails} queue */
+function queueDetails(queue) {
+  const reason = whyWaiting(queue);
+  const { waiting, due, running, dead } = tallies(queue);
+  return html`
+    ${reason && notice(reason.stuck ? "bad" : "warning", html`<strong>Held back.</strong> ${reason.text}.`)}
+    <div class="card body">
+      ${facts([
+        ["Waiting", waiting],
+        ["Due", due],
+        ["Oldest due", duration(waitedMs(queue))],
+        ["Running", running],
+        ["Dead letters", dead],
+        ["Limits", limitsText(queue) || "None"],
+      ])}
+    </div>
+    <${StatisticsCharts} queue=${queue.name} />
+    <${RecentExecutions} filter=${{ queue: queue.name }} />`;
+}

@@ -1,0 +1,85 @@
+/** Pauses, resumes, triggers and backfills a schedule. */
+
+import { actionButton, dialogButton, formDialog } from "../../components/actions.js";
+import { choice, field } from "../../components/forms.js";
+import { path, send } from "../../lib/api.js";
+import { plural } from "../../lib/format.js";
+import { html } from "../../lib/html.js";
+import { DAY, fromInput, now, toInput, zoneName } from "../../lib/time.js";
+
+/** @param {Api.JobView} job */
+export function nameOf(job) {
+  return job.timetable?.name ?? job.job_id;
+}
+
+/** @param {Api.JobView} job */
+export function quickControls(job) {
+  const subject = `schedule ${nameOf(job)}`;
+  return [
+    actionButton("Run now", subject, () => trigger(job)),
+    job.timetable?.paused || job.timetable?.parked
+      ? dialogButton("Resume", subject, () => resumeDialog(job))
+      : dialogButton("Pause", subject, () => pauseDialog(job)),
+  ];
+}
+
+/** @param {Api.JobView} job */
+export async function trigger(job) {
+  /** @type {Api.JobTriggered} */
+  const { status } = await send("POST", path`v1/jobs/${job.job_id}/trigger`);
+  if (status === "skipped")
+    throw new Error("Not started: a run is active, and the overlap policy allows only one.");
+  return `Started a run of ${nameOf(job)}.`;
+}
+
+/** @param {Api.JobView} job */
+function pauseDialog(job) {
+  /** @param {Record<string, string>} values */
+  async function submit({ reason }) {
+    await send("POST", path`v1/jobs/${job.job_id}/pause`, { reason });
+    return `Paused ${nameOf(job)}.`;
+  }
+  return formDialog(
+    { title: `Pause schedule ${nameOf(job)}`, confirm: "Pause", submit },
+    field("Reason", "reason", "", {
+      maxlength: 500,
+      hint: "Optional. Shown to whoever wonders why it did not run.",
+    }),
+  );
+}
+
+/** @param {Api.JobView} job */
+function resumeDialog(job) {
+  /** @param {Record<string, string>} values */
+  async function submit({ missed }) {
+    await send("POST", path`v1/jobs/${job.job_id}/resume`, { missed });
+    return `Resumed ${nameOf(job)}.`;
+  }
+  return formDialog(
+    { title: `Resume schedule ${nameOf(job)}`, confirm: "Resume", submit },
+    choice("Runs that fell within the pause", "missed", "skip", {
+      skip: "Skip them",
+      catch_up: "Apply the catch-up policy",
+    }),
+  );
+}
+
+/** @param {Api.JobView} job */
+export function backfillDialog(job) {
+  /** @param {Record<string, string>} values */
+  async function submit({ start, until }) {
+    const range = { start: fromInput(start), until: fromInput(until) };
+    /** @type {Api.JobBackfilled} */
+    const { created, existing } = await send("POST", path`v1/jobs/${job.job_id}/backfill`, range);
+    return `Started ${plural(created.length, "run")}.${existing.length ? ` ${existing.length} already existed.` : ""}`;
+  }
+  const attributes = { type: "datetime-local", step: 1, required: true };
+  return formDialog(
+    { title: `Backfill schedule ${nameOf(job)}`, confirm: "Backfill", submit },
+    html`<p>This starts one run for each of the schedule's times in the range, including both ends. Times are in ${zoneName()}.</p>
+      <div class="pair">
+        ${field("From", "start", toInput(now() - DAY), attributes)}
+        ${field("Until", "until", toInput(now()), attributes)}
+      </div>`,
+  );
+}

@@ -1,0 +1,54 @@
+/** Shows and explains what became of a schedule's occurrences. */
+
+import { toneOf } from "../../components/values.js";
+import { plural, words } from "../../lib/format.js";
+import { html } from "../../lib/html.js";
+import { dateTime } from "../../lib/time.js";
+
+export const STRIP_LENGTH = 20;
+
+/** @type {Record<string, string>} */
+const REASONS = {
+  overlap: "An earlier run was still active, and the overlap policy does not allow both.",
+  superseded: "A later run replaced it while it waited.",
+  paused: "The schedule was paused.",
+  expired: "It expired before a worker could start it.",
+};
+/** @type {Record<string, string>} */
+const FATES = {
+  coalesced: "The cluster had no leader, or the schedule was paused. One later run made up for it.",
+  missed:
+    "The cluster had no leader, or the schedule was paused, and the catch-up policy left it out.",
+  triggered: "Started on request.",
+  backfilled: "Started by a backfill.",
+};
+
+/**
+ * The state of an occurrence's execution, or the reason why it has none.
+ * @param {Api.FateView} outcome
+ */
+export function stateOf({ fate, state }) {
+  return ["coalesced", "missed", "planned"].includes(fate) ? fate : (state ?? fate);
+}
+
+/** @param {Api.FateView} outcome */
+export function explanation({ fate, reason, state }) {
+  if (state === "dead") return `It failed: ${words(reason)}.`;
+  return (fate !== "missed" && REASONS[reason]) || FATES[fate] || words(reason);
+}
+
+/** @param {Api.FateView[]} outcomes Newest first. */
+export function outcomeStrip(outcomes) {
+  const shown = outcomes.slice(0, STRIP_LENGTH).reverse();
+  const states = shown.map(stateOf);
+  const totals = [...new Set(states)].map(
+    (state) => `${states.filter((one) => one === state).length} ${state}`,
+  );
+  return html`<div class="strip" role="img" aria-label="Recent runs: ${totals.join(", ") || "none"}">
+    ${Array.from({ length: STRIP_LENGTH - shown.length }, () => html`<i class="unused"></i>`)}
+    ${shown.map((outcome, place) => {
+      const times = outcome.count > 1 ? ` (${plural(outcome.count, "time")})` : "";
+      return html`<i class=${toneOf(states[place])} title="${dateTime(outcome.last_at)}: ${states[place]}${times}"></i>`;
+    })}
+  </div>`;
+}

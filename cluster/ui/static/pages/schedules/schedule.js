@@ -1,0 +1,111 @@
+/** The page of one schedule: its settings, its next runs, and what became of the past ones. */
+
+import { dialogButton } from "../../components/actions.js";
+import { Card, empty, facts, loaded, notice, PageHeader } from "../../components/layout.js";
+import { table } from "../../components/table.js";
+import { badge, jsonBlock, link, timestamp } from "../../components/values.js";
+import { get, path } from "../../lib/api.js";
+import { count, duration, plural } from "../../lib/format.js";
+import { html } from "../../lib/html.js";
+import { usePoll } from "../../lib/polling.js";
+import { href } from "../../lib/router.js";
+import { can } from "../../lib/session.js";
+import { dateTime } from "../../lib/time.js";
+import { cancelDialog } from "../executions/controls.js";
+import { backfillDialog, quickControls } from "./controls.js";
+import { CATCH_UP, editDialog, OVERLAP, ownerOf } from "./editor.js";
+import { explanation, outcomeStrip, stateOf } from "./outcomes.js";
+import { fireList } from "./preview.js";
+import { Why } from "./why.js";
+
+/** @import {Timetable} from "./editor.js" */
+
+/** @param {string} id */
+async function load(id) {
+  /** @type {[Api.JobView, Api.JobExplained]} */
+  const [job, explained] = await Promise.all([
+    get(path`v1/jobs/${id}`),
+    get(path`v1/jobs/${id}/explain`, { limit: 30, fires: 5 }),
+  ]);
+  return { job, explained, schedule: /** @type {Timetable} */ (job.schedule) };
+}
+
+/** @param {import("../../lib/router.js").Route} route */
+export function SchedulePage({ id, query }) {
+  const polled = usePoll(() => load(id), [id]);
+  const { data } = polled;
+  return html`
+    <${PageHeader} title=${data?.job.timetable?.name ?? `Job ${id}`} parent=${["schedules", "Schedules"]}
+      status=${data && badge(scheduleState(data.job))} subtitle=${data?.explained.description}>
+      ${
+        data?.job.state === "active" &&
+        can("submit") && [
+          quickControls(data.job),
+          dialogButton("Backfill", "", () => backfillDialog(data.job)),
+          dialogButton("Edit", "schedule", () => editDialog(data.job, data.schedule)),
+          dialogButton("Cancel schedule", "", () => cancelDialog(data.job)),
+        ]
+      }
+    <//>
+    ${loaded(polled, (found) => details(found, query.at))}`;
+}
+
+/** @param {Api.JobView} job */
+function scheduleState({ state, timetable }) {
+  if (state !== "active") return state;
+  if (timetable?.parked) return "parked";
+  return timetable?.paused ? "paused" : "active";
+}
+
+/**
+ * @param {Awaited<ReturnType<typeof load>>} found
+ * @param {string | undefined} at
+ */
+function details({ job, explained, schedule }, at) {
+  const { paused, parked, runs, skipped, missed, coalesced } = explained.timetable;
+  const past = explained.past.filter(({ fate }) => fate !== "planned");
+  const all = html`<a href=${href("executions", "", { job: job.job_id })}>Search all runs</a>`;
+  return html`
+    ${parked && notice("bad", html`<strong>The schedule has stopped.</strong> ${parked}. Edit or resume it.`)}
+    ${paused && notice("warning", html`<strong>Paused since ${dateTime(paused.since_at)}.</strong> ${paused.reason && `Reason: ${paused.reason}`}`)}
+    <div class="card body">
+      ${facts([
+        ["Queue", link("queues", job.queue)],
+        ["Task", job.task],
+        ["Expression", schedule.type === "cron" && html`<code>${schedule.expression}</code>`],
+        ["If a run is still active", OVERLAP[schedule.overlap ?? "allow"]],
+        ["Runs missed in an outage", CATCH_UP[schedule.catch_up ?? "one"]],
+        ["Jitter", schedule.jitter_ms ? duration(schedule.jitter_ms) : null],
+        ["Until", schedule.until && dateTime(schedule.until)],
+        ["Managed by", ownerOf(job)],
+        ["Runs", count(runs)],
+        ["Times without a run", count(skipped + missed + coalesced)],
+      ])}
+    </div>
+    <div class="columns">
+      <${Card} title="Recent runs" aside=${[outcomeStrip(past), can("read") && all]}>${pastTable(past)}<//>
+      <div class="stack">
+        <${Why} job=${job} at=${at} />
+        <${Card} title="Next runs" aside=${html`<span class="muted">${explained.next[0]?.time_zone}</span>`}>
+          ${explained.next.length ? html`<div class="body">${fireList(explained.next)}</div>` : empty("No runs are planned")}
+        <//>
+        <${Card} title="Payload"><div class="body">${jsonBlock("Payload", job.payload)}</div><//>
+      </div>
+    </div>`;
+}
+
+/** @param {Api.FateView[]} past */
+function pastTable(past) {
+  if (!past.length) return empty("It has not run yet");
+  return table("Recent runs", past, (one) => `${one.first_at} ${one.fate}`, [
+    {
+      title: "Time",
+      cell: ({ execution_id: id, last_at, first_at, count: times }) => [
+        id ? link("executions", id, dateTime(last_at)) : timestamp(last_at),
+        times > 1 && html`<small>${plural(times, "time")} since ${dateTime(first_at)}</small>`,
+      ],
+    },
+    { title: "Outcome", cell: (one) => badge(stateOf(one)) },
+    { title: "Why", kind: "fill wrap muted", cell: explanation },
+  ]);
+}

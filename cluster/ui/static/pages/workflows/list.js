@@ -1,0 +1,70 @@
+/** The list of workflows. */
+
+import { choice, field, filterForm } from "../../components/forms.js";
+import { empty, loaded, PageHeader } from "../../components/layout.js";
+import { pager, table } from "../../components/table.js";
+import { ago, badge, link, tags, toneOf } from "../../components/values.js";
+import { get } from "../../lib/api.js";
+import { count, duration } from "../../lib/format.js";
+import { html } from "../../lib/html.js";
+import { usePoll } from "../../lib/polling.js";
+import { now, toMs } from "../../lib/time.js";
+
+const STATES = {
+  "": "Any",
+  running: "Running",
+  succeeded: "Succeeded",
+  failed: "Failed",
+  cancelled: "Cancelled",
+};
+const ENDED = ["succeeded", "dead", "cancelled", "skipped"];
+
+/** @param {import("../../lib/router.js").Route} route */
+export function WorkflowsPage({ query: { name, queue, state, job, cursor } }) {
+  const filter = { name, queue, state, job, cursor, limit: 50 };
+  /** @type {import("../../lib/polling.js").Polled<Api.WorkflowList>} */
+  const polled = usePoll(() => get("v1/workflows", filter), [filter]);
+  return html`
+    <${PageHeader} title="Workflows" />
+    ${filterForm([field("Name", "name", name), field("Queue", "queue", queue), choice("State", "state", state, STATES)])}
+    <div class="card">${loaded(polled, (list) => [workflowTable(list.workflows), pager(list.cursor)])}</div>`;
+}
+
+/** @param {Api.WorkflowSummary} workflow */
+export function elapsed({ created_at, finished_at }) {
+  return duration(Math.max(toMs(finished_at ?? now()) - toMs(created_at), 0));
+}
+
+/** @param {Api.WorkflowSummary} workflow */
+export function progress({ step_counts: counts }) {
+  const total = Object.values(counts).reduce((sum, each) => sum + each, 0);
+  const ended = ENDED.reduce((sum, state) => sum + (counts[state] ?? 0), 0);
+  const label = Object.entries(counts)
+    .map(([state, each]) => `${count(each)} ${state}`)
+    .join(", ");
+  return html`<div class="progress" title=${label}>
+    <div role="img" aria-label=${label}>
+      ${[...ENDED, "running"].map((state) => counts[state] && html`<i class=${toneOf(state)} style=${{ width: `${(100 * counts[state]) / total}%` }}></i>`)}
+    </div>
+    ${count(ended)} of ${count(total)}
+  </div>`;
+}
+
+/** @param {Api.WorkflowSummary[]} workflows */
+function workflowTable(workflows) {
+  if (!workflows.length)
+    return empty("No workflows", "A workflow is a graph of jobs that wait for each other.");
+  return table("Workflows", workflows, (one) => one.workflow_id, [
+    {
+      title: "Workflow",
+      kind: "fill",
+      cell: ({ workflow_id: id, name }) =>
+        html`${link("workflows", id, name || id)} <span class="muted">${name && id}</span>`,
+    },
+    { title: "State", cell: (one) => badge(one.state) },
+    { title: "Steps", kind: "optional", cell: progress },
+    { title: "Queues", kind: "optional", cell: (one) => tags(one.queues) },
+    { title: "Started", kind: "number", cell: (one) => ago(one.created_at) },
+    { title: "Duration", kind: "number optional", cell: elapsed },
+  ]);
+}

@@ -1,0 +1,192 @@
+/** The page of one workflow: its graph, its steps, and the details of the chosen step. */
+
+import { actionButton, dialogButton, formDialog } from "../../components/actions.js";
+import { checkbox } from "../../components/forms.js";
+import {
+  Card,
+  empty,
+  facts,
+  loaded,
+  notice,
+  PageHeader,
+  segments,
+} from "../../components/layout.js";
+import { table } from "../../components/table.js";
+import { badge, jsonBlock, link, tags, timestamp } from "../../components/values.js";
+import { get, path, send } from "../../lib/api.js";
+import { count } from "../../lib/format.js";
+import { html } from "../../lib/html.js";
+import { usePoll } from "../../lib/polling.js";
+import { hrefWith } from "../../lib/router.js";
+import { can } from "../../lib/session.js";
+import { useState } from "../../vendor/preact-hooks.js";
+import { Graph, STEP_STATES } from "./graph.js";
+import { elapsed, progress } from "./list.js";
+
+const SHOWN_STEPS = 50;
+const SHOWN_PARENTS = 10;
+
+/**
+ * Loads the states of all steps, and the shape of those that `known` lacks.
+ * @param {string} id
+ * @param {Api.WorkflowGraph} [known]
+ * @returns {Promise<Api.WorkflowGraph>}
+ */
+async function loadGraph(id, known) {
+  /** @type {Api.WorkflowGraph} */
+  let graph = await get(path`v1/workflows/${id}/graph`, { start: known?.names.length ?? 0 });
+  if (known && known.layout !== graph.layout) return loadGraph(id);
+  if (known) {
+    /** @type {<T>(old: T[], added: T[]) => T[]} */
+    const join = (old, added) => (added.length ? old.concat(added) : old);
+    graph = {
+      ...graph,
+      names: join(known.names, graph.names),
+      after: join(known.after, graph.after),
+      added_by: join(known.added_by, graph.added_by),
+    };
+  }
+  const grew = graph.names.length > (known?.names.length ?? 0);
+  return grew && graph.names.length < graph.states.length ? loadGraph(id, graph) : graph;
+}
+
+/** @param {import("../../lib/router.js").Route} route */
+export function WorkflowPage({ id, query: { step, state } }) {
+  /** @type {import("../../lib/polling.js").Polled<Api.WorkflowGraph>} */
+  const polled = usePoll((known) => loadGraph(id, known), [id], 2_000);
+  const { data } = polled;
+  return html`
+    <${PageHeader} title=${data?.name || id} parent=${["workflows", "Workflows"]} status=${data && badge(data.state)}
+      subtitle=${data?.name && id}>
+      ${data && can("submit") && controls(data)}
+    <//>
+    ${loaded(
+      polled,
+      (graph) => html`
+        ${graph.cancel_requested && !graph.finished_at && notice("warning", "It was cancelled. Running steps and clean-up have yet to end.")}
+        <div class="card body">
+          ${facts([
+            ["Steps ended", progress(graph)],
+            ["Started", timestamp(graph.created_at)],
+            ["Duration", elapsed(graph)],
+            ["Queues", tags(graph.queues)],
+            ["Retries", graph.retries || null],
+            ["Started by", graph.started_by && link("executions", graph.started_by)],
+          ])}
+        </div>
+        <div class="card"><${Graph} graph=${graph} selected=${step} /></div>
+        <div class="columns">
+          <${Steps} graph=${graph} state=${state} />
+          ${step && html`<${Step} id=${id} name=${step} />`}
+        </div>`,
+    )}`;
+}
+
+/** @param {Api.WorkflowGraph} workflow */
+function controls({ workflow_id: id, state }) {
+  /** @type {(verb: string, body: object, done: string) => Promise<string>} */
+  const change = async (verb, body, done) => {
+    /** @type {Api.WorkflowChanged} */
+    const { status } = await send("POST", path`v1/workflows/${id}/${verb}`, body);
+    return status === "changed" ? done : "There was nothing to do.";
+  };
+  if (state === "succeeded") return null;
+  if (state !== "running")
+    return actionButton("Retry", "workflow", () =>
+      change("retry", {}, "The steps that did not succeed will run again."),
+    );
+  /** @param {Record<string, string>} values */
+  const submit = (values) =>
+    change("cancel", { force: "force" in values }, "Cancelled the workflow.");
+  return dialogButton("Cancel", "workflow", () =>
+    formDialog(
+      { title: `Cancel workflow ${id}?`, confirm: "Cancel workflow", danger: true, submit },
+      html`<p>Running steps are asked to stop, and waiting ones do not start. You can retry it later.</p>
+        ${checkbox("Also cancel its clean-up and failure steps", "force")}`,
+    ),
+  );
+}
+
+/** @param {{graph: Api.WorkflowGraph, state?: string}} props */
+function Steps({ graph: { names, states, step_counts: counts }, state }) {
+  const [search, setSearch] = useState("");
+  const [limit, setLimit] = useState(SHOWN_STEPS);
+  const stateAt = (/** @type {number} */ step) => STEP_STATES[Number(states[step])];
+  const matches = [...names.keys()].filter(
+    (step) => (!state || stateAt(step) === state) && names[step].includes(search),
+  );
+  const filters = [undefined, ...STEP_STATES.filter((each) => counts[each] || each === state)].map(
+    (each) => ({
+      text: each ? `${count(counts[each] ?? 0)} ${each}` : "All",
+      href: hrefWith({ state: each }),
+      current: each === state,
+    }),
+  );
+  const onInput = (/** @type {Event} */ event) =>
+    setSearch(/** @type {HTMLInputElement} */ (event.target).value);
+  const aside = html`${segments("Step state", filters)}<input type="search" aria-label="Find a step" placeholder="Find a step" onInput=${onInput} />`;
+  return html`<${Card} title="Steps" aside=${aside}>
+    ${
+      matches.length
+        ? table("Steps", matches.slice(0, limit), String, [
+            {
+              title: "Step",
+              kind: "fill",
+              cell: (step) => html`<a href=${hrefWith({ step: names[step] })}>${names[step]}</a>`,
+            },
+            { title: "State", cell: (step) => badge(stateAt(step)) },
+          ])
+        : empty("No steps match")
+    }
+    ${
+      matches.length > limit &&
+      html`<div class="pager">
+        <button type="button" onClick=${() => setLimit(limit + 4 * SHOWN_STEPS)}>Show more of ${count(matches.length)}</button>
+      </div>`
+    }
+  <//>`;
+}
+
+/** @param {readonly string[] | undefined} names */
+function stepLinks(names = []) {
+  const links = names
+    .slice(0, SHOWN_PARENTS)
+    .map((name) => html`<a class="tag" href=${hrefWith({ step: name })}>${name}</a>`);
+  return links.length ? [links, names.length > SHOWN_PARENTS && "and more"] : null;
+}
+
+/** @param {{id: string, name: string}} props */
+function Step({ id, name }) {
+  /** @type {import("../../lib/polling.js").Polled<Api.WorkflowView>} */
+  const polled = usePoll(() => get(path`v1/workflows/${id}`, { step: name }), [id, name]);
+  return html`<div class="chosen-step"><${Card} title="Step ${name}">
+    ${loaded(polled, ({ steps }) => {
+      const [step] = Object.values(steps);
+      if (!step) return empty("The workflow has no such step");
+      const conditions = {
+        success: null,
+        failure: "If a parent failed",
+        always: "Whatever happened",
+      };
+      return html`<div class="body">
+        ${step.error && html`<p class="error-message bad mono">${step.error}</p>`}
+        ${facts([
+          ["State", badge(step.state)],
+          [
+            "Reason",
+            step.reason?.replace(/^\w+:?/, (kind) => kind.replaceAll("_", " ").replace(":", ": ")),
+          ],
+          ["Task", step.task],
+          ["Queue", link("queues", step.queue)],
+          ["Execution", step.execution_id && link("executions", step.execution_id)],
+          ["Runs", conditions[step.when ?? "success"]],
+          ["Started", timestamp(step.started_at)],
+          ["Finished", timestamp(step.finished_at)],
+          ["Waiting for", stepLinks(step.waiting_for)],
+          ["After", stepLinks(step.after)],
+        ])}
+        ${step.result != null && jsonBlock("Result", step.result)}
+      </div>`;
+    })}
+  <//></div>`;
+}

@@ -1,0 +1,153 @@
+/** What surrounds every page: navigation, preferences and the state of the connection. */
+
+import { dialogButton, Overlays } from "../components/actions.js";
+import { icon, logo } from "../components/icons.js";
+import { empty, notice, PageHeader } from "../components/layout.js";
+import { get, messageOf, reachable } from "../lib/api.js";
+import { html } from "../lib/html.js";
+import { live, usePoll } from "../lib/polling.js";
+import { theme, zone } from "../lib/preferences.js";
+import { href, route } from "../lib/router.js";
+import { signOut } from "../lib/session.js";
+import { useStore } from "../lib/store.js";
+import {
+  useEffect,
+  useErrorBoundary,
+  useLayoutEffect,
+  useRef,
+  useState,
+} from "../vendor/preact-hooks.js";
+import { allowedSections, pageOf, SECTIONS } from "./sections.js";
+import { onShortcut, shortcutsDialog } from "./shortcuts.js";
+
+/** @param {{identity: Api.Identity}} props */
+export function Shell({ identity }) {
+  const current = useStore(route);
+  const main = useRef(/** @type {HTMLElement | null} */ (null));
+  const [menuOpen, setMenuOpen] = useState(false);
+  /** @type {Api.ClusterView | undefined} */
+  const cluster = usePoll(() => get("v1/cluster"), [], 5_000).data;
+  const focusMain = () => main.current?.focus({ preventScroll: true });
+  const page = href(current.section, current.id);
+  const firstPage = useRef(page);
+
+  useLayoutEffect(() => {
+    addEventListener("keydown", onShortcut);
+    return () => removeEventListener("keydown", onShortcut);
+  }, []);
+  useEffect(() => {
+    if (page === firstPage.current) return;
+    firstPage.current = "";
+    setMenuOpen(false);
+    scrollTo(0, 0);
+    if (!main.current?.contains(document.activeElement)) focusMain();
+  }, [page]);
+
+  return html`<div class="shell">
+    <header class="sidebar ${menuOpen ? "open" : ""}">
+      <button type="button" class="skip" onClick=${focusMain}>Skip to content</button>
+      <div class="top">
+        <a class="brand" href=${href("")}>
+          ${logo()}<span>Timeball<small>${cluster ? `${cluster.cluster} · node ${cluster.node}` : "\u00a0"}</small></span>
+        </a>
+        <button type="button" class="menu" aria-expanded=${menuOpen} onClick=${() => setMenuOpen(!menuOpen)}>
+          Menu
+        </button>
+      </div>
+      <nav aria-label="Sections">
+        ${allowedSections().map(
+          (
+            section,
+          ) => html`<a href=${href(section.path)} aria-current=${section.path === current.section && "page"}>
+            ${icon(section.icon)}${section.name}
+          </a>`,
+        )}
+      </nav>
+      <${Settings} identity=${identity} />
+    </header>
+    <main ref=${main} tabindex="-1">
+      <${ConnectionNotice} cluster=${cluster} />
+      <${Page} key=${page + useStore(zone)} ...${current} />
+    </main>
+    <${Overlays} />
+  </div>`;
+}
+
+/** @param {import("../lib/router.js").Route} current */
+function Page(current) {
+  const [error] = useErrorBoundary((caught) => console.error(caught));
+  const section = SECTIONS.find(({ path }) => path === current.section);
+  const view = pageOf(current);
+  /** @type {(title: string, help: string) => unknown} */
+  const problem = (title, help) =>
+    html`<${PageHeader} title=${section?.name ?? "Not found"} /><div class="card">${empty(title, help)}</div>`;
+  if (error) return problem("This page failed", `${messageOf(error)}. Reload to try again.`);
+  if (!view) return problem("There is no such page", "Check the address.");
+  if (section && !current.id && !allowedSections().includes(section)) {
+    const scope = section.allowed ? ", and is not limited to queues" : "";
+    return problem("Not permitted", `This page needs an API key that has the role read${scope}.`);
+  }
+  return html`<${view} ...${current} />`;
+}
+
+/** @param {{cluster?: Api.ClusterView}} props */
+function ConnectionNotice({ cluster }) {
+  if (!useStore(reachable)) {
+    const others = (cluster?.nodes ?? [])
+      .filter((node) => node.name !== cluster?.node && /^https?:\/\//.test(node.http_url))
+      .map(
+        (node) => html` <a href="${node.http_url}/ui/${location.hash}">Open node ${node.name}</a>`,
+      );
+    return notice(
+      "bad",
+      html`<strong>Disconnected.</strong> This node does not respond, so the page may be out of date.
+        ${" "}Reconnecting…<span class="links">${others}</span>`,
+    );
+  }
+  if (!cluster || cluster.leader) return null;
+  const reason = cluster.obstacle ? messageOf(cluster.obstacle) : "The nodes are electing one";
+  return notice(
+    "bad",
+    html`<strong>The cluster has no leader.</strong> ${reason}. Jobs wait until there is one.`,
+  );
+}
+
+/**
+ * @param {string} label
+ * @param {import("../lib/store.js").Store<string>} store
+ * @param {Record<string, string>} choices
+ */
+function setting(label, store, choices) {
+  const onChange = (/** @type {Event} */ event) =>
+    store.set(/** @type {HTMLSelectElement} */ (event.target).value);
+  return html`<label>
+    ${label}
+    <select aria-label=${label} value=${store.value} onChange=${onChange}>
+      ${Object.entries(choices).map(([value, text]) => html`<option value=${value}>${text}</option>`)}
+    </select>
+  </label>`;
+}
+
+/** @param {{identity: Api.Identity}} props */
+function Settings({ identity }) {
+  const isLive = useStore(live);
+  useStore(theme);
+  useStore(zone);
+  const scope = identity.queues.length ? ` in ${identity.queues.join(", ")}` : "";
+  return html`<div class="settings">
+    <label>
+      Live updates
+      <input type="checkbox" role="switch" checked=${isLive} onChange=${() => live.set(!isLive)} />
+    </label>
+    ${setting("Times", zone, { local: "Local", utc: "UTC" })}
+    ${setting("Theme", theme, { system: "System", light: "Light", dark: "Dark" })}
+    ${dialogButton("Keyboard shortcuts", "", shortcutsDialog)}
+    ${
+      identity.key_name !== null &&
+      html`<div class="identity">
+        <p><strong>${identity.key_name}</strong><small>${identity.roles.join(", ")}${scope}</small></p>
+        <button type="button" onClick=${() => signOut()}>Sign out</button>
+      </div>`
+    }
+  </div>`;
+}

@@ -1,0 +1,32 @@
+/** Asks for an API key. */
+
+import { checkbox, field, formValues } from "../components/forms.js";
+import { logo } from "../components/icons.js";
+import { notice } from "../components/layout.js";
+import { html } from "../lib/html.js";
+import { signIn } from "../lib/session.js";
+
+/** @param {SubmitEvent} event */
+function onSubmit(event) {
+  event.preventDefault();
+  const values = formValues(event);
+  signIn(values.key.trim(), "remember" in values);
+}
+
+/** @param {{problem?: string}} props */
+export function SignIn({ problem }) {
+  const attributes = { type: "password", required: true, autofocus: true };
+  return html`<main class="sign-in">
+    <form class="card" onSubmit=${onSubmit}>
+      <h1>${logo()}Sign in to Timeball</h1>
+      ${field("API key", "key", "", { ...attributes, autocomplete: "current-password" })}
+      ${checkbox("Remember on this device", "remember")}
+      ${problem && notice("bad", problem)}
+      <button class="primary">Sign in</button>
+      <p class="muted">
+        A key with the role <code>read</code> can look at everything in its queues. An admin creates
+        one with <code>timeball apikey create</code>.
+      </p>
+    </form>
+  </main>`;
+}
