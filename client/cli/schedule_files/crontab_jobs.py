@@ -94,7 +94,8 @@ def local_time_zone() -> str | None:
 
 def _name(how: Import, command: Command) -> str:
     """Build a name such as `QUEUE.backup-sh-3f2a9c01de`, which a key for that queue may create."""
-    identity = "\0".join((how.name, how.queue, command.user, command.command, command.stdin))
+    parts = (how.name, how.queue, command.user, command.command, command.stdin.rstrip())
+    identity = "\0".join(parts)
     digest = hashlib.sha256(identity.encode()).hexdigest()[:10]
     words = _PREAMBLE.sub("", command.command, count=1).split()
     program = slug(words[0].rpartition("/")[2]) if words else ""
