@@ -81,7 +81,7 @@ class ReplayAcknowledged(Event, frozen=True, kw_only=True, tag="replay_acknowled
     """The cluster acknowledged the replay of a dead execution."""
 
     execution_id: str
-    status: Literal["replayed", "expired", "not_dead", "unknown", "key_taken"]
+    status: Literal["replayed", "expired", "not_dead", "unknown", "key_taken", "in_workflow"]
     sent_us: int
 
 
@@ -123,7 +123,7 @@ class ReportAnswered(Event, frozen=True, kw_only=True, tag="report_answered"):
     kind: ReportKind
     execution_id: str
     token: int
-    verdict: Literal["accepted", "duplicate", "stale", "finished", "unknown"]
+    verdict: Literal["accepted", "duplicate", "stale", "finished", "unknown", "refused"]
     sent_us: int
 
 

@@ -33,11 +33,11 @@ class Replayed(Answer, frozen=True):
     """The result of replaying one execution.
 
     "expired": its expiry time has passed. "key_taken": its job had ended, and another job now has
-    its idempotency key.
+    its idempotency key. "in_workflow": it is a step; retry its workflow instead.
     """
 
     execution_id: str
-    status: Literal["replayed", "expired", "not_dead", "unknown", "key_taken"]
+    status: Literal["replayed", "expired", "not_dead", "unknown", "key_taken", "in_workflow"]
 
 
 class ReplayAnswers(Answer, frozen=True):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Literal
 
 from timeball.client.messages.base import Answer, ExecutionStateName
+from timeball.client.messages.workflows import StepState
 
 EventType = Literal[
     "execution.created",
@@ -32,6 +33,15 @@ EventType = Literal[
     "job.completed",
     "job.reopened",
     "admin.action",
+    "workflow.created",
+    "workflow.succeeded",
+    "workflow.failed",
+    "workflow.cancelled",
+    "workflow.cancel_requested",
+    "workflow.retried",
+    "workflow.step_released",
+    "workflow.step_ended",
+    "workflow.steps_added",
 ]
 """The protocol reference describes each type."""
 
@@ -46,7 +56,8 @@ class Event(Answer, frozen=True, kw_only=True, omit_defaults=True):
     is the execution's new state, and is absent if it was deleted. Job events have `version` and
     `name`. Events about occurrences that got no execution have `count`, `first_nominal_at` and
     `last_nominal_at`. An `admin.action` has `key_name`, `action`, `target` and possibly `count`;
-    its `job_id` is empty, and so is `queue` unless it concerns one queue.
+    its `job_id` is empty, and so is `queue` unless it concerns one queue. Workflow events
+    have `workflow_id`, and either `name` and `count` (of steps) or `step`.
     """
 
     id: str
@@ -78,3 +89,7 @@ class Event(Answer, frozen=True, kw_only=True, omit_defaults=True):
     """The name of the queue, worker or API key that was changed."""
     task: str = ""
     """The name of the job's task; empty if it has none."""
+    workflow_id: str | None = None
+    step: str = ""
+    step_state: StepState | None = None
+    """How the step ended."""

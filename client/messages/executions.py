@@ -51,6 +51,9 @@ class ExecutionView(Answer, frozen=True):
     """No attempt starts at or after this time."""
     task: str = ""
     """The name of the job's task; empty if it has none."""
+    workflow_id: str | None = None
+    """The workflow of which this execution is a step, while that workflow is retained."""
+    step: str | None = None
 
 
 class HistoryStatus(Answer, frozen=True, kw_only=True):
@@ -63,9 +66,6 @@ class HistoryStatus(Answer, frozen=True, kw_only=True):
     state: Literal["complete", "incomplete", "degraded", "off"]
     detail: str = ""
     """What is missing and why, as a sentence for the user; empty if the history is complete."""
-    workflow_id: str | None = None
-    """The workflow of which this execution is a step, while that workflow is retained."""
-    step: str | None = None
 
 
 class ExecutionList(Answer, frozen=True, omit_defaults=True):

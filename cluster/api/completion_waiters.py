@@ -1,4 +1,4 @@
-"""Requests that wait for an execution to end (`Prefer: wait=`).
+"""Requests that wait for an execution or a workflow to end (`Prefer: wait=`).
 
 A waiter is woken by the log entry that ends its execution. Entries cost nothing extra while no
 request waits.
@@ -14,11 +14,14 @@ from timeball.cluster.state.machine import ApplyResult
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.model.workflows import Workflow, WorkflowState
 
 MAX_WAITING = 4_096
 """Requests that may wait on one node; the same limit as for strong reads."""
 
 _ExecutionKey = tuple[int, int]
+_WHOLE = -1
+"""Takes the place of the nominal time in the key of a workflow."""
 _GONE = frozenset({EventKind.WITHDRAWN, EventKind.PURGED})
 
 
@@ -49,6 +52,8 @@ class CompletionWaiters(Observer):
         for what, state, _, job, nominal_ms, *_ in applied.events:
             if what < EventKind.JOB_CREATED and (state in TERMINAL or what in _GONE):
                 self._wake(self._waiting.get((job, nominal_ms), ()))
+        for workflow in applied.workflows:
+            self._wake(self._waiting.get((workflow.id, _WHOLE), ()))
 
     def on_installed(self, index: int) -> None:  # noqa: ARG002
         """Wake all waiters: any execution may have ended in the entries that a snapshot covers."""
@@ -63,9 +68,15 @@ class CompletionWaiters(Observer):
 
     async def wait(self, execution: Execution, seconds: int) -> None:
         """Return when the execution has ended or may have, or after `seconds`."""
-        if execution.state in TERMINAL:
-            return
-        key = execution.job.id, execution.nominal_ms
+        if execution.state not in TERMINAL:
+            await self._wait((execution.job.id, execution.nominal_ms), seconds)
+
+    async def wait_for_workflow(self, workflow: Workflow, seconds: int) -> None:
+        """Return when the workflow has ended or may have, or after `seconds`."""
+        if workflow.state is WorkflowState.RUNNING:
+            await self._wait((workflow.id, _WHOLE), seconds)
+
+    async def _wait(self, key: _ExecutionKey, seconds: int) -> None:
         loop = asyncio.get_running_loop()
         end: asyncio.Future[None] = loop.create_future()
         timer = loop.call_later(seconds, self._wake, (end,))

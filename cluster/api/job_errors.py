@@ -33,7 +33,7 @@ FULL = (
 )
 MAY_BE_GONE = "check it for typos, and note that finished work is kept for a limited time"
 _DRAINING = "this queue is draining: it accepts no new jobs until it is resumed"
-_KEYS_FULL = (
+KEYS_FULL = (
     "the cluster has reached its limit of idempotency keys that are held until their job ends: let"
     " jobs finish, or raise `idempotency_keys_held`"
 )
@@ -59,7 +59,7 @@ def create_error(
         case CreateStatus.DRAINING:
             return QueueDraining.at(f"{prefix}queue", _DRAINING)
         case CreateStatus.KEYS_FULL:
-            return cluster_full(_KEYS_FULL)
+            return cluster_full(KEYS_FULL)
         case CreateStatus.TOO_MANY_REQUIREMENTS:
             return too_many_requirements(prefix)
         case status:
@@ -103,7 +103,7 @@ def change_error(changed: Changed, request: Request, job: Job | None) -> Timebal
 def no_capacity(state: StateMachine) -> Overloaded:
     """Return the error for a create that hit the queue limit or `max_pending`, naming which."""
     queue_limit, max_pending = max_queues(state.level), state.settings.max_pending
-    if len(state.queues) >= queue_limit and len(state.pending) < max_pending:
+    if len(state.queues) >= queue_limit and state.backlog < max_pending:
         return cluster_full(
             f"the cluster has reached its limit of {queue_limit:,} queues that hold jobs: use an"
             " existing queue, with a `partition_key` for each tenant"

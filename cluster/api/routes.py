@@ -26,6 +26,7 @@ from timeball.cluster.api.endpoints import (
     schedules,
     triggers,
     workers,
+    workflows,
 )
 from timeball.cluster.api.endpoints.history import dead_groups, search, statistics
 from timeball.cluster.api.handler import Handler
@@ -44,6 +45,7 @@ ENDPOINTS: tuple[Endpoint, ...] = (
     *executions.endpoints,
     *search.endpoints,
     *statistics.endpoints,
+    *workflows.endpoints,
     *dead_letters.endpoints,
     *dead_groups.endpoints,
     *claims.endpoints,

@@ -17,6 +17,7 @@ from timeball.cluster.dispatch.leases.heartbeat import Heartbeat
 from timeball.cluster.dispatch.leases.tracker import Lease
 from timeball.cluster.dispatch.scheduler import Scheduler
 from timeball.cluster.dispatch.worker_registry import WorkerRegistry
+from timeball.cluster.dispatch.workflows import WorkflowDriver
 from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.runtime.timers import LoopTimers, Timers
 from timeball.cluster.state.machine import ApplyResult, StateMachine
@@ -52,6 +53,7 @@ class Dispatcher:
         self._settings.validate()
         self._instruments = instruments or Instruments()
         self._scheduler: Scheduler | None = None
+        self._workflows: WorkflowDriver | None = None
         self.term: int | None = None
         """The term served; None while this node dispatches nothing."""
         commit.add_source(self._source)
@@ -69,17 +71,26 @@ class Dispatcher:
             self._instruments,
         )
         self._scheduler.start()
+        self._workflows = WorkflowDriver(
+            self._state, self._commit, self._timers, self._settings, self._instruments
+        )
+        self._workflows.check()
 
     def stop(self) -> None:
         """Stop serving and discard derived state. Waiting claims fail with NotServing."""
         scheduler, self._scheduler, self.term = self._scheduler, None, None
         if scheduler is not None:
             scheduler.close()
+        if self._workflows is not None:
+            self._workflows.close()
+            self._workflows = None
 
     def applied(self, applied: ApplyResult) -> None:
         """Process an applied entry. Does nothing unless this node is dispatching."""
         if self._scheduler is not None:
             self._scheduler.applied(applied.touched, applied.queues)
+            if self._state.workflows.busy and self._workflows is not None:
+                self._workflows.check()
             if applied.workers:
                 self._scheduler.claims.dismiss(applied.workers)
             if applied.events.transitions:

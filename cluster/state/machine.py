@@ -31,9 +31,11 @@ from timeball.cluster.state.apply import (
     workers,
 )
 from timeball.cluster.state.apply.retention import trim
+from timeball.cluster.state.apply.workflows import agenda, follow_ups, graphs, lifecycle
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey
 from timeball.cluster.state.indexes.recurring_jobs import RecurringJobs
 from timeball.cluster.state.indexes.sorted_names import SortedNames
+from timeball.cluster.state.indexes.workflows import Workflows
 from timeball.cluster.state.model.events import NO_EVENTS, EventBatch
 from timeball.cluster.state.model.records import (
     ConfiguredQueue,
@@ -44,6 +46,7 @@ from timeball.cluster.state.model.records import (
     JobState,
     QueueCounts,
 )
+from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.schema import limits
 from timeball.cluster.state.schema.api_keys import ApiKey
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
@@ -53,10 +56,13 @@ from timeball.cluster.state.schema.operations import (
     Audited,
     BackfillJob,
     CancelJobs,
+    CancelWorkflow,
     Claim,
     ConfigureQueue,
+    ContinueWorkflows,
     CreateApiKey,
     CreateJobs,
+    CreateWorkflow,
     Entry,
     Expire,
     Fail,
@@ -74,17 +80,21 @@ from timeball.cluster.state.schema.operations import (
     ReplayArchived,
     ReportProgress,
     ResumeJob,
+    RetryWorkflow,
     RevokeApiKey,
     RewindLogTime,
     SkipExpired,
     Start,
     Succeed,
+    SucceedWithFollowUps,
     TriggerJob,
     UpdateJob,
+    UploadGraph,
     decode_entry,
 )
 from timeball.cluster.state.schema.results import Recorded
 from timeball.cluster.state.schema.settings import ClusterSettings
+from timeball.cluster.state.schema.workflows import WorkflowResult
 from timeball.cluster.state.snapshot import loader, writer
 from timeball.cluster.state.store import Store
 from timeball.wheel import TimeBuckets
@@ -111,6 +121,8 @@ class ApplyResult:
     previous: int = 0
     """The index of the previously applied entry. Entries in between carried no operations."""
     workers: Sequence[str] = ()
+    workflows: Sequence[Workflow] = ()
+    """The workflows that ended. They are intact until the next entry is applied."""
 
 
 def _lead(store: Store, operation: Lead) -> str | None:
@@ -167,6 +179,12 @@ _RULES: Final[dict[type, Callable[[Store, Any], object]]] = {
     Audited: _apply_audited,
     CreateApiKey: api_keys.create_api_key,
     RevokeApiKey: api_keys.revoke_api_key,
+    UploadGraph: graphs.upload_graph,
+    CreateWorkflow: lifecycle.create_workflow,
+    CancelWorkflow: lifecycle.cancel_workflow,
+    RetryWorkflow: lifecycle.retry_workflow,
+    ContinueWorkflows: agenda.continue_workflows,
+    SucceedWithFollowUps: follow_ups.succeed_with_follow_ups,
     ReplayArchived: archived_letters.replay_archived,
     PurgeArchived: archived_letters.purge_archived,
 }
@@ -221,6 +239,9 @@ class StateMachine:
         previous = store.applied_index
         store.begin_entry(index, entry.log_time_ms)
         results = [_RULES[type(operation)](store, operation) for operation in entry.operations]
+        assert store.job_ids_left >= 0, "the entry needs more job ids than it has"
+        if store.workflows.graphs:
+            agenda.advance(store)
         trim(store)
         return ApplyResult(
             None,
@@ -230,6 +251,7 @@ class StateMachine:
             store.events,
             previous,
             store.instructed,
+            store.ended_workflows,
         )
 
     @property
@@ -310,6 +332,20 @@ class StateMachine:
     def finished_executions(self) -> Iterator[Execution]:
         """Iterate over the finished executions in memory as of now, while the state may change."""
         return queries.finished_executions(self._store)
+
+    @property
+    def workflows(self) -> Workflows:
+        """The workflows, and the step of each job that has one."""
+        return self._store.workflows
+
+    @property
+    def backlog(self) -> int:
+        """What `max_pending` limits: scheduled executions, and steps that workflows hold."""
+        return self._store.backlog
+
+    def keyed_workflow(self, scope: str, key: str, fingerprint: bytes) -> WorkflowResult | None:
+        """Return the result of creating a workflow with this idempotency key, if it is held."""
+        return lifecycle.find_keyed(self._store, scope, key, fingerprint)
 
     def job(self, job_id: int) -> Job | None:
         """Return a job by id; None if it never existed or retention has removed it."""

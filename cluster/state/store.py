@@ -198,6 +198,8 @@ class Store(StoreRecords):
                 counts.total_cancelled += 1
         self.touched.append(execution)
         self.events.moved(execution, event, execution.reason)
+        if self.workflows.running:
+            self.workflows.execution_ended(execution, self.events)
         if job.state is _ACTIVE:
             self.complete_if_idle(job)
         else:
@@ -366,6 +368,8 @@ class Store(StoreRecords):
             self.dump.keep_job(job)
         if job.idempotency_key:
             self.keys.drop(job.id)
+        if self.workflows.steps_by_job:
+            self.workflows.job_dropped(job.id)
         self.jobs.remove(job)
         counts = self.queues[job.queue]
         counts.jobs -= 1

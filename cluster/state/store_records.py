@@ -21,6 +21,7 @@ from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
 from timeball.cluster.state.indexes.job_map import JobMap
 from timeball.cluster.state.indexes.recurring_jobs import RecurringJobs
 from timeball.cluster.state.indexes.sorted_names import SortedNames
+from timeball.cluster.state.indexes.workflows import Workflows
 from timeball.cluster.state.model.events import EventBatch
 from timeball.cluster.state.model.records import (
     ConfiguredQueue,
@@ -29,6 +30,7 @@ from timeball.cluster.state.model.records import (
     Job,
     QueueCounts,
 )
+from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.schema.definitions import Options, RetryPolicy
 from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
@@ -106,6 +108,7 @@ class StoreRecords:
         self.instructions: OrderedDict[str, tuple[str, int]] = OrderedDict()
         """Each worker's instruction and the log time at which it was given, oldest first."""
         self.api_keys = ApiKeys()
+        self.workflows = Workflows()
         # Derived from the records:
         self.pending: TimeBuckets[Execution] = TimeBuckets(_BUCKET_MS)
         self.timetables: TimeBuckets[Job] = TimeBuckets(_BUCKET_MS)
@@ -135,6 +138,7 @@ class StoreRecords:
         """Queues whose settings changed."""
         self.instructed: list[str] = []
         """Workers whose instruction changed."""
+        self.ended_workflows: list[Workflow] = []
         self.events = EventBatch()
         self._next_job = 0
         self._next_token = 0
@@ -147,6 +151,7 @@ class StoreRecords:
         self.touched = []
         self.reconfigured = []
         self.instructed = []
+        self.ended_workflows = []
         self.events = EventBatch()
         self._next_job = self._next_token = index * NUMBERED_PER_ENTRY
         self._next_occurrence = self._next_job
@@ -155,6 +160,16 @@ class StoreRecords:
         """Allocate a job id."""
         self._next_job += 1
         return self._next_job - 1
+
+    @property
+    def job_ids_left(self) -> int:
+        """How many more job ids this entry can allocate."""
+        return (self.applied_index + 1) * NUMBERED_PER_ENTRY - self._next_job
+
+    @property
+    def backlog(self) -> int:
+        """What `max_pending` limits: scheduled executions, and steps that workflows hold."""
+        return len(self.pending) + self.workflows.held
 
     def number_occurrence(self) -> int:
         """Allocate a sequence number for an occurrence of a recurring job.

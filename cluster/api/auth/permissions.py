@@ -24,6 +24,7 @@ WORK = Permission(("work", "admin"))
 READ = Permission(("read", "admin"))
 READ_OR_SUBMIT = Permission(("submit", "read", "admin"))
 """For lookups of a single object, which a submitter needs to follow its own jobs."""
+WORK_OR_READ = Permission(("work", "read", "admin"))
 ADMIN = Permission(("admin",))
 READ_CLUSTER = Permission(("read", "admin"), cluster_wide=True)
 ADMIN_CLUSTER = Permission(("admin",), cluster_wide=True)

@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import codecs
 import json
+import re
 from datetime import datetime
 from typing import Any
 
 import msgspec
 
 from timeball.client.errors import InvalidRequest, TooLarge
-from timeball.client.messages import MAX_BATCH, MAX_PAYLOAD_BYTES, NAME_RULE, FieldError
+from timeball.client.messages import MAX_BATCH, MAX_PAYLOAD_BYTES, NAME_RULE, FieldError, NewStep
 from timeball.client.messages.validation import MAX_FIELD, explain, explain_json
 from timeball.client.messages.warnings import INSTANT_FIELDS
 from timeball.cluster.api.encoding.payloads import MAX_DEPTH
 from timeball.cluster.http.messages import Format
 
 _BATCHES = ("jobs", "items", "execution_ids")
+_IN_STEPS = re.compile(r"(items\[(?P<item>\d+)\]\.)?steps\[\.\.\.\]")
 _UNKNOWN = "unknown field"
 _OPAQUE = ("payload", "result", "progress")
 
@@ -47,8 +49,9 @@ def validation_error(
     error: msgspec.ValidationError, kind: Any, body: bytes, form: Format
 ) -> InvalidRequest:
     """Explain a body that is well-formed but does not match the type `kind`."""
-    field, detail = explain(error, kind, _untyped(body, form))
-    field = field or "body"
+    document = _untyped(body, form)
+    field, detail = explain(error, kind, document)
+    field = _with_step_name(field, document) or "body"
     if field in _BATCHES and f"length <= {MAX_BATCH}" in str(error):
         return TooLarge.at(field, f"more than {MAX_BATCH} items; split them into several requests")
     if detail.startswith(_UNKNOWN):  # programs compare the entry; people read the detail
@@ -56,6 +59,21 @@ def validation_error(
     if field == "queue" or field.endswith(".queue"):
         detail = detail.replace("a string of at most 64 characters", NAME_RULE)
     return InvalidRequest.at(field, detail)
+
+
+def _with_step_name(field: str, document: Any) -> str:
+    """Name the invalid step. The decoder reports only that it is some value of the map."""
+    found = _IN_STEPS.match(field)
+    if found is None or document is msgspec.UNSET:
+        return field
+    holder = document if found["item"] is None else document["items"][int(found["item"])]
+    steps = holder.get("steps")
+    for name, step in steps.items() if isinstance(steps, dict) else ():
+        try:
+            msgspec.convert(step, NewStep)
+        except msgspec.ValidationError:
+            return field.replace("[...]", f".{name}", 1)[:MAX_FIELD]
+    return field
 
 
 def syntax_error(body: bytes, form: Format, detail: str) -> InvalidRequest:

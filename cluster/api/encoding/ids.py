@@ -1,4 +1,4 @@
-"""Encodes and parses job and execution ids, which are opaque strings to clients."""
+"""Encodes and parses job, execution and workflow ids, which are opaque strings to clients."""
 
 # Compiled with mypyc.
 
@@ -10,6 +10,7 @@ from mypy_extensions import i64
 
 MAX_DIGITS: Final = 16
 """The longest number within an id."""
+_WORKFLOW: Final = "wf-"
 _ZERO: Final = 48
 _SHOWN: Final = 80
 
@@ -34,6 +35,16 @@ def decode_job_id(text: str) -> int:
     if job < 0:
         raise ValueError(f"not a job id: {text[:_SHOWN]!r}")
     return job
+
+
+def encode_workflow_id(workflow: int) -> str:
+    """Build a workflow id."""
+    return f"{_WORKFLOW}{workflow}"
+
+
+def decode_workflow_id(text: str) -> int:
+    """Parse a workflow id. A malformed one gives -1, which no workflow has."""
+    return _number(text, len(_WORKFLOW), len(text)) if text.startswith(_WORKFLOW) else -1
 
 
 def _number(text: str, start: i64, end: i64) -> i64:

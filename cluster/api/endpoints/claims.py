@@ -63,7 +63,7 @@ class _PendingClaim(Deferred):
             reserved = leases[0].execution.latest.reserved
         if self._claim.prefetch:
             may_prefetch = dispatcher.allows_prefetch(self._claim.queue)
-        granted = deliveries(leases, self._format)
+        granted = deliveries(leases, self._format, self._services.state.workflows.steps_by_job)
         return HandlerResult(
             message=_Claimed(self._request_id, granted, instruction, reserved, may_prefetch),
             undelivered=(lambda: dispatcher.release_unused(leases)) if leases else None,

@@ -191,6 +191,8 @@ def _render_replayed(execution_id: str, verdict: ItemResult) -> messages.Replaye
             return messages.Replayed(execution_id, "unknown")
         case ItemResult.EXPIRED:
             return messages.Replayed(execution_id, "expired")
+        case ItemResult.IN_WORKFLOW:
+            return messages.Replayed(execution_id, "in_workflow")
         case ItemResult.KEY_TAKEN:
             return messages.Replayed(execution_id, "key_taken")
         case _:  # not dead, or its job has been cancelled

@@ -153,7 +153,8 @@ def render_page(
     """Render one page of executions."""
     services = call.services
     now_ms = services.wall_clock_ms()
-    views = [execution_view(one, call.request.response_format, now_ms) for one in found]
+    form, steps = call.request.response_format, services.state.workflows.steps_by_job
+    views = [execution_view(one, form, now_ms, steps.get(one.job.id)) for one in found]
     return HandlerResult(
         messages.ExecutionList(
             executions=views,
@@ -194,7 +195,8 @@ async def get_execution(call: Call) -> HandlerResult:
         await services.completion_waiters.wait(execution, wait_s)
         execution = await _find_execution(call)
         headers[APPLIED] = f"wait={wait_s}"
-    view = execution_view(execution, request.response_format, services.wall_clock_ms())
+    step = services.state.workflows.steps_by_job.get(execution.job.id)
+    view = execution_view(execution, request.response_format, services.wall_clock_ms(), step)
     return HandlerResult(view, headers=headers)
 
 

@@ -8,12 +8,13 @@ negative verdict into an HTTP error.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import chain
 from typing import Any, Final, cast
 
 from timeball.client import messages
-from timeball.client.errors import Conflict, LeaseLost
+from timeball.client.errors import Conflict, LeaseLost, OutcomeUnknown
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.ids import decode_execution_id
@@ -22,8 +23,9 @@ from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.job_errors import MAX_ID_SHOWN, no_such_execution
 from timeball.cluster.api.parameters import PREFER_MINIMAL
 from timeball.cluster.api.prefer import APPLIED, MINIMAL, prefers_minimal
-from timeball.cluster.api.services import Propose, all_results
+from timeball.cluster.api.services import PARTLY_APPLIED, Propose, all_results
 from timeball.cluster.api.spec import CONFLICT, LEASE_LOST, NOT_FOUND, Endpoints, Reply
+from timeball.cluster.api.workflows.follow_ups import Refused, complete_with_follow_ups
 from timeball.cluster.http.messages import Request
 from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.state.schema import operations
@@ -53,7 +55,8 @@ _VERDICTS: Final[dict[ItemResult, tuple[messages.ReportVerdict, int]]] = {
 
 Ids = list[str]
 Items = list[Any]
-PendingVerdicts = Awaitable[Sequence[ItemResult]]
+Verdicts = Sequence[ItemResult | Refused]
+PendingVerdicts = Awaitable[Verdicts]
 BatchOperation = Callable[[list[Any]], operations.AnyOperation]
 Reporter = Callable[[Call, Ids, Items, str], PendingVerdicts]
 """Proposes one report per execution id. The last argument is the prefix of field names in errors,
@@ -106,13 +109,41 @@ def _start(call: Call, ids: Ids, items: Items, _prefix: str) -> PendingVerdicts:
 
 
 def _complete(call: Call, ids: Ids, items: Items, prefix: str) -> PendingVerdicts:
-    def build(job: int, nominal_ms: int, item: Any, place: int) -> operations.Success:
+    follow_ups: dict[int, tuple[operations.Success, Any]] = {}
+
+    def build(job: int, nominal_ms: int, item: Any, place: int) -> operations.Success | None:
         result = EMPTY
         if item.result is not None:
             result = pack_value(item.result, "result", prefix.format(place))
-        return _Success(job, nominal_ms, item.token, result, item.started_ms or 0)
+        success = _Success(job, nominal_ms, item.token, result, item.started_ms or 0)
+        if item.jobs or item.steps:
+            follow_ups[place] = (success, item)
+            return None
+        return success
 
-    return _report(call, ids, items, build, operations.Succeed)
+    pending = _report(call, ids, items, build, operations.Succeed)
+    return _with_follow_ups(call, pending, follow_ups) if follow_ups else pending
+
+
+async def _with_follow_ups(
+    call: Call, pending: PendingVerdicts, follow_ups: dict[int, tuple[operations.Success, Any]]
+) -> Verdicts:
+    """Propose the completions that have follow-ups, and put their verdicts among the others."""
+    parts = [complete_with_follow_ups(call, success, item) for success, item in follow_ups.values()]
+    outcomes: list[Any] = await asyncio.gather(_awaited(pending), *parts, return_exceptions=True)
+    for outcome in outcomes:
+        if isinstance(outcome, BaseException):
+            if isinstance(outcomes[0], BaseException) or len(outcomes[0]) > 1:
+                raise OutcomeUnknown(PARTLY_APPLIED) from outcome
+            raise outcome
+    verdicts = list(outcomes[0])
+    for place, verdict in zip(follow_ups, outcomes[1:], strict=True):
+        verdicts[place] = verdict
+    return verdicts
+
+
+async def _awaited(pending: PendingVerdicts) -> Verdicts:
+    return await pending
 
 
 def _fail(call: Call, ids: Ids, items: Items, _prefix: str) -> PendingVerdicts:
@@ -202,21 +233,28 @@ def _report(
     build: Callable[[int, int, Any, int], Any],
     operation: BatchOperation,
 ) -> PendingVerdicts:
-    """Propose a report for each well-formed id. A malformed id gets the verdict `UNKNOWN`."""
+    """Propose a report for each well-formed id for which `build` returns one.
+
+    The others get the verdict `UNKNOWN`.
+    """
     built: list[Any] = []
-    malformed: list[int] = []
+    left_out: list[int] = []
     for place, text in enumerate(ids):
         try:
             job, nominal_ms = decode_execution_id(text)
         except ValueError:
-            malformed.append(place)
+            left_out.append(place)
         else:
-            built.append(build(call.accessible_id(job), nominal_ms, items[place], place))
+            report = build(call.accessible_id(job), nominal_ms, items[place], place)
+            if report is None:
+                left_out.append(place)
+            else:
+                built.append(report)
     pending = report_all(call.services.propose, operation, built)
-    return _with_unknown(pending, malformed) if malformed else pending
+    return _with_unknown(pending, left_out) if left_out else pending
 
 
-async def _with_unknown(pending: PendingVerdicts, places: list[int]) -> Sequence[ItemResult]:
+async def _with_unknown(pending: PendingVerdicts, places: list[int]) -> Verdicts:
     """Insert `UNKNOWN` into the verdicts at `places`, which are in ascending order."""
     verdicts = list(await pending)
     for place in places:
@@ -284,14 +322,16 @@ def clip_beginning(text: str, max_length: int) -> str:
 
 
 def render_report(
-    execution_id: str, verdict: ItemResult, place: int | None = None
+    execution_id: str, verdict: ItemResult | Refused, place: int | None = None
 ) -> messages.Report:
     """Render a verdict, with the HTTP status that the single form would respond with."""
+    if isinstance(verdict, Refused):
+        return _Report(execution_id[:MAX_ID_SHOWN], "refused", 409, place, verdict.detail)
     name, status = _VERDICTS[verdict]
     return _Report(execution_id[:MAX_ID_SHOWN], name, status, place)
 
 
-def _batch_result(request: Request, ids: Ids, verdicts: Sequence[ItemResult]) -> HandlerResult:
+def _batch_result(request: Request, ids: Ids, verdicts: Verdicts) -> HandlerResult:
     if prefers_minimal(request):
         others = [
             render_report(ids[place], verdict, place)
@@ -310,6 +350,10 @@ def _single_result(result: messages.Report | messages.Heartbeat) -> HandlerResul
         raise LeaseLost(f"the lease of {execution_id} under this token was lost: stop the work")
     if verdict == "finished":
         raise Conflict(f"execution {execution_id} has ended with another outcome: stop the work")
+    if isinstance(result, messages.Report) and verdict == "refused":
+        raise Conflict(
+            f"the follow-ups of {execution_id} were refused, so its attempt failed: {result.detail}"
+        )
     if verdict == "unknown":
         raise no_such_execution(execution_id)
     return HandlerResult(result)

@@ -234,7 +234,7 @@ class _Checker:
             if configured is not None and configured.settings.state == DRAINING:
                 raise QueueDraining.at("queue", "the queue is draining: resume it first")
             queues = len(state.queues) + self._new_queues
-            if len(state.pending) + self._created >= state.settings.max_pending or (
+            if state.backlog + self._created >= state.settings.max_pending or (
                 not counts.jobs and queues > limits.max_queues(state.level)
             ):
                 raise no_capacity(state)

@@ -11,7 +11,7 @@ from timeball.cluster.api.query import parse_job_filter, parse_queue_filter
 from timeball.cluster.event_log import Position, behind
 from timeball.cluster.state.model.events import EventKind, RawEvent
 
-_RESOURCES = ("execution", "job", "admin")
+_RESOURCES = ("execution", "job", "admin", "workflow")
 STATE_WORDS = tuple(STATES.values())
 _TYPES_MEANT: dict[str, frozenset[int]] = {
     **{noun: frozenset(one for one in TYPES if TYPES[one].startswith(noun)) for noun in _RESOURCES},

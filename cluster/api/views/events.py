@@ -8,7 +8,7 @@ import msgspec
 
 from timeball.client import messages
 from timeball.cluster.api.encoding.event_names import REMOVALS, STATES, TYPES
-from timeball.cluster.api.encoding.ids import encode_execution_id
+from timeball.cluster.api.encoding.ids import encode_execution_id, encode_workflow_id
 from timeball.cluster.api.encoding.timestamps import render_timestamp
 from timeball.cluster.event_log import LoggedEvent
 from timeball.cluster.state.model.events import EventKind
@@ -49,6 +49,13 @@ def event_view(event: LoggedEvent) -> messages.Event:
         return messages.Event(
             **head, key_name=who, action=action, target=target, count=number or None
         )
+    if what >= EventKind.WORKFLOW_CREATED:
+        head |= {"job_id": str(job or ""), "workflow_id": encode_workflow_id(token)}
+        if what < EventKind.WORKFLOW_STEP_RELEASED:
+            return messages.Event(**head, name=who, count=number)
+        execution_id = encode_execution_id(str(job), nominal_ms) if job else None
+        step_state = messages.STEP_STATES[state] if what == EventKind.WORKFLOW_STEP_ENDED else None
+        return messages.Event(**head, execution_id=execution_id, step=who, step_state=step_state)
     if what < EventKind.JOB_CREATED:
         return messages.Event(
             **head,

@@ -7,9 +7,10 @@ from __future__ import annotations
 from typing import Final, Literal
 
 from timeball.client import messages
-from timeball.cluster.api.encoding.ids import encode_execution_id
+from timeball.cluster.api.encoding.ids import encode_execution_id, encode_workflow_id
 from timeball.cluster.api.encoding.payloads import render_value
 from timeball.cluster.api.encoding.timestamps import render_optional, render_timestamp
+from timeball.cluster.api.views.parents import step_context
 from timeball.cluster.dispatch.leases.tracker import Lease
 from timeball.cluster.http.messages import Format
 from timeball.cluster.state.model.expiry import expires_ms
@@ -24,6 +25,7 @@ from timeball.cluster.state.model.records import (
     retry_of,
     timeout_of,
 )
+from timeball.cluster.state.model.workflows import Subgraph
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
 from timeball.cluster.state.schema.definitions import AttemptError
 
@@ -87,8 +89,10 @@ def attempt_view(attempt: Attempt, form: Format) -> messages.AttemptView:
     )
 
 
-def execution_view(execution: Execution, form: Format, now_ms: int) -> messages.ExecutionView:
-    """Render an execution with its attempts."""
+def execution_view(
+    execution: Execution, form: Format, now_ms: int, step: tuple[Subgraph, int] | None = None
+) -> messages.ExecutionView:
+    """Render an execution with its attempts, and the workflow step that it runs, if any."""
     job = execution.job
     origin = None if job.recurrence is None else _ORIGIN_NAMES[origin_of(execution)]
     scheduled = execution.state is ExecutionState.SCHEDULED
@@ -110,10 +114,14 @@ def execution_view(execution: Execution, form: Format, now_ms: int) -> messages.
         result=render_value(execution.result, form),
         attempts=[attempt_view(attempt, form) for attempt in execution.attempts],
         expires_at=render_expiry(expires_ms(execution)),
+        workflow_id=None if step is None else encode_workflow_id(step[0].workflow.id),
+        step=None if step is None else step[0].name_of(step[1]),
     )
 
 
-def deliveries(leases: list[Lease], form: Format) -> list[messages.Delivery]:
+def deliveries(
+    leases: list[Lease], form: Format, steps_by_job: dict[int, tuple[Subgraph, int]]
+) -> list[messages.Delivery]:
     """Render granted leases for their worker. Consecutive ones usually share time and policy."""
     rendered: list[messages.Delivery] = []
     nominal_ms, id_ending = -1, ""
@@ -129,6 +137,7 @@ def deliveries(leases: list[Lease], form: Format) -> list[messages.Delivery]:
         job_id = str(execution.job.id)
         identity = job_id + id_ending
         options = execution.job.options
+        step = steps_by_job.get(execution.job.id) if steps_by_job else None
         delivery = _Delivery(
             identity,
             job_id,
@@ -143,6 +152,7 @@ def deliveries(leases: list[Lease], form: Format) -> list[messages.Delivery]:
             identity,
             render_value(payload_of(execution), form),
             "" if options is NO_OPTIONS else options.task,
+            None if step is None else step_context(step[0], step[1], form),
         )
         rendered.append(delivery)
     return rendered

@@ -31,6 +31,13 @@ def _replay(store: Store, job_id: int, nominal_ms: int, token: int) -> ItemResul
     execution = _dead(store, job_id, nominal_ms, token)
     if not isinstance(execution, Execution):
         return execution
+    if job_id in store.workflows.steps_by_job:
+        return ItemResult.IN_WORKFLOW
+    return replay_dead(store, execution)
+
+
+def replay_dead(store: Store, execution: Execution) -> ItemResult:
+    """Replay a dead execution that was looked up for a change."""
     job = execution.job
     if job.state is JobState.CANCELLED:
         return ItemResult.JOB_CANCELLED

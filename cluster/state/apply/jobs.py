@@ -114,7 +114,7 @@ def create(store: Store, new: NewJob, name: str = "") -> Created:
         return _INVALID
     if store.configured and is_draining(store, queue):
         return _DRAINING
-    if len(store.pending) >= settings.max_pending or (
+    if store.backlog >= settings.max_pending or (
         queue not in store.queues and len(store.queues) >= limits.max_queues(store.level)
     ):
         return _FULL
@@ -122,7 +122,7 @@ def create(store: Store, new: NewJob, name: str = "") -> Created:
         return _TOO_MANY
     if key and rule.until_ended and store.keys.held >= settings.idempotency_keys_held:
         return _KEYS_FULL
-    nominal_ms = first_ms or min(store.log_time_ms + delay_ms, limits.MAX_TIME_MS)
+    nominal_ms = _nominal_ms(store, first_ms, delay_ms)
     job = _add_job(store, fields, policy, nominal_ms, name)
     if (first_ms or delay_ms) and job.recurrence is None and store.level >= SECOND_LEVEL:
         job.delay_ms = AT_INSTANT if first_ms else delay_ms
@@ -131,6 +131,35 @@ def create(store: Store, new: NewJob, name: str = "") -> Created:
         if job.state is not JobState.ACTIVE:  # it expires before it is due
             store.keys.release(job.id)
     return Created(_CREATED, job.id, nominal_ms)
+
+
+def is_valid_one_shot(store: Store, new: NewJob) -> bool:
+    """Return whether a job runs once, and `create` would not find it invalid."""
+    rule, max_window_ms = new.key_rule, store.settings.idempotency_max_window_ms
+    if rule is not None and not (new.idempotency_key and is_valid_key_rule(rule, max_window_ms)):
+        return False
+    return (
+        new.timetable is None
+        and shared_policy(store, new.retry) is not None
+        and _within_limits(astuple(new))
+    )
+
+
+def create_accepted(store: Store, new: NewJob) -> Execution:
+    """Create a valid one-shot job without a key that the cluster has accepted earlier."""
+    fields: _Fields = astuple(new)
+    _, _, first_ms, delay_ms, _, _, _, retry, _, _, _, _, _ = fields
+    policy = shared_policy(store, retry)
+    assert policy is not None
+    job = _add_job(store, fields, policy, _nominal_ms(store, first_ms, delay_ms), "")
+    if first_ms or delay_ms:
+        job.delay_ms = AT_INSTANT if first_ms else delay_ms
+    assert isinstance(job.executions, Execution)
+    return job.executions
+
+
+def _nominal_ms(store: Store, first_ms: int, delay_ms: int) -> int:
+    return first_ms or min(store.log_time_ms + delay_ms, limits.MAX_TIME_MS)
 
 
 def _may_require(store: Store, queue: str, requires: tuple[str, ...]) -> bool:
@@ -254,10 +283,11 @@ def _within_limits(fields: _Fields) -> bool:
 
 def cancel_jobs(store: Store, operation: CancelJobs) -> list[CancelStatus]:
     """Cancel each job. Log order decides a race with a claim."""
-    return [_cancel(store, job_id) for job_id in operation.jobs]
+    return [cancel_job(store, job_id) for job_id in operation.jobs]
 
 
-def _cancel(store: Store, job_id: int) -> CancelStatus:
+def cancel_job(store: Store, job_id: int) -> CancelStatus:
+    """Cancel a job's scheduled executions, and ask the workers of the others to stop."""
     job = store.job_to_change(job_id)
     if job is None:
         return CancelStatus.UNKNOWN

@@ -200,22 +200,18 @@ def _report_progress(
 
 def succeed(store: Store, operation: Succeed) -> list[ItemResult]:
     """Complete executions and store their results."""
-    return [_succeed(store, item) for item in operation.items]
+    return [succeed_one(store, item) for item in operation.items]
 
 
-def _succeed(store: Store, item: Success) -> ItemResult:
+def succeed_one(store: Store, item: Success) -> ItemResult:
+    """Complete one execution."""
     fields: tuple[int, int, int, bytes, int] = astuple(item)  # read more than once
     job_id, nominal_ms, token, result, started_ms = fields
     execution = store.held(job_id, nominal_ms, token)
     if execution is None:
+        verdict = check_success(store, item)
         execution = store.execution_to_change(job_id, nominal_ms)
-        if execution is None:
-            return ItemResult.UNKNOWN
-        verdict = _check_report(store, execution, token, _SUCCEEDED)
-        if verdict is _DUPLICATE and execution.result != result:
-            store.counters.stale += 1
-            return ItemResult.FINISHED
-        if verdict is not _ACCEPTED:
+        if execution is None or verdict is not _ACCEPTED:
             return verdict
     if len(result) > limits.MAX_RESULT_BYTES:
         return ItemResult.TOO_LARGE
@@ -224,6 +220,20 @@ def _succeed(store: Store, item: Success) -> ItemResult:
     store.finish(execution, _SUCCEED, _DONE)
     store.counters.succeeded += 1
     return _ACCEPTED
+
+
+def check_success(store: Store, item: Success) -> ItemResult:
+    """Return the verdict that `succeed_one` would give, without completing the execution."""
+    execution = store.execution(item.job, item.nominal_ms)
+    if execution is None:
+        return ItemResult.UNKNOWN
+    verdict = _check_report(store, execution, item.token, _SUCCEEDED)
+    if verdict is _DUPLICATE and execution.result != item.result:
+        store.counters.stale += 1
+        return ItemResult.FINISHED
+    if verdict is _ACCEPTED and len(item.result) > limits.MAX_RESULT_BYTES:
+        return ItemResult.TOO_LARGE
+    return verdict
 
 
 def fail(store: Store, operation: Fail) -> list[ItemResult]:

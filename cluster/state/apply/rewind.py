@@ -43,6 +43,7 @@ def rewind_log_time(store: Store, operation: RewindLogTime) -> int:
     forget_skipped(store, forgotten, reopened)
     for ended in store.finished:
         ended.finished_ms = min(ended.finished_ms, now_ms)
+    _rewind_workflows(store)
     _rewind_the_rest(store, from_ms)
     return from_ms - now_ms
 
@@ -97,6 +98,24 @@ def _due_ms(execution: Execution, now_ms: int, delay_ms: int) -> int:
     if not execution.attempts_used:  # released or replayed: no backoff
         return max(first_ms, now_ms)
     return max(first_ms, execution.due_ms - max(failed_ms - now_ms, 0))
+
+
+def _rewind_workflows(store: Store) -> None:
+    """A waiting step holds no log time: its delay counts from its release."""
+    now_ms, drafts = store.log_time_ms, store.workflows.drafts
+    for graph_id, since_ms in drafts.items():
+        drafts[graph_id] = min(since_ms, now_ms)
+    for workflow in store.workflows.by_id.values():
+        workflow.created_ms = min(workflow.created_ms, now_ms)
+        workflow.finished_ms = min(workflow.finished_ms, now_ms)
+        for subgraph in workflow.subgraphs.values():
+            for place, end in enumerate(subgraph.ends):
+                if end is not None and max(end.started_ms, end.finished_ms) > now_ms:
+                    started_ms = min(end.started_ms, now_ms)
+                    finished_ms = min(end.finished_ms, now_ms)
+                    subgraph.ends[place] = replace(
+                        end, started_ms=started_ms, finished_ms=finished_ms
+                    )
 
 
 def _rewind_the_rest(store: Store, from_ms: int) -> None:

@@ -347,7 +347,7 @@ def trigger_job(store: Store, operation: TriggerJob) -> Triggered:
         return Triggered(TriggerStatus.NOT_RECURRING)
     if job.state is not JobState.ACTIVE:
         return Triggered(TriggerStatus.ENDED)
-    if len(store.pending) >= store.settings.max_pending:
+    if store.backlog >= store.settings.max_pending:
         return Triggered(TriggerStatus.FULL)
     assert isinstance(job.executions, dict)
     nominal_ms = store.log_time_ms
@@ -380,7 +380,7 @@ def backfill_job(store: Store, operation: BackfillJob) -> Backfilled:
         0 <= nominal_ms <= store.log_time_ms for nominal_ms in nominals
     ):
         return Backfilled(ChangeStatus.INVALID)
-    if len(store.pending) + len(nominals) > store.settings.max_pending:
+    if store.backlog + len(nominals) > store.settings.max_pending:
         return Backfilled(ChangeStatus.FULL)
     assert isinstance(job.executions, dict)
     created: list[int] = []

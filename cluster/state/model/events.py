@@ -59,6 +59,15 @@ class EventKind(enum.IntEnum):
     JOB_REOPENED = 23
     """A dead execution of a completed job was replayed."""
     ADMIN_ACTION = 24
+    WORKFLOW_CREATED = 25
+    WORKFLOW_SUCCEEDED = 26
+    WORKFLOW_FAILED = 27
+    WORKFLOW_CANCELLED = 28
+    WORKFLOW_CANCEL_REQUESTED = 29
+    WORKFLOW_RETRIED = 30
+    WORKFLOW_STEP_RELEASED = 31
+    WORKFLOW_STEP_ENDED = 32
+    WORKFLOW_STEPS_ADDED = 33
 
 
 RawEvent = tuple[int, int, str, int, int, int, int, int, str, str]
@@ -73,6 +82,9 @@ the error type of a failure. For a job the rest is
 
 where nominal times and a count are set for `JOB_COALESCED`, `JOB_SKIPPED` and `JOB_MISSED`. An
 `ADMIN_ACTION` has a count of items, the API key's name as the name, and "ACTION TARGET" as why.
+For a workflow or one of its steps the rest is
+
+    step's state, queue, step's job id, nominal time, workflow id, number of steps, 0, name, why
 """
 
 Transitions = dict[tuple[str, int, int], list[int]]

@@ -34,6 +34,7 @@ from timeball.cluster.state.schema.operation_items import NewJob as NewJob
 from timeball.cluster.state.schema.operation_items import OccurrenceOutcome as OccurrenceOutcome
 from timeball.cluster.state.schema.operation_items import Success as Success
 from timeball.cluster.state.schema.settings import ClusterSettings, QueueChange
+from timeball.cluster.state.schema.workflows import GraphPart
 
 NUMBERED_PER_ENTRY = 4096
 """The maximum number of jobs that one entry creates, and of leases that it grants.
@@ -460,6 +461,79 @@ class PurgeArchived(AdminOperation, frozen=True, tag=41):
 
     moved: int
     executions: Sequence[tuple[int, int, int, str]]
+
+
+class UploadGraph(Operation, frozen=True, tag=50):
+    """Start or extend the draft of a graph that exceeds one entry. Result: `WorkflowResult`."""
+
+    LEVEL = FOURTH_LEVEL
+    NEW_WORK = True
+
+    part: GraphPart
+
+    def item_count(self) -> int:
+        """Return the weight of the part."""
+        return self.part.item_count()
+
+
+class CreateWorkflow(AdminOperation, frozen=True, tag=51):
+    """Create a workflow from the graph that ends with `part`. Result: `WorkflowResult`.
+
+    `key` is its idempotency key ("": none), which is unique within `key_scope`.
+    """
+
+    LEVEL = FOURTH_LEVEL
+    NEW_WORK = True
+
+    part: GraphPart
+    name: str = ""
+    key: str = ""
+    key_scope: str = ""
+    fingerprint: bytes = b""
+
+    def item_count(self) -> int:
+        """Return the weight of the part."""
+        return self.part.item_count()
+
+
+class CancelWorkflow(AdminOperation, frozen=True, tag=52):
+    """Cancel a workflow; with `force`, its clean-up steps too. Result: `WorkflowResult`."""
+
+    LEVEL = FOURTH_LEVEL
+
+    workflow: int
+    force: bool = False
+
+
+class RetryWorkflow(AdminOperation, frozen=True, tag=53):
+    """Run an ended workflow again, from its failed steps. Result: `WorkflowResult`."""
+
+    LEVEL = FOURTH_LEVEL
+
+    workflow: int
+
+
+class ContinueWorkflows(Operation, frozen=True, tag=54):
+    """Fill an entry, at whose end workflows do the work that they have left. Result: None."""
+
+    LEVEL = FOURTH_LEVEL
+
+
+class SucceedWithFollowUps(Operation, frozen=True, tag=55):
+    """Complete an execution, create `jobs` and add the graph that ends with `steps`, or do nothing.
+
+    Result: the `ItemResult` of the success, or the `WorkflowResult` that refuses the follow-ups.
+    """
+
+    LEVEL = FOURTH_LEVEL
+
+    success: Success
+    jobs: Sequence[NewJob] = ()
+    steps: GraphPart | None = None
+
+    def item_count(self) -> int:
+        """Count the success, the jobs and the steps."""
+        return 1 + len(self.jobs) + (0 if self.steps is None else self.steps.item_count())
 
 
 def _tagged(base: type[Operation]) -> Iterator[type[Operation]]:

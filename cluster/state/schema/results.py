@@ -39,6 +39,8 @@ class ItemResult(enum.IntEnum):
     """Replay: the job had ended, and another job now holds its idempotency key."""
     EXPIRED = 9
     """Replay: the execution has expired, so no further attempt may start."""
+    IN_WORKFLOW = 10
+    """Replay: the execution is a step, and only a retry of its workflow runs it again."""
 
 
 class CancelStatus(enum.IntEnum):

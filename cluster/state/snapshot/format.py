@@ -29,6 +29,7 @@ from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
 from timeball.cluster.state.schema.results import Recorded
 from timeball.cluster.state.schema.settings import ClusterSettings, QueueSettings
+from timeball.cluster.state.snapshot.workflow_format import AnyWorkflowRecord
 
 MAGIC = "timeball-state"
 VERSION = 7
@@ -51,6 +52,7 @@ ENDED_JOB = -1
 ) = range(12)
 RECEIPTS = 12
 API_KEYS = 13
+WORKFLOWS = 14
 
 SECTION_LEVELS: Final[dict[int, int]] = {
     QUEUES: 1,
@@ -65,6 +67,7 @@ SECTION_LEVELS: Final[dict[int, int]] = {
     CLAIMS: 1,
     RECEIPTS: 2,
     API_KEYS: 3,
+    WORKFLOWS: 4,
 }
 """The feature level that introduced each kind of record, in stream order.
 
@@ -275,6 +278,7 @@ DECODERS: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
         (CLAIMS, list[ClaimRecord]),
         (RECEIPTS, list[ReceiptRecord]),
         (API_KEYS, list[ApiKey]),
+        (WORKFLOWS, list[AnyWorkflowRecord]),
         (END, list[int]),
     )
 }

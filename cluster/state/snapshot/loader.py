@@ -61,6 +61,7 @@ from timeball.cluster.state.snapshot.format import (
     RECEIPTS,
     REQUESTS,
     VERSION,
+    WORKFLOWS,
     ClaimRecord,
     ConfiguredRecord,
     Header,
@@ -72,6 +73,7 @@ from timeball.cluster.state.snapshot.format import (
     sections_at,
 )
 from timeball.cluster.state.snapshot.job_loader import JobLoader, refuse
+from timeball.cluster.state.snapshot.workflow_loader import WorkflowLoader, dismantle_workflows
 from timeball.cluster.state.store import NO_EXECUTIONS, Store
 from timeball.cluster.state.store_records import EndedJob
 
@@ -95,6 +97,7 @@ class SnapshotLoader(JobLoader):
         self._last_death_ms = 0
         self._last_instruction_ms = 0
         self._ended_jobs = 0
+        self._workflows = WorkflowLoader(self._store)
 
     def add(self, chunk: bytes) -> None:
         """Add the next chunk.
@@ -163,6 +166,9 @@ class SnapshotLoader(JobLoader):
         elif kind == API_KEYS:
             for api_key in content:
                 self._api_key(api_key)
+        elif kind == WORKFLOWS:
+            for record in content:
+                self._workflows.add(record)
         elif kind == REQUESTS:
             for request in content:
                 self._past(request.since_ms)
@@ -186,6 +192,7 @@ class SnapshotLoader(JobLoader):
             self._ended_jobs -= not job.executions and job.timetable_ended
         if self._ended_jobs:
             refuse("ended jobs do not match the retention list")
+        self._workflows.finish()
         store.leased = dict(sorted(store.leased.items()))
         return store
 
@@ -355,6 +362,7 @@ def dismantle(store: Store) -> Iterator[None]:
                 number += 1
                 if number % _DISMANTLED_AT_ONCE == 0:
                     yield
+    yield from dismantle_workflows(store.workflows)
     yield
     while store.keys.windowed:
         store.keys.trim(0, 0, _DISMANTLED_AT_ONCE)

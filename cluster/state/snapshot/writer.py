@@ -26,6 +26,7 @@ from typing import Any, Final
 import msgspec
 
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey, IdempotencyKeys
+from timeball.cluster.state.indexes.workflows import WorkflowsView
 from timeball.cluster.state.model.records import (
     NOT_RECORDED,
     Attempt,
@@ -53,11 +54,13 @@ from timeball.cluster.state.snapshot.format import (
     RECEIPTS,
     REQUESTS,
     VERSION,
+    WORKFLOWS,
     CreatedRecord,
     Header,
     RecurrenceRecord,
     sections_at,
 )
+from timeball.cluster.state.snapshot.workflow_writer import workflow_records
 from timeball.cluster.state.store import NO_EXECUTIONS, Store
 from timeball.cluster.state.store_records import ChangeListener, EndedJob
 
@@ -220,6 +223,7 @@ class SnapshotWriter(ChangeListener):
         self._claims = iter(store.claims)
         self._receipts = iter(store.receipts)
         self._api_keys = iter(store.api_keys)
+        self._workflows = WorkflowsView(store.workflows, self._end)
 
     def __iter__(self) -> Iterator[bytes]:
         return self
@@ -235,6 +239,8 @@ class SnapshotWriter(ChangeListener):
     def close(self) -> None:
         """Stop the snapshot and detach from the store."""
         self._chunks.close()
+        if self._workflows in self._store.workflows.views:
+            self._store.workflows.views.remove(self._workflows)
         if self._store.dump is self:
             self._store.dump = self.older
         newer = self._store.dump
@@ -252,6 +258,7 @@ class SnapshotWriter(ChangeListener):
     def attach(self) -> None:
         """Receive the store's change notifications until `close`."""
         self.older, self._store.dump = self._store.dump, self
+        self._store.workflows.views.append(self._workflows)
 
     def reads(self, store: Store) -> bool:
         """Return whether this is a snapshot of `store`."""
@@ -331,6 +338,8 @@ class SnapshotWriter(ChangeListener):
             yield RECEIPTS, _encode((receipt.key, receipt.since_ms, receipt.recorded))
         for api_key in self._api_keys:
             yield API_KEYS, _encode(api_key)
+        for record in workflow_records(self._workflows):
+            yield WORKFLOWS, _encode(record)
 
     def _created_by(self, entry: int) -> Iterator[tuple[int, bytes]]:
         """The jobs that one entry created, each followed by the executions of its timetable."""

@@ -16,6 +16,7 @@ def test_each_delivery_has_its_own_time_and_policy() -> None:
         job = Job(job_id, "q", b"", 1, policy, 5, "", 0, "", {})
         leases.append(Lease(Execution(job, at_ms, at_ms, job_id), job_id, 1, 1_000, None, 0))
     told = [
-        (one.execution_id, one.nominal_ms, one.max_attempts) for one in deliveries(leases, "json")
+        (one.execution_id, one.nominal_ms, one.max_attempts)
+        for one in deliveries(leases, "json", {})
     ]
     assert told == [("7-100", 100, 5), ("8-100", 100, 2), ("9-101", 101, 5)]

@@ -1,0 +1,393 @@
+"""Endpoints that create, read, cancel and retry workflows, and return the results of parents."""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Annotated
+
+from msgspec import Meta
+
+from timeball.client import messages
+from timeball.client.errors import Conflict, InvalidRequest, NotFound
+from timeball.cluster.api.auth import permissions
+from timeball.cluster.api.call import Call
+from timeball.cluster.api.encoding.codec import fingerprint
+from timeball.cluster.api.encoding.ids import (
+    decode_execution_id,
+    decode_workflow_id,
+    encode_workflow_id,
+)
+from timeball.cluster.api.handler import HandlerResult, parse_idempotency_key
+from timeball.cluster.api.idempotency import Write
+from timeball.cluster.api.job_errors import no_such_execution
+from timeball.cluster.api.pagination import (
+    MAX_PAGE_BYTES,
+    encode_cursor,
+    invalid_cursor,
+    parse_cursor,
+    parse_limit,
+)
+from timeball.cluster.api.parameters import CURSOR, IDEMPOTENCY_KEY_HEADER, LIMIT, QUEUE
+from timeball.cluster.api.prefer import APPLIED, preferred_wait_s
+from timeball.cluster.api.query import (
+    parse_choice,
+    parse_job_filter,
+    parse_number,
+    parse_queue_filter,
+)
+from timeball.cluster.api.spec import (
+    CONFLICT,
+    LIMIT_REACHED,
+    NOT_FOUND,
+    QUEUE_DRAINING,
+    Endpoints,
+    Parameter,
+    Reply,
+)
+from timeball.cluster.api.views import workflows as views
+from timeball.cluster.api.views.parents import parents_page, render_parents
+from timeball.cluster.api.workflows.errors import no_such_workflow, refusal_error, require_level
+from timeball.cluster.api.workflows.graphs import parse_graph, upload_draft
+from timeball.cluster.state.model.workflows import Workflow
+from timeball.cluster.state.queries import MAX_SCANNED
+from timeball.cluster.state.schema import operations
+from timeball.cluster.state.schema.results import ChangeStatus
+from timeball.cluster.state.schema.workflows import MAX_WORKFLOW_STEPS, WorkflowResult
+
+endpoints = Endpoints("workflows")
+
+_STEP_STATES: dict[str, int] = {name: number for number, name in enumerate(messages.STEP_STATES)}
+_CHANGED = Reply(messages.WorkflowChanged, "The request took effect, or there was nothing to do.")
+
+
+@endpoints.declare(
+    "POST",
+    "/v1/workflows",
+    id="createWorkflow",
+    summary="Create a workflow: all its steps, or none",
+    permission=permissions.SUBMIT,
+    kind="write",
+    idempotent=True,
+    body=messages.NewWorkflow,
+    parameters=(IDEMPOTENCY_KEY_HEADER,),
+    replies={
+        201: Reply(messages.WorkflowCreated, "The workflow was created.", ("Location",)),
+        200: Reply(
+            messages.WorkflowCreated,
+            "The idempotency key was used before: the workflow that was created then.",
+            ("Location",),
+        ),
+    },
+    problems=(NOT_FOUND, CONFLICT, QUEUE_DRAINING, LIMIT_REACHED),
+)
+async def create_workflow(call: Call) -> HandlerResult:
+    call.services.require_capacity()
+    require_level(call.services.state)
+    write = Write(call, WorkflowResult)
+    result = await write.run(lambda: _create(call, write))
+    if result.status not in (ChangeStatus.CREATED, ChangeStatus.UNCHANGED):
+        raise refusal_error(call.services.state, result)
+    is_new, workflow_id = result.status is ChangeStatus.CREATED, encode_workflow_id(result.id)
+    message = messages.WorkflowCreated("created" if is_new else "duplicate", workflow_id)
+    headers = {"Location": f"/v1/workflows/{workflow_id}"}
+    return HandlerResult(message, 201 if is_new else 200, headers)
+
+
+async def _create(call: Call, write: Write[WorkflowResult]) -> WorkflowResult:
+    body: messages.NewWorkflow = call.body()
+    key = parse_idempotency_key(call.request)
+    if key and body.idempotency_key not in (None, key):
+        raise InvalidRequest.at(
+            "idempotency_key", "differs from the Idempotency-Key header: send only one of them"
+        )
+    key = key or body.idempotency_key or ""
+    graph = await parse_graph(call, body.steps, hashed=bool(key))
+    # A cluster-wide key would reveal, or block, the workflows of other queues.
+    scope = "" if call.scope is None or not key else call.scope.request_id_prefix
+    digest = fingerprint(body.name, graph.fingerprint) if key else b""
+    if len(graph.parts) > 1:  # a duplicate needs no room for a draft
+        earlier = call.services.state.keyed_workflow(scope, key, digest)
+        if earlier is not None:
+            return earlier
+    part = await upload_draft(call.services, graph)
+    return await write.propose(operations.CreateWorkflow(part, body.name, key, scope, digest))
+
+
+@endpoints.declare(
+    "GET",
+    "/v1/workflows",
+    id="listWorkflows",
+    summary="List workflows, newest first",
+    permission=permissions.READ,
+    kind="read",
+    parameters=(
+        QUEUE,
+        Parameter("state", messages.WorkflowState, "Filter by state."),
+        Parameter("name", str, "Only workflows with this name."),
+        Parameter("job", str, "Only workflows that an execution of this job started."),
+        LIMIT,
+        CURSOR,
+    ),
+    replies={200: Reply(messages.WorkflowList, "One page of workflows.")},
+)
+async def list_workflows(call: Call) -> HandlerResult:
+    services, query = call.services, call.query
+    limit, queue, job_id = parse_limit(query), parse_queue_filter(query), parse_job_filter(query)
+    state = views.WORKFLOW_STATES.get(parse_choice(query, "state", views.WORKFLOW_STATES) or "")
+    name, after = query.get("name"), parse_cursor(query, "workflows", 1)
+    await call.wait_until_fresh()
+    call.require_access(queue)
+    candidates = services.state.workflows.newest_first(after[0] if after else None)
+    found: list[Workflow] = []
+    last = 0
+    for workflow in islice(candidates, MAX_SCANNED):
+        last = workflow.id
+        if (
+            (state is None or workflow.state is state)
+            and (name is None or workflow.name == name)
+            and (queue is None or queue in workflow.queues)
+            and (job_id is None or (workflow.started_by or (0, 0))[0] == job_id)
+            and not workflow.dropping
+            and _is_visible(call, workflow)
+        ):
+            found.append(workflow)
+            if len(found) == limit:
+                break
+    cursor = None if next(candidates, None) is None else encode_cursor("workflows", (last,))
+    running = views.running_steps(services.state)
+    summaries = [
+        messages.WorkflowSummary(**views.summary_fields(one, len(running.get(one, ()))))
+        for one in found
+    ]
+    return HandlerResult(messages.WorkflowList(summaries, cursor, services.applied_index))
+
+
+@endpoints.declare(
+    "GET",
+    "/v1/workflows/{workflow_id}",
+    id="getWorkflow",
+    summary="Get a workflow and its steps",
+    permission=permissions.READ_OR_SUBMIT,
+    kind="read",
+    parameters=(
+        Parameter("state", messages.StepState, "Only the steps in this state."),
+        Parameter("step", str, "Only the step with this name."),
+        Parameter(
+            "limit",
+            Annotated[int, Meta(ge=0, le=messages.MAX_BATCH)],
+            "The maximum number of steps in the page.",
+            default=messages.MAX_BATCH,
+        ),
+        CURSOR,
+        Parameter(
+            "Prefer",
+            str,
+            "`wait=SECONDS` (at most 60): respond when the workflow ends, or after that long.",
+            "header",
+        ),
+    ),
+    replies={200: Reply(messages.WorkflowView, "The workflow, with one page of steps.")},
+    problems=(NOT_FOUND,),
+)
+async def get_workflow(call: Call) -> HandlerResult:
+    services, request, query = call.services, call.request, call.query
+    limit = parse_number(query, "limit", range(messages.MAX_BATCH + 1), messages.MAX_BATCH)
+    wanted = _STEP_STATES.get(parse_choice(query, "state", _STEP_STATES) or "")
+    number, place = parse_cursor(query, "steps", 2) or (0, 0)
+    await call.wait_until_fresh()
+    workflow = _find_workflow(call)
+    headers: dict[str, str] = {}
+    wait_s = preferred_wait_s(request.headers.get("prefer", ""))
+    if wait_s and services.completion_waiters.has_capacity:
+        request.long_poll = True
+        await services.completion_waiters.wait_for_workflow(workflow, wait_s)
+        workflow = _find_workflow(call)
+        headers[APPLIED] = f"wait={wait_s}"
+    state = services.state
+    if "step" in query:
+        steps, rest = _named_step(call, workflow, wanted), None
+    else:
+        steps, rest = views.steps_page(state, workflow, (number, place), limit, wanted)
+    view = messages.WorkflowView(
+        **views.summary_fields(workflow, len(views.running_steps_of(state, workflow))),
+        steps={
+            subgraph.name_of(at): views.step_view(state, subgraph, at, request.response_format)
+            for subgraph, at in steps
+        },
+        cursor=None if rest is None else encode_cursor("steps", rest),
+        applied_index=services.applied_index,
+    )
+    return HandlerResult(view, headers=headers)
+
+
+def _named_step(call: Call, workflow: Workflow, wanted: int | None) -> list[views.Step]:
+    name = call.query["step"]
+    step = workflow.find(name)
+    if step is None:
+        detail = f"workflow {encode_workflow_id(workflow.id)} has no step {name[:140]!r}"
+        raise NotFound.at("step", detail)
+    return [step] if wanted in (None, views.step_state(call.services.state, *step)) else []
+
+
+@endpoints.declare(
+    "GET",
+    "/v1/workflows/{workflow_id}/graph",
+    id="getWorkflowGraph",
+    summary="Get a workflow's shape and the states of all its steps, compactly",
+    permission=permissions.READ_OR_SUBMIT,
+    kind="read",
+    parameters=(
+        Parameter(
+            "start",
+            Annotated[int, Meta(ge=0, le=MAX_WORKFLOW_STEPS)],
+            "The position of the first step to describe.",
+            default=0,
+        ),
+    ),
+    replies={200: Reply(messages.WorkflowGraph, "All states, and the shape of some steps.")},
+    problems=(NOT_FOUND,),
+)
+async def get_workflow_graph(call: Call) -> HandlerResult:
+    start = parse_number(call.query, "start", range(MAX_WORKFLOW_STEPS + 1), 0)
+    await call.wait_until_fresh()
+    workflow = _find_workflow(call)
+    running = views.running_steps_of(call.services.state, workflow)
+    graph = messages.WorkflowGraph(
+        **views.summary_fields(workflow, len(running)),
+        **views.graph_fields(workflow, running, start),
+        applied_index=call.services.applied_index,
+    )
+    return HandlerResult(graph)
+
+
+@endpoints.declare(
+    "POST",
+    "/v1/workflows/{workflow_id}/cancel",
+    id="cancelWorkflow",
+    summary="Cancel a workflow",
+    permission=permissions.SUBMIT,
+    kind="write",
+    idempotent=True,
+    body=messages.WorkflowCancel,
+    body_required=False,
+    replies={200: _CHANGED},
+    problems=(NOT_FOUND,),
+)
+async def cancel_workflow(call: Call) -> HandlerResult:
+    body: messages.WorkflowCancel = call.body()
+    write = Write(call, WorkflowResult)
+
+    async def attempt() -> WorkflowResult:
+        workflow = await _find_current(call)
+        return await write.propose(operations.CancelWorkflow(workflow.id, body.force))
+
+    return _render_change(call, await write.run(attempt))
+
+
+@endpoints.declare(
+    "POST",
+    "/v1/workflows/{workflow_id}/retry",
+    id="retryWorkflow",
+    summary="Run a failed or cancelled workflow again, from its failed steps",
+    permission=permissions.SUBMIT,
+    kind="write",
+    idempotent=True,
+    replies={200: _CHANGED},
+    problems=(NOT_FOUND, CONFLICT, LIMIT_REACHED),
+)
+async def retry_workflow(call: Call) -> HandlerResult:
+    write = Write(call, WorkflowResult)
+
+    async def attempt() -> WorkflowResult:
+        workflow = await _find_current(call)
+        return await write.propose(operations.RetryWorkflow(workflow.id))
+
+    return _render_change(call, await write.run(attempt))
+
+
+def _render_change(call: Call, result: WorkflowResult) -> HandlerResult:
+    workflow_id = encode_workflow_id(result.id)
+    match result.status:
+        case ChangeStatus.CHANGED:
+            return HandlerResult(messages.WorkflowChanged(workflow_id, "changed"))
+        case ChangeStatus.UNCHANGED:
+            return HandlerResult(messages.WorkflowChanged(workflow_id, "unchanged"))
+        case ChangeStatus.UNKNOWN:
+            raise no_such_workflow(call.request.parameters["workflow_id"])
+        case ChangeStatus.BEGUN:
+            raise Conflict(f"workflow {workflow_id} is running: wait for its end, or cancel it")
+        case _:
+            raise refusal_error(call.services.state, result)
+
+
+@endpoints.declare(
+    "GET",
+    "/v1/executions/{execution_id}/parents",
+    id="listParents",
+    summary="Get the results of the parents of a workflow step",
+    permission=permissions.WORK_OR_READ,
+    kind="read",
+    parameters=(
+        Parameter(
+            "limit",
+            messages.Limit,
+            "The maximum number of parents in the page.",
+            default=messages.MAX_BATCH,
+        ),
+        CURSOR,
+    ),
+    replies={200: Reply(messages.ParentResults, "One page of parents.")},
+    problems=(NOT_FOUND,),
+)
+async def list_parents(call: Call) -> HandlerResult:
+    """They are the step's input, so its own queue is enough, as for its payload."""
+    limit = parse_number(call.query, "limit", range(1, messages.MAX_BATCH + 1), messages.MAX_BATCH)
+    position = parse_cursor(call.query, "parents", 3)
+    await call.wait_until_fresh()
+    step = _find_step(call)
+    cursor = None if position is None else (position[0], position[1], position[2])
+    try:
+        found, rest = parents_page(*step, cursor, limit, MAX_PAGE_BYTES)
+    except LookupError as error:
+        raise invalid_cursor() from error
+    parents = render_parents(found, call.request.response_format)
+    return HandlerResult(
+        messages.ParentResults(parents, None if rest is None else encode_cursor("parents", rest))
+    )
+
+
+def _find_step(call: Call) -> views.Step:
+    """Return the step that the execution in the path runs. Raises NotFound."""
+    text, state = call.request.parameters["execution_id"], call.services.state
+    try:
+        job_id, nominal_ms = decode_execution_id(text)
+    except ValueError:
+        raise no_such_execution(text) from None
+    if state.execution(call.accessible_id(job_id), nominal_ms) is None:
+        raise no_such_execution(text)
+    step = state.workflows.steps_by_job.get(job_id)
+    if step is None:
+        raise NotFound.at("execution_id", f"execution {text} is not a step of a retained workflow")
+    return step
+
+
+def _is_visible(call: Call, workflow: Workflow) -> bool:
+    """Return whether the caller's key covers every queue of a workflow."""
+    return call.scope is None or all(map(call.scope.allows, workflow.queues))
+
+
+def _find_workflow(call: Call) -> Workflow:
+    """Return the workflow whose id is in the path. Raises NotFound, also if it is hidden."""
+    text = call.request.parameters["workflow_id"]
+    workflow = call.services.state.workflows.get(decode_workflow_id(text))
+    if workflow is None or not _is_visible(call, workflow):
+        raise no_such_workflow(text)
+    return workflow
+
+
+async def _find_current(call: Call) -> Workflow:
+    """Like `_find_workflow`, but a deposed leader must not deny that a workflow exists."""
+    text = call.request.parameters["workflow_id"]
+    if call.services.state.workflows.get(decode_workflow_id(text)) is None:
+        await call.services.confirm_current()
+    return _find_workflow(call)

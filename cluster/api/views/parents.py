@@ -1,0 +1,110 @@
+"""Renders how the parents of a workflow step ended, for its delivery or page by page."""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from typing import Final, TypeAlias
+
+from timeball.client import messages
+from timeball.cluster.api.encoding.ids import encode_workflow_id
+from timeball.cluster.api.encoding.payloads import render_value
+from timeball.cluster.http.messages import Format
+from timeball.cluster.state.model.workflows import PARENT_FAILED, PARENT_SKIPPED, Subgraph
+from timeball.cluster.state.schema.workflows import StepEnd
+
+INLINE_PARENTS: Final = 32
+INLINE_BYTES: Final = 8 * 1024
+"""A delivery includes the parents only within both limits, so a full claim stays small."""
+_STATES: Final = messages.STEP_STATES
+_ParentResult: Final = messages.ParentResult
+_StepContext: Final = messages.StepContext
+
+ParentCursor: TypeAlias = tuple[int, int, int]
+"""Which of a step's parents, then the subgraph number and position of it or of a step below."""
+
+
+def step_context(subgraph: Subgraph, place: int, form: Format) -> messages.StepContext:
+    """Render what a worker needs to know about a step."""
+    parents: list[messages.ParentResult] | None = None
+    if subgraph.graph.parent_counts[place] <= INLINE_PARENTS:
+        found, rest = parents_page(subgraph, place, None, INLINE_PARENTS, INLINE_BYTES)
+        if rest is None and (len(found) != 1 or _size_of(found[0][0], found[0][1]) <= INLINE_BYTES):
+            parents = render_parents(found, form)
+    workflow_id = encode_workflow_id(subgraph.workflow.id)
+    return _StepContext(workflow_id, subgraph.name_of(place), parents)
+
+
+def parents_page(
+    subgraph: Subgraph, place: int, cursor: ParentCursor | None, limit: int, max_bytes: int
+) -> tuple[list[tuple[Subgraph, int]], ParentCursor | None]:
+    """Return a page of a released step's parents, and the cursor of the next.
+
+    Each parent is followed by the steps that it added, depth first. A page is never empty unless
+    there are no parents. Raises LookupError for a cursor that no page of this step returned.
+    """
+    after = subgraph.graph.steps[place].after
+    if not after:
+        return [] if subgraph.owner is None else [(subgraph.owner, subgraph.owner_place)], None
+    which, at, position = 0, subgraph, after[0]
+    if cursor is not None:
+        which, at, position = cursor[0], subgraph.workflow.subgraphs[cursor[1]], cursor[2]
+        _require_below(at, position, subgraph, after[which])
+    found: list[tuple[Subgraph, int]] = []
+    while True:
+        max_bytes -= _size_of(at, position)
+        if found and (max_bytes < 0 or len(found) == limit):
+            return found, (which, at.number, position)
+        found.append((at, position))
+        added = at.added.get(position)
+        if added is not None:
+            at, position = added, 0
+            continue
+        while at is not subgraph and position + 1 == len(at.states):
+            assert at.owner is not None
+            at, position = at.owner, at.owner_place
+        if at is not subgraph:
+            position += 1
+        elif which + 1 < len(after):
+            which += 1
+            position = after[which]
+        else:
+            return found, None
+
+
+def _require_below(at: Subgraph, position: int, subgraph: Subgraph, parent: int) -> None:
+    """Raise LookupError unless a step is `parent`, or was added by it, directly or not."""
+    if position >= len(at.states):
+        raise LookupError(position)
+    while at is not subgraph and at.owner is not None:
+        at, position = at.owner, at.owner_place
+    if at is not subgraph or position != parent:
+        raise LookupError(position)
+
+
+def _size_of(subgraph: Subgraph, place: int) -> int:
+    end = subgraph.ends[place]
+    size = len(subgraph.prefix)
+    return size if end is None else size + len(end.result) + len(end.error)
+
+
+def render_parents(found: list[tuple[Subgraph, int]], form: Format) -> list[messages.ParentResult]:
+    """Render steps as the parents of another."""
+    rendered: list[messages.ParentResult] = []
+    for subgraph, place in found:
+        name, state = subgraph.name_of(place), _STATES[subgraph.states[place]]
+        end = subgraph.ends[place]
+        if end is None:  # a retry has reset it since the step ran
+            rendered.append(_ParentResult(name, state))
+        else:
+            result, reason = render_value(end.result, form), reason_of(subgraph, end)
+            rendered.append(_ParentResult(name, state, result, reason, end.error))
+    return rendered
+
+
+def reason_of(subgraph: Subgraph, end: StepEnd) -> str:
+    """Return why a step ended, with the full name of the parent if that is the cause."""
+    reason = end.reason
+    if subgraph.prefix and reason.startswith((PARENT_FAILED, PARENT_SKIPPED)):
+        return reason.replace(":", f":{subgraph.prefix}", 1)
+    return reason

@@ -1,0 +1,1 @@
+"""The workflow API: parsing and uploading graphs, follow-ups, views and errors."""

@@ -1,0 +1,128 @@
+"""Completions that carry follow-up jobs or steps.
+
+If the follow-ups cannot be created, the completion is not accepted and the attempt fails with the
+reason. A worker could do nothing else about it, and the other reports of its batch are unaffected.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from timeball.client import messages
+from timeball.client.errors import (
+    InvalidRequest,
+    NotFound,
+    PermissionDenied,
+    TimeballError,
+    TooLarge,
+)
+from timeball.cluster.api.auth import permissions
+from timeball.cluster.api.call import Call
+from timeball.cluster.api.parsing.jobs import JobParser
+from timeball.cluster.api.services import Services
+from timeball.cluster.api.workflows.errors import refusal_error, require_level
+from timeball.cluster.api.workflows.graphs import parse_graph, parse_one_shot, upload_draft
+from timeball.cluster.state.model.records import Attempt, Outcome
+from timeball.cluster.state.schema import operations
+from timeball.cluster.state.schema.results import ItemResult
+
+ERROR_TYPE: Final = "FollowUpsRefused"
+"""The error type of an attempt whose follow-ups were refused."""
+MAX_JOBS_BYTES: Final = 384 * 1024
+"""With a result and the last part of a graph, the follow-up jobs must fit one log entry."""
+_PERMANENT = (InvalidRequest, NotFound, PermissionDenied, TooLarge)
+"""Refusals that another attempt would meet again."""
+
+Completion = messages.Success | messages.SingleSuccess
+
+
+@dataclass(frozen=True)
+class Refused:
+    """The verdict on a completion whose follow-ups were refused."""
+
+    detail: str
+
+
+async def complete_with_follow_ups(
+    call: Call, success: operations.Success, item: Completion
+) -> ItemResult | Refused:
+    """Propose a success with its follow-ups, or else the failure. Raises consensus errors."""
+    services = call.services
+    refusal = None
+    try:
+        operation = await _operation(call, success, item)
+    except TimeballError as error:
+        refusal = error
+    if refusal is None:
+        result = await services.propose(operation)
+        if isinstance(result, ItemResult):
+            return _earlier_refusal(services, success) or result
+        refusal = refusal_error(services.state, result)
+    return await _fail(services, success, refusal)
+
+
+async def _operation(
+    call: Call, success: operations.Success, item: Completion
+) -> operations.SucceedWithFollowUps:
+    require_level(call.services.state)
+    if call.principal is not None:
+        call.principal.require(permissions.SUBMIT)
+    jobs = await _parse_jobs(call, item.jobs or [])
+    part = None
+    if item.steps:
+        part = await upload_draft(call.services, await parse_graph(call, item.steps))
+    return operations.SucceedWithFollowUps(success, jobs, part)
+
+
+async def _parse_jobs(call: Call, specs: list[messages.NewJob]) -> list[operations.NewJob]:
+    if len(specs) > messages.MAX_BATCH:
+        detail = f"{len(specs):,} jobs, more than {messages.MAX_BATCH:,}: use `steps`"
+        raise TooLarge.at("jobs", detail)
+    time_slice, parser = call.services.time_slice, JobParser(call.services)
+    await time_slice.begin()
+    jobs: list[operations.NewJob] = []
+    for place, spec in enumerate(specs):
+        jobs.append(parse_one_shot(call, parser, spec, f"jobs[{place}].").job)
+        if time_slice.clock() >= time_slice.ends_s:
+            await time_slice.yield_now()
+    size = len(operations.encode_operation(operations.CreateJobs("", jobs)))
+    if size > MAX_JOBS_BYTES:
+        raise TooLarge.at("jobs", f"{size:,} bytes, more than {MAX_JOBS_BYTES:,}: use `steps`")
+    return jobs
+
+
+async def _fail(
+    services: Services, success: operations.Success, refusal: TimeballError
+) -> ItemResult | Refused:
+    failure = operations.Failure(
+        success.job,
+        success.nominal_ms,
+        success.token,
+        ERROR_TYPE,
+        refusal.detail[: messages.MAX_ERROR_MESSAGE],
+        non_retryable=isinstance(refusal, _PERMANENT),
+        started_ms=success.started_ms,
+    )
+    verdict: ItemResult = (await services.propose(operations.Fail([failure])))[0]
+    if verdict is ItemResult.ACCEPTED:
+        return Refused(failure.message)
+    attempt = _attempt_of(services, success)
+    if attempt is not None and attempt.outcome is Outcome.SUCCEEDED:
+        return ItemResult.DUPLICATE  # the completion was accepted before the refusal's cause arose
+    if verdict is ItemResult.DUPLICATE:  # of the failure, not of the completion
+        return _earlier_refusal(services, success) or ItemResult.STALE
+    return verdict
+
+
+def _earlier_refusal(services: Services, success: operations.Success) -> Refused | None:
+    """Return the verdict that an earlier copy of this completion got, if it was refused."""
+    attempt = _attempt_of(services, success)
+    error = None if attempt is None else attempt.error
+    return Refused(error.message) if error and error.error_type == ERROR_TYPE else None
+
+
+def _attempt_of(services: Services, success: operations.Success) -> Attempt | None:
+    execution = services.state.execution(success.job, success.nominal_ms)
+    attempts = () if execution is None else execution.attempts
+    return next((attempt for attempt in attempts if attempt.token == success.token), None)

@@ -1,0 +1,121 @@
+"""Completions that create jobs or steps.
+
+The follow-ups and the success are one operation under one fencing token. Either all of them are
+applied or none is, so follow-ups exist exactly once for an accepted completion.
+"""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from timeball.cluster.state.apply import jobs, leases
+from timeball.cluster.state.apply.workflows.graphs import refusal_of, take_graph
+from timeball.cluster.state.apply.workflows.lifecycle import add_subgraph, start_workflow
+from timeball.cluster.state.indexes.idempotency_keys import KeyName, key_name, short_fingerprint
+from timeball.cluster.state.indexes.workflows import step_event
+from timeball.cluster.state.model.events import EventKind
+from timeball.cluster.state.model.workflows import Graph, Subgraph
+from timeball.cluster.state.schema import workflows
+from timeball.cluster.state.schema.create_result import CreateStatus
+from timeball.cluster.state.schema.defaults import DEFAULT_KEY_RULE
+from timeball.cluster.state.schema.operations import NewJob, SucceedWithFollowUps
+from timeball.cluster.state.schema.results import ChangeStatus, ItemResult
+from timeball.cluster.state.schema.workflows import WorkflowResult
+from timeball.cluster.state.store import Store
+
+
+def succeed_with_follow_ups(
+    store: Store, operation: SucceedWithFollowUps
+) -> ItemResult | WorkflowResult:
+    """Return the verdict on the success, or why the follow-ups are refused and nothing changed."""
+    success = operation.success
+    graph = None if operation.steps is None else take_graph(store, operation.steps)
+    verdict = leases.check_success(store, success)
+    if verdict is not ItemResult.ACCEPTED:
+        return verdict
+    if isinstance(graph, WorkflowResult):
+        return graph
+    step = store.workflows.steps_by_job.get(success.job)
+    refusal = _refusal_of_jobs(store, operation.jobs, success.job)
+    if refusal is None and graph is not None and step is not None:
+        refusal = _refusal_of_growth(step[0], graph)
+    # A step that ends begins to count toward `max_pending`.
+    refusal = refusal or _refusal_of_cluster(store, operation.jobs, graph, int(step is not None))
+    if refusal is not None:
+        return refusal
+    if graph is not None and step is not None:  # before the step ends, so that its children wait
+        subgraph, place = step
+        add_subgraph(store, subgraph.workflow, graph, subgraph, place)
+        kind = EventKind.WORKFLOW_STEPS_ADDED
+        step_event(store.events, kind, subgraph, place, success.job, success.nominal_ms)
+    verdict = leases.succeed_one(store, success)
+    for new in operation.jobs:
+        status = jobs.create(store, new).status
+        assert status is CreateStatus.CREATED or status is CreateStatus.DUPLICATE
+    if graph is not None and step is None:
+        start_workflow(store, graph, "", (success.job, success.nominal_ms))
+    return verdict
+
+
+def _refusal_of_jobs(
+    store: Store, new_jobs: Sequence[NewJob], job_id: int
+) -> WorkflowResult | None:
+    """Check what `jobs.create` will check about each job and its key, once `job_id` has succeeded.
+
+    A job may pass a key that it holds until its end to its own follow-up.
+    """
+    fingerprints: dict[KeyName, int] = {}
+    job = store.jobs.get(job_id)
+    assert job is not None
+    is_last = job.recurrence is None or (job.recurrence.ended and len(job.recurrence.live) == 1)
+    freed = store.keys.kept(job_id) if is_last else None
+    held = store.keys.held - int(freed is not None)
+    for new in new_jobs:
+        if not jobs.is_valid_one_shot(store, new):
+            return WorkflowResult(ChangeStatus.INVALID)
+        if not new.idempotency_key:
+            continue
+        rule, fingerprint = new.key_rule or DEFAULT_KEY_RULE, short_fingerprint(new.fingerprint)
+        name = key_name(new.idempotency_key, new.queue, within_queue=rule.within_queue)
+        known = store.keys.find(name, store.log_time_ms)
+        if known is freed:
+            known = None
+        earlier = fingerprints.get(name) if known is None else known.fingerprint
+        if earlier is not None and (earlier != fingerprint or rule.reject):
+            return WorkflowResult(ChangeStatus.TAKEN, 0, new.idempotency_key)
+        fingerprints[name] = fingerprint
+        if earlier is None and rule.until_ended:
+            held += 1
+            if held > store.settings.idempotency_keys_held:
+                return WorkflowResult(ChangeStatus.FULL, 0, workflows.KEYS)
+    return None
+
+
+def _refusal_of_growth(subgraph: Subgraph, graph: Graph) -> WorkflowResult | None:
+    workflow = subgraph.workflow
+    if subgraph.prefix.count("/") >= workflows.MAX_DEPTH:
+        return WorkflowResult(ChangeStatus.INVALID, workflow.id, workflows.DEPTH)
+    if (
+        workflow.step_count + len(graph.steps) > workflows.MAX_WORKFLOW_STEPS
+        or workflow.edges + graph.edges > workflows.MAX_WORKFLOW_EDGES
+        or len(graph.queues.union(workflow.queues)) > workflows.MAX_WORKFLOW_QUEUES
+    ):
+        return WorkflowResult(ChangeStatus.INVALID, workflow.id, workflows.SIZE)
+    return None
+
+
+def _refusal_of_cluster(
+    store: Store, new_jobs: Sequence[NewJob], graph: Graph | None, extra: int
+) -> WorkflowResult | None:
+    queues = {new.queue for new in new_jobs}
+    requirements: set[tuple[str, tuple[str, ...]]] = set()
+    for new in new_jobs:
+        if new.options is not None and new.options.requires:
+            requirements.add((new.queue, new.options.requires))
+    count = len(new_jobs) + extra
+    if graph is None:
+        return refusal_of(store, count, queues, requirements)
+    count += len(graph.steps)
+    return refusal_of(store, count, queues | graph.queues, requirements | graph.requirements)

@@ -1,0 +1,112 @@
+"""Builds graphs from their parts, and decides whether the cluster accepts their steps.
+
+A graph that exceeds one entry is uploaded as a draft. A draft has no effect, so the operation that
+brings the last part creates everything or nothing. A refusal deletes the draft, and so does time.
+"""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from timeball.cluster.state.apply.jobs import is_valid_one_shot
+from timeball.cluster.state.apply.queues import is_draining
+from timeball.cluster.state.model.workflows import Graph
+from timeball.cluster.state.schema import limits, workflows
+from timeball.cluster.state.schema.operations import UploadGraph
+from timeball.cluster.state.schema.results import ChangeStatus
+from timeball.cluster.state.schema.workflows import GraphPart, StepDefinition, WorkflowResult
+from timeball.cluster.state.store import Store
+
+
+def upload_graph(store: Store, operation: UploadGraph) -> WorkflowResult:
+    """Start or extend a draft."""
+    graph = take_graph(store, operation.part)
+    if isinstance(graph, WorkflowResult):
+        return graph
+    if not has_room(store, len(graph.steps)):
+        return WorkflowResult(ChangeStatus.FULL, 0, workflows.PENDING)
+    index = store.workflows
+    index.graphs[graph.id] = graph
+    index.drafts[graph.id] = store.log_time_ms
+    index.held += len(graph.steps)
+    return WorkflowResult(ChangeStatus.CREATED, graph.id)
+
+
+def take_graph(store: Store, part: GraphPart) -> Graph | WorkflowResult:
+    """Return the graph that ends with `part`, or a refusal. Either way it is not in the state."""
+    graph = take_draft(store, part.draft) if part.draft else Graph(store.number_job())
+    if graph is None or len(graph.steps) != part.start:
+        return WorkflowResult(ChangeStatus.FULL, 0, workflows.DRAFT)
+    for step in part.steps:
+        if not is_valid_step(store, graph, step):
+            return WorkflowResult(ChangeStatus.INVALID)
+        graph.append(step)
+    if (
+        not 0 < len(graph.steps) <= workflows.MAX_GRAPH_STEPS
+        or graph.edges > workflows.MAX_GRAPH_EDGES
+        or len(graph.queues) > workflows.MAX_WORKFLOW_QUEUES
+        or len(graph.requirements) > workflows.MAX_GRAPH_REQUIREMENTS
+    ):
+        return WorkflowResult(ChangeStatus.INVALID, 0, workflows.SIZE)
+    return graph
+
+
+def take_draft(store: Store, graph_id: int) -> Graph | None:
+    """Remove a draft from the state and return it; None if there is no such draft."""
+    index = store.workflows
+    if index.drafts.pop(graph_id, None) is None:
+        return None
+    graph = index.graphs.pop(graph_id)
+    index.held -= len(graph.steps)
+    return graph
+
+
+def is_valid_step(store: Store, graph: Graph, step: StepDefinition) -> bool:
+    """Check the next step of a graph. Parents must come first, so no cycle can be written."""
+    name, after, job = step.name, step.after, step.job
+    return (
+        0 < len(name) <= workflows.MAX_NAME_CHARS
+        and "/" not in name
+        and name not in graph.places
+        and step.when in workflows.WHENS
+        and (not after or (min(after) >= 0 and max(after) < len(graph.steps)))
+        and (len(after) < 2 or len(set(after)) == len(after))
+        and not job.idempotency_key
+        and is_valid_one_shot(store, job)
+    )
+
+
+def has_room(store: Store, count: int) -> bool:
+    """Return whether `max_pending` allows this many more jobs or steps."""
+    return store.backlog + count <= store.settings.max_pending
+
+
+def refusal_of(
+    store: Store,
+    count: int,
+    queues: Collection[str],
+    requirements: Collection[tuple[str, tuple[str, ...]]],
+) -> WorkflowResult | None:
+    """Return why the cluster does not accept new jobs or steps in these queues, if it does not.
+
+    A step is checked only here. Its job is created whatever holds later, so it is never stranded.
+    """
+    for queue in sorted(queues):
+        if is_draining(store, queue):
+            return WorkflowResult(ChangeStatus.DRAINING, 0, queue)
+    if not has_room(store, count):
+        return WorkflowResult(ChangeStatus.FULL, 0, workflows.PENDING)
+    new_queues = len([queue for queue in queues if queue not in store.queues])
+    if new_queues and len(store.queues) + new_queues > limits.max_queues(store.level):
+        return WorkflowResult(ChangeStatus.FULL, 0, workflows.QUEUES)
+    new_sets: dict[str, int] = {}
+    for queue, requires in sorted(requirements):
+        counts = store.queues.get(queue)
+        known = {} if counts is None else counts.requirements
+        if requires not in known:
+            new_sets[queue] = new_sets.get(queue, 0) + 1
+            if len(known) + new_sets[queue] > limits.max_requirements(store.level):
+                return WorkflowResult(ChangeStatus.TOO_MANY_REQUIREMENTS, 0, queue)
+    return None

@@ -1,0 +1,191 @@
+"""Creating, cancelling, retrying and ending workflows, and their retention.
+
+Each rule changes the workflow's own record and leaves the work on its steps to the `agenda`.
+"""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from typing import Final
+
+from timeball.cluster.state.apply.workflows.graphs import (
+    has_room,
+    refusal_of,
+    take_draft,
+    take_graph,
+)
+from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey, short_fingerprint
+from timeball.cluster.state.indexes.workflows import EndedWorkflows, workflow_event
+from timeball.cluster.state.model.events import EventKind
+from timeball.cluster.state.model.workflows import (
+    CANCEL,
+    CANCEL_FORCED,
+    CANCEL_REQUESTED,
+    DROP,
+    NOT_CANCELLED,
+    RESET,
+    START,
+    Graph,
+    Subgraph,
+    Workflow,
+    WorkflowState,
+)
+from timeball.cluster.state.schema import limits, workflows
+from timeball.cluster.state.schema.operations import CancelWorkflow, CreateWorkflow, RetryWorkflow
+from timeball.cluster.state.schema.results import ChangeStatus
+from timeball.cluster.state.schema.workflows import WorkflowResult
+from timeball.cluster.state.store import Store
+
+_KEY_SPACE: Final = "workflow:"
+"""Takes the place of a queue in the names of idempotency keys. No queue's name has a colon."""
+_END_EVENTS: Final = {
+    WorkflowState.SUCCEEDED: EventKind.WORKFLOW_SUCCEEDED,
+    WorkflowState.FAILED: EventKind.WORKFLOW_FAILED,
+    WorkflowState.CANCELLED: EventKind.WORKFLOW_CANCELLED,
+}
+
+
+def create_workflow(store: Store, operation: CreateWorkflow) -> WorkflowResult:
+    """Create a workflow, or return the one that holds its idempotency key."""
+    graph = take_graph(store, operation.part)
+    key, fingerprint = operation.key, short_fingerprint(operation.fingerprint)
+    earlier = find_keyed(store, operation.key_scope, key, operation.fingerprint)
+    if earlier is not None:
+        return earlier
+    if isinstance(graph, WorkflowResult):
+        return graph
+    if len(operation.name) > workflows.MAX_NAME_CHARS or len(key) > limits.MAX_KEY_CHARS:
+        return WorkflowResult(ChangeStatus.INVALID)
+    refusal = refusal_of(store, len(graph.steps), graph.queues, graph.requirements)
+    if refusal is not None:
+        return refusal
+    workflow = start_workflow(store, graph, operation.name)
+    if key:
+        name = (_KEY_SPACE + operation.key_scope, key)
+        window_ms = store.settings.idempotency_window_ms or 1
+        store.keys.add(
+            IdempotencyKey(name, store.log_time_ms, fingerprint, workflow.id, 0, window_ms)
+        )
+    return WorkflowResult(ChangeStatus.CREATED, workflow.id)
+
+
+def find_keyed(store: Store, scope: str, key: str, fingerprint: bytes) -> WorkflowResult | None:
+    """Return the result of a create whose idempotency key is held; None if it is free."""
+    known = store.keys.find((_KEY_SPACE + scope, key), store.log_time_ms) if key else None
+    if known is None:
+        return None
+    if known.fingerprint != short_fingerprint(fingerprint):
+        return WorkflowResult(ChangeStatus.TAKEN, 0, key)
+    return WorkflowResult(ChangeStatus.UNCHANGED, known.job)
+
+
+def start_workflow(
+    store: Store, graph: Graph, name: str, started_by: tuple[int, int] | None = None
+) -> Workflow:
+    """Start a run of an accepted graph. It takes one of the entry's job ids."""
+    index = store.workflows
+    workflow = Workflow(store.number_job(), name, store.log_time_ms)
+    workflow.started_by = started_by
+    index.add(workflow)
+    index.totals[WorkflowState.RUNNING] += 1
+    add_subgraph(store, workflow, graph, None, 0)
+    index.schedule(workflow, (START, 0, 0, 0))
+    workflow_event(store.events, EventKind.WORKFLOW_CREATED, workflow)
+    return workflow
+
+
+def add_subgraph(
+    store: Store, workflow: Workflow, graph: Graph, owner: Subgraph | None, place: int
+) -> None:
+    """Add a graph's steps to a workflow, all of them waiting."""
+    index = store.workflows
+    index.will_change(workflow, owner)
+    index.graphs[graph.id] = graph
+    index.attach(Subgraph(workflow, workflow.subgraphs_made, graph, owner, place))
+    workflow.subgraphs_made += 1
+
+
+def cancel_workflow(store: Store, operation: CancelWorkflow) -> WorkflowResult:
+    """Cancel a workflow by its id."""
+    workflow = store.workflows.get(operation.workflow)
+    if workflow is None:
+        return WorkflowResult(ChangeStatus.UNKNOWN)
+    changed = cancel(store, workflow, CANCEL_FORCED if operation.force else CANCEL_REQUESTED)
+    return WorkflowResult(ChangeStatus.CHANGED if changed else ChangeStatus.UNCHANGED, workflow.id)
+
+
+def cancel(store: Store, workflow: Workflow, degree: int) -> bool:
+    """Request that a running workflow be cancelled. Return whether that is news."""
+    if workflow.state is not WorkflowState.RUNNING or workflow.cancel >= degree:
+        return False
+    store.workflows.will_change(workflow)
+    workflow.cancel = degree
+    store.workflows.schedule(workflow, (CANCEL, 0, 0, 0))
+    workflow_event(store.events, EventKind.WORKFLOW_CANCEL_REQUESTED, workflow)
+    return True
+
+
+def retry_workflow(store: Store, operation: RetryWorkflow) -> WorkflowResult:
+    """Let a failed or cancelled workflow run again, from its failed steps."""
+    index = store.workflows
+    workflow = index.get(operation.workflow)
+    if workflow is None:
+        return WorkflowResult(ChangeStatus.UNKNOWN)
+    if workflow.state is WorkflowState.RUNNING:
+        return WorkflowResult(ChangeStatus.BEGUN, workflow.id)
+    if workflow.state is WorkflowState.SUCCEEDED:
+        return WorkflowResult(ChangeStatus.UNCHANGED, workflow.id)
+    if not has_room(store, workflow.step_count):
+        return WorkflowResult(ChangeStatus.FULL, workflow.id, workflows.PENDING)
+    index.will_change(workflow)
+    index.ended_like(workflow).remove(workflow)
+    index.set_state(workflow, WorkflowState.RUNNING)
+    workflow.cancel = NOT_CANCELLED
+    workflow.finished_ms = 0
+    workflow.retries += 1
+    index.schedule(workflow, (RESET, 0, 0, 0))
+    workflow_event(store.events, EventKind.WORKFLOW_RETRIED, workflow)
+    return WorkflowResult(ChangeStatus.CHANGED, workflow.id)
+
+
+def end_workflow(store: Store, workflow: Workflow) -> None:
+    """End a workflow that has no open step and no agenda."""
+    index = store.workflows
+    state = WorkflowState.SUCCEEDED
+    if workflow.subgraphs[0].failed:
+        state = WorkflowState.CANCELLED if workflow.cancel else WorkflowState.FAILED
+    index.set_state(workflow, state)
+    workflow.finished_ms = store.log_time_ms
+    index.ended_like(workflow).add(workflow)
+    index.totals[state] += 1
+    store.ended_workflows.append(workflow)
+    workflow_event(store.events, _END_EVENTS[state], workflow)
+
+
+def trim_workflows(store: Store) -> None:
+    """Delete an abandoned draft, and begin to drop ended workflows that exceed a limit."""
+    index, settings, now_ms = store.workflows, store.settings, store.log_time_ms
+    if index.drafts:
+        oldest = next(iter(index.drafts))
+        if index.drafts[oldest] + workflows.DRAFT_KEPT_MS <= now_ms:
+            take_draft(store, oldest)
+    if index.finished.size:
+        gone_ms = now_ms - settings.keep_finished_ms
+        _trim(store, index.finished, settings.keep_finished, settings.keep_finished_bytes, gone_ms)
+    if index.failed.size:
+        _trim(store, index.failed, settings.keep_dead, settings.keep_dead_bytes, -1)
+
+
+def _trim(store: Store, ended: EndedWorkflows, most: int, most_bytes: int, gone_ms: int) -> None:
+    """The size limit spares the last workflow, so that even a huge one can be read and retried."""
+    by_id = ended.by_id
+    for _ in range(min(limits.TRIM_STEP + len(store.touched), len(by_id))):
+        oldest = by_id[next(iter(by_id))]
+        fits = len(by_id) <= most and (ended.size <= most_bytes or len(by_id) == 1)
+        if fits and oldest.finished_ms > gone_ms:
+            return
+        store.workflows.will_change(oldest)
+        ended.remove(oldest)
+        oldest.dropping = True
+        store.workflows.schedule(oldest, (DROP, 0, 0, 0))

@@ -1,0 +1,149 @@
+"""The rules for one step: whether it runs, and how it is cancelled, reset and dropped."""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from timeball.cluster.state.apply.dead_letters import replay_dead
+from timeball.cluster.state.apply.jobs import cancel_job, create_accepted
+from timeball.cluster.state.apply.retention import RETENTION
+from timeball.cluster.state.indexes.workflows import step_event
+from timeball.cluster.state.model.events import EventKind
+from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.model.workflows import (
+    ACTIVE,
+    CANCEL_FORCED,
+    CANCELLED,
+    NO_FAILURE,
+    NOT_CANCELLED,
+    PARENT_FAILED,
+    PARENT_SKIPPED,
+    SKIPPED,
+    WAITING,
+    WORKFLOW_CANCELLED,
+    Subgraph,
+)
+from timeball.cluster.state.schema import workflows
+from timeball.cluster.state.schema.results import ItemResult
+from timeball.cluster.state.schema.workflows import StepEnd
+from timeball.cluster.state.store import Store
+
+WORKFLOW_RETRIED: Final = "workflow_retried"
+"""The event reason for a dead letter that a retry replaced by a new job."""
+_ON_SUCCESS: Final[int] = workflows.ON_SUCCESS
+_ON_FAILURE: Final[int] = workflows.ON_FAILURE
+_RELEASED: Final = EventKind.WORKFLOW_STEP_RELEASED
+
+
+def decide(store: Store, subgraph: Subgraph, place: int) -> None:
+    """Run, skip or cancel a waiting step whose parents have all ended."""
+    assert subgraph.states[place] == WAITING
+    steps, cause = subgraph.graph.steps, subgraph.causes[place]
+    when = steps[place].when
+    if when == _ON_SUCCESS and cause < 0:
+        reason = f"{PARENT_SKIPPED}:{steps[-cause - 1].name}"
+        _end_unrun(store, subgraph, place, SKIPPED, reason, failed=False)
+    elif when == _ON_FAILURE and cause <= 0:
+        _end_unrun(store, subgraph, place, SKIPPED, NO_FAILURE, failed=False)
+    elif _is_cancelled(subgraph, when):
+        _end_unrun(store, subgraph, place, CANCELLED, WORKFLOW_CANCELLED, failed=True)
+    elif when == _ON_SUCCESS and cause > 0:
+        reason = f"{PARENT_FAILED}:{steps[cause - 1].name}"
+        _end_unrun(store, subgraph, place, SKIPPED, reason, failed=True)
+    else:
+        _release(store, subgraph, place)
+
+
+def _is_cancelled(subgraph: Subgraph, when: int) -> bool:
+    degree = subgraph.workflow.cancel
+    return degree == CANCEL_FORCED or (degree != NOT_CANCELLED and when == _ON_SUCCESS)
+
+
+def _end_unrun(
+    store: Store, subgraph: Subgraph, place: int, state: int, reason: str, *, failed: bool
+) -> None:
+    _unlink(store, subgraph, place, WORKFLOW_RETRIED)
+    end = StepEnd(failed, reason, store.log_time_ms)
+    store.workflows.end_step(subgraph, place, state, end, store.events)
+
+
+def _release(store: Store, subgraph: Subgraph, place: int) -> None:
+    index = store.workflows
+    execution = _replayed(store, subgraph, place) if subgraph.jobs[place] else None
+    if execution is None:
+        new = subgraph.graph.steps[place].job
+        if 0 < new.first_ms <= store.log_time_ms:  # its expiry counts from now, not from then
+            new = replace(new, first_ms=0)
+        execution = create_accepted(store, new)
+        subgraph.jobs[place] = execution.job.id
+        index.steps_by_job[execution.job.id] = (subgraph, place)
+    index.set_step(subgraph, place, ACTIVE, None)
+    step_event(store.events, _RELEASED, subgraph, place, execution.job.id, execution.nominal_ms)
+    if execution.state is not ExecutionState.SCHEDULED:  # it expired before it was due
+        index.execution_ended(execution, store.events)
+
+
+def _replayed(store: Store, subgraph: Subgraph, place: int) -> Execution | None:
+    """Replay a retried step's dead letter, so that its execution id and attempts continue."""
+    execution = _dead_letter(store, subgraph.jobs[place])
+    if execution is not None and replay_dead(store, execution) is ItemResult.ACCEPTED:
+        return execution
+    _unlink(store, subgraph, place, WORKFLOW_RETRIED)
+    return None
+
+
+def _dead_letter(store: Store, job_id: int) -> Execution | None:
+    job = store.jobs.get(job_id)
+    execution = None if job is None else job.executions
+    if not isinstance(execution, Execution) or execution.state is not ExecutionState.DEAD:
+        return None
+    store.will_change(execution)
+    return execution
+
+
+def _unlink(store: Store, subgraph: Subgraph, place: int, reason: str) -> None:
+    """Separate a step from its ended job. A dead letter goes too: it cannot run on its own."""
+    job_id = subgraph.jobs[place]
+    if job_id:
+        execution = _dead_letter(store, job_id)
+        if execution is not None:
+            store.purge_dead(execution, reason)
+            store.counters.purged += 1
+        store.workflows.steps_by_job.pop(job_id, None)
+        subgraph.jobs[place] = 0
+
+
+def cancel_step(store: Store, subgraph: Subgraph, place: int) -> None:
+    """Cancel the job of an active step, unless it handles failures or cleans up."""
+    if _is_cancelled(subgraph, subgraph.graph.steps[place].when):
+        cancel_job(store, subgraph.jobs[place])
+
+
+def open_parents(subgraph: Subgraph, place: int) -> int:
+    """Count the parents of a step that it would have to wait for."""
+    is_open = subgraph.open
+    return sum(is_open[parent] for parent in subgraph.graph.steps[place].after)
+
+
+def reset_step(store: Store, subgraph: Subgraph, place: int, unmet: int) -> None:
+    """Make an ended step wait again, for `unmet` parents. Its other parents have not failed."""
+    cause = 0
+    for parent in subgraph.graph.steps[place].after:
+        if not subgraph.open[parent] and subgraph.states[parent] == SKIPPED:
+            cause = -parent - 1
+            break
+    subgraph.unmet[place], subgraph.causes[place] = unmet, cause
+    store.workflows.set_step(subgraph, place, WAITING, None)
+    if unmet:  # its input will be new, so it will be a new job
+        _unlink(store, subgraph, place, WORKFLOW_RETRIED)
+    else:
+        decide(store, subgraph, place)
+
+
+def drop_step(store: Store, subgraph: Subgraph, place: int) -> None:
+    """Prepare the removal of an ended step."""
+    _unlink(store, subgraph, place, RETENTION if subgraph.workflow.dropping else WORKFLOW_RETRIED)

@@ -1,0 +1,286 @@
+"""All workflows and their graphs, with the counts and indexes that must change with them."""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import OrderedDict
+from collections.abc import Iterator
+from typing import Final
+
+from timeball.cluster.state.model.events import EventBatch, EventKind
+from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.model.workflows import (
+    ACTIVE,
+    CANCELLED,
+    DEAD,
+    NOTIFY,
+    SKIPPED,
+    START,
+    STEP_STATES,
+    SUCCEEDED,
+    Graph,
+    Subgraph,
+    Task,
+    Workflow,
+    WorkflowState,
+)
+from timeball.cluster.state.schema.workflows import StepEnd
+
+_RUNNING: Final = WorkflowState.RUNNING
+_STEP_ENDED: Final = EventKind.WORKFLOW_STEP_ENDED
+_MAX_ERROR_CHARS: Final = 200
+_ENDED_AS: Final[dict[ExecutionState, int]] = {
+    ExecutionState.SUCCEEDED: SUCCEEDED,
+    ExecutionState.DEAD: DEAD,
+    ExecutionState.CANCELLED: CANCELLED,
+    ExecutionState.SKIPPED: SKIPPED,
+}
+
+
+class EndedWorkflows:
+    """Ended workflows that share retention limits, in the order in which they ended."""
+
+    def __init__(self) -> None:
+        self.by_id: OrderedDict[int, Workflow] = OrderedDict()
+        self.size = 0
+
+    def add(self, workflow: Workflow) -> None:
+        """Add the workflow that ended last."""
+        self.by_id[workflow.id] = workflow
+        self.size += workflow.size
+
+    def remove(self, workflow: Workflow) -> None:
+        """Remove a workflow, which must be present."""
+        del self.by_id[workflow.id]
+        self.size -= workflow.size
+
+
+class Workflows:
+    """The workflows of the replicated state."""
+
+    def __init__(self) -> None:
+        self.by_id: dict[int, Workflow] = {}
+        """By ascending id, including those that are being dropped."""
+        self.graphs: dict[int, Graph] = {}
+        self.drafts: OrderedDict[int, int] = OrderedDict()
+        """The log time of the latest part of each incomplete graph, by graph id, oldest first."""
+        self.busy: OrderedDict[int, Workflow] = OrderedDict()
+        """The workflows with an agenda, in the order in which they get their turn."""
+        self.finished = EndedWorkflows()
+        self.failed = EndedWorkflows()
+        """Workflows that failed or have a dead step. They are kept like dead letters."""
+        self.totals = [0] * len(WorkflowState)
+        """How many workflows were created, and how often one ended in each other state."""
+        # Derived from the records:
+        self.steps_by_job: dict[int, tuple[Subgraph, int]] = {}
+        """The inverse of `Subgraph.jobs`."""
+        self.running = 0
+        self.held = 0
+        """Steps of drafts, and the steps of running workflows that are not active."""
+        self._ids: list[int] = []
+        self.views: list[WorkflowsView] = []
+        """Those of the snapshots in progress."""
+
+    def get(self, workflow_id: int) -> Workflow | None:
+        """Return a workflow; None if it never existed or retention has removed it."""
+        workflow = self.by_id.get(workflow_id)
+        return None if workflow is None or workflow.dropping else workflow
+
+    def newest_first(self, below: int | None = None) -> Iterator[Workflow]:
+        """Yield workflows by descending id, including those that are being dropped."""
+        ids = self._ids
+        for at in range(len(ids) if below is None else bisect_left(ids, below), 0, -1):
+            yield self.by_id[ids[at - 1]]
+
+    def ended_like(self, workflow: Workflow) -> EndedWorkflows:
+        """Return the retention list to which an ended workflow belongs."""
+        failed = workflow.state is WorkflowState.FAILED or workflow.counts[DEAD] > 0
+        return self.failed if failed else self.finished
+
+    def will_change(self, workflow: Workflow, subgraph: Subgraph | None = None) -> None:
+        """Call this before changing a workflow, or one of its subgraphs."""
+        for view in self.views:
+            view.keep(workflow, subgraph)
+
+    def add(self, workflow: Workflow) -> None:
+        """Add a workflow without steps whose id is higher than all earlier ones."""
+        self.by_id[workflow.id] = workflow
+        self._ids.append(workflow.id)
+        self.running += workflow.state is _RUNNING
+
+    def remove(self, workflow: Workflow) -> None:
+        """Remove an ended workflow that has no steps left."""
+        del self.by_id[workflow.id]
+        del self._ids[bisect_left(self._ids, workflow.id)]
+
+    def set_state(self, workflow: Workflow, state: WorkflowState) -> None:
+        """End a running workflow, or let an ended one run again. No step is active."""
+        one = 1 if state is _RUNNING else -1
+        self.running += one
+        self.held += one * workflow.step_count
+        workflow.state = state
+
+    def attach(self, subgraph: Subgraph) -> None:
+        """Add a subgraph to its workflow and its owner."""
+        subgraph.workflow.subgraphs[subgraph.number] = subgraph
+        if subgraph.owner is not None:
+            subgraph.owner.added[subgraph.owner_place] = subgraph
+        self._count(subgraph, 1)
+        subgraph.graph.users += 1
+
+    def detach(self, subgraph: Subgraph) -> None:
+        """Undo `attach`."""
+        del subgraph.workflow.subgraphs[subgraph.number]
+        if subgraph.owner is not None:
+            del subgraph.owner.added[subgraph.owner_place]
+        self._count(subgraph, -1)
+        self.release_graph(subgraph.graph)
+
+    def release_graph(self, graph: Graph) -> None:
+        """Give up one reference to a graph."""
+        graph.users -= 1
+        if not graph.users:
+            del self.graphs[graph.id]
+
+    def _count(self, subgraph: Subgraph, one: int) -> None:
+        workflow, graph, states = subgraph.workflow, subgraph.graph, subgraph.states
+        for state in range(STEP_STATES):
+            workflow.counts[state] += one * states.count(state)
+        if workflow.state is _RUNNING:
+            self.held += one * (len(states) - states.count(ACTIVE))
+        for queue in graph.queues:
+            workflow.queues[queue] = workflow.queues.get(queue, 0) + one
+            if not workflow.queues[queue]:
+                del workflow.queues[queue]
+        workflow.edges += one * graph.edges
+        workflow.size += one * (graph.size + len(subgraph.prefix) + subgraph.result_bytes)
+
+    def schedule(self, workflow: Workflow, task: Task) -> None:
+        """Add a task to a workflow's agenda."""
+        workflow.agenda.append(task)
+        self.busy[workflow.id] = workflow
+
+    def set_step(self, subgraph: Subgraph, place: int, state: int, end: StepEnd | None) -> None:
+        """Set the state of a step of a running workflow. `end` is None unless it has ended."""
+        workflow, before, former = subgraph.workflow, subgraph.states[place], subgraph.ends[place]
+        workflow.counts[before] -= 1
+        workflow.counts[state] += 1
+        self.held += int(before == ACTIVE) - int(state == ACTIVE)
+        grown = _size_of(end) - _size_of(former)
+        subgraph.result_bytes += grown
+        workflow.size += grown
+        subgraph.states[place] = state
+        subgraph.ends[place] = end
+
+    def end_step(
+        self, subgraph: Subgraph, place: int, state: int, end: StepEnd, events: EventBatch
+    ) -> None:
+        """End a step. Its children are notified next, or first the steps that it added start."""
+        self.set_step(subgraph, place, state, end)
+        step_event(events, _STEP_ENDED, subgraph, place, end.job, end.nominal_ms, end.reason)
+        added = subgraph.added.get(place)
+        task = (NOTIFY, subgraph.number, place, 0) if added is None else (START, added.number, 0, 0)
+        self.schedule(subgraph.workflow, task)
+
+    def execution_ended(self, execution: Execution, events: EventBatch) -> None:
+        """End the step of an execution, if it has one. Every end of an execution comes here."""
+        found = self.steps_by_job.get(execution.job.id)
+        if found is None:
+            return
+        subgraph, place = found
+        assert subgraph.states[place] == ACTIVE, "only an active step has an unfinished job"
+        self.will_change(subgraph.workflow, subgraph)
+        state = _ENDED_AS[execution.state]
+        started_ms, error = 0, ""
+        if execution.tries is not None:
+            attempt = execution.latest
+            started_ms = attempt.started_ms or attempt.claimed_ms
+            if state == DEAD and attempt.error is not None:
+                texts = (attempt.error.error_type, attempt.error.message)
+                error = ": ".join([text for text in texts if text])[:_MAX_ERROR_CHARS]
+        end = StepEnd(
+            state != SUCCEEDED,
+            execution.reason,
+            execution.finished_ms,
+            execution.job.id,
+            execution.nominal_ms,
+            started_ms,
+            execution.result,
+            error,
+        )
+        self.end_step(subgraph, place, state, end, events)
+
+    def job_dropped(self, job_id: int) -> None:
+        """Unlink a deleted job from its step, unless the archive could bring it back to replay."""
+        found = self.steps_by_job.get(job_id)
+        if found is not None and found[0].states[found[1]] != DEAD:
+            subgraph, place = self.steps_by_job.pop(job_id)
+            self.will_change(subgraph.workflow, subgraph)
+            subgraph.jobs[place] = 0
+
+
+def _size_of(end: StepEnd | None) -> int:
+    return 0 if end is None else len(end.result) + len(end.error) + len(end.reason)
+
+
+def step_event(
+    events: EventBatch,
+    kind: EventKind,
+    subgraph: Subgraph,
+    place: int,
+    job_id: int,
+    nominal_ms: int,
+    why: str = "",
+) -> None:
+    """Record an event of a step. Call it after the change."""
+    queue, name = subgraph.graph.steps[place].job.queue, subgraph.name_of(place)
+    state, workflow_id = subgraph.states[place], subgraph.workflow.id
+    events.add(kind, state, queue, job_id, nominal_ms, workflow_id, 0, 0, name, why)
+
+
+def workflow_event(events: EventBatch, kind: EventKind, workflow: Workflow) -> None:
+    """Record an event of a whole workflow. It names a queue only if the workflow has just one."""
+    queue = min(workflow.queues) if len(workflow.queues) == 1 else ""
+    events.add(kind, 0, queue, 0, 0, workflow.id, workflow.step_count, 0, workflow.name, "")
+
+
+class WorkflowsView:
+    """The workflows as of one moment. A record is copied just before it first changes.
+
+    Add it to `Workflows.views` before anything changes, and read workflows by ascending id.
+    """
+
+    def __init__(self, workflows: Workflows, end_id: int) -> None:
+        """Workflows that are created later have ids from `end_id` on."""
+        self.workflows = list(workflows.by_id.values())
+        self.graphs = list(workflows.graphs.values())
+        self.drafts = [
+            (graph_id, since_ms, len(workflows.graphs[graph_id].steps))
+            for graph_id, since_ms in workflows.drafts.items()
+        ]
+        self.busy = list(workflows.busy)
+        self.ended = [*workflows.finished.by_id, *workflows.failed.by_id]
+        self.totals = workflows.totals.copy()
+        self._reading = 0
+        self._end_id = end_id
+        self._workflows: dict[Workflow, Workflow] = {}
+        self._subgraphs: dict[Subgraph, Subgraph] = {}
+
+    def keep(self, workflow: Workflow, subgraph: Subgraph | None) -> None:
+        """Copy records that are about to change, unless they are read or copied already."""
+        if self._reading <= workflow.id < self._end_id:
+            if workflow not in self._workflows:
+                self._workflows[workflow] = workflow.copy()
+            if subgraph is not None and subgraph not in self._subgraphs:
+                self._subgraphs[subgraph] = subgraph.copy()
+
+    def read_workflow(self, workflow: Workflow) -> Workflow:
+        """Return a workflow as it was."""
+        self._reading = workflow.id
+        return self._workflows.pop(workflow, None) or workflow.copy()
+
+    def read_subgraph(self, subgraph: Subgraph) -> Subgraph:
+        """Return a subgraph of the workflow that was read last, as it was."""
+        return self._subgraphs.pop(subgraph, None) or subgraph.copy()

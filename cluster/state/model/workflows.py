@@ -1,0 +1,205 @@
+"""The records of workflows. Decision 0036 explains the design.
+
+A `Graph` is an immutable definition. A `Subgraph` is one run of a graph, with a list per property
+of its steps. A `Workflow` is a tree of subgraphs: the one that it was created with, and one for
+each step whose completion added steps.
+"""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+import enum
+from collections import deque
+from typing import Final, TypeAlias
+
+from timeball.cluster.state.model.sizes import KEPT_RECORD
+from timeball.cluster.state.schema.workflows import StepDefinition, StepEnd
+
+WAITING: Final = 0
+ACTIVE: Final = 1
+"""The step has a job that has not ended."""
+RUNNING: Final = 2
+"""Never stored: views derive it for active steps from the leases."""
+SUCCEEDED: Final = 3
+DEAD: Final = 4
+CANCELLED: Final = 5
+SKIPPED: Final = 6
+STEP_STATES: Final = 7
+
+PARENT_FAILED: Final = "parent_failed"
+PARENT_SKIPPED: Final = "parent_skipped"
+"""Reasons for skipping a step. A colon and the parent's name within its graph follow."""
+NO_FAILURE: Final = "no_failure"
+WORKFLOW_CANCELLED: Final = "workflow_cancelled"
+
+NOT_CANCELLED: Final = 0
+CANCEL_REQUESTED: Final = 1
+CANCEL_FORCED: Final = 2
+"""Failure and clean-up steps are cancelled too."""
+
+START: Final = 0
+"""Decide the steps that have no parents."""
+NOTIFY: Final = 1
+"""Tell the children of one step that it has ended."""
+CANCEL: Final = 2
+RESET: Final = 3
+"""Make the failed steps and their descendants wait again."""
+DROP: Final = 4
+Task: TypeAlias = tuple[int, int, int, int]
+"""Work that may span entries: its kind, a subgraph's number, a step, and the items already done."""
+
+_EDGE_BYTES: Final = 16
+
+
+class WorkflowState(enum.IntEnum):
+    """A workflow runs until all its steps have ended. A retry makes it run again."""
+
+    RUNNING = 0
+    SUCCEEDED = 1
+    FAILED = 2
+    CANCELLED = 3
+
+
+class Graph:
+    """Steps in an order in which parents come first. It only grows, and only while a draft."""
+
+    def __init__(self, id: int) -> None:
+        self.id = id
+        self.steps: list[StepDefinition] = []
+        self.users = 0
+        """How many records refer to it. It is deleted with the last one."""
+        # Derived from the steps:
+        self.places: dict[str, int] = {}
+        self.children: list[list[int]] = []
+        self.parent_counts: list[int] = []
+        self.roots: list[int] = []
+        self.queues: set[str] = set()
+        self.requirements: set[tuple[str, tuple[str, ...]]] = set()
+        """Each pair of a queue and a non-empty set of required tags."""
+        self.edges = 0
+        self.size = 0
+        """The bytes that retention charges for it."""
+
+    def append(self, step: StepDefinition) -> None:
+        """Add a step whose parents are present."""
+        place, job, after = len(self.steps), step.job, step.after
+        self.steps.append(step)
+        self.places[step.name] = place
+        self.children.append([])
+        self.parent_counts.append(len(after))
+        for parent in after:
+            self.children[parent].append(place)
+        if not after:
+            self.roots.append(place)
+        self.queues.add(job.queue)
+        if job.options is not None and job.options.requires:
+            self.requirements.add((job.queue, job.options.requires))
+        self.edges += len(after)
+        self.size += KEPT_RECORD + len(job.payload) + _EDGE_BYTES * len(after)
+
+
+class Subgraph:
+    """One run of a graph within a workflow. The lists are indexed by a step's position."""
+
+    def __init__(
+        self, workflow: Workflow, number: int, graph: Graph, owner: Subgraph | None, place: int
+    ) -> None:
+        """All steps begin as waiting. The step `place` of `owner` added them, if there is one."""
+        count = len(graph.steps)
+        self.workflow = workflow
+        self.number = number
+        self.graph = graph
+        self.owner = owner
+        self.owner_place = place
+        self.prefix: str = "" if owner is None else f"{owner.name_of(place)}/"
+        self.states = bytearray(count)
+        self.open = bytearray(b"\1" * count)
+        """1 until a step and the steps that it added have ended, and its children know that."""
+        self.open_steps = count
+        self.unmet = graph.parent_counts.copy()
+        """The number of open parents."""
+        self.causes = [0] * count
+        """1 + the position of a failed parent, else minus that of a skipped one, else 0."""
+        self.jobs = [0] * count
+        """The id of the step's stored job, or of its purged dead letter; 0 for none."""
+        self.ends: list[StepEnd | None] = [None] * count
+        self.added: dict[int, Subgraph] = {}
+        self.failed = False
+        """Whether a step that is no longer open has failed."""
+        self.result_bytes = 0
+
+    def name_of(self, place: int) -> str:
+        """Return a step's full name, which is unique in the workflow."""
+        return self.prefix + self.graph.steps[place].name
+
+    def has_failed(self, place: int) -> bool:
+        """Return whether an ended step has failed, or one of the steps that it added."""
+        end, added = self.ends[place], self.added.get(place)
+        assert end is not None
+        return end.failed or (added is not None and added.failed)
+
+    def copy(self) -> Subgraph:
+        """Return a copy that later changes of the steps do not affect."""
+        twin = Subgraph(self.workflow, self.number, self.graph, self.owner, self.owner_place)
+        twin.states, twin.open = bytearray(self.states), bytearray(self.open)
+        twin.unmet, twin.causes = self.unmet.copy(), self.causes.copy()
+        twin.jobs, twin.ends, twin.added = self.jobs.copy(), self.ends.copy(), self.added.copy()
+        twin.open_steps, twin.failed = self.open_steps, self.failed
+        twin.result_bytes = self.result_bytes
+        return twin
+
+
+class Workflow:
+    """One workflow. Its id comes from the same sequence as job ids."""
+
+    def __init__(self, id: int, name: str, created_ms: int) -> None:
+        self.id = id
+        self.name = name
+        self.created_ms = created_ms
+        self.finished_ms = 0
+        self.state = WorkflowState.RUNNING
+        self.cancel = NOT_CANCELLED
+        self.retries = 0
+        self.started_by: tuple[int, int] | None = None
+        """The job id and nominal time of the execution that started it."""
+        self.dropping = False
+        """Retention is removing it, so it no longer exists for requests."""
+        self.subgraphs: dict[int, Subgraph] = {}
+        """By ascending number. The first, number 0, is the root."""
+        self.subgraphs_made = 0
+        self.agenda: deque[Task] = deque()
+        """Unfinished work. The first task is completed before the next begins."""
+        # Derived from the subgraphs:
+        self.counts = [0] * STEP_STATES
+        self.queues: dict[str, int] = {}
+        """The number of subgraphs that use each queue."""
+        self.edges = 0
+        self.size = 0
+
+    @property
+    def step_count(self) -> int:
+        """The number of steps, including added ones."""
+        return sum(self.counts)
+
+    def find(self, name: str) -> tuple[Subgraph, int] | None:
+        """Return the subgraph and position of the step with this full name."""
+        subgraph: Subgraph | None = self.subgraphs[0]
+        found = None
+        for part in name.split("/"):
+            place = None if subgraph is None else subgraph.graph.places.get(part)
+            if subgraph is None or place is None:
+                return None
+            found = subgraph, place
+            subgraph = subgraph.added.get(place)
+        return found
+
+    def copy(self) -> Workflow:
+        """Return a copy that shares only the subgraphs with this record."""
+        twin = Workflow(self.id, self.name, self.created_ms)
+        twin.finished_ms, twin.state, twin.cancel = self.finished_ms, self.state, self.cancel
+        twin.retries, twin.started_by, twin.dropping = self.retries, self.started_by, self.dropping
+        twin.subgraphs, twin.subgraphs_made = self.subgraphs.copy(), self.subgraphs_made
+        twin.agenda, twin.counts = self.agenda.copy(), self.counts.copy()
+        twin.queues, twin.edges, twin.size = self.queues.copy(), self.edges, self.size
+        return twin

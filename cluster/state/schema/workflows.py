@@ -1,0 +1,88 @@
+"""The parts of a workflow as the log and snapshots store them, and their limits.
+
+All structs are positional. Add a field only at the end, with a default. The limits are part of the
+replicated rules, like those in `limits`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+
+from timeball.cluster.state.schema.operation_items import NewJob
+from timeball.cluster.state.schema.results import ChangeStatus
+
+MAX_GRAPH_STEPS = 20_000
+MAX_GRAPH_EDGES = 200_000
+MAX_GRAPH_REQUIREMENTS = 1_000
+"""Distinct pairs of a queue and a set of required tags."""
+MAX_WORKFLOW_STEPS = 100_000
+MAX_WORKFLOW_EDGES = 1_000_000
+MAX_WORKFLOW_QUEUES = 256
+"""These three include the steps that completions add."""
+MAX_DEPTH = 100
+"""How often added steps may in turn add steps."""
+MAX_NAME_CHARS = 128
+DRAFT_KEPT_MS = 60_000
+"""How long a partly uploaded graph waits for its next part."""
+WORK_PER_ENTRY = 5_000
+"""Workflow bookkeeping that any entry may do. An edge costs 1, and creating a job 10."""
+
+ON_SUCCESS, ON_FAILURE, ALWAYS = WHENS = (0, 1, 2)
+"""Whether a step runs if all its parents succeeded, if one failed, or in any case."""
+_EDGES_PER_ITEM = 50
+
+
+class StepDefinition(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """One step. `after` holds the positions of its parents, which come before it in the graph."""
+
+    name: str
+    job: NewJob
+    after: tuple[int, ...] = ()
+    when: int = ON_SUCCESS
+
+
+class GraphPart(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Consecutive steps of a graph. They follow the `start` steps of `draft` (0: a new graph)."""
+
+    steps: Sequence[StepDefinition]
+    draft: int = 0
+    start: int = 0
+
+    def item_count(self) -> int:
+        """Return its weight in an entry, which covers the ids of a graph and a workflow."""
+        edges = sum(len(step.after) for step in self.steps)
+        return 2 + len(self.steps) + edges // _EDGES_PER_ITEM
+
+
+class StepEnd(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """How a step ended. The workflow keeps this, whatever retention does to the step's job.
+
+    `failed` is what its children act on. `job` is 0 if the step never ran. Times are log times.
+    """
+
+    failed: bool
+    reason: str
+    finished_ms: int
+    job: int = 0
+    nominal_ms: int = 0
+    started_ms: int = 0
+    result: bytes = b""
+    error: str = ""
+
+
+PENDING, QUEUES, KEYS, DRAFT, SIZE, DEPTH = "pending", "queues", "keys", "draft", "size", "depth"
+"""The limit that a refusal is about."""
+
+
+class WorkflowResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Result of a workflow operation. `id` is that of the workflow or the draft.
+
+    `subject` explains a refusal: one of the limits above for `FULL` and `INVALID`, a queue for
+    `DRAINING` and `TOO_MANY_REQUIREMENTS`, and an idempotency key for `TAKEN`.
+    """
+
+    status: ChangeStatus
+    id: int = 0
+    subject: str = ""

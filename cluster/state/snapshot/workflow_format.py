@@ -1,0 +1,110 @@
+"""The records in the workflow section of a snapshot, in stream order.
+
+A record that has no id belongs to the nearest earlier record of the kind above it. Each step is a
+record of its own, so chunks stay small however large a workflow is.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from timeball.cluster.state.model.workflows import WorkflowState
+from timeball.cluster.state.schema.workflows import StepDefinition, StepEnd
+
+
+class _Record(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=True):
+    pass
+
+
+class TotalsRecord(_Record, frozen=True, tag=0):
+    """`Workflows.totals`. Written only once there has been a workflow."""
+
+    totals: list[int]
+
+
+class GraphRecord(_Record, frozen=True, tag=1):
+    """Begins a graph."""
+
+    id: int
+
+
+class DefinitionRecord(_Record, frozen=True, tag=2):
+    """The next step of the graph."""
+
+    step: StepDefinition
+
+
+class DraftRecord(_Record, frozen=True, tag=3):
+    """The next item of `Workflows.drafts`."""
+
+    graph: int
+    since_ms: int
+
+
+class WorkflowRecord(_Record, frozen=True, tag=4):
+    """The fields of `Workflow` that are not derived."""
+
+    id: int
+    name: str
+    created_ms: int
+    finished_ms: int
+    state: WorkflowState
+    cancel: int
+    retries: int
+    started_by: tuple[int, int] | None
+    dropping: bool
+    subgraphs_made: int
+
+
+class SubgraphRecord(_Record, frozen=True, tag=5):
+    """Begins a subgraph of the workflow. `owner` is -1 for the root."""
+
+    number: int
+    graph: int
+    owner: int
+    owner_place: int
+    failed: bool
+    result_bytes: int
+
+
+class StepRecord(_Record, frozen=True, tag=6):
+    """The next step of the subgraph."""
+
+    state: int
+    open: int
+    unmet: int
+    cause: int
+    job: int
+    end: StepEnd | None
+
+
+class TaskRecord(_Record, frozen=True, tag=7):
+    """The next task in the workflow's agenda."""
+
+    task: tuple[int, int, int, int]
+
+
+class BusyRecord(_Record, frozen=True, tag=8):
+    """The next item of `Workflows.busy`."""
+
+    workflow: int
+
+
+class EndedRecord(_Record, frozen=True, tag=9):
+    """The next item of the workflow's retention list."""
+
+    workflow: int
+
+
+AnyWorkflowRecord = (
+    TotalsRecord
+    | GraphRecord
+    | DefinitionRecord
+    | DraftRecord
+    | WorkflowRecord
+    | SubgraphRecord
+    | StepRecord
+    | TaskRecord
+    | BusyRecord
+    | EndedRecord
+)
