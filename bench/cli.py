@@ -22,6 +22,7 @@ from timeball.bench.harness.polling import WaitTimedOut
 from timeball.bench.load.commands import bench
 from timeball.bench.restore.commands import restore
 from timeball.bench.timetables.commands import timetables
+from timeball.bench.ui.commands import ui
 from timeball.client.errors import TimeballError
 from timeball.cluster.dev.local_cluster import NodeFailed
 
@@ -32,6 +33,7 @@ bench.add_command(growth)
 bench.add_command(hangups)
 bench.add_command(restore)
 bench.add_command(timetables)
+bench.add_command(ui)
 
 LIMIT_S = 60.0
 """A demo that takes longer is stopped: the machine is too slow, or something hangs."""

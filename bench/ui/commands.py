@@ -1,0 +1,75 @@
+"""The commands of `timeball bench ui`."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Callable, Coroutine
+from pathlib import Path
+from typing import Any
+
+import click
+import msgspec
+
+from timeball.bench.harness.console import progress_printer, run_or_exit
+from timeball.bench.load.driver import RunFailed
+from timeball.bench.load.generator_process import GeneratorFailed
+from timeball.bench.load.scenarios import Options
+from timeball.bench.ui.open_overviews import compare_fire_lag
+from timeball.bench.ui.page_loads import SMALL, compare_page_loads
+from timeball.cluster.dev.local_cluster import NodeFailed
+
+_FORESEEN = (RunFailed, GeneratorFailed, NodeFailed, TimeoutError)
+_rounds = click.option(
+    "--rounds",
+    type=click.IntRange(min=1),
+    default=5,
+    show_default=True,
+    help="How often each side of the comparison is measured.",
+)
+
+
+@click.group()
+def ui() -> None:
+    """Measure the web UI. Needs Playwright and Chromium, and prints one JSON object."""
+
+
+@ui.command()
+@click.option(
+    "--size",
+    type=click.IntRange(min=SMALL, max=5_000_000),
+    default=1_000_000,
+    show_default=True,
+    help="Number of pending, and of archived, executions in the large cluster.",
+)
+@_rounds
+def pages(size: int, rounds: int) -> None:
+    """Compare each page's load time on a cluster with 1,000 executions and on a large one."""
+    _run(lambda folder, tell: compare_page_loads(folder, size, rounds, tell))
+
+
+@ui.command()
+@click.option(
+    "--rate",
+    type=click.IntRange(min=1),
+    default=10_000,
+    show_default=True,
+    help="Executions per second.",
+)
+@click.option(
+    "--seconds",
+    type=click.IntRange(min=5),
+    default=20,
+    show_default=True,
+    help="Measured duration of each run.",
+)
+@_rounds
+def overviews(rate: int, seconds: int, rounds: int) -> None:
+    """Compare p99 fire lag with and without five open overviews."""
+    options = Options(rate=rate, seconds=seconds)
+    _run(lambda folder, tell: compare_fire_lag(folder, options, rounds, tell))
+
+
+def _run(measure: Callable[[Path, Callable[[str], None]], Coroutine[Any, Any, object]]) -> None:
+    with tempfile.TemporaryDirectory(prefix="timeball-ui-") as path, progress_printer() as tell:
+        figures = run_or_exit(measure(Path(path), tell), _FORESEEN, tell)
+    click.echo(msgspec.json.encode(figures))
