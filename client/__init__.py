@@ -3,6 +3,7 @@
 from timeball.client import aliases
 from timeball.client.api.client import Client
 from timeball.client.api.connection import DEFAULT_URLS, InsecureKeyWarning
+from timeball.client.api.history import IncompleteHistoryWarning
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.errors import (
     Conflict,
@@ -48,6 +49,7 @@ from timeball.client.messages import (
     Cron,
     CronRule,
     DatesExcluded,
+    DeadGroups,
     DeadReason,
     Delivery,
     Event,
@@ -58,6 +60,7 @@ from timeball.client.messages import (
     Failure,
     FateView,
     FireView,
+    FoundExecution,
     Heartbeat,
     Hold,
     Idempotency,
@@ -79,6 +82,7 @@ from timeball.client.messages import (
     Schedule,
     SchedulePreviewed,
     SnapshotBegun,
+    Statistics,
     Success,
     TimeRepaired,
     Timetable,
@@ -122,6 +126,7 @@ __all__ = [
     "Cron",
     "CronRule",
     "DatesExcluded",
+    "DeadGroups",
     "DeadReason",
     "Delivery",
     "DuplicateJob",
@@ -137,11 +142,13 @@ __all__ = [
     "Failure",
     "FateView",
     "FireView",
+    "FoundExecution",
     "Handler",
     "HandlerMiddleware",
     "Heartbeat",
     "Hold",
     "Idempotency",
+    "IncompleteHistoryWarning",
     "InsecureKeyWarning",
     "InternalError",
     "InvalidArguments",
@@ -179,6 +186,7 @@ __all__ = [
     "ScheduleWarning",
     "Signal",
     "SnapshotBegun",
+    "Statistics",
     "StorageFull",
     "Success",
     "SyncClient",

@@ -17,6 +17,7 @@ from timeball.client.api.connection import FilePath, Urls, resolve
 from timeball.client.api.create_middleware import CreateMiddleware, around_create_many, chain
 from timeball.client.api.environment import Environment
 from timeball.client.api.executions import ExecutionCalls
+from timeball.client.api.history import HistoryCalls
 from timeball.client.api.job_keywords import CreateKeywords, job_fields, shows_keywords
 from timeball.client.api.jobs import JobCalls
 from timeball.client.api.leases import LeaseCalls
@@ -35,6 +36,7 @@ class Client(
     ApiKeyCalls,
     ClusterCalls,
     ExecutionCalls,
+    HistoryCalls,
     JobCalls,
     LeaseCalls,
     QueueCalls,

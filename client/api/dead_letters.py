@@ -7,6 +7,7 @@ from datetime import datetime, timedelta
 
 from timeball.client import messages
 from timeball.client.api.base import BaseClient
+from timeball.client.api.history import warn_if_incomplete
 from timeball.client.errors import TimeballError
 from timeball.client.messages import MAX_BATCH, Consistency, DeadReason, DeadSelection
 from timeball.client.times import Time, instant
@@ -20,6 +21,7 @@ class DeadLetterCalls(BaseClient):
         self,
         *,
         queue: str | None = None,
+        task: str | None = None,
         job: str | None = None,
         error_type: str | None = None,
         reason: DeadReason | None = None,
@@ -33,6 +35,7 @@ class DeadLetterCalls(BaseClient):
 
         Args:
             queue: Only dead letters of this queue.
+            task: Only dead letters of this task; "" for those without one.
             job: Only dead letters of the job with this id.
             error_type: The exact error type of the last attempt; "" for none.
             reason: Why the execution is dead, such as "attempts_exhausted".
@@ -45,6 +48,7 @@ class DeadLetterCalls(BaseClient):
         """
         query: dict[str, Time | None] = {
             "queue": queue,
+            "task": task,
             "job": job,
             "error_type": error_type,
             "reason": reason,
@@ -54,6 +58,38 @@ class DeadLetterCalls(BaseClient):
         }
         async for execution in self._execution_pages("/v1/dead", query, consistency, min_index):
             yield execution
+
+    async def dead_groups(
+        self,
+        *,
+        queue: str | None = None,
+        task: str | None = None,
+        job: str | None = None,
+        error_type: str | None = None,
+        reason: DeadReason | None = None,
+        died_after: Time | None = None,
+        died_before: Time | None = None,
+        limit: int = 100,
+        consistency: Consistency = "applied",
+        min_index: int = 0,
+    ) -> messages.DeadGroups:
+        """Count the matching dead letters by queue, task and error type.
+
+        The filters are those of `dead`. It returns the `limit` largest groups, and the total.
+        """
+        return await self._get(
+            "/v1/dead/groups",
+            messages.DeadGroups,
+            queue=queue,
+            task=task,
+            job=job,
+            error_type=error_type,
+            reason=reason,
+            died_after=died_after,
+            died_before=died_before,
+            limit=limit,
+            **self._freshness(consistency, min_index),
+        )
 
     async def replay(self, execution_ids: Sequence[str]) -> list[messages.Replayed]:
         """Run dead executions again with a new attempt budget. Returns one result per id.
@@ -85,6 +121,7 @@ class DeadLetterCalls(BaseClient):
         self,
         *,
         queue: str | None = None,
+        task: str | None = None,
         job: str | None = None,
         error_type: str | None = None,
         reason: DeadReason | None = None,
@@ -101,6 +138,7 @@ class DeadLetterCalls(BaseClient):
         """
         selection = DeadSelection(
             queue=queue,
+            task=task,
             job_id=job,
             error_type=error_type,
             reason=reason,
@@ -113,6 +151,7 @@ class DeadLetterCalls(BaseClient):
         self,
         *,
         queue: str | None = None,
+        task: str | None = None,
         job: str | None = None,
         error_type: str | None = None,
         reason: DeadReason | None = None,
@@ -126,6 +165,7 @@ class DeadLetterCalls(BaseClient):
         """
         selection = DeadSelection(
             queue=queue,
+            task=task,
             job_id=job,
             error_type=error_type,
             reason=reason,
@@ -161,6 +201,7 @@ class DeadLetterCalls(BaseClient):
             moved += page.moved
             matched += page.matched
             if (cursor := page.cursor) is None:
+                _warn_if_impaired(page.history)
                 break
         return moved
 
@@ -182,13 +223,20 @@ class DeadLetterCalls(BaseClient):
         min_index: int,
     ) -> AsyncIterator[messages.ExecutionView]:
         cursor: str | None = None
+        warned = False
         while True:
             fresh = self._freshness(consistency, min_index)
             page = await self._get(path, messages.ExecutionList, **query, **fresh, cursor=cursor)
+            warned = warned or _warn_if_impaired(page.history)
             for execution in page.executions:
                 yield execution
             if (cursor := page.cursor) is None:
                 return
+
+
+def _warn_if_impaired(history: messages.HistoryStatus | None) -> bool:
+    """These calls work without an archive too, so one that is switched off is no surprise."""
+    return history is not None and history.state != "off" and warn_if_incomplete(history)
 
 
 def _instant(value: Time | None, field: str) -> str | int | None:
@@ -196,6 +244,6 @@ def _instant(value: Time | None, field: str) -> str | int | None:
 
 
 def _given(selection: DeadSelection) -> dict[str, str | int]:
-    names = ("queue", "job_id", "error_type", "reason", "died_after", "died_before")
+    names = ("queue", "task", "job_id", "error_type", "reason", "died_after", "died_before")
     fields = ((name, getattr(selection, name)) for name in names)
     return {name: value for name, value in fields if value is not None}

@@ -16,6 +16,7 @@ from timeball.client.cli.commands.cluster import cluster
 from timeball.client.cli.commands.dead_letters import dead
 from timeball.client.cli.commands.events import events
 from timeball.client.cli.commands.executions import execution
+from timeball.client.cli.commands.history import stats
 from timeball.client.cli.commands.jobs import job
 from timeball.client.cli.commands.queues import queue
 from timeball.client.cli.commands.run_worker import worker
@@ -80,3 +81,4 @@ def main() -> None:
 
 for _command in (job, execution, dead, queue, events, schedule, cluster, worker, workers, apikey):
     main.add_command(_command)
+main.add_command(stats)

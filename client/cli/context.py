@@ -13,11 +13,12 @@ import click
 
 from timeball.client.api.client import Client
 from timeball.client.api.connection import ConnectionSettings
+from timeball.client.api.history import IncompleteHistoryWarning
 from timeball.client.cli import output
 from timeball.client.cli.options.connection import connection_options
 from timeball.client.cli.options.duration import Milliseconds
 from timeball.client.errors import TimeballError
-from timeball.client.messages import MAX_BATCH, MAX_INDEX, Consistency
+from timeball.client.messages import MAX_BATCH, MAX_INDEX, Consistency, HistoryStatus
 from timeball.client.times import ScheduleWarning
 
 P = ParamSpec("P")
@@ -41,6 +42,7 @@ class CliContext(NamedTuple):
         try:
             with warnings.catch_warnings():
                 warnings.simplefilter("always", ScheduleWarning)
+                warnings.simplefilter("always", IncompleteHistoryWarning)
                 warnings.showwarning = _show_warning
                 return asyncio.run(run())
         except TimeballError as error:
@@ -60,6 +62,11 @@ class CliContext(NamedTuple):
             return items
 
         return self.call(take)
+
+    def warn_about(self, history: HistoryStatus | None) -> None:
+        """Say on standard error what a response's history lacks, if anything."""
+        if history is not None and history.state != "complete":
+            _show_warning(history.detail)
 
     def show(self, response: object, text: Callable[[], str]) -> None:
         """Print `response` as JSON if --json was given, and the result of `text` otherwise."""

@@ -37,9 +37,8 @@ from timeball.cluster.state.snapshot.dead_letter import DeadLetter, decode_lette
 from timeball.cluster.state.store import Store
 from timeball.cluster.state.store_records import EndedJob
 
-LettersMoved = list[ItemResult] | ChangeStatus | None
-"""One result per letter; or `FULL`, or None if the leader's read is out of date. Both of these
-change nothing."""
+LettersMoved = list[ItemResult] | ChangeStatus
+"""One result per letter; or `FULL` or `OUTDATED`, which change nothing."""
 
 
 def letters_moved(counters: Counters) -> int:
@@ -50,7 +49,7 @@ def letters_moved(counters: Counters) -> int:
 def purge_archived(store: Store, operation: PurgeArchived) -> LettersMoved:
     """Delete dead executions from memory and from every archive."""
     if operation.moved != letters_moved(store.counters):
-        return None
+        return ChangeStatus.OUTDATED
     results: list[ItemResult] = []
     purged: set[tuple[int, int]] = set()
     for job_id, nominal_ms, token, queue in operation.executions:
@@ -68,17 +67,17 @@ def purge_archived(store: Store, operation: PurgeArchived) -> LettersMoved:
 def replay_archived(store: Store, operation: ReplayArchived) -> LettersMoved:
     """Replay dead executions, first putting those that have left memory back."""
     if operation.moved != letters_moved(store.counters):
-        return None
+        return ChangeStatus.OUTDATED
     letters: dict[tuple[int, int], DeadLetter] = {}
     for job_id, nominal_ms, token, record in operation.executions:
         if token and store.execution(job_id, nominal_ms) is None:
             if not record:
-                return None  # it has left memory since it was read there
+                return ChangeStatus.OUTDATED  # it has left memory since it was read there
             letter = decode_letter(record, job_id, nominal_ms, store.applied_index)
             if letter is None:
                 continue
             if letter.execution.job.state is JobState.ACTIVE and store.jobs.get(job_id) is None:
-                return None  # its job has ended since, and may have been cancelled
+                return ChangeStatus.OUTDATED  # its job has ended, and may have been cancelled
             letters[job_id, nominal_ms] = letter
     if letters and not _has_capacity(store, [one.execution.job for one in letters.values()]):
         return ChangeStatus.FULL

@@ -36,6 +36,7 @@ from mutants.raft import (
 )
 from mutants.state import (
     api_key_rules,
+    archived_letter_rules,
     event_rules,
     growth_rules,
     idempotency_rules,
@@ -80,6 +81,7 @@ MUTANTS = (
     *idempotency_rules.RULES,
     *event_rules.RULES,
     *api_key_rules.RULES,
+    *archived_letter_rules.RULES,
     *operation_rules.RULES,
     *growth_rules.RULES,
     *client_rules.RULES,

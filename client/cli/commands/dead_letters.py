@@ -8,16 +8,26 @@ from typing import Any, ParamSpec, get_args
 
 import click
 
+from timeball.client.api.client import Client
 from timeball.client.cli import output
-from timeball.client.cli.commands.executions import executions_table
+from timeball.client.cli.commands.history import last_error
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
-from timeball.client.cli.options.schedule import parse_timestamp
-from timeball.client.messages import DeadReason, Purged, Replayed
+from timeball.client.cli.options.past_time import FORMS, PAST_TIME
+from timeball.client.errors import NotFound
+from timeball.client.messages import (
+    MAX_BATCH,
+    DeadGroups,
+    DeadReason,
+    ExecutionView,
+    Purged,
+    Replayed,
+)
 
 P = ParamSpec("P")
 
 _FILTERS = (
     click.option("--queue", help="Only dead letters in this queue."),
+    click.option("--task", help='Only dead letters of this task ("" for no task).'),
     click.option("--job", help="Only dead letters of the job with this id."),
     click.option(
         "--error-type",
@@ -30,12 +40,18 @@ _FILTERS = (
     ),
     click.option(
         "--died-after",
-        help="Only executions that died at or after this time (ISO 8601 or epoch ms).",
+        "--since",
+        type=PAST_TIME,
+        help=f"Only executions that died at or after this time: {FORMS}.",
     ),
     click.option(
-        "--died-before", help="Only executions that died before this time (ISO 8601 or epoch ms)."
+        "--died-before",
+        "--until",
+        type=PAST_TIME,
+        help="Only executions that died before this time.",
     ),
 )
+_FILTER_NAMES = ("queue", "task", "job", "error_type", "reason", "died_after", "died_before")
 
 
 def _filter_options(command: Callable[P, None]) -> Callable[P, None]:
@@ -43,12 +59,8 @@ def _filter_options(command: Callable[P, None]) -> Callable[P, None]:
 
     @functools.wraps(command)
     def wrapped(*args: P.args, **kwargs: P.kwargs) -> None:
-        filters: dict[str, Any] = {}
-        for name in ("queue", "job", "error_type", "reason", "died_after", "died_before"):
-            value = kwargs.pop(name)
-            if value is not None:
-                filters[name] = parse_timestamp(str(value)) if name.startswith("died_") else value
-        kwargs["filters"] = filters
+        given = {name: kwargs.pop(name) for name in _FILTER_NAMES}
+        kwargs["filters"] = {name: value for name, value in given.items() if value is not None}
         command(*args, **kwargs)
 
     for option in reversed(_FILTERS):
@@ -88,7 +100,64 @@ def list_dead(cli: CliContext, /, filters: dict[str, Any], limit: int, **read_op
     views = cli.collect(
         lambda client, page_size: client.dead(page_size=page_size, **filters, **read_options), limit
     )
-    cli.show(views, lambda: executions_table(views))
+    cli.show(views, lambda: _dead_table(views))
+
+
+def _dead_table(views: Sequence[ExecutionView]) -> str:
+    return output.table(
+        ["execution", "queue", "task", "state", "died", "attempts", "reason", "error"],
+        [
+            (
+                view.execution_id,
+                view.queue,
+                view.task,
+                view.state,
+                view.finished_at,
+                f"{view.attempts_used}/{view.max_attempts}",
+                view.reason,
+                last_error(view),
+            )
+            for view in views
+        ],
+    )
+
+
+@dead.command()
+@_filter_options
+@click.option(
+    "--limit",
+    type=click.IntRange(1, MAX_BATCH),
+    default=50,
+    show_default=True,
+    help="Maximum number of groups. The largest come first.",
+)
+@consistency_options
+@with_client
+def groups(cli: CliContext, /, filters: dict[str, Any], **options: Any) -> None:
+    """Count dead letters by queue, task and error type."""
+    response = cli.call(lambda client: client.dead_groups(**filters, **options))
+    cli.warn_about(response.history)
+    cli.show(response, lambda: _groups_table(response))
+
+
+def _groups_table(response: DeadGroups) -> str:
+    table = output.table(
+        ["count", "queue", "task", "error type", "last died", "latest", "message"],
+        [
+            (
+                group.count,
+                group.queue,
+                group.task,
+                group.error_type,
+                group.last_died_at,
+                group.latest_execution_id,
+                group.latest_message,
+            )
+            for group in response.groups
+        ],
+    )
+    rest = response.total - sum(group.count for group in response.groups)
+    return f"{table}\nand {rest} more in smaller groups" if rest > 0 else table
 
 
 @dead.command()
@@ -112,7 +181,7 @@ def replay(
         _reject_filters(filters, everything, limit)
         _show_results(cli, cli.call(lambda client: client.replay(execution_ids)), "replayed")
         return
-    _confirm("Replay", filters, everything, limit, yes)
+    _confirm(cli, "Replay", filters, everything, limit, yes)
     count = cli.call(lambda client: client.replay_matching(limit=limit, **filters))
     cli.show({"replayed": count}, lambda: f"{count} replayed")
 
@@ -138,7 +207,7 @@ def purge(
         _reject_filters(filters, everything, limit)
         _show_results(cli, cli.call(lambda client: client.purge(execution_ids)), "purged")
         return
-    _confirm("Purge", filters, everything, limit, yes)
+    _confirm(cli, "Purge", filters, everything, limit, yes)
     count = cli.call(lambda client: client.purge_matching(limit=limit, **filters))
     cli.show({"purged": count}, lambda: f"{count} purged")
 
@@ -157,7 +226,12 @@ def _reject_filters(filters: dict[str, Any], everything: bool, limit: int | None
 
 
 def _confirm(
-    verb: str, filters: dict[str, Any], everything: bool, limit: int | None, yes: bool
+    cli: CliContext,
+    verb: str,
+    filters: dict[str, Any],
+    everything: bool,
+    limit: int | None,
+    yes: bool,
 ) -> None:
     """Confirm a bulk operation. Selecting everything requires an explicit --all."""
     if bool(filters) is everything:
@@ -169,6 +243,20 @@ def _confirm(
         f"{name.replace('_', ' ')} {value or 'none'}" for name, value in filters.items()
     )
     which = f" ({which})" if which else ""
-    count = "all dead letters" if limit is None else f"the newest {limit} dead letters"
-    if not yes:
-        click.confirm(f"{verb} {count}{which}?", abort=True, err=True)
+    if yes:
+        return
+    total = cli.call(lambda client: _count(client, filters))
+    if limit is not None and (total is None or limit < total):
+        count = f"the newest {limit} dead letters" + ("" if total is None else f" of {total}")
+    else:
+        count = "all dead letters" if total is None else f"all {total} dead letters"
+    click.confirm(f"{verb} {count}{which}?", abort=True, err=True)
+
+
+async def _count(client: Client, filters: dict[str, Any]) -> int | None:
+    """Count the matching dead letters; None if the node cannot, such as one of release 0.3."""
+    try:
+        counted = await client.dead_groups(limit=1, **filters)
+    except NotFound:
+        return None
+    return counted.total if counted.history.state in ("complete", "off") else None

@@ -7,6 +7,7 @@ from typing import Any
 import click
 
 from timeball.client.cli import output
+from timeball.client.cli.commands.history import export, search
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
 from timeball.client.cli.options.schedule import parse_timestamp
 from timeball.client.messages import ExecutionView
@@ -15,6 +16,10 @@ from timeball.client.messages import ExecutionView
 @click.group()
 def execution() -> None:
     """Inspect executions (the individual runs of jobs) and their attempts."""
+
+
+execution.add_command(search)
+execution.add_command(export)
 
 
 @execution.command()
@@ -54,7 +59,7 @@ def list_executions(
     limit: int,
     **read_options: Any,
 ) -> None:
-    """List executions, newest first."""
+    """List the executions in memory, newest first. `search` also finds older ones."""
     views = cli.collect(
         lambda client, page_size: client.executions(
             queue=queue,

@@ -10,6 +10,7 @@ import click
 from timeball.client.cli import output
 from timeball.client.cli.context import CliContext, consistency_options, with_client
 from timeball.client.cli.options.job import with_job_id
+from timeball.client.cli.options.past_time import FORMS, PAST_TIME
 from timeball.client.cli.options.schedule import describe, parse_timestamp
 from timeball.client.messages import (
     FateView,
@@ -95,6 +96,7 @@ def backfill(cli: CliContext, job_id: str, start: str, until: str) -> None:
     show_default=True,
     help="Number of upcoming fire times to show.",
 )
+@click.option("--before", type=PAST_TIME, help=f"Only outcomes before this time: {FORMS}.")
 @consistency_options
 @with_client
 @with_job_id
@@ -103,6 +105,7 @@ def explain(cli: CliContext, job_id: str, /, limit: int, fires: int, **read_opti
     response = cli.call(
         lambda client: client.explain_job(job_id, limit=limit, fires=fires, **read_options)
     )
+    cli.warn_about(response.history)
     cli.show(response, lambda: _explained(response))
 
 

@@ -119,7 +119,8 @@ async def _executions_of(
 ) -> tuple[list[Execution], int | None, messages.HistoryStatus | None]:
     """Return a job's executions from memory and the archive, as `with_archived` does."""
     status = None
-    if job.recurrence is not None and (state is None or state in messages.ENDED):
+    in_memory = job.recurrence is None and call.services.state.job(job.id) is job
+    if not in_memory and (state is None or state in messages.ENDED):
         before_ms = after[1] if after is not None and after[0] == job.id else None
         try:
             found, horizon_ms = await with_archived(call, job, before_ms, limit)

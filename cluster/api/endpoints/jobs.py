@@ -19,7 +19,7 @@ from timeball.cluster.api.handler import (
     parse_idempotency_key,
     parse_request_id,
 )
-from timeball.cluster.api.history.lookups import find_job, not_found
+from timeball.cluster.api.history.lookups import find_job, not_found, required, with_archived
 from timeball.cluster.api.job_errors import create_error, no_such_job, request_id_reused
 from timeball.cluster.api.pagination import count_fitting, encode_cursor, parse_cursor, parse_limit
 from timeball.cluster.api.parameters import (
@@ -56,7 +56,7 @@ from timeball.cluster.api.spec import (
 from timeball.cluster.api.views.jobs import JOB_STATES, job_view
 from timeball.cluster.api.views.schedules import render_first_fires
 from timeball.cluster.runtime.promise import Promise
-from timeball.cluster.state.model.records import Job
+from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.schema import operations
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
 from timeball.cluster.state.schema.results import JobsCreated
@@ -355,7 +355,10 @@ async def get_job(call: Call) -> HandlerResult:
     job = await find_job(call, parse_job_id(call.request))
     if job is None:
         raise not_found(call, no_such_job(call.request))
-    return _render_job(call, job, etag_of(job.version))
+    executions = list(call.services.state.executions_of(job))
+    if job.recurrence is None and not executions:  # it is from the archive
+        executions, _ = await required(with_archived(call, job, None, 1))
+    return _render_job(call, job, executions, etag_of(job.version))
 
 
 @endpoints.declare(
@@ -375,12 +378,12 @@ async def get_named_job(call: Call) -> HandlerResult:
     job = call.named_job(call.request.parameters["name"])
     if job is None:
         raise no_such_job(call.request)
-    return _render_job(call, job, named_etag_of(job.id, job.version))
+    executions = list(call.services.state.executions_of(job))
+    return _render_job(call, job, executions, named_etag_of(job.id, job.version))
 
 
-def _render_job(call: Call, job: Job, etag: str) -> HandlerResult:
+def _render_job(call: Call, job: Job, executions: list[Execution], etag: str) -> HandlerResult:
     request, state = call.request, call.services.state
-    executions = list(state.executions_of(job))
     now_ms = call.services.now_ms()
     view = job_view(job, executions, state.key_of(job), request.response_format, now_ms)
     return with_etag(request, view, etag, state.level)

@@ -28,7 +28,7 @@ from timeball.cluster.state.schema.operations import (
     Replay,
     ReplayArchived,
 )
-from timeball.cluster.state.schema.results import ItemResult
+from timeball.cluster.state.schema.results import ChangeStatus, ItemResult
 from timeball.cluster.state.snapshot.dead_letter import encode_letter
 
 Action = type[Replay] | type[PurgeDead]
@@ -137,7 +137,7 @@ async def _until_current(
     async with call.services.dead_letter_lock:
         for attempt in range(_READS):
             result = await write.run(lambda: propose(attempt > 0))  # noqa: B023 — awaited here
-            if result is not None:
+            if result is not ChangeStatus.OUTDATED:
                 return _verdicts(result)
     raise Overloaded("the dead letters kept changing during this request: retry", status=503)
 

@@ -103,7 +103,7 @@ async def with_archived(
     state = call.services.state
     found = {one.nominal_ms: one for one in state.executions_of(job)}
     horizon_ms = None
-    if job.recurrence is not None:
+    if job.recurrence is not None or not found:
         page = await call.services.archive.executions_of(job.id, before_ms, limit)
         found |= {one.execution.nominal_ms: one.execution for one in page.items}
         found |= {one.nominal_ms: one for one in state.executions_of(state.job(job.id) or job)}

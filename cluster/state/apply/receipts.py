@@ -20,7 +20,9 @@ from timeball.cluster.state.schema.results import Backfilled, ChangeStatus, Reco
 from timeball.cluster.state.store import Store
 
 _encode: Final = msgspec.msgpack.Encoder().encode
-_RETRYABLE: Final = frozenset({ChangeStatus.FULL, ChangeStatus.TOO_MANY_REQUIREMENTS})
+_RETRYABLE: Final = frozenset(
+    {ChangeStatus.FULL, ChangeStatus.TOO_MANY_REQUIREMENTS, ChangeStatus.OUTDATED}
+)
 
 
 def find_receipt(store: Store, request_id: str) -> Recorded | None:
@@ -46,8 +48,6 @@ def _is_final(verdict: object) -> bool:
     """Return False for a rejection that the client retries, because the retry may succeed."""
     if isinstance(verdict, list):
         return True
-    if verdict is None:  # see `archived_letters`
-        return False
     if isinstance(verdict, Backfilled) and verdict.status is ChangeStatus.OTHER_VERSION:
         return False
     return getattr(verdict, "status", verdict) not in _RETRYABLE

@@ -105,6 +105,8 @@ class ChangeStatus(enum.IntEnum):
     """A put would have created a job in a draining queue."""
     TAKEN = 14
     """Another API key has the name or the digest."""
+    OUTDATED = 15
+    """The dead letters changed after the leader had read them (see `archived_letters`)."""
 
 
 class Changed(msgspec.Struct, frozen=True, array_like=True, gc=False):

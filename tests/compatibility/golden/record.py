@@ -17,7 +17,9 @@ from typing import Any
 
 import msgspec
 
+from timeball.cluster.state.archived_letters import letters_moved
 from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema.api_keys import ROLES, ApiKey
 from timeball.cluster.state.schema.definitions import (
@@ -56,11 +58,13 @@ from timeball.cluster.state.schema.operations import (
     OccurrenceOutcome,
     ParkTimetables,
     PauseJob,
+    PurgeArchived,
     PurgeDead,
     PutJob,
     RaiseLevel,
     Release,
     Replay,
+    ReplayArchived,
     ReportProgress,
     ResumeJob,
     RevokeApiKey,
@@ -74,6 +78,10 @@ from timeball.cluster.state.schema.operations import (
     encode_entry,
 )
 from timeball.cluster.state.schema.settings import ClusterSettings, QueueChange, RateLimit
+from timeball.cluster.state.snapshot import writer
+from timeball.cluster.state.snapshot.dead_letter import encode_letter
+from timeball.cluster.state.snapshot.format import ExecutionRecord, JobRecord
+from timeball.cluster.state.snapshot.job_loader import JobLoader
 from timeball.wheel import TimeBuckets
 
 HERE = Path(__file__).parent
@@ -143,12 +151,54 @@ TIMETABLES = [
 ]
 
 
+class DeadLetterArchive:
+    """The dead letters of a state machine as an archive has them, to build operations from."""
+
+    def __init__(self, machine):
+        self.machine = machine
+        self.letters = {}
+        """By (job, nominal time): the record at the time of death, and the live job."""
+
+    def follow(self, applied):
+        """Call it after each entry. It misses a letter that left memory in its own entry."""
+        for what, _, _, job, nominal_ms, *_, why in applied.events:
+            if what == EventKind.REPLAYED or (what == EventKind.PURGED and why == "requested"):
+                self.letters.pop((job, nominal_ms), None)
+        for dead in self.machine.dead:
+            if (dead.job.id, dead.nominal_ms) not in self.letters:
+                self.letters[dead.job.id, dead.nominal_ms] = self._record(dead), dead.job
+
+    def _record(self, dead):
+        job = writer._job_record(dead.job, self.machine._store.keys)
+        execution = msgspec.msgpack.decode(writer._execution_record(dead), type=ExecutionRecord)
+        record = msgspec.msgpack.decode(job, type=JobRecord)
+        return msgspec.structs.replace(record, execution=execution)
+
+    def replay(self, *holds):
+        letters = []
+        for hold in holds:
+            record, job = self.letters[hold]
+            execution, _ = JobLoader().load_alone(record, self.machine.applied_index)
+            ended = job if job.recurrence and self.machine.job(job.id) is None else None
+            letters.append((*hold, execution.token, encode_letter(record, execution, ended)))
+        return ReplayArchived(letters_moved(self.machine.counters), letters)
+
+    def purge(self, *holds):
+        records = [self.letters[hold][0] for hold in holds]
+        letters = [
+            (*hold, one.execution.token, one.queue)
+            for hold, one in zip(holds, records, strict=True)
+        ]
+        return PurgeArchived(letters_moved(self.machine.counters), letters)
+
+
 class Recorder:
     """Makes operations that fit the state, and some that do not."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
         self.machine = StateMachine()
+        self.archive = DeadLetterArchive(self.machine)
         self.now_ms = EPOCH_MS
         self.entries: list[tuple[int, bytes]] = []
         self.tokens: list[tuple[int, int, int]] = [(4096, EPOCH_MS, 8192)]
@@ -176,6 +226,7 @@ class Recorder:
         applied = self.machine.apply(index, entry)
         assert applied.halt is None, applied.halt
         self.entries.append((index, entry))
+        self.archive.follow(applied)
         for operation, verdict in zip(operations, applied.results, strict=True):
             if isinstance(operation, Claim):
                 granted: Any = verdict
@@ -224,6 +275,10 @@ class Recorder:
                 return Expire([(*hold, rng.random() < 0.3) for hold in self.holds()])
             case 21:
                 return AdvanceTimetables(list(self.advances()))
+            case 22 if rng.random() < 0.5:
+                gone = [one for one in self.archive.letters if not self.machine.execution(*one)]
+                holds = self.some(gone, 2) + self.some(self.archive.letters, 1)
+                return (self.archive.replay if rng.random() < 0.7 else self.archive.purge)(*holds)
             case 22:
                 letters = self.letters()
                 return Replay(letters) if rng.random() < 0.5 else PurgeDead(letters)

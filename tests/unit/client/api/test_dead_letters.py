@@ -123,7 +123,7 @@ def test_many_are_moved_once_that_is_confirmed(kit, command, verb) -> None:
         words = ["dead", command, "--queue", "mail", "--limit", "9"]
         refused = call(*words, url=peer.url, typed="n\n")
         silent = call(*words, url=peer.url, typed="")
-        assert peer.seen == []
+        assert not peer.to(path)
         agreed = call(*words, url=peer.url, typed="y\n")
         sure = call("dead", command, "--all", "--yes", "--json", url=peer.url)
         bodies = [seen.body for seen in peer.to(path)]

@@ -1,0 +1,207 @@
+"""`timeball execution search`, `timeball execution export` and `timeball stats`."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable, Sequence
+from typing import Any, ParamSpec, get_args
+
+import click
+
+from timeball.client.api.client import Client
+from timeball.client.cli import export as formats
+from timeball.client.cli import output
+from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
+from timeball.client.cli.options.duration import DURATION, format_duration
+from timeball.client.cli.options.past_time import FORMS, PAST_TIME
+from timeball.client.messages import (
+    MAX_BATCH,
+    ExecutionView,
+    FoundExecution,
+    Percentiles,
+    SearchState,
+    Statistics,
+    StatisticsBucket,
+    StatisticsGroup,
+)
+
+P = ParamSpec("P")
+
+_QUEUE = click.option("--queue", help="Only executions in this queue.")
+_TASK = click.option("--task", help='Only executions of this task ("" for no task).')
+_FILTERS = (
+    _QUEUE,
+    _TASK,
+    click.option("--job", help="Only executions of the job with this id."),
+    click.option(
+        "--state",
+        type=click.Choice(get_args(SearchState)),
+        default="finished",
+        show_default=True,
+        help="Only executions in this state.",
+    ),
+    click.option("--tag", help="Only executions of jobs with this tag."),
+    click.option("--worker", help="Only executions that this worker attempted."),
+    click.option(
+        "--error-type",
+        help='Only executions whose last attempt had this error type ("" for no error type).',
+    ),
+    click.option("--idempotency-key", help="Only executions of jobs with this idempotency key."),
+    click.option(
+        "--since",
+        "finished_after",
+        type=PAST_TIME,
+        help=f"Only executions that ended at or after this time: {FORMS}.",
+    ),
+    click.option(
+        "--until",
+        "finished_before",
+        type=PAST_TIME,
+        help="Only executions that ended before this time.",
+    ),
+)
+_FIGURES = [
+    *("succeeded", "dead", "cancelled", "skipped", "failed attempts"),
+    *("lag p50", "lag p99", "duration p50", "duration p99", "scheduled"),
+]
+
+
+def _search_options(command: Callable[P, None]) -> Callable[P, None]:
+    """Add the filters, named like the keyword arguments of `Client.search_executions`."""
+    for option in reversed(_FILTERS):
+        command = option(command)
+    return command
+
+
+@click.command()
+@_search_options
+@limit_option
+@consistency_options
+@with_client
+def search(cli: CliContext, /, limit: int, **filters: Any) -> None:
+    """Search the history of executions, most recently finished first."""
+    found = cli.collect(
+        lambda client, page_size: client.search_executions(page_size=page_size, **filters), limit
+    )
+    cli.show(found, lambda: _found_table(found))
+
+
+def _found_table(found: Sequence[FoundExecution]) -> str:
+    return output.table(
+        ["execution", "queue", "task", "state", "finished", "attempts", "worker", "error"],
+        [
+            (
+                one.execution_id,
+                one.queue,
+                one.task or one.job_name,
+                one.state,
+                one.finished_at,
+                f"{one.attempts_used}/{one.max_attempts}",
+                one.attempts[-1].worker if one.attempts else None,
+                last_error(one) or one.reason,
+            )
+            for one in found
+        ],
+    )
+
+
+def last_error(execution: ExecutionView) -> str:
+    """Return the type and message of the last attempt's error; "" if it has none."""
+    if not execution.attempts:
+        return ""
+    last = execution.attempts[-1]
+    return ": ".join(part for part in (last.error_type, last.message) if part)
+
+
+@click.command()
+@click.option(
+    "--format",
+    "form",
+    type=click.Choice(["jsonl", "csv"]),
+    default="jsonl",
+    show_default=True,
+    help="jsonl: every field, unchanged. csv: a summary for spreadsheets, in UTF-8.",
+)
+@_search_options
+@consistency_options
+@with_client
+def export(cli: CliContext, /, form: str, **filters: Any) -> None:
+    """Write all matching executions to standard output, most recently finished first."""
+    if cli.as_json and form == "csv":
+        raise click.UsageError("--json cannot be combined with --format csv")
+    stream = sys.stdout.buffer
+    for_terminal = stream.isatty()
+
+    async def write_all(client: Client) -> None:
+        if form == "csv":
+            stream.write(formats.csv_header())
+        async for execution in client.search_executions(page_size=MAX_BATCH, **filters):
+            if form == "csv":
+                stream.write(formats.csv_row(execution, for_terminal=for_terminal))
+            else:
+                stream.write(formats.json_line(execution))
+        stream.flush()
+
+    try:
+        cli.call(write_all)
+    except OSError as error:
+        # Python flushes standard output at exit, which would fail again.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
+        if not isinstance(error, BrokenPipeError):
+            raise click.ClickException(f"the export is incomplete: {error.strerror}") from error
+
+
+@click.command()
+@_QUEUE
+@_TASK
+@click.option(
+    "--since", "after", type=PAST_TIME, help=f"Start of the range: {FORMS}. Default: one hour."
+)
+@click.option("--until", "before", type=PAST_TIME, help="End of the range. Default: now.")
+@click.option(
+    "--by",
+    "group_by",
+    type=click.Choice(get_args(StatisticsGroup)),
+    help="Show each queue or each task. Default: each queue, unless --step is given.",
+)
+@click.option(
+    "--step", "step_ms", type=DURATION, help="Show one row per interval of this length, such as 1h."
+)
+@limit_option
+@consistency_options
+@with_client
+def stats(cli: CliContext, /, step_ms: int | None, group_by: Any, **options: Any) -> None:
+    """Show counts by outcome, fire lag and duration over a range of time."""
+    by = group_by or ("queue" if step_ms is None else None)
+    response = cli.call(lambda client: client.statistics(step_ms=step_ms, group_by=by, **options))
+    cli.warn_about(response.history)
+    cli.show(response, lambda: _statistics_table(response, by, by_step=step_ms is not None))
+
+
+def _statistics_table(response: Statistics, by: str | None, *, by_step: bool) -> str:
+    title = f"{response.start_at} to {response.end_at}"
+    if by_step:
+        title += f", in steps of {format_duration(response.step_ms)}"
+    rows = [
+        [*([series.name] if by else []), *([bucket.start_at] if by_step else []), *_figures(bucket)]
+        for series in response.series
+        for bucket in (series.buckets if by_step else [series.total])
+    ]
+    headings = [*([by] if by else []), *(["from"] if by_step else []), *_FIGURES]
+    return f"{title}\n{output.table(headings, rows)}"
+
+
+def _figures(bucket: StatisticsBucket) -> list[object]:
+    return [
+        *(bucket.succeeded, bucket.dead, bucket.cancelled, bucket.skipped, bucket.failed_attempts),
+        *_median_and_tail(bucket.fire_lag_ms),
+        *_median_and_tail(bucket.duration_ms),
+        bucket.scheduled,
+    ]
+
+
+def _median_and_tail(times: Percentiles | None) -> list[str | None]:
+    if times is None:
+        return [None, None]
+    return [f"{ms:.0f}ms" if ms < 1_000 else f"{ms / 1_000:.1f}s" for ms in (times.p50, times.p99)]

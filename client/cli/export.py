@@ -1,0 +1,75 @@
+"""Formats executions for export, one line each: JSON Lines, or CSV for spreadsheets."""
+
+from __future__ import annotations
+
+import csv
+import io
+import re
+from collections.abc import Iterable
+
+import msgspec
+
+from timeball.client.cli.output import compact
+from timeball.client.logs import printable
+from timeball.client.messages import FoundExecution
+
+CSV_COLUMNS = (
+    *("execution_id", "job_id", "state", "nominal_at", "due_at", "finished_at", "attempts"),
+    *("queue", "task", "job_name", "reason", "worker", "error_type", "message"),
+    *("idempotency_key", "tags", "payload", "result"),
+)
+_FORMULA = r"[\t\r\n]|\s*[=+\-@'\uff1d\uff0b\uff0d\uff20]"
+_VALUE = r"\s*(?:[$(.]*\d[\d\s.,:/%)eE+-]*|true|false)\s*\Z"
+_NOT_READ_AS_TEXT = re.compile(f"{_FORMULA}|{_VALUE}", re.IGNORECASE)
+
+
+def json_line(execution: FoundExecution) -> bytes:
+    """Render an execution as one line of JSON, with every field unchanged."""
+    return msgspec.json.encode(execution) + b"\n"
+
+
+def csv_header() -> bytes:
+    """Render the first line of a CSV export."""
+    return _csv_line(CSV_COLUMNS)
+
+
+def csv_row(execution: FoundExecution, *, for_terminal: bool) -> bytes:
+    """Render an execution and its last attempt. A terminal gets control characters escaped."""
+    last = execution.attempts[-1] if execution.attempts else None
+    texts = [
+        execution.queue,
+        execution.task or "",
+        execution.job_name or "",
+        execution.reason,
+        *(("", "", "") if last is None else (last.worker, last.error_type, last.message)),
+        execution.idempotency_key or "",
+        compact(execution.tags) if execution.tags else "",
+        "" if execution.payload is None else compact(execution.payload),
+        "" if execution.result is None else compact(execution.result),
+    ]
+    return _csv_line(
+        [
+            execution.execution_id,
+            execution.job_id,
+            execution.state,
+            execution.nominal_at,
+            execution.due_at,
+            execution.finished_at or "",
+            execution.attempts_used,
+            *(as_text(printable(text) if for_terminal else text) for text in texts),
+        ]
+    )
+
+
+def as_text(cell: str) -> str:
+    """Put an apostrophe before a cell that a spreadsheet would evaluate or convert.
+
+    A cell that starts with an apostrophe gets one too, so removing the first restores any cell.
+    """
+    return f"'{cell}" if _NOT_READ_AS_TEXT.match(cell) else cell
+
+
+def _csv_line(cells: Iterable[object]) -> bytes:
+    line = io.StringIO()
+    csv.writer(line, quoting=csv.QUOTE_NONNUMERIC).writerow(cells)
+    return line.getvalue().encode()

@@ -1,0 +1,100 @@
+"""Rules for dead letters that have left memory: each is replayed once, or purged everywhere."""
+
+from mutants.mutant import Mutant
+
+LETTERS = "cluster/state/archived_letters.py"
+ONCE = ["test_a_second_replay_from_the_same_read_does_nothing"]
+REPLAY_RULES = ["test_the_rules_of_a_replay_hold_for_archived_letters"]
+SNAPSHOT = ["test_a_snapshot_in_progress_leaves_out_what_is_put_back"]
+OUTDATED = "operation.moved != letters_moved(store.counters)"
+
+RULES = (
+    Mutant(
+        "archived-letter-runs-twice",
+        "A letter that was read before another replay or purge is not replayed.",
+        f"{LETTERS}::replay_archived",
+        OUTDATED,
+        "False",
+        ONCE,
+    ),
+    Mutant(
+        "replayed-letter-is-purged",
+        "A letter that was read before another replay or purge is not purged.",
+        f"{LETTERS}::purge_archived",
+        OUTDATED,
+        "False",
+        ONCE,
+    ),
+    Mutant(
+        "archived-purge-not-counted",
+        "Purging an archived letter outdates every earlier read of it.",
+        f"{LETTERS}::purge_archived",
+        "store.counters.purged += 1",
+        "pass",
+        ["test_a_purged_letter_is_not_replayed_from_an_earlier_read"],
+    ),
+    Mutant(
+        "outdated-read-has-a-receipt",
+        "An outdated operation leaves no receipt, so that its request can read again.",
+        "cluster/state/apply/receipts.py::_is_final",
+        "not in _RETRYABLE",
+        "is not ChangeStatus.FULL",
+        ["test_an_outdated_read_leaves_no_receipt"],
+    ),
+    Mutant(
+        "archived-letter-revives-a-job",
+        "A job that has left memory since its letter was read is not put back from that read.",
+        f"{LETTERS}::replay_archived",
+        "letter.execution.job.state is JobState.ACTIVE",
+        "False",
+        ["test_a_job_that_was_cancelled_after_the_read_is_not_brought_back"],
+    ),
+    Mutant(
+        "refused-letter-is-put-back",
+        "A letter whose key is taken stays out of memory.",
+        f"{LETTERS}::_put_back",
+        "key is not None and _is_taken(store, key)",
+        "False",
+        REPLAY_RULES,
+    ),
+    Mutant(
+        "archived-letter-forgets-its-key",
+        "A job that is put back holds its idempotency key again.",
+        f"{LETTERS}::_put_job_back",
+        "store.keys.keep(key)",
+        "pass",
+        REPLAY_RULES,
+    ),
+    Mutant(
+        "archived-letters-exceed-max-pending",
+        "A full cluster takes no letter back.",
+        f"{LETTERS}::_has_capacity",
+        "len(store.pending) < store.settings.max_pending",
+        "True",
+        ["test_a_full_cluster_takes_no_letter_back"],
+    ),
+    Mutant(
+        "reopened-job-is-removed",
+        "Retention does not remove an ended job while its replayed letter is in memory.",
+        f"{LETTERS}::_put_back",
+        "_keep_from_retention(store, stored)",
+        "pass",
+        ["test_a_schedule_that_has_ended_since_is_reopened_and_ends_again"],
+    ),
+    Mutant(
+        "snapshot-has-a-later-job",
+        "A snapshot in progress leaves out a job that is put back.",
+        f"{LETTERS}::_put_job_back",
+        "store.dump.leave_out(job.id)",
+        "pass",
+        SNAPSHOT,
+    ),
+    Mutant(
+        "snapshot-has-a-later-occurrence",
+        "A snapshot in progress leaves out an occurrence that is put back.",
+        f"{LETTERS}::_attach",
+        "execution.sequence = store.number_occurrence()",
+        "pass",
+        SNAPSHOT,
+    ),
+)
