@@ -113,6 +113,8 @@ def _put_back(store: Store, letter: DeadLetter) -> ItemResult | None:
     job = execution.job = stored or execution.job
     if stored is not None and (stored.recurrence is None or letter.definition is None):
         return ItemResult.UNKNOWN  # a damaged archive: this is not that job's letter
+    if job.id in store.workflows.steps_by_job:
+        return ItemResult.IN_WORKFLOW
     if job.state is JobState.CANCELLED:
         return ItemResult.JOB_CANCELLED
     if _has_expired(store, letter):
