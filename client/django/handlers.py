@@ -156,7 +156,7 @@ def _call(function: Handler, context: ExecutionContext) -> object:
 
 
 async def _await(function: Handler, context: ExecutionContext) -> object:
-    async with ThreadSensitiveContext():  # type: ignore[no-untyped-call]
+    async with ThreadSensitiveContext():
         try:
             return await function(context)
         finally:

@@ -10,6 +10,7 @@ import pytest
 def start(shared_cluster, tmp_path):
     """Start a program in the background. After the test it is stopped and its log shown."""
     started = []
+    cluster_variables = {"TIMEBALL_URLS": ",".join(shared_cluster.urls)}
 
     def start(*command, cwd=tmp_path, **variables):
         log = tmp_path / f"program-{len(started)}.log"
@@ -17,7 +18,7 @@ def start(shared_cluster, tmp_path):
             process = subprocess.Popen(
                 command,
                 cwd=cwd,
-                env={**os.environ, **shared_cluster.client_environment, **variables},
+                env={**os.environ, **cluster_variables, **variables},
                 stdout=output,
                 stderr=output,
             )
