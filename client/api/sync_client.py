@@ -190,6 +190,7 @@ class SyncClient:
     explain_job = blocking(Client.explain_job)
     preview_schedule = blocking(Client.preview_schedule)
     schedules = iterating(Client.schedules)
+    declare_schedules = blocking(Client.declare_schedules)
     check_schedules = blocking(Client.check_schedules)
 
     queue = blocking(Client.queue)

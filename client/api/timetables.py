@@ -257,6 +257,17 @@ class TimetableCalls(BaseClient):
         call = Call("POST", path, messages.ScheduleChecked, body, writes=False)
         return (await self._call(call)).results
 
+    async def declare_schedules(
+        self, declaration: messages.ScheduleDeclaration
+    ) -> list[messages.DeclarationResult]:
+        """Declare the recurring jobs of a program's code. Workers do this for periodic tasks.
+
+        Raises `InvalidRequest` or `NotFound`, which name the job, before any job is changed.
+        """
+        path, body = "/v1/schedules/declare", encode_request(declaration)
+        call = Call("POST", path, messages.SchedulesDeclared, body, repeat=Repeat.ALWAYS_SAFE)
+        return (await self._call(call)).results
+
     async def _change(
         self, job_id: str, verb: str, request: messages.Request
     ) -> messages.JobChanged:

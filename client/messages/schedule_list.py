@@ -1,4 +1,4 @@
-"""Messages that list recurring jobs, and that check named jobs before they are put."""
+"""Messages that list recurring jobs, check named jobs before they are put, and declare jobs."""
 
 from __future__ import annotations
 
@@ -87,3 +87,56 @@ class ScheduleChecked(Answer, frozen=True):
 
     results: list[CheckedJob]
     applied_index: int
+
+
+ModuleName = Annotated[str, Meta(max_length=255)]
+CODE_OWNER = "code"
+"""The owner of the jobs that are declared in code."""
+
+
+class DeclaredJob(Request, frozen=True):
+    """A recurring job as one version of the code declares it."""
+
+    name: JobName
+    module: ModuleName
+    fingerprint: Annotated[str, Meta(min_length=1, max_length=32)]
+    """Identifies this version of the declaration: equal for equal code, and different otherwise."""
+    job: JobPut
+
+
+class ScheduleDeclaration(Request, frozen=True):
+    """The recurring jobs that a program declares. A worker repeats this request while it runs.
+
+    The program vouches that `modules` declare nothing but `jobs` and the names in `others`.
+    `force` applies superseded and ended declarations too. `prune` cancels the jobs that `modules`
+    no longer declare.
+    """
+
+    jobs: Annotated[tuple[DeclaredJob, ...], Meta(max_length=MAX_BATCH)] = ()
+    modules: Annotated[tuple[ModuleName, ...], Meta(max_length=MAX_BATCH)] = ()
+    others: Annotated[tuple[JobName, ...], Meta(max_length=10 * MAX_BATCH)] = ()
+    force: bool = False
+    prune: bool = False
+    dry_run: bool = False
+
+
+DeclarationStatus = Literal[
+    "created", "changed", "unchanged", "superseded", "ended", "refused", "undeclared", "removed"
+]
+
+
+class DeclarationResult(Answer, frozen=True, omit_defaults=True):
+    """What happened to one job, or would in a dry run. `detail` says why it is not as declared."""
+
+    name: str
+    status: DeclarationStatus
+    job_id: str = ""
+    description: str = ""
+    """The job's schedule in English."""
+    detail: str = ""
+
+
+class SchedulesDeclared(Answer, frozen=True):
+    """One result per declared job, in request order, then those that are no longer declared."""
+
+    results: list[DeclarationResult]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import warnings
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -18,7 +19,7 @@ from timeball.client.handlers.executors import (
     handling,
     is_async,
 )
-from timeball.client.messages import NewJob
+from timeball.client.messages import NewJob, Recurring
 from timeball.client.tasks.arguments import Parameters, ResultType, TypeHint
 from timeball.client.tasks.envelope import Envelope, envelope_of
 from timeball.client.tasks.results import (
@@ -30,7 +31,7 @@ from timeball.client.tasks.results import (
     then,
     wait_limit,
 )
-from timeball.client.times import Duration
+from timeball.client.times import Duration, ScheduleWarning
 
 P = ParamSpec("P")
 R = TypeVar("R", covariant=True)
@@ -141,6 +142,8 @@ class Task(Generic[P, R]):
             TimeballError: As for `Client.create`.
         """
         payload = self.envelope(*args, **kwargs)
+        if "schedule" in self.declared_options and not (args or kwargs):
+            self._warn_if_periodic()
         return self._bound(client, partial(client.create, payload=payload, **self.options))
 
     @overload
@@ -242,6 +245,17 @@ class Task(Generic[P, R]):
     def _bound(self, client: Client | SyncClient, create: Callable[[], Any]) -> Any:
         return then(client, create, partial(bind, client, partial(self.result, client)))
 
+    def _warn_if_periodic(self) -> None:
+        schedule = self.options["schedule"]
+        declared = schedule is self.declared_options["schedule"] and isinstance(schedule, Recurring)
+        if declared and not self.options.get("idempotency_key"):
+            warnings.warn(
+                f"workers schedule the task {self.name!r} themselves, and submit creates another "
+                "recurring job; to run it once, use with_options(schedule=None).submit",
+                ScheduleWarning,
+                stacklevel=3,
+            )
+
     def _envelope_of_call(self, call: CallArguments) -> Envelope:
         envelope: Callable[..., Envelope] = self.envelope
         if isinstance(call, tuple):
@@ -296,6 +310,7 @@ def task(
         run_in: "loop", "thread" or "process". Default: the event loop for an async function, else a
             thread.
         **options: Defaults for the task's jobs: the arguments of `Client.create`, except `payload`.
+            With a recurring `schedule`, the task's workers keep one job that calls it.
 
     Raises:
         TypeError: The function cannot be a task; the message names the parameter.

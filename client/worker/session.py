@@ -16,6 +16,7 @@ from timeball.client.handlers.context import ExecutionContext, Signal, WorkerAcc
 from timeball.client.handlers.exits import contain_exits
 from timeball.client.messages import Instruction, ServedQueue
 from timeball.client.middleware import HandlerMiddleware
+from timeball.client.worker.declarer import Declarer
 from timeball.client.worker.fetcher import Fetcher, FetcherEnvironment
 from timeball.client.worker.heartbeats import LeaseKeeper
 from timeball.client.worker.lease import NEVER_MS, Lease
@@ -68,6 +69,7 @@ class Session:
         options: WorkerOptions,
         queues: Mapping[str, QueueOptions],
         counts: Counter[str],
+        declarer: Declarer,
     ) -> None:
         self.loop = asyncio.get_running_loop()
         self.grace_ms = GRACE_MS
@@ -79,6 +81,7 @@ class Session:
         self._lease_ms = options.lease_ms
         self._queues = queues
         self._counts = counts
+        self._declarer = declarer
         self._instruction: Instruction | None = None
         self._stop_by_ms = NEVER_MS
         self._error: BaseException | None = None
@@ -186,6 +189,7 @@ class Session:
         services = [self.loop.create_task(self._keeper.run())]
         services += [self.loop.create_task(queue.run()) for queue in self._reporter.queues]
         services.append(self.loop.create_task(self._registration.run()))
+        services.append(self.loop.create_task(self._declarer.run()))
         for service in services:
             service.add_done_callback(self._service_ended)
         watchdog = Watchdog(

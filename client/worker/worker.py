@@ -25,6 +25,7 @@ from timeball.client.handlers.executors import Handler, RunIn, check_importable,
 from timeball.client.middleware import HandlerMiddleware
 from timeball.client.tasks import Task, TaskRoute
 from timeball.client.times import Duration, duration_ms
+from timeball.client.worker.declarer import Declarer
 from timeball.client.worker.runner import Route
 from timeball.client.worker.session import GRACE_MS, QueueOptions, Session, WorkerOptions
 from timeball.client.worker.signals import on_stop_signal
@@ -48,6 +49,7 @@ class Worker:
         queue: The queue that `handler` serves.
         handler: A plain or async function that takes an `ExecutionContext`.
         tasks: Functions decorated with `@task`. Jobs of other tasks are left to other workers.
+            The worker creates or updates the jobs of those that have a `schedule`.
         concurrency: How many handlers of a queue run at once: one number, or a number per queue
             name.
         prefetch: How many executions to claim beyond the free slots; 0 turns it off. By default it
@@ -122,6 +124,7 @@ class Worker:
             owns_client,
         )
         self._queues: dict[str, QueueOptions] = {}
+        self._declarer = Declarer(client)
         self._counts: Counter[str] = Counter()
         self._session: Session | None = None
         self._early_stop_ms: int | None = None
@@ -158,6 +161,7 @@ class Worker:
         """Add tasks and their queues, and return this worker. See `Worker` for the arguments."""
         for queue, route in TaskRoute.by_queue(tasks).items():
             self._add(queue, route, _task_name, concurrency, prefetch, claimable(route.names))
+        self._declarer.tasks += tasks
         return self
 
     def _add(
@@ -261,7 +265,9 @@ class Worker:
                 "Worker.start() needs a running event loop: call it in an async function, or use "
                 "asyncio.run(worker.run())"
             ) from None
-        self._session = session = Session(self.client, self._options, self._queues, self._counts)
+        self._session = session = Session(
+            self.client, self._options, self._queues, self._counts, self._declarer
+        )
         if self._early_stop_ms is not None:
             session.request_stop(self._early_stop_ms)
         return session

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from timeball.cluster.api.call import BoundHandler
 from timeball.cluster.api.consistency import confirming_not_found
+from timeball.cluster.api.declarations import endpoint as declarations
 from timeball.cluster.api.encoding.codec import BodyDecoder
 from timeball.cluster.api.endpoints import (
     api_keys,
@@ -42,6 +43,7 @@ ENDPOINTS: tuple[Endpoint, ...] = (
     *triggers.endpoints,
     *explain.endpoints,
     *schedules.endpoints,
+    *declarations.endpoints,
     *executions.endpoints,
     *search.endpoints,
     *statistics.endpoints,

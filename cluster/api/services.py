@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from timeball.client.errors import NotFound, OutcomeUnknown
 from timeball.cluster.api.completion_waiters import CompletionWaiters
+from timeball.cluster.api.declarations.holds import Holds
 from timeball.cluster.api.encoding.codec import check_queue_name
 from timeball.cluster.archive.interface import Archive
 from timeball.cluster.config import NodeSettings, Settings
@@ -66,6 +67,8 @@ class Services:
     """The node's release, and whether its hot paths are compiled."""
     archive: Archive = field(default_factory=Archive)
     """Finished executions and statistics on this node's disk."""
+    declaration_holds: Holds = field(default_factory=Holds)
+    """Which declarations of jobs in code live workers have confirmed."""
     time_slice: TimeSlice = field(default_factory=TimeSlice)
     """Shared by all requests that parse or render large batches."""
     digest_lock: asyncio.Lock = field(default_factory=asyncio.Lock)

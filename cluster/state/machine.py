@@ -30,8 +30,10 @@ from timeball.cluster.state.apply import (
     unclaimed_expiry,
     workers,
 )
+from timeball.cluster.state.apply.declarations import declare_job
 from timeball.cluster.state.apply.retention import trim
 from timeball.cluster.state.apply.workflows import agenda, follow_ups, graphs, lifecycle
+from timeball.cluster.state.indexes.declarations import Declarations
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey
 from timeball.cluster.state.indexes.recurring_jobs import RecurringJobs
 from timeball.cluster.state.indexes.sorted_names import SortedNames
@@ -63,6 +65,7 @@ from timeball.cluster.state.schema.operations import (
     CreateApiKey,
     CreateJobs,
     CreateWorkflow,
+    DeclareJob,
     Entry,
     Expire,
     Fail,
@@ -177,6 +180,7 @@ _RULES: Final[dict[type, Callable[[Store, Any], object]]] = {
     RewindLogTime: rewind.rewind_log_time,
     Idempotent: _apply_once,
     Audited: _apply_audited,
+    DeclareJob: declare_job,
     CreateApiKey: api_keys.create_api_key,
     RevokeApiKey: api_keys.revoke_api_key,
     UploadGraph: graphs.upload_graph,
@@ -406,6 +410,11 @@ class StateMachine:
     def receipt(self, request_id: str) -> Recorded | None:
         """The outcome of the administrative write with this request id, while it is remembered."""
         return receipts.find_receipt(self._store, request_id)
+
+    @property
+    def declarations(self) -> Declarations:
+        """What is known about the jobs that are declared in code."""
+        return self._store.declarations
 
     def api_key(self, digest: bytes) -> ApiKey | None:
         """Return the API key with this SHA-256 digest. It may be revoked or expired."""

@@ -10,6 +10,7 @@ from typing import Final
 from mypy_extensions import mypyc_attr
 
 from timeball.cluster.state.indexes.api_keys import ApiKeys
+from timeball.cluster.state.indexes.declarations import Declarations
 from timeball.cluster.state.indexes.dedup import (
     DedupCache,
     Receipt,
@@ -108,6 +109,7 @@ class StoreRecords:
         self.instructions: OrderedDict[str, tuple[str, int]] = OrderedDict()
         """Each worker's instruction and the log time at which it was given, oldest first."""
         self.api_keys = ApiKeys()
+        self.declarations = Declarations()
         self.workflows = Workflows()
         # Derived from the records:
         self.pending: TimeBuckets[Execution] = TimeBuckets(_BUCKET_MS)

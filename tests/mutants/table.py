@@ -37,6 +37,7 @@ from mutants.raft import (
 from mutants.state import (
     api_key_rules,
     archived_letter_rules,
+    declaration_rules,
     event_rules,
     growth_rules,
     idempotency_rules,
@@ -66,6 +67,7 @@ MUTANTS = (
     *tls_rules.RULES,
     *read_rules.RULES,
     *state_rules.RULES,
+    *declaration_rules.RULES,
     *key_rules.RULES,
     *retry_rules.RULES,
     *queue_rules.RULES,

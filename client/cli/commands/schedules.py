@@ -7,6 +7,7 @@ from typing import get_args
 import click
 
 from timeball.client.cli import output
+from timeball.client.cli.commands.declare import declare
 from timeball.client.cli.commands.schedule_files import apply, export, import_crontab
 from timeball.client.cli.commands.timetables import fires_table
 from timeball.client.cli.context import CliContext, with_client
@@ -150,3 +151,6 @@ def _previewed(response: SchedulePreviewed) -> str:
         ]
     )
     return f"{head}\n\n{fires_table(response.fires) if response.fires else 'never fires'}"
+
+
+schedule.add_command(declare)

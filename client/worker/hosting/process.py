@@ -25,6 +25,10 @@ _UNLIMITED_MS = 365 * 86_400_000
 class HostedWorker(Worker):
     """A worker whose signals `WorkerProcess` handles."""
 
+    def declare_for(self, modules: Sequence[str], force: bool) -> None:
+        """Set the modules whose periodic tasks it declares; see `Declarer`."""
+        self._declarer.modules, self._declarer.force = modules, force
+
     def begin(self, grace_ms: int) -> Session:
         """Start, with the grace period for a stop that the cluster requests."""
         session = self._start()

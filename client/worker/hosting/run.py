@@ -22,6 +22,7 @@ from timeball.client.worker.hosting.hooks import Hook
 from timeball.client.worker.hosting.link import Status, SupervisorLink
 from timeball.client.worker.hosting.process import HostedWorker, WorkerProcess
 from timeball.client.worker.hosting.recycling import Recycler
+from timeball.client.worker.hosting.schedules import check_schedules, periodic_tasks
 from timeball.client.worker.hosting.source_files import source_directories
 from timeball.client.worker.hosting.supervisor import Supervisor
 from timeball.client.worker.worker import CONCURRENCY
@@ -95,6 +96,7 @@ def run_worker(
         return
     if link is not None and name is not None and processes > 1:
         name = f"{name}-{link.slot}"
+    first = link is None or link.generation == 0
     process = WorkerProcess(link, drain_ms)
 
     async def work() -> None:
@@ -105,6 +107,8 @@ def run_worker(
                 ).serve_tasks(served, concurrency=slots, prefetch=prefetch)
             except (TypeError, ValueError) as error:
                 raise WorkerStartError(str(error)) from error
+            worker.declare_for(application.modules, force=reload and first)
+            await check_schedules(connection, periodic)
 
             def ready() -> None:
                 log.info("worker %s is ready (process %d)", worker.name, os.getpid())
@@ -117,11 +121,12 @@ def run_worker(
     try:
         application = discover(tasks)
         served = application.tasks_of(queues)
+        periodic = periodic_tasks(served, application.modules)
         slots = _slots_by_queue(concurrency, {task.queue for task in served})
         chain = [import_object(each) if isinstance(each, str) else each for each in middleware]
         if recycles:
             chain.insert(0, Recycler(max_jobs, max_memory_bytes, process.recycle))
-        if link is None or link.generation == 0:
+        if first:
             log_banner(connection.urls, served, slots)
         asyncio.run(work())
     except (WorkerStartError, TimeballError) as error:

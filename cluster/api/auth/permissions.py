@@ -21,6 +21,7 @@ PUBLIC = Permission(())
 ANY_KEY = Permission(("submit", "work", "read", "admin"))
 SUBMIT = Permission(("submit", "admin"))
 WORK = Permission(("work", "admin"))
+WORK_OR_SUBMIT = Permission(("submit", "work", "admin"))
 READ = Permission(("read", "admin"))
 READ_OR_SUBMIT = Permission(("submit", "read", "admin"))
 """For lookups of a single object, which a submitter needs to follow its own jobs."""

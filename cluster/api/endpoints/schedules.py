@@ -19,6 +19,7 @@ from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.job_errors import change_error, no_capacity, too_many_requirements
 from timeball.cluster.api.pagination import MAX_PAGE_BYTES, invalid_cursor, parse_limit
 from timeball.cluster.api.parameters import CURSOR, LIMIT, QUEUE, TAG
+from timeball.cluster.api.parsing.job_changes import changed_fields
 from timeball.cluster.api.parsing.jobs import JobParser
 from timeball.cluster.api.query import (
     parse_choice,
@@ -34,7 +35,7 @@ from timeball.cluster.state.indexes.recurring_jobs import listing_key
 from timeball.cluster.state.model.records import Job, QueueCounts
 from timeball.cluster.state.queries import MAX_SCANNED
 from timeball.cluster.state.schema import limits, operations
-from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
+from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.definitions import Options
 from timeball.cluster.state.schema.results import Changed, ChangeStatus
 from timeball.cluster.state.schema.settings import DRAINING
@@ -203,7 +204,7 @@ class _Checker:
         new = parsed.job
         assert new.timetable is not None
         status: Literal["create", "change", "unchanged", "ended"]
-        changes = [] if job is None else _changes(job, new)
+        changes = [] if job is None else changed_fields(job, new)
         if job is None:
             status = "create" if parsed.over is None else "ended"
         elif {"queue", "partition_key", "concurrency_key"}.intersection(changes):
@@ -243,19 +244,3 @@ class _Checker:
         if not counts.can_add_requirements(requires, state.level):
             raise too_many_requirements("")
         counts.count_options(Options(requires=requires), 1)
-
-
-def _changes(job: Job, new: operations.NewJob) -> list[str]:
-    """Return the API names of the fields in which a definition differs from a job's."""
-    pairs = {
-        "queue": (job.queue, new.queue),
-        "schedule": (job.timetable, new.timetable),
-        "payload": (job.payload, new.payload),
-        "priority": (job.priority, new.priority),
-        "partition_key": (job.partition_key, new.partition_key),
-        "retry": (job.retry, new.retry or DEFAULT_POLICY),
-        "timeout_ms": (job.timeout_ms, new.timeout_ms),
-    }
-    options = msgspec.structs.asdict(new.options or NO_OPTIONS)
-    pairs |= {name: (getattr(job.options, name), value) for name, value in options.items()}
-    return [name for name, (before, after) in pairs.items() if before != after]

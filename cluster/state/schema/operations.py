@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, ClassVar
 import msgspec
 
 from timeball.cluster.state.schema.api_keys import ApiKey
+from timeball.cluster.state.schema.declarations import Declaration
 from timeball.cluster.state.schema.feature_levels import (
     FIRST_LEVEL,
     FOURTH_LEVEL,
@@ -534,6 +535,17 @@ class SucceedWithFollowUps(Operation, frozen=True, tag=55):
     def item_count(self) -> int:
         """Count the success, the jobs and the steps."""
         return 1 + len(self.jobs) + (0 if self.steps is None else self.steps.item_count())
+
+
+class DeclareJob(Operation, frozen=True, tag=60):
+    """Put a job that is declared in code, or cancel it if `job` is None. Result: `Changed`."""
+
+    LEVEL = FOURTH_LEVEL
+
+    declaration: Declaration
+    job: NewJob | None
+    expected: str | None  # the fingerprint in effect, and the job, that the leader saw
+    expected_job: int
 
 
 def _tagged(base: type[Operation]) -> Iterator[type[Operation]]:

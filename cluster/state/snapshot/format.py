@@ -18,6 +18,7 @@ from timeball.cluster.state.model.records import (
 )
 from timeball.cluster.state.schema.api_keys import ApiKey
 from timeball.cluster.state.schema.create_result import CreateStatus
+from timeball.cluster.state.schema.declarations import Declaration
 from timeball.cluster.state.schema.definitions import (
     AttemptError,
     Definition,
@@ -53,6 +54,7 @@ ENDED_JOB = -1
 RECEIPTS = 12
 API_KEYS = 13
 WORKFLOWS = 14
+DECLARATIONS = 15
 
 SECTION_LEVELS: Final[dict[int, int]] = {
     QUEUES: 1,
@@ -68,6 +70,7 @@ SECTION_LEVELS: Final[dict[int, int]] = {
     RECEIPTS: 2,
     API_KEYS: 3,
     WORKFLOWS: 4,
+    DECLARATIONS: 4,
 }
 """The feature level that introduced each kind of record, in stream order.
 
@@ -279,6 +282,7 @@ DECODERS: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
         (RECEIPTS, list[ReceiptRecord]),
         (API_KEYS, list[ApiKey]),
         (WORKFLOWS, list[AnyWorkflowRecord]),
+        (DECLARATIONS, list[Declaration]),
         (END, list[int]),
     )
 }

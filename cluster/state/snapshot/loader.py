@@ -47,6 +47,7 @@ from timeball.cluster.state.snapshot.format import (
     API_KEYS,
     CONFIGURED,
     DEAD,
+    DECLARATIONS,
     DECODERS,
     END,
     ENDED_JOB,
@@ -169,6 +170,11 @@ class SnapshotLoader(JobLoader):
         elif kind == WORKFLOWS:
             for record in content:
                 self._workflows.add(record)
+        elif kind == DECLARATIONS:
+            for declaration in content:
+                if not declaration.is_valid() or store.declarations.get(declaration.name):
+                    refuse(f"the declaration {declaration.name!r} is invalid or appears twice")
+                store.declarations.put(declaration)
         elif kind == REQUESTS:
             for request in content:
                 self._past(request.since_ms)

@@ -41,6 +41,7 @@ from timeball.cluster.state.snapshot.format import (
     CLAIMS,
     CONFIGURED,
     DEAD,
+    DECLARATIONS,
     END,
     ENDED_JOB,
     EXECUTIONS,
@@ -223,6 +224,7 @@ class SnapshotWriter(ChangeListener):
         self._claims = iter(store.claims)
         self._receipts = iter(store.receipts)
         self._api_keys = iter(store.api_keys)
+        self._declarations = iter(store.declarations)
         self._workflows = WorkflowsView(store.workflows, self._end)
 
     def __iter__(self) -> Iterator[bytes]:
@@ -340,6 +342,8 @@ class SnapshotWriter(ChangeListener):
             yield API_KEYS, _encode(api_key)
         for record in workflow_records(self._workflows):
             yield WORKFLOWS, _encode(record)
+        for declaration in self._declarations:
+            yield DECLARATIONS, _encode(declaration)
 
     def _created_by(self, entry: int) -> Iterator[tuple[int, bytes]]:
         """The jobs that one entry created, each followed by the executions of its timetable."""

@@ -22,6 +22,7 @@ from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema.api_keys import ROLES, ApiKey
+from timeball.cluster.state.schema.declarations import Declaration
 from timeball.cluster.state.schema.definitions import (
     At,
     Cron,
@@ -48,6 +49,7 @@ from timeball.cluster.state.schema.operations import (
     ConfigureQueue,
     CreateApiKey,
     CreateJobs,
+    DeclareJob,
     Expire,
     Fail,
     Failure,
@@ -246,6 +248,8 @@ class Recorder:
 
     def operation(self, index: int) -> AnyOperation:
         rng = self.rng
+        if rng.random() < 0.04:
+            return self.declare()
         match rng.randrange(34):
             case 0 | 1 | 2 | 3 | 4:
                 jobs = [self.job() for _ in range(rng.randint(0, 4))]
@@ -303,6 +307,16 @@ class Recorder:
                     return self.configure()
                 jobs = self.machine.list_jobs(limit=50).items
                 return CancelJobs([job.id for job in self.some(jobs, 2)] + [12])
+
+    def declare(self) -> AnyOperation:
+        """Declare or remove one of two jobs, sometimes on the basis of outdated state."""
+        name, fingerprint = self.rng.choice(["q.a", "q.b"]), self.rng.choice(["1", "2", "3", ""])
+        known, job = self.machine.declarations.get(name), self.machine.named(name)
+        expected = known.fingerprint if known and self.rng.random() < 0.9 else None
+        timetable = Timetable((Every(60_000 * int(fingerprint or 1), EPOCH_MS),))
+        new = NewJob("q", b"\xc0", self.now_ms + 60_000, timetable=timetable)
+        declaration = Declaration(name, "q", "m", fingerprint)
+        return DeclareJob(declaration, new if fingerprint else None, expected, job.id if job else 0)
 
     def api_key(self) -> AnyOperation:
         """Create or revoke one of a few keys, so that names and digests collide."""

@@ -16,10 +16,12 @@ from timeball.cluster.api.routes import ENDPOINTS
 ROLES = ("submit", "work", "read", "admin")
 PUBLIC = {"getHealth", "getReadiness"}
 GRANTED = {
-    "submit": "(create|put|update|delete|cancel|pause|resume|trigger|backfill|explain)Job"
+    "submit": "declareSchedules|"
+    "(create|put|update|delete|cancel|pause|resume|trigger|backfill|explain)Job"
     "|checkSchedules|createJobs|getJob|getNamedJob|getExecution|previewSchedule"
     "|getCluster|getDescription|getIdentity",
-    "work": "claimExecutions|withdrawClaims?|(start|heartbeat|complete|fail|release)Executions?"
+    "work": "declareSchedules|"
+    "claimExecutions|withdrawClaims?|(start|heartbeat|complete|fail|release)Executions?"
     "|getCluster|getDescription|getIdentity",
     "read": "list(Schedules|Jobs|Executions|Dead|Queues)"
     "|get(Job|NamedJob|Execution|Queue|Worker|Node)"
@@ -74,6 +76,16 @@ def sample(endpoint, ids):
         "putJob": {"queue": queue, "schedule": HOURLY},
         "checkSchedules": {
             "jobs": [{"name": "nightly", "job": {"queue": queue, "schedule": HOURLY}}]
+        },
+        "declareSchedules": {
+            "jobs": [
+                {
+                    "name": f"{queue}.declared",
+                    "module": "m",
+                    "fingerprint": "1",
+                    "job": {"queue": queue, "schedule": HOURLY},
+                }
+            ]
         },
         "updateJob": {"priority": 1},
         "backfillJob": {"start": "2025-11-01T00:00:00Z", "until": "2025-11-02T00:00:00Z"},

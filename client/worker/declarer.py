@@ -1,0 +1,98 @@
+"""Declares a worker's periodic tasks when it starts, and confirms them for as long as it runs.
+
+The confirmations keep an older worker from undoing a change (decision 0033). They write nothing to
+the cluster's log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from timeball.client.api.client import Client
+from timeball.client.errors import TimeballError
+from timeball.client.messages import DeclarationResult
+from timeball.client.tasks import Task
+from timeball.client.tasks.periodic import InvalidSchedule, PeriodicTasks
+
+log = logging.getLogger("timeball.worker")
+
+INTERVAL_S = 15
+FIRST_RETRY_S = 1
+
+_APPLY = "to apply it now, run `timeball schedule declare MODULE`"
+_REMEDIES = {
+    "superseded": _APPLY,
+    "ended": "to create it again, run `timeball schedule declare MODULE`",
+    "undeclared": "after the deploy, run `timeball schedule declare MODULE --prune`",
+}
+
+
+class Declarer:
+    """Sends the declaration repeatedly, and logs each result when it differs from the last."""
+
+    def __init__(self, client: Client) -> None:
+        self.tasks: list[Task[..., Any]] = []
+        self.modules: Sequence[str] = ()
+        """The modules that the tasks were found in."""
+        self.force = False
+        """Whether the first declaration takes effect even if it is superseded or has ended."""
+        self._client = client
+        self._logged: dict[str, tuple[str, str]] = {}
+        self._last_error = ""
+
+    async def run(self) -> None:
+        """Run until cancelled. No error stops the worker: the jobs that exist still need it."""
+        try:
+            periodic = PeriodicTasks(self.tasks, self.modules)
+        except InvalidSchedule as error:
+            log.error("%s; no schedule is declared", error)
+            return
+        for reason in periodic.skipped:
+            log.warning("%s", reason)
+        request = replace(periodic.request, force=self.force)
+        delay_s: float = FIRST_RETRY_S
+        while request.jobs or request.modules:
+            try:
+                results = await self._client.declare_schedules(request)
+            except TimeballError as error:
+                if request.jobs:
+                    self._log_error(periodic, error)
+                await asyncio.sleep(delay_s if request.jobs else INTERVAL_S)
+                delay_s = min(2 * delay_s, INTERVAL_S)
+            else:
+                self._log_results(results)
+                request, delay_s, self._last_error = periodic.request, FIRST_RETRY_S, ""
+                await asyncio.sleep(INTERVAL_S)
+
+    def _log_error(self, periodic: PeriodicTasks, error: TimeballError) -> None:
+        if (kind := type(error).__name__) == self._last_error:
+            return
+        self._last_error = kind
+        if (invalid := periodic.blame(error)) is not None:
+            log.error("%s; no schedule is declared", invalid)
+        elif error.http_status in (404, 405):
+            log.error("periodic tasks are not scheduled until all nodes run release 0.4 or later")
+        else:
+            log.warning("periodic tasks are not declared yet, retrying: %s", error)
+
+    def _log_results(self, results: Sequence[DeclarationResult]) -> None:
+        before, self._logged = self._logged, {}
+        for result in results:
+            in_effect = result.status in ("created", "changed", "unchanged")
+            state = ("", result.description) if in_effect else (result.status, result.detail)
+            self._logged[result.name] = state
+            if before.get(result.name) == state:
+                continue
+            name, remedy = result.name, _REMEDIES.get(result.status)
+            if in_effect:
+                about = f"job {result.job_id}, {result.status}"
+                log.info("schedule %r (%s): %s", name, about, result.description)
+            if result.detail:
+                advice = "; ".join(filter(None, (result.detail, remedy)))
+                what = "may not be what you meant" if in_effect else f"is {result.status}"
+                log.warning("schedule %r %s: %s", name, what, advice)

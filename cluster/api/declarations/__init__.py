@@ -1,0 +1,1 @@
+"""Recurring jobs that are declared in code (decision 0033)."""

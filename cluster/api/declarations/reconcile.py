@@ -1,0 +1,211 @@
+"""Decides what each declaration of a request does to its job.
+
+| the declaration is | result |
+|---|---|
+| the one in effect | nothing changes: a pause, an edit or a cancellation stays |
+| new | it takes effect, and the one in effect becomes superseded |
+| superseded | it takes effect once the one in effect is no longer held, or with `force` |
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import msgspec
+
+from timeball.client import messages
+from timeball.client.errors import InvalidRequest
+from timeball.client.messages import DeclarationResult, DeclarationStatus, DeclaredJob
+from timeball.cluster.api.auth import permissions
+from timeball.cluster.api.call import Call
+from timeball.cluster.api.declarations.holds import HOLD_S
+from timeball.cluster.api.job_errors import change_error
+from timeball.cluster.api.parsing.job_changes import changed_fields
+from timeball.cluster.api.parsing.jobs import JobParser
+from timeball.cluster.api.views.descriptions import describe_timetable
+from timeball.cluster.state.model.records import Job
+from timeball.cluster.state.schema import operations
+from timeball.cluster.state.schema.declarations import MAX_DECLARATIONS, REMOVED, Declaration
+from timeball.cluster.state.schema.results import Changed, ChangeStatus
+
+_OWNER = messages.OWNER_TAG + messages.CODE_OWNER
+_UNNAMED = "~"
+"""Recurring jobs without a name are listed after this key."""
+_MAX_UNNAMED = 2_000
+_STATUSES: dict[ChangeStatus, DeclarationStatus] = {
+    ChangeStatus.CREATED: "created",
+    ChangeStatus.CHANGED: "changed",
+    ChangeStatus.UNCHANGED: "unchanged",
+}
+
+
+class Step(NamedTuple):
+    """The expected result for one job, and the operation that brings it about, if any."""
+
+    result: DeclarationResult
+    operation: operations.DeclareJob | None = None
+
+
+class Reconciler:
+    """Plans the steps of one request without changing the state."""
+
+    def __init__(self, call: Call, body: messages.ScheduleDeclaration) -> None:
+        self._call = call
+        self._body = body
+        self._state = call.services.state
+        self._holds = call.services.declaration_holds
+        # With a request id, a schedule without future times is reported instead of raised.
+        self._parser = JobParser(call.services, request_id="declare")
+        self._names = {each.name for each in body.jobs}.union(body.others)
+        self._unnamed: dict[tuple[str, bytes], int] | None = None
+        roles = None if call.principal is None else call.principal.roles
+        self.may_write = roles is None or not roles.isdisjoint(permissions.SUBMIT.roles)
+
+    def plan(self, declared: DeclaredJob, prefix: str) -> Step:
+        """Plan one declaration. Raises InvalidRequest or NotFound, with `prefix` before fields."""
+        name, force = declared.name, self._body.force
+        known, job = self._state.declarations.get(name), self._state.named(name)
+        if any(each and each.queue != declared.job.queue for each in (known, job)):
+            return Step(DeclarationResult(name, "refused", detail="another queue uses this name"))
+        owner = "" if job is None else messages.owner_of(job.options.tags)
+        if owner not in ("", messages.CODE_OWNER):
+            return _leave(name, "refused", job, f"a job of this name is managed by {owner!r}")
+        if known is not None and not force:
+            if declared.fingerprint == known.fingerprint:
+                self._confirm(name)
+                if job is None:
+                    return _leave(name, "ended", job, "its job was cancelled or has ended")
+                return _leave(name, "unchanged", job)
+            if declared.fingerprint in known.superseded and self._holds.is_held(name):
+                return _leave(name, "superseded", job, _why_superseded(known))
+        return self._plan_put(declared, known, job, prefix)
+
+    def _plan_put(
+        self, declared: DeclaredJob, known: Declaration | None, job: Job | None, prefix: str
+    ) -> Step:
+        name, fields = declared.name, msgspec.structs.asdict(declared.job)
+        if messages.owner_of(fields["tags"]) or len(fields["tags"]) >= messages.MAX_TAGS:
+            detail = f"expected at most {messages.MAX_TAGS - 1} tags, and no `managed-by:` tag"
+            raise InvalidRequest.at(f"{prefix}tags", detail)
+        definition = messages.NewJob(**{**fields, "tags": (*fields["tags"], _OWNER)})
+        parsed = self._parser.build(definition, prefix, None if job is None else job.timetable)
+        new = parsed.job
+        assert new.timetable is not None
+        if parsed.over is not None:
+            return _leave(name, "refused", job, "the declared schedule has no future run time")
+        if obstacle := self._obstacle(declared, new, known, job):
+            return _leave(name, "refused", job, obstacle)
+        same = known is not None and known.fingerprint == declared.fingerprint
+        status: DeclarationStatus = "changed"
+        if job is None or (same and not changed_fields(job, new)):
+            status = "created" if job is None else "unchanged"
+        result = DeclarationResult(
+            name,
+            status,
+            "" if job is None else str(job.id),
+            describe_timetable(new.timetable),
+            "; ".join(parsed.warnings or ()),
+        )
+        declaration = Declaration(name, new.queue, declared.module, declared.fingerprint)
+        operation = _operation(declaration, known, job, new)
+        return Step(result, None if status == "unchanged" else operation)
+
+    def _obstacle(
+        self,
+        declared: DeclaredJob,
+        new: operations.NewJob,
+        known: Declaration | None,
+        job: Job | None,
+    ) -> str:
+        """Return why the job cannot be put, or ""."""
+        if not self.may_write:
+            return "this API key needs the role `submit` to create or change a job"
+        if job is not None:
+            if (job.partition_key, job.options.concurrency_key) != (
+                declared.job.partition_key,
+                declared.job.concurrency_key,
+            ):
+                return (
+                    "the partition key and the concurrency key of a job cannot change: cancel job "
+                    f"{job.id}, and the declaration creates a new one"
+                )
+            if not (self._body.force or messages.owner_of(job.options.tags)):
+                return "a job of this name exists that was not declared in code"
+        elif known is None and not self._body.force and (twin := self._submitted_twin(new)):
+            return (
+                f"job {twin}, which was submitted, already makes this call on a schedule: cancel "
+                "it, and the declaration takes over"
+            )
+        return ""
+
+    def _submitted_twin(self, new: operations.NewJob) -> int | None:
+        if self._unnamed is None:
+            jobs = self._state.recurring.after(_UNNAMED, _MAX_UNNAMED)
+            self._unnamed = {(job.queue, job.payload): job.id for job in jobs}
+        return self._unnamed.get((new.queue, new.payload))
+
+    def plan_undeclared(self, module: str) -> list[Step]:
+        """Plan the jobs that a module declared before and does not declare now."""
+        steps, visible = [], self._call.visible
+        for known in self._state.declarations.of_module(module):
+            if known.name in self._names or not (visible is None or visible(known.queue)):
+                continue
+            job = self._state.named(known.name)
+            if known.fingerprint == REMOVED:
+                self._confirm(known.name)
+            elif job is not None and messages.owner_of(job.options.tags) == messages.CODE_OWNER:
+                if self._body.prune:
+                    removal = Declaration(known.name, known.queue, module, REMOVED)
+                    result = _leave(known.name, "removed", job).result
+                    steps.append(Step(result, _operation(removal, known, job, None)))
+                else:
+                    detail = f"{module} no longer declares it, but its job still runs"
+                    steps.append(_leave(known.name, "undeclared", job, detail))
+        return steps
+
+    async def apply(self, step: Step) -> DeclarationResult:
+        """Propose a step's operation, and return what happened."""
+        result, operation = step
+        if operation is None or self._body.dry_run:
+            return result
+        self._holds.confirm(result.name)  # first, so that no other request finds it abandoned
+        changed: Changed = await self._call.services.propose(operation)
+        if changed.status not in _STATUSES:
+            return DeclarationResult(result.name, "refused", detail=self._refusal(changed))
+        status = "removed" if operation.job is None else _STATUSES[changed.status]
+        return msgspec.structs.replace(result, status=status, job_id=str(changed.job))
+
+    def _refusal(self, changed: Changed) -> str:
+        if changed.status is ChangeStatus.OTHER_VERSION:
+            return "another request changed the job at the same time"
+        full = len(self._state.declarations) >= MAX_DECLARATIONS
+        if changed.status is ChangeStatus.FULL and full:
+            return f"the cluster has reached its limit of {MAX_DECLARATIONS:,} declared jobs"
+        error = change_error(changed, self._call.request, self._call.job(changed.job))
+        return error.detail
+
+    def _confirm(self, name: str) -> None:
+        if not self._body.dry_run:
+            self._holds.confirm(name)
+
+
+def _leave(name: str, status: DeclarationStatus, job: Job | None, detail: str = "") -> Step:
+    if job is None or job.timetable is None:
+        return Step(DeclarationResult(name, status, detail=detail))
+    description = describe_timetable(job.timetable)
+    return Step(DeclarationResult(name, status, str(job.id), description, detail))
+
+
+def _operation(
+    new: Declaration, known: Declaration | None, job: Job | None, put: operations.NewJob | None
+) -> operations.DeclareJob:
+    expected = None if known is None else known.fingerprint
+    return operations.DeclareJob(new, put, expected, 0 if job is None else job.id)
+
+
+def _why_superseded(known: Declaration) -> str:
+    what = "removed its job" if known.fingerprint == REMOVED else "changed it"
+    return (
+        f"a later deploy has {what}; this version takes effect again {HOLD_S // 60} minutes after "
+        "the last worker of that deploy has stopped"
+    )

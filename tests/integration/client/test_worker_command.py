@@ -1,0 +1,234 @@
+"""`timeball worker MODULE` and `timeball dev MODULE` as real processes."""
+
+import asyncio
+import contextlib
+import os
+import re
+import signal
+import socket
+import sys
+import time
+from collections import Counter
+
+import pytest
+import pytest_asyncio
+
+from timeball.client import Client, Retry
+from timeball.cluster.dev.local_cluster import free_ports
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+TASKS = """\
+import os, pathlib, time
+from timeball.client import *
+
+hoard = []
+
+@on_startup
+def up():
+    if os.path.exists("broken"):
+        raise OSError("no database")
+
+@on_shutdown
+def down():
+    print("down", os.getpid())
+
+@task(queue="{queue}")
+def work(until: str = "", grow: int = 0):
+    print("working", os.getpid())
+    hoard.append(b"x" * grow)
+    while until and not os.path.exists(until):
+        current_execution().raise_if_cancelled()
+        time.sleep(0.02)
+    return os.getpid()
+"""
+
+
+class Program:
+    """A `timeball` command in its own process group, and its output so far."""
+
+    def __init__(self, process):
+        self.process = process
+        self.output = ""
+
+    async def expect(self, pattern, count=1):
+        async with asyncio.timeout(60):
+            while len(found := re.findall(pattern, self.output)) < count:
+                line = await self.process.stdout.readline()
+                assert line, self.output
+                self.output += line.decode()
+        return found
+
+    async def ready(self, count=1):
+        return [int(pid) for pid in await self.expect(r"is ready \(process (\d+)\)", count)]
+
+    async def exit_code(self):
+        """Wait until the program and every process that shares its output have exited."""
+        async with asyncio.timeout(60):
+            self.output += (await self.process.stdout.read()).decode()
+            return await self.process.wait()
+
+
+class Project:
+    def __init__(self, directory, client, urls):
+        self.directory, self.client, self.urls = directory, client, urls
+        self.queue = directory.name
+        self.programs = []
+        self.write(TASKS)
+
+    def write(self, text):
+        (self.directory / "tasks.py").write_text(text.replace("{queue}", self.queue))
+
+    async def run(self, arguments):
+        process = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-P", "-m", "timeball.client.cli", *arguments.split()),
+            cwd=self.directory,
+            env={**os.environ, "TIMEBALL_URLS": ",".join(self.urls)},
+            stdin=asyncio.subprocess.DEVNULL,
+            stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.STDOUT,
+            start_new_session=True,
+        )
+        self.programs.append(Program(process))
+        return self.programs[-1]
+
+    async def submit(self, **args):
+        payload = {"task": "work", "args": args}
+        job = await self.client.create(queue=self.queue, payload=payload, retry=Retry(1))
+        return job.execution_id
+
+    async def result(self, execution_id):
+        """The job has one attempt, so this fails if an attempt was lost."""
+        execution = await self.client.wait(execution_id, wait_ms=60_000)
+        assert execution.state == "succeeded", execution
+        return execution.result
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def project(tmp_path, shared_cluster):
+    async with Client(shared_cluster.urls) as client:
+        project = Project(tmp_path, client, shared_cluster.urls)
+        yield project
+        for program in project.programs:
+            with contextlib.suppress(ProcessLookupError, TimeoutError):
+                program.process.terminate()
+                await asyncio.wait_for(program.process.wait(), 10)
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(program.process.pid, signal.SIGKILL)
+            await program.exit_code()
+
+
+def dev_port():
+    while True:
+        (base,) = free_ports(1)
+        with contextlib.suppress(OSError):
+            for offset in (0, 1, 2, 100, 101, 102):
+                socket.create_server(("127.0.0.1", base + offset)).close()
+            return base
+
+
+async def test_one_command_runs_a_periodic_task_shows_failures_and_reloads(project):
+    five_lines = (
+        "from timeball.client import Every, task\n\n"
+        "@task(schedule=Every(500))\ndef tick():\n    raise ValueError('first\\nversion')\n"
+    )
+    project.write(five_lines)
+    dev = await project.run(f"dev tasks --base-port {dev_port()}")
+    await dev.expect(r"task 'tick' .* failed: ValueError: first\\nversion \(at tasks.py:5\)\n", 2)
+    assert re.search(r"web UI: http://127.0.0.1:\d+/ui/\n", dev.output)
+    assert "queue 'default', 10 at a time: tick" in dev.output
+    project.write(five_lines + "def (")
+    await dev.expect("tasks.py:6: SyntaxError: .*; waiting for a file to change")
+    project.write(five_lines.replace("first", "second").replace("500", "600"))
+    await dev.expect(r"schedule 'default.tick' \(job \d+, changed\)")
+    await dev.expect("ValueError: second")
+    dev.process.send_signal(signal.SIGINT)
+    assert await dev.exit_code() == 0
+    assert "Traceback" not in dev.output
+
+
+async def test_recycling_runs_exactly_n_jobs_per_process_and_loses_no_attempt(project):
+    slow = await project.submit(until="go")
+    jobs = [slow] + [await project.submit() for _ in range(11)]
+    worker = await project.run("worker tasks --max-jobs 4 --drain 1ms")
+    await worker.expect("recycling this process")
+    await asyncio.sleep(0.3)  # far beyond the drain time
+    (project.directory / "go").touch()
+    assert list(Counter([await project.result(job) for job in jobs]).values()) == [4, 4, 4]
+
+
+async def test_a_process_that_outgrows_its_memory_is_replaced(project):
+    worker = await project.run("worker tasks --max-memory 200MB")
+    first = await project.result(await project.submit())
+    assert await project.result(await project.submit(grow=200 << 20)) == first
+    await worker.expect("MiB of memory; the limit is 200 MiB")
+    assert await project.result(await project.submit()) != first
+
+
+@pytest.mark.parametrize("options", ["", "--processes 2"])
+async def test_a_signal_to_the_group_drains_and_a_second_one_releases(project, options):
+    worker = await project.run(f"worker tasks {options}")
+    finishes, hangs = await project.submit(until="go"), await project.submit(until="never")
+    await worker.expect("working", 2)
+    os.killpg(worker.process.pid, signal.SIGINT)
+    await worker.expect("stopping when the running jobs end")
+    await asyncio.sleep(0.3)
+    (project.directory / "go").touch()
+    pid = await project.result(finishes)
+    worker.process.terminate()
+    assert await worker.exit_code() == 0
+    assert f"down {pid}" in worker.output
+    assert "Traceback" not in worker.output
+    assert (await project.client.execution(hangs, consistency="strong")).state in (
+        "scheduled",
+        "due",
+    )
+    await project.client.cancel(hangs.split("-")[0])
+
+
+async def test_crashes_back_off_and_orphans_drain(project):
+    worker = await project.run(f"worker tasks --processes 2 --name {project.queue}")
+    first, second = await worker.ready(2)
+    assert f"worker {project.queue}-2 is ready" in worker.output
+    (project.directory / "broken").touch()
+    killed_s = time.monotonic()
+    os.kill(first, signal.SIGKILL)
+    assert await worker.expect(r"starting another in (\S+) s", 2) == ["0.5", "1"]
+    assert time.monotonic() - killed_s >= 0.5
+    assert "tasks.py:9: OSError: no database" in worker.output
+    job = await project.submit(until="go")
+    await worker.expect("working")
+    worker.process.kill()
+    (project.directory / "go").touch()
+    assert await project.result(job) == second
+    await worker.exit_code()
+    assert f"down {second}" in worker.output
+
+
+async def test_a_terminated_process_is_not_replaced(project):
+    worker = await project.run(f"worker tasks --max-jobs 9 --name {project.queue}")
+    await worker.ready()
+    await project.client.terminate_worker(project.queue)
+    assert await worker.exit_code() == 0
+
+
+async def test_a_bad_schedule_is_reported_once_and_pruning_has_a_dry_run(project):
+    head = "from timeball.client import Cron, task\n"
+    good = "@task(queue='{queue}', schedule=Cron('0 3 1 1 *'))\ndef good(): ...\n"
+    project.write(head + good + good.replace("good", "bad").replace("0 3", "0 25"))
+    worker = await project.run("worker tasks --processes 3 --quiet")
+    assert await worker.exit_code() == 1
+    (line,) = worker.output.splitlines()
+    assert line.startswith("Error: tasks.py:4: the periodic task 'bad' is invalid: schedule")
+
+    for text, flags, status, left in (
+        (head + good, "", "created", 1),
+        (head, "--prune --dry-run", "removed", 1),
+        (head, "--prune", "removed", 0),
+    ):
+        project.write(text)
+        command = await project.run(f"schedule declare tasks {flags}")
+        assert await command.exit_code() == 0, command.output
+        assert re.search(rf"\.good +{status}", command.output)
+        listed = project.client.schedules(queue=project.queue, consistency="strong")
+        assert len([view async for view in listed]) == left

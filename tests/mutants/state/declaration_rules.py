@@ -1,0 +1,57 @@
+"""Periodic tasks across deploys."""
+
+from mutants.mutant import Mutant
+
+RECONCILE = "cluster/api/declarations/reconcile.py::Reconciler"
+OLD_WORKER = "test_an_old_worker_does_not_undo_a_change_but_a_rollback_does"
+
+RULES = (
+    Mutant(
+        "declaration-old-wins",
+        "An old worker does not undo a change.",
+        f"{RECONCILE}.plan",
+        "in known.superseded and self._holds.is_held(name):",
+        "in known.superseded and False:",
+        [OLD_WORKER],
+    ),
+    Mutant(
+        "declaration-held-forever",
+        "A rollback takes effect when the newer workers are gone.",
+        f"{RECONCILE}.plan",
+        " and self._holds.is_held(name):",
+        ":",
+        [OLD_WORKER],
+    ),
+    Mutant(
+        "declaration-removal-not-held",
+        "An old worker does not undo a removal.",
+        f"{RECONCILE}.plan_undeclared",
+        "self._confirm(known.name)",
+        "pass",
+        ["test_removal_is_explicit_and_holds_until_the_new_workers_are_gone"],
+    ),
+    Mutant(
+        "declaration-by-work-key",
+        "A key that may only work creates no job.",
+        f"{RECONCILE}._obstacle",
+        "if not self.may_write:",
+        "if False:",
+        ["test_a_key_changes_only_what_its_role_and_queues_allow"],
+    ),
+    Mutant(
+        "declaration-outdated",
+        "A declaration applies only to the state that the leader decided on.",
+        "cluster/state/apply/declarations.py::declare_job",
+        "if (current, job_id) != (operation.expected, operation.expected_job):",
+        "if False:",
+        ["test_a_decision_on_outdated_state_is_not_applied"],
+    ),
+    Mutant(
+        "declaration-new-leader-unheld",
+        "A new leader assumes that the declarations in effect are still confirmed.",
+        "cluster/api/declarations/holds.py::Holds.is_held",
+        "get(name, self._since_s)",
+        "get(name, -HOLD_S)",
+        ["test_a_new_leader_assumes_that_the_newer_code_still_runs"],
+    ),
+)

@@ -1,0 +1,233 @@
+"""Periodic tasks across deploys, with real workers in virtual time."""
+
+import asyncio
+import logging
+import sys
+from datetime import timedelta
+from types import ModuleType
+
+import pytest
+from msgspec.structs import replace
+
+from timeball.client import Cron, Every, ScheduleWarning, Worker, current_execution, task
+from timeball.client.tasks.periodic import PeriodicTasks, job_name
+from timeball.client.testing import VirtualCluster
+
+HOURLY, DAILY = Cron("0 * * * *"), Cron("0 3 * * *")
+NAME = "default.report"
+
+
+def release(schedule, ran=None, module="shop.tasks", **options):
+    """One version of a module with the task `report`, and the task `other`."""
+
+    def make(name, **options):
+        async def function():
+            if ran is not None:
+                ran.append((name, current_execution().delivery))
+
+        function.__module__ = module
+        return task(name=name, **options)(function)
+
+    reports = [] if schedule is None else [make("report", schedule=schedule, **options)]
+    return [*reports, make("other")]
+
+
+@pytest.fixture
+async def cluster():
+    async with VirtualCluster() as cluster:
+        cluster.workers = []
+        cluster.api = cluster.client()
+        yield cluster
+        await asyncio.gather(*(worker.stop() for worker in cluster.workers))
+
+
+async def start(cluster, *releases):
+    workers = [Worker(cluster.client(), tasks=tasks) for tasks in releases]
+    for worker in workers:
+        worker.start()
+    cluster.workers += workers
+    await cluster.advance(seconds=1)
+    return workers[0]
+
+
+async def schedules(cluster):
+    return [view async for view in cluster.api.schedules()]
+
+
+async def expression(cluster):
+    (view,) = await schedules(cluster)
+    return view.job.schedule.expression
+
+
+async def declare(cluster, tasks, **flags):
+    results = await cluster.api.declare_schedules(replace(PeriodicTasks(tasks).request, **flags))
+    return [(result.name, result.status) for result in results]
+
+
+@pytest.mark.parametrize("schedule", [HOURLY, Every(timedelta(hours=1))])
+async def test_workers_that_start_together_leave_one_job_and_write_no_more(cluster, schedule):
+    await start(cluster, *(release(schedule, timeout_ms=timedelta(minutes=1)) for _ in range(8)))
+    (view,) = await schedules(cluster)
+    assert (view.name, view.owner, view.job.version) == (NAME, "code", 1)
+    index = (await cluster.api.cluster()).applied_index
+    await start(cluster, release(schedule, timeout_ms=60_000))
+    await cluster.advance(minutes=1)
+    assert (await cluster.api.cluster()).applied_index == index
+
+
+async def test_a_rolling_deploy_loses_no_attempt_and_no_occurrence(cluster):
+    ran = []
+    began_ms = cluster.now_ms
+    old = release(Cron("*/20 * * * * *"), ran)
+    new = release(Cron("*/10 * * * * *"), ran)
+
+    @task
+    async def added():
+        ran.append(("added", current_execution().delivery))
+
+    first = await start(cluster, old)
+    second = await start(cluster, old)
+    for _ in range(20):
+        await added.submit(cluster.api)
+    await cluster.advance(seconds=63)
+    await start(cluster, [*new, added])  # at 65 s
+    await first.stop()
+    restarted = await start(cluster, old)
+    for _ in range(20):
+        await added.submit(cluster.api)
+        await cluster.advance(seconds=9)
+    await start(cluster, [*new, added])
+    await asyncio.gather(second.stop(), restarted.stop())
+    await cluster.advance(milliseconds=began_ms + 305_000 - cluster.now_ms)
+
+    times = [(each.nominal_ms - began_ms) // 1_000 for name, each in ran if name == "report"]
+    assert [time for time in times if time] == [20, 40, 60, *range(70, 301, 10)]
+    assert sum(name == "added" for name, _ in ran) == 40
+    assert {each.attempt for _, each in ran} == {1}
+    assert [view.job.version for view in await schedules(cluster)] == [2]
+
+
+async def test_an_old_worker_does_not_undo_a_change_but_a_rollback_does(cluster, caplog):
+    await (await start(cluster, release(HOURLY))).stop()
+    await cluster.advance(minutes=5)
+    new = await start(cluster, release(DAILY))
+    await start(cluster, release(HOURLY))
+    await cluster.advance(minutes=5)
+    assert await expression(cluster) == DAILY.expression
+    assert caplog.text.count("is superseded: a later deploy has changed it") == 1
+
+    await new.stop()
+    await cluster.advance(seconds=90)
+    assert await expression(cluster) == DAILY.expression
+    await cluster.advance(seconds=60)
+    assert await expression(cluster) == HOURLY.expression
+    assert await declare(cluster, release(DAILY)) == [(NAME, "superseded")]
+    assert await declare(cluster, release(DAILY), force=True) == [(NAME, "changed")]
+    assert await expression(cluster) == DAILY.expression
+
+
+async def test_a_pause_survives_a_deploy_and_an_edit_survives_a_restart(cluster):
+    await start(cluster, release(HOURLY))
+    (view,) = await schedules(cluster)
+    await cluster.api.pause_job(view.job_id)
+    await cluster.api.update_job(view.job_id, schedule=Cron("5 * * * *"))
+    await start(cluster, release(HOURLY))
+    assert await expression(cluster) == "5 * * * *"
+    await start(cluster, release(DAILY))
+    await declare(cluster, release(DAILY), force=True)
+    assert await expression(cluster) == DAILY.expression
+    assert [(each.job_id, each.state) for each in await schedules(cluster)] == [
+        (view.job_id, "paused")
+    ]
+
+
+async def test_removal_is_explicit_and_holds_until_the_new_workers_are_gone(cluster, caplog):
+    await declare(cluster, release(HOURLY))
+    await declare(cluster, release(HOURLY, module="crm.tasks", queue="crm"))
+    new = await start(cluster, release(None))
+    assert "shop.tasks no longer declares it" in caplog.text
+    assert await declare(cluster, release(None), prune=True, dry_run=True) == [(NAME, "removed")]
+    assert len(await schedules(cluster)) == 2
+    assert await declare(cluster, release(None), prune=True) == [(NAME, "removed")]
+
+    await start(cluster, release(HOURLY))
+    await cluster.advance(minutes=5)
+    assert [view.name for view in await schedules(cluster)] == ["crm.report"]
+    assert "a later deploy has removed its job" in caplog.text
+    await new.stop()
+    await cluster.advance(minutes=3)
+    assert [view.name for view in await schedules(cluster)] == ["crm.report", NAME]
+
+
+async def test_a_worker_for_part_of_a_module_does_not_disown_the_rest(cluster, monkeypatch):
+    module = ModuleType("shop.tasks")
+    module.report, module.other = release(HOURLY, queue="reports")
+    monkeypatch.setitem(sys.modules, "shop.tasks", module)
+    await declare(cluster, [module.report])
+    assert await declare(cluster, [module.other], prune=True) == []
+
+
+async def test_a_job_that_has_ended_is_not_started_again(cluster, caplog):
+    ran = []
+    await start(cluster, release(Every(1_000, max_runs=2), ran))
+    await cluster.advance(minutes=3)
+    assert len(ran) == 2
+    assert "is ended: its job was cancelled or has ended; to create it again" in caplog.text
+
+
+async def test_jobs_that_others_manage_are_left_alone(cluster):
+    tasks = release(HOURLY)
+    await cluster.api.put_job(NAME, schedule=DAILY, tags=["managed-by:billing"])
+    assert await declare(cluster, tasks, force=True) == [(NAME, "refused")]
+    await cluster.api.put_job(NAME, schedule=DAILY)
+    assert await declare(cluster, tasks) == [(NAME, "refused")]
+    assert await declare(cluster, tasks, force=True) == [(NAME, "changed")]
+    await cluster.api.put_job(NAME, schedule=DAILY, tags=["managed-by:billing"])
+    assert await declare(cluster, release(None), prune=True) == []
+    assert await expression(cluster) == DAILY.expression
+
+
+async def test_a_submitted_recurring_job_is_not_doubled(cluster, caplog):
+    tasks = release(HOURLY)
+    with pytest.warns(ScheduleWarning, match="another recurring job"):
+        submitted = await tasks[0].submit(cluster.api)
+    await start(cluster, tasks)
+    assert [view.job_id for view in await schedules(cluster)] == [submitted.job_id]
+    assert f"job {submitted.job_id}, which was submitted" in caplog.text
+    await cluster.api.cancel(submitted.job_id)
+    await cluster.advance(seconds=20)
+    assert [view.name for view in await schedules(cluster)] == [NAME]
+
+
+async def test_only_the_decorators_schedule_of_a_call_without_arguments_is_declared(
+    cluster, caplog
+):
+    @task(schedule=HOURLY)
+    async def greet(name: str): ...
+
+    await start(cluster, [greet, release(None)[0].with_options(schedule=HOURLY)])
+    assert await schedules(cluster) == []
+    assert "'greet' is not scheduled by workers: it needs arguments" in caplog.text
+
+
+async def test_one_invalid_schedule_declares_none(cluster, caplog):
+    broken = release(Cron("61 * * * *"), queue="b")[0]
+    await start(cluster, [*release(HOURLY), broken])
+    await cluster.advance(minutes=1)
+    assert await schedules(cluster) == []
+    (error,) = (r.getMessage() for r in caplog.records if r.levelno == logging.ERROR)
+    assert "the periodic task 'report' is invalid: schedule.expression" in error
+
+
+async def test_a_worker_that_starts_during_an_outage_declares_afterwards(cluster):
+    with cluster.unreachable():
+        await start(cluster, release(HOURLY))
+        await cluster.advance(minutes=1)
+    await cluster.advance(seconds=30)
+    assert await expression(cluster) == HOURLY.expression
+
+
+async def test_any_task_name_gives_a_distinct_job(cluster):
+    names = ["größe", "grüße", "x" * 100, "x" * 101]
+    tasks = [task(name=name, schedule=HOURLY)(lambda: None) for name in names]
+    assert await declare(cluster, tasks) == [(job_name(each), "created") for each in tasks]
