@@ -24,6 +24,7 @@ class ClusterCalls(BaseClient):
         after: str | int | None = None,
         queue: str | None = None,
         job: str | None = None,
+        task: str | None = None,
         types: Sequence[str] = (),
         states: Sequence[str] = (),
         follow: bool = True,
@@ -39,6 +40,7 @@ class ClusterCalls(BaseClient):
                 the oldest retained event. Default: now.
             queue: Only events of this queue.
             job: Only events of the job with this id.
+            task: Only events of this task's jobs.
             types: Only these types, such as "execution.failed", or prefixes, such as "job".
             states: Only events that leave an execution in one of these states, such as "dead".
             follow: If False, stop after the latest event instead of waiting for more.
@@ -50,6 +52,7 @@ class ClusterCalls(BaseClient):
             Overloaded: The nodes accept no more streams.
         """
         query = stream_query(after, queue, job, tuple(types), tuple(states), follow)
+        query["task"] = task or ""
         following = EventFollower(self._transport, self._policy, query, self.timeout_ms)
         async with aclosing(following.events(follow)) as events:
             async for event in events:

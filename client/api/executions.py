@@ -61,6 +61,7 @@ class ExecutionCalls(DeadLetterCalls):
         job: str | None = None,
         state: str | None = None,
         tag: str | None = None,
+        task: str | None = None,
         due_after: Time | None = None,
         due_before: Time | None = None,
         page_size: int = 100,
@@ -74,6 +75,7 @@ class ExecutionCalls(DeadLetterCalls):
             job: Only executions of the job with this id.
             state: Only executions in this state, such as "running".
             tag: Only executions of jobs with this tag.
+            task: Only executions of this task.
             due_after: Inclusive lower bound on the due time. For an execution that has ended, this
                 is the due time of its last attempt.
             due_before: Exclusive upper bound on the due time.
@@ -87,6 +89,7 @@ class ExecutionCalls(DeadLetterCalls):
             "job": job,
             "state": state,
             "tag": tag,
+            "task": task,
             "due_after": due_after,
             "due_before": due_before,
             "limit": page_size,

@@ -27,6 +27,7 @@ class JobCalls(BaseClient):
         queue: str | None = None,
         state: str | None = None,
         tag: str | None = None,
+        task: str | None = None,
         created_after: Time | None = None,
         created_before: Time | None = None,
         page_size: int = 100,
@@ -39,6 +40,7 @@ class JobCalls(BaseClient):
             queue: Only jobs of this queue.
             state: "active", "completed" or "cancelled".
             tag: Only jobs with this tag.
+            task: Only jobs of this task.
             created_after: Inclusive lower bound on the creation time.
             created_before: Exclusive upper bound on the creation time.
             page_size: Jobs per request. `consistency` and `min_index` apply to each page.
@@ -50,6 +52,7 @@ class JobCalls(BaseClient):
             "queue": queue,
             "state": state,
             "tag": tag,
+            "task": task,
             "created_after": created_after,
             "created_before": created_before,
             "limit": page_size,

@@ -46,6 +46,7 @@ PATHS = {
 QUEUE = Parameter("queue", messages.QueueName, "Filter by queue name.")
 JOB = Parameter("job", Identifier, "Filter by job id.")
 TAG = Parameter("tag", messages.Tag, "Only jobs that have this tag.")
+TASK = Parameter("task", messages.TaskName, "Only jobs of this task.")
 LIMIT = Parameter("limit", messages.Limit, "Maximum number of items.", default=DEFAULT_LIMIT)
 CURSOR = Parameter(
     "cursor",

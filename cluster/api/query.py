@@ -13,7 +13,7 @@ from typing import Final
 from urllib.parse import parse_qsl
 
 from timeball.client.errors import InvalidRequest
-from timeball.client.messages import MAX_TAG
+from timeball.client.messages import MAX_TAG, MAX_TASK_NAME
 from timeball.client.messages.warnings import EPOCH_SECONDS, INSTANT_FIELDS, epoch_seconds_hint
 from timeball.cluster.api.encoding.codec import check_queue_name
 from timeball.cluster.api.encoding.ids import decode_job_id
@@ -95,6 +95,15 @@ def parse_tag_filter(query: dict[str, str]) -> str | None:
     if tag is not None and not 0 < len(tag) <= MAX_TAG:
         raise InvalidRequest.at("tag", f"expected 1 to {MAX_TAG} characters, got {len(tag)}")
     return tag
+
+
+def parse_task_filter(query: dict[str, str]) -> str | None:
+    """Parse `task`, a task name."""
+    task = query.get("task")
+    if task is not None and not 0 < len(task) <= MAX_TASK_NAME:
+        detail = f"expected 1 to {MAX_TASK_NAME} characters, got {len(task)}"
+        raise InvalidRequest.at("task", detail)
+    return task
 
 
 def parse_choice(query: dict[str, str], name: str, choices: Collection[str]) -> str | None:

@@ -434,9 +434,12 @@ class StateMachine:
         tag: str | None = None,
         created: queries.Span = queries.ALWAYS,
         visible: queries.QueuePredicate | None = None,
+        task: str | None = None,
     ) -> queries.Page[Job, int]:
         """List jobs, newest first, starting after the cursor `after`."""
-        return queries.list_jobs(self._store, after, limit, queue, state, tag, created, visible)
+        return queries.list_jobs(
+            self._store, after, limit, queue, state, tag, created, visible, task
+        )
 
     def list_executions(
         self,
@@ -448,9 +451,12 @@ class StateMachine:
         tag: str | None = None,
         due: queries.Span = queries.ALWAYS,
         visible: queries.QueuePredicate | None = None,
+        task: str | None = None,
     ) -> queries.Page[Execution, tuple[int, int]]:
         """List executions by descending job id, then by descending nominal time."""
-        return queries.list_executions(self._store, after, limit, queue, state, tag, due, visible)
+        return queries.list_executions(
+            self._store, after, limit, queue, state, tag, due, visible, task
+        )
 
     def list_dead(
         self,

@@ -62,6 +62,7 @@ def list_jobs(
     tag: str | None = None,
     created: Span = ALWAYS,
     visible: QueuePredicate | None = None,
+    task: str | None = None,
 ) -> Page[Job, int]:
     """List jobs by descending id, starting below `after`."""
     upto = None if after is None else after - 1
@@ -77,6 +78,7 @@ def list_jobs(
                 and (visible is None or visible(job.queue))
                 and (state is None or job.state is state)
                 and (tag is None or tag in job.options.tags)
+                and (task is None or task == job.options.task)
                 and created.holds(job.created_ms)
             )
             yield job, job.id, wanted
@@ -93,6 +95,7 @@ def list_executions(
     tag: str | None = None,
     due: Span = ALWAYS,
     visible: QueuePredicate | None = None,
+    task: str | None = None,
 ) -> Page[Execution, tuple[int, int]]:
     """List executions by descending (job id, nominal time), starting below `after`."""
 
@@ -102,6 +105,7 @@ def list_executions(
                 (queue is None or job.queue == queue)
                 and (visible is None or visible(job.queue))
                 and (tag is None or tag in job.options.tags)
+                and (task is None or task == job.options.task)
             )
             for execution in reversed(store.executions_of(job)):
                 place = (job.id, execution.nominal_ms)

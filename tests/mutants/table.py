@@ -16,6 +16,7 @@ from mutants.dispatch import (
     dispatch_rules,
     nominal_rules,
     queue_rules,
+    task_rules,
     timetable_rules,
 )
 from mutants.raft import (
@@ -75,6 +76,7 @@ MUTANTS = (
     *dispatch_rules.RULES,
     *prefetch_rules.RULES,
     *option_rules.RULES,
+    *task_rules.RULES,
     *instruction_rules.RULES,
     *backup_rules.RULES,
     *catchup_rules.RULES,

@@ -21,6 +21,7 @@ _CATEGORIES = ("execution", "job", "admin")
 @click.option("--after", help='Start after this event id or log index, or at "oldest".')
 @click.option("--queue", help="Only events in this queue.")
 @click.option("--job", help="Only events of the job with this id and its executions.")
+@click.option("--task", help="Only events of this task's jobs.")
 @click.option(
     "--type",
     "types",
@@ -40,6 +41,7 @@ def events(
     after: str | None,
     queue: str | None,
     job: str | None,
+    task: str | None,
     types: tuple[str, ...],
     states: tuple[str, ...],
 ) -> None:
@@ -53,7 +55,7 @@ def events(
 
     async def print_events(client: Client) -> None:
         stream = client.events(
-            after=after, queue=queue, job=job, types=types, states=states, follow=follow
+            after=after, queue=queue, job=job, task=task, types=types, states=states, follow=follow
         )
         async with aclosing(stream) as events:
             async for event in events:
@@ -71,6 +73,7 @@ def _line(event: Event) -> str:
     subject = event.execution_id or f"job {event.job_id}"
     notes: list[str | None] = [
         event.name,
+        event.task and f"task {event.task}",
         event.state and f"→ {event.state}",
         event.worker and f"worker {event.worker}",
         None if event.count is None else f"{event.count} times",

@@ -40,6 +40,7 @@ def get(cli: CliContext, /, execution_id: str, **read_options: Any) -> None:
     help="Only executions in this state, such as scheduled, retry, running, succeeded or dead.",
 )
 @click.option("--tag", help="Only executions of jobs with this tag.")
+@click.option("--task", help="Only executions of this task.")
 @click.option(
     "--due-after", help="Only executions due at or after this time (ISO 8601 or epoch ms)."
 )
@@ -54,6 +55,7 @@ def list_executions(
     job: str | None,
     state: str | None,
     tag: str | None,
+    task: str | None,
     due_after: str | None,
     due_before: str | None,
     limit: int,
@@ -66,6 +68,7 @@ def list_executions(
             job=job,
             state=state,
             tag=tag,
+            task=task,
             due_after=due_after and parse_timestamp(due_after),
             due_before=due_before and parse_timestamp(due_before),
             page_size=page_size,
@@ -79,11 +82,12 @@ def list_executions(
 def executions_table(views: list[ExecutionView]) -> str:
     """Render executions as a table."""
     return output.table(
-        ["execution", "queue", "state", "due", "attempts", "reason"],
+        ["execution", "queue", "task", "state", "due", "attempts", "reason"],
         [
             (
                 view.execution_id,
                 view.queue,
+                view.task,
                 _state(view),
                 view.due_at,
                 f"{view.attempts_used}/{view.max_attempts}",
@@ -100,6 +104,7 @@ def _format_details(view: ExecutionView) -> str:
             ("execution", view.execution_id),
             ("job", view.job_id),
             ("queue", view.queue),
+            ("task", view.task),
             ("state", _state(view)),
             ("reason", view.reason),
             ("origin", view.origin),

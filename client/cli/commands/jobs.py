@@ -239,6 +239,7 @@ def get(cli: CliContext, job_id: str, /, **read_options: Any) -> None:
 @click.option("--queue", help="Only jobs in this queue.")
 @click.option("--state", help="Only jobs in this state: active, completed or cancelled.")
 @click.option("--tag", help="Only jobs with this tag.")
+@click.option("--task", help="Only jobs of this task.")
 @click.option(
     "--created-after", help="Only jobs created at or after this time (ISO 8601 or epoch ms)."
 )
@@ -252,6 +253,7 @@ def list_jobs(
     queue: str | None,
     state: str | None,
     tag: str | None,
+    task: str | None,
     created_after: str | None,
     created_before: str | None,
     limit: int,
@@ -263,6 +265,7 @@ def list_jobs(
             queue=queue,
             state=state,
             tag=tag,
+            task=task,
             created_after=created_after and parse_timestamp(created_after),
             created_before=created_before and parse_timestamp(created_before),
             page_size=page_size,
@@ -303,6 +306,7 @@ def _format_details(view: JobView) -> str:
         [
             ("job", view.job_id),
             ("queue", view.queue),
+            ("task", view.task),
             ("state", _outcome(view)),
             ("name", view.timetable.name if view.timetable else None),
             ("schedule", describe(view.schedule)),
@@ -344,12 +348,13 @@ def _outcome(view: JobView) -> str:
 
 def _jobs_table(views: list[JobView]) -> str:
     return output.table(
-        ["job", "name", "queue", "state", "schedule", "created", "next fire"],
+        ["job", "name", "queue", "task", "state", "schedule", "created", "next fire"],
         [
             (
                 view.job_id,
                 view.timetable.name if view.timetable else None,
                 view.queue,
+                view.task,
                 _state(view),
                 describe(view.schedule),
                 view.created_at,

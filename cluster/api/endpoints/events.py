@@ -21,7 +21,7 @@ from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.auth.open_requests import CHECK_INTERVAL_S
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.handler import APPLIED_INDEX
-from timeball.cluster.api.parameters import JOB, QUEUE
+from timeball.cluster.api.parameters import JOB, QUEUE, TASK
 from timeball.cluster.api.parsing.events import (
     STATE_WORDS,
     TYPE_WORDS,
@@ -87,6 +87,7 @@ _STATES = "|".join(STATE_WORDS)
         ),
         QUEUE,
         JOB,
+        TASK,
         Parameter(
             "type",
             Annotated[str, Meta(pattern=rf"\A({_TYPES})(,({_TYPES}))*\Z")],
@@ -236,7 +237,7 @@ class _Subscription:
             if found is None:
                 self.count_cut_off()
                 raise StreamBroken
-            if self._admits(found.happening):
+            if self._admits(found.happening) and self._wanted.task in (None, found.task):
                 frames.append(frame_event(found))
                 size += len(frames[-1])
         self._event_log.counts.sent += len(frames)

@@ -22,13 +22,14 @@ from timeball.cluster.api.history.lookups import (
 )
 from timeball.cluster.api.job_errors import MAY_BE_GONE, no_such_execution
 from timeball.cluster.api.pagination import count_fitting, encode_cursor, parse_cursor, parse_limit
-from timeball.cluster.api.parameters import CURSOR, JOB, LIMIT, QUEUE, TAG
+from timeball.cluster.api.parameters import CURSOR, JOB, LIMIT, QUEUE, TAG, TASK
 from timeball.cluster.api.prefer import APPLIED, preferred_wait_s
 from timeball.cluster.api.query import (
     parse_choice,
     parse_job_filter,
     parse_queue_filter,
     parse_tag_filter,
+    parse_task_filter,
     parse_time_range,
     query_warnings,
 )
@@ -52,6 +53,7 @@ endpoints: Final = Endpoints("executions")
         JOB,
         Parameter("state", messages.ExecutionStateName, "Filter by state."),
         TAG,
+        TASK,
         Parameter("due_after", messages.Instant, "Only executions due at or after this time."),
         Parameter("due_before", messages.Instant, "Only executions due before this time."),
         LIMIT,
@@ -66,7 +68,7 @@ async def list_executions(call: Call) -> HandlerResult:
     queue = parse_queue_filter(query)
     job_id = parse_job_filter(query)
     state = parse_choice(query, "state", EXECUTION_STATES)
-    tag = parse_tag_filter(query)
+    tag, task = parse_tag_filter(query), parse_task_filter(query)
     due = parse_time_range(query, "due")
     position = parse_cursor(query, "executions", 2)
     await call.wait_until_fresh()
@@ -83,6 +85,7 @@ async def list_executions(call: Call) -> HandlerResult:
             queue=queue,
             state=EXECUTION_STATES[state] if state else None,
             tag=tag,
+            task=task,
             due=due,
             visible=call.visible,
         )
@@ -98,6 +101,7 @@ async def list_executions(call: Call) -> HandlerResult:
             and queue in (None, job.queue)
             and state in (None, execution_state(execution))
             and (tag is None or tag in job.options.tags)
+            and task in (None, job.options.task)
             and due.holds(execution.due_ms)
         ]
         if len(found) > limit:

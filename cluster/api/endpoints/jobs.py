@@ -30,6 +30,7 @@ from timeball.cluster.api.parameters import (
     QUEUE,
     REQUEST_ID_HEADER,
     TAG,
+    TASK,
     JobStateFilter,
 )
 from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob, parse_job_id
@@ -39,6 +40,7 @@ from timeball.cluster.api.query import (
     parse_choice,
     parse_queue_filter,
     parse_tag_filter,
+    parse_task_filter,
     parse_time_range,
     query_warnings,
 )
@@ -287,6 +289,7 @@ def _split(jobs: list[ParsedJob]) -> Iterator[list[operations.NewJob]]:
         QUEUE,
         Parameter("state", JobStateFilter, "Filter by state."),
         TAG,
+        TASK,
         Parameter("created_after", messages.Instant, "Only jobs created at or after this time."),
         Parameter("created_before", messages.Instant, "Only jobs created before this time."),
         LIMIT,
@@ -300,7 +303,7 @@ async def list_jobs(call: Call) -> HandlerResult:
     limit = parse_limit(query)
     queue = parse_queue_filter(query)
     state = parse_choice(query, "state", JOB_STATES)
-    tag = parse_tag_filter(query)
+    tag, task = parse_tag_filter(query), parse_task_filter(query)
     created = parse_time_range(query, "created")
     after = parse_cursor(query, "jobs", 1)
     await call.wait_until_fresh()
@@ -313,6 +316,7 @@ async def list_jobs(call: Call) -> HandlerResult:
         queue=queue,
         state=JOB_STATES[state] if state else None,
         tag=tag,
+        task=task,
         created=created,
         visible=call.visible,
     )

@@ -104,7 +104,7 @@ async def list_worker_executions(call: Call) -> HandlerResult:
     ]
     page = limit_page_by_size(held[:limit])
     cursor = encode_cursor(_HELD, (page[-1].token,)) if len(page) < len(held) else None
-    return render_page(call, page, cursor)
+    return render_page(call, page, cursor, None)
 
 
 @endpoints.declare(

@@ -7,7 +7,7 @@ import msgspec
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import MAX_INDEX, OLDEST
 from timeball.cluster.api.encoding.event_names import REMOVALS, STATES, TYPES
-from timeball.cluster.api.query import parse_job_filter, parse_queue_filter
+from timeball.cluster.api.query import parse_job_filter, parse_queue_filter, parse_task_filter
 from timeball.cluster.event_log import Position, behind
 from timeball.cluster.state.model.events import EventKind, RawEvent
 
@@ -32,6 +32,8 @@ class EventFilter(msgspec.Struct, frozen=True):
     types: frozenset[int] | None = None
     states: frozenset[int] | None = None
     """Job events have no state and never match this."""
+    task: str | None = None
+    """Not checked by `admits`, because the task is not part of a raw event."""
 
     def admits(self, happening: RawEvent) -> bool:
         """Return whether an event matches."""
@@ -54,6 +56,7 @@ def parse_event_filter(parameters: dict[str, str]) -> EventFilter:
         parse_job_filter(parameters),
         _parse_names(parameters, "type", _TYPES_MEANT),
         _parse_names(parameters, "state", _STATES_MEANT),
+        parse_task_filter(parameters),
     )
 
 

@@ -297,6 +297,7 @@ class World:
         lease_ms=10_000,
         offered=(),
         worker="w",
+        tasks=None,
     ):
         """A claim under way: its task."""
         request = ClaimRequest(
@@ -307,6 +308,7 @@ class World:
             wait_ms=wait_ms,
             lease_ms=lease_ms,
             offered=frozenset(offered),
+            tasks=None if tasks is None else frozenset(tasks),
         )
         task = asyncio.get_running_loop().create_task(self._claimed(request))
         self._tasks.add(task)

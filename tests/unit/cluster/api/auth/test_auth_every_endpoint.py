@@ -22,8 +22,10 @@ GRANTED = {
     "|getCluster|getDescription|getIdentity",
     "work": "declareSchedules|"
     "claimExecutions|withdrawClaims?|(start|heartbeat|complete|fail|release)Executions?"
+    "|(describe|remove)Worker"
     "|getCluster|getDescription|getIdentity",
     "read": "list(Schedules|Jobs|Executions|Dead|Queues)"
+    "|listWorkers|listWorkerExecutions"
     "|get(Job|NamedJob|Execution|Queue|Worker|Node)"
     "|searchExecutions|getStatistics|groupDead"
     "|listNodes|getMetrics|explainJob|previewSchedule|followEvents|getCluster|getDescription|getIdentity",
@@ -34,6 +36,7 @@ HARMLESS = {"getCluster", "getIdentity", "getDescription", "previewSchedule", *P
 """Endpoints that name no queue, and that a key limited to queues may call."""
 FILTERED = {"listSchedules", "listJobs", "listExecutions", "listDead", "listQueues", "followEvents"}
 FILTERED |= {"searchExecutions", "getStatistics", "groupDead"}
+FILTERED |= {"listWorkers", "listWorkerExecutions"}
 SECRET = "classified"
 """Part of the name of the foreign queue, and of its payloads, workers and errors."""
 HOURLY = {"type": "every", "interval_ms": 3_600_000}
@@ -63,7 +66,7 @@ async def populate(nodes: AuthNodes) -> dict[str, str]:
         "token": leased["token"],
         "request_id": "claim-1",
         "queue": SECRET,
-        "worker": "w",
+        "worker": SECRET,
     }
 
 
@@ -91,6 +94,7 @@ def sample(endpoint, ids):
         "backfillJob": {"start": "2025-11-01T00:00:00Z", "until": "2025-11-02T00:00:00Z"},
         "previewSchedule": {"schedule": HOURLY},
         "claimExecutions": {"queue": queue, "worker": "w", "wait_ms": 0},
+        "describeWorker": {"queues": [{"queue": queue}]},
         "withdrawClaims": {"request_ids": [ids["request_id"]]},
         "(start|heartbeat|complete|fail|release)Execution": {"token": ids["token"]},
         "(start|heartbeat|complete|fail|release)Executions": {"items": [hold]},
@@ -158,7 +162,7 @@ async def test_a_key_for_another_queue_learns_and_changes_nothing(endpoint):
     if endpoint.id in HARMLESS | FILTERED:
         return
     # Anything else must look exactly like a request for objects that do not exist.
-    missing = {"job_id": "999999", "name": "nowhere", "request_id": "claim-9"}
+    missing = {"job_id": "999999", "worker": "nobody", "name": "nowhere", "request_id": "claim-9"}
     missing |= {"execution_id": "999998-1", "dead": "999997-1"}
     assert sample(endpoint, ids | missing) != sample(endpoint, ids) or "Matching" in endpoint.id
     other = await nodes.ask(key, *sample(endpoint, ids | missing))

@@ -1,0 +1,55 @@
+"""What the command line shows of workers, and of tasks that wait for one."""
+
+from __future__ import annotations
+
+import pytest
+from click.testing import CliRunner
+
+from timeball.client.cli import main
+
+WORKER = {
+    "name": "w\x1b[2J",
+    "host": "web-1",
+    "version": "0.4.0",
+    "queues": ["mail"],
+    "tasks": ["send", "sync"],
+    "concurrency": 10,
+    "running": 3,
+    "executions": [],
+    "last_seen_at": "2030-01-01T00:00:00.000Z",
+    "instruction": "quiet",
+}
+QUEUE = {
+    **dict.fromkeys(("max_concurrency", "max_concurrency_per_key", "rate_limit", "held_back_by")),
+    **dict.fromkeys(("version", "scheduled", "leased", "dead", "ready", "applied_index"), 2),
+    **{"name": "q", "state": "active", "oldest_due_ms": 1, "waiting_claims": 1},
+    "waiting_for_worker": {"send": 2},
+}
+DETAILS = {"name": "w", "instruction": "quiet", "instructed_at": None, "applied_index": 1}
+
+
+@pytest.mark.parametrize(
+    ("words", "path", "body", "expected"),
+    [
+        (
+            "workers list",
+            "/v1/workers",
+            {"workers": [WORKER], "cursor": None},
+            r"w\x1b[2J web-1 0.4.0 mail send, sync 3/10 2030-01-01T00:00:00.000Z quiet",
+        ),
+        (
+            "workers running w",
+            "/v1/workers/w/executions",
+            {"executions": [], "cursor": None, "applied_index": 1},
+            "no results",
+        ),
+        ("queue show q", "/v1/queues/q", QUEUE, "waiting for a worker task send (2)"),
+        ("workers quiet w", "/v1/workers/w/quiet", {**DETAILS, "warnings": ["no"]}, "Warning: no"),
+    ],
+)
+def test_workers_and_waiting_tasks_are_shown(kit, words, path, body, expected):
+    with kit.serving() as peer:
+        peer.then(path, kit.Answer(200, body))
+        result = CliRunner().invoke(main, words.split(), env={"TIMEBALL_URLS": peer.url})
+    assert result.exit_code == 0, result.output
+    assert expected in " ".join(result.output.split())
