@@ -75,7 +75,7 @@ class _Filler:
                 left -= await self._run_some(queue)
 
     async def _run_some(self, queue: str) -> int:
-        claim = {"queue": queue, "worker": f"{queue}-worker", "max": MAX_BATCH}
+        claim = {"queue": queue, "worker": f"{queue}-worker", "max_executions": MAX_BATCH}
         claimed = (await self._call("POST", "/v1/claims", claim))["executions"]
         reports: dict[str, list[dict[str, Any]]] = {"complete": [], "fail": []}
         for one in claimed:
@@ -83,7 +83,7 @@ class _Filler:
             if one["payload"] % DEAD_EVERY:
                 reports["complete"].append(hold)
             else:
-                reports["fail"].append({**hold, "error_type": "TimeoutError", "retryable": False})
+                reports["fail"].append({**hold, "error_type": "TimeoutError", "non_retryable": True})
             self._execution_id = self._execution_id or one["execution_id"]
         for verb, items in reports.items():
             if items:
@@ -95,10 +95,8 @@ class _Filler:
         async with asyncio.timeout(ARCHIVE_TIMEOUT_S):
             while True:
                 series = (await self._call("GET", "/v1/history/statistics"))["series"]
-                if (
-                    sum(one["total"]["succeeded"] + one["total"]["dead"] for one in series)
-                    >= wanted
-                ):
+                totals = [one["total"] for one in series]
+                if sum(total["succeeded"] + total["dead"] for total in totals) >= wanted:
                     return
                 await asyncio.sleep(0.5)
 

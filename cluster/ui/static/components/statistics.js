@@ -44,7 +44,8 @@ export function useStatistics(query) {
 export function StatisticsCharts({ queue }) {
   return loaded(useStatistics({ queue }), (statistics) => [
     historyNotice(statistics.history),
-    html`<div class="charts">${panels(statistics).map(panel)}</div>`,
+    statistics.history.state !== "off" &&
+      html`<div class="charts">${panels(statistics).map(panel)}</div>`,
   ]);
 }
 
@@ -60,9 +61,10 @@ function panel({ title, figure, note, ...drawn }) {
 }
 
 /** @param {Api.Statistics} statistics */
-function panels({ series, step_ms: stepMs }) {
+function panels({ series, start_at, end_at, step_ms: stepMs }) {
   const total = series[0]?.total;
-  const all = series[0]?.buckets ?? [];
+  /** @type {Api.StatisticsBucket[]} */
+  const all = series[0]?.buckets ?? [{ start_at }, { start_at: end_at }];
   // The interval in progress would look like a sudden drop in the rate.
   const complete = (/** @type {Api.StatisticsBucket} */ { start_at }) =>
     toMs(start_at) + stepMs <= now() - 1_000;

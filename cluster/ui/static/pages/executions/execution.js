@@ -8,9 +8,9 @@ import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
 import { href } from "../../lib/router.js";
 import { can } from "../../lib/session.js";
-import { relative } from "../../lib/time.js";
+import { dateTime, relative } from "../../lib/time.js";
 import { useEffect } from "../../vendor/preact-hooks.js";
-import { whyWaiting } from "../queues/waiting.js";
+import { getQueue, whyWaiting } from "../queues/waiting.js";
 import { attemptDetails, attemptTimeline } from "./attempts.js";
 import { executionControls } from "./controls.js";
 
@@ -93,8 +93,7 @@ function summary(execution, job) {
 
 /** @param {{execution: Api.ExecutionView}} props */
 function Waiting({ execution: { queue, due, due_at, state } }) {
-  /** @type {Polled<Api.QueueDetails | false>} */
-  const { data } = usePoll(async () => due && can("read") && get(path`v1/queues/${queue}`), [due]);
+  const { data } = usePoll(async () => due && can("read") && getQueue(queue), [due]);
   if (!due)
     return notice(
       "info",
@@ -103,7 +102,7 @@ function Waiting({ execution: { queue, due, due_at, state } }) {
   const reason = data && whyWaiting(data);
   return notice(
     "warning",
-    `It was due ${relative(due_at)} and waits in queue ${queue}. ${reason ? `${reason.text}.` : ""}`,
+    `It has been due since ${dateTime(due_at)}, and waits in queue ${queue}. ${reason ? `${reason.text}.` : ""}`,
   );
 }
 

@@ -3,7 +3,7 @@
 import { count, duration, plural } from "../../lib/format.js";
 import { href } from "../../lib/router.js";
 import { relative } from "../../lib/time.js";
-import { waitedMs, whyWaiting } from "../queues/waiting.js";
+import { whyWaiting } from "../queues/waiting.js";
 
 /** @typedef {{tone: "bad" | "warning" | "info", title: string, detail?: string, target?: string}} Finding */
 
@@ -20,7 +20,7 @@ export function bySeverity(a, b) {
 }
 
 /**
- * @param {Api.QueueList} list
+ * @param {import("../queues/waiting.js").QueuePage} list
  * @returns {Finding[]}
  */
 export function queueFindings({ queues, cursor }) {
@@ -28,14 +28,14 @@ export function queueFindings({ queues, cursor }) {
   const findings = [];
   for (const queue of queues) {
     const target = href("queues", queue.name);
-    const waited = waitedMs(queue) ?? 0;
+    const waited = queue.waitedMs ?? 0;
     const backlog = `${count(queue.ready)} due${waited ? `, the oldest for ${duration(waited)}` : ""}.`;
     const reason = whyWaiting(queue);
     if (queue.state === "paused") {
       findings.push({
         tone: "warning",
         title: `Queue ${queue.name} is paused`,
-        detail: backlog,
+        detail: queue.ready ? backlog : "Nothing is due yet.",
         target,
       });
     } else if (reason && waited >= LONG_WAIT_MS) {

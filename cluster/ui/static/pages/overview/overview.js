@@ -20,6 +20,7 @@ import { HOUR, now } from "../../lib/time.js";
 import { useState } from "../../vendor/preact-hooks.js";
 import { nodeFindings } from "../cluster/findings.js";
 import { queueTable } from "../queues/queues.js";
+import { getQueues } from "../queues/waiting.js";
 import { bySeverity, deadLetterFindings, queueFindings, scheduleFindings } from "./findings.js";
 
 /** @import {Finding} from "./findings.js" */
@@ -44,8 +45,7 @@ async function checkSchedules() {
 }
 
 export function OverviewPage() {
-  /** @type {import("../../lib/polling.js").Polled<Api.QueueList>} */
-  const queues = usePoll(() => get("v1/queues", { limit: CHECKED_QUEUES }), []);
+  const queues = usePoll(() => getQueues({ limit: CHECKED_QUEUES }), []);
   const checks = {
     nodes: usePoll(checkNodes, [], 5_000),
     queues: { ...queues, data: queues.data && queueFindings(queues.data) },
@@ -117,7 +117,7 @@ function firstJob() {
   <//>`;
 }
 
-/** @param {Api.QueueList} list */
+/** @param {import("../queues/waiting.js").QueuePage} list */
 function busiestQueues({ queues }) {
   const depth = (/** @type {Api.QueueDetails} */ queue) => queue.scheduled + queue.leased;
   const deepest = new Set(queues.toSorted((a, b) => depth(b) - depth(a)).slice(0, SHOWN_ROWS));
@@ -131,7 +131,8 @@ function busiestQueues({ queues }) {
 function Tasks() {
   const polled = useStatistics({ group_by: "task", limit: SHOWN_ROWS });
   return html`<${Card} title="Busiest tasks" aside=${html`<span class="muted">Last ${chosenRange().text}</span>`}>
-    ${loaded(polled, ({ series }) => {
+    ${loaded(polled, ({ series, history }) => {
+      if (history.state === "off") return empty("Statistics need the archive");
       if (!series.length) return empty("Nothing has finished in this time");
       const search = (/** @type {Api.StatisticsSeries} */ { name }, state = "") =>
         href("executions", "", { task: name, state: state || null });

@@ -4,7 +4,6 @@ import { empty, facts, loaded, notice, PageHeader } from "../../components/layou
 import { rangePicker, StatisticsCharts } from "../../components/statistics.js";
 import { pager, table } from "../../components/table.js";
 import { badge, link, tally } from "../../components/values.js";
-import { get, path } from "../../lib/api.js";
 import { count, duration } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
@@ -12,21 +11,20 @@ import { href } from "../../lib/router.js";
 import { can } from "../../lib/session.js";
 import { RecentExecutions } from "../executions/results.js";
 import { queueControls } from "./controls.js";
-import { rateText, waitedMs, whyWaiting } from "./waiting.js";
+import { rateText, getQueue, getQueues, whyWaiting } from "./waiting.js";
 
 /** @import {Route} from "../../lib/router.js" */
-/** @import {Polled} from "../../lib/polling.js" */
+/** @import {Queue} from "./waiting.js" */
 
 /** @param {Route} route */
 export function QueuesPage({ query: { cursor } }) {
-  /** @type {Polled<Api.QueueList>} */
-  const polled = usePoll(() => get("v1/queues", { limit: 100, cursor }), [cursor]);
+  const polled = usePoll(() => getQueues({ limit: 100, cursor }), [cursor]);
   return html`
     <${PageHeader} title="Queues" />
     <div class="card">${loaded(polled, (list) => [queueTable(list.queues, true), pager(list.cursor)])}</div>`;
 }
 
-/** @param {Api.QueueDetails} queue */
+/** @param {Queue} queue */
 function limitsText(queue) {
   return [
     queue.max_concurrency && `${count(queue.max_concurrency)} at once`,
@@ -37,7 +35,7 @@ function limitsText(queue) {
     .join(", ");
 }
 
-/** @param {Api.QueueDetails} queue */
+/** @param {Queue} queue */
 function tallies({ name: queue, scheduled, ready, leased, dead }) {
   const search = (/** @type {string} */ state) => href("executions", "", { queue, state });
   return {
@@ -49,7 +47,7 @@ function tallies({ name: queue, scheduled, ready, leased, dead }) {
 }
 
 /**
- * @param {Api.QueueDetails[]} queues
+ * @param {Queue[]} queues
  * @param {boolean} full Whether to include the limits and controls.
  */
 export function queueTable(queues, full) {
@@ -59,7 +57,7 @@ export function queueTable(queues, full) {
     { title: "State", cell: (queue) => badge(queue.state) },
     { title: "Waiting", kind: "number", cell: (queue) => tallies(queue).waiting },
     { title: "Due", kind: "number", cell: (queue) => tallies(queue).due },
-    { title: "Oldest due", kind: "number optional", cell: (queue) => duration(waitedMs(queue)) },
+    { title: "Oldest due", kind: "number optional", cell: (queue) => duration(queue.waitedMs) },
     { title: "Running", kind: "number", cell: (queue) => tallies(queue).running },
     full && { title: "Dead", kind: "number optional", cell: (queue) => tallies(queue).dead },
     full && {
@@ -72,7 +70,7 @@ export function queueTable(queues, full) {
   ]);
 }
 
-/** @param {Api.QueueDetails} queue */
+/** @param {Queue} queue */
 function heldBack(queue) {
   const reason = whyWaiting(queue);
   return (
@@ -82,8 +80,7 @@ function heldBack(queue) {
 
 /** @param {Route} route */
 export function QueuePage({ id }) {
-  /** @type {Polled<Api.QueueDetails>} */
-  const polled = usePoll(() => get(path`v1/queues/${id}`), [id]);
+  const polled = usePoll(() => getQueue(id), [id]);
   const { data } = polled;
   return html`
     <${PageHeader} title=${id} parent=${["queues", "Queues"]} status=${data && badge(data.state)}>
@@ -92,7 +89,7 @@ export function QueuePage({ id }) {
     ${loaded(polled, queueDetails)}`;
 }
 
-/** @param {Api.QueueDetails} queue */
+/** @param {Queue} queue */
 function queueDetails(queue) {
   const reason = whyWaiting(queue);
   const { waiting, due, running, dead } = tallies(queue);
@@ -102,7 +99,7 @@ function queueDetails(queue) {
       ${facts([
         ["Waiting", waiting],
         ["Due", due],
-        ["Oldest due", duration(waitedMs(queue))],
+        ["Oldest due", duration(queue.waitedMs)],
         ["Running", running],
         ["Dead letters", dead],
         ["Limits", limitsText(queue) || "None"],

@@ -1,17 +1,35 @@
-/** Explains why a queue's due executions are not running. */
+/** Loads queues, and explains why their due executions are not running. */
 
+import { get, path } from "../../lib/api.js";
 import { count, duration } from "../../lib/format.js";
 import { now } from "../../lib/time.js";
+
+/**
+ * `waitedMs` is the wait of the oldest due execution when the queue was loaded. It does not grow
+ * while the page is frozen or disconnected, which would make a healthy queue look stuck.
+ * @typedef {Api.QueueDetails & {waitedMs: number | null}} Queue
+ * @typedef {{queues: Queue[], cursor: string | null}} QueuePage
+ */
 
 /** Below this, an execution may just be on its way to a worker. */
 const NOTICEABLE_MS = 1_000;
 
-/**
- * How long the oldest due execution has waited.
- * @param {Api.QueueDetails} queue
- */
-export function waitedMs({ oldest_due_ms: dueMs }) {
-  return dueMs === null ? null : Math.max(now() - dueMs, 0);
+/** @param {Api.QueueDetails} queue */
+function withWait(queue) {
+  const dueMs = queue.oldest_due_ms;
+  return { ...queue, waitedMs: dueMs === null ? null : Math.max(now() - dueMs, 0) };
+}
+
+/** @param {string} name */
+export async function getQueue(name) {
+  return withWait(await get(path`v1/queues/${name}`));
+}
+
+/** @param {import("../../lib/api.js").Query} query */
+export async function getQueues(query) {
+  /** @type {Api.QueueList} */
+  const { queues, cursor } = await get("v1/queues", query);
+  return { queues: queues.map(withWait), cursor };
 }
 
 /** @param {Api.RateLimit} limit */
@@ -21,7 +39,7 @@ export function rateText({ executions, per_ms: perMs = 1_000 }) {
 
 /**
  * Returns null if nothing waits. `stuck` means that waiting longer will not help.
- * @param {Api.QueueDetails} queue
+ * @param {Queue} queue
  */
 export function whyWaiting(queue) {
   if (!queue.ready) return null;
@@ -33,7 +51,7 @@ export function whyWaiting(queue) {
   };
   const [limit] = queue.held_back_by ?? [];
   if (limit) return { text: limits[limit], stuck: false };
-  if ((waitedMs(queue) ?? 0) < NOTICEABLE_MS) return null;
+  if ((queue.waitedMs ?? 0) < NOTICEABLE_MS) return null;
   if (!queue.waiting_claims && !queue.leased) return { text: "No worker is claiming", stuck: true };
   const tasks = Object.keys(queue.waiting_for_worker ?? {});
   if (tasks.length)

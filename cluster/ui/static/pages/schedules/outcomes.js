@@ -9,7 +9,7 @@ export const STRIP_LENGTH = 20;
 
 /** @type {Record<string, string>} */
 const REASONS = {
-  overlap: "An earlier run was still active, and the overlap policy does not allow both.",
+  overlap: "Overlap: an earlier run was still active.",
   superseded: "A later run replaced it while it waited.",
   paused: "The schedule was paused.",
   expired: "It expired before a worker could start it.",

@@ -25,7 +25,7 @@ async function load(id) {
   /** @type {[Api.JobView, Api.JobExplained]} */
   const [job, explained] = await Promise.all([
     get(path`v1/jobs/${id}`),
-    get(path`v1/jobs/${id}/explain`, { limit: 30, fires: 5 }),
+    get(path`v1/jobs/${id}/explain`, { limit: 21, fires: 5 }),
   ]);
   return { job, explained, schedule: /** @type {Timetable} */ (job.schedule) };
 }

@@ -11,7 +11,7 @@ import { hrefWith, navigate } from "../../lib/router.js";
 import { can } from "../../lib/session.js";
 import { dateTime, fromInput, MINUTE, now, toInput, toMs, zoneName } from "../../lib/time.js";
 import { errorText } from "../executions/results.js";
-import { whyWaiting } from "../queues/waiting.js";
+import { getQueue, whyWaiting } from "../queues/waiting.js";
 import { explanation, stateOf } from "./outcomes.js";
 import { preview } from "./preview.js";
 
@@ -78,7 +78,7 @@ async function answerFromRun(id) {
   }
   if (state === "cancelled") return say("warning", "It was cancelled before it started.");
   if (!due) return say("info", `It is not due until ${dateTime(due_at)}.`);
-  const reason = can("read") && whyWaiting(await get(path`v1/queues/${queue}`));
+  const reason = can("read") && whyWaiting(await getQueue(queue));
   return say(
     "warning",
     `It fired, and still waits in queue ${queue}. ${reason ? `${reason.text}.` : ""}`,
@@ -131,7 +131,7 @@ export function Why({ job, at = "" }) {
   const atMs = toMs(at);
   const polled = usePoll(
     async () => (Number.isNaN(atMs) ? null : answer(job, atMs)),
-    [at, job.version],
+    [at, job.version, job.state],
     10_000,
   );
   return html`<${Card} title="Why did it not run?">

@@ -13,8 +13,8 @@
  */
 
 const MAX_BOXES = 10;
-const BOX = { width: 164, height: 32 };
-const GAP = { x: 48, y: 10 };
+const BOX = { width: 148, height: 32 };
+const GAP = { x: 40, y: 10 };
 const MARGIN = 16;
 const BLOCK_HEIGHT = 360;
 /** The space around a block's cells. Its caption is above them. */
@@ -114,12 +114,12 @@ function boxesOf(steps) {
  * @param {Box[]} boxOf By step.
  */
 function connect(shape, added, boxOf) {
-  const hasChild = new Set(shape.after.flat());
+  const followed = new Set(shape.after.flatMap((parents, step) => parents.filter((one) => one !== shape.added_by[step])));
   /** @type {Map<number, Box[]>} */
   const known = new Map();
   /** The boxes at which a step ends, together with what it added. @type {(step: number) => Box[]} */
   const exits = (step) => {
-    const last = known.has(step) ? undefined : added.get(step)?.filter((one) => !hasChild.has(one));
+    const last = known.has(step) ? undefined : added.get(step)?.filter((one) => !followed.has(one));
     if (last) known.set(step, [...new Set(last.flatMap(exits))]);
     return known.get(step) ?? [boxOf[step]];
   };
