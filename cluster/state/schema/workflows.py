@@ -28,6 +28,8 @@ DRAFT_KEPT_MS = 60_000
 """How long a partly uploaded graph waits for its next part."""
 WORK_PER_ENTRY = 5_000
 """Workflow bookkeeping that any entry may do. An edge costs 1, and creating a job 10."""
+WORK_PER_TOUCHED = 20
+"""What an entry may do in addition, for each record that its operations touched."""
 
 ON_SUCCESS, ON_FAILURE, ALWAYS = WHENS = (0, 1, 2)
 """Whether a step runs if all its parents succeeded, if one failed, or in any case."""

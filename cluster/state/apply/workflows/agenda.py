@@ -34,7 +34,6 @@ from timeball.cluster.state.store import Store
 
 _JOB_COST: Final = 10
 """The cost of deciding a step or cancelling its job. Visiting an edge or a step costs 1."""
-_PER_TOUCHED: Final = 20
 _TURN: Final = 250
 
 
@@ -51,7 +50,7 @@ def advance(store: Store) -> None:
     busy = store.workflows.busy
     if not busy:
         return
-    budget: int = workflows.WORK_PER_ENTRY + _PER_TOUCHED * len(store.touched)
+    budget: int = workflows.WORK_PER_ENTRY + workflows.WORK_PER_TOUCHED * len(store.touched)
     budget = min(budget, _JOB_COST * store.job_ids_left)
     while busy and budget > 0:
         workflow = busy[next(iter(busy))]
