@@ -26,6 +26,7 @@ from timeball.cluster.monitoring.loop_lag import LoopLagMonitor
 from timeball.cluster.monitoring.queue_activity import QueueActivity
 from timeball.cluster.monitoring.queue_metrics import QueueMetrics
 from timeball.cluster.monitoring.task_activity import TaskActivity
+from timeball.cluster.monitoring.workflow_metrics import workflow_metrics
 from timeball.cluster.raft.errors import NotCaughtUp, NotConfirmed, TooManyReads
 from timeball.cluster.raft.group_commit import GroupCommit
 from timeball.cluster.raft.guarded_clock import GuardedClock
@@ -458,6 +459,7 @@ class _NodeCollector(Collector):
             "Recurring jobs that are parked after a scheduling error, until resumed or updated",
             value=float(state.parked_timetables),
         )
+        yield from workflow_metrics(state.workflows)
         zone_data = GaugeMetricFamily(
             "timeball_zone_data_info",
             "Always 1. The label is the version of this node's time zone data.",

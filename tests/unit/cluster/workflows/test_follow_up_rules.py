@@ -23,7 +23,9 @@ def leased_job(driver, job=JOB):
 
 
 def completion(hold, *jobs, lines=()):
-    return op.SucceedWithFollowUps(op.Success(*hold), jobs, GraphPart(steps(*lines)) if lines else None)
+    return op.SucceedWithFollowUps(
+        op.Success(*hold), jobs, GraphPart(steps(*lines)) if lines else None
+    )
 
 
 def test_follow_ups_exist_once_and_only_for_the_accepted_completion():
@@ -93,7 +95,10 @@ def test_a_cancel_reaches_added_steps():
         (replace(NEXT, queue="draining"), ChangeStatus.DRAINING),
         (replace(KEYED, fingerprint=b"2"), ChangeStatus.TAKEN),
         (replace(KEYED, key_rule=KeyRule(reject=True)), ChangeStatus.TAKEN),
-        (replace(KEYED, idempotency_key="j", key_rule=KeyRule(until_ended=True)), ChangeStatus.FULL),
+        (
+            replace(KEYED, idempotency_key="j", key_rule=KeyRule(until_ended=True)),
+            ChangeStatus.FULL,
+        ),
     ],
 )
 def test_one_refused_follow_up_refuses_the_whole_completion(second, status):

@@ -36,7 +36,11 @@ class Cluster(AuthNodes):
             claimed = await self.claim(most=min(count, 1_000))
             assert claimed
             items = [
-                {"execution_id": e["execution_id"], "token": e["token"], "result": e["step"]["name"]}
+                {
+                    "execution_id": e["execution_id"],
+                    "token": e["token"],
+                    "result": e["step"]["name"],
+                }
                 for e in claimed
             ]
             await self.admin("POST", "/v1/executions/complete", {"items": items})
@@ -107,6 +111,7 @@ async def test_a_chain_passes_its_result_with_the_delivery():
 @virtual
 async def test_a_bad_graph_is_refused_by_name_and_nothing_is_created(steps, status, field, detail):
     cluster = await Cluster().start()
+    await cluster.serving()
     before = cluster.state.digest()
     reply = await cluster.ask(ADMIN, "POST", "/v1/workflows", {"steps": steps})
     assert (reply.status, reply.body["errors"][0]["field"]) == (status, field)
@@ -133,7 +138,9 @@ async def test_a_repeated_create_returns_the_first_workflow(padding):
     assert await create({"steps": reordered, "idempotency_key": "k"}) == (200, keyed)
     assert (await create({"steps": reordered | {"a": {}}}, idempotency_key="k"))[0] == 422
     assert len(cluster.state.workflows.by_id) == 2
-    assert (await cluster.admin("POST", "/v1/jobs", {"idempotency_key": "k"}))["status"] == "created"
+    assert (await cluster.admin("POST", "/v1/jobs", {"idempotency_key": "k"}))[
+        "status"
+    ] == "created"
 
 
 @virtual
@@ -156,13 +163,19 @@ async def test_map_and_reduce_over_steps_that_a_completion_adds():
     names = [f"split/{name}" for name in maps]
     names.insert(names.index(one["step"]["name"]) + 1, f"{one['step']['name']}/deep")
     assert [parent["result"] for page in pages for parent in page] == [0, *names]
-    assert [len(page) for page in await cluster.pages(f"{path}?", "steps")] == [1_000, 203]
+    assert [len(page) for page in await cluster.pages(f"{path}?limit=1000", "steps")] == [
+        1_000,
+        203,
+    ]
     running = await cluster.admin("GET", f"{path}?state=running")
     named = await cluster.admin("GET", f"{path}?step=split/m7")
     assert (list(running["steps"]), named["steps"]["split/m7"]["after"]) == (["reduce"], ["split"])
 
     graph = await cluster.admin("GET", f"{path}/graph")
-    assert (graph["states"], graph["names"][:3]) == ("32" + "3" * 1_201, ["split", "reduce", "split/m0"])
+    assert (graph["states"], graph["names"][:3]) == (
+        "32" + "3" * 1_201,
+        ["split", "reduce", "split/m0"],
+    )
     assert (graph["after"][:3], graph["added_by"][:3]) == ([[], [0], [0]], [None, None, 0])
     for start, count in ((1_202, 1), (1_203, 0)):
         assert len((await cluster.admin("GET", f"{path}/graph?start={start}"))["names"]) == count
@@ -193,7 +206,9 @@ async def test_a_handler_is_told_what_failed_and_a_retry_resumes():
     assert parent == {"step": "a", "state": "dead", "reason": "non_retryable", "error": "Boom: why"}
     assert (await cluster.ask(ADMIN, "POST", f"{path}/retry")).status == 409
     await cluster.report(alert)
-    replay = await cluster.admin("POST", "/v1/dead/replay", {"execution_ids": [first["execution_id"]]})
+    replay = await cluster.admin(
+        "POST", "/v1/dead/replay", {"execution_ids": [first["execution_id"]]}
+    )
     assert replay["results"][0]["status"] == "in_workflow"
     for _ in "12":
         retried = await cluster.admin("POST", f"{path}/retry", timeball_request_id="once")
@@ -247,7 +262,9 @@ async def test_refused_follow_ups_fail_their_attempt_and_no_other(follow_ups, de
     cluster = await Cluster().start()
     await cluster.admin("POST", "/v1/queues/closed/drain")
     await cluster.admin("POST", "/v1/jobs/batch", {"jobs": [{}, {}, {}]})
-    items = [{key: e[key] for key in ("execution_id", "token")} for e in await cluster.claim(most=3)]
+    items = [
+        {key: e[key] for key in ("execution_id", "token")} for e in await cluster.claim(most=3)
+    ]
     items[1] |= follow_ups
     items[2] |= {"jobs": [{"queue": "next"}]}
     for others in ("accepted", "duplicate"):
@@ -256,7 +273,10 @@ async def test_refused_follow_ups_fail_their_attempt_and_no_other(follow_ups, de
         assert detail in reply["results"][1]["detail"]
     path = f"/v1/executions/{items[1].pop('execution_id')}"
     execution = await cluster.admin("GET", path)
-    assert (execution["state"], execution["attempts"][0]["error_type"]) == (state, "FollowUpsRefused")
+    assert (execution["state"], execution["attempts"][0]["error_type"]) == (
+        state,
+        "FollowUpsRefused",
+    )
     single = await cluster.ask(ADMIN, "POST", f"{path}/complete", items[1])
     assert (single.status, detail in single.body["detail"]) == (409, True)
     assert cluster.state.counters.created == 4
@@ -305,12 +325,18 @@ async def test_a_new_leader_continues_an_unfinished_release(monkeypatch):
     await cluster.create({f"s{n}": {} for n in range(200)})
     leader = await cluster.serving()
     assert leader.group.state.workflows.busy
-    await cluster.stop(leader.name)
+    cluster.kill(leader.me.name)
     await asyncio.sleep(10)
     assert len((await cluster.serving()).group.state.pending) == 200
 
 
+@virtual
 async def test_below_the_feature_level_the_error_says_to_upgrade():
-    state = StateMachine()
-    with pytest.raises(Conflict, match="upgrade every node"):
-        require_level(state)
+    cluster = Cluster("abc")
+    cluster.older.add("c")
+    await cluster.start()
+    reply = await cluster.ask(ADMIN, "POST", "/v1/workflows", {"steps": CHAIN})
+    assert (reply.status, "upgrade every node" in reply.body["detail"]) == (409, True)
+    await cluster.admin("POST", "/v1/jobs", {})
+    report = await cluster.report((await cluster.claim())[0], jobs=[{}])
+    assert (report["verdict"], "upgrade every node" in report["detail"]) == ("refused", True)

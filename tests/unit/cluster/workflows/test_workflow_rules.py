@@ -215,7 +215,11 @@ def test_steps_count_toward_max_pending_but_a_release_is_never_refused():
     driver.apply(op.ConfigureQueue("q", -1, QueueChange("draining")))
     driver.succeed("a", "b")
     driver.kill("c")
-    assert (driver.state, driver.machine.backlog, driver.retry()) == ("failed", 0, ChangeStatus.FULL)
+    assert (driver.state, driver.machine.backlog, driver.retry()) == (
+        "failed",
+        0,
+        ChangeStatus.FULL,
+    )
 
 
 @pytest.mark.parametrize(
@@ -256,7 +260,11 @@ def test_a_part_out_of_order_is_refused():
 
 
 SHAPES = {
-    "fan": ["s", *[f"m{n} s" for n in range(5_000)], "r " + " ".join(f"m{n}" for n in range(5_000))],
+    "fan": [
+        "s",
+        *[f"m{n} s" for n in range(5_000)],
+        "r " + " ".join(f"m{n}" for n in range(5_000)),
+    ],
     "chain": ["s", "m0 s", *[f"m{n + 1} m{n}" for n in range(5_000)]],
     "dense": ["s", *[f"m{n} s " + " ".join(f"m{k}" for k in range(n)) for n in range(400)]],
 }
