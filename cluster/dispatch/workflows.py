@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import asyncio
 
 from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.dispatch.interfaces import Commit, Instruments
-from timeball.cluster.dispatch.outbox import Outbox
 from timeball.cluster.runtime.timers import Timers
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema.operations import ContinueWorkflows
@@ -24,27 +23,30 @@ class WorkflowDriver:
         instruments: Instruments,
     ) -> None:
         self._state = state
+        self._commit = commit
+        self._timers = timers
+        self._settings = settings
+        self._instruments = instruments
         self._proposed = False
-        self._outbox: Outbox[None] = Outbox(
-            "workflows", commit, timers, settings, instruments,
-            build=lambda _: ContinueWorkflows(), wanted=self._is_wanted, settled=self._settled,
-        )  # fmt: skip
+        self._closed = False
 
     def check(self) -> None:
         """Propose an entry if there is work and none is on its way."""
-        if self._state.workflows.busy and not self._proposed:
+        if self._state.workflows.busy and not (self._proposed or self._closed):
             self._proposed = True
-            self._outbox.put(None)
+            self._commit.propose(ContinueWorkflows()).add_done_callback(self._on_result)
 
     def close(self) -> None:
         """Stop at the end of the term."""
-        self._outbox.close()
+        self._closed = True
 
-    def _is_wanted(self, _item: None) -> bool:
-        """The outbox forgets an item that is not wanted, and retries one that is."""
-        self._proposed = bool(self._state.workflows.busy)
-        return self._proposed
+    def _on_result(self, result: asyncio.Future[object]) -> None:
+        if result.exception() is None:
+            self._check_again()
+        elif not self._closed:
+            self._instruments.proposal_failed("workflows", 1)
+            self._timers.call_later(self._settings.retry_ms, self._check_again)
 
-    def _settled(self, _items: Sequence[None], _results: Sequence[object]) -> None:
+    def _check_again(self) -> None:
         self._proposed = False
         self.check()

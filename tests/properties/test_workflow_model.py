@@ -216,8 +216,8 @@ def test_any_interleaving_keeps_the_invariants_and_ends(seed):
     """Operations arrive while tasks are unfinished and a snapshot is being read."""
     rng = random.Random(seed)
     driver = Driver(keep_finished=3, keep_dead=3, max_pending=40, idempotency_keys_held=2)
-    holds, dump, chunks, expected = [(1, 1, 1)], iter(()), [], driver.machine.digest()
-    dump = driver.machine.dump()
+    holds = [(1, 1, 1)]
+    dump, chunks, expected = driver.machine.dump(), [], driver.machine.digest()
     for _ in range(300):
         driver.now_ms += rng.choice([0, 1, 400])
         driver.apply(*[random_operation(rng, driver, holds) for _ in range(rng.randint(1, 3))])
@@ -248,4 +248,4 @@ def test_any_interleaving_keeps_the_invariants_and_ends(seed):
     while index.drafts:
         driver.apply()
     driver.drain()
-    assert not (index.by_id or index.graphs or index.steps_by_job or index.held or index.views)
+    assert not any([index.by_id, index.graphs, index.steps_by_job, index.held, index.views])

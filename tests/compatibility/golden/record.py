@@ -44,11 +44,14 @@ from timeball.cluster.state.schema.operations import (
     Audited,
     BackfillJob,
     CancelJobs,
+    CancelWorkflow,
     Change,
     Claim,
     ConfigureQueue,
+    ContinueWorkflows,
     CreateApiKey,
     CreateJobs,
+    CreateWorkflow,
     DeclareJob,
     Expire,
     Fail,
@@ -69,17 +72,21 @@ from timeball.cluster.state.schema.operations import (
     ReplayArchived,
     ReportProgress,
     ResumeJob,
+    RetryWorkflow,
     RevokeApiKey,
     RewindLogTime,
     SkipExpired,
     Start,
     Succeed,
+    SucceedWithFollowUps,
     Success,
     TriggerJob,
     UpdateJob,
+    UploadGraph,
     encode_entry,
 )
 from timeball.cluster.state.schema.settings import ClusterSettings, QueueChange, RateLimit
+from timeball.cluster.state.schema.workflows import WHENS, GraphPart, StepDefinition
 from timeball.cluster.state.snapshot import writer
 from timeball.cluster.state.snapshot.dead_letter import encode_letter
 from timeball.cluster.state.snapshot.format import ExecutionRecord, JobRecord
@@ -102,7 +109,7 @@ SETTINGS = ClusterSettings(
     idempotency_window_ms=20_000,
     idempotency_keys=8,
     claim_memory_ms=15_000,
-    max_pending=60,
+    max_pending=120,
     request_memory_ms=15_000,
     request_memory=40,
     claim_memory=40,
@@ -250,6 +257,8 @@ class Recorder:
         rng = self.rng
         if rng.random() < 0.04:
             return self.declare()
+        if rng.random() < 0.15:
+            return self.workflow_operation()
         match rng.randrange(34):
             case 0 | 1 | 2 | 3 | 4:
                 jobs = [self.job() for _ in range(rng.randint(0, 4))]
@@ -317,6 +326,40 @@ class Recorder:
         new = NewJob("q", b"\xc0", self.now_ms + 60_000, timetable=timetable)
         declaration = Declaration(name, "q", "m", fingerprint)
         return DeclareJob(declaration, new if fingerprint else None, expected, job.id if job else 0)
+
+    def workflow_operation(self) -> AnyOperation:
+        rng = self.rng
+        workflow = rng.choice([12, *list(self.machine.workflows.by_id)[-4:]])
+        match rng.randrange(10):
+            case 0:
+                return UploadGraph(self.graph_part())
+            case 1 | 2:
+                key, scope = rng.choice(["", "", "k1", "k2"]), rng.choice(["", "scope:"])
+                return CreateWorkflow(self.graph_part(), "é", key, scope, rng.choice([b"f", b"g"]))
+            case 3:
+                return CancelWorkflow(workflow, rng.random() < 0.3)
+            case 4 | 5:
+                return RetryWorkflow(workflow)
+            case 6:
+                return ContinueWorkflows()
+            case _:
+                success = Success(*rng.choice(self.holds() or self.tokens), blob(rng, 0, 9))
+                jobs = [self.job() for _ in range(rng.randrange(2))]
+                return SucceedWithFollowUps(success, jobs, rng.choice([None, self.graph_part()]))
+
+    def graph_part(self) -> GraphPart:
+        """A few steps, on their own or after those of a draft."""
+        rng, workflows = self.rng, self.machine.workflows
+        draft = rng.choice([0, *workflows.drafts])
+        start = len(workflows.graphs[draft].steps) if draft else 0
+        steps = []
+        for place in range(start, start + rng.randint(1, 3)):
+            job = msgspec.structs.replace(
+                self.job(), timetable=None, idempotency_key="", key_rule=None
+            )
+            after = tuple(self.some(range(place), 2))
+            steps.append(StepDefinition(f"s{place}", job, after, rng.choice([0, *WHENS])))
+        return GraphPart(steps, draft, start)
 
     def api_key(self) -> AnyOperation:
         """Create or revoke one of a few keys, so that names and digests collide."""
