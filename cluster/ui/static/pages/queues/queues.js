@@ -11,7 +11,7 @@ import { href } from "../../lib/router.js";
 import { can } from "../../lib/session.js";
 import { RecentExecutions } from "../executions/results.js";
 import { queueControls } from "./controls.js";
-import { rateText, getQueue, getQueues, whyWaiting } from "./waiting.js";
+import { getQueue, getQueues, rateText, whyWaiting } from "./waiting.js";
 
 /** @import {Route} from "../../lib/router.js" */
 /** @import {Queue} from "./waiting.js" */

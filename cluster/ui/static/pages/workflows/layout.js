@@ -114,7 +114,9 @@ function boxesOf(steps) {
  * @param {Box[]} boxOf By step.
  */
 function connect(shape, added, boxOf) {
-  const followed = new Set(shape.after.flatMap((parents, step) => parents.filter((one) => one !== shape.added_by[step])));
+  const followed = new Set(
+    shape.after.flatMap((parents, step) => parents.filter((one) => one !== shape.added_by[step])),
+  );
   /** @type {Map<number, Box[]>} */
   const known = new Map();
   /** The boxes at which a step ends, together with what it added. @type {(step: number) => Box[]} */
