@@ -34,7 +34,7 @@ SEEDS ?= 200
 FIRST ?= 0
 
 .PHONY: demo wheel core core-0 core-1 test test-fast test-all test-lowest check lint types layers \
-	format simulate chaos timetables mutants cost record-release pins programs node_modules clean
+	format simulate chaos timetables mutants cost screenshot record-release pins programs node_modules clean
 
 demo: $(SERVER) $(EVERYDAY_CORE)
 	$(BIN)/timeball demo
@@ -59,7 +59,8 @@ test-fast: $(TOOLS) $(EVERYDAY_CORE)
 	$(PYTEST) $(PARALLEL) -m "not slow"
 
 # CPU-bound tests; then tests in real time, which mostly wait; then those that generate load.
-test-all: $(TOOLS) $(FAST_CORE) programs
+test-all: $(TOOLS) $(NODE_TOOLS) $(FAST_CORE) programs
+	node --test tests/ui/*.test.js
 	$(PYTEST) $(PARALLEL) -m "not realtime$(if $(filter core-0,$(FAST_CORE)), and not compiles)"
 	$(PYTEST) --numprocesses 3 --dist loadfile -m "realtime and not alone"
 	$(PYTEST) -m alone
@@ -119,6 +120,10 @@ mutants: $(TOOLS)
 cost: $(TOOLS) $(FAST_CORE)
 	$(SCRIPT) tests/project/leader_cost.py
 	! command -v valgrind > /dev/null || $(SCRIPT) tests/project/leader_cost.py --instructions
+
+# The README's picture of the web UI. Needs Chromium, and takes five minutes.
+screenshot: $(TOOLS)
+	$(SCRIPT) tests/ui/screenshot.py
 
 # Adds this version to the compatibility tests (docs/reference/compatibility.md).
 record-release: $(TOOLS) core-0

@@ -83,7 +83,9 @@ class _Filler:
             if one["payload"] % DEAD_EVERY:
                 reports["complete"].append(hold)
             else:
-                reports["fail"].append({**hold, "error_type": "TimeoutError", "non_retryable": True})
+                reports["fail"].append(
+                    {**hold, "error_type": "TimeoutError", "non_retryable": True}
+                )
             self._execution_id = self._execution_id or one["execution_id"]
         for verb, items in reports.items():
             if items:

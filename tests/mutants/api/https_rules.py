@@ -80,6 +80,14 @@ RULES = (
         OTHER_ORIGIN,
     ),
     Mutant(
+        "any-page-is-the-web-ui",
+        "Only a page that can set a header passes for the web UI behind a proxy.",
+        f"{ORIGINS}::_is_own_page",
+        'get("timeball-page-origin") ==',
+        'get("origin") ==',
+        ["test_other_pages_are_still_rejected"],
+    ),
+    Mutant(
         "rebound-host-name",
         "With allowed_hosts, any other host name is rejected.",
         "cluster/api/app.py::ApiApplication.check_origin",

@@ -94,3 +94,12 @@ async def test_a_key_can_learn_its_own_roles_and_queues():
         "roles": ["read", "work"],
         "queues": ["billing-*", "mail"],
     }
+
+
+def test_the_source_keeps_the_house_rules():
+    own = [path for path in STATIC.rglob("*.*") if path.parent.name != "vendor"]
+    for path in own:
+        text = path.read_text()
+        assert len(text.splitlines()) <= 600, path
+        assert len(list(path.parent.glob("*.*"))) <= 20, path.parent
+        assert path.suffix != ".js" or re.match(r"/\*\*\s+(\* )?[A-Z]", text), path

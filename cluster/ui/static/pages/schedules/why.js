@@ -39,8 +39,12 @@ async function answer(job, atMs) {
     return answerFromRun(outcome.execution_id);
   if (outcome?.fate === "fired")
     return { tone: "info", text: "It fired, but the record of that run is no longer kept." };
-  if (outcome)
-    return { tone: "warning", text: `It was ${stateOf(outcome)}. ${explanation(outcome)}` };
+  if (outcome) {
+    const { count, first_at, last_at } = outcome;
+    const subject =
+      count > 1 ? `Every run from ${dateTime(first_at)} to ${dateTime(last_at)}` : "It";
+    return { tone: "warning", text: `${subject} was ${stateOf(outcome)}. ${explanation(outcome)}` };
+  }
   if (atMs + MINUTE <= toMs(job.created_at)) {
     return { tone: "info", text: `The schedule did not exist until ${dateTime(job.created_at)}.` };
   }
