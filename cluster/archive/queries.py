@@ -15,6 +15,7 @@ _HOUR_MS, _DAY_MS = 3_600_000, 86_400_000
 RESOLUTIONS: Final = {
     1_000: 2 * _HOUR_MS,
     60_000: 8 * _DAY_MS,
+    600_000: 32 * _DAY_MS,
     _HOUR_MS: 92 * _DAY_MS,
     _DAY_MS: 1_830 * _DAY_MS,
 }

@@ -1,0 +1,234 @@
+"""The commands that a node sends to its archive's storage, and the replies.
+
+`Piece` and `StatisticsPage` also travel to peers and into backups, so their fields never change.
+"""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+from timeball.cluster.archive.queries import (
+    DeadGroups,
+    Filter,
+    Statistics,
+    StatisticsQuery,
+)
+from timeball.cluster.archive.rows import Row
+
+QueueLimits = dict[str, tuple[int, int]]
+"""The queues with their own retention: the age in ms and the size in bytes (0: the default)."""
+CellKey = tuple[int, int, int, str, str]
+"""The primary key of a statistics bucket."""
+FIRST_CELL: CellKey = (0, 0, 0, "", "")
+"""Sorts before every key."""
+
+
+class Message(msgspec.Struct, frozen=True, tag=True):
+    """Base class of commands and replies."""
+
+
+class Gap(msgspec.Struct, frozen=True):
+    """The positions above `after` and up to `through`, and their log times."""
+
+    after: int
+    through: int
+    after_ms: int
+    through_ms: int
+    counted: bool = False
+    """Whether the statistics include them already."""
+
+
+class Limits(msgspec.Struct, frozen=True):
+    """The node's `[archive]` settings."""
+
+    keep_ms: int
+    max_bytes: int
+    keep_runs: int
+    min_free_bytes: int = 0
+    """The free space below which the journal is in trouble. The archive leaves twice as much."""
+
+
+# Commands that change the archive. Each is one transaction, and is answered with a `Summary`.
+
+
+class Open(Message, frozen=True):
+    """Opens the archive in `directory`, or in memory if that is None."""
+
+    directory: str | None
+    limits: Limits
+    incarnation: int = 0
+    """The id of the node's data directory. It changes when the log may have been cut."""
+    last_index: int = 0
+    """The end of the log when the node started."""
+    reset: bool = False
+    """Delete the files first."""
+
+
+class Write(Message, frozen=True):
+    """Adds the rows of the entries above `after` and up to `through`. It may be repeated."""
+
+    after: int
+    after_ms: int
+    through: int
+    through_ms: int
+    chunks: list[bytes] = []
+    """Each is an encoded list of rows."""
+    now_ms: int = 0
+    """The time by which records expire; 0 if none may expire yet."""
+    queues: QueueLimits | None = None
+    """None if unchanged."""
+    backlog: list[tuple[int, str, int, int]] = []
+    """Samples: time, queue ("" for all), scheduled and leased executions."""
+
+
+class Piece(Message, frozen=True):
+    """Everything that an archive holds above `after` and up to `through`. Fills part of a gap."""
+
+    after: int
+    through: int
+    rows: bytes = b""
+    """Compressed; empty for none."""
+    source: Literal["archived", "lost", "missing"] = "archived"
+    """`lost`: no node archived this range. `missing`: it is a gap of the sender's too."""
+    lost_ms: int = 0
+    """If it is lost, the log time at the end of the lost range."""
+
+
+class Salvage(Message, frozen=True):
+    """Adds the rows that the archive lacks, at the end of a gap that no peer could fill."""
+
+    gap: Gap
+    chunk: bytes
+
+
+class StatisticsPage(Message, frozen=True):
+    """The statistics above the key `after`, as of a log index. Replaces those of the receiver."""
+
+    after: CellKey
+    cells: list[tuple[CellKey, bytes]]
+    last: bool
+    index: int
+    time_ms: int
+    lost_through: int
+    """The end of the sender's latest lost range."""
+
+
+class KeepStatistics(Message, frozen=True):
+    """Stops waiting for a peer's statistics."""
+
+
+class Repair(Message, frozen=True):
+    """Turns the surroundings of a damaged block into a gap."""
+
+    block: int
+
+
+class Close(Message, frozen=True):
+    """Closes the files."""
+
+
+# Commands that read.
+
+
+class Lookup(Message, frozen=True):
+    """Finds an execution or, without a nominal time, the latest row of a job."""
+
+    job: int
+    nominal_ms: int | None
+
+
+class ListRuns(Message, frozen=True):
+    """Lists the executions of a job by descending nominal time."""
+
+    job: int
+    before_nominal_ms: int
+    limit: int
+
+
+class Search(Message, frozen=True):
+    """Lists matching executions by descending position."""
+
+    wanted: Filter
+    after: int | None
+    limit: int
+
+
+class GroupDead(Message, frozen=True):
+    """Groups matching dead letters."""
+
+    wanted: Filter
+    limit: int
+
+
+class Summarize(Message, frozen=True):
+    """Computes statistics."""
+
+    query: StatisticsQuery
+
+
+class Export(Message, frozen=True):
+    """Asks for a `Piece` that begins after `after`, and ends at `through` or earlier."""
+
+    after: int
+    through: int
+
+
+class ExportStatistics(Message, frozen=True):
+    """Asks for a `StatisticsPage`."""
+
+    after: CellKey
+
+
+# Replies.
+
+
+class Summary(Message, frozen=True):
+    """The state of the archive after a change, which is durable."""
+
+    index: int = 0
+    time_ms: int = 0
+    gaps: list[Gap] = []
+    lost: list[Gap] = []
+    adopting: CellKey | None = None
+    """The key after which statistics are yet to be copied from a peer."""
+    bytes: int = 0
+    executions: int = 0
+    oldest_ms: int = 0
+    disk_low: bool = False
+    busy: bool = False
+    """Whether retention has more to do."""
+
+
+class Found(Message, frozen=True):
+    """Rows, and the cursor of the next ones."""
+
+    rows: list[Row]
+    next_after: int | None = None
+
+
+class Grouped(Message, frozen=True):
+    """The reply to `GroupDead`."""
+
+    groups: DeadGroups
+
+
+class Summarized(Message, frozen=True):
+    """The reply to `Summarize`."""
+
+    statistics: Statistics
+
+
+class Failure(Message, frozen=True):
+    """The command changed nothing."""
+
+    kind: Literal["corrupt", "error"]
+    detail: str
+    block: int = 0
+    """The damaged block, if the rest of the file may be intact."""
+
+
+Change = Open | Write | Piece | Salvage | StatisticsPage | KeepStatistics | Repair | Close
+Read = Lookup | ListRuns | Search | GroupDead | Summarize | Export | ExportStatistics
+Reply = Summary | Found | Grouped | Summarized | Piece | StatisticsPage | Failure

@@ -1,0 +1,58 @@
+"""The row: what the archive stores of one finished execution. Part of archive schema 1."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+PLACE_BITS: Final = 22
+"""A position is a log index, followed by this many bits that count the rows of that entry."""
+
+SUCCEEDED, DEAD, CANCELLED, SKIPPED = FINISHED = (3, 4, 5, 6)
+"""The values of `ExecutionState`, which the child process does not import."""
+JOB: Final = 10
+"""A recurring job that has ended. Its nominal time is `JOB_NOMINAL_MS`."""
+REPLAYED: Final = 11
+PURGED: Final = 12
+"""This and `REPLAYED` remove the earlier row of the same execution."""
+REWOUND: Final = 13
+"""Log time was set back to `finished_ms`."""
+JOB_NOMINAL_MS: Final = 2**62
+
+TAG, KEY, WORKER, LABEL = "tag:", "key:", "worker:", "label:"
+"""The prefixes of labels."""
+
+
+class Row(msgspec.Struct, array_like=True, gc=False):
+    """The searchable fields of a record, and the record itself. Add fields only at the end."""
+
+    position: int
+    state: int
+    job: int
+    nominal_ms: int
+    finished_ms: int
+    queue: str = ""
+    task: str = ""
+    recurring: bool = False
+    worker: str = ""
+    """Of the last attempt, like the next four. Earlier workers are among the labels."""
+    error_type: str = ""
+    message: str = ""
+    lag_ms: int = -1
+    """-1 if it never ran, like `duration_ms`."""
+    duration_ms: int = -1
+    failed_attempts: int = 0
+    reason: str = ""
+    labels: tuple[str, ...] = ()
+    body: msgspec.Raw = msgspec.Raw(b"\xc0")
+    """The job and the execution in the snapshot format. Only the node decodes it."""
+
+
+def end_of(index: int) -> int:
+    """Return the highest position of a log entry."""
+    return ((index + 1) << PLACE_BITS) - 1
+
+
+encode = msgspec.msgpack.Encoder().encode
+decode_rows = msgspec.msgpack.Decoder(list[Row]).decode

@@ -1,0 +1,232 @@
+"""Blocks: up to 512 rows, compressed together and indexed together.
+
+Positions are cut into consecutive *segments*. A segment has one block for each retention rule among
+its rows, so that retention can delete whole blocks. A block's id is the position of its first row.
+Blocks in id order are therefore in segment order, and a block with a given row has no higher id.
+
+*Postings* list the blocks that have a term. They are grouped into *eras* of consecutive blocks, so
+that an insert touches only the newest pages however large the archive is.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+import struct
+from collections.abc import Iterable, Iterator, Sequence
+from operator import attrgetter
+from typing import NamedTuple
+
+import msgspec
+import zstandard
+
+from timeball.cluster.archive.rows import DEAD, JOB, Row, decode_rows, encode
+from timeball.cluster.archive.storage.database import scalar
+from timeball.cluster.archive.storage.terms import job_range_term, terms_of
+
+ERA_POSTINGS = 50_000
+_POSTING_BYTES, _RUN_BYTES, _BLOCK_BYTES = 30, 40, 200
+"""Estimates of the space that a block takes outside its own row."""
+_COLUMNS = "id, segment, last_position, lane, kind, first_ms, last_ms, check_ms, recurring"
+SELECT_BLOCKS = f"SELECT {_COLUMNS} FROM blocks"
+by_position = attrgetter("position")
+
+
+class Block(NamedTuple):
+    """The description of a block."""
+
+    id: int
+    segment: int
+    last_position: int
+    lane: str
+    """The queue, if it has its own retention; otherwise ""."""
+    kind: int
+    first_ms: int
+    last_ms: int
+    check_ms: int
+    """When retention looks at it next; 0 if its rows may belong to other lanes."""
+    recurring: int
+
+
+class DamagedBlock(Exception):
+    """A block failed its checksum."""
+
+    def __init__(self, block: int) -> None:
+        super().__init__(f"block {block} failed its checksum")
+        self.block = block
+
+
+class Blocks:
+    """The blocks of one connection."""
+
+    def __init__(self, db: sqlite3.Connection) -> None:
+        self.db = db
+        self.compress = zstandard.ZstdCompressor(level=1, write_checksum=True).compress
+        self.decompress = zstandard.ZstdDecompressor().decompress
+
+    # Reading.
+
+    def where(self, condition: str, *parameters: object) -> Iterator[Block]:
+        """Yield the blocks that an SQL condition selects."""
+        return map(Block._make, self.db.execute(f"{SELECT_BLOCKS} WHERE {condition}", parameters))
+
+    def get(self, block_id: int) -> Block:
+        """Return a block that an index refers to."""
+        block = next(self.where("id = ?", block_id), None)
+        if block is None:
+            raise DamagedBlock(0)
+        return block
+
+    def rows(self, block: Block) -> list[Row]:
+        """Decode a block. Raises DamagedBlock."""
+        found = self.db.execute("SELECT rows FROM contents WHERE id = ?", (block.id,)).fetchone()
+        try:
+            rows = decode_rows(self.decompress(found[0]))
+        except (zstandard.ZstdError, msgspec.DecodeError, TypeError, MemoryError) as error:
+            raise DamagedBlock(block.id) from error
+        if rows[-1].finished_ms > block.last_ms:  # log time was set back since
+            for row in rows:
+                row.finished_ms = min(row.finished_ms, block.last_ms)
+        return rows
+
+    def posted(self, term: int, highest: int) -> Iterator[int]:
+        """Yield the ids of the blocks with a term, descending from `highest`."""
+        found = self.db.execute(
+            "SELECT block FROM eras CROSS JOIN postings ON era = start AND term = ?1"
+            " WHERE start <= ?2 AND block <= ?2 ORDER BY start DESC, block DESC",
+            (term, highest),
+        )
+        return (block for (block,) in found)
+
+    def has_terms(self, block_id: int, terms: Iterable[int]) -> bool:
+        """Return whether a block has all these terms."""
+        era = self._era_of(block_id)
+        sql = "SELECT 1 FROM postings WHERE era = ? AND term = ? AND block = ?"
+        return all(scalar(self.db, sql, era, term, block_id) for term in terms)
+
+    def holding(self, job: int, nominal_ms: int | None) -> list[int]:
+        """Return the blocks that may hold an execution or, if None, a job's latest row."""
+        sql = "SELECT block FROM runs WHERE job = ?"
+        if nominal_ms is None:
+            run = scalar(self.db, f"{sql} ORDER BY nominal_ms DESC LIMIT 1", job)
+        else:
+            run = scalar(self.db, f"{sql} AND nominal_ms = ?", job, nominal_ms)
+        return [run] if run else self.holding_one_shot(job)
+
+    def holding_one_shot(self, job: int) -> list[int]:
+        """Return the blocks that may hold a one-shot job, newest first."""
+        found = self.db.execute(
+            "SELECT block FROM eras CROSS JOIN postings ON era = start AND term = ?"
+            " CROSS JOIN contents ON id = block WHERE instr(jobs, ?)",
+            (job_range_term(job), struct.pack("<q", job)),
+        )
+        return sorted([block for (block,) in found], reverse=True)
+
+    # Writing.
+
+    def add(self, rows: list[Row], segment: int, lane: str, kind: int, check_ms: int) -> None:
+        """Store rows, which are sorted by position, as one block."""
+        db, first, last = self.db, rows[0], rows[-1]
+        block_id = first.position
+        jobs = [row.job for row in rows if not row.recurring]
+        recurring = [row for row in rows if row.recurring] if len(jobs) < len(rows) else []
+        terms = terms_of(rows, jobs, recurring)
+        contents = (_pack("I", terms), _pack("q", jobs), self.compress(encode(rows)))
+        size = sum(map(len, contents)) + _BLOCK_BYTES
+        size += _POSTING_BYTES * len(terms) + _RUN_BYTES * len(recurring)
+        executions = len(rows) - sum(row.state == JOB for row in recurring)
+        db.execute(
+            "INSERT INTO blocks VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
+            (
+                *(block_id, segment, last.position, lane, kind),
+                *(first.finished_ms, last.finished_ms, check_ms, executions, len(recurring), size),
+            ),
+        )
+        db.execute("INSERT INTO contents VALUES (?, ?, ?, ?)", (block_id, *contents))
+        era = self._era_for_new(block_id, len(terms))
+        db.executemany("INSERT INTO postings VALUES (?, ?, ?)", [(era, t, block_id) for t in terms])
+        db.executemany(
+            "INSERT INTO runs VALUES (?, ?, ?, ?) ON CONFLICT (job, nominal_ms) DO UPDATE SET"
+            " position = excluded.position, block = excluded.block"
+            " WHERE excluded.position >= position",
+            [(row.job, row.nominal_ms, row.position, block_id) for row in recurring],
+        )
+        db.executemany(
+            "INSERT INTO dead_groups VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
+            [(block_id, *group) for group in group_dead(rows)],
+        )
+
+    def take(self, block: Block) -> list[Row]:
+        """Delete a block and return its rows."""
+        rows = self.rows(block)
+        self._delete(block, rows)
+        return rows
+
+    def delete(self, block: Block) -> None:
+        """Delete a block, if possible without decoding it."""
+        self._delete(block, self.rows(block) if block.recurring else [])
+
+    def delete_damaged(self, block: Block) -> None:
+        """Delete a block without trusting its contents. This scans its era and all runs."""
+        self.db.execute("DELETE FROM runs WHERE block = ?", (block.id,))
+        sql = "DELETE FROM postings WHERE era = ? AND block = ?"
+        self._forget(block, self.db.execute(sql, (self._era_of(block.id), block.id)).rowcount)
+
+    def _delete(self, block: Block, rows: list[Row]) -> None:
+        db, era = self.db, self._era_of(block.id)
+        found = db.execute("SELECT terms FROM contents WHERE id = ?", (block.id,)).fetchone()
+        if found is None or len(found[0]) % 4:
+            raise DamagedBlock(block.id)
+        postings = [(era, term, block.id) for (term,) in struct.iter_unpack("<I", found[0])]
+        sql = "DELETE FROM postings WHERE era = ? AND term = ? AND block = ?"
+        if db.executemany(sql, postings).rowcount != len(postings):
+            raise DamagedBlock(block.id)
+        db.executemany(
+            "DELETE FROM runs WHERE job = ? AND nominal_ms = ? AND block = ?",
+            [(row.job, row.nominal_ms, block.id) for row in rows if row.recurring],
+        )
+        self._forget(block, len(postings))
+
+    def _forget(self, block: Block, postings: int) -> None:
+        db, era = self.db, self._era_of(block.id)
+        db.execute("DELETE FROM blocks WHERE id = ?", (block.id,))
+        db.execute("DELETE FROM contents WHERE id = ?", (block.id,))
+        db.execute("DELETE FROM dead_groups WHERE block = ?", (block.id,))
+        db.execute("UPDATE eras SET postings = postings - ? WHERE start = ?", (postings, era))
+        db.execute("DELETE FROM eras WHERE start = ? AND postings = 0", (era,))
+
+    def _era_of(self, block_id: int) -> int:
+        return scalar(self.db, "SELECT max(start) FROM eras WHERE start <= ?", block_id)
+
+    def _era_for_new(self, block_id: int, postings: int) -> int:
+        era = self._era_of(block_id)
+        sql = "SELECT postings >= ? AND last_block < ? FROM eras WHERE start = ?"
+        if not era or scalar(self.db, sql, ERA_POSTINGS, block_id, era):
+            era = block_id
+            self.begin_era(era)
+        self.db.execute(
+            "UPDATE eras SET postings = postings + ?, last_block = max(last_block, ?)"
+            " WHERE start = ?",
+            (postings, block_id, era),
+        )
+        return era
+
+    def begin_era(self, start: int) -> None:
+        """Begin an era at a position that is above every block of the era before it."""
+        self.db.execute("INSERT OR IGNORE INTO eras VALUES (?, 0, 0)", (start,))
+
+
+def group_dead(rows: Iterable[Row]) -> list[tuple[str, str, str, int, int, int, int, int, int]]:
+    """Summarize dead letters, given in position order, in the columns of `dead_groups`."""
+    groups: dict[tuple[str, str, str], list[Row]] = {}
+    for row in [row for row in rows if row.state == DEAD]:
+        groups.setdefault((row.queue, row.task, row.error_type), []).append(row)
+    summaries = []
+    for key, dead in groups.items():
+        first, last = dead[0], dead[-1]
+        times = (first.finished_ms, last.finished_ms)
+        summaries.append((*key, len(dead), *times, last.position, last.job, last.nominal_ms))
+    return summaries
+
+
+def _pack(code: str, numbers: Sequence[int]) -> bytes:
+    return struct.pack(f"<{len(numbers)}{code}", *numbers)

@@ -1,0 +1,178 @@
+"""Opens the archive's file, and defines its tables and its progress record."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import msgspec
+
+from timeball.cluster.archive.commands import CellKey, Gap, QueueLimits
+
+SCHEMA_VERSION = 1
+FILE_NAME = "archive.db"
+ORDINARY, FAILED, LATEST_RUNS, STATISTICS, REMOVALS = range(5)
+"""What space is used for. The first three are the kinds of block."""
+
+_SCHEMA = f"""
+CREATE TABLE progress (json TEXT NOT NULL);
+CREATE TABLE blocks (
+    id INTEGER PRIMARY KEY, segment INTEGER, last_position INTEGER, lane TEXT, kind INTEGER,
+    first_ms INTEGER, last_ms INTEGER, check_ms INTEGER,
+    executions INTEGER, recurring INTEGER, bytes INTEGER);
+CREATE INDEX blocks_by_time ON blocks (first_ms);
+CREATE INDEX blocks_by_check ON blocks (check_ms);
+CREATE INDEX blocks_by_kind ON blocks (kind);
+CREATE INDEX blocks_by_lane ON blocks (lane, kind) WHERE lane != '';
+CREATE TABLE contents (id INTEGER PRIMARY KEY, terms BLOB, jobs BLOB, rows BLOB);
+CREATE TABLE eras (start INTEGER PRIMARY KEY, last_block INTEGER, postings INTEGER);
+CREATE TABLE postings (
+    era INTEGER, term INTEGER, block INTEGER, PRIMARY KEY (era, term, block)) WITHOUT ROWID;
+CREATE TABLE runs (
+    job INTEGER, nominal_ms INTEGER, position INTEGER, block INTEGER,
+    PRIMARY KEY (job, nominal_ms)) WITHOUT ROWID;
+CREATE TABLE dead_groups (
+    block INTEGER, queue TEXT, task TEXT, error_type TEXT, count INTEGER,
+    first_ms INTEGER, last_ms INTEGER, position INTEGER, job INTEGER, nominal_ms INTEGER,
+    PRIMARY KEY (block, queue, task, error_type)) WITHOUT ROWID;
+CREATE TABLE removals (
+    position INTEGER PRIMARY KEY, state INTEGER, job INTEGER, nominal_ms INTEGER,
+    time_ms INTEGER, queue TEXT, task TEXT);
+CREATE INDEX removals_by_job ON removals (job, nominal_ms);
+CREATE TABLE statistics (
+    width_ms INTEGER, kind INTEGER, start_ms INTEGER, queue TEXT, task TEXT, cell BLOB,
+    PRIMARY KEY (width_ms, kind, start_ms, queue, task)) WITHOUT ROWID;
+CREATE TABLE usage (
+    lane TEXT, kind INTEGER, bytes INTEGER, executions INTEGER,
+    PRIMARY KEY (lane, kind)) WITHOUT ROWID;
+INSERT INTO usage VALUES ('', {STATISTICS}, 0, 0), ('', {REMOVALS}, 0, 0);
+CREATE TRIGGER block_added AFTER INSERT ON blocks BEGIN
+    INSERT INTO usage VALUES (new.lane, new.kind, new.bytes, new.executions) ON CONFLICT (lane, kind)
+    DO UPDATE SET bytes = bytes + new.bytes, executions = executions + new.executions; END;
+CREATE TRIGGER block_removed AFTER DELETE ON blocks BEGIN
+    UPDATE usage SET bytes = bytes - old.bytes, executions = executions - old.executions
+    WHERE lane = old.lane AND kind = old.kind;
+    DELETE FROM usage WHERE lane = old.lane AND kind = old.kind AND bytes = 0; END;
+CREATE TRIGGER cell_added AFTER INSERT ON statistics BEGIN
+    UPDATE usage SET bytes = bytes + 60 + length(new.cell)
+    WHERE lane = '' AND kind = {STATISTICS}; END;
+CREATE TRIGGER cell_removed AFTER DELETE ON statistics BEGIN
+    UPDATE usage SET bytes = bytes - 60 - length(old.cell)
+    WHERE lane = '' AND kind = {STATISTICS}; END;
+CREATE TRIGGER removal_added AFTER INSERT ON removals BEGIN
+    UPDATE usage SET bytes = bytes + 80 WHERE lane = '' AND kind = {REMOVALS}; END;
+CREATE TRIGGER removal_removed AFTER DELETE ON removals BEGIN
+    UPDATE usage SET bytes = bytes - 80 WHERE lane = '' AND kind = {REMOVALS}; END;
+INSERT INTO progress VALUES ('{{}}');
+PRAGMA user_version = {SCHEMA_VERSION};
+"""
+_WRITER_PRAGMAS = (
+    "synchronous = FULL",  # the log is compacted once the archive has confirmed a write
+    "secure_delete = ON",  # a purge leaves no copy in a free page
+    "recursive_triggers = ON",  # so that REPLACE fires the triggers for deletes
+    "journal_size_limit = 4194304",
+    "cache_size = -8192",
+    "busy_timeout = 0",  # a checkpoint never waits for a reader
+)
+
+
+class SchemaTooNew(Exception):
+    """The file was written by a newer release, and is left alone."""
+
+
+class Progress(msgspec.Struct, omit_defaults=True):
+    """How far the archive has got. It is saved in the transaction of every change."""
+
+    index: int = 0
+    """Every entry up to this one is archived, or within a gap."""
+    time_ms: int = 0
+    incarnation: int = 0
+    gaps: list[Gap] = []
+    lost: list[Gap] = []
+    """The latest gaps that no peer could fill."""
+    adopting: CellKey | None = None
+    tail: tuple[int, int, int] = (0, 0, 0)
+    """The newest segment, with its rows and bytes, while it may still grow."""
+    keep_ms: int = 0
+    """The default age limit that `blocks.check_ms` was computed with."""
+    scrub: bool = False
+    """Whether the write-ahead log may still hold purged bytes."""
+    queues: QueueLimits = {}
+
+
+def open_for_writing(directory: Path | None) -> sqlite3.Connection:
+    """Open or create the archive. Raises SchemaTooNew or sqlite3.Error."""
+    db = _connect(":memory:" if directory is None else str(directory / FILE_NAME))
+    try:
+        version = scalar(db, "PRAGMA user_version")
+        if version > SCHEMA_VERSION:
+            raise SchemaTooNew(
+                f"it has schema version {version}, and this release reads version "
+                f"{SCHEMA_VERSION}; upgrade this node, or stop it and delete {directory}"
+            )
+        if version == 0:
+            db.execute("PRAGMA auto_vacuum = INCREMENTAL")
+        db.execute("PRAGMA journal_mode = WAL")
+        for pragma in _WRITER_PRAGMAS:
+            db.execute(f"PRAGMA {pragma}")
+        if version == 0:
+            db.executescript(f"BEGIN; {_SCHEMA} COMMIT;")
+    except BaseException:
+        db.close()
+        raise
+    return db
+
+
+def open_for_reading(directory: Path) -> sqlite3.Connection:
+    """Open a second connection. Its reads neither block the writer nor wait for it."""
+    db = _connect(str(directory / FILE_NAME))
+    db.execute("PRAGMA query_only = ON")
+    return db
+
+
+def _connect(path: str) -> sqlite3.Connection:
+    return sqlite3.connect(path, isolation_level=None, check_same_thread=False)
+
+
+def delete_files(directory: Path) -> None:
+    """Delete the archive. No connection may be open."""
+    for suffix in ("-wal", "-shm", ""):
+        (directory / f"{FILE_NAME}{suffix}").unlink(missing_ok=True)
+
+
+@contextmanager
+def transaction(db: sqlite3.Connection) -> Iterator[None]:
+    """Commit the block's changes, or none of them. Its reads see one state."""
+    db.execute("BEGIN")
+    try:
+        yield
+        db.execute("COMMIT")
+    finally:
+        if db.in_transaction:
+            db.execute("ROLLBACK")
+
+
+def scalar(db: sqlite3.Connection, sql: str, *parameters: object) -> int:
+    """Return the first value of a query; 0 if there is none."""
+    row = db.execute(sql, parameters).fetchone()
+    return 0 if row is None else row[0] or 0
+
+
+def load_progress(db: sqlite3.Connection) -> Progress:
+    """Read the progress record."""
+    (text,) = db.execute("SELECT coalesce(max(json), '') FROM progress").fetchone()
+    return msgspec.json.decode(text, type=Progress)
+
+
+def save_progress(db: sqlite3.Connection, progress: Progress) -> None:
+    """Write the progress record, if it has changed."""
+    text = msgspec.json.encode(progress).decode()
+    db.execute("UPDATE progress SET json = ?1 WHERE json != ?1", (text,))
+
+
+def used_bytes(db: sqlite3.Connection) -> int:
+    """Return the size of the pages that are in use."""
+    pages = scalar(db, "PRAGMA page_count") - scalar(db, "PRAGMA freelist_count")
+    return pages * scalar(db, "PRAGMA page_size")

@@ -1,0 +1,274 @@
+"""Answers the commands that read the archive. Each does a bounded amount of work."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterable, Iterator
+from itertools import chain, groupby, islice, takewhile
+from operator import attrgetter
+from typing import Any
+
+from msgspec.structs import replace
+
+from timeball.cluster.archive import commands
+from timeball.cluster.archive.commands import Found, Piece, StatisticsPage
+from timeball.cluster.archive.queries import END_MS, DeadGroup, DeadGroups, Filter
+from timeball.cluster.archive.rows import DEAD, JOB_NOMINAL_MS, Row, encode, end_of
+from timeball.cluster.archive.storage import statistics, terms
+from timeball.cluster.archive.storage.blocks import Block, Blocks, by_position, group_dead
+from timeball.cluster.archive.storage.database import load_progress, scalar, transaction
+
+MAX_DECODED = 200
+MAX_DECODED_BYTES = 32 * 1024 * 1024
+MAX_CANDIDATES = 5_000
+"""One page decodes and considers at most this many blocks, plus the rest of a segment."""
+PAGE_BYTES = 1024 * 1024
+"""A page or a piece ends with the row that reaches this size."""
+PIECE_ROWS = 2_048
+PAGE_CELLS = 500
+_SAMPLE = 64
+_HIGHEST = 2**63 - 1
+_segment_of = attrgetter("segment")
+
+
+class Reader:
+    """A reading connection."""
+
+    def __init__(self, db: sqlite3.Connection) -> None:
+        self._db = db
+        self._blocks = Blocks(db)
+
+    def answer(self, command: commands.Read) -> commands.Reply:
+        """Answer a command from one state of the archive."""
+        with transaction(self._db):
+            match command:
+                case commands.Lookup():
+                    return Found(self._lookup(command.job, command.nominal_ms))
+                case commands.ListRuns():
+                    return self._runs(command)
+                case commands.Search():
+                    return self._search(command.wanted, command.after, command.limit)
+                case commands.GroupDead():
+                    return commands.Grouped(self._group_dead(command.wanted, command.limit))
+                case commands.Summarize():
+                    return commands.Summarized(statistics.summarize(self._db, command.query))
+                case commands.Export():
+                    return self._export(command.after, command.through)
+                case commands.ExportStatistics():
+                    return self._export_statistics(command.after)
+
+    def _rows(self, block_id: int) -> list[Row]:
+        return self._blocks.rows(self._blocks.get(block_id))
+
+    def _lookup(self, job: int, nominal_ms: int | None) -> list[Row]:
+        for block_id in self._blocks.holding(job, nominal_ms):
+            rows = [row for row in self._rows(block_id) if row.job == job]
+            rows = [row for row in rows if nominal_ms in (None, row.nominal_ms)]
+            if rows:
+                return [max(rows, key=attrgetter("nominal_ms", "position"))]
+        return []
+
+    def _runs(self, command: commands.ListRuns) -> Found:
+        before_ms = min(command.before_nominal_ms, JOB_NOMINAL_MS)
+        runs = self._db.execute(
+            "SELECT position, block FROM runs WHERE job = ? AND nominal_ms < ?"
+            " ORDER BY nominal_ms DESC LIMIT ?",
+            (command.job, before_ms, command.limit + 1),
+        ).fetchall()
+        if not runs:
+            one_shot = self._lookup(command.job, None)
+            return Found([row for row in one_shot if not row.recurring and row.nominal_ms < before_ms])
+        found: list[Row] = []
+        size, decoded, rows = 0, 0, {}
+        for position, block_id in runs[: command.limit]:
+            if size >= PAGE_BYTES or decoded >= MAX_DECODED:
+                break
+            if position not in rows:
+                decoded += 1
+                rows = {row.position: row for row in self._rows(block_id)}
+            found.append(_detached(rows[position]))
+            size += len(found[-1].body)
+        return Found(found, found[-1].nominal_ms if len(found) < len(runs) else None)
+
+    # Search.
+
+    def _search(self, wanted: Filter, after: int | None, limit: int) -> Found:
+        found: list[Row] = []
+        size = 0
+        for rows, cursor in self._scan(wanted, after):
+            for row in reversed(rows):
+                if len(found) == limit or size >= PAGE_BYTES:
+                    return Found(found, found[-1].position)
+                found.append(_detached(row))
+                size += len(row.body)
+            if cursor is not None:
+                return Found(found, cursor)
+        return Found(found)
+
+    def _scan(self, wanted: Filter, after: int | None) -> Iterator[tuple[list[Row], int | None]]:
+        """Yield the matches of each segment in position order, newest segment first.
+
+        If the work limit is reached, the last item has the position at which to continue.
+        """
+        below = _HIGHEST if after is None else after
+        candidates, others = self._candidates(wanted, below - 1)
+        considered = decoded = size = 0
+        for segment, group in groupby(candidates, _segment_of):
+            rows: list[Row] = []
+            blocks = list(group)
+            for block in blocks:
+                considered += 1
+                if block.last_ms >= wanted.from_ms and self._blocks.has_terms(block.id, others):
+                    every = self._blocks.rows(block)
+                    decoded += 1
+                    size += sum([len(row.body) for row in every])
+                    rows += [row for row in terms.select(every, wanted) if row.position < below]
+            rows.sort(key=by_position)
+            if blocks[-1].first_ms < wanted.from_ms:  # so is everything in earlier segments
+                yield rows, None
+                return
+            spent = decoded >= MAX_DECODED or size >= MAX_DECODED_BYTES
+            yield rows, segment if spent or considered >= MAX_CANDIDATES else None
+
+    def _candidates(self, wanted: Filter, highest: int) -> tuple[Iterator[Block], list[int]]:
+        """Return the blocks of the rarest term, newest first, and the other required terms."""
+        blocks = self._blocks
+        if wanted.before_ms < END_MS:
+            sql = "SELECT id FROM blocks WHERE first_ms < ? ORDER BY first_ms DESC, id DESC LIMIT 1"
+            highest = min(highest, scalar(self._db, sql, wanted.before_ms))
+        required = terms.required_terms(wanted)
+        if wanted.job is not None:
+            if not scalar(self._db, "SELECT 1 FROM runs WHERE job = ? LIMIT 1", wanted.job):
+                ids = [one for one in blocks.holding_one_shot(wanted.job) if one <= highest]
+                return map(blocks.get, ids), required
+            required.append(terms.recurring_term(wanted.job))
+        if not required:
+            return blocks.where("id <= ? ORDER BY id DESC", highest), []
+        if len(required) > 1:
+            required.sort(key=lambda term: self._density(term, highest))
+        return map(blocks.get, blocks.posted(required[0], highest)), required[1:]
+
+    def _density(self, term: int, highest: int) -> tuple[int, int]:
+        """Return a sort key that is lowest for the term whose recent blocks are furthest apart."""
+        sample = list(islice(self._blocks.posted(term, highest), _SAMPLE))
+        return len(sample), sample[-1] if sample else 0
+
+    # Dead letters.
+
+    def _group_dead(self, wanted: Filter, limit: int) -> DeadGroups:
+        wanted = replace(wanted, states=(DEAD,))
+        plain = Filter(
+            queue=wanted.queue,
+            task=wanted.task,
+            error_type=wanted.error_type,
+            states=wanted.states,
+            from_ms=wanted.from_ms,
+            before_ms=wanted.before_ms,
+            scope=wanted.scope,
+        )
+        parts: list[Any] = []
+        truncated = False
+        if wanted == plain:
+            parts = self._summarized_dead(wanted)
+        else:
+            for rows, cursor in self._scan(wanted, None):
+                parts += group_dead(rows)
+                if truncated := cursor is not None:
+                    break
+        groups = _merge_groups(parts)
+        total = sum(group.count for group in groups)
+        groups.sort(key=lambda group: (-group.count, group.queue, group.task, group.error_type))
+        return DeadGroups([self._with_message(group) for group in groups[:limit]], total, truncated)
+
+    def _summarized_dead(self, wanted: Filter) -> list[Any]:
+        """Group from the summaries of blocks. Only those that a time bound cuts are decoded."""
+        matching = (
+            "FROM dead_groups WHERE coalesce(queue = ?1, 1) AND coalesce(task = ?2, 1)"
+            " AND coalesce(error_type = ?3, 1) AND last_ms >= ?4 AND first_ms < ?5"
+        )
+        cut = f"SELECT DISTINCT block {matching} AND (first_ms < ?4 OR last_ms >= ?5)"
+        parameters = (wanted.queue, wanted.task, wanted.error_type, wanted.from_ms, wanted.before_ms)
+        whole = self._db.execute(
+            "SELECT sums.*, job, nominal_ms FROM (SELECT queue, task, error_type, sum(count),"
+            " min(first_ms), max(last_ms), max(position) AS latest, max(block) AS newest"
+            f" {matching} AND block NOT IN ({cut}) GROUP BY 1, 2, 3) AS sums JOIN dead_groups AS one"
+            " ON (block, one.queue, one.task, one.error_type)"
+            " = (newest, sums.queue, sums.task, sums.error_type)",
+            parameters,
+        )
+        visible = terms.in_scope(wanted.scope)
+        parts: list[Any] = [(*row[:7], *row[8:]) for row in whole if visible(row[0])]
+        for (block_id,) in self._db.execute(cut, parameters).fetchall():
+            parts += group_dead(terms.select(self._rows(block_id), wanted))
+        return parts
+
+    def _with_message(self, group: DeadGroup) -> DeadGroup:
+        latest = self._lookup(group.latest_job, group.latest_nominal_ms)
+        return replace(group, latest_message=latest[0].message if latest else "")
+
+    # For peers and backups.
+
+    def _export(self, after: int, through: int) -> Piece:
+        progress = load_progress(self._db)
+        through = max(after, min(through, end_of(progress.index)))
+        for gap in progress.gaps:
+            if gap.after <= after < gap.through:
+                return Piece(after, min(through, gap.through), source="missing")
+        lost = next((gap for gap in progress.lost if gap.after <= after < gap.through), None)
+        bounds = [gap.after for gap in (*progress.gaps, *progress.lost) if gap.after > after]
+        through = min(through, *bounds, through if lost is None else lost.through)
+        removals = [
+            Row(*row)
+            for row in self._db.execute(
+                "SELECT * FROM removals WHERE position > ? AND position <= ? ORDER BY 1 LIMIT ?",
+                (after, through, PIECE_ROWS),
+            )
+        ]
+        if len(removals) == PIECE_ROWS:
+            through = removals[-1].position
+        rows: list[Row] = []
+        size = 0
+        for row in takewhile(lambda row: row.position <= through, self._rows_after(after)):
+            if len(rows) == PIECE_ROWS or size >= PAGE_BYTES:
+                through = row.position - 1
+                break
+            rows.append(row)
+            size += len(row.body)
+        rows += [row for row in removals if row.position <= through]
+        data = self._blocks.compress(encode(sorted(rows, key=by_position))) if rows else b""
+        if lost is None:
+            return Piece(after, through, data)
+        return Piece(after, through, data, "lost", lost.through_ms)
+
+    def _rows_after(self, after: int) -> Iterator[Row]:
+        sql = "SELECT segment FROM blocks WHERE id <= ? ORDER BY id DESC LIMIT 1"
+        blocks = self._blocks.where("id >= ? ORDER BY id", scalar(self._db, sql, after))
+        for _, group in groupby(blocks, _segment_of):
+            rows = chain.from_iterable(map(self._blocks.rows, group))
+            yield from sorted([row for row in rows if row.position > after], key=by_position)
+
+    def _export_statistics(self, after: commands.CellKey) -> StatisticsPage:
+        progress = load_progress(self._db)
+        cells = statistics.cells_after(self._db, after, PAGE_CELLS)
+        lost_through = progress.lost[-1].through if progress.lost else 0
+        last = len(cells) < PAGE_CELLS
+        return StatisticsPage(after, cells, last, progress.index, progress.time_ms, lost_through)
+
+
+def _detached(row: Row) -> Row:
+    """Copy a row's body, which otherwise keeps its whole block in memory."""
+    row.body = row.body.copy()
+    return row
+
+
+def _merge_groups(parts: Iterable[Any]) -> list[DeadGroup]:
+    """Merge summaries in the form of `group_dead`."""
+    merged: dict[tuple[str, str, str], DeadGroup] = {}
+    for part in sorted(parts, key=lambda part: part[6]):
+        queue, task, error_type, count, first_ms, last_ms, _, job, nominal_ms = part
+        if known := merged.get((queue, task, error_type)):
+            count, first_ms = count + known.count, min(first_ms, known.first_ms)
+        merged[queue, task, error_type] = DeadGroup(
+            queue, task, error_type, count, first_ms, last_ms, job, nominal_ms, ""
+        )
+    return list(merged.values())

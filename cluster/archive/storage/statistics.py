@@ -1,0 +1,309 @@
+"""Statistics: counts and histograms per queue and task, in buckets of several widths.
+
+Each row is counted once into a *cell* of every width, when it is archived. Cells can be added to
+one another, so a query may combine any queues, tasks and buckets.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from itertools import groupby
+from operator import attrgetter
+
+import msgspec
+
+from timeball.cluster.archive.commands import CellKey
+from timeball.cluster.archive.queries import (
+    MAX_BUCKETS,
+    OTHER,
+    RESOLUTIONS,
+    Bucket,
+    Percentiles,
+    Series,
+    Statistics,
+    StatisticsQuery,
+)
+from timeball.cluster.archive.rows import FINISHED, REPLAYED, Row
+from timeball.cluster.archive.storage.terms import in_scope
+
+TOTAL, SERIES, BACKLOG = _KINDS = range(3)
+"""The kinds of cell: of everything, of one queue and task, and the backlog of one queue."""
+MAX_SERIES = 1_000
+"""Pairs of queue and task in a day. Further tasks count as `OTHER`; so do queues at twice this."""
+MAX_CELLS_READ = 100_000
+_DAY_MS = 86_400_000
+_DELETE_STEP = 2_000
+_COUNTED = (*FINISHED, REPLAYED)
+_KEY = "width_ms, kind, start_ms, queue, task"
+_series_of = attrgetter("queue", "task")
+_measures_of = attrgetter("state", "failed_attempts", "lag_ms", "duration_ms")
+
+
+class Histogram(msgspec.Struct, array_like=True, gc=False):
+    """Counts of milliseconds: exact below 32, and in 16 bins per doubling above."""
+
+    bins: dict[int, int] = {}
+    highest: int = 0
+
+    def record(self, value: int, count: int) -> None:
+        """Count a value."""
+        shift = max(value.bit_length() - 5, 0)
+        place = (shift << 4) + (value >> shift)
+        self.bins[place] = self.bins.get(place, 0) + count
+        self.highest = max(self.highest, value)
+
+    def add(self, other: Histogram) -> None:
+        """Add the counts of another histogram."""
+        bins = self.bins
+        for place, count in other.bins.items():
+            bins[place] = bins.get(place, 0) + count
+        self.highest = max(self.highest, other.highest)
+
+    def percentiles(self) -> Percentiles | None:
+        """Estimate the percentiles; None if nothing was counted."""
+        total, seen, found = sum(self.bins.values()), 0, []
+        wanted = [0.5, 0.95, 0.99]
+        for place, count in sorted(self.bins.items()):
+            seen += count
+            shift = max((place >> 4) - 1, 0)
+            middle = ((place - (shift << 4)) << shift) + ((1 << shift) - 1) / 2
+            while wanted and seen >= wanted[0] * total:
+                found.append(min(middle, float(self.highest)))
+                del wanted[0]
+        return Percentiles(found[0], found[1], found[2], float(self.highest)) if total else None
+
+
+class Cell(msgspec.Struct, array_like=True, gc=False):
+    """The statistics of one bucket. Part of archive schema 1."""
+
+    states: dict[int, int] = {}
+    failed_attempts: int = 0
+    lag: Histogram = msgspec.field(default_factory=Histogram)
+    duration: Histogram = msgspec.field(default_factory=Histogram)
+    scheduled: int = -1
+    leased: int = -1
+    """The highest samples; -1 without one."""
+
+    def add(self, other: Cell) -> None:
+        """Add another cell."""
+        for state, count in other.states.items():
+            self.states[state] = self.states.get(state, 0) + count
+        self.failed_attempts += other.failed_attempts
+        self.lag.add(other.lag)
+        self.duration.add(other.duration)
+        self.scheduled = max(self.scheduled, other.scheduled)
+        self.leased = max(self.leased, other.leased)
+
+    def bucket(self, start_ms: int) -> Bucket:
+        """Return the cell as an answer."""
+        succeeded, dead, cancelled, skipped, replayed = (self.states.get(s, 0) for s in _COUNTED)
+        return Bucket(
+            *(start_ms, succeeded, dead, cancelled, skipped, replayed, self.failed_attempts),
+            fire_lag_ms=self.lag.percentiles(),
+            duration_ms=self.duration.percentiles(),
+            scheduled=None if self.scheduled < 0 else self.scheduled,
+            leased=None if self.leased < 0 else self.leased,
+        )
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(Cell).decode
+
+
+class Counting:
+    """Adds rows and backlog samples to the statistics."""
+
+    def __init__(self, db: sqlite3.Connection) -> None:
+        self._db = db
+        self._day = -1
+        self._known: set[tuple[str, str]] = set()
+        """The series of that day."""
+
+    def count(self, rows: Sequence[Row], backlog: Iterable[tuple[int, str, int, int]] = ()) -> None:
+        """Count rows that have not been counted before."""
+        cells: dict[CellKey, Cell] = {}
+        for second, same_second in groupby(rows, lambda row: row.finished_ms // 1_000):
+            in_order = sorted(same_second, key=_series_of)
+            for series, group in groupby(in_order, _series_of):
+                cell = _cell_of(group)
+                if cell.states:
+                    queue, task = self._tracked(second * 1_000, *series)
+                    _spread(cells, cell, SERIES, second * 1_000, queue, task)
+                    _spread(cells, cell, TOTAL, second * 1_000, "", "")
+        for time_ms, queue, scheduled, leased in backlog:
+            cell = Cell(scheduled=scheduled, leased=leased)
+            _spread(cells, cell, BACKLOG if queue else TOTAL, time_ms, queue, "")
+        _store(self._db, cells)
+
+    def _tracked(self, time_ms: int, queue: str, task: str) -> tuple[str, str]:
+        day = time_ms - time_ms % _DAY_MS
+        if day != self._day:
+            sql = "SELECT queue, task FROM statistics WHERE width_ms = ? AND kind = ? AND start_ms = ?"
+            self._day, self._known = day, set(self._db.execute(sql, (_DAY_MS, SERIES, day)))
+        for series, limit in (((queue, task), MAX_SERIES), ((queue, OTHER), 2 * MAX_SERIES)):
+            if series in self._known or len(self._known) < limit:
+                self._known.add(series)
+                return series
+        return OTHER, OTHER
+
+
+def _cell_of(rows: Iterable[Row]) -> Cell:
+    cell = Cell()
+    lags: dict[int, int] = {}
+    durations: dict[int, int] = {}
+    for (state, failed, lag_ms, duration_ms), count in Counter(map(_measures_of, rows)).items():
+        if state in _COUNTED:
+            cell.states[state] = cell.states.get(state, 0) + count
+            cell.failed_attempts += failed * count
+            lags[lag_ms] = lags.get(lag_ms, 0) + count
+            durations[duration_ms] = durations.get(duration_ms, 0) + count
+    for histogram, values in ((cell.lag, lags), (cell.duration, durations)):
+        for value, count in values.items():
+            if value >= 0:
+                histogram.record(value, count)
+    return cell
+
+
+def _spread(
+    cells: dict[CellKey, Cell], cell: Cell, kind: int, time_ms: int, queue: str, task: str
+) -> None:
+    for width in RESOLUTIONS:
+        _cell_at(cells, (width, kind, time_ms - time_ms % width, queue, task)).add(cell)
+
+
+def _cell_at(cells: dict[CellKey, Cell], key: CellKey) -> Cell:
+    return cells.get(key) or cells.setdefault(key, Cell())
+
+
+def _store(db: sqlite3.Connection, cells: dict[CellKey, Cell]) -> None:
+    for key, cell in cells.items():
+        sql = f"SELECT cell FROM statistics WHERE ({_KEY}) = (?, ?, ?, ?, ?)"
+        if stored := db.execute(sql, key).fetchone():
+            cell.add(_decode(stored[0]))
+    _insert(db, [(key, _encode(cell)) for key, cell in cells.items()])
+
+
+def _insert(db: sqlite3.Connection, cells: Iterable[tuple[CellKey, bytes]]) -> None:
+    sql = "INSERT OR REPLACE INTO statistics VALUES (?, ?, ?, ?, ?, ?)"
+    db.executemany(sql, [(*key, cell) for key, cell in cells])
+
+
+def rewind(db: sqlite3.Connection, now_ms: int) -> None:
+    """Move the buckets that are later than `now_ms` into the present one."""
+    cells: dict[CellKey, Cell] = {}
+    later = "FROM statistics WHERE width_ms = ? AND kind = ? AND start_ms > ?"
+    for width in RESOLUTIONS:
+        for kind in _KINDS:
+            found = db.execute(f"SELECT queue, task, cell {later}", (width, kind, now_ms))
+            for queue, task, cell in found:
+                key = (width, kind, now_ms - now_ms % width, queue, task)
+                _cell_at(cells, key).add(_decode(cell))
+            db.execute(f"DELETE {later}", (width, kind, now_ms))
+    _store(db, cells)
+
+
+def expire(db: sqlite3.Connection, now_ms: int) -> bool:
+    """Delete some buckets that are too old. Return whether more may remain."""
+    deleted = [
+        _delete_oldest(db, width, kind, now_ms - keep_ms - width)
+        for width, keep_ms in RESOLUTIONS.items()
+        for kind in _KINDS
+    ]
+    return max(deleted) >= _DELETE_STEP
+
+
+def evict(db: sqlite3.Connection) -> bool:
+    """Delete the oldest of the narrowest buckets. Return False if there are none."""
+    return any(
+        sum(_delete_oldest(db, width, kind, 2**62, 100) for kind in _KINDS) for width in RESOLUTIONS
+    )
+
+
+def _delete_oldest(
+    db: sqlite3.Connection, width: int, kind: int, before_ms: int, limit: int = _DELETE_STEP
+) -> int:
+    older = "FROM statistics WHERE width_ms = ?1 AND kind = ?2 AND start_ms"
+    newest = f"SELECT max(start_ms) FROM (SELECT start_ms {older} < ?3 ORDER BY 1 LIMIT ?4)"
+    return db.execute(f"DELETE {older} <= ({newest})", (width, kind, before_ms, limit)).rowcount
+
+
+def cells_after(db: sqlite3.Connection, after: CellKey, limit: int) -> list[tuple[CellKey, bytes]]:
+    """Return stored cells in key order."""
+    sql = f"SELECT {_KEY}, cell FROM statistics WHERE ({_KEY}) > (?, ?, ?, ?, ?)"
+    found = db.execute(f"{sql} ORDER BY {_KEY} LIMIT ?", (*after, limit))
+    return [(row[:5], row[5]) for row in found]
+
+
+def replace(
+    db: sqlite3.Connection, after: CellKey, cells: list[tuple[CellKey, bytes]], to_the_end: bool
+) -> None:
+    """Replace the cells above the key `after`, up to the last of `cells` or to the end."""
+    sql = f"DELETE FROM statistics WHERE ({_KEY}) > (?, ?, ?, ?, ?)"
+    if to_the_end:
+        db.execute(sql, after)
+    else:
+        db.execute(f"{sql} AND ({_KEY}) <= (?, ?, ?, ?, ?)", (*after, *cells[-1][0]))
+    _insert(db, cells)
+
+
+def summarize(db: sqlite3.Connection, query: StatisticsQuery) -> Statistics:
+    """Answer a query."""
+    step = query.step_ms
+    before_ms = query.before_ms + -query.before_ms % step
+    from_ms = max(query.from_ms - query.from_ms % step, before_ms - MAX_BUCKETS * step)
+    groups: dict[str | None, dict[int, Cell]] = {} if query.group_by else {None: {}}
+    visible, truncated = in_scope(query.scope), False
+    for kind in _kinds_for(query):
+        found = db.execute(
+            "SELECT start_ms, queue, task, cell FROM statistics WHERE width_ms = ?1 AND kind = ?2"
+            " AND start_ms >= ?3 AND start_ms < ?4 AND coalesce(queue = ?5, 1)"
+            " AND coalesce(task = ?6, 1) ORDER BY start_ms DESC LIMIT ?7",
+            (
+                max(width for width in RESOLUTIONS if step % width == 0),
+                *(kind, from_ms, before_ms, query.queue, query.task, MAX_CELLS_READ),
+            ),
+        )
+        for read, (start_ms, queue, task, stored) in enumerate(found, 1):
+            truncated = truncated or read == MAX_CELLS_READ
+            if visible(queue):
+                name = queue if query.group_by == "queue" else task if query.group_by else None
+                _merge(groups.setdefault(name, {}), start_ms - start_ms % step, stored)
+    totals = {name: _sum(cells.values()) for name, cells in groups.items()}
+    busiest = sorted(totals, key=lambda name: (-sum(totals[name].states.values()), name))
+    series = [
+        Series(
+            name,
+            totals[name].bucket(from_ms),
+            [
+                groups[name][start].bucket(start) if start in groups[name] else Bucket(start)
+                for start in range(from_ms, before_ms, step)
+            ],
+        )
+        for name in busiest[: query.limit]
+    ]
+    return Statistics(from_ms, before_ms, series, truncated)
+
+
+def _kinds_for(query: StatisticsQuery) -> tuple[int, ...]:
+    if query.task is not None or query.group_by == "task":
+        return (SERIES,)
+    if query.queue is not None or query.group_by == "queue":
+        return (SERIES, BACKLOG)
+    # The highest samples of several queues cannot be added up.
+    return (TOTAL,) if query.scope is None else (SERIES,)
+
+
+def _merge(cells: dict[int, Cell], start_ms: int, stored: bytes) -> None:
+    if start_ms in cells:
+        cells[start_ms].add(_decode(stored))
+    else:
+        cells[start_ms] = _decode(stored)
+
+
+def _sum(cells: Iterable[Cell]) -> Cell:
+    total = Cell()
+    for cell in cells:
+        total.add(cell)
+    return total
