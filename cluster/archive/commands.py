@@ -110,9 +110,11 @@ class StatisticsPage(Message, frozen=True):
     cells: list[tuple[CellKey, bytes]]
     last: bool
     index: int
-    time_ms: int
+    """-1 while the sender has stored only part of an entry."""
     lost_through: int
     """The end of the sender's latest lost range."""
+    unfit: bool = False
+    """Whether the sender has a gap, so that its statistics are of no use."""
 
 
 class KeepStatistics(Message, frozen=True):

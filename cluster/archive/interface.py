@@ -19,7 +19,7 @@ class Archived(NamedTuple):
     """A finished execution, rebuilt from the archive. It is not part of the replicated state."""
 
     execution: Execution
-    """Its `job` is the job as it was when the execution finished, and holds no other execution."""
+    """Its `job` is the job as it was when the execution finished, and holds no execution."""
     position: int
     record: JobRecord
     """The same as snapshots store it. `record.execution` is set for a recurring job too."""
@@ -38,7 +38,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     state: Literal["complete", "incomplete", "degraded", "off"]
     """`incomplete`: a gap is yet to be filled from a peer. `degraded`: slow, full or failing."""
     detail: str = ""
-    """What is wrong, as a sentence for the user; empty if the state is `complete`."""
+    """What is wrong or missing, as a sentence for the user; empty if nothing is."""
     bytes: int = 0
     max_bytes: int = 0
     executions: int = 0
@@ -68,7 +68,7 @@ class Archive:
         return None
 
     async def job(self, job_id: int) -> Job | None:  # noqa: ARG002
-        """Look up a job as it was last archived. Only a one-shot job holds its execution."""
+        """Look up a job as it was last archived. It holds no execution."""
         return None
 
     async def executions_of(

@@ -56,3 +56,8 @@ def end_of(index: int) -> int:
 
 encode = msgspec.msgpack.Encoder().encode
 decode_rows = msgspec.msgpack.Decoder(list[Row]).decode
+
+
+def as_body(fields: object) -> msgspec.Raw:
+    """Encode the body of a row."""
+    return msgspec.Raw(encode(fields))

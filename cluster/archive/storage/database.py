@@ -88,6 +88,8 @@ class Progress(msgspec.Struct, omit_defaults=True):
     index: int = 0
     """Every entry up to this one is archived, or within a gap."""
     time_ms: int = 0
+    position: int = 0
+    """Of the latest row. It is beyond `index` while a large entry is stored in parts."""
     incarnation: int = 0
     gaps: list[Gap] = []
     lost: list[Gap] = []

@@ -252,7 +252,8 @@ class Reader:
         cells = statistics.cells_after(self._db, after, PAGE_CELLS)
         lost_through = progress.lost[-1].through if progress.lost else 0
         last = len(cells) < PAGE_CELLS
-        return StatisticsPage(after, cells, last, progress.index, progress.time_ms, lost_through)
+        index = progress.index if progress.position <= end_of(progress.index) else -1
+        return StatisticsPage(after, cells, last, index, lost_through)
 
 
 def _detached(row: Row) -> Row:

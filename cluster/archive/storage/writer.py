@@ -75,11 +75,11 @@ class Writer:
         """Forget the entries that a recovery has cut from the log: their indexes will be reused."""
         progress, end = self.progress, end_of(last_index)
         with transaction(self._db):
-            if progress.incarnation not in (0, incarnation) and progress.index > last_index:
+            if progress.incarnation not in (0, incarnation) and max(progress.position, end_of(progress.index)) > end:
                 for block in list(self._blocks.where("last_position > ?", end)):
                     self._put_back(block, [r for r in self._blocks.take(block) if r.position <= end])
                 self._db.execute("DELETE FROM removals WHERE position > ?", (end,))
-                progress.index, progress.tail = last_index, (0, 0, 0)
+                progress.index, progress.position, progress.tail = last_index, 0, (0, 0, 0)
                 progress.gaps, progress.lost = _cut(progress.gaps, end), _cut(progress.lost, end)
             progress.incarnation = incarnation
             save_progress(self._db, progress)
@@ -163,7 +163,7 @@ class Writer:
         self._now_ms = write.now_ms
         self._retention.configure(write.queues)
         if write.after > progress.index:
-            after, through = end_of(progress.index), end_of(write.after)
+            after, through = max(end_of(progress.index), progress.position), end_of(write.after)
             gap = Gap(after, through, progress.time_ms, write.after_ms)
             if progress.gaps and progress.gaps[-1].through == after:
                 last = progress.gaps[-1]
@@ -173,11 +173,13 @@ class Writer:
             self._blocks.begin_era(through + 1)
             progress.index, progress.time_ms = write.after, write.after_ms
         rows = list(chain.from_iterable(map(decode_rows, write.chunks)))
-        stored = end_of(progress.index)
+        stored = max(end_of(progress.index), progress.position)
         if rows and rows[0].position <= stored:
             rows = [row for row in rows if row.position > stored]
         self._counting.count(rows, write.backlog)
         self._add(rows, live=True)
+        if rows:
+            progress.position = rows[-1].position
         if write.through > progress.index:
             progress.index, progress.time_ms = write.through, write.through_ms
 
@@ -296,7 +298,8 @@ class Writer:
 
     def _adopt_statistics(self, page: StatisticsPage) -> None:
         progress = self.progress
-        if (page.after, page.index) == (progress.adopting, progress.index):
+        aligned = page.index == progress.index and progress.position <= end_of(page.index)
+        if aligned and page.after == progress.adopting:
             statistics.replace(self._db, page.after, page.cells, page.last)
             progress.adopting = None if page.last else page.cells[-1][0]
             self._counting = statistics.Counting(self._db)

@@ -1,0 +1,190 @@
+"""Turns the records that an entry has finished into rows. This runs on the event loop.
+
+A row is built as a plain tuple in the order of `rows.Row`. It refers to payloads and results
+without copying them, so it is cheap to build whatever their size.
+"""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from timeball.cluster.archive import rows
+from timeball.cluster.state.apply.dead_letters import REQUESTED
+from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
+from timeball.cluster.state.model.events import EventBatch, EventKind
+from timeball.cluster.state.model.records import (
+    Attempt,
+    Execution,
+    ExecutionState,
+    Job,
+    JobState,
+    Outcome,
+)
+from timeball.cluster.state.model.sizes import kept_bytes
+from timeball.cluster.state.schema.defaults import NO_OPTIONS
+from timeball.cluster.state.snapshot.format import JobRecord, RecurrenceRecord
+from timeball.cluster.state.snapshot.writer import execution_fields, job_fields
+
+PART_BYTES: Final = 512 * 1024
+"""The rows of an entry are cut into parts of about this size, by `sizes.kept_bytes`."""
+_MESSAGE_CHARS: Final = 300
+_REMOVAL_BYTES: Final = 100
+_PLACES: Final[int] = 1 << rows.PLACE_BITS
+_RECURRENCE: Final = JobRecord.__struct_fields__.index("recurrence")
+_HISTORY: Final = RecurrenceRecord.__struct_fields__.index("history")
+_ASKED: Final = RecurrenceRecord.__struct_fields__.index("asked")
+_BEGUN: Final = RecurrenceRecord.__struct_fields__.index("begun")
+_FAILURES: Final = (Outcome.FAILED, Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT)
+_SUCCEEDED: Final = Outcome.SUCCEEDED
+_NO_LABELS: Final[tuple[str, ...]] = ()
+
+
+class Part:
+    """Consecutive rows of one entry, and their estimated size."""
+
+    def __init__(self) -> None:
+        self.rows: list[Any] = []
+        self.size = 0
+
+
+class Capture:
+    """The rows of one entry. Every node gives them the same positions."""
+
+    def __init__(self, index: int, time_ms: int, keys: IdempotencyKeys) -> None:
+        self.parts: list[Part] = []
+        self._position = index * _PLACES
+        self._time_ms = time_ms
+        self._keys = keys
+
+    def _add(self, row: Any, size: int) -> None:
+        parts = self.parts
+        if not parts or parts[-1].size >= PART_BYTES:
+            parts.append(Part())
+        part = parts[-1]
+        part.rows.append(row)
+        part.size += size
+        self._position += 1
+
+    def rewound(self) -> None:
+        """Record that the entry has set log time back."""
+        self._add((self._position, rows.REWOUND, 0, 0, self._time_ms), _REMOVAL_BYTES)
+
+    def removals(self, events: EventBatch) -> set[tuple[int, int]]:
+        """Record the entry's replays and requested purges. Return the purged executions."""
+        died: set[tuple[int, int]] = set()
+        purged: set[tuple[int, int]] = set()
+        for kind, state, queue, job, nominal_ms, _, _, _, _, why in events:
+            name = (job, nominal_ms)
+            if kind == EventKind.PURGED and why == REQUESTED:
+                purged.add(name)
+                removal = rows.PURGED
+            elif kind == EventKind.REPLAYED and name not in died:  # or its death has no row
+                removal = rows.REPLAYED
+            else:
+                if state == ExecutionState.DEAD:
+                    died.add(name)
+                continue
+            row = (self._position, removal, job, nominal_ms, self._time_ms, queue, events.task_of(job))
+            self._add(row, _REMOVAL_BYTES)
+        return purged
+
+    def finished(self, touched: list[Execution | Job], purged: set[tuple[int, int]]) -> None:
+        """Record the executions that have finished, and the recurring jobs that have ended."""
+        seen: set[Execution] = set()
+        ended: dict[Job, None] = {}
+        for record in touched:
+            if isinstance(record, Execution):
+                if record.finished_ms and record not in seen:
+                    seen.add(record)
+                    job = record.job
+                    if not purged or (job.id, record.nominal_ms) not in purged:
+                        self.execution(record)
+                    if job.recurrence is not None and job.state is not JobState.ACTIVE:
+                        ended[job] = None
+            elif record.state is not JobState.ACTIVE:
+                ended[record] = None
+        for job in ended:
+            if job.recurrence is not None:
+                self._job(job)
+
+    def execution(self, execution: Execution) -> None:
+        """Record a finished execution."""
+        job, tries = execution.job, execution.tries
+        worker = error_type = message = task = ""
+        lag_ms = duration_ms = -1
+        failed = 0
+        labels = _NO_LABELS
+        if tries is not None:
+            last = tries if isinstance(tries, Attempt) else tries[-1]
+            worker = last.worker
+            lag_ms = max(0, last.claimed_ms - execution.due_ms)
+            duration_ms = max(0, last.finished_ms - (last.started_ms or last.claimed_ms))
+            if last is not tries or last.outcome is not _SUCCEEDED:
+                failed = _failed_attempts(execution)
+                others = {one.worker for one in execution.attempts if one.worker != worker}
+                labels = tuple([rows.WORKER + name for name in sorted(others)])
+            if last.error is not None:
+                error_type, message = last.error.error_type, last.error.message[:_MESSAGE_CHARS]
+        if job.options is not NO_OPTIONS or job.idempotency_key:
+            task = job.options.task
+            labels += _labels_of(job)
+        fields = job_fields(job, self._keys)
+        if job.recurrence is not None:
+            fields = _for_one_run(fields, execution.nominal_ms)
+        body = (fields, None if job.executions is execution else execution_fields(execution))
+        row = (
+            self._position,
+            int(execution.state),
+            job.id,
+            execution.nominal_ms,
+            execution.finished_ms,
+            job.queue,
+            task,
+            job.recurrence is not None,
+            worker,
+            error_type,
+            message,
+            lag_ms,
+            duration_ms,
+            failed,
+            execution.reason,
+            labels,
+            body,
+        )
+        self._add(row, kept_bytes(execution))
+
+    def _job(self, job: Job) -> None:
+        # Encoded at once, because the record refers to collections that may still change.
+        body = rows.as_body((job_fields(job, self._keys), None))
+        row = rows.Row(
+            self._position, rows.JOB, job.id, rows.JOB_NOMINAL_MS, self._time_ms, job.queue
+        )
+        row.recurring, row.body = True, body
+        self._add(row, len(body))
+
+
+def _failed_attempts(execution: Execution) -> int:
+    """Count the failures since the last replay, whose row has counted the earlier ones."""
+    counted = [one for one in execution.attempts if one.outcome is not Outcome.RELEASED]
+    used = execution.attempts_used
+    return used - (1 if used and counted and counted[-1].outcome not in _FAILURES else 0)
+
+
+def _labels_of(job: Job) -> tuple[str, ...]:
+    """Return the further values by which a job's executions can be found."""
+    labels = [rows.TAG + tag for tag in job.options.tags]
+    if job.idempotency_key:
+        labels.append(rows.KEY + job.idempotency_key)
+    return tuple(labels)
+
+
+def _for_one_run(fields: tuple[Any, ...], nominal_ms: int) -> tuple[Any, ...]:
+    """Remove from a recurring job's fields what concerns its other runs."""
+    recurrence = list(fields[_RECURRENCE])
+    recurrence[_HISTORY] = ()
+    for place in (_ASKED, _BEGUN):
+        by_time = recurrence[place]
+        recurrence[place] = {nominal_ms: by_time[nominal_ms]} if nominal_ms in by_time else {}
+    return (*fields[:_RECURRENCE], recurrence, *fields[_RECURRENCE + 1 :])

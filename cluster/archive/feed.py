@@ -1,0 +1,213 @@
+"""Follows the applied log, and buffers its rows until the archive's storage takes them.
+
+The buffer is bounded. If the storage falls too far behind, the buffer is dropped, and the entries
+that it held become a gap, like those that a snapshot skips.
+"""
+
+from __future__ import annotations
+
+import heapq
+import logging
+from collections import deque
+from collections.abc import Callable, Iterator
+from itertools import islice
+from operator import attrgetter
+from typing import Any, NamedTuple
+
+from timeball.cluster.archive.capture import Capture
+from timeball.cluster.archive.commands import Gap, QueueLimits, Write
+from timeball.cluster.archive.rows import encode
+from timeball.cluster.raft.observer import Applied, Observer
+from timeball.cluster.state.machine import ApplyResult, StateMachine
+from timeball.cluster.state.model.records import Execution
+
+_log = logging.getLogger(__name__)
+
+MAX_BUFFER_BYTES = 128 * 1024 * 1024
+WRITE_BYTES = 512 * 1024
+"""A write is due when this much is buffered, and ends with the chunk that reaches it."""
+MAX_SALVAGED = 50_000
+"""Of the finished executions in memory, and of the dead ones."""
+BACKLOG_QUEUES = 100
+"""The backlog is sampled for this many of the fullest queues, among at most `_QUEUES_SCANNED`."""
+_QUEUES_SCANNED = 2_000
+_CHUNK_BYTES = 150
+_SALVAGE_STEP = 250
+_NOTHING_PURGED: set[tuple[int, int]] = set()
+
+
+class _Chunk(NamedTuple):
+    through: int
+    """The last entry that is complete with this chunk."""
+    time_ms: int
+    size: int
+    rows: bytes | list[Any] | None
+    """Encoded or, in a large entry, yet to be. None means that all up to `through` was skipped."""
+
+
+class Feed(Observer):
+    """The rows that have not been taken yet. `due` is called when a write is worth its cost."""
+
+    def __init__(self, state: StateMachine, due: Callable[[], None]) -> None:
+        self._state = state
+        self._due = due
+        self._chunks: deque[_Chunk] = deque()
+        self.bytes = 0
+        self.index = 0
+        """The last entry that was seen."""
+        self.changed_index = 0
+        """The last entry that changes the archive."""
+        self.skipped_index = 0
+        """The last entry that was skipped."""
+        self.stored_index = 0
+        """Entries up to this one are in the archive. After a restart they are applied again."""
+        self.overflows = 0
+        self._time_ms = 0
+        self._taken = (0, 0)
+        """The index and the log time that the last write reached."""
+        self._removed = 0
+        """The state's count of replays and purges; -1 if it is unknown."""
+        self._queues: QueueLimits = {}
+        self.queues_changed = True
+        self._in_memory: list[Execution] = []
+        """The finished executions that memory held when the latest gap began."""
+
+    def on_applied(
+        self,
+        index: int,
+        term: int,  # noqa: ARG002 — the interface of observers
+        entry: bytes,  # noqa: ARG002
+        applied: Applied,
+    ) -> None:
+        """Buffer the rows of an entry."""
+        assert isinstance(applied, ApplyResult), "the node's own state machine applied it"
+        try:
+            if applied.previous != self.index:
+                self._skip_to(applied.previous)
+            self._capture(index, applied)
+        except Exception:  # a bug here must not halt the node
+            _log.exception("entry %d could not be archived", index)
+            self._skip_to(index)
+
+    def _capture(self, index: int, applied: ApplyResult) -> None:
+        state = self._state
+        time_ms, counters = state.log_time_ms, state.counters
+        removed = counters.replayed + counters.purged
+        if index > self.stored_index:
+            capture, purged = Capture(index, time_ms, state.keys), _NOTHING_PURGED
+            if time_ms < self._time_ms:
+                capture.rewound()
+            if removed != self._removed:
+                purged = capture.removals(applied.events)
+            capture.finished(applied.touched, purged)
+            for part in capture.parts:
+                if part is capture.parts[-1] and part.size < WRITE_BYTES:
+                    data = encode(part.rows)
+                    self._append(_Chunk(index, time_ms, len(data) + _CHUNK_BYTES, data))
+                else:
+                    through = index if part is capture.parts[-1] else self.index
+                    self._append(_Chunk(through, time_ms, part.size, part.rows))
+                self.changed_index = index
+        self.index, self._time_ms, self._removed = index, time_ms, removed
+        for queue in applied.queues:
+            self._read_limits(queue)
+        if self.bytes > MAX_BUFFER_BYTES:
+            _log.error("the archive is too far behind: skipping the entries up to %d", index)
+            self.overflows += 1
+            self._chunks.clear()
+            self.bytes = 0
+            self._skip_to(index)
+
+    def _append(self, chunk: _Chunk) -> None:
+        self._chunks.append(chunk)
+        self.bytes += chunk.size
+        if self.bytes >= WRITE_BYTES:
+            self._due()
+
+    def on_installed(self, index: int) -> None:  # noqa: ARG002
+        """Notice the entries that a snapshot has skipped."""
+        self.follow_the_state()
+
+    def follow_the_state(self) -> None:
+        """Notice that a snapshot was loaded."""
+        if self._state.applied_index != self.index:
+            self._skip_to(self._state.applied_index)
+
+    def _skip_to(self, index: int) -> None:
+        state = self._state
+        self.index = self.changed_index = self.skipped_index = index
+        self._time_ms, self._removed = state.log_time_ms, -1
+        self._chunks.append(_Chunk(index, state.log_time_ms, 0, None))
+        for queue in {*self._queues, *state.configured}:
+            self._read_limits(queue)
+        self._in_memory = []
+        self.hold_memory()
+        self._due()
+
+    def _read_limits(self, queue: str) -> None:
+        configured = self._state.configured.get(queue)
+        limits = (0, 0)
+        if configured is not None:
+            limits = (configured.settings.archive_keep_ms, configured.settings.archive_max_bytes)
+        if limits != self._queues.pop(queue, (0, 0)):
+            self.queues_changed = True
+        if any(limits):
+            self._queues[queue] = limits
+
+    def take(self, through: int | None = None) -> Write:
+        """Remove the oldest rows from the buffer, but none of an entry after `through`."""
+        chunks, last = self._chunks, self.index if through is None else through
+        while chunks and chunks[0].rows is None and chunks[0].through <= last:
+            self._taken = chunks.popleft()[:2]
+        after, data, size = self._taken, [], 0
+        while chunks and size < WRITE_BYTES and (rows := chunks[0].rows) is not None:
+            if chunks[0].through > last or self._taken[0] >= last:
+                break
+            chunk = chunks.popleft()
+            data.append(rows if isinstance(rows, bytes) else encode(rows))
+            size += chunk.size
+            self._taken = chunk[:2]
+        self.bytes -= size
+        if not chunks or (chunks[0].rows is not None and chunks[0].through > last):
+            self._taken = max(self._taken, (last, self._time_ms))
+        return Write(*after, *self._taken, data)
+
+    def take_queue_limits(self) -> QueueLimits | None:
+        """Return the queues' limits if they have changed, and are no older than the archive's."""
+        if not self.queues_changed or self.index < self.stored_index:
+            return None
+        self.queues_changed = False
+        return dict(self._queues)
+
+    def backlog(self, now_ms: int) -> list[tuple[int, str, int, int]]:
+        """Sample the numbers of scheduled and leased executions; see `Write.backlog`."""
+        state = self._state
+        queues = [q for q in islice(state.queues.values(), _QUEUES_SCANNED) if q.scheduled or q.leased]
+        if len(queues) > BACKLOG_QUEUES:
+            queues = heapq.nlargest(BACKLOG_QUEUES, queues, lambda q: q.scheduled + q.leased)
+        total = (now_ms, "", len(state.pending), len(state.leased))
+        return [total, *[(now_ms, q.name, q.scheduled, q.leased) for q in queues]]
+
+    # What memory still has of a gap that no peer can fill.
+
+    def hold_memory(self) -> None:
+        """Keep the finished executions that are in memory now, unless older ones are kept."""
+        self._in_memory = self._in_memory or self._state.finished_executions(MAX_SALVAGED)
+
+    def release_memory(self) -> None:
+        """Undo `hold_memory`, because no gap is left."""
+        self._in_memory = []
+
+    def salvage(self, gap: Gap) -> Iterator[bytes]:
+        """Yield the encoded rows of the kept executions that may have finished within a gap."""
+        kept = sorted(self._in_memory, key=attrgetter("finished_ms"))
+        start = 0
+        while start < len(kept):
+            capture = Capture(0, 0, self._state.keys)
+            for execution in kept[start : start + _SALVAGE_STEP]:
+                if len(capture.parts) > 1:
+                    break
+                start += 1
+                if max(gap.after_ms, 1) <= execution.finished_ms <= gap.through_ms:
+                    capture.execution(execution)
+            yield encode([row for part in capture.parts for row in part.rows])

@@ -1,0 +1,157 @@
+"""The two ways to reach the archive's storage: a child process, or calls within this process."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import subprocess
+import sys
+from collections import deque
+from collections.abc import Awaitable
+from typing import Protocol
+
+import msgspec
+
+from timeball.cluster.archive import commands
+from timeball.cluster.archive.commands import Failure, Reply
+from timeball.cluster.archive.rows import encode
+from timeball.cluster.archive.storage.engine import Engine
+
+MAX_WAITING_READS = 256
+_CHILD = "timeball.cluster.archive.storage.child"
+_ENDED = Failure("error", "its process has ended")
+_REAP_S = 0.005
+_decode = msgspec.msgpack.Decoder(Reply).decode
+
+
+class Link(Protocol):
+    """Carries commands to the storage. Failures are replies, not exceptions."""
+
+    async def connect(self) -> None:
+        """Start the storage unless it runs. Raises OSError."""
+
+    def change(self, command: commands.Change) -> Awaitable[Reply]: ...
+
+    def read(self, command: commands.Read) -> Awaitable[Reply]: ...
+
+    async def close(self) -> None: ...
+
+
+class InlineLink:
+    """Executes commands on the event loop. It is deterministic, and meant for virtual time."""
+
+    def __init__(self) -> None:
+        self.engine = Engine()
+
+    async def connect(self) -> None:
+        return
+
+    async def change(self, command: commands.Change) -> Reply:
+        return self.engine.change(command)
+
+    async def read(self, command: commands.Read) -> Reply:
+        return self.engine.read(command)
+
+    async def close(self) -> None:
+        self.engine.close()
+
+
+class _Channel(asyncio.Protocol):
+    """One socket to the child, which replies in order."""
+
+    def __init__(self) -> None:
+        self.transport: asyncio.Transport | None = None
+        self.waiting: deque[asyncio.Future[Reply]] = deque()
+        self._buffer = bytearray()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = transport  # type: ignore[assignment]
+
+    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
+        self.transport = None
+        while self.waiting:
+            self._reply(_ENDED)
+
+    def data_received(self, data: bytes) -> None:
+        buffer = self._buffer
+        buffer += data
+        while len(buffer) >= 4 and len(buffer) >= (end := 4 + int.from_bytes(buffer[:4])):
+            message = buffer[4:end]
+            del buffer[:end]
+            self._reply(_decode(message))
+
+    def _reply(self, reply: Reply) -> None:
+        future = self.waiting.popleft()
+        if not future.done():
+            future.set_result(reply)
+
+    def call(self, command: commands.Message) -> asyncio.Future[Reply]:
+        future: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
+        if self.transport is None or self.transport.is_closing():
+            future.set_result(_ENDED)
+        elif len(self.waiting) >= MAX_WAITING_READS:
+            future.set_result(Failure("error", "too many searches are waiting"))
+        else:
+            self.waiting.append(future)
+            message = encode(command)
+            self.transport.writelines((len(message).to_bytes(4), message))
+        return future
+
+
+class ProcessLink:
+    """Runs the storage in a child process, where it cannot hold the node's interpreter lock."""
+
+    def __init__(self) -> None:
+        self._process: subprocess.Popen[bytes] | None = None
+        self._changes, self._reads = _Channel(), _Channel()
+
+    async def connect(self) -> None:
+        if self._changes.transport is not None and self._reads.transport is not None:
+            return
+        await self.close()
+        loop = asyncio.get_running_loop()
+        self._changes, self._reads = changes, reads = _Channel(), _Channel()
+        ours, theirs = zip(socket.socketpair(), socket.socketpair(), strict=True)
+        try:
+            self._process = _spawn([end.fileno() for end in theirs])
+            await loop.create_connection(lambda: changes, sock=ours[0])
+            await loop.create_connection(lambda: reads, sock=ours[1])
+        except BaseException:
+            for end, channel in zip(ours, (changes, reads), strict=True):
+                if channel.transport is None:
+                    end.close()
+            raise
+        finally:
+            for end in theirs:
+                end.close()
+
+    def change(self, command: commands.Change) -> Awaitable[Reply]:
+        return self._changes.call(command)
+
+    def read(self, command: commands.Read) -> Awaitable[Reply]:
+        return self._reads.call(command)
+
+    async def close(self) -> None:
+        """End the process. One that is stuck in the kernel is not waited for beyond a second."""
+        for channel in (self._changes, self._reads):
+            if channel.transport is not None:
+                channel.transport.abort()
+        if (process := self._process) is not None:
+            process.kill()
+            for _ in range(round(1 / _REAP_S)):
+                await asyncio.sleep(_REAP_S)
+                if process.poll() is not None:
+                    break
+            self._process = None
+
+
+def _spawn(descriptors: list[int]) -> subprocess.Popen[bytes]:
+    """Start the child, so that it imports the same Timeball as this process."""
+    return subprocess.Popen(
+        [sys.executable, "-P", "-m", _CHILD, *map(str, descriptors)],
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.DEVNULL,
+        pass_fds=descriptors,
+        env={**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
+    )

@@ -1,0 +1,108 @@
+"""Requests between the archives of a cluster, over Raft's authenticated connections."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from typing import Protocol
+
+import msgspec
+
+from timeball.cluster.archive.commands import Export, ExportStatistics, Piece, StatisticsPage
+from timeball.cluster.archive.interface import ArchiveUnavailable
+from timeball.cluster.archive.rows import encode
+
+_log = logging.getLogger(__name__)
+
+REPLY_TIMEOUT_S = 10.0
+Question = Export | ExportStatistics
+Answer = Piece | StatisticsPage
+
+
+class PeerChannel(Protocol):
+    """Carries bytes between nodes; see `Consensus`. A message may be lost."""
+
+    on_aside: Callable[[str, bytes], None] | None
+
+    def aside_peers(self) -> dict[str, bool | None]: ...
+
+    def send_aside(self, peer: str, data: bytes) -> None: ...
+
+
+class _Request(msgspec.Struct, frozen=True, tag="request"):
+    number: int
+    question: Question
+
+
+class _Response(msgspec.Struct, frozen=True, tag="response"):
+    number: int
+    answer: Answer | None
+    """None if the sender's archive cannot answer now."""
+
+
+_decode = msgspec.msgpack.Decoder(_Request | _Response).decode
+
+
+class Peers:
+    """Asks the other nodes' archives, and answers them with `answer`."""
+
+    def __init__(
+        self, channel: PeerChannel | None, answer: Callable[[Question], Awaitable[Answer]]
+    ) -> None:
+        self._channel = channel
+        self._answer = answer
+        self._number = 0
+        self._waiting: dict[tuple[str, int], asyncio.Future[Answer | None]] = {}
+        self._serving: dict[str, asyncio.Task[None]] = {}
+        if channel is not None:
+            channel.on_aside = self._receive
+
+    def known(self) -> dict[str, bool | None]:
+        """Return whether each peer keeps an archive; None for one that is not connected."""
+        return {} if self._channel is None else self._channel.aside_peers()
+
+    async def ask(self, peer: str, question: Question) -> Answer | None:
+        """Return a peer's answer, or None if there is none in time."""
+        assert self._channel is not None
+        self._number += 1
+        key = (peer, self._number)
+        self._waiting[key] = future = asyncio.get_running_loop().create_future()
+        try:
+            self._channel.send_aside(peer, encode(_Request(self._number, question)))
+            async with asyncio.timeout(REPLY_TIMEOUT_S):
+                answer = await future
+        except TimeoutError:
+            return None
+        finally:
+            del self._waiting[key]
+        # A reply to this node's previous process may carry the same number.
+        return answer if answer is not None and answer.after == question.after else None
+
+    def _receive(self, peer: str, data: bytes) -> None:
+        try:
+            message = _decode(data)
+        except msgspec.DecodeError as error:
+            _log.warning("ignoring an archive message from node %s: %s", peer, error)
+            return
+        if isinstance(message, _Request):
+            if previous := self._serving.get(peer):  # a peer has one request at a time
+                previous.cancel()
+            self._serving[peer] = asyncio.create_task(self._serve(peer, message))
+        elif (future := self._waiting.get((peer, message.number))) and not future.done():
+            future.set_result(message.answer)
+
+    async def _serve(self, peer: str, request: _Request) -> None:
+        assert self._channel is not None
+        try:
+            answer = await self._answer(request.question)
+        except ArchiveUnavailable:
+            answer = None
+        self._channel.send_aside(peer, encode(_Response(request.number, answer)))
+
+    def close(self) -> None:
+        """Stop answering."""
+        if self._channel is not None:
+            self._channel.on_aside = None
+        for task in self._serving.values():
+            task.cancel()

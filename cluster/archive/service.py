@@ -1,0 +1,348 @@
+"""The working archive of a node: it schedules writes, serves reads and reports its condition."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from timeball.cluster.archive import commands, rebuild
+from timeball.cluster.archive.commands import Found, Limits, Piece, StatisticsPage, Write
+from timeball.cluster.archive.feed import WRITE_BYTES, Feed
+from timeball.cluster.archive.gaps import GapFiller
+from timeball.cluster.archive.interface import Archive, Archived, ArchiveUnavailable, Page, Status
+from timeball.cluster.archive.links import InlineLink, Link
+from timeball.cluster.archive.peers import Answer, PeerChannel, Peers, Question
+from timeball.cluster.archive.queries import (
+    END_MS,
+    DeadGroups,
+    Filter,
+    Statistics,
+    StatisticsQuery,
+)
+from timeball.cluster.archive.rows import PLACE_BITS
+from timeball.cluster.archive.storage_client import StorageClient
+from timeball.cluster.raft.interface import Replica
+from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.model.records import Job
+
+_log = logging.getLogger(__name__)
+R = TypeVar("R")
+
+DIRECTORY = "archive"
+"""Within the data directory."""
+TICK_S = 1.0
+SLOW_S = 5.0
+"""The time limit of a read, and the duration of a write that makes the archive degraded."""
+SNAPSHOT_WAIT_S = 10.0
+STOP_WAIT_S = 2.0
+START_WAIT_S = 1.0
+SPACING_S = 0.025
+"""The shortest time between writes that reads ask for, and the first pause after a failure."""
+MAX_AGEING = 60
+"""Records age at most this many times as fast as time passes, so a wrong clock erases few."""
+_IDLE_SAMPLES = 10
+
+
+class ArchiveService(Archive):
+    """An archive in `directory`, or in memory if that is None.
+
+    With an `InlineLink` it uses no timer while all is well, and writes only when it is read.
+    """
+
+    def __init__(
+        self,
+        state: StateMachine,
+        replica: Replica,
+        channel: PeerChannel | None,
+        link: Link,
+        directory: Path | None,
+        limits: Limits,
+        *,
+        clock: Callable[[], float],
+        wall_clock_ms: Callable[[], int],
+    ) -> None:
+        self._state = state
+        self._replica = replica
+        self._directory = directory
+        self._limits = limits
+        self._clock = clock
+        self._wall_clock_ms = wall_clock_ms
+        self._inline = isinstance(link, InlineLink)
+        self._wake = asyncio.Event()
+        self.feed = Feed(state, self._wake.set)
+        self.storage = StorageClient(link, self.feed, clock, self._storage_changed)
+        self._peers = Peers(channel, self._answer_peer)
+        self._filler = GapFiller(
+            self.storage, self.feed, self._peers, clock, self.caught_up, self._write_through
+        )
+        self._tasks: list[asyncio.Task[None]] = []
+        self._filling: asyncio.Task[None] | None = None
+        self._waiting: dict[asyncio.Future[None], int] = {}
+        """Readers, and the index that each needs."""
+        self._backlog: list[list[tuple[int, str, int, int]]] = []
+        self._aged: tuple[int, float] | None = None
+        """The latest time by which records expired, and when that was."""
+        self._disk_low = False
+        replica.add_observer(self.feed)
+
+    # Life cycle.
+
+    async def start(self) -> None:
+        """Open the archive, once the node has loaded its log. Never raises, and waits briefly."""
+        directory = None if self._directory is None else str(self._directory)
+        replica = self._replica
+        self.storage.opening = commands.Open(
+            directory, self._limits, replica.incarnation, replica.last_index
+        )
+        self.feed.follow_the_state()
+        self._tasks.append(asyncio.create_task(self._write_forever()))
+        if not self._inline:
+            self._tasks.append(asyncio.create_task(self._tick_forever()))
+            await self.try_to_catch_up(START_WAIT_S)
+
+    async def stop(self) -> None:
+        """Store what is buffered, if that is quick, and end the storage. Safe to call twice."""
+        self._peers.close()
+        if self._tasks and not self._inline:
+            await self.try_to_catch_up(STOP_WAIT_S)
+        tasks, self._tasks = [*self._tasks, *filter(None, [self._filling])], []
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        self._fail_readers("this node is stopping")
+        if self.storage.is_open:
+            self.storage.is_open = False
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(STOP_WAIT_S):
+                    await self.storage.link.change(commands.Close())
+        await self.storage.link.close()
+
+    # Writing.
+
+    async def _tick_forever(self) -> None:
+        while True:
+            await asyncio.sleep(TICK_S)
+            self._sample_backlog()
+            self._wake.set()
+
+    def _sample_backlog(self) -> None:
+        if self._is_current() and len(self._backlog) < 6 * _IDLE_SAMPLES:
+            now_ms = max(self._wall_clock_ms(), self._state.log_time_ms)
+            self._backlog.append(self.feed.backlog(now_ms))
+
+    async def _write_forever(self) -> None:
+        storage, pause_s = self.storage, SPACING_S
+        while True:
+            await self._wake.wait()
+            self._wake.clear()
+            try:
+                async with storage.lock:
+                    await storage.write(self._complete)
+            except ArchiveUnavailable:
+                await asyncio.sleep(pause_s)
+                pause_s = min(2 * pause_s, SLOW_S)
+                self._wake.set()
+                continue
+            pause_s = SPACING_S
+            if not (self._inline and storage.summary.busy):
+                self._release_readers()
+            if self._waiting or storage.summary.busy or self.feed.bytes >= WRITE_BYTES:
+                self._wake.set()
+            hurry = self._inline or self.feed.bytes >= WRITE_BYTES
+            await asyncio.sleep(0 if hurry else SPACING_S)
+
+    async def _write_through(self, index: int) -> None:
+        """Store the entries up to `index`, and no others. The caller holds the lock."""
+        storage = self.storage
+        while storage.summary.index < index:
+            before = (storage.summary.index, self.feed.bytes)
+            await storage.write(self._complete, index)
+            if before == (storage.summary.index, self.feed.bytes):
+                return
+
+    def _complete(self, write: Write) -> Write:
+        """Add to the feed's rows what else the storage needs."""
+        if self._inline:
+            self._sample_backlog()
+        backlog: list[tuple[int, str, int, int]] = []
+        if write.chunks or self._waiting or len(self._backlog) >= _IDLE_SAMPLES:
+            backlog, self._backlog = [one for sample in self._backlog for one in sample], []
+        queues = self.feed.take_queue_limits()
+        return replace(write, now_ms=self._expiry_time(), queues=queues, backlog=backlog)
+
+    def _is_current(self) -> bool:
+        """Whether the state is up to date, rather than being replayed from an old log."""
+        replica = self._replica
+        if replica.role == "leader":
+            return replica.leading_term is not None
+        lag = replica.known_commit_index - replica.applied_index
+        return replica.quorum_seen and lag <= (0 if self._aged is None else 100)
+
+    def _expiry_time(self) -> int:
+        """Return the time by which records expire; 0 while a queue's limit may be out of date."""
+        if not self._is_current() or self.feed.index < self.feed.stored_index:
+            return 0
+        now = self._clock()
+        before_ms, before = self._aged or (self._state.log_time_ms, now)
+        now_ms = min(self._wall_clock_ms(), before_ms + int((now - before) * 1_000 * MAX_AGEING))
+        self._aged = (now_ms, now)
+        return now_ms
+
+    def _storage_changed(self) -> None:
+        storage, summary = self.storage, self.storage.summary
+        if storage.problem:
+            self._fail_readers(storage.problem)
+            self._wake.set()
+            return
+        if summary.disk_low != self._disk_low:
+            self._disk_low = summary.disk_low
+            _log.warning("%s", _DISK_LOW if summary.disk_low else "the archive has room again")
+        if self._tasks and not self._is_filling():
+            if summary.gaps or summary.adopting is not None:
+                self._filling = asyncio.create_task(self._filler.run())
+            elif summary.index >= self.feed.skipped_index:
+                self.feed.release_memory()
+
+    def _is_filling(self) -> bool:
+        return self._filling is not None and not self._filling.done()
+
+    # Waiting for writes.
+
+    async def caught_up(self) -> None:
+        """Wait until the archive has every applied entry. Raises ArchiveUnavailable."""
+        await self._wait_for(self.feed.changed_index, SLOW_S)
+
+    async def try_to_catch_up(self, timeout_s: float = SNAPSHOT_WAIT_S) -> None:
+        """Wait until the archive has durably reached the applied index, but not for long.
+
+        A snapshot calls this before it replaces the entries from which the archive would resume.
+        """
+        with contextlib.suppress(ArchiveUnavailable):
+            await self._wait_for(self.feed.index, timeout_s)
+
+    async def _wait_for(self, index: int, timeout_s: float) -> None:
+        storage = self.storage
+        if storage.problem or not self._tasks:
+            raise ArchiveUnavailable(storage.problem or "this node is starting or stopping")
+        if storage.is_open and storage.summary.index >= index and not self._inline:
+            return
+        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiting[future] = index
+        self._wake.set()
+        try:
+            async with asyncio.timeout(timeout_s):
+                await future
+        except TimeoutError:
+            raise ArchiveUnavailable(_SLOW) from None
+        finally:
+            self._waiting.pop(future, None)
+
+    def _release_readers(self) -> None:
+        for future, index in list(self._waiting.items()):
+            if index <= self.storage.summary.index and not future.done():
+                del self._waiting[future]
+                future.set_result(None)
+
+    def _fail_readers(self, problem: str) -> None:
+        waiting, self._waiting = self._waiting, {}
+        for future in waiting:
+            if not future.done():
+                future.set_exception(ArchiveUnavailable(problem))
+
+    # Reading.
+
+    async def read(self, command: commands.Read, expected: type[R]) -> R:
+        """Execute a command once the archive has caught up. Raises ArchiveUnavailable."""
+        if self._is_slow():
+            raise ArchiveUnavailable(_SLOW)
+        await self.caught_up()
+        try:
+            async with asyncio.timeout(SLOW_S):
+                return await self.storage.read(command, expected)
+        except TimeoutError:
+            raise ArchiveUnavailable(_SLOW) from None
+
+    async def execution(self, job_id: int, nominal_ms: int) -> Archived | None:
+        found = await self.read(commands.Lookup(job_id, nominal_ms), Found)
+        return rebuild.archived(found.rows[0]) if found.rows else None
+
+    async def job(self, job_id: int) -> Job | None:
+        found = await self.read(commands.Lookup(job_id, None), Found)
+        return rebuild.job_of(found.rows[0]) if found.rows else None
+
+    async def executions_of(self, job_id: int, before_nominal_ms: int | None, limit: int) -> Page:
+        before_ms = END_MS if before_nominal_ms is None else before_nominal_ms
+        return await self._page(commands.ListRuns(job_id, before_ms, limit))
+
+    async def search(self, wanted: Filter, after: int | None, limit: int) -> Page:
+        return await self._page(commands.Search(wanted, after, limit))
+
+    async def _page(self, command: commands.ListRuns | commands.Search) -> Page:
+        found = await self.read(command, Found)
+        items = []
+        for count, row in enumerate(found.rows, 1):
+            items.append(rebuild.archived(row))
+            if count % 50 == 0:
+                await asyncio.sleep(0)
+        return Page(items, found.next_after)
+
+    async def dead_groups(self, wanted: Filter, limit: int) -> DeadGroups:
+        return (await self.read(commands.GroupDead(wanted, limit), commands.Grouped)).groups
+
+    async def statistics(self, query: StatisticsQuery) -> Statistics:
+        return (await self.read(commands.Summarize(query), commands.Summarized)).statistics
+
+    async def _answer_peer(self, question: Question) -> Answer:
+        if isinstance(question, commands.Export):
+            await self._wait_for(min(self.feed.index, question.through >> PLACE_BITS), SLOW_S)
+            return await self.read(question, Piece)
+        if self.storage.summary.gaps or self.storage.summary.adopting is not None:
+            return StatisticsPage(question.after, [], False, -1, 0, unfit=True)
+        await self._wait_for(self.feed.index, SLOW_S)
+        return await self.read(question, StatisticsPage)
+
+    # Condition.
+
+    def _is_slow(self) -> bool:
+        since = self.storage.waiting_since
+        return since is not None and self._clock() - since >= SLOW_S
+
+    def status(self) -> Status:
+        storage, summary = self.storage, self.storage.summary
+        lost_ms = max([gap.through_ms for gap in summary.lost], default=0)
+        status = Status(
+            state="complete",
+            detail=_LOST.format(_render(lost_ms)) if lost_ms else "",
+            bytes=summary.bytes,
+            max_bytes=self._limits.max_bytes,
+            executions=summary.executions,
+            oldest_ms=summary.oldest_ms,
+            complete_since_ms=lost_ms,
+        )
+        if storage.problem or self._is_slow() or summary.disk_low:
+            detail = storage.problem or (_SLOW if self._is_slow() else _DISK_LOW)
+            return replace(status, state="degraded", detail=detail)
+        skipped = summary.index < self.feed.skipped_index
+        if skipped or summary.gaps or summary.adopting is not None or self._is_filling():
+            return replace(status, state="incomplete", detail=_INCOMPLETE)
+        return status
+
+
+_SLOW = "this node's archive is not responding in time: retry, or ask another node"
+_DISK_LOW = (
+    "this node's disk is almost full, so its archive deletes records early to leave the space to "
+    "the journal: free some space"
+)
+_INCOMPLETE = "this node's archive has missed some executions, and is copying them from its peers"
+_LOST = "some executions that finished before {} were not archived by any node"
+
+
+def _render(time_ms: int) -> str:
+    return f"{datetime.fromtimestamp(time_ms // 1_000, UTC):%Y-%m-%dT%H:%M:%SZ}"

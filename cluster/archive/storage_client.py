@@ -1,0 +1,120 @@
+"""Keeps the archive's storage open and fed, whatever happens to its process or its files."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from timeball.cluster.archive import commands
+from timeball.cluster.archive.commands import Failure, Summary, Write
+from timeball.cluster.archive.feed import Feed
+from timeball.cluster.archive.interface import ArchiveUnavailable
+from timeball.cluster.archive.links import Link
+
+_log = logging.getLogger(__name__)
+R = TypeVar("R")
+
+
+class StorageClient:
+    """Sends commands over a link. Hold `lock` while calling `write` or `change`.
+
+    Its methods raise ArchiveUnavailable. The next change reopens the storage and repairs it.
+    """
+
+    def __init__(
+        self, link: Link, feed: Feed, clock: Callable[[], float], changed: Callable[[], None]
+    ) -> None:
+        """`changed` is called with each new `summary` or `problem`."""
+        self.link = link
+        self.lock = asyncio.Lock()
+        self.opening: commands.Open | None = None
+        """How to open the storage. It is set when the node has loaded its log."""
+        self.summary = Summary()
+        self.is_open = False
+        self.problem = ""
+        """Why changes fail; empty if they succeed."""
+        self.failures = 0
+        self.waiting_since: float | None = None
+        """When the change in flight was sent."""
+        self._feed = feed
+        self._clock = clock
+        self._changed = changed
+        self._unconfirmed: Write | None = None
+        self._damage: Failure | None = None
+
+    async def write(self, complete: Callable[[Write], Write], through: int | None = None) -> None:
+        """Store the next rows of the feed. A write that has failed is repeated first."""
+        await self._open()
+        if self._unconfirmed is None:
+            self._unconfirmed = complete(self._feed.take(through))
+        await self.change(self._unconfirmed)
+        self._unconfirmed = None
+
+    async def change(self, command: commands.Change) -> None:
+        """Execute a command that changes the archive."""
+        await self._open()
+        await self._send(command)
+        if self.problem:
+            _log.info("the archive works again")
+            self.problem = ""
+        self._changed()
+
+    async def read(self, command: commands.Read, expected: type[R]) -> R:
+        """Execute a command that reads."""
+        reply = await self.link.read(command)
+        if isinstance(reply, Failure):
+            if reply.kind == "corrupt":
+                self._fail(reply)
+            raise ArchiveUnavailable(f"this node's archive cannot be read: {reply.detail}")
+        assert isinstance(reply, expected)
+        return reply
+
+    async def _open(self) -> None:
+        if self.is_open:
+            return
+        assert self.opening is not None
+        try:
+            await self.link.connect()
+        except OSError as error:
+            raise self._fail(Failure("error", f"its process cannot start: {error}")) from error
+        damage = self._damage
+        reset = damage is not None and not damage.block
+        await self._send(replace(self.opening, reset=reset))
+        self._feed.queues_changed = True
+        if damage is not None and damage.block:
+            await self._send(commands.Repair(damage.block))
+        if self._damage is damage:
+            self._damage, self.is_open = None, True
+
+    async def _send(self, command: commands.Change) -> None:
+        self.waiting_since = self._clock()
+        try:
+            reply = await self.link.change(command)
+        finally:
+            self.waiting_since = None
+        if isinstance(reply, Failure):
+            raise self._fail(reply)
+        assert isinstance(reply, Summary)
+        self.summary = reply
+        self._feed.stored_index = reply.index
+
+    def _fail(self, failure: Failure) -> ArchiveUnavailable:
+        self.is_open = False
+        self.failures += 1
+        problem = f"this node's archive is not being written: {failure.detail}"
+        if failure.kind == "corrupt":
+            self._damage = failure
+            what = "the damaged part" if failure.block else "it"
+            problem = (
+                f"this node's archive is damaged ({failure.detail}); the node deletes {what} and "
+                "copies what it can from its peers"
+            )
+        if problem != self.problem:
+            _log.error("%s", problem)
+        self.problem = problem
+        self._changed()
+        return ArchiveUnavailable(problem)
