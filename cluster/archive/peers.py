@@ -53,6 +53,7 @@ class Peers:
         self._channel = channel
         self._answer = answer
         self._number = 0
+        self._closed = False
         self._waiting: dict[tuple[str, int], asyncio.Future[Answer | None]] = {}
         self._serving: dict[str, asyncio.Task[None]] = {}
         if channel is not None:
@@ -86,6 +87,8 @@ class Peers:
             _log.warning("ignoring an archive message from node %s: %s", peer, error)
             return
         if isinstance(message, _Request):
+            if self._closed:
+                return
             if previous := self._serving.get(peer):  # a peer has one request at a time
                 previous.cancel()
             self._serving[peer] = asyncio.create_task(self._serve(peer, message))
@@ -102,7 +105,6 @@ class Peers:
 
     def close(self) -> None:
         """Stop answering."""
-        if self._channel is not None:
-            self._channel.on_aside = None
+        self._closed = True
         for task in self._serving.values():
             task.cancel()

@@ -100,6 +100,7 @@ def _build(file: ConfigFile, path: Path) -> Settings:
         queues=None if file.queues is None else frozenset(file.queues),
         limits=file.limits,
         process=normalize_origins(file.process, path),
+        archive=file.archive,
         tls=file.tls,
         auth=file.auth if file.auth is not None and file.auth.enabled else None,
     )

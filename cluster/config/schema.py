@@ -64,6 +64,15 @@ class Process(Table, frozen=True):
     allowed_hosts: tuple[str, ...] | None = None
 
 
+class Archive(Table, frozen=True):
+    """`[archive]`: what a node keeps of finished executions. Nodes may differ."""
+
+    enabled: bool = True
+    keep_ms: Annotated[int, Meta(ge=1_000, le=3_660 * 86_400_000)] = 7 * 86_400_000
+    max_bytes: Annotated[int, Meta(ge=1_048_576, le=10**13)] = 4 * 1024**3
+    keep_runs: Annotated[int, Meta(ge=0, le=1_000)] = 30
+
+
 class Tls(Table, frozen=True):
     """`[tls]`: certificates for HTTP and Raft. In each path, `{node}` is the node's name."""
 
@@ -119,5 +128,6 @@ class ConfigFile(Table, frozen=True):
     queues: list[QueueName] | None = None
     limits: Limits = Limits()
     process: Process = Process()
+    archive: Archive = Archive()
     tls: Tls | None = None
     auth: Auth | None = None

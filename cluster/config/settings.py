@@ -10,7 +10,7 @@ import msgspec
 
 from timeball.cluster.config.address import Address
 from timeball.cluster.config.errors import ConfigError
-from timeball.cluster.config.schema import Auth, Limits, Process, Tls
+from timeball.cluster.config.schema import Archive, Auth, Limits, Process, Tls
 
 
 class TlsFiles(NamedTuple):
@@ -58,6 +58,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """The only queues that the cluster serves, or None for any."""
     limits: Limits
     process: Process
+    archive: Archive = Archive()
     tls: Tls | None = None
     auth: Auth | None = None
     """None if requests need no API key."""

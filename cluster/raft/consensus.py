@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 
 from timeball.cluster.raft.config import RaftSettings
@@ -19,6 +19,7 @@ from timeball.cluster.raft.storage.filesystem import Disk, RealDisk
 from timeball.cluster.raft.storage.metadata import MAX_INCARNATION, cluster_id, founding_id
 from timeball.cluster.raft.storage.storage import Storage
 from timeball.cluster.raft.transport.interface import Network
+from timeball.cluster.raft.transport.messages import Aside
 from timeball.cluster.raft.transport.tcp import TcpNetwork
 from timeball.cluster.raft.transport.tls import PeerTls
 
@@ -86,6 +87,10 @@ class Consensus:
         self._started = False
         self.observe_fsync: list[Callable[[float], None]] = []
         """Callbacks that receive the duration of each journal sync in seconds."""
+        self.on_aside: Callable[[str, bytes], None] | None = None
+        """Receives what peers send with `send_aside`. Set it, and the next, before `start`."""
+        self.before_snapshot: Callable[[], Awaitable[None]] | None = None
+        """Awaited before a snapshot is published: a restart does not apply its entries again."""
         self.stats = Stats()
 
     def add_observer(self, observer: Observer) -> None:
@@ -126,6 +131,7 @@ class Consensus:
             self._clocks,
         )
         self._engine.fsync_observers = self.observe_fsync
+        self._engine.on_aside, self._engine.before_snapshot = self.on_aside, self.before_snapshot
         self._engine.level = self._level
         try:
             await self._network.start(self._engine.receiver)
@@ -188,6 +194,20 @@ class Consensus:
         if not self._started:
             raise NotLeader(None)
         return self._running.append(entry)
+
+    def aside_peers(self) -> dict[str, bool | None]:
+        """Return whether each peer accepts `send_aside`; None for one that is not connected."""
+        engine = self._running
+        return {peer: engine.membership.accepts_asides(peer) for peer in engine.others}
+
+    def send_aside(self, peer: str, data: bytes) -> None:
+        """Send bytes to a peer's `on_aside`, over the authenticated connection. They may be lost.
+
+        Nothing is sent to an older release, which would close the connection.
+        """
+        engine = self._running
+        if self._started and engine.halted is None and engine.membership.accepts_asides(peer):
+            engine.send(peer, Aside(0, data))
 
     def read(self, index: int, *, strong: bool) -> asyncio.Future[None]:
         """Wait until this node's state is fresh enough for a read; see `interface.Replica`."""

@@ -280,11 +280,12 @@ def test_message_tags_and_fields_do_not_change():
         11: ("ReadReply", ("term", "number", "index")),
         12: (
             "Introduction",
-            ("term", "incarnation", "standing", "founders", "answers_clock_probes"),
+            ("term", "incarnation", "standing", "founders", "answers_clock_probes", "accepts_asides"),
         ),
         13: ("Admission", ("term", "incarnation", "index", "founders")),
         14: ("ClockProbe", ("term", "number")),
         15: ("ClockReply", ("term", "number", "wall_ms", "confirmed_ms", "skewed")),
+        16: ("Aside", ("term", "data")),
     }
 
 

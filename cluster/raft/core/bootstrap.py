@@ -78,6 +78,11 @@ class Membership:
                 return VOTER if progress.votes else JOINING, progress.incarnation
         return (None, None) if seen is None else (seen.standing, seen.incarnation)
 
+    def accepts_asides(self, peer: str) -> bool | None:
+        """Return whether a peer may be sent an `Aside`; None until it has introduced itself."""
+        seen = self._seen.get(peer)
+        return None if seen is None else seen.accepts_asides
+
     def obstacle(self) -> str | None:
         """Explain why no leader can be elected or this node cannot vote; None if all is well."""
         members, standing = self._engine.members, self._storage.metadata.standing
@@ -154,9 +159,8 @@ class Membership:
 
     def _introduce(self, *peers: str) -> None:
         engine, own = self._engine, self._storage.metadata
-        word = Introduction(
-            engine.term, own.incarnation, own.standing, self._founders(), engine.clocks.enabled
-        )
+        accepts = (engine.clocks.enabled, engine.on_aside is not None)
+        word = Introduction(engine.term, own.incarnation, own.standing, self._founders(), *accepts)
         for peer in peers:
             if engine.connected(peer):
                 engine.send(peer, word)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from types import TracebackType
 from typing import Any
 
@@ -34,7 +34,7 @@ from timeball.cluster.raft.storage.memory_log import Entry, MemoryLog
 from timeball.cluster.raft.storage.snapshots import Snapshot
 from timeball.cluster.raft.storage.storage import Storage
 from timeball.cluster.raft.transport.interface import Network
-from timeball.cluster.raft.transport.messages import Message
+from timeball.cluster.raft.transport.messages import Aside, Message
 
 _logger = logging.getLogger(__name__)
 
@@ -103,6 +103,9 @@ class Engine(PySyncObjAdapter):
         self.disk_monitor = DiskMonitor(self)
         self.space = self.disk_monitor.space
         self.fsync_observers: list[Callable[[float], None]] = []
+        self.on_aside: Callable[[str, bytes], None] | None = None
+        self.before_snapshot: Callable[[], Awaitable[None]] | None = None
+        """See `Consensus`, for both."""
         self._loop = loop
         self._observers = observers
         self._connected: set[str] = set()
@@ -223,6 +226,10 @@ class Engine(PySyncObjAdapter):
 
     def _on_message(self, peer: str, message: Message) -> None:
         if self.halted is not None:
+            return
+        if isinstance(message, Aside):
+            if self.on_aside is not None:
+                self.on_aside(peer, message.data)
             return
         with self.guard():
             if self.clocks.receive(peer, message):

@@ -162,6 +162,9 @@ class Snapshotter:
         writing = snapshots.begin(position)
         try:
             await self._fill(writing, dump)
+            if engine.before_snapshot is not None:
+                await engine.before_snapshot()
+                self._raise_if_halted()
             self._sync_journal_to(position.index)
             self.publishing = True
             await engine.storage.run_in_thread(lambda: snapshots.publish(writing))

@@ -137,6 +137,7 @@ class Introduction(msgspec.Struct, frozen=True, array_like=True, tag=12):
     founders: dict[str, int]
     answers_clock_probes: bool = False
     """False from release 0.1.0, which closes the connection on a message that it does not know."""
+    accepts_asides: bool = False
 
 
 class Admission(msgspec.Struct, frozen=True, array_like=True, tag=13):
@@ -167,6 +168,13 @@ class ClockReply(msgspec.Struct, frozen=True, array_like=True, tag=15):
     """Whether the sender ignores its wall clock."""
 
 
+class Aside(msgspec.Struct, frozen=True, array_like=True, tag=16):
+    """Bytes for another part of the peer's node. It claims no term, and Raft does not read it."""
+
+    term: int
+    data: bytes
+
+
 Message: TypeAlias = (
     PreVoteRequest
     | PreVoteReply
@@ -183,4 +191,5 @@ Message: TypeAlias = (
     | Admission
     | ClockProbe
     | ClockReply
+    | Aside
 )
