@@ -1,0 +1,277 @@
+"""The archive through restarts, gaps, damage and slowness."""
+
+import asyncio
+import shutil
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+from support.archive.nodes import ArchiveNodes
+from support.raft_harness import virtual
+from timeball.cluster.archive import commands, feed, gaps, rows
+from timeball.cluster.archive.interface import ArchiveUnavailable
+from timeball.cluster.archive.queries import Filter
+from timeball.cluster.archive.storage import reader
+from timeball.cluster.archive.storage.engine import Engine
+from timeball.cluster.state.schema.operations import PurgeDead, Replay
+
+
+async def follower_of(cluster):
+    return cluster.others(await cluster.serving())[0]
+
+
+async def assert_all_have(cluster, holds, succeeded):
+    await cluster.complete()
+    for name in cluster.nodes:
+        assert await cluster.found(name) == holds, name
+        assert (await cluster.total(name)).succeeded == succeeded, name
+
+
+@virtual
+async def test_a_restart_resumes_with_no_gap_and_no_duplicate(tmp_path):
+    async with ArchiveNodes(tmp_path) as cluster:
+        holds = await cluster.run(30)
+        await cluster.archive().caught_up()
+        holds += await cluster.run(30)
+        await cluster.restart()
+        holds += await cluster.run(30)
+        await assert_all_have(cluster, holds, 90)
+        assert cluster.archive().status().detail == ""
+
+
+@virtual
+async def test_a_write_that_is_repeated_changes_nothing(tmp_path):
+    async with ArchiveNodes(tmp_path) as cluster:
+        link, execute = cluster.links["a"], cluster.links["a"].change
+
+        async def die_before_replying(command):
+            reply = await execute(command)
+            if not getattr(command, "chunks", None):
+                return reply
+            link.change = execute
+            return commands.Failure("error", "its process has ended")
+
+        link.change = die_before_replying
+        holds = await cluster.run(30)
+        with pytest.raises(ArchiveUnavailable, match="its process has ended"):
+            await cluster.found()
+        await assert_all_have(cluster, holds, 30)
+
+
+@virtual
+async def test_a_snapshot_waits_for_the_archive(tmp_path):
+    async with ArchiveNodes(tmp_path) as cluster:
+        holds = await cluster.run(30)
+        await cluster.snapshot("a")
+        await cluster.restart()
+        await assert_all_have(cluster, holds, 30)
+
+
+@virtual
+async def test_a_hung_archive_stops_neither_jobs_nor_snapshots(tmp_path):
+    async with ArchiveNodes(tmp_path) as cluster:
+        holds = await cluster.run(3)
+        cluster.links["a"].gate.clear()
+        with pytest.raises(ArchiveUnavailable, match="not responding"):
+            await cluster.found()
+        holds += await cluster.run(30)
+        await cluster.snapshot("a")
+        assert cluster.archive().status().state == "degraded"
+        assert b"timeball_archive_degraded 1.0" in await cluster.nodes["a"].metrics.scrape()
+        cluster.links["a"].gate.set()
+        await assert_all_have(cluster, holds, 33)
+
+
+@virtual
+async def test_an_overflowing_buffer_becomes_a_gap_that_a_peer_fills(tmp_path, monkeypatch):
+    monkeypatch.setattr(feed, "MAX_BUFFER_BYTES", 100_000)
+    async with ArchiveNodes(tmp_path, "abc") as cluster:
+        slow, holds = await follower_of(cluster), await cluster.run(3)
+        cluster.links[slow].gate.clear()
+        for _ in range(8):
+            holds += await cluster.run(30, noise=1_000)
+            await cluster.settled()
+            assert cluster.archive(slow).feed.bytes <= 100_000
+            for name in cluster.others(cluster.nodes[slow]):
+                await cluster.archive(name).caught_up()
+        cluster.links[slow].gate.set()
+        await assert_all_have(cluster, holds, 243)
+
+
+@virtual
+async def test_a_wiped_node_copies_the_archive_and_serves_the_same_cursors(tmp_path, monkeypatch):
+    monkeypatch.setattr(reader, "PIECE_ROWS", 100)
+    monkeypatch.setattr(reader, "PAGE_CELLS", 4)
+    async with ArchiveNodes(tmp_path, "abc") as cluster:
+        holds = await cluster.run(700) + await cluster.run(9, "Boom")
+        wiped = await follower_of(cluster)
+        cluster.wipe(wiped)
+        await cluster.compact()
+        await cluster.start(wiped)
+        await cluster.wait(lambda: cluster.archive(wiped).status().state == "incomplete")
+        succeeded = 700
+        while cluster.archive(wiped).status().state == "incomplete":
+            holds += await cluster.run(3)
+            succeeded += 3
+        await assert_all_have(cluster, holds, succeeded)
+        pages = [await cluster.archive(name).search(Filter(), None, 333) for name in "abc"]
+        assert len({page.next_after for page in pages}) == 1
+        assert cluster.archive(wiped).status().complete_since_ms == 0
+
+
+@virtual
+async def test_statistics_add_up_although_the_peers_have_deleted_records(tmp_path):
+    async with ArchiveNodes(tmp_path, "abc", "max_bytes = 1048576") as cluster:
+        await cluster.run(2_000, noise=1_000)
+        wiped = await follower_of(cluster)
+        cluster.wipe(wiped)
+        await cluster.compact()
+        await cluster.start(wiped)
+        await cluster.complete()
+        assert 0 < len(await cluster.found(wiped)) < 1_000
+        assert (await cluster.total(wiped)).succeeded == 2_000
+
+
+@virtual
+async def test_a_node_learns_the_purges_and_replays_of_its_absence(tmp_path):
+    async with ArchiveNodes(tmp_path, "abc") as cluster:
+        purged, replayed, kept = await cluster.run(3, "Boom")
+        absent = await follower_of(cluster)
+        await assert_all_have(cluster, [purged, replayed, kept], 0)
+        cluster.kill(absent)
+        await cluster.apply(PurgeDead([(*purged, 0)]))
+        await cluster.apply(Replay([(*replayed, 0)]))
+        await cluster.finish([replayed])
+        await cluster.compact()
+        await cluster.start(absent)
+        await assert_all_have(cluster, [kept, replayed], 1)
+
+
+def test_a_piece_does_not_undo_a_later_purge():
+    peer, engine = Engine(), Engine()
+    dead = rows.encode([rows.Row(rows.end_of(1) + 1, rows.DEAD, 7, 1, 1_000, "q")])
+    purge = rows.encode([rows.Row(rows.end_of(2) + 1, rows.PURGED, 7, 1, 2_000, "q")])
+    with closing(peer), closing(engine):
+        for one in (peer, engine):
+            one.change(commands.Open(None, commands.Limits(10**9, 10**9, 30)))
+        peer.change(commands.Write(0, 0, 2, 1_000, [dead]))
+        (gap,) = engine.change(commands.Write(2, 1_000, 3, 2_000, [purge])).gaps
+        piece = peer.read(commands.Export(gap.after, gap.through))
+        assert piece.rows
+        assert engine.change(piece).gaps == []
+        assert engine.read(commands.Lookup(7, 1)).rows == []
+
+
+@virtual
+async def test_an_upgraded_cluster_archives_what_memory_holds_once(tmp_path):
+    async with ArchiveNodes(tmp_path, "abc", "enabled = false") as cluster:
+        holds = (await cluster.run(20))[-5:] + await cluster.run(2, "Boom")
+        for name in "abc":
+            await cluster.compact()
+            cluster.archive_settings[name] = ""
+            await cluster.restart(name)
+            await cluster.complete()
+            holds += await cluster.run(1)
+        await assert_all_have(cluster, holds, 8)
+        for name in "abc":
+            assert "were not archived" in cluster.archive(name).status().detail
+
+
+@virtual
+async def test_no_archive_message_is_sent_to_a_node_that_does_not_accept_it(tmp_path):
+    async with ArchiveNodes(tmp_path, "abc") as cluster:
+        cluster.archive_settings["b"] = "enabled = false"
+        await cluster.restart("b")
+        await cluster.settled()
+        received = []
+        cluster["b"].engine.on_aside = lambda peer, data: received.append(peer)
+        cluster["a"].consensus.send_aside("b", b"unknown to older releases")
+        await asyncio.sleep(0.1)
+        assert received == []
+
+
+@virtual
+async def test_a_gap_waits_for_an_absent_peer_but_not_for_ever(tmp_path, monkeypatch):
+    monkeypatch.setattr(gaps, "GIVE_UP_S", 8.0)
+    async with ArchiveNodes(tmp_path, "abc") as cluster:
+        holds = await cluster.run(20)
+        await cluster.compact()
+        for name in "abc":
+            cluster.kill(name)
+        for name in "ab":
+            shutil.rmtree(tmp_path / name)
+        await cluster.start("a", "b")
+        await asyncio.sleep(6)
+        assert {cluster.archive(name).status().state for name in "ab"} == {"incomplete"}
+        await assert_all_have(cluster, holds[-5:], 5)
+
+
+def damage_block(path, number):
+    with closing(sqlite3.connect(path)) as db:
+        (stored,) = db.execute("SELECT rows FROM contents ORDER BY id").fetchall()[number]
+    data = bytearray(path.read_bytes())
+    data[data.index(stored[20:52]) + 9] ^= 1
+    path.write_bytes(data)
+
+
+@pytest.mark.parametrize("names", ["a", "abc"])
+@virtual
+async def test_a_damaged_block_is_deleted_and_copied_from_a_peer(tmp_path, names):
+    async with ArchiveNodes(tmp_path, names) as cluster:
+        holds = []
+        for _ in range(3):
+            holds += await cluster.run(200, noise=50)
+            await cluster.settled()
+            await cluster.archive().caught_up()
+        cluster.kill("a")
+        damage_block(cluster.file(), 1)
+        await cluster.start("a")
+        with pytest.raises(ArchiveUnavailable, match="checksum"):
+            await cluster.found()
+        assert cluster.archive().status().state == "degraded"
+        await assert_all_have(cluster, holds if names == "abc" else holds[:200] + holds[400:], 600)
+        assert bool(cluster.archive().status().detail) is (names == "a")
+
+
+@pytest.mark.parametrize("offset", [0, 4096, 40_000])
+@virtual
+async def test_a_damaged_file_is_replaced_by_a_peers_copy(tmp_path, offset, caplog):
+    async with ArchiveNodes(tmp_path, "abc") as cluster:
+        holds = await cluster.run(300, noise=200)
+        await cluster.compact()
+        cluster.kill("a")
+        with cluster.file().open("r+b") as file:
+            file.seek(offset)
+            file.write(b"\xa5" * 60_000)
+        await cluster.start("a")
+        holds += await cluster.run(1)
+        await cluster.settled()
+        await cluster.archive().try_to_catch_up()
+        await assert_all_have(cluster, holds, 301)
+        assert "archive is damaged" in caplog.text
+
+
+@virtual
+async def test_a_newer_schema_is_left_alone(tmp_path):
+    async with ArchiveNodes(tmp_path) as cluster:
+        await cluster.run()
+        cluster.kill("a")
+        with closing(sqlite3.connect(cluster.file())) as db:
+            db.execute("PRAGMA user_version = 2")
+        before = cluster.file().read_bytes()
+        await cluster.start("a")
+        await cluster.run()
+        assert "schema version 2" in cluster.archive().status().detail
+        assert cluster.file().read_bytes() == before
+
+
+@pytest.mark.parametrize(("incarnation", "last_index", "kept"), [(1, 1, 2), (2, 1, 1), (2, 0, 0)])
+def test_entries_that_a_recovery_has_cut_are_forgotten(tmp_path, incarnation, last_index, kept):
+    limits = commands.Limits(10**9, 10**9, 30)
+    written = [rows.Row(rows.end_of(n) + 1, rows.SUCCEEDED, n, 1, 1_000, "q") for n in (0, 1)]
+    with closing(Engine()) as engine:
+        engine.change(commands.Open(str(tmp_path), limits, 1, 0))
+        engine.change(commands.Write(0, 0, 2, 1_000, [rows.encode(written)]))
+        summary = engine.change(commands.Open(str(tmp_path), limits, incarnation, last_index))
+        assert (summary.index, summary.executions) == (kept, kept)
