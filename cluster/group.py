@@ -17,6 +17,10 @@ from timeball.cluster.api import openapi
 from timeball.cluster.api.completion_waiters import CompletionWaiters
 from timeball.cluster.api.proposals import Proposals
 from timeball.cluster.api.services import Services
+from timeball.cluster.archive.commands import Limits
+from timeball.cluster.archive.interface import Archive
+from timeball.cluster.archive.links import Location
+from timeball.cluster.archive.service import ArchiveService
 from timeball.cluster.config import Settings
 from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.dispatch.dispatcher import Dispatcher
@@ -68,6 +72,7 @@ class RaftGroup(Observer):
         dispatch: DispatchSettings,
         timers: Timers | None,
         tls: PeerTls | None,
+        archive: Location | None,
     ) -> None:
         """`halted` is called if consensus stops itself. See `Node` for the other arguments."""
         self._settings = settings
@@ -109,6 +114,7 @@ class RaftGroup(Observer):
         self.consensus.add_observer(self.event_log)
         self.completion_waiters = CompletionWaiters()
         self.consensus.add_observer(self.completion_waiters)
+        self.archive = self._build_archive(archive, clock, guarded_clock.now_ms)
         self._check_level = level_check(self.state)
         self.commit = GroupCommit(
             self.consensus,
@@ -162,8 +168,37 @@ class RaftGroup(Observer):
             core=build_info.core(),
             scrape_metrics=metrics.scrape,
             openapi_document=openapi.document(),
+            archive=self.archive or Archive(),
         )
         """What request handlers use of this group."""
+
+    def _build_archive(
+        self, location: Location | None, clock: Callable[[], float], now_ms: Callable[[], int]
+    ) -> ArchiveService | None:
+        own, replica = self._settings.archive, self.consensus
+        if location is None or not own.enabled:
+            return None
+        min_free_bytes = self._settings.process.min_free_mib * 1024 * 1024
+        limits = Limits(own.keep_ms, own.max_bytes, own.keep_runs, min_free_bytes)
+        raft = replica if isinstance(replica, Consensus) else None
+        archive = ArchiveService(
+            self.state, replica, raft, location, limits, clock=clock, wall_clock_ms=now_ms
+        )
+        if raft is not None:
+            raft.before_snapshot = archive.try_to_catch_up
+        return archive
+
+    async def start(self) -> None:
+        """Load the data directory, join the cluster and open the archive."""
+        await self.consensus.start()
+        if self.archive is not None:
+            await self.archive.start()
+
+    async def stop(self) -> None:
+        """Leave the cluster and close the archive. Safe to call twice."""
+        await self.consensus.stop()
+        if self.archive is not None:
+            await self.archive.stop()
 
     @property
     def ready(self) -> bool:

@@ -22,12 +22,15 @@ from timeball.cluster.api.auth.authenticator import Authenticator
 from timeball.cluster.api.forwarding.forwarder import Forwarder
 from timeball.cluster.api.origins import OriginPolicy
 from timeball.cluster.api.routes import all_routes
+from timeball.cluster.archive.interface import DIRECTORY
+from timeball.cluster.archive.links import Location, ProcessLink
 from timeball.cluster.config import Address, ConfigError, Settings
 from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.group import RaftGroup
 from timeball.cluster.http.server import HttpServer
 from timeball.cluster.http.tls import ServerTls
 from timeball.cluster.monitoring import build_info
+from timeball.cluster.monitoring.archive_metrics import ArchiveMetrics
 from timeball.cluster.monitoring.clock_steps import ClockStepMonitor
 from timeball.cluster.monitoring.loop_lag import LoopLagMonitor
 from timeball.cluster.monitoring.metrics import Metrics
@@ -74,11 +77,13 @@ class Node:
         member: Callable[[StateMachine], Member] | None = None,
         dispatch: DispatchSettings = DISPATCH,
         timers: Timers | None = None,
+        archive: Location | None = None,
     ) -> None:
         """Build every part. Nothing is opened before `start`. Raises ConfigError.
 
         By default the node uses TCP, the real disk, the default Raft settings and the event loop's
-        timers. `member` builds a replacement for the consensus module.
+        timers. `member` builds a replacement for the consensus module. A node with `disk` or
+        `member` has an archive only if `archive` is given.
         """
         self.settings = settings
         self.me = settings.node(name)
@@ -99,6 +104,8 @@ class Node:
         ).set(self._exposure is not None)
         self.clocks = ClockStepMonitor(wall_clock_ms, self.metrics.clock_stepped)
         self.stalls.observe_ms.append(self.metrics.loop_stall.observe_ms)
+        if archive is None and disk is None and member is None:
+            archive = Location(ProcessLink(), settings.data_dir(name) / DIRECTORY)
         self.group = group = RaftGroup(
             settings,
             name,
@@ -114,7 +121,10 @@ class Node:
             dispatch=dispatch,
             timers=timers,
             tls=self.tls,
+            archive=archive,
         )
+        if group.archive is not None:
+            self.metrics.registry.register(ArchiveMetrics(group.archive))
         tls = self.tls
         self.forwarder = Forwarder(
             group.leader_url, self.me.http_url, None if tls is None else tls.client_context
@@ -165,7 +175,7 @@ class Node:
         except OSError as error:
             raise self._address_error("http", self.me.http_bind, error) from error
         try:
-            await self.group.consensus.start()
+            await self.group.start()
             await self.forwarder.start()
             await self.http.start()
         except OSError as error:
@@ -231,7 +241,7 @@ class Node:
         self.group.end_waits()
         await self.http.stop()
         await self.forwarder.stop()
-        await self.group.consensus.stop()
+        await self.group.stop()
 
     def _address_error(self, kind: str, address: Address, error: OSError) -> ConfigError:
         reason = errno.errorcode.get(error.errno or 0, "")

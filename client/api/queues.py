@@ -58,6 +58,8 @@ class QueueCalls(BaseClient):
         max_concurrency: int | UnsetType | None = UNSET,
         max_concurrency_per_key: int | UnsetType | None = UNSET,
         rate_limit: RateLimit | UnsetType | None = UNSET,
+        archive_keep_ms: messages.Duration | UnsetType | None = UNSET,
+        archive_max_bytes: int | UnsetType | None = UNSET,
         if_version: int | None = None,
     ) -> messages.QueueDetails:
         """Change the given settings of a queue. None removes a limit.
@@ -70,6 +72,8 @@ class QueueCalls(BaseClient):
             max_concurrency: The most executions that may be leased at once.
             max_concurrency_per_key: The same, for each `concurrency_key`.
             rate_limit: The maximum delivery rate.
+            archive_keep_ms: How long its finished executions are archived; None for the default.
+            archive_max_bytes: The most space that they may take in each node's archive.
             if_version: Apply only if the settings are at this version (0 for the defaults).
 
         Raises:
@@ -85,6 +89,8 @@ class QueueCalls(BaseClient):
             max_concurrency=max_concurrency,
             max_concurrency_per_key=max_concurrency_per_key,
             rate_limit=rate_limit,
+            archive_keep_ms=archive_keep_ms,  # type: ignore[arg-type]  # converted when encoded
+            archive_max_bytes=archive_max_bytes,
         )
         return await self._configure("PATCH", name, "", encode_request(update), if_version)
 

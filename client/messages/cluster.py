@@ -62,6 +62,18 @@ class QueueView(Answer, frozen=True):
     """Occurrences that were skipped by policy or withdrawn since the queue was created."""
 
 
+class ArchiveView(Answer, frozen=True, kw_only=True):
+    """A node's archive of finished executions. `state` and `detail` are as in `HistoryStatus`."""
+
+    state: Literal["complete", "incomplete", "degraded", "off"]
+    detail: str = ""
+    bytes: int = 0
+    max_bytes: int = 0
+    executions: int = 0
+    oldest_at: str | None = None
+    """When the oldest archived execution finished."""
+
+
 class ClusterView(Answer, frozen=True, kw_only=True):
     """The state of the cluster, as seen by the responding node."""
 
@@ -95,6 +107,8 @@ class ClusterView(Answer, frozen=True, kw_only=True):
     """Free space on the responding node's data disk."""
     disk_state: Literal["plenty", "low", "full"] | None = None
     """A node that is low on space does not lead. A full disk stops its journal."""
+    archive: ArchiveView | None = None
+    """The responding node's archive."""
 
 
 class NodeStatus(Answer, frozen=True, kw_only=True):

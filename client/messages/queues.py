@@ -13,6 +13,8 @@ QueueState = Literal["active", "paused", "draining"]
 HeldBackBy = Literal["paused", "max_concurrency", "rate_limit", "max_concurrency_per_key"]
 """A queue setting that currently prevents due executions from being delivered."""
 Concurrency = Annotated[int, Meta(ge=1, le=1_000_000)]
+ArchiveAge = Annotated[int, Meta(ge=1_000, le=3_660 * 86_400_000)]
+ArchiveSize = Annotated[int, Meta(ge=65_536, le=10**12)]
 
 
 class RateLimit(Request, frozen=True, kw_only=True):
@@ -39,6 +41,10 @@ class QueueSettings(Request, frozen=True, kw_only=True):
     max_concurrency_per_key: Concurrency | None = None
     """The most executions with the same `concurrency_key` that may be leased at once."""
     rate_limit: RateLimit | None = None
+    archive_keep_ms: ArchiveAge | None = None
+    """How long its finished executions are archived. Default: each node's `archive.keep_ms`."""
+    archive_max_bytes: ArchiveSize | None = None
+    """The most space that they may take in each node's archive."""
 
 
 class QueueUpdate(Request, frozen=True, kw_only=True):
@@ -48,6 +54,8 @@ class QueueUpdate(Request, frozen=True, kw_only=True):
     max_concurrency: Concurrency | UnsetType | None = UNSET
     max_concurrency_per_key: Concurrency | UnsetType | None = UNSET
     rate_limit: RateLimit | UnsetType | None = UNSET
+    archive_keep_ms: ArchiveAge | UnsetType | None = UNSET
+    archive_max_bytes: ArchiveSize | UnsetType | None = UNSET
 
 
 class QueueStateRequest(Request, frozen=True):
@@ -77,6 +85,8 @@ class QueueDetails(Answer, frozen=True, kw_only=True):
     held_back_by: list[HeldBackBy] | None
     """The settings that currently prevent ready executions from being delivered."""
     applied_index: int
+    archive_keep_ms: int | None = None
+    archive_max_bytes: int | None = None
     waiting_for_worker: dict[str, int] | None = None
     """Ready executions by task, for up to 100 tasks that no current worker of the queue has."""
 

@@ -86,7 +86,15 @@ class Capture:
                 if state == ExecutionState.DEAD:
                     died.add(name)
                 continue
-            row = (self._position, removal, job, nominal_ms, self._time_ms, queue, events.task_of(job))
+            row = (
+                self._position,
+                removal,
+                job,
+                nominal_ms,
+                self._time_ms,
+                queue,
+                events.task_of(job),
+            )
             self._add(row, _REMOVAL_BYTES)
         return purged
 

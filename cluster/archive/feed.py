@@ -85,7 +85,7 @@ class Feed(Observer):
             if applied.previous != self.index:
                 self._skip_to(applied.previous)
             self._capture(index, applied)
-        except Exception:  # a bug here must not halt the node
+        except Exception:  # noqa: BLE001 — a bug here must not halt the node
             _log.exception("entry %d could not be archived", index)
             self._skip_to(index)
 
@@ -182,7 +182,9 @@ class Feed(Observer):
     def backlog(self, now_ms: int) -> list[tuple[int, str, int, int]]:
         """Sample the numbers of scheduled and leased executions; see `Write.backlog`."""
         state = self._state
-        queues = [q for q in islice(state.queues.values(), _QUEUES_SCANNED) if q.scheduled or q.leased]
+        queues = [
+            q for q in islice(state.queues.values(), _QUEUES_SCANNED) if q.scheduled or q.leased
+        ]
         if len(queues) > BACKLOG_QUEUES:
             queues = heapq.nlargest(BACKLOG_QUEUES, queues, lambda q: q.scheduled + q.leased)
         total = (now_ms, "", len(state.pending), len(state.leased))
@@ -192,7 +194,7 @@ class Feed(Observer):
 
     def hold_memory(self) -> None:
         """Keep the finished executions that are in memory now, unless older ones are kept."""
-        self._in_memory = self._in_memory or self._state.finished_executions(MAX_SALVAGED)
+        self._in_memory = self._in_memory or self._state.oldest_finished(MAX_SALVAGED)
 
     def release_memory(self) -> None:
         """Undo `hold_memory`, because no gap is left."""

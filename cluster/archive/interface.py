@@ -10,6 +10,9 @@ from timeball.cluster.archive.queries import DeadGroups, Filter, Statistics, Sta
 from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.snapshot.format import JobRecord
 
+DIRECTORY = "archive"
+"""The archive's directory within a data directory."""
+
 
 class ArchiveUnavailable(Exception):
     """The archive is off, or did not respond in time. The message is a sentence for the user."""

@@ -9,7 +9,8 @@ import subprocess
 import sys
 from collections import deque
 from collections.abc import Awaitable
-from typing import Protocol
+from pathlib import Path
+from typing import NamedTuple, Protocol
 
 import msgspec
 
@@ -36,6 +37,14 @@ class Link(Protocol):
     def read(self, command: commands.Read) -> Awaitable[Reply]: ...
 
     async def close(self) -> None: ...
+
+
+class Location(NamedTuple):
+    """Where an archive is stored, and how it is reached."""
+
+    link: Link
+    directory: Path | None = None
+    """None for an archive in memory."""
 
 
 class InlineLink:

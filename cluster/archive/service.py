@@ -7,7 +7,6 @@ import contextlib
 import logging
 from collections.abc import Callable
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import TypeVar
 
 from msgspec.structs import replace
@@ -17,7 +16,7 @@ from timeball.cluster.archive.commands import Found, Limits, Piece, StatisticsPa
 from timeball.cluster.archive.feed import WRITE_BYTES, Feed
 from timeball.cluster.archive.gaps import GapFiller
 from timeball.cluster.archive.interface import Archive, Archived, ArchiveUnavailable, Page, Status
-from timeball.cluster.archive.links import InlineLink, Link
+from timeball.cluster.archive.links import InlineLink, Location
 from timeball.cluster.archive.peers import Answer, PeerChannel, Peers, Question
 from timeball.cluster.archive.queries import (
     END_MS,
@@ -35,8 +34,6 @@ from timeball.cluster.state.model.records import Job
 _log = logging.getLogger(__name__)
 R = TypeVar("R")
 
-DIRECTORY = "archive"
-"""Within the data directory."""
 TICK_S = 1.0
 SLOW_S = 5.0
 """The time limit of a read, and the duration of a write that makes the archive degraded."""
@@ -51,7 +48,7 @@ _IDLE_SAMPLES = 10
 
 
 class ArchiveService(Archive):
-    """An archive in `directory`, or in memory if that is None.
+    """The archive of a running node.
 
     With an `InlineLink` it uses no timer while all is well, and writes only when it is read.
     """
@@ -61,8 +58,7 @@ class ArchiveService(Archive):
         state: StateMachine,
         replica: Replica,
         channel: PeerChannel | None,
-        link: Link,
-        directory: Path | None,
+        location: Location,
         limits: Limits,
         *,
         clock: Callable[[], float],
@@ -70,7 +66,7 @@ class ArchiveService(Archive):
     ) -> None:
         self._state = state
         self._replica = replica
-        self._directory = directory
+        link, self._directory = location
         self._limits = limits
         self._clock = clock
         self._wall_clock_ms = wall_clock_ms
@@ -237,10 +233,7 @@ class ArchiveService(Archive):
         self._waiting[future] = index
         self._wake.set()
         try:
-            async with asyncio.timeout(timeout_s):
-                await future
-        except TimeoutError:
-            raise ArchiveUnavailable(_SLOW) from None
+            await _within(future, timeout_s)
         finally:
             self._waiting.pop(future, None)
 
@@ -263,11 +256,7 @@ class ArchiveService(Archive):
         if self._is_slow():
             raise ArchiveUnavailable(_SLOW)
         await self.caught_up()
-        try:
-            async with asyncio.timeout(SLOW_S):
-                return await self.storage.read(command, expected)
-        except TimeoutError:
-            raise ArchiveUnavailable(_SLOW) from None
+        return await _within(asyncio.create_task(self.storage.read(command, expected)), SLOW_S)
 
     async def execution(self, job_id: int, nominal_ms: int) -> Archived | None:
         found = await self.read(commands.Lookup(job_id, nominal_ms), Found)
@@ -342,6 +331,17 @@ _DISK_LOW = (
 )
 _INCOMPLETE = "this node's archive has missed some executions, and is copying them from its peers"
 _LOST = "some executions that finished before {} were not archived by any node"
+
+
+async def _within(future: asyncio.Future[R], timeout_s: float) -> R:
+    """Wait for a result. A request handler starts outside any task, so it cannot use `timeout`."""
+    try:
+        done, _ = await asyncio.wait([future], timeout=timeout_s)
+    finally:
+        future.cancel()
+    if not done:
+        raise ArchiveUnavailable(_SLOW)
+    return future.result()
 
 
 def _render(time_ms: int) -> str:

@@ -2,7 +2,8 @@
 
 This is the only server module that `timeball.client.testing` imports, so it re-exports what that
 needs. Log entries are not spaced out, and nothing is leased ahead of its due time, so tests are
-exact to the millisecond. The dispatcher checks the clock hourly, because it never steps.
+exact to the millisecond. The dispatcher checks the clock hourly, because it never steps. The
+archive is in memory.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from msgspec.structs import replace
 from timeball.client.messages import MAX_INSTANT_MS
 from timeball.cluster.api.encoding.ids import encode_execution_id
 from timeball.cluster.api.encoding.timestamps import parse_timestamp
+from timeball.cluster.archive.links import InlineLink, Location
 from timeball.cluster.config import Address, Limits, NodeSettings, Process, Settings
 from timeball.cluster.dev.single_node_consensus import SingleNodeConsensus
 from timeball.cluster.http.messages import Request, Response, Stream, StreamBroken
@@ -77,6 +79,7 @@ class EmbeddedNode(Node):
             clock=asyncio.get_running_loop().time,
             rng=random.Random(seed),
             member=lambda machine: SingleNodeConsensus(NAME, machine),
+            archive=Location(InlineLink()),
             dispatch=replace(
                 DISPATCH,
                 lookahead_ms=0,
@@ -90,11 +93,11 @@ class EmbeddedNode(Node):
 
     async def start(self) -> None:
         """Become the leader, without opening any port or file."""
-        await self.group.consensus.start()
+        await self.group.start()
 
     async def stop(self) -> None:
         """Step down, which rejects the waiting claims."""
-        await self.group.consensus.stop()
+        await self.group.stop()
 
     # --- what is left to do ------------------------------------------------------------------
 

@@ -76,6 +76,7 @@ def write_config(
     queues: Sequence[str] | None = None,
     limits: Mapping[str, int] | None = None,
     process: Mapping[str, str | int | Sequence[str]] | None = None,
+    archive: Mapping[str, int] | None = None,
     tls: Mapping[str, str] | None = None,
     secure: bool = False,
 ) -> None:
@@ -94,6 +95,7 @@ def write_config(
         lines += [f'raft = "{LOOPBACK}:{raft}"', f'http = "{LOOPBACK}:{http}"']
     for table, values in (
         ("limits", limits or None),
+        ("archive", archive or None),
         ("tls", tls),
         ("process", {"data_dir": "{node}", **(process or {})}),
     ):

@@ -19,8 +19,16 @@ class ArchiveMetrics(Collector):
     def collect(self) -> Iterator[Metric]:
         archive, status = self._archive, self._archive.status()
         for name, description, value in (
-            ("degraded", "1 while the archive is slow, full or failing.", status.state == "degraded"),
-            ("gaps", "Gaps that are yet to be filled from a peer.", len(archive.storage.summary.gaps)),
+            (
+                "degraded",
+                "1 while the archive is slow, full or failing.",
+                status.state == "degraded",
+            ),
+            (
+                "gaps",
+                "Gaps that are yet to be filled from a peer.",
+                len(archive.storage.summary.gaps),
+            ),
             ("bytes", "Size of the archive's file.", status.bytes),
             ("executions", "Executions in the archive.", status.executions),
             ("buffered_bytes", "Records that wait in memory to be archived.", archive.feed.bytes),

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any, Final
 
 from mypy_extensions import mypyc_attr
@@ -34,7 +35,7 @@ from timeball.cluster.state.apply.declarations import declare_job
 from timeball.cluster.state.apply.retention import trim
 from timeball.cluster.state.apply.workflows import agenda, follow_ups, graphs, lifecycle
 from timeball.cluster.state.indexes.declarations import Declarations
-from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey
+from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey, IdempotencyKeys
 from timeball.cluster.state.indexes.recurring_jobs import RecurringJobs
 from timeball.cluster.state.indexes.sorted_names import SortedNames
 from timeball.cluster.state.indexes.workflows import Workflows
@@ -389,6 +390,17 @@ class StateMachine:
     def key_of(self, job: Job) -> IdempotencyKey | None:
         """Return a job's idempotency key; None if it has none or no longer holds it."""
         return self._store.keys.of_job(job, self._store.log_time_ms)
+
+    @property
+    def keys(self) -> IdempotencyKeys:
+        """Every idempotency key."""
+        return self._store.keys
+
+    def oldest_finished(self, limit: int) -> list[Execution]:
+        """Return the oldest dead executions and the oldest other finished ones, `limit` of each."""
+        store = self._store
+        finished = [one for one in islice(store.finished, limit) if isinstance(one, Execution)]
+        return [*islice(store.dead, limit), *finished]
 
     @property
     def windowed_keys(self) -> int:

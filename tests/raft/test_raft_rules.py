@@ -280,7 +280,14 @@ def test_message_tags_and_fields_do_not_change():
         11: ("ReadReply", ("term", "number", "index")),
         12: (
             "Introduction",
-            ("term", "incarnation", "standing", "founders", "answers_clock_probes", "accepts_asides"),
+            (
+                "term",
+                "incarnation",
+                "standing",
+                "founders",
+                "answers_clock_probes",
+                "accepts_asides",
+            ),
         ),
         13: ("Admission", ("term", "incarnation", "index", "founders")),
         14: ("ClockProbe", ("term", "number")),

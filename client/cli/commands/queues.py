@@ -11,6 +11,7 @@ from msgspec import UNSET, UnsetType
 from timeball.client.cli import output
 from timeball.client.cli.context import CliContext, consistency_options, with_client
 from timeball.client.cli.options.duration import DURATION, format_duration
+from timeball.client.cli.options.task_worker import Size
 from timeball.client.messages import QueueDetails, RateLimit
 
 NONE = "none"
@@ -39,6 +40,24 @@ class LimitType(click.ParamType[int]):
         if re.fullmatch(r"[1-9][0-9]{0,6}", text) is None or int(text) > 1_000_000:
             self.fail(f"expected a number from 1 to 1000000 or {NONE!r}, got {text!r}", param, ctx)
         return int(text)
+
+
+class OrNone(click.ParamType[int]):
+    """A positive value of another type, or "none", which converts to 0."""
+
+    def __init__(self, kind: click.ParamType[int]) -> None:
+        self._kind = kind
+        self.name = f"{kind.name}|{NONE}"
+
+    def convert(
+        self, value: object, param: click.Parameter | None, ctx: click.Context | None
+    ) -> int:
+        """Parse the text; anything else is a usage error."""
+        if value == NONE:
+            return 0
+        if not (converted := self._kind.convert(value, param, ctx)):
+            self.fail(f"must be more than 0, or {NONE!r} for the default", param, ctx)
+        return converted
 
 
 class RateType(click.ParamType[RateLimit]):
@@ -152,6 +171,16 @@ def resume(cli: CliContext, name: str, if_version: int | None) -> None:
     help="With --rate: executions that may be delivered at once after an idle period. Default: "
     "the number in --rate.",
 )
+@click.option(
+    "--archive-keep",
+    type=OrNone(DURATION),
+    help="How long finished executions are archived, such as 30d. Default: the nodes' setting.",
+)
+@click.option(
+    "--archive-max-size",
+    type=OrNone(Size()),
+    help="Maximum space for finished executions in each node's archive, such as 500MB.",
+)
 @_if_version
 @with_client
 def set_limits(
@@ -161,17 +190,21 @@ def set_limits(
     max_concurrency_per_key: int | None,
     rate: RateLimit | None,
     burst: int | None,
+    archive_keep: int | None,
+    archive_max_size: int | None,
     if_version: int | None,
 ) -> None:
-    """Set a queue's concurrency and rate limits.
+    """Set a queue's concurrency, rate and archive limits.
 
     The value "none" removes a limit. Omitted limits are unchanged.
     """
     if burst is not None and (rate is None or rate is _NO_RATE):
         raise click.UsageError("--burst requires a --rate other than 'none'")
-    if (max_concurrency, max_concurrency_per_key, rate) == (None, None, None):
+    limits = (max_concurrency, max_concurrency_per_key, rate, archive_keep, archive_max_size)
+    if all(given is None for given in limits):
         raise click.UsageError(
-            "nothing to set: specify --max-concurrency, --max-concurrency-per-key or --rate"
+            "nothing to set: specify --max-concurrency, --max-concurrency-per-key, --rate, "
+            "--archive-keep or --archive-max-size"
         )
     limit: RateLimit | UnsetType | None = UNSET
     if rate is not None:
@@ -184,6 +217,8 @@ def set_limits(
             max_concurrency=_bound(max_concurrency),
             max_concurrency_per_key=_bound(max_concurrency_per_key),
             rate_limit=limit,
+            archive_keep_ms=_bound(archive_keep),
+            archive_max_bytes=_bound(archive_max_size),
             if_version=if_version,
         )
     )
@@ -212,6 +247,8 @@ def _format_details(view: QueueDetails) -> str:
             ("max concurrency", view.max_concurrency),
             ("max concurrency per key", view.max_concurrency_per_key),
             ("rate limit", _rate(view.rate_limit)),
+            ("archive keep", view.archive_keep_ms and format_duration(view.archive_keep_ms)),
+            ("archive max bytes", view.archive_max_bytes),
             ("version", view.version),
             ("scheduled", view.scheduled),
             ("ready", view.ready),

@@ -16,6 +16,7 @@ from timeball.client.errors import Conflict, NotFound, Unavailable
 from timeball.cluster.api.audit import record_action
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
+from timeball.cluster.api.encoding.timestamps import render_optional
 from timeball.cluster.api.handler import AUTHORIZATION, HandlerResult
 from timeball.cluster.api.problems import RETRY_MS
 from timeball.cluster.api.query import parse_choice
@@ -108,6 +109,21 @@ def _cluster_view(call: Call, *, with_queues: bool = True) -> messages.ClusterVi
         security_warning=services.settings.exposure_warning(services.settings.nodes),
         disk_free_bytes=replica.free_bytes,
         disk_state=replica.room,
+        archive=_archive_view(call),
+    )
+
+
+def _archive_view(call: Call) -> messages.ArchiveView:
+    status = call.services.archive.status()
+    if not _may(call, permissions.READ_CLUSTER):  # the figures cover all queues
+        return messages.ArchiveView(state=status.state, detail=status.detail)
+    return messages.ArchiveView(
+        state=status.state,
+        detail=status.detail,
+        bytes=status.bytes,
+        max_bytes=status.max_bytes,
+        executions=status.executions,
+        oldest_at=render_optional(status.oldest_ms),
     )
 
 

@@ -34,6 +34,7 @@ from timeball.cluster.api.spec import (
     Reply,
 )
 from timeball.cluster.state.model.records import QueueCounts
+from timeball.cluster.state.schema.feature_levels import FOURTH_LEVEL
 from timeball.cluster.state.schema.operations import ConfigureQueue
 from timeball.cluster.state.schema.results import ChangeStatus, QueueConfigured
 from timeball.cluster.state.schema.settings import (
@@ -130,11 +131,14 @@ async def get_queue(call: Call) -> HandlerResult:
 )
 async def put_queue(call: Call) -> HandlerResult:
     body: messages.QueueSettings = call.body()
+    omitted = 0 if call.services.state.level >= FOURTH_LEVEL else -1
     change = QueueChange(
         body.state,
         body.max_concurrency or 0,
         body.max_concurrency_per_key or 0,
         _parse_rate(body.rate_limit),
+        body.archive_keep_ms or omitted,
+        body.archive_max_bytes or omitted,
     )
     return await _configure(call, change)
 
@@ -156,6 +160,8 @@ async def update_queue(call: Call) -> HandlerResult:
         -1 if body.max_concurrency is unset else body.max_concurrency or 0,
         -1 if body.max_concurrency_per_key is unset else body.max_concurrency_per_key or 0,
         None if body.rate_limit is unset else _parse_rate(body.rate_limit),
+        -1 if body.archive_keep_ms is unset else body.archive_keep_ms or 0,
+        -1 if body.archive_max_bytes is unset else body.archive_max_bytes or 0,
     )
     return await _configure(call, change)
 
@@ -243,6 +249,8 @@ def _view(
         max_concurrency=settings.max_concurrency or None,
         max_concurrency_per_key=settings.max_concurrency_per_key or None,
         rate_limit=None if rate is None else messages.RateLimit(**msgspec.structs.asdict(rate)),
+        archive_keep_ms=settings.archive_keep_ms or None,
+        archive_max_bytes=settings.archive_max_bytes or None,
         version=version,
         scheduled=counts.scheduled,
         leased=counts.leased,

@@ -49,8 +49,9 @@ CREATE TABLE usage (
     PRIMARY KEY (lane, kind)) WITHOUT ROWID;
 INSERT INTO usage VALUES ('', {STATISTICS}, 0, 0), ('', {REMOVALS}, 0, 0);
 CREATE TRIGGER block_added AFTER INSERT ON blocks BEGIN
-    INSERT INTO usage VALUES (new.lane, new.kind, new.bytes, new.executions) ON CONFLICT (lane, kind)
-    DO UPDATE SET bytes = bytes + new.bytes, executions = executions + new.executions; END;
+    INSERT INTO usage VALUES (new.lane, new.kind, new.bytes, new.executions)
+    ON CONFLICT (lane, kind) DO
+    UPDATE SET bytes = bytes + new.bytes, executions = executions + new.executions; END;
 CREATE TRIGGER block_removed AFTER DELETE ON blocks BEGIN
     UPDATE usage SET bytes = bytes - old.bytes, executions = executions - old.executions
     WHERE lane = old.lane AND kind = old.kind;

@@ -73,7 +73,9 @@ class Engine:
         if directory is not None:
             directory.mkdir(mode=0o700, exist_ok=True)
             # The process of a node that was killed may still be finishing a write.
-            fcntl.flock(self._resources.enter_context((directory / "lock").open("a")), fcntl.LOCK_EX)
+            fcntl.flock(
+                self._resources.enter_context((directory / "lock").open("a")), fcntl.LOCK_EX
+            )
             if command.reset:
                 database.delete_files(directory)
         db = self._resources.enter_context(closing(database.open_for_writing(directory)))
@@ -96,7 +98,10 @@ class Engine:
         directory = Path(opened.directory)
         try:
             size = (directory / database.FILE_NAME).stat().st_size
-            if size > 2 * MIN_BYTES and shutil.disk_usage(directory).free < opened.limits.min_free_bytes:
+            if (
+                size > 2 * MIN_BYTES
+                and shutil.disk_usage(directory).free < opened.limits.min_free_bytes
+            ):
                 database.delete_files(directory)
                 return Failure("error", f"{_DISK_FULL}, so the archive was deleted to make room")
         except OSError as error:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterable, Iterator
-from itertools import chain, groupby, islice, takewhile
+from itertools import chain, groupby, islice
 from operator import attrgetter
 from typing import Any
 
@@ -77,7 +77,9 @@ class Reader:
         ).fetchall()
         if not runs:
             one_shot = self._lookup(command.job, None)
-            return Found([row for row in one_shot if not row.recurring and row.nominal_ms < before_ms])
+            return Found(
+                [row for row in one_shot if not row.recurring and row.nominal_ms < before_ms]
+            )
         found: list[Row] = []
         size, decoded, rows = 0, 0, {}
         for position, block_id in runs[: command.limit]:
@@ -187,12 +189,18 @@ class Reader:
             " AND coalesce(error_type = ?3, 1) AND last_ms >= ?4 AND first_ms < ?5"
         )
         cut = f"SELECT DISTINCT block {matching} AND (first_ms < ?4 OR last_ms >= ?5)"
-        parameters = (wanted.queue, wanted.task, wanted.error_type, wanted.from_ms, wanted.before_ms)
+        parameters = (
+            wanted.queue,
+            wanted.task,
+            wanted.error_type,
+            wanted.from_ms,
+            wanted.before_ms,
+        )
         whole = self._db.execute(
             "SELECT sums.*, job, nominal_ms FROM (SELECT queue, task, error_type, sum(count),"
             " min(first_ms), max(last_ms), max(position) AS latest, max(block) AS newest"
-            f" {matching} AND block NOT IN ({cut}) GROUP BY 1, 2, 3) AS sums JOIN dead_groups AS one"
-            " ON (block, one.queue, one.task, one.error_type)"
+            f" {matching} AND block NOT IN ({cut}) GROUP BY 1, 2, 3) AS sums"
+            " JOIN dead_groups AS one ON (block, one.queue, one.task, one.error_type)"
             " = (newest, sums.queue, sums.task, sums.error_type)",
             parameters,
         )
@@ -228,7 +236,9 @@ class Reader:
             through = removals[-1].position
         rows: list[Row] = []
         size = 0
-        for row in takewhile(lambda row: row.position <= through, self._rows_after(after)):
+        for row in self._rows_after(after):
+            if row.position > through:
+                break
             if len(rows) == PIECE_ROWS or size >= PAGE_BYTES:
                 through = row.position - 1
                 break

@@ -183,7 +183,9 @@ class Retention:
             return statistics.evict(self._db)
         if kind == REMOVALS:
             oldest = "SELECT position FROM removals ORDER BY 1 LIMIT 200"
-            return bool(self._db.execute(f"DELETE FROM removals WHERE position IN ({oldest})").rowcount)
+            return bool(
+                self._db.execute(f"DELETE FROM removals WHERE position IN ({oldest})").rowcount
+            )
         condition = "kind = ?" if lane is None else "kind = ? AND lane = ? AND lane != ''"
         parameters = (kind,) if lane is None else (kind, lane)
         oldest = f"SELECT min(id) FROM blocks WHERE {condition}"

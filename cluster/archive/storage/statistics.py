@@ -140,7 +140,7 @@ class Counting:
     def _tracked(self, time_ms: int, queue: str, task: str) -> tuple[str, str]:
         day = time_ms - time_ms % _DAY_MS
         if day != self._day:
-            sql = "SELECT queue, task FROM statistics WHERE width_ms = ? AND kind = ? AND start_ms = ?"
+            sql = "SELECT queue, task FROM statistics WHERE (width_ms, kind, start_ms) = (?, ?, ?)"
             self._day, self._known = day, set(self._db.execute(sql, (_DAY_MS, SERIES, day)))
         for series, limit in (((queue, task), MAX_SERIES), ((queue, OTHER), 2 * MAX_SERIES)):
             if series in self._known or len(self._known) < limit:

@@ -75,9 +75,14 @@ class Writer:
         """Forget the entries that a recovery has cut from the log: their indexes will be reused."""
         progress, end = self.progress, end_of(last_index)
         with transaction(self._db):
-            if progress.incarnation not in (0, incarnation) and max(progress.position, end_of(progress.index)) > end:
+            if (
+                progress.incarnation not in (0, incarnation)
+                and max(progress.position, end_of(progress.index)) > end
+            ):
                 for block in list(self._blocks.where("last_position > ?", end)):
-                    self._put_back(block, [r for r in self._blocks.take(block) if r.position <= end])
+                    self._put_back(
+                        block, [r for r in self._blocks.take(block) if r.position <= end]
+                    )
                 self._db.execute("DELETE FROM removals WHERE position > ?", (end,))
                 progress.index, progress.position, progress.tail = last_index, 0, (0, 0, 0)
                 progress.gaps, progress.lost = _cut(progress.gaps, end), _cut(progress.lost, end)
@@ -198,7 +203,15 @@ class Writer:
         self._db.executemany(
             "INSERT OR IGNORE INTO removals VALUES (?, ?, ?, ?, ?, ?, ?)",
             [
-                (row.position, row.state, row.job, row.nominal_ms, row.finished_ms, row.queue, row.task)
+                (
+                    row.position,
+                    row.state,
+                    row.job,
+                    row.nominal_ms,
+                    row.finished_ms,
+                    row.queue,
+                    row.task,
+                )
                 for row in changes
             ],
         )
@@ -222,7 +235,9 @@ class Writer:
     def _removed(self, row: Row) -> bool:
         """Return whether a later replay or purge is known already."""
         sql = "SELECT 1 FROM removals WHERE job = ? AND nominal_ms = ? AND position > ?"
-        return row.state == DEAD and bool(scalar(self._db, sql, row.job, row.nominal_ms, row.position))
+        return row.state == DEAD and bool(
+            scalar(self._db, sql, row.job, row.nominal_ms, row.position)
+        )
 
     def _remove(self, removals: list[Row]) -> None:
         before = {(row.job, row.nominal_ms): row.position for row in removals}

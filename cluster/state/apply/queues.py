@@ -73,6 +73,8 @@ def _changed(before: QueueSettings, change: QueueChange) -> QueueSettings:
         before.max_concurrency if change.max_concurrency == -1 else change.max_concurrency,
         before.max_concurrency_per_key if of_key == -1 else of_key,
         rate,
+        before.archive_keep_ms if change.archive_keep_ms == -1 else change.archive_keep_ms,
+        before.archive_max_bytes if change.archive_max_bytes == -1 else change.archive_max_bytes,
     )
 
 

@@ -16,7 +16,12 @@ import msgspec
 
 from timeball.cluster.state.indexes.dedup import Receipt
 from timeball.cluster.state.schema.operations import Idempotent
-from timeball.cluster.state.schema.results import Backfilled, ChangeStatus, Recorded
+from timeball.cluster.state.schema.results import (
+    Backfilled,
+    ChangeStatus,
+    QueueConfigured,
+    Recorded,
+)
 from timeball.cluster.state.store import Store
 
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -38,10 +43,17 @@ def apply_once(
     recorded = find_receipt(store, operation.request_id)
     if recorded is None:
         verdict = rule(store, operation.operation)
-        recorded = Recorded(operation.fingerprint, _encode(verdict), operation.context)
+        recorded = Recorded(operation.fingerprint, _encode(_stored(verdict)), operation.context)
         if _is_final(verdict):
             store.receipts.add(Receipt(operation.request_id, store.log_time_ms, recorded))
     return recorded
+
+
+def _stored(verdict: object) -> object:
+    """Return a verdict in the form in which every release at the current level stores it."""
+    if isinstance(verdict, QueueConfigured):
+        return verdict.status, verdict.version, verdict.settings.stored()
+    return verdict
 
 
 def _is_final(verdict: object) -> bool:

@@ -336,6 +336,12 @@ class ConfigureQueue(AdminOperation, frozen=True, tag=22):
     version: int
     change: QueueChange
 
+    def required_level(self) -> int:
+        """Return level 4 if the change concerns the archive."""
+        change = self.change
+        unchanged = change.archive_keep_ms == change.archive_max_bytes == -1
+        return self.LEVEL if unchanged else FOURTH_LEVEL
+
 
 class SkipExpired(Operation, frozen=True, tag=23):
     """Skip executions (job, nominal_ms) that have expired. Result: one `ItemResult` each.

@@ -53,13 +53,21 @@ class QueueSettings(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The limits on one queue's leases. 0 or None means no limit.
 
     `max_concurrency` limits the leases held at a time, and `max_concurrency_per_key` those of jobs
-    with the same `Options.concurrency_key`.
+    with the same `Options.concurrency_key`. The last two fields need feature level 4. They limit
+    what each node's archive keeps of the queue; 0 means the node's own settings.
     """
 
     state: str = ACTIVE
     max_concurrency: int = 0
     max_concurrency_per_key: int = 0
     rate_limit: RateLimit | None = None
+    archive_keep_ms: int = 0
+    archive_max_bytes: int = 0
+
+    def stored(self) -> tuple[object, ...]:
+        """Return the fields as the state stores them: without the last two, unless one is set."""
+        fields = msgspec.structs.astuple(self)
+        return fields if self.archive_keep_ms or self.archive_max_bytes else fields[:-2]
 
 
 DEFAULT_QUEUE_SETTINGS: Final = QueueSettings()
@@ -76,3 +84,5 @@ class QueueChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
     max_concurrency: int = -1
     max_concurrency_per_key: int = -1
     rate_limit: RateLimit | None = None
+    archive_keep_ms: int = -1
+    archive_max_bytes: int = -1

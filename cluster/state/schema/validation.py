@@ -76,6 +76,8 @@ def is_valid_queue(name: str, settings: QueueSettings) -> bool:
         and 0 <= settings.max_concurrency <= limits.MAX_CONCURRENCY
         and 0 <= settings.max_concurrency_per_key <= limits.MAX_CONCURRENCY
         and (rate is None or _is_rate(rate))
+        and 0 <= settings.archive_keep_ms <= limits.MAX_SETTING
+        and 0 <= settings.archive_max_bytes <= limits.MAX_SETTING
     )
 
 

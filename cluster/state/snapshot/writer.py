@@ -92,7 +92,8 @@ def _attempt_fields(attempt: Attempt) -> tuple[Any, ...]:
     return (*fields, True) if attempt.reserved else fields
 
 
-def _execution_fields(execution: Execution) -> tuple[Any, ...]:
+def execution_fields(execution: Execution) -> tuple[Any, ...]:
+    """Return the fields of an `ExecutionRecord`."""
     return (
         execution.job.id,
         execution.nominal_ms,
@@ -110,7 +111,7 @@ def _execution_fields(execution: Execution) -> tuple[Any, ...]:
 
 
 def _execution_record(execution: Execution) -> bytes:
-    return _encode(_execution_fields(execution))
+    return _encode(execution_fields(execution))
 
 
 _recurrence_fields = attrgetter(*RecurrenceRecord.__struct_fields__)
@@ -122,6 +123,11 @@ def _recurrence_record(recurrence: Recurrence) -> tuple[Any, ...]:
 
 
 def _job_record(job: Job, keys: IdempotencyKeys) -> bytes:
+    return _encode(job_fields(job, keys))
+
+
+def job_fields(job: Job, keys: IdempotencyKeys) -> tuple[Any, ...]:
+    """Return the fields of a `JobRecord`."""
     executions = job.executions
     recurrence = job.recurrence
     fields: tuple[Any, ...] = (
@@ -139,9 +145,9 @@ def _job_record(job: Job, keys: IdempotencyKeys) -> bytes:
         None if job.options is NO_OPTIONS else job.options.stored(),
         _held_key(keys.kept(job.id)) if job.idempotency_key else None,
         None if recurrence is None else _recurrence_record(recurrence),
-        None if isinstance(executions, dict) else _execution_fields(executions),
+        None if isinstance(executions, dict) else execution_fields(executions),
     )
-    return _encode(fields if job.delay_ms == NOT_RECORDED else (*fields, job.delay_ms))
+    return fields if job.delay_ms == NOT_RECORDED else (*fields, job.delay_ms)
 
 
 def _held_key(record: IdempotencyKey | None) -> tuple[bool, int, int] | None:
@@ -212,7 +218,7 @@ class SnapshotWriter(ChangeListener):
             for q in store.queues.values()
         ]
         self._configured = [
-            (name, one.settings, one.version, one.charged, one.charged_ms)
+            (name, one.settings.stored(), one.version, one.charged, one.charged_ms)
             for name, one in store.configured.items()
         ]
         self._instructed = [(name, *fields) for name, fields in store.instructions.items()]

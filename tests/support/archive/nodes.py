@@ -80,6 +80,8 @@ class ArchiveNodes(Nodes):
             member.consensus, member.machine = node.group.consensus, node.group.state
             await node.group.start()
             member.up = True
+            if node.group.archive is not None:
+                await node.group.archive.try_to_catch_up()
         return self
 
     def kill(self, name, power_lost=False):

@@ -57,7 +57,10 @@ async def test_records_expire_by_age_and_leave_no_index_behind(tmp_path):
         db = cluster.links["a"].engine.writer._db
         for table in ("blocks", "contents", "postings", "eras", "runs", "dead_groups"):
             assert db.execute(f"SELECT count(*) FROM {table}").fetchone() == (0,), table
-        assert db.execute("SELECT 1 FROM statistics WHERE width_ms < 600000 AND kind = 1").fetchall() == []
+        assert (
+            db.execute("SELECT 1 FROM statistics WHERE width_ms < 600000 AND kind = 1").fetchall()
+            == []
+        )
         assert (await cluster.total()).succeeded == 603
 
 

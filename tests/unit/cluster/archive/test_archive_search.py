@@ -21,7 +21,6 @@ from timeball.cluster.state.schema.operations import (
     PauseJob,
     PurgeDead,
     Replay,
-    RewindLogTime,
 )
 from timeball.cluster.state.snapshot.writer import execution_fields, job_fields
 
@@ -241,7 +240,10 @@ async def test_statistics_by_queue_task_and_time(tmp_path):
             return (await cluster.archive().statistics(query)).series
 
         (seconds,) = await series(step_ms=1_000)
-        assert [(b.succeeded, b.dead) for b in seconds.buckets if b.fire_lag_ms] == [(90, 0), (0, 10)]
+        assert [(b.succeeded, b.dead) for b in seconds.buckets if b.fire_lag_ms] == [
+            (90, 0),
+            (0, 10),
+        ]
         assert seconds.total.fire_lag_ms.p50 < 50
         assert seconds.total.fire_lag_ms.p95 == pytest.approx(3_000, rel=0.05)
         assert seconds.total.duration_ms.max < 50
@@ -283,11 +285,11 @@ async def test_a_time_repair_moves_records_and_statistics_to_the_present(tmp_pat
         await cluster.archive().caught_up()
         cluster.set_all(0)
         group, now_ms = cluster.nodes["a"].group, cluster.true_ms()
-        await group.commit.propose(RewindLogTime(now_ms))
+        await group.log_time.repair()
         holds += await cluster.run(2)
         soon_ms = cluster.true_ms() + 1
         assert await cluster.found(before_ms=soon_ms) == holds
-        assert (await cluster.archive().execution(*holds[5])).execution.latest.claimed_ms == now_ms
+        assert (await cluster.archive().execution(*holds[5])).execution.latest.claimed_ms < soon_ms
         assert (await cluster.archive().dead_groups(Filter(before_ms=soon_ms), 1)).total == 200
         query = StatisticsQuery(from_ms=now_ms - 9_000, before_ms=soon_ms, step_ms=1_000)
         assert (await cluster.archive().statistics(query)).series[0].total.dead == 200

@@ -15,6 +15,8 @@ DEFAULTS = {
     "max_concurrency": None,
     "max_concurrency_per_key": None,
     "rate_limit": None,
+    "archive_keep_ms": None,
+    "archive_max_bytes": None,
     "version": 0,
     "scheduled": 0,
     "leased": 0,
