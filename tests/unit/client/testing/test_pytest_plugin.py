@@ -6,6 +6,7 @@ import sys
 
 import pytest
 
+_SETTINGS = "[pytest]\nasyncio_default_fixture_loop_scope = session"
 USES_THE_FIXTURES = """
 import pytest
 from timeball.client import After, task
@@ -46,6 +47,7 @@ def test_uses_the_fixture(timeball_sync_cluster):
 
 def run_pytest(directory, source, *plugins):
     (directory / "test_user.py").write_text(source)
+    (directory / "pytest.ini").write_text(_SETTINGS if "asyncio" in plugins else "")
     options = ["-q", "-Werror", "--strict-markers", *(f"-p{name}" for name in plugins)]
     return subprocess.run(
         [sys.executable, "-m", "pytest", *options],
