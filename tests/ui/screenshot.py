@@ -27,7 +27,7 @@ async def capture(url: str) -> bytes:
 async def main() -> None:
     (port,) = free_ports(1)
     with tempfile.TemporaryDirectory() as folder:
-        command = ["dev", "--sample", "--port", str(port)]
+        command = ["dev", "--sample", "--base-port", str(port)]
         program = Path(sys.executable).with_name("timeball")
         dev = await asyncio.create_subprocess_exec(program, *command, cwd=folder)
         try:
