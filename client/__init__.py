@@ -72,6 +72,8 @@ from timeball.client.messages import (
     JobTriggered,
     JobView,
     NewJob,
+    NewStep,
+    ParentResult,
     Purged,
     QueueDetails,
     QueueSettings,
@@ -83,12 +85,18 @@ from timeball.client.messages import (
     SchedulePreviewed,
     SnapshotBegun,
     Statistics,
+    StepContext,
+    StepView,
     Success,
     TimeRepaired,
     Timetable,
     TimetableView,
     Union,
     WindowExcluded,
+    WorkflowChanged,
+    WorkflowCreated,
+    WorkflowSummary,
+    WorkflowView,
 )
 from timeball.client.middleware import CreateMiddleware, HandlerMiddleware
 from timeball.client.tasks import (
@@ -104,6 +112,7 @@ from timeball.client.tasks import (
 from timeball.client.times import ScheduleWarning
 from timeball.client.transport.failover import Backoff
 from timeball.client.worker import Worker, WorkerStartError, on_shutdown, on_startup, run_worker
+from timeball.client.workflows import Step, SyncWorkflowRun, Workflow, WorkflowFailed, WorkflowRun
 
 aliases.install(__name__)
 aliases.install(f"{__name__}.messages")
@@ -163,11 +172,13 @@ __all__ = [
     "KeyReused",
     "LeaseLost",
     "NewJob",
+    "NewStep",
     "NonRetryable",
     "NotCaughtUp",
     "NotFound",
     "OutcomeUnknown",
     "Overloaded",
+    "ParentResult",
     "PermissionDenied",
     "PreconditionFailed",
     "ProcessDied",
@@ -187,10 +198,14 @@ __all__ = [
     "Signal",
     "SnapshotBegun",
     "Statistics",
+    "Step",
+    "StepContext",
+    "StepView",
     "StorageFull",
     "Success",
     "SyncClient",
     "SyncTaskJob",
+    "SyncWorkflowRun",
     "Task",
     "TaskFailed",
     "TaskJob",
@@ -206,6 +221,13 @@ __all__ = [
     "WindowExcluded",
     "Worker",
     "WorkerStartError",
+    "Workflow",
+    "WorkflowChanged",
+    "WorkflowCreated",
+    "WorkflowFailed",
+    "WorkflowRun",
+    "WorkflowSummary",
+    "WorkflowView",
     "current_execution",
     "on_shutdown",
     "on_startup",

@@ -16,7 +16,6 @@ from timeball.client.api.cluster import ClusterCalls
 from timeball.client.api.connection import FilePath, Urls, resolve
 from timeball.client.api.create_middleware import CreateMiddleware, around_create_many, chain
 from timeball.client.api.environment import Environment
-from timeball.client.api.executions import ExecutionCalls
 from timeball.client.api.history import HistoryCalls
 from timeball.client.api.job_keywords import CreateKeywords, job_fields, shows_keywords
 from timeball.client.api.jobs import JobCalls
@@ -24,6 +23,7 @@ from timeball.client.api.leases import LeaseCalls
 from timeball.client.api.queues import QueueCalls
 from timeball.client.api.timetables import TimetableCalls
 from timeball.client.api.workers import WorkerCalls
+from timeball.client.api.workflows import WorkflowCalls
 from timeball.client.errors import TimeballError
 from timeball.client.messages import NewJob
 from timeball.client.times import Duration, duration_ms
@@ -35,13 +35,13 @@ from timeball.client.transport.scopes import PerLoop
 class Client(
     ApiKeyCalls,
     ClusterCalls,
-    ExecutionCalls,
     HistoryCalls,
     JobCalls,
     LeaseCalls,
     QueueCalls,
     TimetableCalls,
     WorkerCalls,
+    WorkflowCalls,
 ):
     """An asyncio client for one cluster. It retries requests and fails over between nodes.
 

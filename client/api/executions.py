@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Mapping
+from typing import TypeVar
 
 from timeball.client import messages
 from timeball.client.api.base import read_call, segment
@@ -10,6 +11,8 @@ from timeball.client.api.dead_letters import DeadLetterCalls
 from timeball.client.messages import Consistency
 from timeball.client.times import Duration, Time, duration_ms
 from timeball.client.transport.flow import pausing
+
+T = TypeVar("T")
 
 MAX_WAIT_S = 20
 """Maximum duration of one long poll of `wait`, so that a silent node is eventually replaced."""
@@ -35,20 +38,33 @@ class ExecutionCalls(DeadLetterCalls):
         value. This is a long poll that fails over to another node. Any number of waits may be open.
         Raises `NotFound`.
         """
-        by_ms = self._policy.now_ms() + duration_ms(wait_ms, "wait_ms")
         path = f"/v1/executions/{segment(execution_id)}"
+        return await self._long_poll(
+            path, messages.ExecutionView, {}, lambda view: view.state in messages.ENDED, wait_ms
+        )
+
+    async def _long_poll(
+        self,
+        path: str,
+        response_type: type[T],
+        query: Mapping[str, int],
+        has_ended: Callable[[T], bool],
+        wait_ms: Duration,
+    ) -> T:
+        """Read a resource until it has ended or `wait_ms` has passed."""
+        by_ms = self._policy.now_ms() + duration_ms(wait_ms, "wait_ms")
         polls = self._long_polls.get()
         early_returns = 0
         while True:
             began_ms = self._policy.now_ms()
-            call = read_call(path, messages.ExecutionView, {"seen_index": self.seen_index})
+            call = read_call(path, response_type, {**query, "seen_index": self.seen_index})
             with polls.reserve() as may_wait:
                 wait_s = min(-(-(by_ms - began_ms) // 1_000), MAX_WAIT_S) if may_wait else 0
                 if wait_s > 0:
                     call = call._replace(wait_ms=wait_s * 1_000, prefer=f"wait={wait_s}")
                 view = await self._call(call)
             now_ms = self._policy.now_ms()
-            if view.state in messages.ENDED or now_ms >= by_ms:
+            if has_ended(view) or now_ms >= by_ms:
                 return view
             early_returns = 0 if 0 < call.wait_ms <= now_ms - began_ms else early_returns + 1
             with polls.pause(early_returns) as pause_ms:

@@ -156,7 +156,7 @@ class SyncClient:
     def _invoke(
         self, method: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> Any:
-        return _run_sync(method(self.stepped, *args, **kwargs))
+        return run_sync(method(self.stepped, *args, **kwargs))
 
     def _iterate(
         self, method: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
@@ -165,12 +165,12 @@ class SyncClient:
         try:
             while True:
                 try:
-                    item = _run_sync(_next(items))
+                    item = run_sync(_next(items))
                 except StopAsyncIteration:
                     return
                 yield item
         finally:
-            _run_sync(_close(items))
+            run_sync(_close(items))
 
     close = blocking(Client.close)
 
@@ -226,6 +226,14 @@ class SyncClient:
     replay_matching = blocking(Client.replay_matching)
     purge_matching = blocking(Client.purge_matching)
 
+    create_workflow = blocking(Client.create_workflow)
+    workflow = blocking(Client.workflow)
+    workflows = iterating(Client.workflows)
+    wait_for_workflow = blocking(Client.wait_for_workflow)
+    cancel_workflow = blocking(Client.cancel_workflow)
+    retry_workflow = blocking(Client.retry_workflow)
+    parent_results = iterating(Client.parent_results)
+
     claim = blocking(Client.claim)
     withdraw_claims = blocking(Client.withdraw_claims)
     start = blocking(Client.start)
@@ -267,7 +275,8 @@ async def _next(items: AsyncIterator[T]) -> T:
     return await anext(items)
 
 
-def _run_sync(coroutine: Coroutine[Any, Any, T]) -> T:
+def run_sync(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine that never suspends."""
     try:
         coroutine.send(None)
     except StopIteration as stop:
@@ -275,3 +284,12 @@ def _run_sync(coroutine: Coroutine[Any, Any, T]) -> T:
         return value
     coroutine.close()
     raise RuntimeError("middleware of a SyncClient may await nothing but call_next; use Client")
+
+
+def then(client: Client | SyncClient, call: Callable[[], Any], finish: Callable[[Any], Any]) -> Any:
+    """Return `finish(call())` for a `SyncClient`, or a coroutine that does that for a `Client`."""
+
+    async def awaited() -> Any:
+        return finish(await call())
+
+    return awaited() if isinstance(client, Client) else finish(call())

@@ -22,6 +22,7 @@ from timeball.client.cli.commands.queues import queue
 from timeball.client.cli.commands.run_worker import worker
 from timeball.client.cli.commands.schedules import schedule
 from timeball.client.cli.commands.workers import workers
+from timeball.client.cli.commands.workflows import workflow
 
 COMMANDS = "timeball.commands"
 
@@ -82,3 +83,4 @@ def main() -> None:
 for _command in (job, execution, dead, queue, events, schedule, cluster, worker, workers, apikey):
     main.add_command(_command)
 main.add_command(stats)
+main.add_command(workflow)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
@@ -15,8 +15,10 @@ from timeball.client.api.proxy import ProxyTarget
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.errors import LeaseLost
 from timeball.client.handlers.progress import pack_progress
-from timeball.client.messages import Delivery
+from timeball.client.messages import Delivery, NewJob, NewStep, StepContext
 from timeball.client.times import Duration, duration_ms
+from timeball.client.workflows.follow_ups import FollowUps
+from timeball.client.workflows.steps import Step, Steps
 
 
 class RetryLater(Exception):
@@ -140,7 +142,13 @@ class ExecutionContext:
     """
 
     __slots__ = (
-        "_signals", "delivery", "error", "is_interrupted", "packed_progress", "tell_progress",
+        "_signals",
+        "delivery",
+        "error",
+        "follow_ups",
+        "is_interrupted",
+        "packed_progress",
+        "tell_progress",
         "worker_access",
     )  # fmt: skip
 
@@ -153,6 +161,8 @@ class ExecutionContext:
         """The latest progress, in MessagePack (for the worker)."""
         self.tell_progress: Callable[[], None] = _ignore
         """Called in any thread after each change of the progress. The worker sets this."""
+        self.follow_ups: FollowUps | None = None
+        """What the completion will carry (for the worker)."""
         self.worker_access: WorkerAccess | None = None
         """The worker sets this before the handler starts."""
         self._signals: dict[str, Signal] | None = None
@@ -201,6 +211,36 @@ class ExecutionContext:
     def sync_client(self) -> SyncClient:
         """The worker's client with blocking methods, for handlers in threads and processes."""
         return self._access().sync_client
+
+    @property
+    def step(self) -> StepContext | None:
+        """The workflow's id and this step's name; None outside a workflow."""
+        return self.delivery.step
+
+    def follow_up(self, *jobs: Step[Any] | NewJob) -> None:
+        """Create these one-time jobs if this attempt succeeds: ``follow_up(send.step("ann"))``.
+
+        The completion carries them, so they exist exactly once, however often the handler runs.
+        They belong to no workflow. Raises ValueError beyond 1,000 jobs.
+        """
+        self._follow_ups().add_jobs(jobs)
+
+    def add_steps(self, *steps: Steps | Mapping[str, NewStep]) -> None:
+        """Add steps, and those they wait for, to this step's workflow if this attempt succeeds.
+
+        They exist exactly once, and the steps that wait for this one also wait for them. Outside a
+        workflow they start a new one. Raises ValueError beyond 20,000 steps.
+
+        Args:
+            *steps: Results of `Task.step`, lists of them, or `NewStep`s by name.
+        """
+        self._follow_ups().add_steps(steps)
+
+    def _follow_ups(self) -> FollowUps:
+        with _lock:
+            if self.follow_ups is None:
+                self.follow_ups = FollowUps()
+            return self.follow_ups
 
     def _access(self) -> WorkerAccess:
         if self.worker_access is None:

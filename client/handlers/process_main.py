@@ -36,6 +36,7 @@ from timeball.client.handlers.executors import call_plain
 from timeball.client.handlers.outcomes import Failed, encode_result, failed
 from timeball.client.handlers.process_client import ChildCalls, ClientCall, ClientReply
 from timeball.client.messages import Delivery
+from timeball.client.workflows.follow_ups import EncodedFollowUps
 
 PROGRESS_INTERVAL_MS = 250
 """Shortest time between two progress messages; only the latest progress is sent."""
@@ -73,6 +74,7 @@ class Finished(NamedTuple):
 
     outcome: bytes | Failed | None
     left_children: bool
+    follow_ups: EncodedFollowUps | None
 
 
 def serve(pipe: Connection) -> None:
@@ -122,7 +124,8 @@ class _Child:
             for stream in (sys.stdout, sys.stderr):  # this process ends by being killed
                 with contextlib.suppress(AttributeError, OSError, ValueError):
                     stream.flush()
-            self._send(Finished(outcome, process_tree.has_children()))
+            follow_ups = context.follow_ups.encoded if context.follow_ups else None
+            self._send(Finished(outcome, process_tree.has_children(), follow_ups))
 
     def _send(self, message: Finished | Progress | ClientCall) -> None:
         with contextlib.suppress(OSError), self._send_lock:  # `_listen` handles a dead worker

@@ -29,6 +29,7 @@ from timeball.client.handlers.outcomes import Failed, RemoteError
 from timeball.client.handlers.process_client import ClientCall, ClientReply, WorkerCalls
 from timeball.client.handlers.process_main import Finished, Interrupt, Run, serve
 from timeball.client.handlers.process_scope import scoped
+from timeball.client.workflows.follow_ups import FollowUps
 
 END_GRACE_MS = 750
 """How long an interrupted handler may take to end; less than a stopping worker waits."""
@@ -66,7 +67,9 @@ class ProcessPool:
         process = self._take()
         reusable = False
         try:
-            outcome, left_children = process.handle(run, context, self._loop, self._target)
+            outcome, left_children, follow_ups = process.handle(
+                run, context, self._loop, self._target
+            )
             reusable = not (left_children or context.is_interrupted or self._closed)
         except ProcessDied:
             context.raise_if_cancelled()
@@ -81,6 +84,9 @@ class ProcessPool:
         if outcome is None:
             context.raise_if_cancelled()
         assert outcome is not None
+        if follow_ups is not None:
+            context.follow_ups = context.follow_ups or FollowUps()  # middleware may have added some
+            context.follow_ups.add_encoded(follow_ups)
         return msgspec.Raw(outcome)
 
     def close(self) -> None:

@@ -57,9 +57,9 @@ class Parameters:
                 self._named[name] = kind = ValueType(function, each.annotation, what)
                 fields.append((name, kind.kind) + (() if each.default is each.empty else (UNSET,)))
         self._loaded = [name for name, kind in self._named.items() if kind.load is not None]
-        self._type = msgspec.defstruct(
-            f"{task} arguments", fields, kw_only=True, forbid_unknown_fields=self._others is None
-        )
+        self._fields = fields
+        self._type = self._define(frozenset())
+        self._partial_types = {frozenset[str](): self._type}
 
     def bind(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return the arguments of a call by name. Raises TypeError if they do not fit."""
@@ -70,17 +70,20 @@ class Parameters:
         others = sent.pop(self._others_name, {})
         return {**sent, **others}
 
-    def encode(self, sent: Mapping[str, Any]) -> tuple[dict[str, Any], list[TypeHint]]:
-        """Return arguments as they travel, and their type hints.
+    def encode(
+        self, sent: Mapping[str, Any], later: frozenset[str] = frozenset()
+    ) -> tuple[dict[str, Any], list[TypeHint]]:
+        """Return arguments as they travel, and their type hints. `later` names those left out.
 
         Raises `InvalidRequest`, naming the argument, for a value that its annotation forbids or
         that would not arrive as it is.
         """
+        kind = self._partial_types.get(later) or self._define_partial(later)
         plain = {name: to_plain(value, f"{self._task}.{name}") for name, value in sent.items()}
         try:
-            hints = find_hints(self._task, sent, self._convert(plain))
+            hints = find_hints(self._task, sent, self._convert(plain, kind))
             if hints:  # they must not carry a UUID, say, past the annotation `str`
-                self._convert(with_native_types(sent))
+                self._convert(with_native_types(sent), kind)
         except _Mismatch as mismatch:
             field, detail = mismatch.args
             raise InvalidRequest.at(f"{self._task}.{field}", detail) from None
@@ -89,7 +92,7 @@ class Parameters:
     def decode(self, args: dict[str, Any], hints: Sequence[TypeHint]) -> dict[str, Any]:
         """Return the keyword arguments for the function. Raises `InvalidArguments`."""
         try:
-            values = self._convert(args)
+            values = self._convert(args, self._type)
         except _Mismatch as mismatch:
             raise InvalidArguments("{}.{}: {}".format(self._task, *mismatch.args)) from None
         for hint in hints:
@@ -100,11 +103,25 @@ class Parameters:
                 raise InvalidArguments(f"{self._task}: {detail}") from None
         return values
 
-    def _convert(self, args: dict[str, Any]) -> dict[str, Any]:
+    def _define(self, left_out: frozenset[str]) -> type[msgspec.Struct]:
+        return msgspec.defstruct(
+            f"{self._task} arguments",
+            [field for field in self._fields if field[0] not in left_out],
+            kw_only=True,
+            forbid_unknown_fields=self._others is None,
+        )
+
+    def _define_partial(self, later: frozenset[str]) -> type[msgspec.Struct]:
+        named = later.intersection(self._named)  # keywords of **kwargs would grow the cache
+        if named not in self._partial_types:
+            self._partial_types[named] = self._define(named)
+        return self._partial_types[named]
+
+    def _convert(self, args: dict[str, Any], struct: type[msgspec.Struct]) -> dict[str, Any]:
         try:
-            decoded = convert(args, self._type)
+            decoded = convert(args, struct)
         except msgspec.ValidationError as error:
-            raise _Mismatch(*explain(error, self._type, args)) from None
+            raise _Mismatch(*explain(error, struct, args)) from None
         if self._others is None and not self._loaded:
             return {name: getattr(decoded, name) for name in args}
         values = {}

@@ -11,7 +11,7 @@ from typing import Any, Generic, ParamSpec, TypeVar, Unpack, cast, overload
 
 from timeball.client.api.client import Client
 from timeball.client.api.job_keywords import CreateKeywords, job_fields
-from timeball.client.api.sync_client import SyncClient
+from timeball.client.api.sync_client import SyncClient, then
 from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.executors import (
@@ -19,7 +19,7 @@ from timeball.client.handlers.executors import (
     handling,
     is_async,
 )
-from timeball.client.messages import NewJob, Recurring
+from timeball.client.messages import NewJob, NewStep, Recurring
 from timeball.client.tasks.arguments import Parameters, ResultType, TypeHint
 from timeball.client.tasks.envelope import Envelope, envelope_of
 from timeball.client.tasks.results import (
@@ -28,10 +28,17 @@ from timeball.client.tasks.results import (
     TaskJob,
     bind,
     result_of,
-    then,
     wait_limit,
 )
+from timeball.client.tasks.step_arguments import (
+    decode_with_parents,
+    needs_parents,
+    read_parents,
+    read_parents_blocking,
+)
 from timeball.client.times import Duration, ScheduleWarning
+from timeball.client.workflows.inputs import INPUTS
+from timeball.client.workflows.steps import Step, take_outputs
 
 P = ParamSpec("P")
 R = TypeVar("R", covariant=True)
@@ -233,6 +240,31 @@ class Task(Generic[P, R]):
         wait = partial(client.wait, execution_id, wait_ms=wait_limit(wait_ms))
         return then(client, wait, partial(result_of, self.name, self._result_type.decode))
 
+    @overload
+    def step(
+        self: Task[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Step[T]: ...
+    @overload
+    def step(self, /, *args: P.args, **kwargs: P.kwargs) -> Step[R]: ...
+    def step(self, /, *args: P.args, **kwargs: P.kwargs) -> Step[Any]:
+        """Return this call as a step, for a `Workflow`, `context.add_steps` or `context.follow_up`.
+
+        An argument may be another step's `output`, or a list of outputs. The others are validated
+        as in `submit`. The step has the task's options, but a periodic task's step runs once.
+        """
+        sent = self._parameters.bind(args, kwargs)
+        if INPUTS in sent:
+            raise TypeError(f"{self.name}: the keyword {INPUTS!r} is reserved")
+        inputs, parents = take_outputs(sent)
+        plain, types = self._parameters.encode(sent, later=frozenset(inputs))
+        if inputs:
+            plain[INPUTS] = inputs
+        options: dict[str, Any] = {k: v for k, v in self.options.items() if v is not None}
+        if isinstance(options.get("schedule"), Recurring):
+            del options["schedule"]
+        job = NewStep(payload=Envelope(self.name, plain, types=types), **options)
+        return Step(self.name, job, parents, self._result_type.decode)
+
     def envelope(self, /, *args: P.args, **kwargs: P.kwargs) -> Envelope:
         """Return the payload for a call with these arguments. Validates them like `submit`."""
         plain, types = self._parameters.encode(self._parameters.bind(args, kwargs))
@@ -273,14 +305,20 @@ class Task(Generic[P, R]):
     def _handle(self, context: ExecutionContext) -> object:
         function: Callable[..., R] = self.function
         envelope = envelope_of(context.payload)
-        result = function(**self._parameters.decode(envelope.args, envelope.types))
-        return self._result_type.encode(result)
+        if needs_parents(context, envelope):
+            kwargs = decode_with_parents(self._parameters, envelope, read_parents_blocking(context))
+        else:
+            kwargs = self._parameters.decode(envelope.args, envelope.types)
+        return self._result_type.encode(function(**kwargs))
 
     async def _handle_async(self, context: ExecutionContext) -> object:
         function: Callable[..., Any] = self.function
         envelope = envelope_of(context.payload)
-        result = await function(**self._parameters.decode(envelope.args, envelope.types))
-        return self._result_type.encode(result)
+        if needs_parents(context, envelope):
+            kwargs = decode_with_parents(self._parameters, envelope, await read_parents(context))
+        else:
+            kwargs = self._parameters.decode(envelope.args, envelope.types)
+        return self._result_type.encode(await function(**kwargs))
 
 
 @overload

@@ -126,15 +126,6 @@ class SyncTaskJob(_BoundJob, Generic[T_co], frozen=True):
         return value
 
 
-def then(client: Client | SyncClient, call: Callable[[], Any], finish: Callable[[Any], Any]) -> Any:
-    """Return `finish(call())` for a `SyncClient`, or a coroutine that does that for a `Client`."""
-
-    async def awaited() -> Any:
-        return finish(await call())
-
-    return awaited() if isinstance(client, Client) else finish(call())
-
-
 def bind(client: Client | SyncClient, read: Callable[..., Any], created: Any) -> Any:
     """Give a `JobCreated`, or each in a list, a `result` method. A test double's value is kept."""
     if isinstance(created, list):

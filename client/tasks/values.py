@@ -17,6 +17,7 @@ import msgspec
 from timeball.client import pydantic_models
 from timeball.client.errors import InvalidRequest, TooLarge
 from timeball.client.messages import MAX_PAYLOAD_BYTES
+from timeball.client.workflows.steps import Output, Step
 
 TypeHint = list[str | int]
 _Path = tuple[str | int, ...]
@@ -50,6 +51,11 @@ class _Altered(Exception):
 def _encode_other(value: Any) -> Any:
     if isinstance(value, ZoneInfo) and value.key:
         return value.key
+    if isinstance(value, Step | Output):
+        raise _Altered(
+            f"{value!r} cannot be sent here; give task.step(...) a step's `output` as a whole "
+            "argument, or a list that holds only outputs"
+        )
     if pydantic_models.is_model_class(type(value)):
         try:
             return pydantic_models.dump(value)

@@ -20,6 +20,7 @@ import msgspec
 
 from timeball.client.api.client import Client
 from timeball.client.errors import ACCESS_ERRORS, TimeballError
+from timeball.client.handlers.context import NonRetryable
 from timeball.client.handlers.outcomes import RemoteError, ResultNotStored, failed
 from timeball.client.messages import MAX_BATCH, Failure, Hold, Report, Success
 from timeball.client.transport.failover import Backoff
@@ -35,6 +36,13 @@ _REJECTED = (400, 413, 422)
 Item = TypeVar("Item")
 Responses = Sequence[Report] | TimeballError
 """One response per lease, the rejection of a single lease's report, or that of the API key."""
+
+
+class FollowUpsRefused(NonRetryable):
+    """A completion with follow-ups is invalid as a whole, or the cluster is too old for it."""
+
+    def __init__(self, cause: str) -> None:
+        super().__init__(f"the handler finished, but its completion has follow-ups and {cause}")
 
 
 class ReportQueue(Generic[Item]):
@@ -175,6 +183,8 @@ class Reporter:
         """Report a success."""
         delivery = lease.delivery
         success = Success(delivery.execution_id, delivery.token, result, lease.started_wall_ms)
+        if lease.context.follow_ups is not None:
+            success = msgspec.structs.replace(success, **lease.context.follow_ups.fields())
         self._successes.put(lease, success)
 
     def fail(self, lease: Lease, error: BaseException) -> None:
@@ -223,9 +233,16 @@ class Reporter:
 
     def _settle_successes(self, leases: list[Lease], responses: Responses) -> None:
         if isinstance(responses, TimeballError) and not isinstance(responses, ACCESS_ERRORS):
-            self.fail(leases[0], ResultNotStored(f"the cluster rejected it ({responses})"))
-        else:
+            kind = ResultNotStored if leases[0].context.follow_ups is None else FollowUpsRefused
+            self.fail(leases[0], kind(f"the cluster rejected it ({responses})"))
+        elif isinstance(responses, TimeballError) or all(r.verdict != "refused" for r in responses):
             self._settle("completed", leases, responses)
+        else:
+            for lease, response in zip(leases, responses, strict=True):
+                if refused := response.verdict == "refused":  # the cluster has failed the attempt
+                    name = self._describe(lease)
+                    log.error("%s failed: FollowUpsRefused: %s", name, response.detail)
+                self._settle("failed" if refused else "completed", [lease], [response])
 
     def _settle(self, outcome: str, leases: list[Lease], responses: Responses) -> None:
         """Count acknowledgements. "finished" and "unknown" mean that it ended before: no error."""

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import sys
+from collections import Counter
 from pathlib import Path
 from typing import Any
 
@@ -30,7 +32,7 @@ def read_text(name: str, option: str, max_bytes: int = MAX_BODY_BYTES) -> str:
         raise click.BadParameter(f"cannot read {name!r}: {why}", param_hint=option) from error
 
 
-def read_json(given: str, option: str, kind: Any = Any) -> Any:
+def read_json(given: str, option: str, kind: Any = Any, *, unique_keys: bool = False) -> Any:
     """Decode the value of an option as a `kind`. A failure is a usage error of `option`."""
     source, text = "", given
     if given == "-" or given.startswith("@"):
@@ -41,8 +43,21 @@ def read_json(given: str, option: str, kind: Any = Any) -> Any:
         document = msgspec.json.decode(data)
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
         raise click.BadParameter(source + explain_json(data), param_hint=option) from error
+    if unique_keys and (repeated := _repeated_keys(text)):
+        raise click.BadParameter(f"{source}the key {repeated[0]!r} occurs twice", param_hint=option)
     try:
         return msgspec.convert(document, kind)
     except msgspec.ValidationError as error:
         detail = ": ".join(filter(None, explain(error, kind, document)))
         raise click.BadParameter(source + detail, param_hint=option) from error
+
+
+def _repeated_keys(text: str) -> list[str]:
+    """Return the keys that an object repeats. Decoding keeps only the last value of each."""
+    repeated: list[str] = []
+
+    def check(pairs: list[tuple[str, Any]]) -> None:
+        repeated.extend(key for key, n in Counter(key for key, _ in pairs).items() if n > 1)
+
+    json.loads(text, object_pairs_hook=check)
+    return repeated

@@ -1,0 +1,208 @@
+"""Client methods that create, read, cancel and retry workflows."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Mapping
+
+import msgspec
+
+from timeball.client import messages
+from timeball.client.api.base import segment
+from timeball.client.api.executions import ExecutionCalls
+from timeball.client.errors import InvalidRequest, TooLarge
+from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, Consistency, NewStep
+from timeball.client.times import Duration
+from timeball.client.transport.flow import Call, Repeat, encode_request
+
+
+class WorkflowCalls(ExecutionCalls):
+    """The workflow methods of `Client`. They need a cluster at feature level 4."""
+
+    async def create_workflow(
+        self,
+        steps: Mapping[str, NewStep],
+        *,
+        name: str = "",
+        idempotency_key: str | None = None,
+        request_id: str | None = None,
+    ) -> messages.WorkflowCreated:
+        """Create a graph of jobs, all or nothing. For tasks, use `Workflow.submit`.
+
+        Args:
+            steps: The steps by name. Each names its parents in `after`.
+            name: A label for lists; it need not be unique.
+            idempotency_key: Creates with the same key make only one workflow.
+            request_id: Lets the cluster recognise a repeat of this call. Default: random.
+
+        Raises:
+            InvalidRequest: The graph has a cycle, an unknown parent or an invalid step.
+            TooLarge: The graph exceeds a limit.
+            KeyReused: The idempotency key was used for a different request.
+        """
+        fields = {"steps": encode_steps(steps), "name": name, "idempotency_key": idempotency_key}
+        body = encode_request(fields)
+        if len(body) > MAX_BODY_BYTES:
+            raise TooLarge.at(
+                "steps",
+                f"{len(body)} bytes, but a request holds at most {MAX_BODY_BYTES}; pass references "
+                "to the data, or add steps at run time",
+            )
+        return await self._call(
+            Call(
+                "POST",
+                "/v1/workflows",
+                messages.WorkflowCreated,
+                body,
+                request_id or self.new_request_id(),
+                repeat=Repeat.ALWAYS_SAFE,
+            )
+        )
+
+    async def workflow(
+        self,
+        workflow_id: str,
+        *,
+        step: str | None = None,
+        state: messages.StepState | None = None,
+        max_steps: int | None = None,
+        consistency: Consistency = "applied",
+        min_index: int = 0,
+    ) -> messages.WorkflowView:
+        """Return a workflow with its steps and their results, parents first. Raises `NotFound`.
+
+        Steps are read 1,000 at a time, so those of a running workflow may differ in age.
+
+        Args:
+            workflow_id: The workflow's id.
+            step: Only the step with this name.
+            state: Only steps in this state.
+            max_steps: At most this many steps; `cursor` is set if there are more. Default: all.
+        """
+        steps: dict[str, messages.StepView] = {}
+        cursor: str | None = None
+        while True:
+            view = await self._get(
+                _path(workflow_id),
+                messages.WorkflowView,
+                step=step,
+                state=state,
+                limit=MAX_BATCH if max_steps is None else min(MAX_BATCH, max_steps - len(steps)),
+                cursor=cursor,
+                **self._freshness(consistency, min_index),
+            )
+            steps |= view.steps
+            if (cursor := view.cursor) is None or len(steps) == max_steps:
+                return msgspec.structs.replace(view, steps=steps)
+
+    async def workflows(
+        self,
+        *,
+        state: messages.WorkflowState | None = None,
+        name: str | None = None,
+        queue: str | None = None,
+        job: str | None = None,
+        page_size: int = 100,
+        consistency: Consistency = "applied",
+        min_index: int = 0,
+    ) -> AsyncIterator[messages.WorkflowSummary]:
+        """Iterate over the workflows that match all given filters, newest first.
+
+        Args:
+            state: "running", "succeeded", "failed" or "cancelled".
+            name: Only workflows with this name.
+            queue: Only workflows with a step in this queue.
+            job: Only workflows that the job with this id has started.
+            page_size: Workflows per request. `consistency` and `min_index` apply to each page.
+        """
+        query = {"state": state, "name": name, "queue": queue, "job": job, "limit": page_size}
+        cursor: str | None = None
+        while True:
+            fresh = self._freshness(consistency, min_index)
+            page = await self._get(
+                "/v1/workflows", messages.WorkflowList, **query, **fresh, cursor=cursor
+            )
+            for workflow in page.workflows:
+                yield workflow
+            if (cursor := page.cursor) is None:
+                return
+
+    async def wait_for_workflow(
+        self, workflow_id: str, *, wait_ms: Duration = 30_000
+    ) -> messages.WorkflowSummary:
+        """Wait up to `wait_ms` for a workflow to end, and return it whether or not it has.
+
+        Check `state` for the outcome; `workflow` has the steps. Raises `NotFound`.
+        """
+        return await self._long_poll(
+            _path(workflow_id),
+            messages.WorkflowSummary,
+            {"limit": 0},
+            lambda summary: summary.state != "running",
+            wait_ms,
+        )
+
+    async def cancel_workflow(
+        self, workflow_id: str, *, force: bool = False
+    ) -> messages.WorkflowChanged:
+        """Cancel a workflow's unfinished steps. Raises `NotFound`.
+
+        Its `failure` and `always` steps still run, unless `force` is set.
+        """
+        body = encode_request(messages.WorkflowCancel(force))
+        path = f"{_path(workflow_id)}/cancel"
+        return await self._call(Call("POST", path, messages.WorkflowChanged, body))
+
+    async def retry_workflow(self, workflow_id: str) -> messages.WorkflowChanged:
+        """Run the failed steps of an ended workflow again, and the steps that follow them.
+
+        Other finished steps keep their results. Raises `NotFound`, or `Conflict` while it runs.
+        """
+        path = f"{_path(workflow_id)}/retry"
+        return await self._call(Call("POST", path, messages.WorkflowChanged))
+
+    async def parent_results(
+        self, execution_id: str, *, page_size: int = MAX_BATCH
+    ) -> AsyncIterator[messages.ParentResult]:
+        """Iterate over how the parents of a step ended, with their results and errors.
+
+        They come in the order of `after`, each followed by the steps that it added. A handler
+        passes `context.execution_id`. Raises `NotFound`.
+        """
+        path = f"/v1/executions/{segment(execution_id)}/parents"
+        cursor: str | None = None
+        while True:
+            fresh = self._freshness("applied", 0)
+            page = await self._get(
+                path, messages.ParentResults, limit=page_size, cursor=cursor, **fresh
+            )
+            for parent in page.parents:
+                yield parent
+            if (cursor := page.cursor) is None:
+                return
+
+    async def _all_parent_results(self, execution_id: str) -> list[messages.ParentResult]:
+        """A handler in a thread or process gets them in one call, not in one per parent."""
+        return [parent async for parent in self.parent_results(execution_id)]
+
+
+def encode_steps(steps: Mapping[str, NewStep]) -> dict[str, msgspec.Raw]:
+    """Encode each step. Raises `InvalidRequest`, naming the step."""
+    if not isinstance(steps, Mapping):
+        raise TypeError(
+            f"steps must map names to NewStep objects, got {type(steps).__name__}; for a Workflow, "
+            "call its submit method"
+        )
+    encoded = {}
+    for name, step in steps.items():
+        try:
+            encoded[name] = msgspec.Raw(encode_request(step))
+        except InvalidRequest as error:
+            if not error.errors:
+                raise
+            [fault, *_] = error.errors
+            raise InvalidRequest.at(f"steps.{name}.{fault.field}", fault.detail) from None
+    return encoded
+
+
+def _path(workflow_id: str) -> str:
+    return f"/v1/workflows/{segment(workflow_id)}"

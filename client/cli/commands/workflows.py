@@ -1,0 +1,177 @@
+"""`timeball workflow`: create, inspect, wait for, cancel and retry workflows."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, get_args
+
+import click
+
+from timeball.client.cli import output
+from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
+from timeball.client.cli.options.documents import read_json
+from timeball.client.cli.options.duration import DURATION
+from timeball.client.messages import (
+    MAX_DELAY_MS,
+    STEP_STATES,
+    NewWorkflow,
+    StepView,
+    WorkflowChanged,
+    WorkflowState,
+    WorkflowSummary,
+    WorkflowView,
+)
+
+_SHOWN_FAILURES = 20
+
+
+@click.group()
+def workflow() -> None:
+    """Create, inspect, cancel and retry workflows: graphs of jobs."""
+
+
+@workflow.command()
+@click.argument("file")
+@click.option("--name", help="Label for lists. Overrides the file's.")
+@click.option("--idempotency-key", help="Creates with the same key make only one workflow.")
+@with_client
+def create(cli: CliContext, /, file: str, name: str | None, idempotency_key: str | None) -> None:
+    """Create a workflow from a JSON file, or from standard input if FILE is -.
+
+    \b
+    {"steps": {"a": {"queue": "q", "payload": 1},
+               "b": {"queue": "q", "after": ["a"]}}}
+    """
+    new = read_json(f"@{file.removeprefix('@')}", "FILE", NewWorkflow, unique_keys=True)
+    created = cli.call(
+        lambda client: client.create_workflow(
+            new.steps,
+            name=new.name if name is None else name,
+            idempotency_key=idempotency_key or new.idempotency_key,
+        )
+    )
+    pairs = [("status", created.status), ("workflow", created.workflow_id)]
+    cli.show(created, lambda: output.key_values(pairs))
+
+
+@workflow.command(name="list")
+@click.option("--state", type=click.Choice(get_args(WorkflowState)), help="Only in this state.")
+@click.option("--name", help="Only workflows with this name.")
+@click.option("--queue", help="Only workflows with a step in this queue.")
+@click.option("--job", help="Only workflows that the job with this id has started.")
+@limit_option
+@consistency_options
+@with_client
+def list_workflows(cli: CliContext, /, limit: int, **filters: Any) -> None:
+    """List workflows, newest first."""
+    found = cli.collect(lambda client, size: client.workflows(page_size=size, **filters), limit)
+    cli.show(found, lambda: _table(found))
+
+
+@workflow.command()
+@click.argument("workflow_id")
+@click.option("--state", type=click.Choice(STEP_STATES), help="Only steps in this state.")
+@click.option("--step", help="Only the step with this name.")
+@click.option(
+    "--limit",
+    "max_steps",
+    type=click.IntRange(0),
+    default=100,
+    show_default=True,
+    help="Maximum number of steps.",
+)
+@consistency_options
+@with_client
+def get(cli: CliContext, /, workflow_id: str, **options: Any) -> None:
+    """Show a workflow and its steps, parents first."""
+    view = cli.call(lambda client: client.workflow(workflow_id, **options))
+    cli.show(view, lambda: _details(view))
+    if view.cursor is not None and view.steps:
+        click.echo("There are more steps; raise --limit, or select some with --state.", err=True)
+
+
+@workflow.command()
+@click.argument("workflow_id")
+@click.option(
+    "--timeout", "wait_ms", type=DURATION, help="Give up after this long. Default: never."
+)
+@with_client
+def wait(cli: CliContext, /, workflow_id: str, wait_ms: int | None) -> None:
+    """Wait for a workflow to end, and show its dead steps. Exits with 1 unless it succeeded."""
+    limit_ms = MAX_DELAY_MS if wait_ms is None else wait_ms
+    cli.call(lambda client: client.wait_for_workflow(workflow_id, wait_ms=limit_ms))
+    view = cli.call(
+        lambda client: client.workflow(
+            workflow_id, state="dead", max_steps=_SHOWN_FAILURES, consistency="strong"
+        )
+    )
+    cli.show(view, lambda: _details(view))
+    if view.state != "succeeded":
+        outcome = {"running": "is still running", "cancelled": "was cancelled"}
+        raise click.ClickException(f"the workflow {outcome.get(view.state, view.state)}")
+
+
+@workflow.command()
+@click.argument("workflow_id")
+@click.option("--force", is_flag=True, help="Also cancel the failure and clean-up steps.")
+@with_client
+def cancel(cli: CliContext, /, workflow_id: str, force: bool) -> None:
+    """Cancel a workflow's unfinished steps. Its failure and clean-up steps still run."""
+    _show_change(cli, cli.call(lambda client: client.cancel_workflow(workflow_id, force=force)))
+
+
+@workflow.command()
+@click.argument("workflow_id")
+@with_client
+def retry(cli: CliContext, /, workflow_id: str) -> None:
+    """Resume an ended workflow at its failed steps, and keep its finished work."""
+    _show_change(cli, cli.call(lambda client: client.retry_workflow(workflow_id)))
+
+
+def _show_change(cli: CliContext, changed: WorkflowChanged) -> None:
+    pairs = [("status", changed.status), ("workflow", changed.workflow_id)]
+    cli.show(changed, lambda: output.key_values(pairs))
+
+
+def _table(summaries: Sequence[WorkflowSummary]) -> str:
+    return output.table(
+        ["workflow", "name", "state", "created", "finished", "steps"],
+        [
+            (one.workflow_id, one.name, one.state, one.created_at, one.finished_at, one.step_counts)
+            for one in summaries
+        ],
+    )
+
+
+def _details(view: WorkflowView) -> str:
+    text = output.key_values(
+        [
+            ("workflow", view.workflow_id),
+            ("name", view.name),
+            ("state", view.state),
+            ("cancel requested", view.cancel_requested or None),
+            ("created", view.created_at),
+            ("finished", view.finished_at),
+            ("retries", view.retries or None),
+            ("started by", view.started_by),
+            ("queues", view.queues),
+            ("steps", view.step_counts),
+        ]
+    )
+    if not view.steps:
+        return text
+    steps = output.table(
+        ["step", "state", "queue", "execution", "detail"],
+        [
+            (name, step.state, step.queue, step.execution_id, _detail(step))
+            for name, step in view.steps.items()
+        ],
+        notes=[[step.error] if step.error else [] for step in view.steps.values()],
+    )
+    return f"{text}\n\n{steps}"
+
+
+def _detail(step: StepView) -> str:
+    if step.waiting_for:
+        return f"for {', '.join(step.waiting_for)}"
+    return step.reason if step.result is None else output.compact(step.result)

@@ -1,0 +1,205 @@
+"""`Step`, a call of a task within a workflow, and `Graph`, which names and orders steps."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Callable, Coroutine, Iterable, Iterator
+from typing import Any, Generic, NoReturn, Protocol, Self, TypeVar, cast, get_args, overload
+
+import msgspec
+
+from timeball.client.messages import NewStep, When
+from timeball.client.workflows.inputs import Added, Input, as_ranges, base_name
+
+T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
+
+_LABEL = re.compile(r"[A-Za-z0-9_.:-]{1,63}")
+
+
+class Returning(Protocol[T_co]):
+    """A task whose function returns a `T_co`."""
+
+    name: str
+
+    def __call__(self, *args: Any, **kwargs: Any) -> T_co: ...
+
+
+class Step(Generic[T_co]):
+    """One call of a task in a workflow. Create it with `Task.step`."""
+
+    def __init__(
+        self, task: str, job: NewStep, parents: Iterable[Step[Any]], decode: Callable[[Any], T_co]
+    ) -> None:
+        self._task = task
+        self._job = job
+        self._parents = dict.fromkeys(parents)
+        self._decode = decode
+        self._when: When = "success"
+        self._label = ""
+
+    def __repr__(self) -> str:
+        return f"<step {self._task}{':' if self._label else ''}{self._label}>"
+
+    @property
+    def output(self) -> T_co:
+        """Stands for this step's result as an argument of another step, which then waits for it.
+
+        Pass it as a whole argument, or in a list that holds only outputs. It has the result's type
+        for a type checker, but is not the value.
+        """
+        return cast("T_co", Output(self))
+
+    @overload
+    def outputs_of(self, task: Returning[Coroutine[Any, Any, T]], /) -> list[T]: ...
+    @overload
+    def outputs_of(self, task: Returning[T], /) -> list[T]: ...
+    def outputs_of(self, task: Returning[Any], /) -> Any:
+        """Like `output`, for the results of the steps of `task` that this one adds at run time."""
+        return Output(self, base_name(task.name))
+
+    def after(self, *parents: Steps, when: When | None = None) -> Self:
+        """Make this step wait for these steps too, and return it.
+
+        Args:
+            *parents: Steps, or lists of steps.
+            when: Once all its parents have ended, it runs if they all succeeded ("success", the
+                default), if one failed ("failure"), or in any case ("always").
+        """
+        if when is not None and when not in get_args(When):
+            raise ValueError(f"when must be 'success', 'failure' or 'always', got {when!r}")
+        self._parents |= dict.fromkeys(flatten(parents))
+        self._when = when or self._when
+        return self
+
+    def labelled(self, label: str) -> Self:
+        """Name this step "TASK:LABEL" instead of "TASK", "TASK:2" and so on, and return it."""
+        if not _LABEL.fullmatch(label):
+            raise ValueError(
+                f"a label has 1 to 63 ASCII letters, digits, '_', '.', ':' or '-', got {label!r}"
+            )
+        self._label = label
+        return self
+
+
+Steps = Step[Any] | Iterable[Step[Any]]
+
+
+def flatten(items: Iterable[Steps]) -> Iterator[Step[Any]]:
+    """Yield steps, and those in lists. Raises TypeError for anything else."""
+    for item in items:
+        many = isinstance(item, Iterable) and not isinstance(item, str | Output)
+        for step in cast("Iterable[object]", item) if many else (item,):
+            if not isinstance(step, Step):
+                raise TypeError(f"expected a step, as made by task.step(...), got {step!r}")
+            yield step
+
+
+class Output:
+    """A placeholder for a step's result, or for those of the steps of `added_task` that it adds."""
+
+    __slots__ = ("added_task", "step")
+
+    def __init__(self, step: Step[Any], added_task: str | None = None) -> None:
+        self.step = step
+        self.added_task = added_task
+
+    def __repr__(self) -> str:
+        return f"<output of {self.step!r}>"
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise AttributeError(self._explanation())
+
+    def _refuse(self, *_: object) -> NoReturn:
+        raise TypeError(self._explanation())
+
+    def _explanation(self) -> str:
+        return (
+            f"the result of {self.step!r} does not exist until the workflow runs; pass its output "
+            "as a whole argument of another step, or in a list that holds only outputs"
+        )
+
+    __bool__ = __str__ = __format__ = __iter__ = __len__ = __getitem__ = _refuse
+    __add__ = __radd__ = __eq__ = __lt__ = __gt__ = _refuse
+
+
+def take_outputs(arguments: dict[str, Any]) -> tuple[dict[str, Input], list[Step[Any]]]:
+    """Remove the arguments that are outputs. Return their references, and the parents they name."""
+    positions: dict[Step[Any], int] = {}
+    inputs: dict[str, Input] = {}
+
+    def position(output: Output) -> int:
+        return positions.setdefault(output.step, len(positions))
+
+    for name, value in list(arguments.items()):
+        if isinstance(value, Output):
+            at = position(value)
+            inputs[name] = at if value.added_task is None else Added(at, value.added_task)
+        elif isinstance(value, list | tuple) and value and all(map(_is_single_output, value)):
+            inputs[name] = as_ranges(map(position, value))
+        else:
+            continue
+        del arguments[name]
+    return inputs, list(positions)
+
+
+def _is_single_output(value: object) -> bool:
+    return isinstance(value, Output) and value.added_task is None
+
+
+class Graph:
+    """Gives steps their names, and renders them as `NewStep`s, parents first."""
+
+    def __init__(self) -> None:
+        self.names: dict[Step[Any], str] = {}
+        self._taken: set[str] = set()
+        self._numbers: Counter[str] = Counter()
+
+    def add(self, steps: Iterable[Step[Any]]) -> dict[str, NewStep]:
+        """Render these steps and their ancestors, except those already added.
+
+        Raises ValueError for a cycle or a repeated name.
+        """
+        rendered = {}
+        for step in self._parents_first(steps):
+            self.names[step] = name = self._name(step)
+            after = tuple(self.names[parent] for parent in step._parents)
+            rendered[name] = msgspec.structs.replace(step._job, after=after, when=step._when)
+        return rendered
+
+    def reserve(self, names: Iterable[str]) -> None:
+        """Reserve the names of steps that are already rendered. Raises ValueError."""
+        for name in names:
+            self._take(name)
+
+    def _name(self, step: Step[Any]) -> str:
+        base = base_name(step._task)
+        if step._label:
+            return self._take(f"{base}:{step._label}")
+        self._numbers[base] += 1
+        number = self._numbers[base]
+        return self._take(base if number == 1 else f"{base}:{number}")
+
+    def _take(self, name: str) -> str:
+        if name in self._taken:
+            raise ValueError(f"two steps are named {name!r}; give one of them another label")
+        self._taken.add(name)
+        return name
+
+    def _parents_first(self, steps: Iterable[Step[Any]]) -> Iterator[Step[Any]]:
+        """Search depth first, without recursion: a chain may have thousands of steps."""
+        path: dict[Step[Any], None] = {}
+        pending = [iter(steps)]
+        while pending:
+            step = next(pending[-1], None)
+            if step is None:
+                pending.pop()
+                if path:
+                    yield path.popitem()[0]
+            elif step in path:
+                cycle = [*list(path)[list(path).index(step) :][:10], step]
+                raise ValueError(f"the steps form a cycle: {' after '.join(map(repr, cycle))}")
+            elif step not in self.names:
+                path[step] = None
+                pending.append(iter(step._parents))
