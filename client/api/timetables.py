@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any, Unpack
 
 from msgspec import UNSET, UnsetType
@@ -84,6 +84,7 @@ class TimetableCalls(BaseClient):
         *,
         schedule: Timetable,
         payload: Any = None,
+        steps: Mapping[str, messages.NewStep] | None = None,
         if_version: int | None = None,
         **options: Unpack[JobKeywords],
     ) -> messages.JobChanged:
@@ -95,6 +96,7 @@ class TimetableCalls(BaseClient):
         Args:
             name: 1 to 64 letters, digits, '_', '.' or '-'; unique in the cluster.
             schedule: `Every`, `Cron` or `Union`.
+            steps: Makes each occurrence a run of this workflow, of up to 1,000 steps.
             if_version: Apply only if the job exists at this version.
 
         Raises:
@@ -109,6 +111,7 @@ class TimetableCalls(BaseClient):
         for field, value in fields.items():
             if field.endswith("_ms") and value is not None:
                 fields[field] = duration_ms(value, field)
+        fields["steps"] = None if steps is None else dict(steps)
         put = messages.JobPut(schedule=schedule, payload=payload, **fields)
         return await self._call(
             Call(

@@ -185,6 +185,10 @@ class JobView(Answer, frozen=True):
     expires_after_ms: int | None = None
     task: str = ""
     """The name of the job's task; empty if it has none."""
+    step_count: int = 0
+    """The number of steps, if each occurrence starts a workflow."""
+    steps: dict[str, Any] | None = None
+    """Those steps, each in the form of a `NewStep`. Lists leave them out."""
 
 
 class JobList(Answer, frozen=True, omit_defaults=True):

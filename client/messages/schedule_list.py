@@ -90,8 +90,6 @@ class ScheduleChecked(Answer, frozen=True):
 
 
 ModuleName = Annotated[str, Meta(max_length=255)]
-CODE_OWNER = "code"
-"""The owner of the jobs that are declared in code."""
 
 
 class DeclaredJob(Request, frozen=True):

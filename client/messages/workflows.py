@@ -187,3 +187,5 @@ class StepContext(Answer, frozen=True):
     name: str
     parents: list[ParentResult] | None
     """None if they are too many or too large to be included: get them page by page."""
+    nominal_ms: int | None = None
+    """The nominal time of the execution that started the workflow, such as a scheduled run's."""

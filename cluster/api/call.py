@@ -18,7 +18,7 @@ from timeball.cluster.api.services import Services
 from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.state.indexes.sorted_names import SortedNames
 from timeball.cluster.state.model.records import Job
-from timeball.cluster.state.queries import QueuePredicate
+from timeball.cluster.state.queries import QueuePredicate, is_visible
 
 _NO_QUERY: Final[dict[str, str]] = {}
 NO_JOB: Final = 0
@@ -95,7 +95,7 @@ class Call:
         return self._unless_hidden(self.services.state.named(name))
 
     def _unless_hidden(self, job: Job | None) -> Job | None:
-        if job is None or self.scope is None or self.scope.allows(job.queue):
+        if job is None or self.scope is None or is_visible(job, self.scope.allows):
             return job
         return None
 

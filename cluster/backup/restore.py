@@ -91,8 +91,8 @@ def fence_old_cluster(state: StateMachine, generation: int) -> int:
 
 
 def _accepting_reports(state: StateMachine) -> Iterator[Execution]:
-    """Yield the leased executions, and those whose expired lease still allows a late report."""
-    yield from state.leased.values()
+    """Yield the executions of workers, and those whose expired lease still allows a late report."""
+    yield from (one for one in state.leased.values() if one.job.options.workflow is None)
     for _, executions in state.pending.upto(MAX_TIME_MS):
         for one in executions:
             if one.token and one.latest.outcome in (Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT):

@@ -120,4 +120,5 @@ class EmbeddedNode(Node):
     def _left(self, counts: Callable[[Execution], bool]) -> list[Execution]:
         buckets = self.group.state.pending.upto(MAX_INSTANT_MS)
         scheduled = [each for _, bucket in buckets for each in bucket if counts(each)]
-        return [*self.group.state.leased.values(), *scheduled]
+        leased = self.group.state.leased.values()  # a scheduled workflow counts through its steps
+        return [*(each for each in leased if each.job.options.workflow is None), *scheduled]

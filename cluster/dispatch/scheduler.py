@@ -24,6 +24,7 @@ from timeball.cluster.dispatch.lag import count_by_lag
 from timeball.cluster.dispatch.leases.tracker import HELD, LeaseTracker
 from timeball.cluster.dispatch.recurring.catchup import is_undecided
 from timeball.cluster.dispatch.recurring.planner import Planner
+from timeball.cluster.dispatch.recurring.workflow_runs import RunStarter
 from timeball.cluster.dispatch.unclaimed_expiry import Expirer
 from timeball.cluster.dispatch.worker_registry import WorkerRegistry
 from timeball.cluster.runtime.timers import Handle, Timers
@@ -100,6 +101,7 @@ class Scheduler(SchedulerHooks):
             state, commit, timers, settings, instruments,
             reschedule=self._schedule_timetable, wake=self._wake_now,
         )  # fmt: skip
+        self._runs = RunStarter(commit, timers, settings, instruments, reschedule=self.reschedule)
 
     def now_ms(self) -> int:
         """Return the time for due checks: the wall clock, but never earlier than log time."""
@@ -119,6 +121,7 @@ class Scheduler(SchedulerHooks):
         self.claims.close()
         self.limits.close()
         self.planner.close()
+        self._runs.close()
         self.expirer.close()
         self.leases.close()
         self._to_load.clear()
@@ -197,7 +200,7 @@ class Scheduler(SchedulerHooks):
                 instant = [
                     item
                     for item in self._wheel.at(due_ms)
-                    if type(item) is Execution and (item.job.recurrence is None or not waits(item))
+                    if type(item) is Execution and (item.job.recurrence is None or _is_next(item))
                 ]
                 if instant:
                     yield instant
@@ -236,12 +239,16 @@ class Scheduler(SchedulerHooks):
         """Whether a due occurrence must wait for the overlap rule or the catch-up rule.
 
         It is reconsidered later: the state touches the execution when the overlap rule releases it,
-        and touches the job whenever its timetable advances or stops.
+        and touches the job whenever its timetable advances or stops. An occurrence that passes both
+        rules and starts a workflow is proposed here, and never becomes ready.
         """
         if waits(execution):
             return True
         if is_undecided(execution, now_ms, self._settings.catch_up_grace_ms):
             self._undecided[execution.job] = execution
+            return True
+        if execution.job.options.workflow is not None:
+            self._runs.due(execution)
             return True
         return False
 
@@ -461,6 +468,11 @@ class Scheduler(SchedulerHooks):
             self._wakeup = self._timers.call_soon(self._tick)
         else:
             self._wakeup = self._timers.call_later(delay_ms, self._tick)
+
+
+def _is_next(occurrence: Execution) -> bool:
+    """Whether a worker may have an occurrence once it is due."""
+    return occurrence.job.options.workflow is None and not waits(occurrence)
 
 
 def _items(buckets: Iterable[tuple[int, Sequence[Item]]]) -> Iterator[Item]:

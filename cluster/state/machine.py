@@ -33,7 +33,7 @@ from timeball.cluster.state.apply import (
 )
 from timeball.cluster.state.apply.declarations import declare_job
 from timeball.cluster.state.apply.retention import trim
-from timeball.cluster.state.apply.workflows import agenda, follow_ups, graphs, lifecycle
+from timeball.cluster.state.apply.workflows import agenda, follow_ups, graphs, lifecycle, scheduled
 from timeball.cluster.state.indexes.declarations import Declarations
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey, IdempotencyKeys
 from timeball.cluster.state.indexes.recurring_jobs import RecurringJobs
@@ -89,6 +89,7 @@ from timeball.cluster.state.schema.operations import (
     RewindLogTime,
     SkipExpired,
     Start,
+    StartWorkflowRuns,
     Succeed,
     SucceedWithFollowUps,
     TriggerJob,
@@ -187,7 +188,8 @@ _RULES: Final[dict[type, Callable[[Store, Any], object]]] = {
     UploadGraph: graphs.upload_graph,
     CreateWorkflow: lifecycle.create_workflow,
     CancelWorkflow: lifecycle.cancel_workflow,
-    RetryWorkflow: lifecycle.retry_workflow,
+    RetryWorkflow: scheduled.retry_workflow,
+    StartWorkflowRuns: scheduled.start_runs,
     ContinueWorkflows: agenda.continue_workflows,
     SucceedWithFollowUps: follow_ups.succeed_with_follow_ups,
     ReplayArchived: archived_letters.replay_archived,

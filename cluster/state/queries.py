@@ -29,6 +29,12 @@ QueuePredicate = Callable[[str], bool]
 """Whether the caller may see a queue. Records of other queues are skipped."""
 
 
+def is_visible(job: Job, visible: QueuePredicate) -> bool:
+    """Whether the caller may see a job's queue, and the queues of its steps."""
+    workflow = job.options.workflow
+    return visible(job.queue) and (workflow is None or all(map(visible, workflow.queues)))
+
+
 class Page(Generic[R, C]):
     """A page of records and the cursor of the next page; `next_after` is None at the end."""
 
@@ -75,7 +81,7 @@ def list_jobs(
                 return  # ids and log time rise together
             wanted = (
                 (queue is None or job.queue == queue)
-                and (visible is None or visible(job.queue))
+                and (visible is None or is_visible(job, visible))
                 and (state is None or job.state is state)
                 and (tag is None or tag in job.options.tags)
                 and (task is None or task == job.options.task)
@@ -103,7 +109,7 @@ def list_executions(
         for job in store.jobs.newest_first(None if after is None else after[0]):
             of_job = (
                 (queue is None or job.queue == queue)
-                and (visible is None or visible(job.queue))
+                and (visible is None or is_visible(job, visible))
                 and (tag is None or tag in job.options.tags)
                 and (task is None or task == job.options.task)
             )
@@ -138,7 +144,7 @@ class DeadFilter:
         job = execution.job
         return (
             (self.queue is None or job.queue == self.queue)
-            and (self.visible is None or self.visible(job.queue))
+            and (self.visible is None or is_visible(job, self.visible))
             and (self.task is None or job.options.task == self.task)
             and (self.job is None or job.id == self.job)
             and self.died_after_ms <= execution.finished_ms < self.died_before_ms

@@ -222,6 +222,14 @@ class Store(StoreRecords):
         if first is not None and first.state is _SCHEDULED:
             self.touched.append(first)
 
+    def request_cancel(self, execution: Execution, why: str = "") -> None:
+        """Ask the worker or the workflow that holds an execution to stop."""
+        execution.cancel_requested = True
+        self.events.of_execution(execution, EventKind.CANCEL_REQUESTED, why=why)
+        self.touched.append(execution)
+        if execution.job.options.workflow is not None:
+            self.workflows.stopping.append(execution)
+
     def skip(self, execution: Execution, kind: OutcomeKind, reason: str) -> None:
         """Skip a scheduled occurrence, and record that in its reason and in the totals."""
         self.will_change(execution)
@@ -381,7 +389,9 @@ class Store(StoreRecords):
 
 
 def count_key(counts: QueueCounts, job: Job, one: int) -> None:
-    """Count the start (1) or end (-1) of a lease under its job's concurrency key."""
+    """Count the start (1) or end (-1) of a lease under its job's concurrency key or workflow."""
+    if job.options.workflow is not None:
+        counts.leased_to_workflows += one
     key = job.options.concurrency_key
     if key:
         leased = counts.leased_by_key.get(key, 0) + one

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import get_args
 
 import click
+import msgspec
 
 from timeball.client import messages
 from timeball.client.api.client import Client
@@ -150,7 +151,12 @@ def export(cli: CliContext, /, queue: str | None, owner: str | None) -> None:
         schedules = client.schedules(
             queue=queue, tag=tag, outcomes=0, page_size=500, consistency="strong"
         )
-        return [view async for view in schedules]
+        return [
+            msgspec.structs.replace(view, job=await client.job(view.job_id))  # with its steps
+            if view.job.step_count
+            else view
+            async for view in schedules
+        ]
 
     views = cli.call(fetch)
     named = [view for view in views if view.name]

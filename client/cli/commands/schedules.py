@@ -92,6 +92,8 @@ def _listed(views: list[ScheduleView]) -> str:
 def _summary(view: ScheduleView) -> str:
     command = Command.of(view.job.payload)
     what = view.job.task if command is None else command.command
+    if view.job.step_count:
+        what = f"a workflow of {view.job.step_count:,} steps"
     return f"{view.description}: {what}" if what else view.description
 
 

@@ -14,7 +14,7 @@ def _keys(fields: Iterable[str], *without: str) -> dict[str, str]:
     return {field.removesuffix("_ms"): field for field in fields if field not in without}
 
 
-JOB = _keys(messages.JobPut.__struct_fields__, "payload", "schedule", "retry")
+JOB = _keys(messages.JobPut.__struct_fields__, "payload", "schedule", "retry", "steps")
 RECURRING = _keys(messages.Recurring.__struct_fields__, "exclude")
 RETRY = _keys(messages.Retry.__struct_fields__)
 """Each maps the keys that stand for one API field to that field."""
@@ -27,7 +27,10 @@ QUALIFIERS = {"args": "task", "user": "command", "env": "command", "stdin": "com
 """Keys that are only allowed together with another."""
 
 DEFAULTS = (*JOB, *RECURRING, "retry", "exclude", "time_zone", "user", "env")
-SCHEDULE = (*DEFAULTS, *WHEN, *WHAT, "stdin", "anchor", "owner")
+SCHEDULE = (*DEFAULTS, *WHEN, *WHAT, "stdin", "anchor", "owner", "steps")
+STEP = (*JOB, *WHAT, "retry", "user", "env", "stdin", "after", "when", "delay")
+OF_RUN = ("queue", "tags", "expires_after")
+"""The job options that apply to a schedule with steps. Its others are defaults for the steps."""
 TOP_LEVEL = ("owner", "defaults", "schedules")
 
 _RENAMED = {"expression": "cron", "interval": "every", "schedules": "rules", "times": "at"}

@@ -8,7 +8,7 @@ import re
 import tomllib
 from collections.abc import Collection, Mapping
 from datetime import date, time
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
@@ -20,6 +20,7 @@ from timeball.client.cli.schedule_files.toml_lines import KeyLines
 from timeball.client.messages.validation import explain, explain_json, suggestion
 from timeball.client.runners.job_command import Command
 
+T = TypeVar("T")
 Table = dict[str, Any]
 
 _OWNER = re.compile(rf"[A-Za-z0-9][\w.-]{{0,{messages.MAX_OWNER - 1}}}", re.ASCII)
@@ -58,7 +59,8 @@ def read_schedule_file(source: str, text: str) -> ScheduleFile:
         raise InvalidFile([f"{source}:1: {_NO_OWNER}"])
 
     def place(name: str, key: str) -> str:
-        path, table = [part.partition("[")[0] for part in key.split(".")], schedules[name]
+        table = schedules[name]
+        path = _path_of(key, table)
         if isinstance(table, dict) and path[0] not in table and path[0] in defaults:
             return f"{source}:{lines.line_of(['defaults', *path])}: defaults.{key}"
         return f"{source}:{lines.line_of(['schedules', name, *path])}: {name}: {key}".rstrip(": ")
@@ -76,6 +78,17 @@ def read_schedule_file(source: str, text: str) -> ScheduleFile:
     if problems:
         raise InvalidFile(problems)
     return ScheduleFile(owner, declarations)
+
+
+def _path_of(key: str, table: object) -> list[str]:
+    """Split a dotted key of a schedule. The name of a step may itself have dots."""
+    path = [part.partition("[")[0] for part in key.split(".")]
+    steps = table.get("steps") if isinstance(table, dict) else None
+    if path[0] == "steps" and isinstance(steps, dict):
+        for end in range(len(path), 1, -1):
+            if (step := ".".join(path[1:end])) in steps:
+                return ["steps", step, *path[end:]]
+    return path
 
 
 def _parse_toml(source: str, text: str) -> Table:
@@ -117,7 +130,8 @@ def _job(name: str, own: Table, defaults: Table, owner: str) -> messages.JobPut:
             raise _InvalidKey(key, f'put a name with a dot in quotes: [schedules."{name}.{key}"]')
     _check_keys(own, keys.SCHEDULE, "")
     table = _with_defaults(own, defaults)
-    document = {**_work(table, own), "schedule": _schedule(table, own)}
+    document = _workflow(table, own) if "steps" in own else _work(table, own)
+    document["schedule"] = _schedule(table, own)
     owner = table.get("owner", owner)
     if not isinstance(owner, str) or len(owner) > messages.MAX_OWNER:
         raise _InvalidKey("owner", f"expected a string of at most {messages.MAX_OWNER} characters")
@@ -126,10 +140,14 @@ def _job(name: str, own: Table, defaults: Table, owner: str) -> messages.JobPut:
         if messages.owner_of(tags):
             raise _InvalidKey("tags", f"set `owner` instead of a {messages.OWNER_TAG} tag")
         document["tags"] = [*tags, messages.OWNER_TAG + owner]
+    return _convert(document, messages.JobPut)
+
+
+def _convert(document: Table, kind: type[T]) -> T:
     try:
-        return msgspec.convert(document, messages.JobPut)
+        return msgspec.convert(document, kind)
     except msgspec.ValidationError as error:
-        field, detail = explain(error, messages.JobPut, document)
+        field, detail = explain(error, kind, document)
         unit = " (in milliseconds)" if field.endswith("_ms") else ""
         raise _InvalidKey(keys.key_of(field), detail + unit) from None
 
@@ -160,7 +178,7 @@ def _work(table: Table, own: Table) -> Table:
             arguments = _table(table.get("args", {}), "args")
             document["payload"] = {"task": document["task"], "args": arguments}
         case "command":
-            if "task" in document:
+            if document.pop("task", None) and "task" in own:
                 raise _InvalidKey("task", "`command` and `task` exclude each other")
             command = _command(table)
             requires = _strings(document.get("requires", []), "requires")
@@ -180,6 +198,30 @@ def _work(table: Table, own: Table) -> Table:
             except (ValueError, TypeError, msgspec.DecodeError, RecursionError):
                 raise _InvalidKey("payload_msgpack", "expected MessagePack in Base64") from None
     return document
+
+
+def _workflow(table: Table, own: Table) -> Table:
+    """Convert a schedule that has steps, except for its times."""
+    for key in (*keys.WHAT, "stdin"):
+        if key in own:
+            raise _InvalidKey(key, f"`steps` and `{key}` exclude each other")
+    defaults = {key: table[key] for key in keys.STEP if key in table and key not in keys.OF_RUN[1:]}
+    steps = {}
+    for name, step in _table(own["steps"], "steps").items():
+        try:
+            steps[name] = _step(_table(step, ""), defaults)
+        except _InvalidKey as error:
+            raise _InvalidKey(f"steps.{name}.{error.key}".rstrip("."), error.detail) from None
+    return _fields(table, {key: keys.JOB[key] for key in keys.OF_RUN}, "") | {"steps": steps}
+
+
+def _step(own: Table, defaults: Table) -> messages.NewStep:
+    _check_keys(own, keys.STEP, "")
+    document = _work(_with_defaults(own, defaults), own)
+    document |= _fields(own, {"after": "after", "when": "when"}, "")
+    if "delay" in own:
+        document["schedule"] = {"type": "after", "delay_ms": _duration(own["delay"], "delay")}
+    return _convert(document, messages.NewStep)
 
 
 def _command(table: Table) -> Command:

@@ -25,17 +25,33 @@ _DEFAULT_JOB = messages.JobPut(schedule=messages.Every(1_000))
 
 
 def write_schedule_file(owner: str, schedules: Iterable[messages.ScheduleView]) -> str:
-    """Return the text of a file whose default owner is `owner`. Every job must have a name."""
+    """Return a file whose default owner is `owner`. Each job needs its name and steps."""
     remark = "" if owner else "  # set a name to manage these jobs with this file"
     lines = [f"owner = {_value(owner)}{remark}"]
     for schedule in schedules:
         assert schedule.name is not None
-        table = _schedule(schedule.job.schedule) | _work(schedule.job, schedule.owner)
+        job, header = schedule.job, f"schedules.{_key(schedule.name)}"
+        own_tag = messages.OWNER_TAG + schedule.owner if schedule.owner else None
+        tags = tuple(tag for tag in job.tags if tag != own_tag)
+        table = _schedule(job.schedule) | _work(msgspec.structs.replace(job, tags=tags))
         if schedule.owner != owner:
             table["owner"] = schedule.owner
-        lines += ["", f"# {schedule.description}", f"[schedules.{_key(schedule.name)}]"]
-        lines += [f"{key} = {_value(value)}" for key, value in table.items()]
+        lines += ["", f"# {schedule.description}", f"[{header}]", *_lines(table)]
+        for name, given in (job.steps or {}).items():
+            step = msgspec.convert(given, messages.NewStep)
+            lines += ["", f"[{header}.steps.{_key(name)}]", *_lines(_step(step))]
     return "\n".join(lines) + "\n"
+
+
+def _lines(table: Table) -> list[str]:
+    return [f"{key} = {_value(value)}" for key, value in table.items()]
+
+
+def _step(step: messages.NewStep) -> Table:
+    table = _work(step) | _changed(step, messages.NewStep(), {"after": "after", "when": "when"})
+    if isinstance(step.schedule, messages.After):
+        table["delay"] = format_duration(step.schedule.delay_ms)
+    return table
 
 
 def _schedule(schedule: messages.Schedule | None) -> Table:
@@ -65,9 +81,7 @@ def _exclusion(exclusion: messages.DatesExcluded | messages.WindowExcluded) -> T
     return {"window": exclusion.expression, "time_zone": exclusion.time_zone}
 
 
-def _work(job: messages.JobView, owner: str) -> Table:
-    tags = tuple(tag for tag in job.tags if not owner or tag != messages.OWNER_TAG + owner)
-    job = msgspec.structs.replace(job, tags=tags)
+def _work(job: messages.JobView | messages.NewStep) -> Table:
     command = Command.of(job.payload)
     if command is not None and set(command.requires()) <= set(job.requires):
         table: Table = msgspec.to_builtins(command)

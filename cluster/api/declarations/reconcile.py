@@ -84,6 +84,8 @@ class Reconciler:
         self, declared: DeclaredJob, known: Declaration | None, job: Job | None, prefix: str
     ) -> Step:
         name, fields = declared.name, msgspec.structs.asdict(declared.job)
+        if fields.pop("steps") is not None:
+            raise InvalidRequest.at(f"{prefix}steps", "not allowed in a declaration: put the job")
         if messages.owner_of(fields["tags"]) or len(fields["tags"]) >= messages.MAX_TAGS:
             detail = f"expected at most {messages.MAX_TAGS - 1} tags, and no `managed-by:` tag"
             raise InvalidRequest.at(f"{prefix}tags", detail)

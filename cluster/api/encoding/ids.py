@@ -8,9 +8,11 @@ from typing import Final
 
 from mypy_extensions import i64
 
+from timeball.cluster.state.model.workflows import ID_PREFIX
+
 MAX_DIGITS: Final = 16
 """The longest number within an id."""
-_WORKFLOW: Final = "wf-"
+_WORKFLOW: Final[str] = ID_PREFIX
 _ZERO: Final = 48
 _SHOWN: Final = 80
 

@@ -41,6 +41,7 @@ from timeball.cluster.api.spec import (
     Reply,
 )
 from timeball.cluster.api.views.schedules import render_fires
+from timeball.cluster.api.workflows.scheduled import check_update, parse_put, parse_steps
 from timeball.cluster.http.messages import Request
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema import operations
@@ -103,11 +104,11 @@ async def put_job(call: Call) -> HandlerResult:
 
 
 async def _put(call: Call, write: Write[Changed], body: messages.JobPut, only_new: bool) -> Changed:
-    name = call.request.parameters["name"]
+    name, workflow = call.request.parameters["name"], await parse_steps(call, body)
     job = call.named_job(name)
     if job is None and call.scope is not None:
         require_own_name(call, name, body.queue)
-    new = _parse_definition(call, body, job)
+    new = parse_put(JobParser(call.services), body, workflow, job).job
     return await write.propose(operations.PutJob(name, new, only_new))
 
 
@@ -131,14 +132,14 @@ async def _replace(
 ) -> Changed:
     """Replace the definition of an existing job, if its version meets the condition."""
     services, request = call.services, call.request
-    name = request.parameters["name"]
+    name, workflow = request.parameters["name"], await parse_steps(call, body)
     job = call.named_job(name)
     if job is None:
         await services.confirm_current()
         job = call.named_job(name)
     if job is None:
         raise PreconditionFailed(f"no job is named {name!r}: omit If-Match to create it")
-    new = _parse_definition(call, body, job)
+    new = parse_put(JobParser(call.services), body, workflow, job).job
     options = new.options or NO_OPTIONS
     if (new.queue, new.partition_key, options.concurrency_key) != (
         job.queue,
@@ -162,12 +163,6 @@ async def _replace(
         options=options if call.services.state.level >= THIRD_LEVEL else None,
     )
     return await write.propose(operations.UpdateJob(job.id, version, change))
-
-
-def _parse_definition(call: Call, body: messages.JobPut, job: Job | None) -> operations.NewJob:
-    former = None if job is None else job.timetable
-    definition = messages.NewJob(**msgspec.structs.asdict(body))
-    return JobParser(call.services).build(definition, "", former).job
 
 
 def _parse_name(request: Request) -> str:
@@ -199,6 +194,7 @@ async def update_job(call: Call) -> HandlerResult:
 
     async def attempt() -> Changed:
         job = await call.find_job()
+        check_update(body, job)
         change = _parse_change(body, job, services)
         version = 0 if condition is None else condition.version_of(job)
         if version is None:

@@ -7,6 +7,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+from msgspec.structs import replace
+
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
 from timeball.cluster.api.auth import permissions
@@ -56,6 +58,7 @@ from timeball.cluster.api.spec import (
     Reply,
 )
 from timeball.cluster.api.views.jobs import JOB_STATES, job_view
+from timeball.cluster.api.views.scheduled_steps import render_steps
 from timeball.cluster.api.views.schedules import render_first_fires
 from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.state.model.records import Execution, Job
@@ -390,4 +393,6 @@ def _render_job(call: Call, job: Job, executions: list[Execution], etag: str) ->
     request, state = call.request, call.services.state
     now_ms = call.services.now_ms()
     view = job_view(job, executions, state.key_of(job), request.response_format, now_ms)
+    if job.options.workflow is not None:
+        view = replace(view, steps=render_steps(job.options.workflow, request.response_format))
     return with_etag(request, view, etag, state.level)

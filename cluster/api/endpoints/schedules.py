@@ -31,12 +31,13 @@ from timeball.cluster.api.spec import Endpoints, Parameter, Reply
 from timeball.cluster.api.views.descriptions import describe_timetable
 from timeball.cluster.api.views.jobs import job_view
 from timeball.cluster.api.views.timetable_history import history_views
+from timeball.cluster.api.workflows.scheduled import parse_put, parse_steps
 from timeball.cluster.state.indexes.recurring_jobs import listing_key
 from timeball.cluster.state.model.records import Job, QueueCounts
-from timeball.cluster.state.queries import MAX_SCANNED
+from timeball.cluster.state.queries import MAX_SCANNED, is_visible
 from timeball.cluster.state.schema import limits, operations
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
-from timeball.cluster.state.schema.definitions import Options
+from timeball.cluster.state.schema.definitions import Options, StoredWorkflow
 from timeball.cluster.state.schema.results import Changed, ChangeStatus
 from timeball.cluster.state.schema.settings import DRAINING
 
@@ -89,7 +90,7 @@ async def list_schedules(call: Call) -> HandlerResult:
             if len(views) == limit or size > MAX_PAGE_BYTES:
                 return HandlerResult(messages.ScheduleList(views, after, applied_index))
             after, scanned = listing_key(job), scanned + 1
-            if call.scope is not None and not call.scope.allows(job.queue):
+            if call.scope is not None and not is_visible(job, call.scope.allows):
                 continue
             if wanted(job):
                 views.append(_schedule_view(call, job, fires, outcomes))
@@ -166,7 +167,7 @@ async def check_schedules(call: Call) -> HandlerResult:
     results = []
     for named in body.jobs:
         await time_slice.begin()
-        results.append(checker.check(named))
+        results.append(await checker.check(named))
     return HandlerResult(messages.ScheduleChecked(results, applied_index))
 
 
@@ -183,10 +184,12 @@ class _Checker:
         """The required tag sets of each queue, as they would be after the puts so far."""
         self._new_queues = 0
 
-    def check(self, named: messages.NamedJob) -> messages.CheckedJob:
-        job = self._call.named_job(named.name)
+    async def check(self, named: messages.NamedJob) -> messages.CheckedJob:
+        job = None
         try:
-            checked = self._predict(named, job)
+            workflow = await parse_steps(self._call, named.job)
+            job = self._call.named_job(named.name)
+            checked = self._predict(named, workflow, job)
         except TimeballError as error:
             checked = messages.CheckedJob("refused", problem=error.problem())
         if job is None:
@@ -196,11 +199,12 @@ class _Checker:
             checked, job_id=str(job.id), version=job.version, owner=owner
         )
 
-    def _predict(self, named: messages.NamedJob, job: Job | None) -> messages.CheckedJob:
+    def _predict(
+        self, named: messages.NamedJob, workflow: StoredWorkflow | None, job: Job | None
+    ) -> messages.CheckedJob:
         if job is None and self._call.scope is not None:
             require_own_name(self._call, named.name, named.job.queue)
-        definition = messages.NewJob(**msgspec.structs.asdict(named.job))
-        parsed = self._parser.build(definition, "", None if job is None else job.timetable)
+        parsed = parse_put(self._parser, named.job, workflow, job)
         new = parsed.job
         assert new.timetable is not None
         status: Literal["create", "change", "unchanged", "ended"]

@@ -52,7 +52,7 @@ from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.queries import MAX_SCANNED
 from timeball.cluster.state.schema import operations
 from timeball.cluster.state.schema.results import ChangeStatus
-from timeball.cluster.state.schema.workflows import MAX_WORKFLOW_STEPS, WorkflowResult
+from timeball.cluster.state.schema.workflows import MAX_WORKFLOW_STEPS, OVERLAP, WorkflowResult
 
 endpoints = Endpoints("workflows")
 
@@ -314,6 +314,11 @@ def _render_change(call: Call, result: WorkflowResult) -> HandlerResult:
             return HandlerResult(messages.WorkflowChanged(workflow_id, "unchanged"))
         case ChangeStatus.UNKNOWN:
             raise no_such_workflow(call.request.parameters["workflow_id"])
+        case ChangeStatus.BEGUN if result.subject == OVERLAP:
+            raise Conflict(
+                f"another run of the schedule of workflow {workflow_id} is active, and its overlap"
+                " rule allows only one: retry when that run has ended"
+            )
         case ChangeStatus.BEGUN:
             raise Conflict(f"workflow {workflow_id} is running: wait for its end, or cancel it")
         case _:

@@ -17,6 +17,7 @@ from timeball.cluster.api.encoding.timestamps import render_timestamp
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.archive.queries import END_MS
 from timeball.cluster.state.model.records import Execution, Job
+from timeball.cluster.state.queries import is_visible
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
 
 T = TypeVar("T")
@@ -44,7 +45,7 @@ def scope_of(call: Call) -> tuple[str, ...] | None:
 
 def may_see(call: Call, job: Job) -> bool:
     """Return whether the caller's key may use a job's queue."""
-    return call.scope is None or call.scope.allows(job.queue)
+    return call.scope is None or is_visible(job, call.scope.allows)
 
 
 async def required(read: Awaitable[T]) -> T:

@@ -17,7 +17,7 @@ from timeball.cluster.archive.queries import Filter
 from timeball.cluster.state.model.events import error_type_of
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.transitions import TERMINAL
-from timeball.cluster.state.queries import MAX_SCANNED
+from timeball.cluster.state.queries import MAX_SCANNED, is_visible
 
 _CHUNK: Final = 250
 """Executions between two checks of the clock."""
@@ -158,5 +158,5 @@ def _matches(call: Call, wanted: Filter, execution: Execution) -> bool:
         and (wanted.tag is None or wanted.tag in job.options.tags)
         and (wanted.error_type is None or wanted.error_type == error_type_of(execution))
         and (wanted.worker is None or any(a.worker == wanted.worker for a in execution.attempts))
-        and (call.scope is None or call.scope.allows(job.queue))
+        and (call.scope is None or is_visible(job, call.scope.allows))
     )

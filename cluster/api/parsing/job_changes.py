@@ -11,7 +11,7 @@ from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
 
 def changed_fields(job: Job, new: operations.NewJob) -> list[str]:
     """Return the API names of the fields in which a definition differs from a job's."""
-    pairs = {
+    pairs: dict[str, tuple[object, object]] = {
         "queue": (job.queue, new.queue),
         "schedule": (job.timetable, new.timetable),
         "payload": (job.payload, new.payload),
@@ -21,5 +21,6 @@ def changed_fields(job: Job, new: operations.NewJob) -> list[str]:
         "timeout_ms": (job.timeout_ms, new.timeout_ms),
     }
     options = msgspec.structs.asdict(new.options or NO_OPTIONS)
+    pairs["steps"] = (job.options.workflow, options.pop("workflow"))
     pairs |= {name: (getattr(job.options, name), value) for name, value in options.items()}
     return [name for name, (before, after) in pairs.items() if before != after]

@@ -25,7 +25,7 @@ from timeball.cluster.state.model.records import (
     retry_of,
     timeout_of,
 )
-from timeball.cluster.state.model.workflows import Subgraph
+from timeball.cluster.state.model.workflows import Subgraph, workflow_id_of
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
 from timeball.cluster.state.schema.definitions import AttemptError
 
@@ -96,6 +96,7 @@ def execution_view(
     job = execution.job
     origin = None if job.recurrence is None else _ORIGIN_NAMES[origin_of(execution)]
     scheduled = execution.state is ExecutionState.SCHEDULED
+    workflow_id = workflow_id_of(execution) if step is None else step[0].workflow.id
     return messages.ExecutionView(
         execution_id=encode_execution_id(str(job.id), execution.nominal_ms),
         job_id=str(job.id),
@@ -114,7 +115,7 @@ def execution_view(
         result=render_value(execution.result, form),
         attempts=[attempt_view(attempt, form) for attempt in execution.attempts],
         expires_at=render_expiry(expires_ms(execution)),
-        workflow_id=None if step is None else encode_workflow_id(step[0].workflow.id),
+        workflow_id=encode_workflow_id(workflow_id) if workflow_id else None,
         step=None if step is None else step[0].name_of(step[1]),
     )
 

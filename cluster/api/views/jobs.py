@@ -79,6 +79,7 @@ def job_view(
         task=options.task,
         expires_at=render_expiry(options.expires_ms),
         expires_after_ms=options.expires_after_ms or None,
+        step_count=0 if options.workflow is None else options.workflow.step_count,
     )
 
 

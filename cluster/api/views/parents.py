@@ -32,7 +32,9 @@ def step_context(subgraph: Subgraph, place: int, form: Format) -> messages.StepC
         if rest is None and (len(found) != 1 or _size_of(found[0][0], found[0][1]) <= INLINE_BYTES):
             parents = render_parents(found, form)
     workflow_id = encode_workflow_id(subgraph.workflow.id)
-    return _StepContext(workflow_id, subgraph.name_of(place), parents)
+    started_by = subgraph.workflow.started_by
+    nominal_ms = None if started_by is None else started_by[1]
+    return _StepContext(workflow_id, subgraph.name_of(place), parents, nominal_ms)
 
 
 def parents_page(

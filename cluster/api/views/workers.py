@@ -31,6 +31,8 @@ async def leases_by_worker(call: Call) -> dict[str, list[Held]]:
             await asyncio.sleep(0)
         for execution in leased[start : start + _LEASES_PER_STEP]:
             attempt = execution.latest
+            if execution.job.options.workflow is not None:
+                continue
             if not attempt.finished_ms and (visible is None or visible(execution.job.queue)):
                 found.setdefault(attempt.worker, []).append((execution, attempt))
     return found

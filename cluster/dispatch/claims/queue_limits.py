@@ -125,7 +125,7 @@ class QueueLimiter:
 
     def _leased(self) -> int:
         counts = self._state.queues.get(self.queue)
-        return 0 if counts is None else counts.leased
+        return 0 if counts is None else counts.leased_to_workers
 
 
 class Taken(NamedTuple):

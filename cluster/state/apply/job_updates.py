@@ -103,6 +103,8 @@ def _change(store: Store, job: Job, change: Change, new_options: Options) -> Cha
     definition, options = _definition(store, job, change), _shared_options(job, new_options)
     if definition is None or options is None:
         return Changed(ChangeStatus.INVALID, job.id, job.version)
+    if (options.workflow is None) != (job.options.workflow is None):
+        return Changed(ChangeStatus.FIXED, job.id, job.version)
     requires = options.requires
     counts = store.queues[job.queue]
     if requires != job.options.requires and not counts.can_add_requirements(requires, store.level):

@@ -303,9 +303,7 @@ def cancel_job(store: Store, job_id: int) -> CancelStatus:
                 store.finish(execution, TransitionEvent.CANCEL, ExecutionState.CANCELLED)
                 store.counters.cancelled += 1
             elif _held(execution):
-                execution.cancel_requested = True
-                store.events.of_execution(execution, EventKind.CANCEL_REQUESTED)
-                store.touched.append(execution)
+                store.request_cancel(execution)
         store.free_key_if_idle(job)
     return _cancel_status(store, job)
 

@@ -151,6 +151,8 @@ def _lease(
 
 def _can_run(operation: Claim, options: Options) -> bool:
     """Whether a claim has the tags and the task that a job needs."""
+    if options.workflow is not None:
+        return False
     requires, tasks, task = options.requires, operation.tasks, options.task
     if requires and not set(requires).issubset(operation.offered):
         return False

@@ -105,7 +105,7 @@ def admit(store: Store, execution: Execution) -> bool:
     settings, counts = configured.settings, store.queues[job.queue]
     if settings.state == PAUSED:
         return False
-    if settings.max_concurrency and counts.leased >= settings.max_concurrency:
+    if settings.max_concurrency and counts.leased_to_workers >= settings.max_concurrency:
         return False
     per_key, key = settings.max_concurrency_per_key, job.options.concurrency_key
     if per_key and counts.leased_by_key.get(key, 0) >= per_key:

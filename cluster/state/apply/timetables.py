@@ -207,9 +207,7 @@ def _supersede(store: Store, execution: Execution) -> None:
     if execution.state is not _SCHEDULED:
         if not execution.cancel_requested:
             store.will_change(execution)
-            execution.cancel_requested = True
-            store.events.of_execution(execution, EventKind.CANCEL_REQUESTED, why=SUPERSEDED)
-            store.touched.append(execution)
+            store.request_cancel(execution, SUPERSEDED)
     elif execution.token:
         store.will_change(execution)
         execution.reason = SUPERSEDED

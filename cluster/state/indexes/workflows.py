@@ -82,6 +82,8 @@ class Workflows:
         self._ids: list[int] = []
         self.views: list[WorkflowsView] = []
         """Those of the snapshots in progress."""
+        self.stopping: list[Execution] = []
+        """Within one entry: occurrences that were asked to stop while their workflows run."""
 
     def get(self, workflow_id: int) -> Workflow | None:
         """Return a workflow; None if it never existed or retention has removed it."""

@@ -413,6 +413,8 @@ class QueueCounts:
     total_cancelled: int = 0
     total_skipped: int = 0
     """Includes occurrences withdrawn before they were due."""
+    leased_to_workflows: int = 0
+    """The part of `leased` that occupies no worker: occurrences whose workflows are running."""
     leased_by_key: dict[str, int] = field(default_factory=dict)
     """Leased executions by concurrency key, for jobs that have one."""
     requirements: dict[tuple[str, ...], int] = field(default_factory=dict)
@@ -435,6 +437,11 @@ class QueueCounts:
                 self.requirements[requires] = count
             else:
                 del self.requirements[requires]
+
+    @property
+    def leased_to_workers(self) -> int:
+        """The leases that count against `max_concurrency`."""
+        return self.leased - self.leased_to_workflows
 
     def can_add_requirements(self, requires: tuple[str, ...], level: int) -> bool:
         """Whether a job may require these tags, at this feature level."""

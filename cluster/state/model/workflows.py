@@ -13,6 +13,7 @@ import enum
 from collections import deque
 from typing import Final, TypeAlias
 
+from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.sizes import KEPT_RECORD
 from timeball.cluster.state.schema.workflows import StepDefinition, StepEnd
 
@@ -50,6 +51,8 @@ Task: TypeAlias = tuple[int, int, int, int]
 """Work that may span entries: its kind, a subgraph's number, a step, and the items already done."""
 
 _EDGE_BYTES: Final = 16
+ID_PREFIX: Final = "wf-"
+"""Begins a workflow's id as text, which is the worker of the occurrence that it runs."""
 
 
 class WorkflowState(enum.IntEnum):
@@ -203,3 +206,11 @@ class Workflow:
         twin.agenda, twin.counts = self.agenda.copy(), self.counts.copy()
         twin.queues, twin.edges, twin.size = self.queues.copy(), self.edges, self.size
         return twin
+
+
+def workflow_id_of(execution: Execution) -> int:
+    """Return the id of the workflow that an occurrence started; 0 if it has started none."""
+    if execution.job.options.workflow is None or not execution.token:
+        return 0
+    number = execution.latest.worker.removeprefix(ID_PREFIX)
+    return int(number) if number.isdecimal() else 0

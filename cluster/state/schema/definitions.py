@@ -108,8 +108,16 @@ class Timetable(msgspec.Struct, frozen=True, array_like=True, gc=False):
     pause_on_failure: bool = False
 
 
+class StoredWorkflow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The graph that a recurring job starts for each occurrence, packed by `encode_steps`."""
+
+    steps: bytes
+    step_count: int
+    queues: tuple[str, ...]
+
+
 _FIRST_LEVEL_OPTIONS = 5
-OPTION_LEVELS: dict[str, int] = {"task": FOURTH_LEVEL}
+OPTION_LEVELS: dict[str, int] = {"task": FOURTH_LEVEL, "workflow": FOURTH_LEVEL}
 """The feature level of each field of `Options` that was added after level 1."""
 
 
@@ -120,7 +128,7 @@ class Options(msgspec.Struct, frozen=True, array_like=True, gc=False):
     A claim must offer every tag in `requires`. No attempt starts at or after `expires_ms` (epoch
     ms), or `expires_after_ms` after the nominal time; 0 means no limit. `tags` are labels for
     searching. Both tuples are sorted and have no duplicates. A claim that names tasks must name
-    `task`, if it is set.
+    `task`, if it is set. A job with a `workflow` is never claimed.
     """
 
     concurrency_key: str = ""
@@ -129,6 +137,7 @@ class Options(msgspec.Struct, frozen=True, array_like=True, gc=False):
     expires_ms: int = 0
     expires_after_ms: int = 0
     task: str = ""
+    workflow: StoredWorkflow | None = None
 
     def stored(self) -> tuple[object, ...]:
         """Return the fields as snapshots and request fingerprints contain them.

@@ -33,6 +33,9 @@ MAX_RATE: Final = 1_000_000
 """A rate limit's executions per period, and its burst."""
 MAX_RATE_PERIOD_MS: Final = 86_400_000
 MAX_PAYLOAD_BYTES: Final = 1_048_576
+MAX_STORED_STEPS: Final = 1_000
+MAX_STORED_STEPS_BYTES: Final = 256 * 1024
+"""These two limit the workflow of a recurring job, which starts within one entry."""
 MAX_RESULT_BYTES: Final = 1_048_576
 MAX_PROGRESS_BYTES: Final = 1_024
 MAX_KEY_CHARS: Final = 256

@@ -16,18 +16,19 @@ from __future__ import annotations
 import functools
 import operator
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from timeball.cluster.state.schema.api_keys import ApiKey
 from timeball.cluster.state.schema.declarations import Declaration
 from timeball.cluster.state.schema.feature_levels import (
-    FIRST_LEVEL,
     FOURTH_LEVEL,
     SECOND_LEVEL,
     THIRD_LEVEL,
 )
+from timeball.cluster.state.schema.operation_base import AdminOperation as AdminOperation
+from timeball.cluster.state.schema.operation_base import Operation as Operation
 from timeball.cluster.state.schema.operation_items import Advance as Advance
 from timeball.cluster.state.schema.operation_items import Change as Change
 from timeball.cluster.state.schema.operation_items import Failure as Failure
@@ -43,36 +44,6 @@ NUMBERED_PER_ENTRY = 4096
 A job id or fencing token is ``index * NUMBERED_PER_ENTRY + position``. It is unique in the cluster,
 increases strictly with the log, and stays below 2**53 (safe in JSON) for two trillion entries.
 """
-
-
-class Operation(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=True):
-    """Base class of all operations: a frozen, positional, tagged record."""
-
-    LEVEL: ClassVar[int] = FIRST_LEVEL
-    """The feature level that introduced the operation."""
-    ITEMS: ClassVar[str] = ""
-    """The field that lists the jobs or executions of a batch operation."""
-    NEW_WORK: ClassVar[bool] = False
-    """Whether it adds work for a client. Under load, operations on existing work go first."""
-
-    def required_level(self) -> int:
-        """Return the feature level needed to propose and apply this operation.
-
-        Override this for a field added at a later level: older releases would ignore the field.
-        """
-        return self.LEVEL
-
-    def item_count(self) -> int:
-        """Return the number of jobs or executions. Group commit limits entries by it."""
-        return len(getattr(self, self.ITEMS)) if self.ITEMS else 1
-
-    def is_new_work(self) -> bool:
-        """Return whether the operation adds work; see `NEW_WORK`."""
-        return self.NEW_WORK
-
-
-class AdminOperation(Operation, frozen=True):
-    """Base class of client writes that have no request id or token. `Idempotent` wraps them."""
 
 
 class CreateJobs(Operation, frozen=True, tag=1):
@@ -541,6 +512,18 @@ class SucceedWithFollowUps(Operation, frozen=True, tag=55):
     def item_count(self) -> int:
         """Count the success, the jobs and the steps."""
         return 1 + len(self.jobs) + (0 if self.steps is None else self.steps.item_count())
+
+
+class StartWorkflowRuns(Operation, frozen=True, tag=58):
+    """Start the workflow of each due occurrence (job, nominal_ms). Result: a bool each."""
+
+    LEVEL = FOURTH_LEVEL
+
+    executions: Sequence[tuple[int, int]]
+
+    def item_count(self) -> int:
+        """Count the ids of a graph and a workflow for each."""
+        return 2 * len(self.executions)
 
 
 class DeclareJob(Operation, frozen=True, tag=60):

@@ -44,6 +44,12 @@ def is_valid_policy(retry: RetryPolicy) -> bool:
 
 def is_valid_options(options: Options) -> bool:
     """Check a job's optional settings."""
+    workflow = options.workflow
+    if workflow is not None and not (
+        0 < workflow.step_count <= limits.MAX_STORED_STEPS
+        and len(workflow.steps) <= limits.MAX_STORED_STEPS_BYTES
+    ):
+        return False
     return (
         len(options.concurrency_key) <= limits.MAX_KEY_CHARS
         and len(options.task) <= limits.MAX_TASK_CHARS

@@ -45,6 +45,19 @@ class StepDefinition(msgspec.Struct, frozen=True, array_like=True, gc=False):
     when: int = ON_SUCCESS
 
 
+_steps_decoder = msgspec.msgpack.Decoder(list[StepDefinition])
+
+
+def encode_steps(steps: Sequence[StepDefinition]) -> bytes:
+    """Pack the steps of a recurring job."""
+    return msgspec.msgpack.encode(steps)
+
+
+def decode_steps(packed: bytes) -> list[StepDefinition]:
+    """Undo `encode_steps`. Raises `msgspec.DecodeError` or `UnicodeDecodeError`."""
+    return _steps_decoder.decode(packed)
+
+
 class GraphPart(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Consecutive steps of a graph. They follow the `start` steps of `draft` (0: a new graph)."""
 
@@ -76,6 +89,8 @@ class StepEnd(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 PENDING, QUEUES, KEYS, DRAFT, SIZE, DEPTH = "pending", "queues", "keys", "draft", "size", "depth"
 """The limit that a refusal is about."""
+OVERLAP = "overlap"
+"""With `BEGUN`: another run of the same schedule is active."""
 
 
 class WorkflowResult(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -31,6 +31,7 @@ from timeball.cluster.state.schema.definitions import (
     KeyRule,
     Options,
     RetryPolicy,
+    StoredWorkflow,
     Timetable,
     Window,
 )
@@ -77,6 +78,7 @@ from timeball.cluster.state.schema.operations import (
     RewindLogTime,
     SkipExpired,
     Start,
+    StartWorkflowRuns,
     Succeed,
     SucceedWithFollowUps,
     Success,
@@ -86,7 +88,7 @@ from timeball.cluster.state.schema.operations import (
     encode_entry,
 )
 from timeball.cluster.state.schema.settings import ClusterSettings, QueueChange, RateLimit
-from timeball.cluster.state.schema.workflows import WHENS, GraphPart, StepDefinition
+from timeball.cluster.state.schema.workflows import WHENS, GraphPart, StepDefinition, encode_steps
 from timeball.cluster.state.snapshot import writer
 from timeball.cluster.state.snapshot.dead_letter import encode_letter
 from timeball.cluster.state.snapshot.format import ExecutionRecord, JobRecord
@@ -259,6 +261,8 @@ class Recorder:
             return self.declare()
         if rng.random() < 0.15:
             return self.workflow_operation()
+        if rng.random() < 0.1:
+            return self.scheduled_workflow()
         match rng.randrange(34):
             case 0 | 1 | 2 | 3 | 4:
                 jobs = [self.job() for _ in range(rng.randint(0, 4))]
@@ -316,6 +320,21 @@ class Recorder:
                     return self.configure()
                 jobs = self.machine.list_jobs(limit=50).items
                 return CancelJobs([job.id for job in self.some(jobs, 2)] + [12])
+
+    def scheduled_workflow(self) -> AnyOperation:
+        """Put or trigger a job that has steps, or start some of its occurrences."""
+        job = self.machine.named("etl")
+        if job is None or self.rng.random() < 0.1:
+            step = NewJob(self.rng.choice(["mail", "é"]), b"\xc0")
+            steps = [StepDefinition("a", step), StepDefinition("b", step, (0,))]
+            options = Options(workflow=StoredWorkflow(encode_steps(steps), 2, (step.queue,)))
+            timetable = self.rng.choice(TIMETABLES)
+            new = NewJob("mail", b"\xc0", self.now_ms + 100, timetable=timetable, options=options)
+            return PutJob("etl", new)
+        if self.rng.random() < 0.3:
+            return TriggerJob(job.id, "")
+        waiting = self.some(job.recurrence.live, 3)
+        return StartWorkflowRuns([(job.id, nominal_ms) for nominal_ms in waiting])
 
     def declare(self) -> AnyOperation:
         """Declare or remove one of two jobs, sometimes on the basis of outdated state."""

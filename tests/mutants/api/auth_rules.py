@@ -117,7 +117,7 @@ RULES = (
         "auth-foreign-job-found",
         "Another queue's job is not found by id or name.",
         f"{CALL}._unless_hidden",
-        "self.scope.allows(job.queue)",
+        "is_visible(job, self.scope.allows)",
         "True",
         HIDDEN,
     ),
@@ -156,7 +156,7 @@ RULES = (
     Mutant(
         "auth-names-probed",
         "A limited key cannot probe for job names.",
-        f"{ENDPOINTS}/job_updates.py::_require_own_name",
+        f"{ENDPOINTS}/job_updates.py::require_own_name",
         'if not name.startswith(f"{queue}."):',
         "if False:",
         ["test_a_name_does_not_reveal_whether_another_queue_uses_it"],

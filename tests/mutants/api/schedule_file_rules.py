@@ -66,7 +66,7 @@ RULES = (
         "schedule-list-shows-foreign-jobs",
         "The list of schedules has only the queues of the caller's key.",
         "cluster/api/endpoints/schedules.py::list_schedules",
-        "not call.scope.allows(job.queue)",
+        "not is_visible(job, call.scope.allows)",
         "False",
         ["test_a_cursor_never_names_a_job_of_another_queue"],
     ),

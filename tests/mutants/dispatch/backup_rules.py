@@ -68,8 +68,8 @@ RULES = (
         "restore-keeps-leases",
         "A restore voids the leases of the old cluster.",
         f"{RESTORE}::_accepting_reports",
-        "yield from state.leased.values()",
-        "pass",
+        "one.job.options.workflow is None",
+        "False",
         [OLD_TOKENS],
     ),
     Mutant(

@@ -37,8 +37,8 @@ LIMITS = (
         "concurrency-is-one-too-many",
         "A queue has at most as many leases at a time as its limit says.",
         f"{QUEUES}::admit",
-        "counts.leased >= settings.max_concurrency",
-        "counts.leased > settings.max_concurrency",
+        "counts.leased_to_workers >= settings.max_concurrency",
+        "counts.leased_to_workers > settings.max_concurrency",
         [BY_COUNT, "test_limits_within_one_entry_and_one_claim_count_what_was_granted_before"],
     ),
     Mutant(
@@ -120,9 +120,9 @@ RATES = (
         "refusals-are-charged",
         "What is refused for another limit is not charged.",
         f"{QUEUES}::admit",
-        "    if settings.max_concurrency and counts.leased >= settings.max_concurrency:\n"
+        "counts.leased_to_workers >= settings.max_concurrency:\n"
         "        return False\n",
-        "    if settings.max_concurrency and counts.leased >= settings.max_concurrency:\n"
+        "counts.leased_to_workers >= settings.max_concurrency:\n"
         "        configured.charged += 1_000\n"
         "        return False\n",
         ["test_what_is_refused_or_given_back_charges_nothing_or_stays_charged"],

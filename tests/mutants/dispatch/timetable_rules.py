@@ -149,7 +149,7 @@ ONE_AT_A_TIME = (
         "running-is-not-cancelled",
         "Under cancel_running, the holder is asked to stop.",
         f"{TIMETABLES}::_supersede",
-        "execution.cancel_requested = True",
+        "store.request_cancel(execution, SUPERSEDED)",
         "pass",
         ["test_recu_08_cancel_running_asks_the_holder_and_lets_the_newest_wait"],
     ),

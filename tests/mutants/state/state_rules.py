@@ -247,7 +247,7 @@ CANCELS = (
         "cancel-forgets-what-runs",
         "What is leased when its job is cancelled is not tried again.",
         f"{JOBS}::_cancel",
-        "execution.cancel_requested = True",
+        "store.request_cancel(execution)",
         "pass",
         ["test_after_a_cancel_any_other_end_of_the_attempt_cancels"],
     ),

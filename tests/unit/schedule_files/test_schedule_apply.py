@@ -3,6 +3,7 @@
 import json
 from datetime import UTC, datetime
 
+import msgspec
 import pytest
 
 from timeball.client import Cron, Every, Retry, Worker, messages, task
@@ -235,3 +236,54 @@ def test_the_list_shows_description_next_run_and_last_outcome(schedule, cluster)
     assert note == "    At 03:00 on Monday to Friday (Europe/Berlin): report"
     assert "waiting" in rest[0]
     assert "more than 1" in schedule("list --limit 1").stderr
+
+
+WORKFLOW = """\
+owner = "data"
+[schedules.etl]
+cron = "@daily"
+queue = "etl"
+retry = { max_attempts = 2 }
+tags = ["nightly"]
+[schedules.etl.steps.extract]
+task = "extract"
+args = { table = "orders" }
+[schedules.etl.steps."load.all"]
+command = "load --all"
+queue = "hosts"
+after = ["extract"]
+when = "always"
+delay = "5m"
+retry = { initial = "1m" }
+"""
+
+
+def test_a_file_can_schedule_a_workflow(schedule, cluster):
+    schedule("apply s.toml", WORKFLOW)
+    job = cluster.client().job_by_name("etl")
+    extract, load = (msgspec.convert(step, messages.NewStep) for step in job.steps.values())
+    assert (extract.queue, extract.task, extract.retry, extract.tags) == (
+        "etl",
+        "extract",
+        Retry(2),
+        (),
+    )
+    assert (load.after, load.when, load.schedule.delay_ms) == (("extract",), "always", 300_000)
+    assert (load.queue, load.requires, load.retry) == ("hosts", ("run-commands",), Retry(2, 60_000))
+    assert "a workflow of 2 steps" in schedule("list").stdout
+    assert "1 unchanged" in schedule("apply all.toml", schedule("export").stdout).stdout
+    assert "changed etl (steps)" in schedule("apply s.toml", WORKFLOW.replace("5m", "6m")).stdout
+
+
+@pytest.mark.parametrize(
+    ("right", "wrong", "message"),
+    [
+        ('["extract"]', '["extrct"]', ":13: etl: steps.load.all.after: unknown step 'extrct'"),
+        ("args =", "argz =", ":9: etl: steps.extract.argz: unknown key"),
+        ('"always"', '"never"', ":14: etl: steps.load.all.when: expected"),
+        ('tags = ["nightly"]', 'command = "x"', ":6: etl: command: `steps` and `command` exclude"),
+    ],
+)
+def test_a_bad_step_is_named(schedule, jobs, right, wrong, message):
+    assert message in schedule("apply s.toml", WORKFLOW.replace(right, wrong), code=1).stderr
+    assert not jobs()

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from timeball.cluster.state.apply.workflows import steps
+from timeball.cluster.state.apply.workflows import scheduled, steps
 from timeball.cluster.state.apply.workflows.lifecycle import end_workflow, trim_workflows
 from timeball.cluster.state.model.workflows import (
     ACTIVE,
@@ -47,6 +47,8 @@ def advance(store: Store) -> None:
     In this order, a workflow is still intact after the entry in which it ended.
     """
     trim_workflows(store)
+    if store.workflows.stopping:
+        scheduled.cancel_runs(store)
     busy = store.workflows.busy
     if not busy:
         return
@@ -64,6 +66,8 @@ def advance(store: Store) -> None:
             store.workflows.remove(workflow)
         elif not workflow.subgraphs[0].open_steps:
             end_workflow(store, workflow)
+            if workflow.started_by is not None:
+                scheduled.end_run(store, workflow)
 
 
 def _take_turn(store: Store, workflow: Workflow, budget: int) -> int:

@@ -1,0 +1,90 @@
+"""Converts the steps of a named recurring job to the form that its options store."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from msgspec import UNSET
+from msgspec.structs import asdict, replace
+
+from timeball.client import messages
+from timeball.client.errors import InvalidRequest, TooLarge
+from timeball.cluster.api.call import Call
+from timeball.cluster.api.job_errors import conflict_at
+from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
+from timeball.cluster.api.workflows.errors import require_level
+from timeball.cluster.api.workflows.graphs import parse_graph
+from timeball.cluster.state.model.records import Job
+from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema.defaults import NO_OPTIONS
+from timeball.cluster.state.schema.definitions import StoredWorkflow
+from timeball.cluster.state.schema.workflows import encode_steps
+
+MAX_EDGES = 20_000
+_OF_STEPS = (
+    "payload",
+    "task",
+    "priority",
+    "retry",
+    "timeout_ms",
+    "requires",
+    "partition_key",
+    "concurrency_key",
+)
+"""The settings that have no meaning for an occurrence that no worker runs."""
+_NOT_WITH_STEPS = "has no effect on a job with `steps`: set it on the steps"
+_DEFAULTS = messages.NewJob()
+
+
+async def parse_steps(call: Call, body: messages.JobPut) -> StoredWorkflow | None:
+    """Check and convert a put's steps, if it has any. This may yield to the event loop."""
+    if body.steps is None:
+        return None
+    require_level(call.services.state)
+    for field in _OF_STEPS:
+        if getattr(body, field) != getattr(_DEFAULTS, field):
+            raise InvalidRequest.at(field, _NOT_WITH_STEPS)
+    _check_size(body.steps, limits.MAX_STORED_STEPS, "steps")
+    _check_size([name for step in body.steps.values() for name in step.after], MAX_EDGES, "links")
+    for name, step in body.steps.items():
+        if isinstance(step.schedule, messages.At) or step.expires_at is not None:
+            field = "schedule" if step.expires_at is None else "expires_at"
+            detail = "a fixed time cannot apply to every run: use a delay or `expires_after_ms`"
+            raise InvalidRequest.at(f"steps.{name}.{field}", detail)
+    steps = [step for part in (await parse_graph(call, body.steps)).parts for step in part]
+    packed = encode_steps(steps)
+    _check_size(packed, limits.MAX_STORED_STEPS_BYTES, "bytes")
+    return StoredWorkflow(packed, len(steps), tuple(sorted({step.job.queue for step in steps})))
+
+
+def _check_size(items: Collection[object], most: int, what: str) -> None:
+    if len(items) > most:
+        raise TooLarge.at(
+            "steps",
+            f"{len(items):,} {what}, more than a recurring job's limit of {most:,}: let a step add"
+            " the others when it runs",
+        )
+
+
+def parse_put(
+    parser: JobParser, body: messages.JobPut, workflow: StoredWorkflow | None, job: Job | None
+) -> ParsedJob:
+    """Convert a put whose steps are `workflow`. `job` is the job that it replaces, if any."""
+    if job is not None and (workflow is None) != (job.options.workflow is None):
+        detail = "a job cannot gain or lose its steps: cancel it and create it again"
+        raise conflict_at("steps", detail)
+    fields = asdict(body)
+    del fields["steps"]
+    parsed = parser.build(messages.NewJob(**fields), "", None if job is None else job.timetable)
+    if workflow is None:
+        return parsed
+    new = replace(parsed.job, options=replace(parsed.job.options or NO_OPTIONS, workflow=workflow))
+    return ParsedJob(new, parsed.weight, parsed.recurs, parsed.over, parsed.warnings)
+
+
+def check_update(body: messages.JobUpdate, job: Job) -> None:
+    """Raise Conflict if an update sets something that only the steps of this job can have."""
+    if job.options.workflow is not None:
+        for field in _OF_STEPS:
+            if getattr(body, field, UNSET) not in (UNSET, getattr(_DEFAULTS, field)):
+                raise conflict_at(field, _NOT_WITH_STEPS)

@@ -1,0 +1,184 @@
+"""Recurring jobs that start a workflow for each occurrence.
+
+No worker receives such an occurrence. The entry that creates its workflow also leases it to that
+workflow, whose id is the attempt's worker, and the entry that ends the workflow ends the attempt.
+The occurrence is therefore active for exactly as long as the whole run, and the rules for overlap,
+catch-up, pauses and dead letters apply to it unchanged.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from timeball.cluster.state.apply import leases
+from timeball.cluster.state.apply.dead_letters import replay_dead
+from timeball.cluster.state.apply.workflows import lifecycle
+from timeball.cluster.state.apply.workflows.graphs import refusal_of, take_graph
+from timeball.cluster.state.model.events import EventKind
+from timeball.cluster.state.model.expiry import expires_by
+from timeball.cluster.state.model.overlap import waits
+from timeball.cluster.state.model.records import Attempt, Execution, ExecutionState
+from timeball.cluster.state.model.workflows import (
+    CANCEL_REQUESTED,
+    ID_PREFIX,
+    Workflow,
+    WorkflowState,
+    workflow_id_of,
+)
+from timeball.cluster.state.schema import limits, operations
+from timeball.cluster.state.schema.definitions import ALLOW
+from timeball.cluster.state.schema.results import ChangeStatus, ItemResult
+from timeball.cluster.state.schema.workflows import (
+    OVERLAP,
+    GraphPart,
+    WorkflowResult,
+    decode_steps,
+)
+from timeball.cluster.state.store import Store
+
+FAILED, CANCELLED, REFUSED = "WorkflowFailed", "WorkflowCancelled", "WorkflowRefused"
+"""The error types of an occurrence's attempts."""
+_NO_WORKFLOW = "workflow"
+"""The worker of an attempt whose workflow could not be created."""
+
+
+def start_runs(store: Store, operation: operations.StartWorkflowRuns) -> list[bool]:
+    """Start the workflow of each occurrence that a worker could claim if it were a plain one."""
+    return [_start_run(store, *occurrence) for occurrence in operation.executions]
+
+
+def _start_run(store: Store, job_id: int, nominal_ms: int) -> bool:
+    execution = store.execution_to_change(job_id, nominal_ms)
+    if execution is None or execution.job.options.workflow is None:
+        return False
+    if execution.state is not ExecutionState.SCHEDULED or waits(execution):
+        return False
+    if execution.due_ms > store.log_time_ms or expires_by(execution, store.log_time_ms):
+        return False
+    workflow = store.workflows.get(workflow_id_of(execution))
+    if workflow is None:
+        result = _create(store, execution)
+        workflow = store.workflows.get(result.id)
+    else:  # its dead letter was replayed, which resumes the run
+        result = lifecycle.retry_workflow(store, operations.RetryWorkflow(workflow.id))
+    _hold(store, execution, workflow)
+    if workflow is None or result.status is ChangeStatus.FULL:
+        _fail(store, execution, REFUSED, _why_refused(result), final=False)
+    elif workflow.state is WorkflowState.SUCCEEDED:  # it was retried apart from its occurrence
+        end_run(store, workflow)
+    return True
+
+
+def _create(store: Store, execution: Execution) -> WorkflowResult:
+    job = execution.job
+    assert job.options.workflow is not None
+    try:
+        graph = take_graph(store, GraphPart(decode_steps(job.options.workflow.steps)))
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return WorkflowResult(ChangeStatus.INVALID)
+    if isinstance(graph, WorkflowResult):
+        return graph
+    refusal = refusal_of(store, len(graph.steps), graph.queues, graph.requirements)
+    if refusal is not None:
+        return refusal
+    name = "" if job.recurrence is None else job.recurrence.name
+    workflow = lifecycle.start_workflow(store, graph, name, (job.id, execution.nominal_ms))
+    return WorkflowResult(ChangeStatus.CREATED, workflow.id)
+
+
+def _why_refused(result: WorkflowResult) -> str:
+    if result.status is ChangeStatus.DRAINING:
+        return "the queue of one of the steps is draining"
+    if result.status is ChangeStatus.INVALID:
+        return "the steps are invalid"
+    return "the cluster has no room for the steps: it is at `max_pending` or a limit on queues"
+
+
+def _hold(store: Store, execution: Execution, workflow: Workflow | None) -> None:
+    """Lease an occurrence to its workflow. The lease needs no heartbeats."""
+    job, token = execution.job, store.number_tokens(1)
+    holder = _NO_WORKFLOW if workflow is None else f"{ID_PREFIX}{workflow.id}"
+    number = execution.latest.number + 1 if execution.token else 1
+    store.lease(execution, token)
+    execution.attempts_used += 1
+    attempt = Attempt(token, holder, limits.MAX_DURATION_MS, store.log_time_ms, number)
+    earlier = execution.attempts[1 - limits.ATTEMPTS_KEPT :]
+    execution.tries = (*earlier, attempt) if earlier else attempt
+    store.counters.claimed += 1
+    store.events.of_execution(execution, EventKind.LEASED)
+    leases.start(store, operations.Start([(job.id, execution.nominal_ms, token)]))
+
+
+def end_run(store: Store, workflow: Workflow) -> None:
+    """End the occurrence that an ended workflow holds, if it holds one."""
+    execution = _occurrence_of(store, workflow)
+    if execution is None or execution.state is not ExecutionState.RUNNING:
+        return
+    store.will_change(execution)
+    holder = execution.latest.worker
+    if workflow.state is WorkflowState.SUCCEEDED:
+        success = operations.Success(execution.job.id, execution.nominal_ms, execution.token)
+        leases.succeed_one(store, success)
+    elif workflow.state is WorkflowState.CANCELLED:
+        execution.cancel_requested = True
+        _fail(store, execution, CANCELLED, f"workflow {holder} was cancelled", final=True)
+    else:
+        _fail(store, execution, FAILED, f"a step of workflow {holder} failed", final=True)
+
+
+def _fail(
+    store: Store, execution: Execution, error_type: str, message: str, *, final: bool
+) -> None:
+    failure = operations.Failure(
+        execution.job.id,
+        execution.nominal_ms,
+        execution.token,
+        error_type,
+        message,
+        non_retryable=final,
+    )
+    leases.fail(store, operations.Fail([failure]))
+
+
+def cancel_runs(store: Store) -> None:
+    """Cancel the workflows of the occurrences that this entry asked to stop."""
+    stopping = store.workflows.stopping
+    for execution in stopping:
+        workflow = store.workflows.get(workflow_id_of(execution))
+        if workflow is not None:
+            lifecycle.cancel(store, workflow, CANCEL_REQUESTED)
+    stopping.clear()
+
+
+def retry_workflow(store: Store, operation: operations.RetryWorkflow) -> WorkflowResult:
+    """Retry any workflow. If it is a schedule's run, its dead occurrence is active again."""
+    workflow = store.workflows.get(operation.workflow)
+    if workflow is None:
+        return WorkflowResult(ChangeStatus.UNKNOWN)
+    retriable = workflow.state in (WorkflowState.FAILED, WorkflowState.CANCELLED)
+    if retriable and _would_overlap(store, workflow):
+        return WorkflowResult(ChangeStatus.BEGUN, workflow.id, OVERLAP)
+    result = lifecycle.retry_workflow(store, operation)
+    execution = _occurrence_of(store, workflow)
+    if result.status is ChangeStatus.CHANGED and execution is not None:
+        store.will_change(execution)
+        dead = execution.state is ExecutionState.DEAD
+        if dead and replay_dead(store, execution) is ItemResult.ACCEPTED:
+            _hold(store, execution, workflow)
+    return result
+
+
+def _would_overlap(store: Store, workflow: Workflow) -> bool:
+    """Whether a workflow is a run of a schedule that forbids overlap, and another has begun."""
+    job_id, nominal_ms = workflow.started_by or (0, 0)
+    job = store.jobs.get(job_id)
+    if job is None or job.options.workflow is None or job.recurrence is None:
+        return False
+    others = [one for one in job.recurrence.live.values() if one.nominal_ms != nominal_ms]
+    return job.recurrence.timetable.overlap != ALLOW and any(one.token for one in others)
+
+
+def _occurrence_of(store: Store, workflow: Workflow) -> Execution | None:
+    """Return the occurrence whose latest attempt is this workflow."""
+    execution = None if workflow.started_by is None else store.execution(*workflow.started_by)
+    return execution if execution is not None and workflow_id_of(execution) == workflow.id else None
