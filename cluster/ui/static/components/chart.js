@@ -16,6 +16,9 @@ import uPlot from "../vendor/uplot.js";
  */
 
 const HEIGHT = 132;
+const TICK_STEPS_MS = [1, 2, 5, 10, 20, 30, 60, 120, 360, 720, 1_440, 2_880, 4_320].map(
+  (minutes) => minutes * MINUTE,
+);
 
 /**
  * Resolves one of the theme's colours, which a canvas cannot do.
@@ -32,8 +35,7 @@ export function colour(element, name, alpha = 1) {
  * @param {number} stepMs The distance between ticks.
  */
 function tickLabel(ms, stepMs) {
-  if (stepMs >= DAY) return dateTime(ms).slice(5, 10);
-  return stepMs < MINUTE ? dateTime(ms).slice(-8) : clockTime(ms);
+  return stepMs >= DAY ? dateTime(ms).slice(5, 10) : clockTime(ms);
 }
 
 /**
@@ -61,7 +63,8 @@ function plotOptions(element, { lines, format }, onHover) {
       {
         ...axis,
         size: 22,
-        space: 70,
+        space: 52,
+        incrs: TICK_STEPS_MS,
         grid: { show: false },
         values: (_plot, ticks, _axis, _space, stepMs) => ticks.map((ms) => tickLabel(ms, stepMs)),
       },

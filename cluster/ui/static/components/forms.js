@@ -78,9 +78,10 @@ export function checkbox(label, name, checked = false) {
  * @param {string} label
  * @param {string} name
  * @param {number | null | undefined} ms
+ * @param {number} [emptyUnitMs] The unit to offer if there is no value.
  */
-export function durationField(label, name, ms) {
-  const size = (ms && TIME_UNITS.find(([, each]) => ms % each === 0)?.[1]) || 1_000;
+export function durationField(label, name, ms, emptyUnitMs = 1_000) {
+  const size = (ms && TIME_UNITS.find(([, each]) => ms % each === 0)?.[1]) || emptyUnitMs;
   const units = Object.fromEntries(TIME_UNITS.map(([unit, each]) => [each, unit]));
   return html`<div class="with-unit">
     ${field(label, name, ms ? ms / size : "", { type: "number", min: 0, step: "any" })}

@@ -5,7 +5,7 @@ import { hrefWith, route } from "../lib/router.js";
 
 /**
  * `kind` holds CSS classes: "number", "actions", "fill" (takes the spare width, and is cut off
- * beyond it) and "optional" (hidden on a phone).
+ * beyond it), "optional" (hidden on a phone) and "below" (on a line of its own on a phone).
  * @template Row
  * @typedef {{title: string, kind?: string, cell: (row: Row) => import("../lib/html.js").View}} Column
  */
@@ -25,7 +25,7 @@ export function table(label, rows, keyOf, wanted) {
     </th>`;
   const line = (/** @type {Row} */ row) =>
     html`<tr key=${keyOf(row)}>
-      ${columns.map(({ kind, cell }) => html`<td class=${kind}>${cell(row)}</td>`)}
+      ${columns.map(({ title, kind, cell }) => html`<td class=${kind} data-title=${title}>${cell(row)}</td>`)}
     </tr>`;
   return html`<div class="table" tabindex="0" role="group" aria-label="${label} table">
     <table aria-label=${label}>

@@ -77,7 +77,7 @@ function groupTable({ groups, total }) {
       },
       {
         title: "Latest error",
-        kind: "fill",
+        kind: "fill below",
         cell: (
           group,
         ) => html`<a class="line" href=${href("executions", group.latest_execution_id)}>${group.error_type || "No error type"}</a>

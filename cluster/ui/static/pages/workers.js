@@ -53,7 +53,7 @@ function workerTable(workers) {
       cell: ({ running, concurrency }) =>
         html`${count(running)}${concurrency && html`<span class="muted"> of ${count(concurrency)}</span>`}`,
     },
-    { title: "Running now", kind: "fill", cell: runningNow },
+    { title: "Running now", kind: "fill below", cell: runningNow },
     { title: "Last seen", kind: "number optional", cell: (worker) => ago(worker.last_seen_at) },
     canOnCluster("admin") && { title: "Actions", kind: "actions", cell: controls },
   ]);

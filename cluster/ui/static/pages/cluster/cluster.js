@@ -8,6 +8,7 @@ import { bytes, count, duration, NONE } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
 import { canOnCluster } from "../../lib/session.js";
+import { dateTime } from "../../lib/time.js";
 import { ApiKeys } from "./api-keys.js";
 import { lagOf, leaderView, nodeFindings } from "./findings.js";
 
@@ -62,6 +63,7 @@ function Nodes() {
           },
           { title: "Clock skew", kind: "number", cell: (node) => skew(seen(node)?.clock_skew_ms) },
           { title: "Disk free", kind: "number", cell: ({ view }) => bytes(view?.disk_free_bytes) },
+          { title: "Archive", kind: "below", cell: ({ view }) => archive(view?.archive) },
           {
             title: "Version",
             cell: ({ view }) => (view ? html`${view.version}<small>${view.core}</small>` : NONE),
@@ -78,6 +80,15 @@ function Nodes() {
 function role({ view }, seen) {
   const catchingUp = view && seen?.standing && seen.standing !== "voter";
   return catchingUp ? badge("catching up", "warning") : badge(view?.role ?? "unreachable");
+}
+
+/** @param {Api.ArchiveView | null | undefined} view */
+function archive(view) {
+  if (!view || view.state === "off") return view ? "Off" : NONE;
+  const since = view.oldest_at ? ` since ${dateTime(view.oldest_at).slice(0, -3)}` : "";
+  return html`${bytes(view.bytes)} of ${bytes(view.max_bytes)}${" "}
+    ${view.state !== "complete" && html`<span title=${view.detail}>${badge(view.state, "warning")}</span>`}
+    <small>${count(view.executions)}${since}</small>`;
 }
 
 /** @param {number | null | undefined} ms */

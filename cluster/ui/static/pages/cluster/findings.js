@@ -56,6 +56,8 @@ export function nodeFindings({ nodes }) {
       add("bad", `Node ${name} is cut off from the leader`, "Check the network between them.");
     } else if (lag > LAGGING_ENTRIES)
       add("warning", `Node ${name} is behind`, `It lacks ${count(lag)} log entries.`);
+    if (view.archive?.state === "degraded")
+      add("warning", `The archive of node ${name} is degraded`, view.archive.detail ?? "");
     if (view.clock_warning) add("warning", "The clocks disagree", view.clock_warning);
     if (view.security_warning) add("warning", "No API key is required", view.security_warning);
   }

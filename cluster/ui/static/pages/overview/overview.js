@@ -35,7 +35,7 @@ async function checkNodes() {
 }
 
 async function checkDeadLetters() {
-  const query = { died_after: Math.round(now() - HOUR), limit: 3 };
+  const query = { died_after: Math.round(now() - HOUR), limit: 2 };
   return deadLetterFindings(await get("v1/dead/groups", query));
 }
 
@@ -144,7 +144,7 @@ function Tasks() {
         },
         { title: "Succeeded", kind: "number", cell: (row) => tally(row.total.succeeded ?? 0) },
         {
-          title: "Failed attempts",
+          title: "Failed",
           kind: "number optional",
           cell: (row) => tally(row.total.failed_attempts ?? 0),
         },
@@ -154,7 +154,7 @@ function Tasks() {
           cell: (row) => tally(row.total.dead ?? 0, search(row, "dead"), "bad"),
         },
         {
-          title: "p99 duration",
+          title: "p99 time",
           kind: "number",
           cell: (row) => duration(row.total.duration_ms?.p99),
         },

@@ -5,6 +5,7 @@ import { durationField, durationValue, field } from "../../components/forms.js";
 import { path, send } from "../../lib/api.js";
 import { html } from "../../lib/html.js";
 import { can } from "../../lib/session.js";
+import { DAY } from "../../lib/time.js";
 
 /** @param {Api.QueueDetails} queue */
 export function queueControls(queue) {
@@ -50,6 +51,9 @@ function editDialog(queue) {
       max_concurrency_per_key: number("max_concurrency_per_key"),
       rate_limit: executions === null ? null : { executions, per_ms, burst: number("burst") },
     };
+    // A cluster that is being upgraded may not know this setting yet, so send it only if it changed.
+    const keepMs = durationValue(values, "keep");
+    if (keepMs !== (queue.archive_keep_ms ?? null)) update.archive_keep_ms = keepMs;
     await send("PATCH", path`v1/queues/${name}`, update, { "If-Match": `"${queue.version}"` });
     return `Saved the limits of queue ${name}.`;
   }
@@ -70,6 +74,7 @@ function editDialog(queue) {
         ...limit,
         placeholder: "Same as the rate limit",
         hint: "The most executions that start at once after an idle period.",
-      })}`,
+      })}
+      ${durationField("Keep history for (empty: the default)", "keep", queue.archive_keep_ms, DAY)}`,
   );
 }

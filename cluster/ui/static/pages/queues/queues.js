@@ -103,6 +103,7 @@ function queueDetails(queue) {
         ["Running", running],
         ["Dead letters", dead],
         ["Limits", limitsText(queue) || "None"],
+        ["History kept for", queue.archive_keep_ms && duration(queue.archive_keep_ms)],
       ])}
     </div>
     <${StatisticsCharts} queue=${queue.name} />

@@ -73,7 +73,7 @@ export function fireList(fires) {
       return html`<li>
         <div>
           <span><span class="weekday">${weekday}</span> ${day} <strong>${time}</strong> <span class="muted">${offset}</span></span>
-          ${excluded ? badge("excluded") : html`<span class="muted">${relative(due_at)}</span>`}
+          ${excluded ? badge("excluded") : html`<span class="muted optional">${relative(due_at)}</span>`}
         </div>
         ${why.map((text) => html`<small class="problem warning">${messageOf(text)}</small>`)}
       </li>`;

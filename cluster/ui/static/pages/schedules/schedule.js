@@ -106,6 +106,6 @@ function pastTable(past) {
       ],
     },
     { title: "Outcome", cell: (one) => badge(stateOf(one)) },
-    { title: "Why", kind: "fill wrap muted", cell: explanation },
+    { title: "Why", kind: "fill wrap muted below", cell: explanation },
   ]);
 }
