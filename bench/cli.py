@@ -19,6 +19,7 @@ from timeball.bench.growth.commands import growth
 from timeball.bench.hangups.commands import hangups
 from timeball.bench.harness.console import leaf_exceptions, progress_printer, until_signalled
 from timeball.bench.harness.polling import WaitTimedOut
+from timeball.bench.history.commands import history
 from timeball.bench.load.commands import bench
 from timeball.bench.restore.commands import restore
 from timeball.bench.timetables.commands import timetables
@@ -31,6 +32,7 @@ __all__ = ["bench", "demo"]
 bench.add_command(chaos)
 bench.add_command(growth)
 bench.add_command(hangups)
+bench.add_command(history)
 bench.add_command(restore)
 bench.add_command(timetables)
 bench.add_command(ui)

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import Any, Final, NamedTuple, cast
 
 from timeball.client.errors import OutcomeUnknown, Overloaded, TimeballError, Unavailable
 from timeball.cluster.api.call import NO_JOB, Call
 from timeball.cluster.api.history.dead_pages import dead_page, some_left_memory
-from timeball.cluster.api.history.lookups import may_be_archived, may_see, required
+from timeball.cluster.api.history.lookups import find_execution, may_be_archived, may_see, required
 from timeball.cluster.api.idempotency import Write
 from timeball.cluster.api.job_errors import FULL
 from timeball.cluster.api.pagination import PagePosition
@@ -69,6 +70,14 @@ async def move_by_id(
             if verdicts:
                 raise OutcomeUnknown(f"{PARTLY_APPLIED} ({error})") from error
             raise
+    unknown = [place for place, one in enumerate(verdicts) if one is ItemResult.UNKNOWN]
+    with suppress(Unavailable):  # the request has taken effect
+        for start in range(0, len(unknown), MAX_ARCHIVED):
+            places = unknown[start : start + MAX_ARCHIVED]
+            found = await asyncio.gather(*(find_execution(call, *named[at]) for at in places))
+            for place, execution in zip(places, found, strict=True):
+                if execution is not None and execution.state is not ExecutionState.DEAD:
+                    verdicts[place] = ItemResult.NOT_DEAD
     return verdicts
 
 

@@ -3,6 +3,8 @@
 from mutants.mutant import Mutant
 
 LETTERS = "cluster/state/archived_letters.py"
+MOVES = "cluster/api/history/dead_moves.py"
+FOREIGN = ["test_another_queues_key_finds_nothing_in_the_archive"]
 ONCE = ["test_a_second_replay_from_the_same_read_does_nothing"]
 REPLAY_RULES = ["test_the_rules_of_a_replay_hold_for_archived_letters"]
 SNAPSHOT = ["test_a_snapshot_in_progress_leaves_out_what_is_put_back"]
@@ -96,5 +98,37 @@ RULES = (
         "execution.sequence = store.number_occurrence()",
         "pass",
         SNAPSHOT,
+    ),
+    Mutant(
+        "archived-letter-from-a-gap",
+        "An archive that may have missed a replay or a purge is not used for one.",
+        f"{MOVES}::_require_complete",
+        'status.state != "complete"',
+        "False",
+        ["test_an_archive_with_a_gap_is_not_trusted_for_a_replay"],
+    ),
+    Mutant(
+        "archived-letter-of-another-queue",
+        "A key replays and purges only the archived letters of its own queues.",
+        f"{MOVES}::_unless_hidden",
+        "may_see(call, target.dead.job)",
+        "True",
+        FOREIGN,
+    ),
+    Mutant(
+        "archived-execution-of-another-queue",
+        "A key reads only the archived executions of its own queues.",
+        "cluster/api/history/lookups.py::find_execution",
+        "may_see(call, execution.job)",
+        "True",
+        FOREIGN,
+    ),
+    Mutant(
+        "archived-letters-listed-twice",
+        "The archive does not repeat the letters that were listed from memory.",
+        "cluster/api/history/dead_pages.py::_from_archive",
+        "(one.execution.finished_ms, one.execution.token) < (last_ms, token)",
+        "True",
+        ["test_the_list_has_each_letter_once_while_letters_leave_memory"],
     ),
 )

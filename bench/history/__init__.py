@@ -1,0 +1,1 @@
+"""Checks the history of many jobs on every node, after failovers and a lost disk."""

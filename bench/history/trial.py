@@ -1,0 +1,189 @@
+"""Runs jobs on three nodes while the leader is killed twice and one disk is wiped."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import shutil
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from timeball.bench.harness.probes import scrape
+from timeball.bench.history import checks
+from timeball.bench.history.checks import QUEUE, NodeReport
+from timeball.client import Client, Conflict
+from timeball.client.messages import MAX_BATCH, Failure, Success
+from timeball.cluster.dev.local_cluster import LocalCluster
+from timeball.cluster.state.schema.feature_levels import FOURTH_LEVEL
+
+MAX_BACKLOG = 20_000
+STEP_LIMIT_S = 900.0
+COMPLETE_WITHIN_S = 300.0
+_IN_MEMORY = 10_000
+"""The default retention of memory. A small trial lowers it to a tenth of its jobs."""
+_SNAPSHOT_INDEX = "timeball_raft_snapshot_index"
+_WORKERS = 2
+_POLL_S = 0.05
+
+
+class Report(msgspec.Struct):
+    """The figures of one run."""
+
+    jobs: int
+    sample: int
+    seed: int
+    faults: list[str] = []
+    nodes: dict[str, NodeReport] = {}
+    seconds: float = 0.0
+
+    @property
+    def violations(self) -> list[str]:
+        """The promises that the run broke."""
+        dead = checks.dead_among(self.jobs)
+        return [
+            f"node {name}: {violation}"
+            for name, node in self.nodes.items()
+            for violation, holds in {
+                f"its history is {node.history}": node.history == "complete",
+                f"{node.correct} of {self.sample} are correct": node.correct == self.sample,
+                f"its statistics count {node.counted} executions": node.counted == self.jobs,
+                f"its statistics count {node.counted_dead} dead": node.counted_dead == dead,
+                f"it has {node.dead_letters} dead letters": node.dead_letters == dead,
+            }.items()
+            if not holds
+        ]
+
+
+class Trial:
+    """One run, in a directory of its own."""
+
+    def __init__(
+        self,
+        jobs: int,
+        sample: int,
+        seed: int | None,
+        directory: Path,
+        progress: Callable[[str], None],
+    ) -> None:
+        self._report = Report(jobs, sample, random.getrandbits(32) if seed is None else seed)
+        self._sampled = set(random.Random(self._report.seed).sample(range(jobs), sample))
+        self._execution_ids: dict[int, str] = {}
+        self._progress = progress
+        self._submitted = self._delivered = 0
+        kept = min(_IN_MEMORY, jobs // 10)
+        limits = {"keep_finished": kept, "keep_dead": min(kept, checks.dead_among(jobs) // 2)}
+        self._cluster = LocalCluster.in_directory(directory, limits=limits)
+
+    async def run(self) -> Report:
+        """Raises TimeoutError if a step takes longer than `STEP_LIMIT_S`."""
+        report, began, since_ms = self._report, time.monotonic(), time.time_ns() // 1_000_000
+        async with self._cluster as cluster:
+            async with _client(cluster.urls) as client, asyncio.TaskGroup() as tasks:
+                workers = [tasks.create_task(self._work(client, n)) for n in range(_WORKERS)]
+                await self._load(client)
+                for worker in workers:
+                    worker.cancel()
+            for name in cluster.names:
+                self._progress(f"Checking the history of node {name}")
+                async with _client([cluster.url(name)]) as client:
+                    report.nodes[name] = await checks.check_node(
+                        client, self._execution_ids, since_ms, COMPLETE_WITHIN_S
+                    )
+        report.seconds = round(time.monotonic() - began, 1)
+        return report
+
+    async def _load(self, client: Client) -> None:
+        """Submit the jobs in quarters. A fault happens during each quarter after the first."""
+        jobs = self._report.jobs
+        while (await client.cluster(consistency="strong")).feature_level < FOURTH_LEVEL:  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_S)
+        self._progress(f"Running {jobs:,} jobs")
+        await asyncio.wait_for(self._submit(client, jobs // 4), STEP_LIMIT_S)
+        for quarter, fault in enumerate((self._kill_leader, self._wipe_disk, self._kill_leader), 2):
+            async with asyncio.timeout(STEP_LIMIT_S), asyncio.TaskGroup() as both:
+                both.create_task(self._submit(client, jobs * quarter // 4))
+                both.create_task(fault())
+        async with asyncio.timeout(STEP_LIMIT_S):
+            while True:
+                view = await client.cluster(consistency="strong")
+                if not any(queue.scheduled + queue.leased for queue in view.queues):
+                    return
+                await asyncio.sleep(_POLL_S)
+
+    async def _submit(self, client: Client, total: int) -> None:
+        size = min(MAX_BATCH, self._report.jobs // 40)
+        while self._submitted < total:
+            if self._submitted - self._delivered > MAX_BACKLOG:
+                await asyncio.sleep(_POLL_S)
+                continue
+            numbers = range(self._submitted, min(self._submitted + size, total))
+            created = await client.create_many([checks.job_of(number) for number in numbers])
+            for number, job in zip(numbers, created, strict=True):
+                if number in self._sampled:
+                    self._execution_ids[number] = job.execution_id
+            self._submitted = numbers.stop
+
+    async def _work(self, client: Client, worker: int) -> None:
+        while True:
+            claimed = await client.claim(
+                worker=f"bench-{worker}", queue=QUEUE, max_executions=MAX_BATCH, wait_ms=1_000
+            )
+            self._delivered += len(claimed.executions)
+            succeeded: list[Success] = []
+            failed: list[Failure] = []
+            for one in claimed.executions:
+                hold, result = (
+                    (one.execution_id, one.token),
+                    checks.result_of(one.payload["number"]),
+                )
+                if result is None:
+                    failed.append(Failure(*hold, error_type=checks.ERROR_TYPE, non_retryable=True))
+                else:
+                    succeeded.append(Success(*hold, result))
+            await asyncio.gather(client.complete(succeeded), client.fail(failed))
+
+    async def _kill_leader(self) -> None:
+        cluster = self._cluster
+        name = await cluster.leader()
+        await cluster.kill(name)
+        self._note(f"killed the leader, {name}")
+        await cluster.leader()
+        await self._restart(name)
+
+    async def _wipe_disk(self) -> None:
+        """The others compact their logs first, so the node's history must come from theirs."""
+        cluster = self._cluster
+        leader = await cluster.leader()
+        name = next(one for one in cluster.names if one != leader)
+        await cluster.kill(name)
+        shutil.rmtree(cluster.settings.data_dir(name))
+        self._note(f"wiped the disk of {name}")
+        await asyncio.gather(*(self._snapshot(one) for one in cluster.names if one != name))
+        await self._restart(name)
+        async with _client(cluster.urls) as client:
+            while (await client.replacement(name)).standing != "voter":  # noqa: ASYNC110
+                await asyncio.sleep(_POLL_S)
+
+    async def _snapshot(self, name: str) -> None:
+        url = self._cluster.url(name)
+        async with _client([url]) as client, self._cluster.session() as session:
+            with suppress(Conflict):  # it is writing one already
+                index = (await client.take_snapshot()).index
+                while (await scrape(session, url)).get(_SNAPSHOT_INDEX, 0) < index:  # noqa: ASYNC110
+                    await asyncio.sleep(4 * _POLL_S)
+
+    async def _restart(self, name: str) -> None:
+        await self._cluster.start_node(name)
+        await self._cluster.wait_ready([name], STEP_LIMIT_S)
+
+    def _note(self, fault: str) -> None:
+        self._report.faults.append(f"{fault}, after {self._submitted:,} jobs")
+        self._progress(self._report.faults[-1].capitalize())
+
+
+def _client(urls: list[str]) -> Client:
+    return Client(urls, timeout_ms=120_000, attempt_timeout_ms=30_000)

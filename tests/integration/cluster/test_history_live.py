@@ -1,0 +1,86 @@
+"""The history commands against a real node, and the history bench at a small size."""
+
+import asyncio
+import csv
+import io
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from timeball.client import Client, Failure, NewJob, Success, SyncClient
+from timeball.client.cli import main
+from timeball.cluster.dev.local_cluster import LocalCluster
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+TIMEBALL = Path(sys.executable).with_name("timeball")
+MESSAGE = '=HYPERLINK("x")\x1b[2J'
+
+
+async def fill(url):
+    """Run 1,200 jobs, of which the first 30 fail."""
+    async with Client(url) as client:
+        await client.create_many(
+            [NewJob(queue="mail", task="send", payload=n) for n in range(1200)]
+        )
+        done = 0
+        while done < 1200:
+            claimed = await client.claim(worker="w", queue="mail", max_executions=100, wait_ms=9000)
+            holds = [(one.payload, (one.execution_id, one.token)) for one in claimed.executions]
+            failures = [Failure(*hold, "Smtp", MESSAGE, None, True) for n, hold in holds if n < 30]
+            await client.fail(failures)
+            await client.complete([Success(*hold, n) for n, hold in holds if n >= 30])
+            done += len(holds)
+
+
+def use_the_commands(url):
+    def run(words, typed=None):
+        result = CliRunner().invoke(main, words.split(), input=typed, env={"TIMEBALL_URLS": url})
+        assert result.exit_code == 0, result.output
+        return result
+
+    found = run("execution search --task send --state dead --since 1d --limit 99")
+    assert (found.stdout.count("Smtp: =HYPERLINK"), found.stderr) == (30, "")
+    assert "\x1b" not in found.stdout + run("dead list").stdout + run("dead groups").stdout
+    assert run("execution search --until 1h").stdout == "no results\n"
+    lines = run("execution export").stdout.splitlines()
+    assert sorted(json.loads(line)["payload"] for line in lines) == list(range(1200))
+    exported = run("execution export --format csv --error-type Smtp").stdout
+    assert [row["message"] for row in csv.DictReader(io.StringIO(exported))] == [f"'{MESSAGE}"] * 30
+    assert run("stats --since 1d").stdout.splitlines()[2].split()[:3] == ["mail", "1170", "30"]
+    assert "in steps of 1h" in run("stats --by task --step 1h").stdout
+    assert run("dead groups").stdout.splitlines()[1].split()[:4] == ["30", "mail", "send", "Smtp"]
+    replayed = run("dead replay --task send --error-type Smtp --since 1h", typed="y\n")
+    assert "Replay all 30 dead letters" in replayed.stderr
+    assert replayed.stdout.endswith("30 replayed\n")
+    with SyncClient(url) as client:
+        assert len(list(client.search_executions(state="unfinished"))) == 30
+        assert client.dead_groups().total == 0
+
+
+def export_to_a_reader_that_leaves(url):
+    command = [TIMEBALL, "execution", "export", "--url", url]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as export:
+        assert json.loads(export.stdout.readline())["queue"] == "mail"
+        export.stdout.close()
+        assert (export.stderr.read(), export.wait(60)) == (b"", 0)
+
+
+async def test_the_commands_search_export_count_and_replay_what_has_left_memory(tmp_path):
+    limits = {"keep_finished": 10, "keep_dead": 10}
+    async with LocalCluster.in_directory(tmp_path, names=["a"], limits=limits) as cluster:
+        await fill(cluster.urls[0])
+        await asyncio.to_thread(use_the_commands, cluster.urls[0])
+        await asyncio.to_thread(export_to_a_reader_that_leaves, cluster.urls[0])
+
+
+async def test_every_node_has_the_whole_history_after_two_failovers_and_a_wiped_disk():
+    command = [TIMEBALL, "bench", "history", "--jobs", "2000", "--sample", "100"]
+    done = await asyncio.to_thread(subprocess.run, command, capture_output=True, timeout=400)
+    assert done.returncode == 0, done
+    report = json.loads(done.stdout)
+    assert len(report["faults"]) == 3
+    assert [(n["correct"], n["counted"]) for n in report["nodes"].values()] == [(100, 2000)] * 3

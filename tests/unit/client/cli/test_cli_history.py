@@ -1,0 +1,78 @@
+"""Times in the past, and the cells of a CSV export."""
+
+from __future__ import annotations
+
+import csv
+import io
+import time
+
+import click
+import msgspec
+import pytest
+
+from timeball.client import FoundExecution
+from timeball.client.cli import export
+from timeball.client.cli.options.past_time import PAST_TIME
+
+EXECUTION = {
+    "execution_id": "7-2", "job_id": "7", "queue": "mail", "state": "dead", "reason": "",
+    "origin": None, "nominal_at": "", "due_at": "", "due": False, "finished_at": None,
+    "attempts_used": 1, "max_attempts": 1, "cancel_requested": False, "result": None,
+}  # fmt: skip
+ATTEMPT = {
+    "number": 1, "token": 1, "outcome": "failed", "claimed_at": "", "started_at": None,
+    "finished_at": None,
+}  # fmt: skip
+TEXT_COLUMNS = ("task", "job_name", "worker", "error_type", "message", "idempotency_key")
+
+
+def exported(text, *, for_terminal=False):
+    attempt = ATTEMPT | dict.fromkeys(("worker", "error_type", "message"), text)
+    fields = EXECUTION | dict.fromkeys(TEXT_COLUMNS, text) | {"attempts": [attempt], "result": -5}
+    line = export.csv_row(msgspec.convert(fields, FoundExecution), for_terminal=for_terminal)
+    [row] = csv.DictReader(io.StringIO((export.csv_header() + line).decode(), newline=""))
+    assert row["result"] == "'-5"
+    return {row[name] for name in TEXT_COLUMNS}
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        *("=1+1", "+1", "-1", "@SUM(A1)", "\t=1", "\r=1", "  =1", "\n=1", "\uff1d1", "'quoted"),
+        *("007", "1e5", "3/4", "2026-01-01", "12:30", "50%", "$5", "TRUE", "12345678901234567890"),
+    ],
+)
+def test_text_that_a_spreadsheet_would_evaluate_or_convert_stays_text(text):
+    assert exported(text) == {f"'{text}"}
+
+
+@pytest.mark.parametrize("text", ["", "send", 'a,"b";=1\r\n=2', "é 漢", "404 Not Found", "\x1b[2J"])
+def test_other_text_is_exported_unchanged(text):
+    assert exported(text) == {text}
+
+
+def test_a_terminal_gets_no_control_characters():
+    assert "\x1b" not in exported("\x1b[2J", for_terminal=True).pop()
+
+
+@pytest.mark.parametrize(
+    ("text", "ago_ms"),
+    [("1d", 86_400_000), ("90m", 5_400_000), ("2 hours ago", 7_200_000), ("PT5M", 300_000),
+     ("1500ms", 1_500), ("now", 0)],
+)  # fmt: skip
+def test_a_duration_counts_back_from_now(text, ago_ms, monkeypatch):
+    monkeypatch.setattr(time, "time_ns", lambda: 10**18)
+    assert PAST_TIME.convert(text, None, None) == 10**12 - ago_ms
+
+
+def test_a_timestamp_is_passed_on():
+    assert PAST_TIME.convert("2026-01-01T03:00+01:00", None, None) == "2026-01-01T03:00+01:00"
+    assert PAST_TIME.convert("1767225600000", None, None) == 1_767_225_600_000
+
+
+@pytest.mark.parametrize(
+    ("text", "why"), [("yesterday", "not a duration"), ("5", "no unit"), ("1767225600", "seconds")]
+)
+def test_any_other_time_is_a_usage_error(text, why):
+    with pytest.raises(click.UsageError, match=why):
+        PAST_TIME.convert(text, None, None)

@@ -1,0 +1,167 @@
+"""Dead letters that have left memory are listed, grouped, replayed once and purged everywhere."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from support.auth_nodes import ADMIN
+from support.raft_harness import virtual
+from timeball.client import IncompleteHistoryWarning, NotFound, Overloaded, Unavailable
+from timeball.cluster.api.history import dead_moves
+from timeball.cluster.archive.interface import Status
+
+
+@pytest.mark.parametrize("batch", [1, 4, 50])
+@virtual
+async def test_the_list_has_each_letter_once_while_letters_leave_memory(history_nodes, batch):
+    nodes = history_nodes(keep=10)
+    client = await nodes.ready()
+    expected = await nodes.run(22, error="E", batch=batch)
+    listed = await nodes.listed(client.dead())
+    assert sorted(listed) == sorted(expected)
+    expected = listed  # the order within one millisecond is not specified
+    for page_size in (1, 10, 100):
+        assert await nodes.listed(client.dead(page_size=page_size)) == expected
+    found = []
+    async for letter in client.dead(page_size=3):
+        found.append(letter.execution_id)
+        await nodes.run(error="E")
+    assert sorted(found) == sorted(expected)
+
+
+@virtual
+async def test_a_group_is_counted_and_replayed_as_a_whole(history_nodes):
+    nodes = history_nodes()
+    client = await nodes.ready()
+    timeouts = await nodes.run(230, error="Timeout", task="send")
+    others = await nodes.run(2, error="Timeout") + await nodes.run(7, error="KeyError", queue="b")
+    counted = await client.dead_groups(limit=2)
+    assert [(g.queue, g.task, g.error_type, g.count) for g in counted.groups] == [
+        ("mail", "send", "Timeout", 230),
+        ("b", "", "KeyError", 7),
+    ]
+    latest = counted.groups[0]
+    assert (counted.total, latest.latest_execution_id) == (239, timeouts[0])
+    assert latest.latest_message == "boom"
+    assert await client.replay_matching(queue="mail", task="send", error_type="Timeout") == 230
+    assert sorted(await nodes.finish(230)) == sorted(timeouts)
+    assert sorted(await nodes.listed(client.dead())) == sorted(others)
+    assert [one.outcome for one in (await client.execution(timeouts[-1])).attempts] == [
+        "failed",
+        "succeeded",
+    ]
+    assert len(await nodes.listed(client.search_executions())) == 239
+    total = (await client.statistics()).series[0].total
+    assert total.succeeded + total.dead - total.replayed == 239
+
+
+@virtual
+async def test_letters_in_memory_are_kept_when_the_archive_has_dropped_them(history_nodes):
+    nodes = history_nodes()
+    client = await nodes.ready()
+    await client.update_queue("mail", archive_keep_ms=1_000)
+    kept = (await nodes.run(8, error="E"))[:5]
+    await client.statistics()
+    await asyncio.sleep(10)
+    assert await nodes.listed(client.search_executions()) == []
+    assert sorted(await nodes.listed(client.dead(page_size=2))) == sorted(kept)
+    assert (await client.dead_groups()).total == 5
+    assert await client.replay_matching() == 5
+
+
+@virtual
+async def test_callers_that_ask_at_once_replay_a_letter_once(history_nodes):
+    nodes = history_nodes("abc", keep=0)
+    client = await nodes.ready()
+    [letter] = await nodes.run(error="E")
+    results = await asyncio.gather(*(nodes.client().replay([letter]) for _ in range(4)))
+    assert sorted(one.status for [one] in results) == ["not_dead"] * 3 + ["replayed"]
+    assert await nodes.finish() == [letter]
+    assert (await client.replay([letter]))[0].status == "not_dead"
+    assert (await client.purge([letter]))[0].status == "not_dead"
+    assert (await nodes.serving()).group.state.counters.replayed == 1
+
+
+@virtual
+async def test_a_request_that_is_repeated_at_a_new_leader_replays_once(history_nodes):
+    nodes = history_nodes("abc", keep=0)
+    await nodes.ready()
+    letters = await nodes.run(120, error="E")  # more than one operation takes
+
+    async def replay():
+        body = {"execution_ids": letters}
+        reply = await nodes.ask(ADMIN, "POST", "/v1/dead/replay", body, timeball_request_id="r1")
+        return [one["status"] for one in reply.body["results"]]
+
+    assert await replay() == ["replayed"] * 120
+    await nodes.finish(120, error="E")
+    nodes.kill((await nodes.serving()).me.name)
+    assert await replay() == ["replayed"] * 120
+    assert (await nodes.serving()).group.state.counters.replayed == 120
+
+
+@virtual
+async def test_a_letter_that_leaves_memory_meanwhile_is_replayed(history_nodes, monkeypatch):
+    nodes = history_nodes(keep=1)
+    client = await nodes.ready()
+    [letter] = await nodes.run(error="E")
+    build = dead_moves._operation
+
+    async def after_another_death(*arguments):
+        if nodes.in_memory(letter):
+            await asyncio.create_task(nodes.run(error="E"))  # a handler does not run in a task
+        return await build(*arguments)
+
+    monkeypatch.setattr(dead_moves, "_operation", after_another_death)
+    assert (await client.replay([letter]))[0].status == "replayed"
+    assert (await client.dead_groups()).total == 1
+
+
+@virtual
+async def test_a_purge_reaches_a_node_that_was_down(history_nodes):
+    nodes = history_nodes("abc", keep=0)
+    client = await nodes.ready()
+    kept, *purged = await nodes.run(4, error="E")
+    down = nodes.others(await nodes.serving())[0]
+    assert (await nodes.client(down).dead_groups(consistency="strong")).total == 4
+    nodes.kill(down)
+    assert [one.status for one in await client.purge(purged)] == ["purged"] * 3
+    await nodes.start(down)
+    await asyncio.sleep(5)
+    for name in "abc":
+        reader = nodes.client(name)
+        assert await nodes.listed(reader.search_executions(consistency="strong")) == [kept]
+        for read in (reader.execution(purged[0]), reader.job(purged[0].partition("-")[0])):
+            with pytest.raises(NotFound):
+                await read
+    assert (await client.replay(purged))[0].status == "unknown"
+
+
+@virtual
+async def test_an_archive_with_a_gap_is_not_trusted_for_a_replay(history_nodes, monkeypatch):
+    nodes = history_nodes()
+    await nodes.ready()
+    client = nodes.client(timeout_ms=500)
+    letters = await nodes.run(8, error="E")
+    archive = nodes.nodes["a"].group.archive
+    monkeypatch.setattr(archive, "status", lambda: Status(state="incomplete", detail="a gap"))
+    with pytest.raises(Unavailable, match="a gap"):
+        await client.replay(letters[-1:])
+    assert (await client.replay(letters[:1]))[0].status == "replayed"
+    with pytest.warns(IncompleteHistoryWarning, match="a gap"):
+        assert await client.replay_matching() == 4
+    monkeypatch.undo()
+    assert await client.replay_matching() == 3
+
+
+@virtual
+async def test_a_full_cluster_refuses_archived_letters_and_keeps_them(history_nodes):
+    nodes = history_nodes(keep=0, limits="max_pending = 1\n")
+    client = await nodes.ready()
+    letters = await nodes.run(error="E")
+    await client.create()
+    with pytest.raises(Overloaded, match="max_pending"):
+        await nodes.client(timeout_ms=500).replay(letters)
+    assert await nodes.listed(client.dead()) == letters
