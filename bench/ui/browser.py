@@ -24,6 +24,8 @@ ARGUMENTS = [
     "--no-first-run",
 ]
 """With these, the browser connects only to what a page asks for."""
+LOADED = "main:has(h1):not(:has([aria-busy=true]))"
+"""Matches once a page of the UI shows all its data, or its errors."""
 
 
 def find_chromium() -> str:
@@ -53,5 +55,5 @@ async def chromium() -> AsyncIterator[Browser]:
 
 
 async def until_loaded(page: Page) -> None:
-    """Wait until a page of the UI shows all its data, or its errors."""
-    await page.wait_for_selector("main:has(h1):not(:has([aria-busy=true]))")
+    """Wait until a page of the UI has loaded."""
+    await page.wait_for_selector(LOADED)

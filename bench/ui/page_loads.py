@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import statistics
-import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import aiohttp
 
 from timeball.bench.load.driver import RunFailed
-from timeball.bench.ui.browser import chromium, until_loaded
+from timeball.bench.ui.browser import LOADED, chromium, until_loaded
 from timeball.client.messages import MAX_BATCH
 from timeball.cluster.dev.local_cluster import LocalCluster
 
@@ -28,6 +27,16 @@ DEAD_EVERY = 97
 """About one execution in a hundred fails, spread over all tasks."""
 DAY_MS = 86_400_000
 ARCHIVE_TIMEOUT_S = 600
+_STOPWATCH = f"""
+new MutationObserver((_, observer) => {{
+  if (!document.querySelector("{LOADED}")) return;
+  observer.disconnect();
+  const calls = performance.getEntriesByType("resource").filter((one) => one.name.includes("/v1/"));
+  const waits = calls.map((one) => one.responseStart - one.requestStart);
+  window.loadTimes = [performance.now(), Math.max(0, ...waits)];
+}}).observe(document, {{ childList: true, subtree: true, attributes: true }});
+"""
+"""Takes the time in the page, because Playwright notices a change up to half a second late."""
 
 
 class _Filler:
@@ -113,15 +122,29 @@ class _Filler:
             await asyncio.sleep(document["retry_after_ms"] / 1000)
 
 
-async def _load_ms(page: Page, url: str) -> float:
+class _Load(NamedTuple):
+    total_ms: float
+    api_ms: float
+    """The slowest response of the node."""
+
+
+async def _load(page: Page, url: str) -> _Load:
     await page.goto("about:blank")
-    began = time.perf_counter()
     await page.goto(url)
     await until_loaded(page)
-    elapsed_ms = (time.perf_counter() - began) * 1000
     if problems := await page.get_by_role("alert").all_inner_texts():
         raise RunFailed(f"{url} shows an error: {problems[0]}")
-    return elapsed_ms
+    return _Load(*await page.evaluate("window.loadTimes"))
+
+
+def _compare(small: Sequence[_Load], large: Sequence[_Load]) -> dict[str, Any]:
+    totals = [statistics.median(load.total_ms for load in each) for each in (small, large)]
+    waits = [statistics.median(load.api_ms for load in each) for each in (small, large)]
+    return {
+        "load_ms": [round(total) for total in totals],
+        "slowest_response_ms": [round(wait, 1) for wait in waits],
+        "ratio": round(totals[1] / totals[0], 2),
+    }
 
 
 async def compare_page_loads(
@@ -130,6 +153,7 @@ async def compare_page_loads(
     """Return each page's median load time at both sizes, with its files in the browser's cache."""
     async with AsyncExitStack() as stack:
         page = await (await stack.enter_async_context(chromium())).new_page()
+        await page.add_init_script(_STOPWATCH)
         addresses = []
         for name, each in (("small", SMALL), ("large", size)):
             tell(f"Filling a cluster with {each:,} pending and {each:,} finished executions")
@@ -138,13 +162,11 @@ async def compare_page_loads(
             session = await stack.enter_async_context(cluster.session())
             url = cluster.url(await cluster.leader())
             addresses.append(await _Filler(session, url, each).fill())
-            await _load_ms(page, addresses[-1]["cluster"])
+            await _load(page, addresses[-1]["cluster"])
         tell("Loading the pages")
         pages = {}
         for name in addresses[0]:
-            times = [[await _load_ms(page, one[name]) for one in addresses] for _ in range(rounds)]
-            small, large = (statistics.median(column) for column in zip(*times, strict=True))
-            ratio = round(large / small, 2)
-            pages[name] = {"small_ms": round(small), "large_ms": round(large), "ratio": ratio}
+            loads = [[await _load(page, one[name]) for one in addresses] for _ in range(rounds)]
+            pages[name] = _compare(*zip(*loads, strict=True))
     worst = max(figures["ratio"] for figures in pages.values())
     return {"sizes": [SMALL, size], "pages": pages, "worst_ratio": worst}
