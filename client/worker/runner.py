@@ -254,13 +254,24 @@ class HandlerRunner:
             if chosen is not None and chosen.run_in == "loop":
                 result = await chosen.function(context)
             else:
-                result = await chain(self._middleware, partial(self._call, lease))(context)
+                result = await chain(self._middleware, partial(self._call_or_discard, lease))(
+                    context
+                )
             outcome = None if result is None else encode_result(result)
         except BaseException as error:  # noqa: BLE001 (even SystemExit fails only this attempt)
             outcome = error
         if not self._closed and not self._loop.is_closed():
             self._end(lease)
             self._finish(lease, outcome)
+
+    async def _call_or_discard(self, lease: Lease, context: ExecutionContext) -> object:
+        """Drop the follow-ups of a handler that raises: middleware may call it again."""
+        earlier = context.follow_ups and context.follow_ups.copy()
+        try:
+            return await self._call(lease, context)
+        except BaseException:
+            context.follow_ups = earlier
+            raise
 
     async def _call(self, lease: Lease, context: ExecutionContext) -> object:
         """Route and run a handler: the innermost step of the middleware chain."""

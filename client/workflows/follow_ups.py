@@ -68,6 +68,12 @@ class FollowUps:
         self.encoded.jobs.extend(encoded.jobs)
         self.encoded.steps.update(encoded.steps)
 
+    def copy(self) -> FollowUps:
+        """Return a copy that later additions do not change."""
+        copied = FollowUps()
+        copied.add_encoded(self.encoded)
+        return copied
+
     def fields(self) -> dict[str, Any]:
         """Return the fields of the `Success` that carries them."""
         jobs, steps = self.encoded

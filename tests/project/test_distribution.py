@@ -118,7 +118,7 @@ def test_a_users_program_is_type_checked_against_the_installed_package(
     told = {int(line.split(":")[1]) for line in done.stdout.splitlines() if ": error:" in line}
     wanted = {n for n, line in enumerate(text.splitlines(), 1) if line.endswith("# error")}
     assert told == wanted, done.stdout
-    assert len(wanted) == 14
+    assert len(wanted) == 19
 
 
 def test_timeball_dev_runs_the_readme_example(installed: Path, tmp_path: Path) -> None:

@@ -120,8 +120,7 @@ RATES = (
         "refusals-are-charged",
         "What is refused for another limit is not charged.",
         f"{QUEUES}::admit",
-        "counts.leased_to_workers >= settings.max_concurrency:\n"
-        "        return False\n",
+        "counts.leased_to_workers >= settings.max_concurrency:\n        return False\n",
         "counts.leased_to_workers >= settings.max_concurrency:\n"
         "        configured.charged += 1_000\n"
         "        return False\n",

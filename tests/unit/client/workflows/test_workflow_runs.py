@@ -226,3 +226,24 @@ async def test_invalid_follow_ups_fail_the_attempt_with_the_reason(
     [attempt] = bad.attempts
     for text in (f"{attempt.error_type}: {attempt.message}", caplog.text):
         assert re.search(says, text)
+
+
+async def test_middleware_that_repeats_a_handler_does_not_repeat_its_follow_ups(timeball_cluster):
+    errors = [ConnectionError()]
+
+    async def once_more(context, call_next):
+        context.follow_up(NewJob(queue="later", payload="middleware"))
+        try:
+            return await call_next(context)
+        except ConnectionError:
+            return await call_next(context)
+
+    async def handler(context):
+        context.follow_up(NewJob(queue="later", payload="handler"))
+        if errors:
+            raise errors.pop()
+
+    client = timeball_cluster.client()
+    async with Worker(client, "plain", handler, middleware=[once_more]):
+        await client.wait((await client.create(queue="plain")).execution_id)
+    assert [one.payload async for one in client.jobs(queue="later")] == ["handler", "middleware"]

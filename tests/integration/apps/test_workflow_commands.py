@@ -1,0 +1,67 @@
+"""`timeball workflow` against a real cluster."""
+
+import json
+
+import pytest
+from click.testing import CliRunner
+
+from timeball.client import Failure, Success, SyncClient
+from timeball.client.cli import main
+
+QUEUE = "workflow-commands"
+STEPS = {"a": {"queue": QUEUE}, "b": {"queue": QUEUE, "after": ["a"]}}
+
+
+@pytest.fixture
+def run(shared_cluster):
+    def run(*words, stdin=None, code=0):
+        options = ["--consistency=strong"] if words[0] in ("get", "list") else []
+        variables = {"TIMEBALL_URLS": ",".join(shared_cluster.urls)}
+        result = CliRunner().invoke(main, ["workflow", *words, *options], stdin, env=variables)
+        assert result.exit_code == code, result.output
+        return result.output
+
+    return run
+
+
+def test_a_workflow_from_create_to_retry_and_cancel(run, shared_cluster, tmp_path):
+    file = tmp_path / "flow.json"
+    file.write_text(json.dumps({"name": "nightly\x1b[2J", "steps": STEPS}), "utf-8-sig")
+    created = json.loads(run("create", str(file), "--idempotency-key=cli", "--json"))
+    workflow = created["workflow_id"]
+    assert "duplicate" in run("create", str(file), "--idempotency-key=cli")
+    assert "for a" in run("get", workflow, "--state=waiting")
+    assert "more steps" in run("get", workflow, "--limit=1")
+    assert "still running" in run("wait", workflow, "--timeout=0", code=1)
+    with SyncClient(shared_cluster.urls) as client:
+
+        def claim():
+            [delivery] = client.claim(worker="w", queue=QUEUE, wait_ms=30_000).executions
+            return delivery.execution_id, delivery.token
+
+        client.complete([Success(*claim(), result=[42])])
+        client.fail([Failure(*claim(), "OSError", "no disk", non_retryable=True)])
+        assert "OSError: no disk" in run("wait", workflow, code=1)
+        listed = run("list", "--state=failed", f"--queue={QUEUE}")
+        assert workflow in listed
+        assert "\x1b" not in listed + run("get", workflow)
+        assert "changed" in run("retry", workflow)
+        client.complete([Success(*claim())])
+    assert "succeeded 2" in run("wait", workflow)
+    assert "[42]" in run("get", workflow, "--step=a")
+    other = run("create", "-", stdin=json.dumps({"steps": STEPS})).split()[-1]
+    run("cancel", other, "--force")
+    assert "was cancelled" in run("wait", other, code=1)
+
+
+@pytest.mark.parametrize(
+    ("text", "code", "says"),
+    [
+        ('{"steps": {"a": {}, "a": {}}}', 2, "the key 'a' occurs twice"),
+        ('{"steps": {"a": {}, "b": {"afer": []}}}', 2, "steps.b.afer"),
+        ('{"steps": {"a": {},}}', 2, "trailing comma"),
+        ('{"steps": {"a": {"after": ["b"]}, "b": {"after": ["a"]}}}', 1, "cycle"),
+    ],
+)
+def test_a_bad_file_gets_a_message_with_the_cause(run, text, code, says):
+    assert says in run("create", "-", stdin=text, code=code)
