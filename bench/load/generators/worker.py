@@ -93,7 +93,7 @@ class LoadWorker:
             lease_ms=plan.lease_ms,
             request_id=f"{self._name}-{0:0{REQUEST_DIGITS}d}",
         )
-        fields = msgspec.structs.asdict(claim)
+        fields = msgspec.to_builtins(claim)  # without the fields that are unset
         fields["request_id"] = fields.pop("request_id")  # now the last
         self._claim_head = _encoder.encode(fields)[:-REQUEST_DIGITS]
         """A claim up to the number that ends its request id."""
