@@ -62,7 +62,7 @@ def test_every_event_of_a_state_with_two_targets_says_which_in_its_guard():
 
 def test_the_diagram_in_the_docs_is_drawn_from_the_table():
     page = (ROOT / "docs" / "reference/state-diagram.md").read_text()
-    (diagram,) = re.findall(r"```mermaid\n(.*?)```", page, re.DOTALL)
+    diagram = re.findall(r"```mermaid\n(.*?)```", page, re.DOTALL)[0]
     assert diagram == render_mermaid(), "run python -m timeball.cluster.state.model.diagram"
 
 

@@ -16,16 +16,16 @@ from timeball.cluster.api.routes import ENDPOINTS
 ROLES = ("submit", "work", "read", "admin")
 PUBLIC = {"getHealth", "getReadiness"}
 GRANTED = {
-    "submit": "declareSchedules|"
+    "submit": "declareSchedules|(create|get|cancel|retry)Workflow|getWorkflowGraph|"
     "(create|put|update|delete|cancel|pause|resume|trigger|backfill|explain)Job"
     "|checkSchedules|createJobs|getJob|getNamedJob|getExecution|previewSchedule"
     "|getCluster|getDescription|getIdentity",
-    "work": "declareSchedules|"
+    "work": "declareSchedules|listParents|"
     "claimExecutions|withdrawClaims?|(start|heartbeat|complete|fail|release)Executions?"
     "|(describe|remove)Worker"
     "|getCluster|getDescription|getIdentity",
     "read": "list(Schedules|Jobs|Executions|Dead|Queues)"
-    "|listWorkers|listWorkerExecutions"
+    "|listWorkers|listWorkerExecutions|listWorkflows|getWorkflow|getWorkflowGraph|listParents"
     "|get(Job|NamedJob|Execution|Queue|Worker|Node)"
     "|searchExecutions|getStatistics|groupDead"
     "|listNodes|getMetrics|explainJob|previewSchedule|followEvents|getCluster|getDescription|getIdentity",
@@ -36,7 +36,7 @@ HARMLESS = {"getCluster", "getIdentity", "getDescription", "previewSchedule", *P
 """Endpoints that name no queue, and that a key limited to queues may call."""
 FILTERED = {"listSchedules", "listJobs", "listExecutions", "listDead", "listQueues", "followEvents"}
 FILTERED |= {"searchExecutions", "getStatistics", "groupDead"}
-FILTERED |= {"listWorkers", "listWorkerExecutions"}
+FILTERED |= {"listWorkflows", "listWorkers", "listWorkerExecutions"}
 SECRET = "classified"
 """Part of the name of the foreign queue, and of its payloads, workers and errors."""
 HOURLY = {"type": "every", "interval_ms": 3_600_000}
@@ -49,9 +49,12 @@ async def populate(nodes: AuthNodes) -> dict[str, str]:
     """Fill a queue with a dead letter, a lease and a recurring job, and return their ids."""
     job = {"queue": SECRET, "payload": SECRET, "retry": {"max_attempts": 1}}
     claim = {"queue": SECRET, "worker": SECRET, "lease_ms": 600_000}
+    ended = await nodes.admin("POST", "/v1/workflows", {"steps": {SECRET: job}})
+    await nodes.admin("POST", f"/v1/workflows/{ended['workflow_id']}/cancel")
+    creates = {"failed": ("/v1/jobs", job), "claim-1": ("/v1/workflows", {"steps": {"a": job}})}
     leases = []
-    for request_id in ("failed", "claim-1"):
-        await nodes.admin("POST", "/v1/jobs", job)
+    for request_id, create in creates.items():
+        await nodes.admin("POST", *create)
         claimed = await nodes.admin("POST", "/v1/claims", {**claim, "request_id": request_id})
         leases += claimed["executions"]
     dead, leased = leases
@@ -60,6 +63,7 @@ async def populate(nodes: AuthNodes) -> dict[str, str]:
     named = await nodes.admin("PUT", "/v1/jobs/by-name/nightly", {**job, "schedule": HOURLY})
     return {
         "job_id": named["job_id"],
+        "workflow_id": ended["workflow_id"],
         "name": "nightly",
         "execution_id": leased["execution_id"],
         "dead": dead["execution_id"],
@@ -76,6 +80,7 @@ def sample(endpoint, ids):
     bodies = {
         "createJob": {"queue": queue},
         "createJobs": {"jobs": [{"queue": "mine"}, {"queue": queue}]},
+        "createWorkflow": {"steps": {"a": {"queue": "mine"}, "b": {"queue": queue}}},
         "putJob": {"queue": queue, "schedule": HOURLY},
         "checkSchedules": {
             "jobs": [{"name": "nightly", "job": {"queue": queue, "schedule": HOURLY}}]
@@ -138,7 +143,7 @@ async def test_only_a_valid_key_with_the_right_role_gets_through(endpoint):
 
 
 async def foreign_state(nodes):
-    lists = ("/v1/jobs", "/v1/executions", "/v1/dead", "/v1/queues")
+    lists = ("/v1/jobs", "/v1/executions", "/v1/dead", "/v1/queues", "/v1/workflows")
     pages = [await nodes.admin("GET", target) for target in lists]
     return re.sub(r"'applied_index': \d+", "", repr(pages))
 
@@ -163,7 +168,7 @@ async def test_a_key_for_another_queue_learns_and_changes_nothing(endpoint):
         return
     # Anything else must look exactly like a request for objects that do not exist.
     missing = {"job_id": "999999", "worker": "nobody", "name": "nowhere", "request_id": "claim-9"}
-    missing |= {"execution_id": "999998-1", "dead": "999997-1"}
+    missing |= {"execution_id": "999998-1", "dead": "999997-1", "workflow_id": "wf-999996"}
     assert sample(endpoint, ids | missing) != sample(endpoint, ids) or "Matching" in endpoint.id
     other = await nodes.ask(key, *sample(endpoint, ids | missing))
     expected = other.response.body.decode()
