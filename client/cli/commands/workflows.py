@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, get_args
+from typing import Any, TypeVar, get_args
 
 import click
+import msgspec
 
 from timeball.client.cli import output
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
 from timeball.client.cli.options.documents import read_json
 from timeball.client.cli.options.duration import DURATION
+from timeball.client.logs import printable
 from timeball.client.messages import (
     MAX_DELAY_MS,
     STEP_STATES,
+    NewStep,
     NewWorkflow,
     StepView,
     WorkflowChanged,
@@ -21,6 +24,9 @@ from timeball.client.messages import (
     WorkflowSummary,
     WorkflowView,
 )
+from timeball.client.messages.validation import explain
+
+T = TypeVar("T")
 
 _SHOWN_FAILURES = 20
 
@@ -42,7 +48,7 @@ def create(cli: CliContext, /, file: str, name: str | None, idempotency_key: str
     {"steps": {"a": {"queue": "q", "payload": 1},
                "b": {"queue": "q", "after": ["a"]}}}
     """
-    new = read_json(f"@{file.removeprefix('@')}", "FILE", NewWorkflow, unique_keys=True)
+    new = _read_workflow(file)
     created = cli.call(
         lambda client: client.create_workflow(
             new.steps,
@@ -126,6 +132,25 @@ def cancel(cli: CliContext, /, workflow_id: str, force: bool) -> None:
 def retry(cli: CliContext, /, workflow_id: str) -> None:
     """Resume an ended workflow at its failed steps, and keep its finished work."""
     _show_change(cli, cli.call(lambda client: client.retry_workflow(workflow_id)))
+
+
+def _read_workflow(file: str) -> NewWorkflow:
+    document = read_json(f"@{file.removeprefix('@')}", "FILE", unique_keys=True)
+    steps = document.get("steps") if isinstance(document, dict) else None
+    for name, step in steps.items() if isinstance(steps, dict) else ():
+        _convert(step, NewStep, f"steps.{printable(name)}")  # msgspec's errors omit dict keys
+    return _convert(document, NewWorkflow, "")
+
+
+def _convert(document: Any, kind: type[T], place: str) -> T:
+    try:
+        return msgspec.convert(document, kind)
+    except msgspec.ValidationError as error:
+        field, detail = explain(error, kind, document)
+        path = ".".join(filter(None, (place, field)))
+        raise click.BadParameter(
+            f"{path}: {detail}" if path else detail, param_hint="FILE"
+        ) from None
 
 
 def _show_change(cli: CliContext, changed: WorkflowChanged) -> None:

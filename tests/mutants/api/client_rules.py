@@ -135,4 +135,28 @@ RULES = (
         "",
         ["test_a_command_does_not_inherit_the_key"],
     ),
+    Mutant(
+        "failed-call-keeps-follow-ups",
+        "A handler that middleware calls again adds its follow-ups once.",
+        "client/worker/runner.py::HandlerRunner._call_or_discard",
+        "context.follow_ups = earlier",
+        "pass",
+        ["test_middleware_that_repeats_a_handler_does_not_repeat_its_follow_ups"],
+    ),
+    Mutant(
+        "process-loses-follow-ups",
+        "The follow-ups of a handler in a process reach its completion.",
+        "client/handlers/process_pool.py::ProcessPool.run",
+        "context.follow_ups.add_encoded(follow_ups)",
+        "pass",
+        ["test_map_and_reduce_with_every_kind_of_handler"],
+    ),
+    Mutant(
+        "added-steps-shift-arguments",
+        "The steps that a parent has added are not taken for other parents.",
+        "client/workflows/inputs.py::select",
+        "added[-1].append(parent)",
+        "added[-1].append(parent); direct.append(parent); added.append([])",
+        ["test_an_output_is_not_confused_with_added_steps"],
+    ),
 )

@@ -247,3 +247,19 @@ async def test_middleware_that_repeats_a_handler_does_not_repeat_its_follow_ups(
     async with Worker(client, "plain", handler, middleware=[once_more]):
         await client.wait((await client.create(queue="plain")).execution_id)
     assert [one.payload async for one in client.jobs(queue="later")] == ["handler", "middleware"]
+
+
+async def test_an_output_is_not_confused_with_added_steps(timeball_cluster):
+    @task(queue="nested")
+    async def spread(depth: int) -> int:
+        context = current_execution()
+        context.add_steps(square.step(depth), [spread.step(depth - 1)] if depth > 1 else [])
+        return depth
+
+    first = spread.step(3)
+    made = report.step(date(2026, 1, 2), first.output, first.outputs_of(square))
+    flow = Workflow([made, total.step([first.output, square.step(10).output])])
+    client = timeball_cluster.client()
+    async with Worker(client, tasks=[spread]):
+        sums, both = await (await flow.submit(client)).result()
+    assert (list(sums.sums.values()), both) == ([3, 9, 4, 1], 103)
