@@ -21,6 +21,7 @@ from timeball.bench.harness.console import leaf_exceptions, progress_printer, un
 from timeball.bench.harness.polling import WaitTimedOut
 from timeball.bench.history.commands import history
 from timeball.bench.load.commands import bench
+from timeball.bench.ratios.commands import schedule_apply, workflow
 from timeball.bench.restore.commands import restore
 from timeball.bench.timetables.commands import timetables
 from timeball.bench.ui.commands import ui
@@ -34,8 +35,10 @@ bench.add_command(growth)
 bench.add_command(hangups)
 bench.add_command(history)
 bench.add_command(restore)
+bench.add_command(schedule_apply)
 bench.add_command(timetables)
 bench.add_command(ui)
+bench.add_command(workflow)
 
 LIMIT_S = 60.0
 """A demo that takes longer is stopped: the machine is too slow, or something hangs."""

@@ -154,6 +154,29 @@ def _leader_returned(run: Run) -> tuple[bool, str]:
     return False, "the node did not rejoin"
 
 
+def _workflow(run: Run) -> tuple[bool, str]:
+    kills = leader_kills(run)
+    if len(run.final.workflows) != 1 or not kills:
+        return False, f"{len(run.final.workflows)} workflows, {len(kills)} leaders killed"
+    (workflow,) = run.final.workflows
+    started_us: dict[str, int] = {}
+    reported_us: dict[str, int] = {}
+    for name, step in workflow.steps.items():
+        deliveries = run.deliveries.get(step.execution_id or "", [])
+        answers = run.answers.get(step.execution_id or "", [])
+        sent_us = [answer.sent_us for answer in answers if answer.kind == "complete"]
+        if step.state != "succeeded" or not deliveries or not sent_us:
+            return False, f"step {name} is {step.state}, after {len(deliveries)} deliveries"
+        started_us[name], reported_us[name] = deliveries[0].at_us, min(sent_us)
+        for parent in step.after:
+            if started_us[name] < reported_us[parent]:
+                return False, f"step {name} started before {parent} had ended"
+    before = sum(at_us < kills[0].at_us for at_us in started_us.values())
+    after = len(started_us) - before
+    seen = f"{before} steps before the kill and {after} after it, in order; {workflow.state}"
+    return workflow.state == "succeeded" and before > 0 and after > 0, seen
+
+
 def _all_kinds(run: Run) -> tuple[bool, str]:
     kinds = (workload.IMMEDIATE, workload.DELAYED, workload.INTERVAL, workload.CRON)
     labels: dict[str, int] = {}
@@ -167,6 +190,7 @@ _PLAN: dict[str, tuple[str, Callable[[Run], tuple[bool, str]]]] = {
     "every_kind_ran": ("Jobs of every kind ran", _all_kinds),
     "leader_killed": ("Leader killed (SIGKILL) under load", _leader_killed),
     "leader_returned": ("Killed leader restarted and caught up", _leader_returned),
+    "workflow_survived": ("Workflow runs through the leader's death", _workflow),
     "worker_killed": ("Worker killed (SIGKILL) during a job", _worker_killed),
     "worker_stopped": ("Worker stopped past its lease, completes late", _zombie),
     "job_failed_twice": ("Job fails twice before it succeeds", _flaky),

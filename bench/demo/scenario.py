@@ -145,6 +145,11 @@ class Scenario:
 
     async def _kill_leader(self) -> None:
         leader = await self._nodes.leader()
+        self._tell("Starting a workflow")
+        workflow_id = await workload.submit_workflow(self._client)
+        await self.watch.event(
+            "the workflow's first step", HandlerStarted, lambda e: e.label == workload.STEP, STEP_S
+        )
         await workload.submit_wave(self._client, self._now_ms())
         await self.watch.event(
             "deliveries of the wave",
@@ -167,6 +172,7 @@ class Scenario:
         self._signalled(leader.node, "start")
         await self._cluster.restart(leader.node)
         await self._nodes.caught_up(leader.node, STEP_S)
+        await self._client.wait_for_workflow(workflow_id, wait_ms=int(STEP_S * 1_000))
 
     # --- what steps are made of --------------------------------------------------------------
 

@@ -210,4 +210,5 @@ async def final_answers(
         executions=[e async for e in client.executions(page_size=PAGE_SIZE)],
         nodes=views,
         expected_nodes=expected,
+        workflows=[await client.workflow(one.workflow_id) async for one in client.workflows()],
     )

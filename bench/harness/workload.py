@@ -10,7 +10,7 @@ import contextlib
 import math
 
 from timeball.bench.harness.recording_client import RecordingClient
-from timeball.client.messages import After, At, Cron, Every, NewJob, Retry, Schedule
+from timeball.client.messages import After, At, Cron, Every, NewJob, NewStep, Retry, Schedule
 
 IMMEDIATE = "immediate"
 DELAYED = "delayed"
@@ -25,6 +25,7 @@ UNWANTED = "unwanted"
 CRASH = "crash"
 ZOMBIE = "zombie"
 SLOW = "slow"
+STEP = "step"
 
 ZOMBIE_REPEAT_S = 1.5
 """How long the second holder works: the first reports late while it does."""
@@ -43,6 +44,9 @@ STREAM_LIMIT = 200
 WAVE_JOBS = 1_000
 WAVE_SPACING_MS = 4
 """Dense enough that even a 100 ms failover happens under load."""
+BRANCHES = 20
+BRANCH_SPACING_MS = 150
+"""Together they make the workflow last longer than a failover."""
 
 
 def job(label: str, schedule: Schedule | None = None, retry: Retry = QUICK_RETRY) -> NewJob:
@@ -77,6 +81,22 @@ async def submit_wave(client: RecordingClient, now_ms: int) -> None:
     """Submit the one-shot jobs that keep work due, every few milliseconds, over a fail-over."""
     due = [At(now_ms + 300 + place * WAVE_SPACING_MS) for place in range(WAVE_JOBS)]
     await client.submit(WAVE, [job(WAVE, at) for at in due])
+
+
+async def submit_workflow(client: RecordingClient) -> str:
+    """Submit a fan-out into two-step branches with a fan-in, and return the workflow's id."""
+
+    def step(*after: str, delay_ms: int = 0) -> NewStep:
+        return NewStep(
+            payload={"label": STEP}, schedule=After(delay_ms), retry=QUICK_RETRY, after=after
+        )
+
+    steps = {"split": step()}
+    for number in range(BRANCHES):
+        steps[f"fetch-{number}"] = step("split", delay_ms=number * BRANCH_SPACING_MS)
+        steps[f"convert-{number}"] = step(f"fetch-{number}")
+    steps["merge"] = step(*(f"convert-{number}" for number in range(BRANCHES)))
+    return (await client.create_workflow(steps, name="demo")).workflow_id
 
 
 async def submit_stream(client: RecordingClient, stop: asyncio.Event) -> None:

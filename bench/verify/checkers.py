@@ -322,7 +322,8 @@ def check_duplicate_jobs(run: Run) -> Finding:
     answered = {request_id for request_id, _ in by_request}
     asked = {sent.request_id: sent.jobs for sent in run.of(CreateSent)}
     unanswered = sum(jobs for request_id, jobs in asked.items() if request_id not in answered)
-    unasked = sorted(set(run.jobs) - set(run.creations))
+    of_steps = {step.job_id for one in run.final.workflows for step in one.steps.values()}
+    unasked = sorted(set(run.jobs) - set(run.creations) - of_steps)
     if len(unasked) > unanswered:
         for job_id in unasked:
             case.violated(

@@ -26,6 +26,7 @@ from timeball.client.messages import (
     ExecutionView,
     JobView,
     Schedule,
+    WorkflowView,
 )
 
 MAX_LINE_BYTES = 256 * 1024
@@ -223,6 +224,7 @@ class FinalAnswers(msgspec.Struct, frozen=True, kw_only=True):
     nodes: list[ClusterView]
     """One view from each node, requested with `digest=true`."""
     expected_nodes: int
+    workflows: list[WorkflowView] = []
 
 
 class Stamp(TypedDict):

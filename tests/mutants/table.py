@@ -47,6 +47,7 @@ from mutants.state import (
     operation_rules,
     option_rules,
     retry_rules,
+    scheduled_workflow_rules,
     state_rules,
 )
 
@@ -71,6 +72,7 @@ MUTANTS = (
     *declaration_rules.RULES,
     *key_rules.RULES,
     *retry_rules.RULES,
+    *scheduled_workflow_rules.RULES,
     *queue_rules.RULES,
     *timetable_rules.RULES,
     *dispatch_rules.RULES,

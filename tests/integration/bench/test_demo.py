@@ -38,7 +38,8 @@ def test_the_demo_shows_what_it_must(tmp_path: Path) -> None:
     assert {name: report[name] for name in ALWAYS_ZERO} == dict.fromkeys(ALWAYS_ZERO, 0)
     assert all(report["examined"][name] > 0 for name in ALWAYS_ZERO)
     assert all(report["planned"].values())
-    assert len(report["planned"]) >= 9
+    assert len(report["planned"]) >= 10
+    assert report["planned"]["workflow_survived"]
     assert report["executions"] >= 500
     for name in ("stale_refused", "redelivered", "failovers", "retries", "replayed", "cancelled"):
         assert report[name] >= 1, name

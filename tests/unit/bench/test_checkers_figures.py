@@ -147,7 +147,7 @@ def test_a_create_answered_with_an_earlier_job_is_a_duplicate_suppressed() -> No
 
 def test_no_planned_failure_is_believed_without_evidence() -> None:
     planned = judge(run_of())
-    assert len(planned) == 9
+    assert len(planned) == 10
     assert not any(each.survived for each in planned)
     assert all(each.seen for each in planned)
 

@@ -1,0 +1,1 @@
+"""Benchmarks that compare two workloads in alternating runs on one machine."""
