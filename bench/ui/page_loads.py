@@ -163,10 +163,10 @@ async def compare_page_loads(
             url = cluster.url(await cluster.leader())
             addresses.append(await _Filler(session, url, each).fill())
             await _load(page, addresses[-1]["cluster"])
-        tell("Loading the pages")
         pages = {}
         for name in addresses[0]:
             loads = [[await _load(page, one[name]) for one in addresses] for _ in range(rounds)]
             pages[name] = _compare(*zip(*loads, strict=True))
+            tell(f"{name}: {pages[name]}")
     worst = max(figures["ratio"] for figures in pages.values())
     return {"sizes": [SMALL, size], "pages": pages, "worst_ratio": worst}

@@ -32,12 +32,13 @@ export function rangePicker() {
 
 /**
  * @param {import("../lib/api.js").Query} query
+ * @param {number} [slowdown] How many times less often to poll than the charts.
  * @returns {import("../lib/polling.js").Polled<Api.Statistics>}
  */
-export function useStatistics(query) {
+export function useStatistics(query, slowdown = 1) {
   const { ms, pollMs } = chosenRange();
   const load = () => get("v1/history/statistics", { ...query, after: Math.round(now() - ms) });
-  return usePoll(load, [query, ms], pollMs);
+  return usePoll(load, [query, ms], pollMs * slowdown);
 }
 
 /** @param {{queue?: string}} props */

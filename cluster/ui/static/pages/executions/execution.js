@@ -71,9 +71,9 @@ function summary(execution, job) {
       ? ["Schedule", link("schedules", job_id, job.timetable.name ?? job_id)]
       : ["Job", job_id],
     [
-      "Workflow step",
+      execution.step ? "Workflow step" : "Workflow",
       workflow_id &&
-        html`<a href=${href("workflows", workflow_id, { step: execution.step })}>${execution.step}</a>`,
+        html`<a href=${href("workflows", workflow_id, { step: execution.step })}>${execution.step ?? workflow_id}</a>`,
     ],
     ["Started by", origin !== "timetable" && origin],
     ["Reason", words(execution.reason)],

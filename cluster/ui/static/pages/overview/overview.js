@@ -129,7 +129,7 @@ function busiestQueues({ queues }) {
 }
 
 function Tasks() {
-  const polled = useStatistics({ group_by: "task", limit: SHOWN_ROWS });
+  const polled = useStatistics({ group_by: "task", limit: SHOWN_ROWS }, 3);
   return html`<${Card} title="Busiest tasks" aside=${html`<span class="muted">Last ${chosenRange().text}</span>`}>
     ${loaded(polled, ({ series, history }) => {
       if (history.state === "off") return empty("Statistics need the archive");

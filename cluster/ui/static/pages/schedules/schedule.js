@@ -72,6 +72,12 @@ function details({ job, explained, schedule }, at) {
       ${facts([
         ["Queue", link("queues", job.queue)],
         ["Task", job.task],
+        [
+          "Workflow",
+          job.step_count
+            ? html`<a href=${href("workflows", "", { job: job.job_id })}>${plural(job.step_count, "step")}</a>`
+            : null,
+        ],
         ["Expression", schedule.type === "cron" && html`<code>${schedule.expression}</code>`],
         ["If a run is still active", OVERLAP[schedule.overlap ?? "allow"]],
         ["Runs missed in an outage", CATCH_UP[schedule.catch_up ?? "one"]],
@@ -89,7 +95,7 @@ function details({ job, explained, schedule }, at) {
         <${Card} title="Next runs" aside=${html`<span class="muted">${explained.next[0]?.time_zone}</span>`}>
           ${explained.next.length ? html`<div class="body">${fireList(explained.next)}</div>` : empty("No runs are planned")}
         <//>
-        <${Card} title="Payload"><div class="body">${jsonBlock("Payload", job.payload)}</div><//>
+        ${!job.step_count && html`<${Card} title="Payload"><div class="body">${jsonBlock("Payload", job.payload)}</div><//>`}
       </div>
     </div>`;
 }
