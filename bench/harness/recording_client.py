@@ -146,6 +146,7 @@ class RecordingClient(Client):
         timeout_ms: messages.Duration | None = None,
         tags: Sequence[str] = (),
         prefetch: bool = False,
+        tasks: Sequence[str] = (),
     ) -> messages.Claimed:
         """Claim, and record every delivery before the worker receives it.
 
@@ -164,6 +165,7 @@ class RecordingClient(Client):
             timeout_ms=timeout_ms,
             tags=tags,
             prefetch=prefetch,
+            tasks=tasks,
         )
         if request_id is not None:
             self._first_sent_us.pop(request_id, None)

@@ -14,6 +14,7 @@ from timeball.client.api.client import Client
 from timeball.client.api.proxy import ProxyTarget
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.errors import LeaseLost
+from timeball.client.handlers.attempt_output import AttemptOutput
 from timeball.client.handlers.progress import pack_progress
 from timeball.client.messages import Delivery, NewJob, NewStep, StepContext
 from timeball.client.times import Duration, duration_ms
@@ -147,6 +148,7 @@ class ExecutionContext:
         "error",
         "follow_ups",
         "is_interrupted",
+        "output",
         "packed_progress",
         "tell_progress",
         "worker_access",
@@ -165,6 +167,8 @@ class ExecutionContext:
         """What the completion will carry (for the worker)."""
         self.worker_access: WorkerAccess | None = None
         """The worker sets this before the handler starts."""
+        self.output: AttemptOutput | None = None
+        """What the attempt has logged or printed, if anything (for the worker)."""
         self._signals: dict[str, Signal] | None = None
 
     def _signal(self, name: str) -> Signal:
@@ -262,6 +266,12 @@ class ExecutionContext:
             ValueError: It is too large, too deeply nested, or contains NaN or infinity.
         """
         self.set_packed_progress(pack_progress(value))
+
+    def add_output(self, data: bytes) -> None:
+        """Append to the attempt's output, from any thread (the worker does this)."""
+        if self.output is None:
+            self.output = AttemptOutput()
+        self.output.add(data)
 
     def set_packed_progress(self, packed: bytes) -> None:
         """Record progress that is already encoded (the worker does this)."""

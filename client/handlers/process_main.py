@@ -6,6 +6,7 @@ It exchanges pickles with its worker over one pipe:
                      Interrupt    the lease is lost, the job is cancelled, or the worker stops
                      ClientReply  the outcome of a `ClientCall`
     child → worker   Progress     the handler's latest progress
+                     Logged       a log record of the handler
                      ClientCall   a call of `context.sync_client`
                      Finished     the outcome
 
@@ -16,12 +17,14 @@ and the process kills itself and its descendants after `ORPHAN_GRACE_MS`.
 from __future__ import annotations
 
 import contextlib
+import logging
 import multiprocessing
 import os
 import pickle
 import signal
 import sys
 import threading
+from functools import partial
 from multiprocessing.connection import Connection
 from queue import SimpleQueue
 from typing import NamedTuple, NoReturn
@@ -31,8 +34,10 @@ import msgspec
 from timeball.client.api.proxy import ClientProxy
 from timeball.client.errors import LeaseLost
 from timeball.client.handlers import process_tree
+from timeball.client.handlers.attempt_output import ForwardedOutput
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext, WorkerAccess
 from timeball.client.handlers.executors import call_plain
+from timeball.client.handlers.log_capture import capture_log_records
 from timeball.client.handlers.outcomes import Failed, encode_result, failed
 from timeball.client.handlers.process_client import ChildCalls, ClientCall, ClientReply
 from timeball.client.messages import Delivery
@@ -52,6 +57,8 @@ class Run(NamedTuple):
     function: bytes
     delivery: bytes
     worker: str
+    log_level: int
+    """The level of the worker's root logger."""
 
 
 class Interrupt(NamedTuple):
@@ -67,6 +74,13 @@ class Progress(NamedTuple):
 
     token: int
     packed: bytes
+
+
+class Logged(NamedTuple):
+    """A formatted log record of the handler of `token`."""
+
+    token: int
+    text: bytes
 
 
 class Finished(NamedTuple):
@@ -93,6 +107,7 @@ def serve(pipe: Connection) -> None:
     if hasattr(os, "register_at_fork"):
         os.set_inheritable(pipe.fileno(), False)
         os.register_at_fork(after_in_child=after_fork)
+    capture_log_records()
     _Child(pipe).work()
 
 
@@ -102,7 +117,7 @@ class _Child:
         self._pid = os.getpid()
         self._runs: SimpleQueue[tuple[Run, ExecutionContext]] = SimpleQueue()
         self._context: ExecutionContext | None = None
-        self._send_lock = threading.Lock()
+        self._send_lock = threading.RLock()  # a finalizer may log during a send
         self._progress_changed = threading.Event()
         self._calls = ChildCalls(self._send)
         self._client = ClientProxy(self._calls.perform)
@@ -112,6 +127,8 @@ class _Child:
     def work(self) -> None:
         while True:
             run, context = self._runs.get()
+            if not logging.root.handlers:  # else the program has configured logging here too
+                logging.root.setLevel(run.log_level)
             outcome: bytes | Failed | None
             try:
                 outcome = bytes(encode_result(call_plain(pickle.loads(run.function), context)))
@@ -127,9 +144,13 @@ class _Child:
             follow_ups = context.follow_ups.encoded if context.follow_ups else None
             self._send(Finished(outcome, process_tree.has_children(), follow_ups))
 
-    def _send(self, message: Finished | Progress | ClientCall) -> None:
+    def _send(self, message: Finished | Progress | Logged | ClientCall) -> None:
         with contextlib.suppress(OSError), self._send_lock:  # `_listen` handles a dead worker
             self._pipe.send(message)
+
+    def _send_logged(self, token: int, text: bytes) -> None:
+        if os.getpid() == self._pid:  # a child that the handler forked has no pipe
+            self._send(Logged(token, text))
 
     def _listen(self) -> None:
         while True:
@@ -139,6 +160,7 @@ class _Child:
                 self._end_as_orphan()
             if isinstance(message, Run):
                 context = self._context = ExecutionContext(_decode_delivery(message.delivery))
+                context.output = ForwardedOutput(partial(self._send_logged, context.token))
                 context.tell_progress = self._progress_changed.set
                 context.worker_access = WorkerAccess(message.worker, self._client, None)
                 self._runs.put((message, context))

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import atexit
 import contextlib
+import logging
 import multiprocessing
 import multiprocessing.util  # registers its exit hook before ours, so that ours runs first
 import pickle
@@ -27,7 +28,7 @@ from timeball.client.handlers.context import ExecutionContext, WorkerAccess, pos
 from timeball.client.handlers.executors import Handler
 from timeball.client.handlers.outcomes import Failed, RemoteError
 from timeball.client.handlers.process_client import ClientCall, ClientReply, WorkerCalls
-from timeball.client.handlers.process_main import Finished, Interrupt, Run, serve
+from timeball.client.handlers.process_main import Finished, Interrupt, Logged, Run, serve
 from timeball.client.handlers.process_scope import scoped
 from timeball.client.workflows.follow_ups import FollowUps
 
@@ -62,7 +63,10 @@ class ProcessPool:
         `raise_if_cancelled` raises if the handler ended because it was interrupted.
         """
         run = Run(
-            pickle.dumps(scoped(function)), msgspec.msgpack.encode(context.delivery), self._worker
+            pickle.dumps(scoped(function)),
+            msgspec.msgpack.encode(context.delivery),
+            self._worker,
+            logging.root.level,
         )
         process = self._take()
         reusable = False
@@ -154,7 +158,11 @@ class _Process:
                 while not isinstance(message := self._pipe.recv(), Finished):
                     if isinstance(message, ClientCall):
                         calls.start(message)
-                    elif message.token == context.token:  # else of an earlier handler
+                    elif message.token != context.token:
+                        continue  # of an earlier handler
+                    elif isinstance(message, Logged):
+                        context.add_output(message.text)
+                    else:
                         context.set_packed_progress(message.packed)
         except (EOFError, OSError) as error:
             raise ProcessDied(self._describe_exit()) from error

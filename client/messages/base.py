@@ -23,6 +23,8 @@ MAX_BACKTRACE = 8_192
 
 A backtrace loses its beginning; an error type or message loses its end.
 """
+MAX_ATTEMPT_OUTPUT = 8_192
+"""Maximum size of an attempt's output in UTF-8. Longer output loses its beginning."""
 MAX_DELAY_MS = 100 * 366 * 86_400_000
 MAX_INSTANT_MS = 253_402_300_799_999
 """The end of the year 9999: the latest time that `at` and `after` can name."""

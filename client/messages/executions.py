@@ -26,6 +26,8 @@ class AttemptView(Answer, frozen=True):
     backtrace: str = ""
     progress: Any = None
     """The latest progress that the worker reported; None if it reported none."""
+    output: str = ""
+    """The end of what the attempt printed or logged. Only the latest five outputs are kept."""
 
 
 class ExecutionView(Answer, frozen=True):

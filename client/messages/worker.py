@@ -131,7 +131,8 @@ class Success(Request, frozen=True, omit_defaults=True):
 
     Follow-ups exist exactly once if the report is accepted. `jobs` are independent one-time jobs.
     `steps` are added to the execution's workflow, whose later steps wait for them; outside a
-    workflow they start a new one. Their `after` can name only each other.
+    workflow they start a new one. Their `after` can name only each other. `output` is as in
+    `Failure`.
     """
 
     execution_id: str
@@ -140,6 +141,7 @@ class Success(Request, frozen=True, omit_defaults=True):
     started_ms: Annotated[int, Meta(ge=0, le=MAX_INSTANT_MS)] | None = None
     jobs: list[NewJob] | None = None
     steps: dict[str, NewStep] | None = None
+    output: str = ""
 
 
 class Successes(Request, frozen=True):
@@ -148,11 +150,12 @@ class Successes(Request, frozen=True):
     items: Annotated[list[Success], Meta(min_length=1, max_length=MAX_BATCH)]
 
 
-class Failure(Request, frozen=True):
+class Failure(Request, frozen=True, omit_defaults=True):
     """Reports a failed attempt.
 
     `retry_after_ms` overrides the retry policy's delay. `non_retryable` prevents further attempts.
-    If `backtrace` is too long, its end is kept.
+    `output` is what the attempt printed or logged. If it or `backtrace` is too long, its end is
+    kept.
     """
 
     execution_id: str
@@ -163,6 +166,7 @@ class Failure(Request, frozen=True):
     non_retryable: bool = False
     started_ms: Annotated[int, Meta(ge=0, le=MAX_INSTANT_MS)] | None = None
     backtrace: str = ""
+    output: str = ""
 
 
 class Failures(Request, frozen=True):
@@ -193,9 +197,10 @@ class SingleSuccess(Request, frozen=True, omit_defaults=True):
     started_ms: Annotated[int, Meta(ge=0, le=MAX_INSTANT_MS)] | None = None
     jobs: list[NewJob] | None = None
     steps: dict[str, NewStep] | None = None
+    output: str = ""
 
 
-class SingleFailure(Request, frozen=True):
+class SingleFailure(Request, frozen=True, omit_defaults=True):
     """Reports a failed attempt of the execution in the request path; see `Failure`."""
 
     token: Token
@@ -205,6 +210,7 @@ class SingleFailure(Request, frozen=True):
     non_retryable: bool = False
     started_ms: Annotated[int, Meta(ge=0, le=MAX_INSTANT_MS)] | None = None
     backtrace: str = ""
+    output: str = ""
 
 
 ReportVerdict = Literal["accepted", "duplicate", "stale", "finished", "unknown", "refused"]

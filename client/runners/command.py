@@ -87,6 +87,7 @@ class CommandExecutor(ABC):
         delivery = context.delivery
         timeouts = attempt_timeouts(delivery.timeout_ms, self._timeout_ms, self._grace_ms)
         child = self._start(delivery)
+        context.output = child.combined
         try:
             await self._run(child, context, timeouts)
             code = await child.collect()

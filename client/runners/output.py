@@ -41,24 +41,3 @@ def tail_text(output: bytes, characters: int) -> str:
     """Return the last `characters` of the output as text, for a failure message."""
     text = output.decode("utf-8", "replace").strip()
     return text if len(text) <= characters else "…" + text[-(characters - 1) :]
-
-
-class Tail:
-    """Keeps the last `limit` bytes of a stream."""
-
-    def __init__(self, limit: int) -> None:
-        self._limit = limit
-        self._kept = bytearray()
-        self.dropped = 0
-
-    def add(self, data: bytes) -> None:
-        """Append data, discarding the oldest bytes beyond the limit."""
-        self._kept += data
-        if (excess := len(self._kept) - self._limit) > 0:
-            del self._kept[:excess]
-            self.dropped += excess
-
-    @property
-    def kept(self) -> bytes:
-        """The retained bytes."""
-        return bytes(self._kept)

@@ -24,7 +24,8 @@ import threading
 from collections.abc import Mapping
 from typing import IO, Self
 
-from timeball.client.runners.output import MAX_OUTPUT_BYTES, Tail
+from timeball.client.handlers.attempt_output import AttemptOutput, Tail
+from timeball.client.runners.output import MAX_OUTPUT_BYTES
 
 log = logging.getLogger("timeball.runners")
 
@@ -46,6 +47,8 @@ class ProcessGroup:
     def __init__(self, process: subprocess.Popen[bytes]) -> None:
         self.output = Tail(MAX_OUTPUT_BYTES)
         self.stderr = Tail(MAX_STDERR_BYTES)
+        self.combined = AttemptOutput(of_command=True)
+        """Both streams, in the order in which they were read."""
         self._process = process
         self._pidfd = -1
         self._ended = asyncio.Event()
@@ -132,7 +135,10 @@ class ProcessGroup:
         process = self._process
         assert process.stdout is not None
         assert process.stderr is not None
-        self._pipes = [_Pipe(process.stdout, self.output), _Pipe(process.stderr, self.stderr)]
+        self._pipes = [
+            _Pipe(process.stdout, self.output, self.combined),
+            _Pipe(process.stderr, self.stderr, self.combined),
+        ]
         loop = asyncio.get_running_loop()
         self._pidfd = _linux_descriptor("pidfd_open", process.pid)
         if self._pidfd >= 0:
@@ -168,12 +174,12 @@ class ProcessGroup:
 
 
 class _Pipe:
-    """Reads a pipe into a `Tail`, and sets `closed` at end of file."""
+    """Reads a pipe into each of `tails`, and sets `closed` at end of file."""
 
-    def __init__(self, file: IO[bytes], tail: Tail) -> None:
+    def __init__(self, file: IO[bytes], *tails: Tail) -> None:
         self.closed = asyncio.Event()
         self._file = file
-        self._tail = tail
+        self._tails = tails
         os.set_blocking(file.fileno(), False)
         asyncio.get_running_loop().add_reader(file.fileno(), self._read)
 
@@ -186,7 +192,8 @@ class _Pipe:
 
     def _read(self) -> None:
         if data := os.read(self._file.fileno(), READ_BYTES):
-            self._tail.add(data)
+            for tail in self._tails:
+                tail.add(data)
         else:
             self.close()
 

@@ -17,15 +17,18 @@ from random import Random
 from typing import Any, Generic, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from timeball.client.api.client import Client
 from timeball.client.errors import ACCESS_ERRORS, TimeballError
+from timeball.client.handlers.attempt_output import KeepLogs
 from timeball.client.handlers.context import NonRetryable
 from timeball.client.handlers.outcomes import RemoteError, ResultNotStored, failed
 from timeball.client.messages import MAX_BATCH, Failure, Hold, Report, Success
 from timeball.client.transport.failover import Backoff
 from timeball.client.worker.heartbeats import LeaseKeeper
 from timeball.client.worker.lease import Lease
+from timeball.client.worker.output_fallback import OutputFallback
 
 log = logging.getLogger("timeball.worker")
 
@@ -134,20 +137,22 @@ class Reporter:
         describe: Callable[[Lease], str],
         started: Callable[[Lease, bool], None],
         denied: Callable[[Exception], None],
+        keep_logs: KeepLogs,
     ) -> None:
         self._keeper = keeper
         self._counts = counts
         self._describe = describe
         self._started = started
         self._denied = denied
+        self._keep_logs = keep_logs
         self._waiters: dict[Callable[[], None], None] = {}
         settle, rng = self._settle, client.rng
         self._starts = ReportQueue[Hold](client.start, self._settle_starts, 0, rng)
         self._successes = ReportQueue[Success](
-            client.complete, self._settle_successes, gather_ms, rng
+            OutputFallback[Success](client.complete), self._settle_successes, gather_ms, rng
         )
         self._failures = ReportQueue[Failure](
-            client.fail, partial(settle, "failed"), gather_ms, rng
+            OutputFallback[Failure](client.fail), partial(settle, "failed"), gather_ms, rng
         )
         self._releases = ReportQueue[Hold](client.release, partial(settle, "released"), 0, rng)
         self.queues: Sequence[ReportQueue[Any]] = (
@@ -184,8 +189,14 @@ class Reporter:
         delivery = lease.delivery
         success = Success(delivery.execution_id, delivery.token, result, lease.started_wall_ms)
         if lease.context.follow_ups is not None:
-            success = msgspec.structs.replace(success, **lease.context.follow_ups.fields())
+            success = replace(success, **lease.context.follow_ups.fields())
+        if lease.context.output is not None:
+            success = replace(success, output=self._output(lease, self._keep_logs == "all"))
         self._successes.put(lease, success)
+
+    def _output(self, lease: Lease, with_logs: bool) -> str:
+        output = lease.context.output
+        return output.text() if output is not None and (with_logs or output.of_command) else ""
 
     def fail(self, lease: Lease, error: BaseException) -> None:
         """Log and report a failed attempt."""
@@ -204,6 +215,7 @@ class Reporter:
             delivery.execution_id,
             delivery.token,
             started_ms=lease.started_wall_ms,
+            output=self._output(lease, self._keep_logs != "none"),
             **failure._asdict(),
         )
         self._failures.put(lease, report)

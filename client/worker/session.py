@@ -12,8 +12,10 @@ from typing import NamedTuple
 from timeball.client.api.client import Client
 from timeball.client.api.proxy import ClientProxy, ProxyTarget
 from timeball.client.errors import ACCESS_ERRORS
+from timeball.client.handlers.attempt_output import KeepLogs
 from timeball.client.handlers.context import ExecutionContext, Signal, WorkerAccess
 from timeball.client.handlers.exits import contain_exits
+from timeball.client.handlers.log_capture import capture_log_records
 from timeball.client.messages import Instruction, ServedQueue
 from timeball.client.middleware import HandlerMiddleware
 from timeball.client.worker.declarer import Declarer
@@ -58,6 +60,7 @@ class WorkerOptions(NamedTuple):
     wall_clock_ms: Callable[[], int]
     owns_client: bool
     """Whether the worker created its client, and therefore closes it."""
+    keep_logs: KeepLogs = "failed"
 
 
 class Session:
@@ -101,7 +104,10 @@ class Session:
             describe=self._describe,
             started=lambda lease, ok: self._fetchers[lease.queue].runner.start_settled(lease, ok),
             denied=self._fail,
+            keep_logs=options.keep_logs,
         )
+        if options.keep_logs != "none":
+            capture_log_records()
         target = ProxyTarget(client)
         running = RunnerEnvironment(
             keeper,

@@ -15,11 +15,12 @@ import socket
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from types import TracebackType
-from typing import Any, NoReturn, Self
+from typing import Any, NoReturn, Self, get_args
 
 from timeball.client.api.client import Client
 from timeball.client.api.connection import FilePath
 from timeball.client.api.job_keywords import as_tags
+from timeball.client.handlers.attempt_output import KeepLogs
 from timeball.client.handlers.context import ExecutionContext, post
 from timeball.client.handlers.executors import Handler, RunIn, check_importable, handling
 from timeball.client.middleware import HandlerMiddleware
@@ -65,6 +66,8 @@ class Worker:
         name: The name shown in attempts and used by `Client.terminate_worker`. Default:
             host-pid-random.
         tags: The worker's capabilities. It receives only jobs whose `requires` are all among them.
+        keep_logs: Which attempts store the last 8 KiB of what their handler logged: "failed",
+            "all" or "none". The output of a command is always stored.
         wall_clock_ms: For tests: the wall clock, in epoch milliseconds.
         urls, api_key, api_key_file, ca_file: As for `Client`, if `client` is omitted.
 
@@ -89,6 +92,7 @@ class Worker:
         gather_ms: Duration | None = None,
         name: str | None = None,
         tags: Sequence[str] = (),
+        keep_logs: KeepLogs = "failed",
         wall_clock_ms: Callable[[], int] | None = None,
         urls: Sequence[str] | str | None = None,
         api_key: str | None = None,
@@ -110,6 +114,8 @@ class Worker:
             )
         if (queue is None) != (handler is None):
             raise TypeError("queue and handler must be given together")
+        if keep_logs not in get_args(KeepLogs):
+            raise ValueError(f"keep_logs must be 'failed', 'all' or 'none', got {keep_logs!r}")
         self.client = client
         self.name = name or f"{socket.gethostname()}-{os.getpid()}-{client.new_request_id()[:8]}"
         defaults, lease_ms = client.surroundings, duration_ms(lease_ms, "lease_ms")
@@ -122,6 +128,7 @@ class Worker:
             middleware,
             wall_clock_ms or defaults.wall_clock_ms,
             owns_client,
+            keep_logs,
         )
         self._queues: dict[str, QueueOptions] = {}
         self._declarer = Declarer(client)

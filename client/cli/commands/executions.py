@@ -10,7 +10,8 @@ from timeball.client.cli import output
 from timeball.client.cli.commands.history import export, search
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
 from timeball.client.cli.options.schedule import parse_timestamp
-from timeball.client.messages import ExecutionView
+from timeball.client.logs import printable
+from timeball.client.messages import AttemptView, ExecutionView
 
 
 @click.group()
@@ -30,6 +31,32 @@ def get(cli: CliContext, /, execution_id: str, **read_options: Any) -> None:
     """Show an execution with its attempts."""
     view = cli.call(lambda client: client.execution(execution_id, **read_options))
     cli.show(view, lambda: _format_details(view))
+
+
+@execution.command()
+@click.argument("execution_id")
+@click.option("--attempt", type=click.IntRange(1), help="Only the attempt with this number.")
+@consistency_options
+@with_client
+def logs(cli: CliContext, /, execution_id: str, attempt: int | None, **read_options: Any) -> None:
+    """Show what an execution's attempts printed or logged. Control characters are escaped."""
+    view = cli.call(lambda client: client.execution(execution_id, **read_options))
+    attempts = [one for one in view.attempts if attempt in (None, one.number)]
+    if attempt is not None and not attempts:
+        kept = ", ".join(str(one.number) for one in view.attempts) or "none"
+        raise click.ClickException(f"the execution has no attempt {attempt}; it has: {kept}")
+    outputs = [
+        {"attempt": one.number, "outcome": one.outcome, "output": one.output} for one in attempts
+    ]
+    cli.show(outputs, lambda: "\n".join(map(_format_output, attempts)) or "no attempts yet")
+
+
+def _format_output(attempt: AttemptView) -> str:
+    heading = printable(f"attempt {attempt.number} on {attempt.worker}: {attempt.outcome}")
+    if not attempt.output:
+        return f"{heading}, no output" + (" yet" if attempt.outcome == "open" else "")
+    lines = attempt.output.replace("\r\n", "\n").removesuffix("\n").split("\n")
+    return "\n".join([heading, *(f"  {printable(line.expandtabs())}" for line in lines)])
 
 
 @execution.command(name="list")

@@ -264,6 +264,7 @@ def _run_tasks(
             middleware=options["middleware"],
             log_level=options["log_level"] or ("warning" if quiet else "info"),
             tracebacks=bool(options["tracebacks"]),
+            keep_logs=options["keep_logs"] or "failed",
             **shared,
         )
     except WorkerStartError as error:

@@ -83,6 +83,12 @@ _OPTIONS = {
         default=None,
         help="With modules: log the traceback of each failure, not only one line.",
     ),
+    "keep_logs": click.option(
+        "--keep-logs",
+        type=click.Choice(("failed", "all", "none")),
+        help="With modules: the attempts whose log records are stored for `timeball execution "
+        "logs`. [default: failed]",
+    ),
     "log_level": click.option(
         "--log-level",
         type=click.Choice(("debug", "info", "warning", "error"), case_sensitive=False),

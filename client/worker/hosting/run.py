@@ -12,6 +12,7 @@ from typing import Any
 from timeball.client.api.client import Client
 from timeball.client.api.connection import FilePath, Urls, resolve
 from timeball.client.errors import TimeballError
+from timeball.client.handlers.attempt_output import KeepLogs
 from timeball.client.logs import LogFormat
 from timeball.client.middleware import HandlerMiddleware
 from timeball.client.tasks import Task
@@ -50,6 +51,7 @@ def run_worker(
     log_format: LogFormat = "text",
     log_level: str = "info",
     tracebacks: bool = False,
+    keep_logs: KeepLogs = "failed",
     urls: Urls = None,
     api_key: str | None = None,
     api_key_file: FilePath | None = None,
@@ -76,7 +78,7 @@ def run_worker(
         drain_ms: How long running jobs may continue after a signal.
         log_format, log_level: Used unless the program has configured logging itself.
         tracebacks: Log the traceback of each failure in text logs, not only one line.
-        prefetch, tags, lease_ms, urls, api_key, api_key_file, ca_file: As for `Worker`.
+        prefetch, tags, lease_ms, keep_logs, urls, api_key, api_key_file, ca_file: As for `Worker`.
 
     Raises:
         WorkerStartError: A module, task or start-up hook is broken, or the cluster refused a
@@ -103,7 +105,12 @@ def run_worker(
         async with Client(connection) as client:
             try:
                 worker = HostedWorker(
-                    client, middleware=chain, lease_ms=lease_ms, name=name, tags=tags
+                    client,
+                    middleware=chain,
+                    lease_ms=lease_ms,
+                    name=name,
+                    tags=tags,
+                    keep_logs=keep_logs,
                 ).serve_tasks(served, concurrency=slots, prefetch=prefetch)
             except (TypeError, ValueError) as error:
                 raise WorkerStartError(str(error)) from error

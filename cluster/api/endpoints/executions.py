@@ -137,7 +137,7 @@ async def _executions_of(
 
 
 def limit_page_by_size(found: list[Execution]) -> list[Execution]:
-    """Return the leading executions whose results, errors and progress fit in one response."""
+    """Return the leading executions whose results, errors, progress and output fit in a page."""
     return found[: count_fitting(map(rendered_size, found))]
 
 
@@ -146,7 +146,9 @@ def rendered_size(execution: Execution) -> int:
     attempts = execution.attempts
     errors = [attempt.error for attempt in attempts if attempt.error is not None]
     texts = sum(len(one.error_type) + len(one.message) + len(one.backtrace) for one in errors)
-    return len(execution.result) + texts + sum(len(attempt.progress) for attempt in attempts)
+    return (
+        len(execution.result) + texts + sum(len(one.progress) + len(one.output) for one in attempts)
+    )
 
 
 def render_page(

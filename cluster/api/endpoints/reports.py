@@ -29,6 +29,7 @@ from timeball.cluster.api.workflows.follow_ups import Refused, complete_with_fol
 from timeball.cluster.http.messages import Request
 from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.state.schema import operations
+from timeball.cluster.state.schema.feature_levels import FOURTH_LEVEL
 from timeball.cluster.state.schema.results import ItemResult
 
 endpoints: Final = Endpoints("workers")
@@ -115,7 +116,8 @@ def _complete(call: Call, ids: Ids, items: Items, prefix: str) -> PendingVerdict
         result = EMPTY
         if item.result is not None:
             result = pack_value(item.result, "result", prefix.format(place))
-        success = _Success(job, nominal_ms, item.token, result, item.started_ms or 0)
+        output = _pack_output(call, item.output) if item.output else b""
+        success = _Success(job, nominal_ms, item.token, result, item.started_ms or 0, output)
         if item.jobs or item.steps:
             follow_ups[place] = (success, item)
             return None
@@ -147,7 +149,10 @@ async def _awaited(pending: PendingVerdicts) -> Verdicts:
 
 
 def _fail(call: Call, ids: Ids, items: Items, _prefix: str) -> PendingVerdicts:
-    return _report(call, ids, items, _failure, operations.Fail)
+    def build(job: int, nominal_ms: int, item: Any, _place: int) -> operations.Failure:
+        return _failure(job, nominal_ms, item, _pack_output(call, item.output))
+
+    return _report(call, ids, items, build, operations.Fail)
 
 
 def _release(call: Call, ids: Ids, items: Items, _prefix: str) -> PendingVerdicts:
@@ -279,9 +284,10 @@ def _split(items: list[Any]) -> list[list[Any]]:
     for item in items:
         weight = _OVERHEAD_BYTES
         if type(item) is _Success:
-            weight += len(item.result)
+            weight += len(item.result) + len(item.output)
         elif type(item) is _Failure:
             weight += 4 * (len(item.error_type) + len(item.message) + len(item.backtrace))
+            weight += len(item.output)
         if size + weight > MAX_OPERATION_BYTES:
             parts.append([])
             size = 0
@@ -294,7 +300,7 @@ def _hold(job: int, nominal_ms: int, item: Any, _place: int) -> tuple[int, int, 
     return job, nominal_ms, item.token
 
 
-def _failure(job: int, nominal_ms: int, item: Any, _place: int) -> operations.Failure:
+def _failure(job: int, nominal_ms: int, item: Any, output: bytes) -> operations.Failure:
     return operations.Failure(
         job,
         nominal_ms,
@@ -305,7 +311,19 @@ def _failure(job: int, nominal_ms: int, item: Any, _place: int) -> operations.Fa
         item.non_retryable,
         item.started_ms or 0,
         clip_beginning(item.backtrace, messages.MAX_BACKTRACE),
+        output,
     )
+
+
+def _pack_output(call: Call, text: str) -> bytes:
+    """Encode the end of an attempt's output. Below level 4 the report counts without it."""
+    if call.services.state.level < FOURTH_LEVEL:
+        return b""
+    data = text.encode()
+    if len(data) <= messages.MAX_ATTEMPT_OUTPUT:
+        return data
+    end = data[len(_CUT_BEFORE.encode()) - messages.MAX_ATTEMPT_OUTPUT :]
+    return (_CUT_BEFORE + end.decode("utf-8", "ignore")).encode()
 
 
 def clip(text: str, max_length: int) -> str:

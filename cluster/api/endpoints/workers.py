@@ -61,7 +61,7 @@ async def list_workers(call: Call) -> HandlerResult:
     limit, queue = parse_limit(query), parse_queue_filter(query)
     only, after = _parse_query_name(call, "name"), _parse_query_name(call, "cursor")
     call.require_access(queue)
-    leases = await leases_by_worker(call)
+    leases = await leases_by_worker(call.services.state, call.visible)
     registry = services.dispatcher.workers()
     views: list[messages.WorkerView] = []
     cursor = None
@@ -71,7 +71,8 @@ async def list_workers(call: Call) -> HandlerResult:
         await services.time_slice.begin()
         entries, held = _entries(call, name), leases.get(name, [])
         if entries or held:
-            view = worker_view(services, name, entries, held, registry.monotonic_ms())
+            now_ms, clock_ms = services.now_ms(), registry.monotonic_ms()
+            view = worker_view(services.state, name, entries, held, now_ms, clock_ms)
             if queue is None or queue in view.queues:
                 if len(views) == limit:
                     cursor = views[-1].name
@@ -99,7 +100,9 @@ async def list_worker_executions(call: Call) -> HandlerResult:
     await call.wait_until_fresh()
     held = [
         execution
-        for execution, attempt in (await leases_by_worker(call)).get(name, [])
+        for execution, attempt in (await leases_by_worker(call.services.state, call.visible)).get(
+            name, []
+        )
         if attempt.token > after and not attempt.finished_ms
     ]
     page = limit_page_by_size(held[:limit])
@@ -199,7 +202,11 @@ def _declare_instruction(verb: str, instruction: str, summary: str, outcome: str
 
 async def _warn_if_unknown(call: Call, name: str, instruction: str) -> list[str]:
     clears = not instruction and name in call.services.state.instructions
-    if clears or _entries(call, name) or name in await leases_by_worker(call):
+    if (
+        clears
+        or _entries(call, name)
+        or name in await leases_by_worker(call.services.state, call.visible)
+    ):
         return []
     effect = "; the instruction applies if one starts within a day" if instruction else ""
     return [f"no current worker is named {name!r}{effect}. See `timeball workers list`"]

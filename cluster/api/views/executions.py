@@ -86,6 +86,7 @@ def attempt_view(attempt: Attempt, form: Format) -> messages.AttemptView:
         message=error.message,
         backtrace=error.backtrace,
         progress=render_value(attempt.progress, form),
+        output=attempt.output.decode("utf-8", "replace"),
     )
 
 

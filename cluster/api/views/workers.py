@@ -7,12 +7,12 @@ from collections.abc import Sequence
 from typing import cast
 
 from timeball.client import messages
-from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.ids import encode_execution_id
 from timeball.cluster.api.encoding.timestamps import render_optional, render_timestamp
-from timeball.cluster.api.services import Services
 from timeball.cluster.dispatch.worker_registry import Presence
+from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Attempt, Execution
+from timeball.cluster.state.queries import QueuePredicate
 
 EXECUTIONS_SHOWN = 10
 _LEASES_PER_STEP = 1_000
@@ -21,10 +21,11 @@ _NO_INSTRUCTION = ("", 0)
 Held = tuple[Execution, Attempt]
 
 
-async def leases_by_worker(call: Call) -> dict[str, list[Held]]:
+async def leases_by_worker(
+    state: StateMachine, visible: QueuePredicate | None
+) -> dict[str, list[Held]]:
     """Return the leases that the caller may see, oldest first. Yields to the loop in between."""
-    visible = call.visible
-    leased = list(call.services.state.leased.values())
+    leased = list(state.leased.values())
     found: dict[str, list[Held]] = {}
     for start in range(0, len(leased), _LEASES_PER_STEP):
         if start:
@@ -39,15 +40,19 @@ async def leases_by_worker(call: Call) -> dict[str, list[Held]]:
 
 
 def worker_view(
-    services: Services, name: str, entries: Sequence[Presence], held: Sequence[Held], clock_ms: int
+    state: StateMachine,
+    name: str,
+    entries: Sequence[Presence],
+    held: Sequence[Held],
+    now_ms: int,
+    clock_ms: int,
 ) -> messages.WorkerView:
     """Render a worker that has entries or leases. `clock_ms` is the time of the entries' clock."""
-    now_ms = services.now_ms()
     if entries:
         seen_ms = now_ms - (clock_ms - max(one.seen_ms for one in entries))
     else:
         seen_ms = min(held[-1][1].claimed_ms, now_ms)
-    instruction, _ = services.state.instructions.get(name, _NO_INSTRUCTION)
+    instruction, _ = state.instructions.get(name, _NO_INSTRUCTION)
     queues = {one.queue for one in entries} | {execution.job.queue for execution, _ in held}
     return messages.WorkerView(
         name=name,

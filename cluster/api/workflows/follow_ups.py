@@ -103,6 +103,7 @@ async def _fail(
         refusal.detail[: messages.MAX_ERROR_MESSAGE],
         non_retryable=isinstance(refusal, _PERMANENT),
         started_ms=success.started_ms,
+        output=success.output,
     )
     verdict: ItemResult = (await services.propose(operations.Fail([failure])))[0]
     if verdict is ItemResult.ACCEPTED:

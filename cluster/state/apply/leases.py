@@ -207,8 +207,8 @@ def succeed(store: Store, operation: Succeed) -> list[ItemResult]:
 
 def succeed_one(store: Store, item: Success) -> ItemResult:
     """Complete one execution."""
-    fields: tuple[int, int, int, bytes, int] = astuple(item)  # read more than once
-    job_id, nominal_ms, token, result, started_ms = fields
+    fields: tuple[int, int, int, bytes, int, bytes] = astuple(item)  # read more than once
+    job_id, nominal_ms, token, result, started_ms, output = fields
     execution = store.held(job_id, nominal_ms, token)
     if execution is None:
         verdict = check_success(store, item)
@@ -219,6 +219,8 @@ def succeed_one(store: Store, item: Success) -> ItemResult:
         return ItemResult.TOO_LARGE
     _close_attempt(store, execution, _SUCCEEDED, started_ms)
     execution.result = result
+    if len(output) > 0:
+        _keep_output(execution, output)
     store.finish(execution, _SUCCEED, _DONE)
     store.counters.succeeded += 1
     return _ACCEPTED
@@ -252,11 +254,21 @@ def _fail(store: Store, item: Failure) -> ItemResult:
         return verdict
     attempt = _close_attempt(store, execution, Outcome.FAILED, item.started_ms)
     attempt.error = _error(item)
+    if item.output:
+        _keep_output(execution, item.output)
     store.counters.failed += 1
     _retry_or_die(
         store, execution, TransitionEvent.FAIL, attempt, item.retry_after_ms, item.non_retryable
     )
     return verdict
+
+
+def _keep_output(execution: Execution, output: bytes) -> None:
+    """Store the latest attempt's output, and drop the oldest beyond `OUTPUTS_KEPT`."""
+    execution.latest.output = output[-limits.MAX_OUTPUT_BYTES :]
+    with_output = [attempt for attempt in execution.attempts if attempt.output]
+    for attempt in with_output[: -limits.OUTPUTS_KEPT]:
+        attempt.output = b""
 
 
 def _error(item: Failure) -> AttemptError | None:

@@ -74,7 +74,7 @@ class Attempt:
     execution was leased ahead. `number` counts from 1 and continues through releases and replays;
     only the latest attempts are kept. `error` is None unless the worker reported one, which keeps
     most attempts small. `progress` is the latest reported progress in MessagePack (b"": none).
-    `reserved` means that the worker may buffer the lease (see `leases`).
+    `reserved` means that the worker may buffer the lease (see `leases`). `output` is UTF-8.
     """
 
     __slots__ = (
@@ -84,6 +84,7 @@ class Attempt:
         "lease_ms",
         "number",
         "outcome",
+        "output",
         "progress",
         "reserved",
         "started_ms",
@@ -111,6 +112,7 @@ class Attempt:
         self.error: AttemptError | None = None
         self.number = number
         self.progress = b""
+        self.output = b""
         self.reserved = reserved
 
 

@@ -21,18 +21,18 @@ _CHARACTER: Final = 4
 def kept_bytes(ended: Execution | Job) -> int:
     """Return the size of a finished execution with its job, or of a job that has no execution.
 
-    It is the payload, result, progress and error texts, plus a flat amount for the rest. Executions
-    of a recurring job share one payload but each is charged for it, so the sum is an upper bound.
-    The size is constant while the record is kept and the job's payload is unchanged.
+    It is the payload, result, progress, output and error texts, plus a flat amount for the rest.
+    Executions of a recurring job share one payload but each is charged for it, so the sum is an
+    upper bound. The size is constant while the record is kept and the payload is unchanged.
     """
     if isinstance(ended, Job):
         return KEPT_RECORD + len(ended.payload)
     tries = ended.tries
     size = KEPT_RECORD + len(payload_of(ended)) + len(ended.result)
     if type(tries) is Attempt and tries.error is None:
-        return size + len(tries.progress)
+        return size + len(tries.progress) + len(tries.output)
     for attempt in ended.attempts:
-        size += len(attempt.progress)
+        size += len(attempt.progress) + len(attempt.output)
         error = attempt.error
         if error is not None:
             size += _text_bytes(error.error_type) + _text_bytes(error.message)

@@ -49,6 +49,9 @@ INSTRUCTION_KEPT_MS: Final = 86_400_000
 MAX_ERROR_TYPE_CHARS: Final = 200
 MAX_ERROR_MESSAGE_CHARS: Final = 2_000
 MAX_BACKTRACE_CHARS: Final = 8_192
+MAX_OUTPUT_BYTES: Final = 8_192
+OUTPUTS_KEPT: Final = 5
+"""Of an execution's attempts that have output, the latest that keep it."""
 MAX_ATTEMPTS: Final = 2**31 - 1
 MAX_MULTIPLIER_PCT: Final = 10_000
 MAX_DELAYS: Final = 50

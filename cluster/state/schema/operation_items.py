@@ -47,6 +47,8 @@ class Success(msgspec.Struct, frozen=True, array_like=True, gc=False):
     token: int
     result: bytes = b""
     started_ms: int = 0
+    output: bytes = b""
+    """UTF-8. Level 4."""
 
 
 class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -61,6 +63,8 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
     non_retryable: bool = False
     started_ms: int = 0
     backtrace: str = ""
+    output: bytes = b""
+    """UTF-8. Level 4."""
 
 
 class OccurrenceOutcome(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -114,6 +114,10 @@ class Succeed(Operation, frozen=True, tag=5):
 
     items: Sequence[Success]
 
+    def required_level(self) -> int:
+        """Return level 4 if an attempt has output."""
+        return FOURTH_LEVEL if any(item.output for item in self.items) else self.LEVEL
+
 
 class Fail(Operation, frozen=True, tag=6):
     """Record failed attempts. Result: one `ItemResult` each."""
@@ -121,6 +125,10 @@ class Fail(Operation, frozen=True, tag=6):
     ITEMS = "items"
 
     items: Sequence[Failure]
+
+    def required_level(self) -> int:
+        """Return level 4 if an attempt has output."""
+        return FOURTH_LEVEL if any(item.output for item in self.items) else self.LEVEL
 
 
 class Release(Operation, frozen=True, tag=7):

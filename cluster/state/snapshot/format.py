@@ -142,7 +142,9 @@ class AttemptRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     number: int
     progress: bytes
     reserved: bool = False
-    """Written only if true, which needs level 2."""
+    """Written only if true, which needs level 2, or if output follows."""
+    output: bytes = b""
+    """Written only if there is any, which needs level 4."""
 
 
 class ExecutionRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -179,6 +179,7 @@ class JobLoader:
         attempt.error = record.error
         attempt.progress = record.progress
         attempt.reserved = record.reserved
+        attempt.output = record.output
         return attempt
 
     def _check_execution(self, record: ExecutionRecord) -> None:
@@ -196,6 +197,7 @@ class JobLoader:
                 and attempts[-1].token == record.token <= self._highest_number
                 and (attempts[-1].outcome is Outcome.OPEN) is (record.state in _HELD)
                 and all(len(one.progress) <= limits.MAX_PROGRESS_BYTES for one in attempts)
+                and all(len(one.output) <= limits.MAX_OUTPUT_BYTES for one in attempts)
             )
         if not valid or (record.state in TERMINAL) is not (record.finished_ms > 0):
             name = f"{record.job}-{record.nominal_ms}"

@@ -89,6 +89,8 @@ def _attempt_fields(attempt: Attempt) -> tuple[Any, ...]:
         attempt.number,
         attempt.progress,
     )
+    if len(attempt.output) > 0:
+        return (*fields, attempt.reserved, attempt.output)
     return (*fields, True) if attempt.reserved else fields
 
 

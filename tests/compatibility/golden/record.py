@@ -282,7 +282,10 @@ class Recorder:
                 return Start(self.holds())
             case 12 | 13 | 14 | 15:
                 return Succeed(
-                    [Success(*hold, blob(rng, 0, 9, 900), self.now_ms - 3) for hold in self.holds()]
+                    [
+                        Success(*hold, blob(rng, 0, 9, 900), self.now_ms - 3, self.output())
+                        for hold in self.holds()
+                    ]
                 )
             case 16 | 17 | 18:
                 return Fail([self.failure(hold) for hold in self.holds()])
@@ -484,7 +487,11 @@ class Recorder:
             retry_after_ms=rng.choice([-1, -1, 0, 2_000]),
             non_retryable=rng.random() < 0.1,
             backtrace=rng.choice(["", "", "line 1\nline 2", "é" * 9_000]),
+            output=self.output(),
         )
+
+    def output(self) -> bytes:
+        return blob(self.rng, 0, 0, 30, 9_000) if self.machine.level > FIRST_LEVEL else b""
 
     def advances(self) -> Iterator[Advance]:
         for job in self.some(upto(self.machine.timetables, self.now_ms + 5_000), 3):

@@ -25,7 +25,7 @@ from timeball.client.worker.hosting.run import run_worker
 
 _PASSED_ON = (
     "queues", "concurrency", "processes", "max_jobs", "max_memory_bytes", "reload", "name",
-    "lease_ms", "drain_ms", "log_format",
+    "lease_ms", "drain_ms", "log_format", "keep_logs",
 )  # fmt: skip
 """The options that `run_worker` takes under the same name."""
 
@@ -80,6 +80,12 @@ class Command(BaseCommand):
             default=30_000,
             metavar="DURATION",
             help="How long tasks may continue after a signal. Default: 30s.",
+        )
+        add(
+            "--keep-logs",
+            choices=("failed", "all", "none"),
+            default="failed",
+            help="The attempts whose log records are stored. Default: failed.",
         )
         add("--log-format", choices=("text", "json"), default="text")
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from timeball.client.handlers.attempt_output import Tail
 from timeball.client.messages import MAX_PAYLOAD_BYTES, Delivery
 from timeball.client.runners import execution_env, http_status
-from timeball.client.runners.output import MAX_OUTPUT_BYTES, Tail, result_of, tail_text
+from timeball.client.runners.output import MAX_OUTPUT_BYTES, result_of, tail_text
 from timeball.client.runners.throttle import MAX_PAUSE_MS, Throttle
 from timeball.client.runners.timeouts import Timeouts, attempt_timeouts
 
