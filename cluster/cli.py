@@ -164,9 +164,13 @@ def _unusable_data_dir(error: OSError, settings: Settings, name: str) -> Unusabl
 @click.option(
     "--data",
     type=click.Path(path_type=Path, file_okay=False),
-    default=Path("timeball-data"),
-    show_default=True,
-    help="Directory for the configuration, the logs and the nodes' data.",
+    help="Directory for the configuration, the logs and the nodes' data. [default: timeball-data; "
+    "timeball-data/sample with --sample]",
+)
+@click.option(
+    "--sample",
+    is_flag=True,
+    help="Run a sample workload, with workers, schedules and failures, to explore in the web UI.",
 )
 @click.option(
     "--base-port",
@@ -175,12 +179,13 @@ def _unusable_data_dir(error: OSError, settings: Settings, name: str) -> Unusabl
     show_default=True,
     help=f"First of three consecutive HTTP ports. The Raft ports are {RAFT_PORT_OFFSET} higher.",
 )
-def dev(worker_arguments: tuple[str, ...], data: Path, base_port: int) -> None:
+def dev(worker_arguments: tuple[str, ...], data: Path | None, sample: bool, base_port: int) -> None:
     """Run a three-node development cluster on this machine, until Ctrl-C.
 
     With a MODULE, such as myapp.tasks, also run `timeball worker MODULE --reload`. Options after
     -- are passed to that worker.
     """
+    data = data or Path("timeball-data", "sample" if sample else "")
     http_ports = [base_port + place for place in range(len(NODES))]
     raft_ports = [port + RAFT_PORT_OFFSET for port in http_ports]
     config = data / "timeball.toml"
@@ -197,7 +202,7 @@ def dev(worker_arguments: tuple[str, ...], data: Path, base_port: int) -> None:
             f"{config} was created with other ports; pass the same --base-port, or another --data"
         )
         raise WrongConfiguration(detail)
-    companions = []
+    companions = [Companion("the sample workload", "timeball.bench.sample")] if sample else []
     if worker_arguments:
         arguments = ("worker", "--reload", *worker_arguments)
         companions.append(Companion("the worker", "timeball.client.cli", arguments))

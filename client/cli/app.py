@@ -23,6 +23,7 @@ from timeball.client.cli.commands.run_worker import worker
 from timeball.client.cli.commands.schedules import schedule
 from timeball.client.cli.commands.workers import workers
 from timeball.client.cli.commands.workflows import workflow
+from timeball.client.cli.top.command import top
 
 COMMANDS = "timeball.commands"
 
@@ -84,3 +85,4 @@ for _command in (job, execution, dead, queue, events, schedule, cluster, worker,
     main.add_command(_command)
 main.add_command(stats)
 main.add_command(workflow)
+main.add_command(top)

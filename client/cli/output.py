@@ -30,7 +30,7 @@ def table(
     if not lines:
         return "no results"
     numeric = [all(_is_number(line[i]) for line in lines) for i in range(len(headings))]
-    widths = [max(map(_width, column)) for column in zip(headings, *lines, strict=True)]
+    widths = [max(map(display_width, column)) for column in zip(headings, *lines, strict=True)]
     notes_below = iter(((), *notes))
     rendered: list[str] = []
     for line in ([heading.upper() for heading in headings], *lines):
@@ -45,7 +45,7 @@ def table(
 def key_values(pairs: Iterable[tuple[str, object]]) -> str:
     """Render one aligned name and value per line, omitting None and empty values."""
     shown = [(name, value) for name, value in pairs if value not in (None, "", [], {})]
-    width = max((_width(name) for name, _ in shown), default=0)
+    width = max((display_width(name) for name, _ in shown), default=0)
     return "\n".join(f"{_pad(name, width, False)}  {_value(value)}" for name, value in shown)
 
 
@@ -78,7 +78,8 @@ def _is_number(text: str) -> bool:
     return text == EMPTY_CELL or text.lstrip("-").isdecimal()
 
 
-def _width(text: str) -> int:
+def display_width(text: str) -> int:
+    """Return the number of terminal columns that printable text takes."""
     return sum(
         0 if unicodedata.combining(c) else 1 + (unicodedata.east_asian_width(c) in "WF")
         for c in text
@@ -86,5 +87,5 @@ def _width(text: str) -> int:
 
 
 def _pad(text: str, width: int, right: bool) -> str:
-    blank = " " * (width - _width(text))
+    blank = " " * (width - display_width(text))
     return blank + text if right else text + blank

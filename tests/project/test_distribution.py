@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 import signal
 import subprocess
@@ -10,8 +11,10 @@ import zipfile
 from pathlib import Path
 
 import pytest
+from playwright.async_api import expect
 
 from support.building import ROOT, clean_variables, copy_sources, run
+from timeball.bench.ui.browser import chromium, until_loaded
 from timeball.cluster.dev.local_cluster import free_ports
 
 pytestmark = pytest.mark.timeout(420)
@@ -139,6 +142,39 @@ def test_timeball_dev_runs_the_readme_example(installed: Path, tmp_path: Path) -
             dev.communicate()
     assert (done.returncode, done.stdout, done.stderr) == (0, "succeeded sent to ann\n", "")
     assert dev.returncode == 0
+
+
+def test_the_web_ui_shows_the_sample_workload(installed: Path, tmp_path: Path) -> None:
+    async def look(url: str) -> list[str]:
+        errors = []
+        async with chromium() as browser:
+            page = await browser.new_page()
+            page.on("console", lambda line: line.type == "error" and errors.append(line.text))
+            page.on("pageerror", lambda error: errors.append(str(error)))
+            for route, text in (
+                ("", "Throughput"),
+                ("queues", "payments"),
+                ("schedules", "reports.back_up_database"),
+                ("workers", "batch-1"),
+                ("workflows", "sales report"),
+                ("dead", "CardDeclined"),
+            ):
+                await page.goto(f"{url}#/{route}")
+                await expect(page.get_by_role("main")).to_contain_text(text, timeout=60_000)
+                await until_loaded(page)
+        return errors
+
+    (port,) = free_ports(1)
+    command = [installed.parent / "timeball", "dev", "--sample", "--base-port", str(port)]
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
+    with subprocess.Popen(command, cwd=tmp_path, env=clean_variables(), **pipes) as dev:
+        try:
+            url = next(line.split()[-1] for line in dev.stdout if line.startswith("web UI:"))
+            assert asyncio.run(look(url)) == []
+        finally:
+            dev.send_signal(signal.SIGINT)
+            _, logged = dev.communicate()
+    assert (dev.returncode, logged) == (0, "")
 
 
 def test_the_light_client_needs_no_server_package(built: Path, tmp_path: Path) -> None:

@@ -11,7 +11,15 @@ ROOT = Path(__file__).resolve().parents[2]
 def copy_sources(target: Path) -> Path:
     """Copy what a clean checkout has, without the tests."""
     litter = shutil.ignore_patterns(
-        ".*", "build", "dist", "*.egg-info", "*.so", "__pycache__", "tests", "timeball-data"
+        ".*",
+        "build",
+        "dist",
+        "*.egg-info",
+        "*.so",
+        "__pycache__",
+        "tests",
+        "node_modules",
+        "timeball-data",
     )
     return shutil.copytree(ROOT, target, ignore=litter)
 

@@ -21,7 +21,7 @@ from typing import Literal
 
 import msgspec
 
-LINK_VARIABLE = "TIMEBALL_SUPERVISOR"
+LINK_VARIABLE = "_TIMEBALL_SUPERVISOR"
 """Marks a supervised process: `descriptor,slot,generation`."""
 EXIT_S = 20.0
 """How long a process may take for its last reports and its shutdown hooks before it is killed."""

@@ -1,0 +1,1 @@
+"""`timeball top`: the overview of a cluster, live, in a terminal."""

@@ -1,0 +1,80 @@
+"""Reads what `timeball top` shows. The cost does not grow with the number of jobs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable
+from contextlib import aclosing
+from typing import Any, TypeVar, cast
+
+import msgspec
+
+from timeball.client import messages
+from timeball.client.api.client import Client
+from timeball.client.cli.context import format_error
+from timeball.client.errors import TimeballError
+
+T = TypeVar("T")
+
+MAX_ROWS = 200
+"""How many queues, schedules and workers are read."""
+STEP_MS = 5_000
+RANGE_MS = 5 * 60_000
+_HOUR_MS = 3_600_000
+
+
+class Overview(msgspec.Struct, frozen=True, kw_only=True):
+    """One reading. A part that could not be read is None, and `errors` says why."""
+
+    time_ms: int
+    cluster: messages.ClusterView
+    statistics: messages.Statistics | None
+    queues: list[messages.QueueDetails] | None
+    workers: list[messages.WorkerView] | None
+    schedules: list[messages.ScheduleView] | None
+    dead_last_hour: messages.DeadGroups | None
+    errors: dict[str, str]
+
+
+async def read_overview(client: Client) -> Overview:
+    """Raises `TimeballError` only if no node describes the cluster."""
+    cluster, errors = await client.cluster(), {}
+    now_ms = client.surroundings.wall_clock_ms()
+    end_ms = now_ms - now_ms % STEP_MS  # an unfinished bucket would look like a drop
+
+    async def part(name: str, reading: Awaitable[T]) -> T | None:
+        try:
+            return await reading
+        except TimeballError as error:
+            errors[name] = format_error(error)
+            return None
+
+    statistics, queues, workers, schedules, dead = await asyncio.gather(
+        part(
+            "statistics", client.statistics(after=end_ms - RANGE_MS, before=end_ms, step_ms=STEP_MS)
+        ),
+        part("queues", _first(client.queues(page_size=MAX_ROWS))),
+        part("workers", _first(client.workers(page_size=MAX_ROWS))),
+        part("schedules", _first(client.schedules(page_size=MAX_ROWS, outcomes=3))),
+        part("dead letters", client.dead_groups(died_after=now_ms - _HOUR_MS, limit=3)),
+    )
+    return Overview(
+        time_ms=now_ms,
+        cluster=cluster,
+        statistics=statistics,
+        queues=queues,
+        workers=workers,
+        schedules=schedules,
+        dead_last_hour=dead,
+        errors=dict(sorted(errors.items())),
+    )
+
+
+async def _first(listing: AsyncIterator[T]) -> list[T]:
+    items: list[T] = []
+    async with aclosing(cast("Any", listing)):
+        async for item in listing:
+            items.append(item)
+            if len(items) == MAX_ROWS:
+                break
+    return items

@@ -1,0 +1,144 @@
+"""Lays an overview out for a terminal of a given size. All text is escaped and clipped here."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from datetime import datetime
+from typing import NamedTuple
+
+from timeball.client.cli import output
+from timeball.client.cli.top.findings import findings, waited_ms
+from timeball.client.cli.top.overview import RANGE_MS, STEP_MS, Overview
+from timeball.client.logs import printable
+from timeball.client.messages import StatisticsBucket
+
+_BARS = "▁▂▃▄▅▆▇█"
+_CHART_LEFT = 24
+
+
+class Line(NamedTuple):
+    """One line of the screen, without control characters."""
+
+    text: str
+    colour: str | None = None
+    bold: bool = False
+
+
+def render(overview: Overview, width: int, height: int | None, notice: str = "") -> list[Line]:
+    """Return at most `height` lines of at most `width` columns. `notice` goes below the title."""
+    view, time = overview.cluster, datetime.fromtimestamp(overview.time_ms / 1_000).astimezone()
+    up = f"{sum(node.connected for node in view.nodes)}/{len(view.nodes)} nodes"
+    title = f"{time:%H:%M:%S}  {view.cluster}  leader {view.leader or 'none'}  {up}"
+    head = [Line(title, bold=True), *([Line(notice, "red", True)] if notice else [])]
+    attention = [Line(f"! {text}", colour) for colour, text in findings(overview)]
+    sections = [
+        attention or ([] if notice else [Line("Nothing needs attention.", "green")]),
+        _charts(overview, width),
+        _queues(overview, width),
+        _workers(overview, width),
+        _schedules(overview, width),
+    ]
+    lines = head + _stack([each for each in sections if each], height and height - len(head))
+    return [line._replace(text=clip(line.text, width)) for line in lines[:height]]
+
+
+def clip(text: str, width: int) -> str:
+    """Escape text, and cut it to `width` terminal columns."""
+    text = printable(text)
+    if output.display_width(text) <= width:
+        return text
+    text = text[:width]
+    while text and output.display_width(text) >= width:
+        text = text[:-1]
+    return f"{text}…"
+
+
+def _stack(sections: list[list[Line]], height: int | None) -> list[Line]:
+    """Put a blank line before each section. Shorten the longest, then drop the last, to fit."""
+    sizes = [len(section) for section in sections]
+    while height is not None and sum(sizes) + len(sizes) > height and sizes:
+        if (longest := max(sizes)) > 4:
+            sizes[len(sizes) - 1 - sizes[::-1].index(longest)] -= 1
+        elif len(sizes) > 1:
+            sizes.pop()
+        else:
+            break
+    lines: list[Line] = []
+    for section, size in zip(sections, sizes, strict=False):
+        if size < len(section):
+            section = [*section[: size - 1], Line(f"and {len(section) - size + 1} more")]
+        lines += [Line(""), *section]
+    return lines
+
+
+def _charts(overview: Overview, width: int) -> list[Line]:
+    if overview.statistics is None or not overview.statistics.series:
+        return []
+    buckets = overview.statistics.series[0].buckets[-RANGE_MS // STEP_MS :]
+    step_s = overview.statistics.step_ms / 1_000
+    measures: dict[str, tuple[Callable[[StatisticsBucket], float], Callable[[float], str]]] = {
+        "succeeded": (lambda b: b.succeeded / step_s, "{:,.1f}/s".format),
+        "failures": (lambda b: b.failed_attempts / step_s, "{:,.1f}/s".format),
+        "p99 lag": (lambda b: b.fire_lag_ms.p99 if b.fire_lag_ms else 0, _length),
+        "pending": (lambda b: b.scheduled or 0, "{:,.0f}".format),
+    }
+    lines = []
+    for name, (measure, show) in measures.items():
+        values = [measure(bucket) for bucket in buckets][-max(width - _CHART_LEFT, 1) :] or [0]
+        top = max(values) or 1
+        bars = "".join(_BARS[round(value / top * 7)] if value else " " for value in values)
+        text = f"{name:<10}{show(values[-1]):>12}  {bars if width > _CHART_LEFT else ''}"
+        lines.append(Line(text.rstrip()))
+    return lines
+
+
+def _queues(overview: Overview, width: int) -> list[Line]:
+    if overview.queues == []:
+        return [Line("No jobs yet. Submit one: timeball job create")]
+    rows = []
+    for queue in sorted(overview.queues or (), key=lambda q: (-(q.ready or 0), -q.leased)):
+        waited = waited_ms(queue, overview.time_ms)
+        oldest = None if waited is None else _length(waited)
+        counts = (queue.ready, queue.leased, queue.dead, oldest, queue.scheduled)
+        rows.append((queue.name, *counts, queue.state))
+    return _table(("queue", "due", "running", "dead", "oldest", "pending", "state"), rows, width)
+
+
+def _workers(overview: Overview, width: int) -> list[Line]:
+    rows = [
+        (each.name, each.running, each.concurrency, each.instruction or "active", each.queues)
+        for each in sorted(overview.workers or (), key=lambda each: -each.running)
+    ]
+    return _table(("worker", "running", "slots", "state", "queues"), rows, width)
+
+
+def _schedules(overview: Overview, width: int) -> list[Line]:
+    rows = []
+    for each in sorted(overview.schedules or (), key=lambda each: each.next_at or "~"):
+        following: str = each.state
+        if each.next_at is not None:
+            next_ms = datetime.fromisoformat(each.next_at).timestamp() * 1_000
+            following = f"in {_length(max(next_ms - overview.time_ms, 0))}"
+        last = (each.recent[0].state or each.recent[0].fate) if each.recent else None
+        rows.append((each.name or each.job_id, following, last, each.description))
+    return _table(("schedule", "next", "last", "runs"), rows, width)
+
+
+def _table(headings: Sequence[str], rows: Sequence[Sequence[object]], width: int) -> list[Line]:
+    """Shorten the names, and drop columns from the right: half a number would mislead."""
+    if not rows:
+        return []
+    named = [(clip(str(name), max(width // 3, 8)), *rest) for name, *rest in rows]
+    for count in range(len(headings), 0, -1):
+        lines = output.table(headings[:count], [row[:count] for row in named]).split("\n")
+        decisive = lines[:1] if count == len(headings) else lines  # the last column is text
+        if max(map(output.display_width, decisive)) <= width:
+            break
+    return [Line(lines[0], bold=True), *map(Line, lines[1:])]
+
+
+def _length(length_ms: float) -> str:
+    for unit, size_ms in (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000)):
+        if length_ms >= 2 * size_ms:
+            return f"{length_ms // size_ms:.0f}{unit}"
+    return f"{length_ms:.0f}ms"

@@ -1,0 +1,120 @@
+"""A browser, and three nodes with TLS and API keys. Every page is watched for errors."""
+
+import re
+from pathlib import Path
+
+import pytest_asyncio
+from playwright.async_api import expect
+
+from timeball.bench.ui.browser import chromium, until_loaded
+from timeball.client import Client
+from timeball.cluster.dev.local_cluster import LocalCluster
+
+AXE = Path(__file__).parents[3] / "node_modules" / "axe-core" / "axe.min.js"
+PATIENCE_MS = 30_000
+
+expect.set_options(timeout=PATIENCE_MS)
+
+
+class Tab:
+    """One page of the UI. `problems` collects console errors, dialogs and outside requests."""
+
+    def __init__(self, page, base):
+        self.page, self.base = page, base
+        self.problems = []
+        self.requests = []
+        page.on("console", self._on_console)
+        page.on("pageerror", lambda error: self.problems.append(f"exception: {error}"))
+        page.on("dialog", lambda dialog: self.problems.append(f"dialog: {dialog.message}"))
+        page.on("request", self._on_request)
+
+    def _on_console(self, message):
+        if message.type == "error":
+            self.problems.append(f"console: {message.text} ({message.location['url']})")
+
+    def _on_request(self, request):
+        self.requests.append(request.url)
+        if not request.url.startswith(f"{self.base}/"):
+            self.problems.append(f"outside request: {request.url}")
+
+    def allow_failed_requests(self, pattern):
+        """Chromium logs every response with an error status, even one that the page handles."""
+        expected = re.compile(f"console: Failed to load resource: .*({pattern})")
+        self.problems[:] = [each for each in self.problems if not expected.match(each)]
+
+    async def sign_in(self, key):
+        await self.page.get_by_label("API key").fill(key)
+        await self.click("Sign in")
+
+    async def go(self, route):
+        await self.page.goto(f"{self.base}/ui/#/{route}")
+        await self.page.evaluate("new Promise(requestAnimationFrame)")
+        await until_loaded(self.page)
+
+    def button(self, name):
+        return self.page.get_by_role("button", name=name, exact=True)
+
+    async def click(self, name):
+        await self.button(name).click()
+
+    async def shows(self, text):
+        await expect(self.page.get_by_text(text).first).to_be_attached()
+
+    async def serious_findings(self):
+        """Return the serious and critical accessibility violations of what is shown now."""
+        assert AXE.exists(), "axe-core is not installed: run `make node_modules`"
+        if not await self.page.evaluate("'axe' in window"):
+            await self.page.evaluate(AXE.read_text("utf-8") + ";0")
+        options = {"resultTypes": ["violations"], "preload": False}
+        run = "async (options) => (await axe.run(options)).violations"
+        return [
+            f"{self.page.url}: {violation['id']}: {node['html'][:150]}: {node['failureSummary']}"
+            for violation in await self.page.evaluate(run, options)
+            if violation["impact"] in ("serious", "critical")
+            for node in violation["nodes"][:2]
+        ]
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def browser():
+    async with chromium() as browser:
+        yield browser
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def cluster(tmp_path_factory):
+    async with LocalCluster.in_directory(tmp_path_factory.mktemp("ui"), secure=True) as cluster:
+        yield cluster
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def client(cluster):
+    async with Client(cluster.urls, api_key=cluster.api_key, ca_file=cluster.ca_file) as client:
+        yield client
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def open_tab(browser):
+    """Opens a base URL in a new browser profile. The test fails if the page has a problem."""
+    tabs = []
+
+    async def open_tab(base, key=None, **options):
+        context = await browser.new_context(ignore_https_errors=True, timezone_id="UTC", **options)
+        context.set_default_timeout(PATIENCE_MS)
+        tabs.append(tab := Tab(await context.new_page(), base))
+        await tab.page.goto(f"{base}/")
+        if key is not None:
+            await tab.sign_in(key)
+            await tab.button("Sign out").or_(tab.button("Menu")).first.wait_for(state="attached")
+        return tab
+
+    yield open_tab
+    problems = [problem for tab in tabs for problem in tab.problems]
+    for tab in tabs:
+        await tab.page.context.close()
+    assert problems == []
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def admin(open_tab, cluster):
+    return await open_tab(cluster.urls[0], cluster.api_key)

@@ -1,0 +1,82 @@
+"""What `timeball top` shows, at any terminal size."""
+
+import pytest
+from msgspec.structs import replace
+
+from timeball.client import Cron, Every, Retry, Worker, task
+from timeball.client.cli.output import display_width
+from timeball.client.cli.top.overview import read_overview
+from timeball.client.cli.top.screen import render
+from timeball.client.errors import PermissionDenied
+from timeball.client.testing import VirtualCluster
+
+HOSTILE = "日本語\x1b]0;title\x07\n\u202e"
+
+
+@pytest.fixture
+async def overview():
+    @task(queue="mail", schedule=Every(10_000), retry=Retry(max_attempts=1))
+    async def send():
+        raise type(HOSTILE, (Exception,), {})
+
+    async with VirtualCluster() as cluster:
+        client = cluster.client()
+        for number in range(30):
+            await client.put_job(f"job-{number}", queue=f"q{number}", schedule=Cron("0 3 * * *"))
+        for _ in range(12):
+            await client.create(queue="abandoned")
+        async with Worker(client, tasks=[send], name="日本語" * 20):
+            await cluster.advance(seconds=45)
+            return await read_overview(client)
+
+
+def text_of(*arguments):
+    return "\n".join(line.text for line in render(*arguments))
+
+
+def test_problems_come_first_and_the_busiest_queue_leads(overview):
+    text = text_of(overview, 120, 30)
+    lines = [" ".join(line.split()) for line in text.splitlines()]
+    assert lines[2:4] == [
+        "! queue abandoned has no worker; 12 due",
+        "! schedule mail.send failed in its last run",
+    ]
+    assert lines[5].startswith(r"! dead letters in the last hour: 4; send: 日本語\x1b]0;title")
+    heading = lines.index("QUEUE DUE RUNNING DEAD OLDEST PENDING STATE")
+    assert lines[heading + 1] == "abandoned 12 0 0 45s 12 active"
+    assert any(line.startswith("failures") and line.count("█") == 4 for line in lines)
+    assert "mail.send in 5s dead Every 10 seconds" in lines
+    assert "more" in lines[-1]
+
+
+@pytest.mark.parametrize("width", [1, 12, 30, 45, 80, 250])
+@pytest.mark.parametrize("height", [1, 3, 8, 24, 200])
+def test_it_fits_and_has_no_control_characters(overview, width, height):
+    lines = render(overview, width, height, HOSTILE)
+    assert 0 < len(lines) <= height
+    assert all(line.text.isprintable() and display_width(line.text) <= width for line in lines)
+
+
+def test_a_narrow_terminal_drops_columns_rather_than_digits(overview):
+    lines = [" ".join(line.split()) for line in text_of(overview, 30, None).splitlines()]
+    assert lines[lines.index("QUEUE DUE RUNNING DEAD") + 1] == "abandoned 12 0 0"
+
+
+def test_the_first_line_says_whether_the_cluster_is_healthy(overview):
+    secure = replace(overview.cluster, security_warning=None)
+    calm = replace(overview, cluster=secure, queues=[], schedules=[], dead_last_hour=None)
+    assert render(calm, 80, 24)[2].text == "Nothing needs attention."
+    leaderless = replace(overview, cluster=replace(overview.cluster, leader=None))
+    assert render(leaderless, 80, 24)[2].text.startswith("! there is no leader")
+
+
+async def test_a_part_that_cannot_be_read_is_named(monkeypatch):
+    async def denied(**_):
+        raise PermissionDenied("this key lacks the role read")
+
+    async with VirtualCluster() as cluster:
+        client = cluster.client()
+        monkeypatch.setattr(client, "dead_groups", denied)
+        text = text_of(await read_overview(client), 80, 24)
+    assert "cannot read dead letters: this key lacks the role read" in text
+    assert "No jobs yet" in text
