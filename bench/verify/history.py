@@ -82,7 +82,7 @@ class ReplayAcknowledged(Event, frozen=True, kw_only=True, tag="replay_acknowled
     """The cluster acknowledged the replay of a dead execution."""
 
     execution_id: str
-    status: Literal["replayed", "expired", "not_dead", "unknown", "key_taken", "in_workflow"]
+    status: Literal["replayed", "expired", "not_dead", "unknown", "key_taken"]
     sent_us: int
 
 

@@ -29,15 +29,17 @@ class Replay(Request, frozen=True):
     execution_ids: DeadIds
 
 
-class Replayed(Answer, frozen=True):
+class Replayed(Answer, frozen=True, omit_defaults=True):
     """The result of replaying one execution.
 
     "expired": its expiry time has passed. "key_taken": its job had ended, and another job now has
-    its idempotency key. "in_workflow": it is a step; retry its workflow instead.
+    its idempotency key.
     """
 
     execution_id: str
-    status: Literal["replayed", "expired", "not_dead", "unknown", "key_taken", "in_workflow"]
+    status: Literal["replayed", "expired", "not_dead", "unknown", "key_taken"]
+    refusal: str = ""
+    """Set with "not_dead" for a step, which only a retry of its workflow runs again."""
 
 
 class ReplayAnswers(Answer, frozen=True):

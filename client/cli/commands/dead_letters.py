@@ -213,7 +213,7 @@ def purge(
 
 
 def _show_results(cli: CliContext, responses: Sequence[Replayed | Purged], done: str) -> None:
-    rows = [(response.execution_id, response.status) for response in responses]
+    rows = [(one.execution_id, getattr(one, "refusal", "") or one.status) for one in responses]
     cli.show(responses, lambda: output.table(["execution", "status"], rows))
     refused = sum(response.status != done for response in responses)
     if refused:

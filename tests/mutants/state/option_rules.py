@@ -61,7 +61,7 @@ RULES = (
     Mutant(
         "replays-what-has-expired",
         "A dead letter that has expired stays dead.",
-        f"{DEAD}::_replay",
+        f"{DEAD}::replay_dead",
         "if expires_by(execution, max(store.log_time_ms, execution.due_ms)):",
         "if False:",
         ["test_a_dead_letter_that_has_expired_stays_dead"],

@@ -69,8 +69,8 @@ REPORTS = (
     Mutant(
         "another-result-overwrites",
         "The first result stays: another one under the same token is refused.",
-        f"{LEASES}::_succeed",
-        "if verdict is _DUPLICATE and execution.result != result:",
+        f"{LEASES}::check_success",
+        "if verdict is _DUPLICATE and execution.result != item.result:",
         "if False:",
         ["test_leas_03_another_result_with_the_same_token_is_refused_and_the_first_stays"],
     ),
@@ -238,7 +238,7 @@ CANCELS = (
     Mutant(
         "cancel-leaves-what-waits",
         "What is scheduled when its job is cancelled is delivered to nobody.",
-        f"{JOBS}::_cancel",
+        f"{JOBS}::cancel_job",
         "store.finish(execution, TransitionEvent.CANCEL, ExecutionState.CANCELLED)",
         "pass",
         ["test_cancelling_a_scheduled_job_ends_it"],
@@ -246,7 +246,7 @@ CANCELS = (
     Mutant(
         "cancel-forgets-what-runs",
         "What is leased when its job is cancelled is not tried again.",
-        f"{JOBS}::_cancel",
+        f"{JOBS}::cancel_job",
         "store.request_cancel(execution)",
         "pass",
         ["test_after_a_cancel_any_other_end_of_the_attempt_cancels"],
@@ -262,7 +262,7 @@ CANCELS = (
     Mutant(
         "cancelled-timetable-goes-on",
         "A cancelled job has no further occurrence.",
-        f"{JOBS}::_cancel",
+        f"{JOBS}::cancel_job",
         "store.end_timetable(job)",
         "pass",
         ["test_cancelling_a_recurring_job_ends_its_timetable"],
@@ -270,7 +270,7 @@ CANCELS = (
     Mutant(
         "cancelled-job-is-replayed",
         "An execution of a cancelled job is not replayed.",
-        "cluster/state/apply/dead_letters.py::_replay",
+        "cluster/state/apply/dead_letters.py::replay_dead",
         "if job.state is JobState.CANCELLED:",
         "if False:",
         ["test_a_dead_occurrence_of_a_cancelled_job_is_not_replayed"],

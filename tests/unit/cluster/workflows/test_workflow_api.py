@@ -209,7 +209,7 @@ async def test_a_handler_is_told_what_failed_and_a_retry_resumes():
     replay = await cluster.admin(
         "POST", "/v1/dead/replay", {"execution_ids": [first["execution_id"]]}
     )
-    assert replay["results"][0]["status"] == "in_workflow"
+    assert "retry the workflow" in replay["results"][0]["refusal"]
     for _ in "12":
         retried = await cluster.admin("POST", f"{path}/retry", timeball_request_id="once")
         assert retried["status"] == "changed"

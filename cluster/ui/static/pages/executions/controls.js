@@ -13,7 +13,6 @@ const NOT_REPLAYED = {
   not_dead: "it is no longer dead, or its job was cancelled",
   unknown: "it no longer exists",
   key_taken: "another job now has its idempotency key",
-  in_workflow: "it is a step of a workflow; retry the workflow",
 };
 /** What a copy of a job keeps. Its time, expiry and idempotency key belong to the first run. */
 const COPIED = [
