@@ -49,6 +49,7 @@ from mutants.state import (
     retry_rules,
     scheduled_workflow_rules,
     state_rules,
+    workflow_rules,
 )
 
 MUTANTS = (
@@ -69,6 +70,7 @@ MUTANTS = (
     *tls_rules.RULES,
     *read_rules.RULES,
     *state_rules.RULES,
+    *workflow_rules.RULES,
     *declaration_rules.RULES,
     *key_rules.RULES,
     *retry_rules.RULES,
