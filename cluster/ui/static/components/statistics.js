@@ -9,6 +9,7 @@ import { DAY, HOUR, MINUTE, now, toMs } from "../lib/time.js";
 import { chart } from "./chart.js";
 import { historyNotice, loaded, segments } from "./layout.js";
 
+const ARCHIVE_DELAY_MS = 1_000;
 const RANGES = [
   { name: "5m", text: "5 min", ms: 5 * MINUTE, pollMs: 5_000 },
   { name: "1h", text: "1 h", ms: HOUR, pollMs: 5_000 },
@@ -66,9 +67,12 @@ function panels({ series, start_at, end_at, step_ms: stepMs }) {
   const total = series[0]?.total;
   /** @type {Api.StatisticsBucket[]} */
   const all = series[0]?.buckets ?? [{ start_at }, { start_at: end_at }];
-  // The interval in progress would look like a sudden drop in the rate.
-  const complete = (/** @type {Api.StatisticsBucket} */ { start_at }) =>
-    toMs(start_at) + stepMs <= now() - 1_000;
+  /** @param {Api.StatisticsBucket} bucket */
+  function perSecond({ start_at, succeeded = 0 }) {
+    // The last interval is still in progress, and the archive is a moment behind.
+    const spanMs = Math.min(now() - ARCHIVE_DELAY_MS - toMs(start_at), stepMs);
+    return spanMs < Math.min(stepMs, MINUTE) ? null : (succeeded * 1_000) / spanMs;
+  }
   const times = all.map((bucket) => toMs(bucket.start_at));
   /**
    * @param {string} name
@@ -87,11 +91,7 @@ function panels({ series, start_at, end_at, step_ms: stepMs }) {
       note: "succeeded",
       times,
       format: compact,
-      lines: [
-        line("Succeeded per second", "good", (bucket) =>
-          complete(bucket) ? ((bucket.succeeded ?? 0) * 1_000) / stepMs : null,
-        ),
-      ],
+      lines: [line("Succeeded per second", "good", perSecond)],
     },
     {
       title: "Failures",
@@ -107,7 +107,7 @@ function panels({ series, start_at, end_at, step_ms: stepMs }) {
     {
       title: "Fire lag",
       figure: duration(total?.fire_lag_ms?.p99),
-      note: "p99, from due to leased",
+      note: "at p99",
       times,
       format: duration,
       lines: [

@@ -88,7 +88,7 @@ function archive(view) {
   const since = view.oldest_at ? ` since ${dateTime(view.oldest_at).slice(0, -3)}` : "";
   return html`${bytes(view.bytes)} of ${bytes(view.max_bytes)}${" "}
     ${view.state !== "complete" && html`<span title=${view.detail}>${badge(view.state, "warning")}</span>`}
-    <small>${count(view.executions)}${since}</small>`;
+    <small>${count(view.executions)} archived${since}</small>`;
 }
 
 /** @param {number | null | undefined} ms */

@@ -26,6 +26,9 @@ const COPIED = [
  */
 export function executionControls(execution, job) {
   const { execution_id: id, state, finished_at, workflow_id } = execution;
+  if (workflow_id && (finished_at || !execution.step)) {
+    return html`<a class="button" href=${href("workflows", workflow_id)}>Open workflow</a>`;
+  }
   if (!finished_at) {
     const possible = can("submit") && job && !execution.cancel_requested;
     return (
@@ -33,8 +36,6 @@ export function executionControls(execution, job) {
       dialogButton(job.timetable ? "Cancel schedule" : "Cancel", "", () => cancelDialog(job))
     );
   }
-  if (workflow_id)
-    return html`<a class="button" href=${href("workflows", workflow_id)}>Open workflow</a>`;
   if (state === "dead" && can("admin")) return actionButton("Run again", "", () => replay(id));
   if (!can("submit") || !job) return null;
   if (!job.timetable) return dialogButton("Run again", "", () => copyDialog(job));

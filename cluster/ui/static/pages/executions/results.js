@@ -50,7 +50,11 @@ export function resultTable({ executions, cursor }) {
     {
       title: "Execution",
       cell: (one) =>
-        link("executions", one.execution_id, one.task || one.job_name || one.execution_id),
+        link(
+          "executions",
+          one.execution_id,
+          one.task || one.job_name || one.step || one.execution_id,
+        ),
     },
     { title: "State", cell: (one) => badge(one.state) },
     { title: "Queue", kind: "optional", cell: (one) => one.queue },
