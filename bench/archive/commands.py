@@ -1,0 +1,97 @@
+"""The commands of `timeball bench archive`."""
+
+from __future__ import annotations
+
+import sys
+import tempfile
+from collections.abc import Callable, Coroutine
+from pathlib import Path
+from typing import Any
+
+import click
+import msgspec
+
+from timeball.bench.archive import searches, under_load
+from timeball.bench.harness.console import EXIT_BROKEN, run_or_exit
+from timeball.bench.load.driver import RunFailed, Show
+from timeball.bench.load.generator_process import GeneratorFailed
+from timeball.bench.load.progress import progress_display
+from timeball.bench.load.results import Figures
+from timeball.bench.load.scenarios import Options
+from timeball.cluster.dev.local_cluster import NodeFailed
+
+_rate = click.option(
+    "--rate",
+    type=click.FloatRange(1, 1_000_000),
+    default=10_000.0,
+    show_default=True,
+    help="Executions due per second.",
+)
+
+
+def _seconds(default: float) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    return click.option(
+        "--seconds",
+        type=click.FloatRange(1, 86_400),
+        default=default,
+        show_default=True,
+        help="Duration of a run.",
+    )
+
+
+@click.group()
+def archive() -> None:
+    """Measure the archive. Each command prints JSON, and exits with 1 if a goal is missed."""
+
+
+@archive.command()
+@_rate
+@_seconds(10.0)
+@click.option(
+    "--pairs",
+    type=click.IntRange(1, 100),
+    default=5,
+    show_default=True,
+    help="Number of runs with the archive, and of runs without it.",
+)
+def overhead(rate: float, seconds: float, pairs: int) -> None:
+    """Compare p99 fire lag and the cluster's CPU time with the archive on and off."""
+    options = Options(rate=rate, seconds=seconds)
+    _report(lambda folder, show: under_load.overhead(folder, options, pairs, show))
+
+
+@archive.command()
+@_rate
+@_seconds(900.0)
+@click.option(
+    "--max-mib",
+    type=click.IntRange(1),
+    default=64,
+    show_default=True,
+    help="Size limit of each archive. The load must reach it in the first half of the run.",
+)
+def soak(rate: float, seconds: float, max_mib: int) -> None:
+    """Check that memory and disk level off under load, and report the bytes per execution."""
+    options = Options(rate=rate, seconds=seconds)
+    _report(lambda folder, show: under_load.soak(folder, options, max_mib, show))
+
+
+@archive.command()
+@click.option(
+    "--executions",
+    type=click.IntRange(10_000, 100_000_000),
+    default=5_000_000,
+    show_default=True,
+    help="Size of the larger archive. The smaller has a tenth.",
+)
+def search(executions: int) -> None:
+    """Compare lookups and first pages in two archives of different size. Starts no cluster."""
+    _report(lambda folder, show: searches.compare(folder, executions, show))
+
+
+def _report(measure: Callable[[Path, Show], Coroutine[Any, Any, Figures]]) -> None:
+    foreseen = (RunFailed, GeneratorFailed, NodeFailed, TimeoutError)
+    with tempfile.TemporaryDirectory(prefix="timeball-bench-") as path, progress_display() as show:
+        figures = run_or_exit(measure(Path(path), show), foreseen, lambda line: click.echo(line, err=True))
+    click.echo(msgspec.json.encode(figures))
+    sys.exit(EXIT_BROKEN if figures["violations"] else 0)

@@ -1,0 +1,165 @@
+"""Times lookups and first pages in a small archive and in one ten times as large.
+
+Rows are built by the node's own code from synthetic records, and go through the real child process.
+"""
+
+from __future__ import annotations
+
+import random
+import statistics
+import time
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+from timeball.bench.load.driver import RunFailed, Show
+from timeball.bench.load.results import Figures
+from timeball.cluster.archive import commands, rows
+from timeball.cluster.archive.capture import Capture
+from timeball.cluster.archive.links import ProcessLink
+from timeball.cluster.archive.queries import Filter, StatisticsQuery
+from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
+from timeball.cluster.state.model.records import Attempt, Execution, ExecutionState, Job, Outcome
+from timeball.cluster.state.schema.defaults import DEFAULT_POLICY
+from timeball.cluster.state.schema.definitions import AttemptError, Options
+from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
+
+MAX_RATIO = 2.0
+ROUNDS = 25
+PAGE = 100
+_START_MS = 1_764_480_000_000
+_PER_ENTRY, _ENTRY_MS, _PER_WRITE = 100, 10, 2_500
+_KEYED, _DEAD = 10, 101
+"""One execution in this many has an idempotency key, or is dead."""
+_OPTIONS = [Options(tags=(f"tag-{n % 50}",), task=f"task-{n % 20}") for n in range(100)]
+
+
+class Sample:
+    """An archive of `size` executions in 7 queues, of 20 tasks, 50 tags and 13 workers."""
+
+    def __init__(self, directory: Path, size: int) -> None:
+        self.link = ProcessLink()
+        self.size = size
+        self.summary = commands.Summary()
+        self._directory = directory
+
+    async def fill(self, show: Show) -> None:
+        """Write the executions. The next rows are built while the child stores the last."""
+        await self.link.connect()
+        limits = commands.Limits(10**12, 10**13, 30)
+        pending = self.link.change(commands.Open(str(self._directory), limits))
+        for start in range(0, self.size, _PER_WRITE):
+            show(f"Archiving {self.size:,} executions", start / self.size)
+            firsts = range(start, min(start + _PER_WRITE, self.size), _PER_ENTRY)
+            chunks = [_entry(first) for first in firsts]
+            self._check(await pending)
+            after, through = start // _PER_ENTRY, firsts[-1] // _PER_ENTRY + 1
+            write = commands.Write(after, _time_ms(start), through, _time_ms(firsts[-1]), chunks)
+            pending = self.link.change(write)
+        self._check(await pending)
+
+    def _check(self, reply: commands.Reply) -> None:
+        if not isinstance(reply, commands.Summary):
+            raise RunFailed(f"the archive failed: {reply}")
+        self.summary = reply
+
+    async def time_ms(self, name: str, command: commands.Read) -> float:
+        """Return how long a read takes. It must find something, unless it is meant not to."""
+        began = time.perf_counter()
+        reply = await self.link.read(command)
+        elapsed_ms = (time.perf_counter() - began) * 1_000
+        empty = isinstance(reply, commands.Found) and not reply.rows
+        if isinstance(reply, commands.Failure) or empty is not name.startswith("no "):
+            raise RunFailed(f"{name}: unexpected reply to {command}")
+        return elapsed_ms
+
+
+def _time_ms(number: int) -> int:
+    return _START_MS + number // _PER_ENTRY * _ENTRY_MS
+
+
+def _job_id(number: int) -> int:
+    return (number // _PER_ENTRY + 1) * NUMBERED_PER_ENTRY + number % _PER_ENTRY
+
+
+def _key(number: int) -> str:
+    return f"order-{number * 2_654_435_761 % 2**40:012x}"
+
+
+def _entry(first: int) -> bytes:
+    """Return the rows of the entry whose first execution has this number."""
+    now_ms = _time_ms(first)
+    capture = Capture(first // _PER_ENTRY + 1, now_ms, _NO_KEYS)
+    for number in range(first, first + _PER_ENTRY):
+        job_id, key = _job_id(number), "" if number % _KEYED else _key(number)
+        job = Job(
+            *(job_id, f"queue-{number % 7}", b"\xd9\x3e%062d" % number, now_ms - 9),
+            *(DEFAULT_POLICY, 5, "", 0, key, {}, None, _OPTIONS[number % 100]),
+        )
+        attempt = Attempt(job_id, f"worker-{number % 13}", 10_000, now_ms - 5)
+        attempt.finished_ms, attempt.outcome = now_ms, Outcome.SUCCEEDED
+        execution = Execution(job, now_ms - 9, now_ms - 9, job_id, ExecutionState.SUCCEEDED)
+        execution.finished_ms, execution.tries, execution.attempts_used = now_ms, attempt, 1
+        if number % _DEAD == 0:
+            execution.state, execution.reason = ExecutionState.DEAD, "non_retryable"
+            attempt.outcome = Outcome.FAILED
+            attempt.error = AttemptError(f"Error{number % 3}", f"order {number} was refused")
+        capture.execution(execution)
+    return rows.encode([row for part in capture.parts for row in part.rows])
+
+
+def _page(**wanted: object) -> commands.Search:
+    return commands.Search(Filter(**wanted), None, PAGE)  # type: ignore[arg-type]
+
+
+def _last_seconds(number: int) -> commands.Summarize:
+    to_ms = _time_ms(number)
+    return commands.Summarize(StatisticsQuery(from_ms=to_ms - 9_000, before_ms=to_ms, step_ms=1_000))
+
+
+_NO_KEYS = IdempotencyKeys()
+_READS: dict[str, Callable[[int], commands.Read]] = {
+    "id": lambda n: commands.Lookup(_job_id(n), _time_ms(n) - 9),
+    "no such id": lambda n: commands.Lookup(_job_id(n) + _PER_ENTRY, 1),
+    "unfiltered": lambda _: _page(),
+    "queue": lambda n: _page(queue=f"queue-{n % 7}"),
+    "task": lambda n: _page(task=f"task-{n % 20}"),
+    "job": lambda n: _page(job=_job_id(n)),
+    "state": lambda _: _page(states=(rows.DEAD,)),
+    "tag": lambda n: _page(tag=f"tag-{n % 50}"),
+    "no such tag": lambda _: _page(tag="unused"),
+    "worker": lambda n: _page(worker=f"worker-{n % 13}"),
+    "error type": lambda n: _page(error_type=f"Error{n % 3}"),
+    "idempotency key": lambda n: _page(idempotency_key=_key(n - n % _KEYED)),
+    "time range": lambda n: _page(from_ms=_time_ms(n) - 1_000, before_ms=_time_ms(n) + 1),
+    "queue and state": lambda n: _page(queue=f"queue-{n % 7}", states=(rows.DEAD,)),
+    "no such combination": lambda _: _page(task="task-0", tag="tag-1"),
+    "statistics": _last_seconds,
+}
+"""Each builds a read from the number of a random execution."""
+
+
+async def compare(folder: Path, size: int, show: Show) -> Figures:
+    """Compare the median times with a tenth of `size` executions and with all."""
+    small, large = samples = [Sample(folder / str(n), n) for n in (size // 10, size)]
+    rng, reads, violations = random.Random(1), {}, []
+    async with AsyncExitStack() as stack:
+        for sample in samples:
+            stack.push_async_callback(sample.link.close)
+            await sample.fill(show)
+        for name, build in _READS.items():
+            show(f"Timing: {name}", len(reads) / len(_READS))
+            times: dict[Sample, list[float]] = {small: [], large: []}
+            for sample in samples * ROUNDS:
+                times[sample].append(await sample.time_ms(name, build(rng.randrange(sample.size))))
+            small_ms, large_ms = (statistics.median(times[sample]) for sample in samples)
+            ratio = round(large_ms / small_ms, 2)
+            reads[name] = {"ms": [round(small_ms, 2), round(large_ms, 2)], "ratio": ratio}
+            if ratio > MAX_RATIO:
+                violations.append(f"{name} takes {ratio} times as long; goal: {MAX_RATIO}")
+    return {
+        "executions": [sample.summary.executions for sample in samples],
+        "bytes_per_execution": round(large.summary.bytes / large.summary.executions, 1),
+        "reads": reads,
+        "violations": violations,
+    }

@@ -1,0 +1,113 @@
+"""What the archive costs a cluster under a steady load, in short runs and in a long one."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shutil
+import statistics
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from timeball.bench.harness.probes import children_of, read_usage
+from timeball.bench.load import scenarios
+from timeball.bench.load.driver import Driver, Show
+from timeball.bench.load.results import MUST_NOT_BE, Figures, fire_lag_figures
+from timeball.cluster.archive.interface import DIRECTORY
+from timeball.cluster.dev.local_cluster import LocalCluster
+
+MAX_LAG_RATIO = 1.3
+MAX_CPU_RATIO = 1.25
+MAX_GROWTH = 1.1
+"""The most that memory and disk may grow from the middle third of a soak to the last."""
+SAMPLES = 30
+_MIB = 1024 * 1024
+
+
+async def overhead(folder: Path, options: scenarios.Options, pairs: int, show: Show) -> Figures:
+    """Alternate runs with the archive off and on, and compare the medians."""
+    runs: dict[bool, list[Figures]] = {False: [], True: []}
+    for number in range(2 * pairs):
+        archive = number % 4 in (1, 2)  # neither always goes first
+        (directory := folder / str(number)).mkdir()
+        figures, _ = await scenarios.fire_lag(directory, replace(options, archive=archive), show)
+        runs[archive].append(figures)
+        shutil.rmtree(directory)
+    every = runs[False] + runs[True]
+    violations = [name for name in MUST_NOT_BE if any(run[name] for run in every)]
+    report: Figures = {"rate": options.rate, "core": every[0]["versions"]["core"]}
+    for name, group, key, limit in (
+        ("p99_fire_lag_ms", "fire_lag_ms", "p99", MAX_LAG_RATIO),
+        ("cluster_cpu_us_per_execution", "cpu_us_per_execution", "cluster", MAX_CPU_RATIO),
+    ):
+        off, on = ([run[group][key] for run in runs[archive]] for archive in (False, True))
+        ratio = round(statistics.median(on) / statistics.median(off), 3)
+        report[name] = {"off": off, "on": on, "ratio": ratio}
+        if ratio > limit:
+            violations.append(f"{name} is {ratio} times as high with the archive; goal: {limit}")
+    return report | {"violations": violations}
+
+
+async def soak(folder: Path, options: scenarios.Options, max_mib: int, show: Show) -> Figures:
+    """Run one load, and sample the largest node's memory and disk."""
+    archive = {"max_bytes": max_mib * _MIB}
+    async with Driver.opened(folder, show, limits=options.limits, archive=archive) as driver:
+        assert driver.cluster is not None
+        samples: list[Figures] = []
+        sampling = asyncio.create_task(_sample(driver.cluster, options, samples))
+        try:
+            observed = await scenarios.observe_fire_lag(driver, options)
+        finally:
+            sampling.cancel()
+        figures, view = fire_lag_figures(observed, driver), (await driver.view()).archive
+    assert view is not None
+    violations = [name for name in MUST_NOT_BE if figures[name]]
+    if view.state != "complete" or view.detail:
+        violations.append(f"the archive is {view.state}: {view.detail}")
+    third = len(samples) // 3
+    growth = {}
+    for name in ("node_rss_mib", "archive_rss_mib", "archive_disk_mib"):
+        middle, last = samples[third : 2 * third], samples[2 * third :]
+        growth[name] = round(max(s[name] for s in last) / max(s[name] for s in middle), 3)
+        if growth[name] > MAX_GROWTH:
+            violations.append(f"{name} has not levelled off")
+    return {
+        **{name: figures[name] for name in ("rate_achieved", "seconds", "fire_lag_ms")},
+        "archived_executions": view.executions,
+        "bytes_per_execution": round(view.bytes / max(view.executions, 1), 1),
+        "growth": growth,
+        "samples": samples,
+        "violations": violations,
+    }
+
+
+async def _sample(cluster: LocalCluster, options: scenarios.Options, samples: list[Figures]) -> None:
+    step_s = (options.warmup_s + options.seconds) / SAMPLES
+    for number in range(1, SAMPLES + 1):
+        await asyncio.sleep(step_s)
+        nodes = [_measure(cluster, name) for name in cluster.names]
+        largest = {key: round(max(node[key] for node in nodes), 1) for key in nodes[0]}
+        samples.append({"seconds": round(number * step_s), **largest})
+
+
+def _measure(cluster: LocalCluster, name: str) -> dict[str, float]:
+    pid, directory = cluster.pid(name), cluster.settings.data_dir(name)
+    return {
+        "node_rss_mib": _rss_mib([pid]),
+        "archive_rss_mib": _rss_mib(children_of(pid)),
+        "archive_disk_mib": _files_mib(directory / DIRECTORY),
+        "journal_and_snapshots_mib": _files_mib(directory),
+    }
+
+
+def _rss_mib(pids: list[int]) -> float:
+    return sum(usage.rss_mb for usage in map(read_usage, pids) if usage is not None)
+
+
+def _files_mib(directory: Path) -> float:
+    size = 0
+    for path in directory.iterdir():
+        with contextlib.suppress(FileNotFoundError):
+            size += path.stat().st_size
+    return size / _MIB

@@ -1,0 +1,80 @@
+"""The archive's part of a backup: its frames, and how they become a restored node's archive.
+
+Each frame is a `Piece` or a `StatisticsPage`, as a peer would receive it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import closing
+from pathlib import Path
+from typing import BinaryIO
+
+import msgspec
+
+from timeball.client.messages.backup import BackupDecoder, BackupInfo
+from timeball.cluster.archive import commands
+from timeball.cluster.archive.commands import Piece, StatisticsPage
+from timeball.cluster.archive.interface import Archive, ArchiveUnavailable
+from timeball.cluster.archive.rows import encode, end_of
+from timeball.cluster.archive.storage.engine import Engine
+from timeball.cluster.state.machine import StateMachine
+
+_READ_BYTES = 1024 * 1024
+_decode = msgspec.msgpack.Decoder(Piece | StatisticsPage).decode
+
+
+async def archive_frames(archive: Archive, index: int) -> AsyncIterator[bytes]:
+    """Yield the archive up to a log index, and its statistics. Raises ArchiveUnavailable."""
+    after = end_of(0)
+    while after < end_of(index):
+        piece = await archive.export(commands.Export(after, end_of(index)))
+        assert isinstance(piece, Piece)
+        if piece.source == "missing" or piece.through == after:
+            raise ArchiveUnavailable("the archive has a gap")
+        yield encode(piece)
+        after = piece.through
+    key: commands.CellKey | None = commands.FIRST_CELL
+    while key is not None:
+        page = await archive.export(commands.ExportStatistics(key))
+        assert isinstance(page, StatisticsPage)
+        if page.unfit:
+            raise ArchiveUnavailable("the archive has a gap")
+        yield encode(page)
+        key = None if page.last else page.cells[-1][0]
+
+
+def restore_archive(
+    file: BinaryIO, info: BackupInfo, state: StateMachine, directory: Path, limits: commands.Limits
+) -> int:
+    """Create an archive that continues with the restored `state`. Return its executions.
+
+    The backup must have been verified. Raises ArchiveUnavailable.
+    """
+    queues = {
+        name: (one.settings.archive_keep_ms, one.settings.archive_max_bytes)
+        for name, one in state.configured.items()
+        if one.settings.archive_keep_ms or one.settings.archive_max_bytes
+    }
+    with closing(Engine()) as engine:
+
+        def change(command: commands.Change) -> commands.Summary:
+            reply = engine.change(command)
+            if isinstance(reply, commands.Failure):
+                raise ArchiveUnavailable(reply.detail)
+            return reply
+
+        def add(frame: bytes) -> None:
+            part = _decode(frame)
+            is_page = isinstance(part, StatisticsPage)
+            change(msgspec.structs.replace(part, index=info.index) if is_page else part)
+
+        change(commands.Open(str(directory), limits))
+        end = (info.index, state.log_time_ms)
+        change(commands.Write(*end, *end, queues=queues))  # a gap, which the frames fill
+        decoder = BackupDecoder(on_archive=add)
+        while data := file.read(_READ_BYTES):
+            decoder.feed(data)
+        # The restore has skipped ahead in the log, over entries that never existed.
+        skipping = commands.Write(*end, state.applied_index, state.log_time_ms)
+        return change(skipping).executions
