@@ -60,6 +60,14 @@ groups:
         annotations:
           summary: "Node {{ $labels.instance }} failed to write a snapshot."
           description: "The journal grows until a snapshot succeeds. The node's log gives the cause."
+      - alert: TimeballArchiveDegraded
+        expr: timeball_archive_degraded + timeball_archive_gaps > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The archive of node {{ $labels.instance }} is degraded or has a gap."
+          description: "Jobs still run, but its history is incomplete. timeball cluster gives the cause."
   - name: timeball-tls
     rules:
       - alert: TimeballCertificateExpiring

@@ -114,7 +114,9 @@ def _page(**wanted: object) -> commands.Search:
 
 def _last_seconds(number: int) -> commands.Summarize:
     to_ms = _time_ms(number)
-    return commands.Summarize(StatisticsQuery(from_ms=to_ms - 9_000, before_ms=to_ms, step_ms=1_000))
+    return commands.Summarize(
+        StatisticsQuery(from_ms=to_ms - 9_000, before_ms=to_ms, step_ms=1_000)
+    )
 
 
 _NO_KEYS = IdempotencyKeys()

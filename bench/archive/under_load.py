@@ -82,7 +82,9 @@ async def soak(folder: Path, options: scenarios.Options, max_mib: int, show: Sho
     }
 
 
-async def _sample(cluster: LocalCluster, options: scenarios.Options, samples: list[Figures]) -> None:
+async def _sample(
+    cluster: LocalCluster, options: scenarios.Options, samples: list[Figures]
+) -> None:
     step_s = (options.warmup_s + options.seconds) / SAMPLES
     for number in range(1, SAMPLES + 1):
         await asyncio.sleep(step_s)

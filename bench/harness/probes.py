@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 from collections.abc import Mapping
@@ -45,6 +46,24 @@ def read_usage(pid: int) -> Usage | None:
         (int(line.split()[1]) for line in status.splitlines() if line.startswith("VmRSS:")), 0
     )
     return Usage(ticks / TICKS_S, round(rss_kb / 1024, 1))
+
+
+def children_of(pid: int) -> list[int]:
+    """Return the children of a process, such as the one that writes a node's archive."""
+    children = []
+    for entry in Path("/proc").glob("[0-9]*/stat"):
+        with contextlib.suppress(OSError):
+            if int(entry.read_text("utf-8").rpartition(")")[2].split()[1]) == pid:
+                children.append(int(entry.parent.name))
+    return children
+
+
+def read_family_usage(pid: int) -> Usage | None:
+    """Like `read_usage`, for a process and its running children together."""
+    if (own := read_usage(pid)) is None:
+        return None
+    usages = [own, *filter(None, map(read_usage, children_of(pid)))]
+    return Usage(sum(one.cpu_s for one in usages), round(sum(one.rss_mb for one in usages), 1))
 
 
 async def scrape(session: aiohttp.ClientSession, url: str) -> Samples:

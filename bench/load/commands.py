@@ -147,6 +147,12 @@ _SHARED: dict[str, Callable[[Command], Command]] = {
         help="Make each node take a snapshot during the measurement; fail if none was taken.",
     ),
     "secure": click.option("--secure", is_flag=True, help="Run the cluster with TLS and API keys."),
+    "archive": click.option(
+        "--archive/--no-archive",
+        default=True,
+        show_default=True,
+        help="Whether the nodes keep an archive. Its processes count towards their CPU time.",
+    ),
     "urls": click.option(
         "--urls", default="", help="Use an existing cluster: node URLs, separated by commas."
     ),
@@ -168,7 +174,7 @@ _CLIENT = ("client", "concurrency")
 
 
 @bench.command("fire-lag")
-@_options(*_LOAD, *_CLIENT, "kill", "snapshot", "secure", "urls", "plot")
+@_options(*_LOAD, *_CLIENT, "kill", "snapshot", "secure", "archive", "urls", "plot")
 def fire_lag(json_path: Path | None, plot_path: Path | None, **given: Any) -> None:
     """Measure fire lag at a fixed rate: the time from a job's due time until a worker has it.
 
@@ -298,6 +304,10 @@ def _run(
     options = scenarios.Options(urls=urls, **given)
     if options.secure and urls:
         raise click.UsageError("--secure starts its own cluster, so it cannot be used with --urls")
+    if not options.archive and urls:
+        raise click.UsageError(
+            "--no-archive starts its own cluster, so it cannot be used with --urls"
+        )
     if options.client == "library" and options.claim is not None:
         raise click.UsageError("--claim requires --client raw: a Worker sizes its own claims")
     if options.client == "raw" and options.concurrency is not None:

@@ -23,7 +23,14 @@ from timeball.bench.harness.machine import (
     measure_speed,
     read_processors,
 )
-from timeball.bench.harness.probes import SNAPSHOTS, Samples, Usage, read_usage, scrape
+from timeball.bench.harness.probes import (
+    SNAPSHOTS,
+    Samples,
+    Usage,
+    read_family_usage,
+    read_usage,
+    scrape,
+)
 from timeball.bench.load.accounting import Merged, merge
 from timeball.bench.load.generator_process import Generator, GeneratorFailed
 from timeball.bench.load.plan import Plan
@@ -136,6 +143,7 @@ class Driver:
         urls: Sequence[str] = (),
         limits: Mapping[str, int] | None = None,
         process: Mapping[str, str | int] | None = None,
+        archive: Mapping[str, int] | None = None,
         secure: bool = False,
     ) -> AsyncIterator[Driver]:
         """Drive the cluster at `urls`; without any, one of three nodes started here."""
@@ -145,7 +153,12 @@ class Driver:
             if not urls:
                 show("Starting three nodes", 0.0)
                 cluster = LocalCluster.in_directory(
-                    folder, cluster="bench", limits=limits, process=process, secure=secure
+                    folder,
+                    cluster="bench",
+                    limits=limits,
+                    process=process,
+                    archive=archive,
+                    secure=secure,
                 )
                 await stack.enter_async_context(cluster)
             driver = cls(folder, urls or (cluster.urls if cluster else ()), cluster, speed, show)
@@ -225,11 +238,11 @@ class Driver:
             return False
 
     def usage(self) -> dict[str, Usage]:
-        """CPU time and memory of each node, as far as they are processes of this machine."""
+        """CPU time and memory of each node with its archive, if they run on this machine."""
         if self.cluster is None:
             return {}
         usages = {
-            name: read_usage(self.cluster.pid(name))
+            name: read_family_usage(self.cluster.pid(name))
             for name in self.cluster.names
             if self.cluster.running(name)
         }

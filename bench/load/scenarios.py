@@ -52,6 +52,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
 
     urls: list[str] = []
     secure: bool = False
+    archive: bool = True
     rate: float = 1_000.0
     seconds: float = 10.0
     warmup_s: float = 3.0
@@ -172,7 +173,12 @@ async def observe_fire_lag(driver: Driver, options: Options) -> Observed:
 async def fire_lag(folder: Path, options: Options, show: Show) -> tuple[Figures, Observed]:
     """Fire lag of an open loop at a rate, from the due instant to the lease in hand."""
     async with Driver.opened(
-        folder, show, urls=options.urls, limits=options.limits, secure=options.secure
+        folder,
+        show,
+        urls=options.urls,
+        limits=options.limits,
+        secure=options.secure,
+        archive={"enabled": options.archive},
     ) as driver:
         await fill(driver, options)
         observed = await observe_fire_lag(driver, options)

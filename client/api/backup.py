@@ -30,12 +30,14 @@ async def download_backup(
     *,
     overwrite: bool,
     progress: Progress | None,
+    archive: bool = False,
 ) -> BackupInfo:
     """See `Client.backup`."""
     problem = ""
+    target = "/v1/cluster/backup?archive=true" if archive else "/v1/cluster/backup"
     with _atomic_file(path, overwrite) as file:
         for _ in range(MAX_DOWNLOADS):
-            url, stream = await _connect(transport, policy, timeout_ms)
+            url, stream = await _connect(transport, policy, timeout_ms, target)
             try:
                 received = await _receive(stream, file, progress)
             finally:
@@ -50,7 +52,7 @@ async def download_backup(
 
 
 async def _connect(
-    transport: StreamTransport, policy: Policy, timeout_ms: int
+    transport: StreamTransport, policy: Policy, timeout_ms: int, target: str
 ) -> tuple[str, ResponseStream]:
     """Find a node that serves a backup, within `timeout_ms`."""
     deadline_ms = policy.now_ms() + timeout_ms
@@ -61,9 +63,7 @@ async def _connect(
     while True:
         url = attempts.url
         limit_ms = max(1, min(SILENCE_MS, timeout_ms // 2, deadline_ms - policy.now_ms()))
-        opened = await transport.open(
-            Send(url, "POST", "/v1/cluster/backup", headers, None, limit_ms)
-        )
+        opened = await transport.open(Send(url, "POST", target, headers, None, limit_ms))
         if not isinstance(opened, Reply | NoReply):
             attempts.succeeded()
             return url, opened

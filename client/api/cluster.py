@@ -89,6 +89,7 @@ class ClusterCalls(BaseClient):
         *,
         overwrite: bool = False,
         progress: Callable[[int, int], None] | None = None,
+        archive: bool = False,
     ) -> messages.BackupInfo:
         """Save a backup that contains every write acknowledged before this call.
 
@@ -100,14 +101,16 @@ class ClusterCalls(BaseClient):
             path: The file to write.
             overwrite: Whether to replace an existing file.
             progress: Called with the number of jobs received and the total number.
+            archive: Whether to include the node's archive of finished executions.
 
         Raises:
             OSError: The file cannot be written; `FileExistsError` if it exists.
             Unavailable: No node has a quorum, or the download failed three times.
+            Conflict: `archive` is set, but the node keeps none.
         """
         return await download_backup(
             self._transport, self._policy, self.timeout_ms, Path(path),
-            overwrite=overwrite, progress=progress,
+            overwrite=overwrite, progress=progress, archive=archive,
         )  # fmt: skip
 
     async def take_snapshot(self) -> messages.SnapshotBegun:

@@ -8,16 +8,18 @@ Numbers are big-endian. The frames are, in this order:
 
     H   once: `BackupInfo` as JSON
     S   repeated: one chunk of a snapshot of the replicated state
+    a   repeated, if the header says `archive`: one part of the node's archive
     E   once: the SHA-256 of every byte before this frame's data
 
-A later release may add kinds, such as a history archive, between H and E. A reader skips an unknown
-lower-case kind and rejects an unknown upper-case one.
+A later release may add kinds between H and E. A reader skips an unknown lower-case kind
+and rejects an unknown upper-case one.
 """
 
 from __future__ import annotations
 
 import hashlib
 import struct
+from collections.abc import Callable
 
 import msgspec
 
@@ -27,7 +29,7 @@ BACKUP_MEDIA_TYPE = "application/octet-stream"
 MAGIC = b"TBBACKUP"
 FORMAT_VERSION = 1
 MAX_FRAME_BYTES = 16 * 1024 * 1024
-HEADER, STATE, END = b"H", b"S", b"E"
+HEADER, STATE, ARCHIVE, END = b"H", b"S", b"a", b"E"
 
 _START = struct.Struct(">8sI")
 _FRAME = struct.Struct(">cII")
@@ -48,6 +50,8 @@ class BackupInfo(msgspec.Struct, frozen=True, kw_only=True):
     """When it was started, in epoch milliseconds."""
     jobs: int
     """The number of jobs in it, including finished ones that are still retained."""
+    archive: bool = False
+    """Whether it includes that node's archive of finished executions."""
 
 
 class BackupEncoder:
@@ -81,7 +85,9 @@ class BackupDecoder:
     Both methods raise ValueError. Nothing is verified until `finish` has returned.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, on_archive: Callable[[bytes], None] | None = None) -> None:
+        """`on_archive` receives each frame of the archive; by default they are skipped."""
+        self._on_archive = on_archive
         self.info: BackupInfo | None = None
         self.jobs = 0
         """The number of jobs read so far."""
@@ -111,6 +117,8 @@ class BackupDecoder:
                 self.info = _parse_header(kind, self._take(length))
             elif kind == STATE:
                 chunks.append(self._take(length))
+            elif kind == ARCHIVE and self._on_archive is not None:
+                self._on_archive(self._take(length))
             elif kind.islower():
                 self._take(length)
             else:

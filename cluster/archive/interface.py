@@ -6,6 +6,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
+from timeball.cluster.archive.commands import Export, ExportStatistics, Piece, StatisticsPage
 from timeball.cluster.archive.queries import DeadGroups, Filter, Statistics, StatisticsQuery
 from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.snapshot.format import JobRecord
@@ -93,4 +94,8 @@ class Archive:
 
     async def statistics(self, query: StatisticsQuery) -> Statistics:  # noqa: ARG002
         """Return statistics over time."""
+        raise ArchiveUnavailable(_OFF)
+
+    async def export(self, question: Export | ExportStatistics) -> Piece | StatisticsPage:  # noqa: ARG002
+        """Return a part of the archive for a peer or a backup."""
         raise ArchiveUnavailable(_OFF)

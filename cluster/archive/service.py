@@ -74,7 +74,7 @@ class ArchiveService(Archive):
         self._wake = asyncio.Event()
         self.feed = Feed(state, self._wake.set)
         self.storage = StorageClient(link, self.feed, clock, self._storage_changed)
-        self._peers = Peers(channel, self._answer_peer)
+        self._peers = Peers(channel, self.export)
         self._filler = GapFiller(
             self.storage, self.feed, self._peers, clock, self.caught_up, self._write_through
         )
@@ -288,7 +288,7 @@ class ArchiveService(Archive):
     async def statistics(self, query: StatisticsQuery) -> Statistics:
         return (await self.read(commands.Summarize(query), commands.Summarized)).statistics
 
-    async def _answer_peer(self, question: Question) -> Answer:
+    async def export(self, question: Question) -> Answer:
         if isinstance(question, commands.Export):
             await self._wait_for(min(self.feed.index, question.through >> PLACE_BITS), SLOW_S)
             return await self.read(question, Piece)

@@ -10,6 +10,9 @@ from pathlib import Path
 import click
 
 from timeball.client.messages.backup import BackupInfo
+from timeball.cluster.archive.commands import Limits
+from timeball.cluster.archive.interface import DIRECTORY, ArchiveUnavailable
+from timeball.cluster.backup.archive import restore_archive
 from timeball.cluster.backup.restore import (
     BadBackup,
     fence_old_cluster,
@@ -92,8 +95,26 @@ def _restore(file: Path, settings: Settings, name: str, generation: int) -> None
     origin = write_data_directory(disk, directory, state, cluster_id(settings.name, names), name)
     click.echo(f"restored node {name} in {directory}: {_describe(info)}")
     click.echo(f"leases released: {released}; restore id: {origin:012x} (the same on every node)")
+    if info.archive and settings.archive.enabled:
+        _restore_archive(file, info, state, settings, directory / DIRECTORY)
     _warn(settings, state)
     click.echo(f"The cluster starts once all of {', '.join(names)} are restored and running.")
+
+
+def _restore_archive(
+    file: Path, info: BackupInfo, state: StateMachine, settings: Settings, directory: Path
+) -> None:
+    own, min_free_bytes = settings.archive, settings.process.min_free_mib * 1024 * 1024
+    limits = Limits(own.keep_ms, own.max_bytes, own.keep_runs, min_free_bytes)
+    try:
+        with file.open("rb") as data:
+            executions = restore_archive(data, info, state, directory, limits)
+    except ArchiveUnavailable as error:
+        raise UnusableFiles(
+            f"the jobs were restored, but the archive was not: {error}. Delete {directory} and "
+            "start the node, or empty its data directory and restore again"
+        ) from error
+    click.echo(f"archived executions: {executions:,}")
 
 
 def _warn(settings: Settings, state: StateMachine) -> None:

@@ -15,11 +15,18 @@ class StateReplaced(Exception):
 
 
 def export_state(
-    state: StateMachine, *, cluster: str, node: str, version: str, now_ms: int
+    state: StateMachine,
+    *,
+    cluster: str,
+    node: str,
+    version: str,
+    now_ms: int,
+    continued: BackupEncoder | None = None,
 ) -> Generator[bytes, None, None]:
     """Yield a backup of the state as it is when the first piece is requested.
 
     Each piece takes bounded time and memory. Exhaust or close the generator. Raises StateReplaced.
+    With the encoder `continued`, the caller adds the archive and the end.
     """
     info = BackupInfo(
         cluster=cluster,
@@ -29,14 +36,16 @@ def export_state(
         index=state.applied_index,
         created_ms=now_ms,
         jobs=sum(queue.jobs for queue in state.queues.values()),
+        archive=continued is not None,
     )
-    encoder = BackupEncoder()
+    encoder = continued or BackupEncoder()
     with closing(state.dump()) as snapshot:
         yield encoder.start(info)
         while state.is_source_of(snapshot):
             chunk = next(snapshot, None)
             if chunk is None:
-                yield encoder.end()
+                if continued is None:
+                    yield encoder.end()
                 return
             yield encoder.frame(STATE, chunk, _job_count(chunk))
     raise StateReplaced

@@ -41,6 +41,8 @@ HEALTHY = {
     **everywhere("timeball_disk_free_bytes", 3 * 2**30),
     **everywhere("timeball_disk_low", 0),
     **everywhere("timeball_raft_snapshot_failures_total", 4),
+    **everywhere("timeball_archive_degraded", 0),
+    **everywhere("timeball_archive_gaps", 0),
     **everywhere("timeball_tls_reload_failing", 0),
     NODE_EXPIRY: 16 * DAY_S,
     **everywhere("timeball_clock_skew_seconds", -0.4),
@@ -85,6 +87,8 @@ CASES = [
     at_node("TimeballDiskSpaceLow", "timeball_disk_free_bytes", 2**31 - 1, 5),
     at_node("TimeballDiskSpaceCritical", "timeball_disk_low", 1, 1),
     at_node("TimeballSnapshotsFailing", "timeball_raft_snapshot_failures_total", 5, 0),
+    at_node("TimeballArchiveDegraded", "timeball_archive_degraded", 1, 10),
+    at_node("TimeballArchiveDegraded", "timeball_archive_gaps", 1, 10),
     Case(
         {NODE_EXPIRY: 14 * DAY_S},
         0,

@@ -15,8 +15,9 @@ _BAR_STEPS = 1_000
 @click.command()
 @click.argument("file", type=click.Path(dir_okay=False, readable=False, path_type=Path))
 @click.option("--force", is_flag=True, help="Replace FILE if it exists.")
+@click.option("--archive", is_flag=True, help="Include the archived history and statistics.")
 @with_client
-def backup(cli: CliContext, /, file: Path, force: bool) -> None:
+def backup(cli: CliContext, /, file: Path, force: bool, archive: bool) -> None:
     """Save all jobs, schedules, queue settings and API keys to FILE, while the cluster runs.
 
     The backup contains every write acknowledged before the command started. FILE appears only when
@@ -35,7 +36,9 @@ def backup(cli: CliContext, /, file: Path, force: bool) -> None:
             def show(done: int, total: int) -> None:
                 bar.update((_BAR_STEPS * done // total if total else _BAR_STEPS) - bar.pos)
 
-            info = cli.call(lambda client: client.backup(file, overwrite=force, progress=show))
+            info = cli.call(
+                lambda client: client.backup(file, overwrite=force, progress=show, archive=archive)
+            )
     except FileExistsError as error:
         raise click.ClickException(f"{file} exists; pass --force to replace it") from error
     except OSError as error:

@@ -14,7 +14,7 @@ from timeball.client.cli.commands import replace_node
 from timeball.client.cli.commands.backup import backup
 from timeball.client.cli.context import CliContext, consistency_options, with_client
 from timeball.client.logs import printable
-from timeball.client.messages import ClusterView, QueueDetails, QueueView
+from timeball.client.messages import ArchiveView, ClusterView, QueueDetails, QueueView
 
 COUNTS_TIMEOUT_MS = 2_000
 MAX_QUEUES = 100_000
@@ -127,6 +127,14 @@ def _report(line: str) -> None:
     click.echo(line, err=True)
 
 
+def _archive_text(archive: ArchiveView) -> str:
+    parts: list[str] = [archive.state]
+    if archive.max_bytes:
+        parts.append(f"{archive.executions:,} executions")
+        parts.append(f"{archive.bytes / 2**20:,.1f} of {archive.max_bytes / 2**20:,.0f} MiB")
+    return ", ".join(parts) + (f"; {archive.detail}" if archive.detail else "")
+
+
 def _text(view: ClusterView, counts: dict[str, QueueDetails]) -> str:
     core = f", {view.core} core" if view.core else ""
     head = output.key_values(
@@ -140,6 +148,7 @@ def _text(view: ClusterView, counts: dict[str, QueueDetails]) -> str:
             ("feature level", view.feature_level),
             ("state digest", None if view.state_digest is UNSET else view.state_digest),
             ("totals", view.totals),
+            ("archive", view.archive and _archive_text(view.archive)),
             ("attention", view.obstacle),
             ("clocks", view.clock_warning),
             ("warning", view.security_warning),

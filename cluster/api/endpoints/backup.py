@@ -6,16 +6,27 @@ import asyncio
 import logging
 from collections.abc import AsyncGenerator
 from contextlib import closing
+from typing import Literal
 
-from timeball.client.errors import Overloaded
-from timeball.client.messages.backup import BACKUP_MEDIA_TYPE
+from timeball.client.errors import Conflict, Overloaded, Unavailable
+from timeball.client.messages.backup import ARCHIVE, BACKUP_MEDIA_TYPE, BackupEncoder
 from timeball.cluster.api.audit import record_action
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.handler import APPLIED_INDEX
 from timeball.cluster.api.problems import RETRY_MS
+from timeball.cluster.api.query import parse_choice
 from timeball.cluster.api.services import Services
-from timeball.cluster.api.spec import NOT_CAUGHT_UP, UNAVAILABLE, Endpoints, Reply
+from timeball.cluster.api.spec import (
+    CONFLICT,
+    NOT_CAUGHT_UP,
+    UNAVAILABLE,
+    Endpoints,
+    Parameter,
+    Reply,
+)
+from timeball.cluster.archive.interface import ArchiveUnavailable
+from timeball.cluster.backup.archive import archive_frames
 from timeball.cluster.backup.export import StateReplaced, export_state
 from timeball.cluster.http.messages import Response, Stream, StreamBroken
 
@@ -37,12 +48,20 @@ PAUSE_FACTOR = 3
     summary="Download a backup that contains every acknowledged write",
     kind="plain",
     permission=permissions.ADMIN_CLUSTER,
+    parameters=(
+        Parameter(
+            "archive", Literal["true", "false"], "Include this node's archive.", default="false"
+        ),
+    ),
     replies={200: Reply(None, "The backup file.", media_type=BACKUP_MEDIA_TYPE)},
-    problems=(NOT_CAUGHT_UP, UNAVAILABLE),
+    problems=(CONFLICT, NOT_CAUGHT_UP, UNAVAILABLE),
 )
 async def take_backup(call: Call) -> Response:
     services = call.services
+    with_archive = parse_choice(call.query, "archive", ("true", "false")) == "true"
     await services.confirm_current()
+    if with_archive:
+        _require_whole_archive(services)
     if services.digest_lock.locked():
         raise Overloaded(
             "this node is already serving a backup or a state digest: retry, or use another node",
@@ -50,23 +69,35 @@ async def take_backup(call: Call) -> Response:
         )
     await record_action(call, services.me.name)
     headers = {"Cache-Control": "no-store", APPLIED_INDEX: str(services.applied_index)}
-    stream = Stream(_parts(services), lambda: _log.warning("backup aborted: the client stalled"))
+    stream = Stream(
+        _parts(services, with_archive), lambda: _log.warning("backup aborted: the client stalled")
+    )
     return Response(200, content_type=BACKUP_MEDIA_TYPE, headers=headers, stream=stream)
 
 
-async def _parts(services: Services) -> AsyncGenerator[bytes, None]:
+def _require_whole_archive(services: Services) -> None:
+    status = services.archive.status()
+    if status.state == "off":
+        raise Conflict(f"cannot back up the archive: {status.detail}")
+    if status.state != "complete":
+        raise Unavailable(f"cannot back up the archive: {status.detail}", retry_after_ms=RETRY_MS)
+
+
+async def _parts(services: Services, with_archive: bool) -> AsyncGenerator[bytes, None]:
     """Yield the backup. The next part is encoded only when the client has read the last one."""
     clock = asyncio.get_running_loop().time
+    encoder = BackupEncoder() if with_archive else None
     pieces = export_state(
         services.state,
         cluster=services.settings.name,
         node=services.me.name,
         version=services.version,
         now_ms=services.now_ms(),
+        continued=encoder,
     )
     async with services.digest_lock:
         with closing(pieces):
-            part, began = bytearray(), clock()
+            part, began, index = bytearray(), clock(), services.state.applied_index
             try:
                 for piece in pieces:
                     part += piece
@@ -80,4 +111,12 @@ async def _parts(services: Services) -> AsyncGenerator[bytes, None]:
                 raise StreamBroken from None
     if part:
         yield bytes(part)
+    if encoder is not None:
+        try:
+            async for frame in archive_frames(services.archive, index):
+                yield encoder.frame(ARCHIVE, frame)
+        except ArchiveUnavailable as error:
+            _log.warning("backup aborted: %s", error)
+            raise StreamBroken from None
+        yield encoder.end()
     _log.info("served a backup")

@@ -90,12 +90,6 @@ class Writer:
             save_progress(self._db, progress)
         return self.apply(Write(0, 0, 0, 0))
 
-    def skip_to(self, index: int) -> None:
-        """Continue after `index` without a gap, because a restore has skipped those entries."""
-        with transaction(self._db):
-            self.progress.index = index
-            save_progress(self._db, self.progress)
-
     def apply(
         self, command: Write | Piece | Salvage | StatisticsPage | KeepStatistics | Repair
     ) -> Summary:
