@@ -12,6 +12,7 @@ from pathlib import Path
 import click
 from rich.console import Console
 
+from timeball.bench.archive.commands import archive
 from timeball.bench.chaos.commands import chaos
 from timeball.bench.demo.report import render
 from timeball.bench.demo.run import Outcome, run_demo
@@ -30,6 +31,7 @@ from timeball.cluster.dev.local_cluster import NodeFailed
 
 __all__ = ["bench", "demo"]
 
+bench.add_command(archive)
 bench.add_command(chaos)
 bench.add_command(growth)
 bench.add_command(hangups)

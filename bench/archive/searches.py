@@ -92,10 +92,9 @@ def _entry(first: int) -> bytes:
     capture = Capture(first // _PER_ENTRY + 1, now_ms, _NO_KEYS)
     for number in range(first, first + _PER_ENTRY):
         job_id, key = _job_id(number), "" if number % _KEYED else _key(number)
-        job = Job(
-            *(job_id, f"queue-{number % 7}", b"\xd9\x3e%062d" % number, now_ms - 9),
-            *(DEFAULT_POLICY, 5, "", 0, key, {}, None, _OPTIONS[number % 100]),
-        )
+        queue, payload = f"queue-{number % 7}", b"\xd9\x3e%062d" % number
+        job = Job(job_id, queue, payload, now_ms - 9, DEFAULT_POLICY, 5, "", 0, key, {})
+        job.options = _OPTIONS[number % 100]
         attempt = Attempt(job_id, f"worker-{number % 13}", 10_000, now_ms - 5)
         attempt.finished_ms, attempt.outcome = now_ms, Outcome.SUCCEEDED
         execution = Execution(job, now_ms - 9, now_ms - 9, job_id, ExecutionState.SUCCEEDED)
@@ -144,7 +143,8 @@ _READS: dict[str, Callable[[int], commands.Read]] = {
 async def compare(folder: Path, size: int, show: Show) -> Figures:
     """Compare the median times with a tenth of `size` executions and with all."""
     small, large = samples = [Sample(folder / str(n), n) for n in (size // 10, size)]
-    rng, reads, violations = random.Random(1), {}, []
+    rng, violations = random.Random(1), []
+    reads: Figures = {}
     async with AsyncExitStack() as stack:
         for sample in samples:
             stack.push_async_callback(sample.link.close)

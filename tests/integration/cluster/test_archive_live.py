@@ -131,8 +131,7 @@ async def test_a_secure_cluster_refills_an_archive_and_a_backup_carries_it(tmp_p
         ids += await run_jobs(new, 5)
         assert (await archive_reaches(new, "x", "complete", 2_505)).detail == ""
         assert {(await client.execution(one)).state for one in ids[::100]} == {"succeeded"}
-        async with new.session() as session, session.get(f"{new.urls[0]}/v1/statistics") as reply:
-            assert (await reply.json())["series"][0]["total"]["succeeded"] == 2_505
+        assert (await client.statistics()).series[0].total.succeeded == 2_505
         assert "complete, 2,505 executions" in await timeball(
-            "cluster", "status", "--url", new.urls[0]
+            "cluster", "--url", new.urls[0]
         )

@@ -13,6 +13,7 @@ import aiohttp
 import msgspec
 import pytest
 
+from timeball.client import Client
 from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -186,3 +187,30 @@ async def test_raft07_a_disk_that_fills_up_in_mid_write_loses_nothing_acknowledg
         assert len(acknowledged) >= 15
         for job in acknowledged:
             assert await status_of(session, f"{url}/v1/jobs/{job}") == 200
+
+
+@pytest.mark.parametrize("leave", [MARK, 0], ids=["low", "full"])
+async def test_the_archive_leaves_a_filling_disk_to_the_journal(small_disks: Path, leave) -> None:
+    disk = small_disks / "a"
+    subprocess.run(["mount", "-o", f"remount,size={4 * SIZE}", disk], check=True)  # noqa: ASYNC221
+    options = {"names": ("a",), "process": {"min_free_mib": 4}}
+    async with (
+        LocalCluster.in_directory(small_disks, **options) as cluster,
+        Client(cluster.urls) as client,
+        asyncio.timeout(LIMIT_S),
+    ):
+
+        async def archive_until(condition):
+            while not condition(archive := (await cluster.view("a")).archive):  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+            return archive
+
+        for _ in range(125):
+            await client.cancel((await client.create(payload=os.urandom(60_000))).job_id)
+        await archive_until(lambda one: one.bytes > 6 * 2**20)
+        fill(disk, leave)
+        archive = await archive_until(lambda one: one.bytes < 2 * 2**20 and "almost" in one.detail)
+        assert archive.state == "degraded"
+        await client.create(payload="the journal has room again")
+        free(disk)
+        await archive_until(lambda one: one.state == "complete")

@@ -1,0 +1,71 @@
+"""An archive of schema 1 stays readable and writable."""
+
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from support.clock_nodes import EPOCH_MS
+from timeball.cluster.archive import commands, rebuild, rows
+from timeball.cluster.archive.queries import Filter, StatisticsQuery
+from timeball.cluster.archive.storage import database
+from timeball.cluster.archive.storage.engine import Engine
+from timeball.cluster.state.model.records import JobState
+
+DAY_MS = 86_400_000
+
+
+def load(directory, version):
+    db = sqlite3.connect(directory / database.FILE_NAME)
+    db.executescript(Path(__file__).with_name(f"archive-{version}.sql").read_text("utf-8"))
+    return db
+
+
+@pytest.fixture
+def engine(tmp_path):
+    with closing(load(tmp_path, 1)) as db:
+        incarnation = database.load_progress(db).incarnation
+    with closing(Engine()) as engine:
+        limits = commands.Limits(7 * DAY_MS, 10**9, 30)
+        assert engine.change(commands.Open(str(tmp_path), limits, incarnation)).executions == 6
+        yield engine
+
+
+def search(engine, **wanted):
+    found = engine.read(commands.Search(Filter(**wanted), None, 100))
+    return [rebuild.archived(row).execution for row in found.rows]
+
+
+def test_the_current_schema_is_the_recorded_one(tmp_path):
+    def schema(db):
+        with closing(db):
+            return set(db.execute("SELECT sql FROM sqlite_master"))
+
+    assert schema(database.open_for_writing(None)) == schema(
+        load(tmp_path, database.SCHEMA_VERSION)
+    )
+
+
+def test_records_indexes_and_statistics_of_schema_1_are_read(engine):
+    (dead,) = search(
+        engine,
+        **{"queue": "mail", "task": "send", "tag": "é", "worker": "first", "states": (rows.DEAD,)},
+        **{"error_type": "Refused", "idempotency_key": "order-1", "reason": "non_retryable"},
+    )
+    assert [one.error.error_type for one in dead.attempts] == ["Timeout", "Refused"]
+    assert engine.read(commands.Lookup(dead.job.id, dead.nominal_ms)).rows
+    assert engine.read(commands.GroupDead(Filter(), 9)).groups.total == 1
+    (run,) = search(engine, queue="nightly", states=(rows.SUCCEEDED,))
+    assert (run.result, len(search(engine, job=run.job.id))) == (b"\x01", 2)
+    (job,) = engine.read(commands.Lookup(run.job.id, None)).rows
+    assert rebuild.job_of(job).state is JobState.CANCELLED
+    query = StatisticsQuery(from_ms=EPOCH_MS, before_ms=EPOCH_MS + DAY_MS, step_ms=1_000 * 60)
+    total = engine.read(commands.Summarize(query)).statistics.series[0].total
+    assert (total.succeeded, total.dead, total.cancelled, total.failed_attempts) == (4, 2, 1, 3)
+    assert total.duration_ms is not None
+
+
+def test_retention_goes_on_in_schema_1(engine):
+    assert engine.change(commands.Write(0, 0, 0, 0, now_ms=EPOCH_MS + 9 * DAY_MS)).executions == 3
+    assert {one.job.queue for one in search(engine)} == {"mail", "nightly"}
