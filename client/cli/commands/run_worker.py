@@ -214,8 +214,8 @@ def worker(
         tasks += [commands.task(queue) for queue in dict.fromkeys(queues)]
         tags = (*tags, *commands.tags)
     if tasks:
-        shared = {"lease_ms": lease_ms, "drain_ms": drain_ms, "name": name, "tags": tags}
-        shared |= {"urls": connection, "queues": queues, "concurrency": slots}
+        shared: dict[str, Any] = {"lease_ms": lease_ms, "drain_ms": drain_ms, "tags": tags}
+        shared |= {"urls": connection, "name": name, "queues": queues, "concurrency": slots}
         _run_tasks(tasks, quiet, options, log_format=log_format, **shared)
         return
     _reject_options(options, "requires a module with tasks", *TASK_OPTIONS)

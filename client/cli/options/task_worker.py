@@ -36,6 +36,7 @@ class Concurrency(click.ParamType[tuple[str, int]]):
         self, value: Any, param: click.Parameter | None, ctx: click.Context | None
     ) -> tuple[str, int]:
         """Return the queue, or `ALL_QUEUES`, and the number."""
+        number: Any
         queue, _, number = str(value).rpartition("=")
         return queue or ALL_QUEUES, click.IntRange(1, MAX_CONCURRENCY).convert(number, param, ctx)
 

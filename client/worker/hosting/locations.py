@@ -44,7 +44,9 @@ def location_of_error(error: BaseException) -> str:
 def innermost(frames: list[tuple[str, int]]) -> str:
     """Like `location_of_error`, for the files and lines of a traceback; "" if there are none."""
     candidates = [frame for frame in frames if is_user_file(frame[0])] or frames
-    return location(*candidates[-1]) if candidates else ""
+    if not candidates or candidates[-1][0].startswith("<"):
+        return ""
+    return location(*candidates[-1])
 
 
 def summary(error: BaseException) -> str:

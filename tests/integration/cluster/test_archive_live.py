@@ -132,6 +132,4 @@ async def test_a_secure_cluster_refills_an_archive_and_a_backup_carries_it(tmp_p
         assert (await archive_reaches(new, "x", "complete", 2_505)).detail == ""
         assert {(await client.execution(one)).state for one in ids[::100]} == {"succeeded"}
         assert (await client.statistics()).series[0].total.succeeded == 2_505
-        assert "complete, 2,505 executions" in await timeball(
-            "cluster", "--url", new.urls[0]
-        )
+        assert "complete, 2,505 executions" in await timeball("cluster", "--url", new.urls[0])
