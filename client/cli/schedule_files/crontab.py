@@ -137,6 +137,8 @@ class _Reader:
         command, stdin = split_command(rest)
         if stdin and re.search(r"\+['\"]?\Z", command):
             self._warn("the command ends at the first %, as in cron; write \\% for a percent sign")
+        if "\\\\" in command:
+            self._warn("a double backslash is kept, as in cronie; some other crons make it one")
         self.crontab.entries.append(
             Entry(
                 self._line,

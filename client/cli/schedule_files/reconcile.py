@@ -73,10 +73,7 @@ async def plan(
         results = await client.check_schedules(jobs, reserved=created)
         for declared, checked in zip(batch, results, strict=True):
             if checked.owner not in ("", messages.owner_of(declared.job.tags)) and not take_over:
-                problems.append(
-                    f"{declared.locate('')}: this job is managed by {checked.owner!r}; choose"
-                    " another name, or pass --take-over"
-                )
+                problems.append(_foreign(declared, checked.owner))
             elif checked.status == "refused":
                 assert checked.problem is not None
                 problems += _located(declared, checked.problem)
@@ -141,6 +138,11 @@ def _change(
     return Change(
         action, declared.name, checked.description, fields, checked.job_id, checked.version
     )
+
+
+def _foreign(declared: Declaration, owner: str) -> str:
+    remedy = "choose another name, or pass --take-over to `timeball schedule apply`"
+    return f"{declared.locate('')}: this job is managed by {owner!r}; remove it here, {remedy}"
 
 
 def _located(declared: Declaration, problem: messages.Problem) -> list[str]:

@@ -148,7 +148,15 @@ def test_percent_signs_are_read_as_cron_reads_them(text, command, stdin):
 
 @pytest.mark.parametrize(
     "line",
-    ["TZ=Asia/Tokyo", "cron_tz=UTC", "PATH=$PATH:/opt", "A=b # c", "USER=x", "@daily date +%F"],
+    [
+        "TZ=Asia/Tokyo",
+        "cron_tz=UTC",
+        "PATH=$PATH:/opt",
+        "A=b # c",
+        "USER=x",
+        "@daily date +%F",
+        r"@daily a\\b",
+    ],
 )
 def test_a_line_that_cron_users_often_misread_gets_a_warning(line):
     [warning] = read_crontab("tab", f'MAILTO=""\n{line}', system=False).warnings
