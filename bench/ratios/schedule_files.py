@@ -59,7 +59,7 @@ def _schedule_file(count: int) -> str:
 async def _apply(cluster: LocalCluster, file: Path, expected: str) -> float:
     began_s = time.perf_counter()
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-c", "from timeball.client.cli import main; main()"),
+        *(sys.executable, "-P", "-c", "from timeball.client.cli import main; main()"),
         *("schedule", "apply", str(file), "--prune"),
         env=os.environ | {"TIMEBALL_URLS": ",".join(cluster.urls)},
         stdout=asyncio.subprocess.PIPE,

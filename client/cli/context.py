@@ -81,6 +81,8 @@ def format_error(error: TimeballError) -> str:
     """Format an error as one line, adding field errors that its detail does not mention."""
     fields = [f"{item.field}: {item.detail}" for item in error.errors]
     missing = [field for field in fields if field.split(":")[0] not in error.detail]
+    if error.detail.startswith("no route "):
+        missing.append("if the cluster runs an older release, upgrade it to use this command")
     return " ".join("; ".join([error.detail or error.title, *missing]).split())
 
 

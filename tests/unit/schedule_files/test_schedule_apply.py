@@ -287,3 +287,11 @@ def test_a_file_can_schedule_a_workflow(schedule, cluster):
 def test_a_bad_step_is_named(schedule, jobs, right, wrong, message):
     assert message in schedule("apply s.toml", WORKFLOW.replace(right, wrong), code=1).stderr
     assert not jobs()
+
+
+def test_a_cluster_without_the_endpoint_is_named_as_the_cause(schedule, monkeypatch):
+    async def check_elsewhere(client, *_, **__):
+        await client._get("/v1/newer", dict)
+
+    monkeypatch.setattr(Client, "check_schedules", check_elsewhere)
+    assert "older release, upgrade it" in schedule("apply s.toml", FILE, code=1).stderr
