@@ -89,10 +89,12 @@ class Driver:
 
     def end_of(self, name):
         subgraph, place = self.workflow.find(name)
+        assert subgraph.ends[place] is not None, f"step {name} has not ended"
         return subgraph.ends[place]
 
     def execution(self, name):
         subgraph, place = self.workflow.find(name)
+        assert subgraph.jobs[place], f"step {name} has no job"
         return self.machine.job(subgraph.jobs[place]).executions
 
     def lease(self, execution) -> tuple[int, int, int]:
