@@ -124,7 +124,7 @@ class ReportAnswered(Event, frozen=True, kw_only=True, tag="report_answered"):
     kind: ReportKind
     execution_id: str
     token: int
-    verdict: Literal["accepted", "duplicate", "stale", "finished", "unknown", "refused"]
+    verdict: Literal["accepted", "duplicate", "stale", "finished", "unknown"]
     sent_us: int
 
 

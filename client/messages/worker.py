@@ -213,7 +213,7 @@ class SingleFailure(Request, frozen=True, omit_defaults=True):
     output: str = ""
 
 
-ReportVerdict = Literal["accepted", "duplicate", "stale", "finished", "unknown", "refused"]
+ReportVerdict = Literal["accepted", "duplicate", "stale", "finished", "unknown"]
 
 
 class Report(Answer, frozen=True, omit_defaults=True):
@@ -224,7 +224,6 @@ class Report(Answer, frozen=True, omit_defaults=True):
     - `stale` (409): the lease was lost and the execution was leased again
     - `finished` (409): the execution ended with another outcome
     - `unknown` (404): it never existed, or was deleted after its retention period
-    - `refused` (409): a completion's follow-ups cannot be created, so its attempt has failed
     """
 
     execution_id: str
@@ -232,8 +231,8 @@ class Report(Answer, frozen=True, omit_defaults=True):
     status: int
     place: int | None = None
     """The report's zero-based position in the batch. Set only in a minimal response."""
-    detail: str = ""
-    """Why the follow-ups were refused."""
+    refusal: str = ""
+    """Set with `stale` if a completion's follow-ups were refused, which has failed its attempt."""
 
 
 class Reports(Answer, frozen=True):

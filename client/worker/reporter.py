@@ -247,14 +247,14 @@ class Reporter:
         if isinstance(responses, TimeballError) and not isinstance(responses, ACCESS_ERRORS):
             kind = ResultNotStored if leases[0].context.follow_ups is None else FollowUpsRefused
             self.fail(leases[0], kind(f"the cluster rejected it ({responses})"))
-        elif isinstance(responses, TimeballError) or all(r.verdict != "refused" for r in responses):
+        elif isinstance(responses, TimeballError) or not any(r.refusal for r in responses):
             self._settle("completed", leases, responses)
         else:
             for lease, response in zip(leases, responses, strict=True):
-                if refused := response.verdict == "refused":  # the cluster has failed the attempt
+                if response.refusal:  # the cluster has failed the attempt
                     name = self._describe(lease)
-                    log.error("%s failed: FollowUpsRefused: %s", name, response.detail)
-                self._settle("failed" if refused else "completed", [lease], [response])
+                    log.error("%s failed: FollowUpsRefused: %s", name, response.refusal)
+                self._settle("failed" if response.refusal else "completed", [lease], [response])
 
     def _settle(self, outcome: str, leases: list[Lease], responses: Responses) -> None:
         """Count acknowledgements. "finished" and "unknown" mean that it ended before: no error."""
@@ -270,7 +270,7 @@ class Reporter:
             log.error("the report of %s was rejected, so its lease expires: %s", name, responses)
             refused = 1
         else:
-            stale = [response for response in responses if response.verdict == "stale"]
+            stale = [one for one in responses if one.verdict == "stale" and not one.refusal]
             for response in stale:
                 log.warning("%s was leased again: its report is ignored", response.execution_id)
             refused = len(stale)

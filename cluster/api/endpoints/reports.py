@@ -344,7 +344,7 @@ def render_report(
 ) -> messages.Report:
     """Render a verdict, with the HTTP status that the single form would respond with."""
     if isinstance(verdict, Refused):
-        return _Report(execution_id[:MAX_ID_SHOWN], "refused", 409, place, verdict.detail)
+        return _Report(execution_id[:MAX_ID_SHOWN], "stale", 409, place, verdict.detail)
     name, status = _VERDICTS[verdict]
     return _Report(execution_id[:MAX_ID_SHOWN], name, status, place)
 
@@ -364,14 +364,12 @@ def _batch_result(request: Request, ids: Ids, verdicts: Verdicts) -> HandlerResu
 def _single_result(result: messages.Report | messages.Heartbeat) -> HandlerResult:
     """Return a positive verdict as the response, and raise a negative one as an error."""
     verdict, execution_id = result.verdict, result.execution_id
+    if isinstance(result, messages.Report) and result.refusal:
+        raise Conflict(f"the attempt failed, because its follow-ups were refused: {result.refusal}")
     if verdict in ("stale", "lost"):
         raise LeaseLost(f"the lease of {execution_id} under this token was lost: stop the work")
     if verdict == "finished":
         raise Conflict(f"execution {execution_id} has ended with another outcome: stop the work")
-    if isinstance(result, messages.Report) and verdict == "refused":
-        raise Conflict(
-            f"the follow-ups of {execution_id} were refused, so its attempt failed: {result.detail}"
-        )
     if verdict == "unknown":
         raise no_such_execution(execution_id)
     return HandlerResult(result)

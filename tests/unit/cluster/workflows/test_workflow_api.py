@@ -269,8 +269,8 @@ async def test_refused_follow_ups_fail_their_attempt_and_no_other(follow_ups, de
     items[2] |= {"jobs": [{"queue": "next"}]}
     for others in ("accepted", "duplicate"):
         reply = await cluster.admin("POST", "/v1/executions/complete", {"items": items})
-        assert [one["verdict"] for one in reply["results"]] == [others, "refused", others]
-        assert detail in reply["results"][1]["detail"]
+        assert [one["verdict"] for one in reply["results"]] == [others, "stale", others]
+        assert detail in reply["results"][1]["refusal"]
     path = f"/v1/executions/{items[1].pop('execution_id')}"
     execution = await cluster.admin("GET", path)
     assert (execution["state"], execution["attempts"][0]["error_type"]) == (
@@ -302,8 +302,8 @@ async def test_a_key_needs_every_queue_of_a_workflow():
 @pytest.mark.parametrize(
     ("roles", "queue", "verdict"),
     [
-        (["work"], "default", "refused"),
-        (["work", "submit"], "foreign", "refused"),
+        (["work"], "default", "stale"),
+        (["work", "submit"], "foreign", "stale"),
         (["work", "submit"], "default", "accepted"),
     ],
 )
@@ -314,7 +314,10 @@ async def test_follow_ups_need_the_right_to_submit_them(field, roles, queue, ver
     await cluster.admin("POST", "/v1/jobs", {})
     follow_up = [{"queue": queue}] if field == "jobs" else {"a": {"queue": queue}}
     report = await cluster.report((await cluster.claim())[0], key=key, **{field: follow_up})
-    assert report["verdict"] == verdict
+    assert (report["verdict"], "API key" in report.get("refusal", "")) == (
+        verdict,
+        verdict == "stale",
+    )
     assert cluster.state.counters.created == 1 + (verdict == "accepted")
 
 
@@ -339,4 +342,4 @@ async def test_below_the_feature_level_the_error_says_to_upgrade():
     assert (reply.status, "upgrade every node" in reply.body["detail"]) == (409, True)
     await cluster.admin("POST", "/v1/jobs", {})
     report = await cluster.report((await cluster.claim())[0], jobs=[{}])
-    assert (report["verdict"], "upgrade every node" in report["detail"]) == ("refused", True)
+    assert (report["verdict"], "upgrade every node" in report["refusal"]) == ("stale", True)
