@@ -121,7 +121,7 @@ cost: $(TOOLS) $(FAST_CORE)
 	$(SCRIPT) tests/project/leader_cost.py
 	! command -v valgrind > /dev/null || $(SCRIPT) tests/project/leader_cost.py --instructions
 
-# The README's picture of the web UI. Needs Chromium, and takes five minutes.
+# The README's picture of the web UI. Needs Chromium, and takes two minutes.
 screenshot: $(TOOLS)
 	$(SCRIPT) tests/ui/screenshot.py
 

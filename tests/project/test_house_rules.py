@@ -88,7 +88,7 @@ def test_the_tree_holds_no_large_or_binary_file() -> None:
     for path in tracked():
         data = path.read_bytes()
         assert len(data) < 512 * 1024, path
-        assert b"\0" not in data, path
+        assert b"\0" not in data or path == ROOT / "docs/images/overview.png", path
 
 
 def test_child_interpreters_do_not_import_from_the_working_directory() -> None:

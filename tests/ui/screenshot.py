@@ -12,8 +12,8 @@ from timeball.bench.ui.browser import chromium, until_loaded
 from timeball.cluster.dev.local_cluster import free_ports
 
 TARGET = Path(__file__).resolve().parents[2] / "docs/images/overview.png"
-RUN_S = 300
-"""The overview's time range: the sample runs this long, so that the charts are full."""
+RUN_S = 120
+"""How long the sample runs, to give the charts something to show."""
 
 
 async def capture(url: str) -> bytes:
@@ -31,7 +31,7 @@ async def main() -> None:
         program = Path(sys.executable).with_name("timeball")
         dev = await asyncio.create_subprocess_exec(program, *command, cwd=folder)
         try:
-            await asyncio.wait_for(dev.wait(), RUN_S + 10)
+            await asyncio.wait_for(dev.wait(), RUN_S)
             sys.exit("timeball dev ended early")
         except TimeoutError:
             picture = await capture(f"http://127.0.0.1:{port}/ui/")

@@ -10,6 +10,7 @@ import { chart } from "./chart.js";
 import { historyNotice, loaded, segments } from "./layout.js";
 
 const ARCHIVE_DELAY_MS = 1_000;
+const MIN_BUCKETS = 15;
 const RANGES = [
   { name: "5m", text: "5 min", ms: 5 * MINUTE, pollMs: 5_000 },
   { name: "1h", text: "1 h", ms: HOUR, pollMs: 5_000 },
@@ -62,11 +63,20 @@ function panel({ title, figure, note, ...drawn }) {
   </section>`;
 }
 
+/**
+ * Drops the time before a new cluster or queue had any job, so that its charts use their width.
+ * @param {Api.StatisticsBucket[]} buckets
+ */
+function fromFirstData(buckets) {
+  const first = buckets.findIndex((one) => one.scheduled != null || one.fire_lag_ms);
+  return buckets.slice(Math.max(Math.min(first, buckets.length - MIN_BUCKETS), 0));
+}
+
 /** @param {Api.Statistics} statistics */
 function panels({ series, start_at, end_at, step_ms: stepMs }) {
   const total = series[0]?.total;
   /** @type {Api.StatisticsBucket[]} */
-  const all = series[0]?.buckets ?? [{ start_at }, { start_at: end_at }];
+  const all = fromFirstData(series[0]?.buckets ?? [{ start_at }, { start_at: end_at }]);
   /** @param {Api.StatisticsBucket} bucket */
   function perSecond({ start_at, succeeded = 0 }) {
     // The last interval is still in progress, and the archive is a moment behind.
