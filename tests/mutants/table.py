@@ -37,6 +37,7 @@ from mutants.raft import (
 )
 from mutants.state import (
     api_key_rules,
+    archive_rules,
     archived_letter_rules,
     declaration_rules,
     event_rules,
@@ -89,6 +90,7 @@ MUTANTS = (
     *idempotency_rules.RULES,
     *event_rules.RULES,
     *api_key_rules.RULES,
+    *archive_rules.RULES,
     *archived_letter_rules.RULES,
     *operation_rules.RULES,
     *growth_rules.RULES,

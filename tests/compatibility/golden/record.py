@@ -35,7 +35,7 @@ from timeball.cluster.state.schema.definitions import (
     Timetable,
     Window,
 )
-from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, SUPPORTED_LEVEL
+from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, FOURTH_LEVEL, SUPPORTED_LEVEL
 from timeball.cluster.state.schema.operations import (
     INSTRUCTIONS,
     AdminOperation,
@@ -403,6 +403,11 @@ class Recorder:
             rng.choice([-1, 0, 1]),
             rng.choice([None, RateLimit(0, 0, 0), RateLimit(5, 1_000, 3)]),
         )
+        if self.machine.level >= FOURTH_LEVEL:
+            keep_ms, max_bytes = rng.choice([-1, 0, 60_000]), rng.choice([-1, 0, 1_000_000])
+            change = msgspec.structs.replace(
+                change, archive_keep_ms=keep_ms, archive_max_bytes=max_bytes
+            )
         version = rng.choice([-1, -1, 0, self.machine.counters.configured])
         return ConfigureQueue(rng.choice(["é", "é", "mail", "none yet"]), version, change)
 
