@@ -32,6 +32,7 @@ class HistoryCalls(BaseClient):
         queue: str | None = None,
         task: str | None = None,
         job: str | None = None,
+        workflow: str | None = None,
         state: SearchState = "finished",
         tag: str | None = None,
         worker: str | None = None,
@@ -51,6 +52,7 @@ class HistoryCalls(BaseClient):
             queue: Only executions of this queue.
             task: Only executions of this task; "" for those without one.
             job: Only executions of the job with this id.
+            workflow: Only the steps of the workflow with this id.
             state: One state, "finished" or "unfinished". Unfinished executions are listed by job,
                 the newest first.
             tag: Only executions of jobs with this tag.
@@ -65,6 +67,7 @@ class HistoryCalls(BaseClient):
             "queue": queue,
             "task": task,
             "job": job,
+            "workflow": workflow,
             "state": state,
             "tag": tag,
             "worker": worker,

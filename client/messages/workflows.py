@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, Unpack
 from msgspec import Meta
 
 from timeball.client.messages.base import Answer, Duration, Key, Request, Time
+from timeball.client.messages.executions import HistoryStatus
 from timeball.client.messages.jobs import NewJob
 from timeball.client.messages.options import JobOptionKeywords
 from timeball.client.messages.schedules import Retry, Schedule
@@ -143,6 +144,7 @@ class WorkflowList(Answer, frozen=True):
     workflows: list[WorkflowSummary]
     cursor: str | None
     applied_index: int
+    history: HistoryStatus | None = None
 
 
 class WorkflowGraph(WorkflowSummary, frozen=True, kw_only=True):

@@ -32,7 +32,16 @@ class Call:
     the queues that the caller's API key is limited to.
     """
 
-    __slots__ = ("_decoder", "action", "principal", "query", "request", "scope", "services")
+    __slots__ = (
+        "_decoder",
+        "action",
+        "archived_steps",
+        "principal",
+        "query",
+        "request",
+        "scope",
+        "services",
+    )
 
     def __init__(
         self,
@@ -55,6 +64,8 @@ class Call:
         """None if the cluster requires no API keys."""
         self.scope: Final[QueueScope | None] = None if principal is None else principal.scope
         """None if the caller may use every queue."""
+        self.archived_steps: dict[int, tuple[int, str]] | None = None
+        """The workflow and step of each job that this request has read from the archive."""
 
     @property
     def key_name(self) -> str:

@@ -11,8 +11,10 @@ from __future__ import annotations
 from typing import Any, Final
 
 from timeball.cluster.archive import rows
-from timeball.cluster.state.apply.dead_letters import REQUESTED
+from timeball.cluster.archive.workflow_records import step_parts, summary_fields
+from timeball.cluster.state.apply.retention import RETENTION
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
+from timeball.cluster.state.indexes.workflows import Workflows
 from timeball.cluster.state.model.events import EventBatch, EventKind
 from timeball.cluster.state.model.records import (
     Attempt,
@@ -23,6 +25,7 @@ from timeball.cluster.state.model.records import (
     Outcome,
 )
 from timeball.cluster.state.model.sizes import kept_bytes
+from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.snapshot.format import JobRecord, RecurrenceRecord
 from timeball.cluster.state.snapshot.writer import execution_fields, job_fields
@@ -38,6 +41,7 @@ _ASKED: Final = RecurrenceRecord.__struct_fields__.index("asked")
 _BEGUN: Final = RecurrenceRecord.__struct_fields__.index("begun")
 _FAILURES: Final = (Outcome.FAILED, Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT)
 _SUCCEEDED: Final = Outcome.SUCCEEDED
+_STEP_ENDED: Final = EventKind.WORKFLOW_STEP_ENDED
 _NO_LABELS: Final[tuple[str, ...]] = ()
 
 
@@ -52,11 +56,17 @@ class Part:
 class Capture:
     """The rows of one entry. Every node gives them the same positions."""
 
-    def __init__(self, index: int, time_ms: int, keys: IdempotencyKeys) -> None:
+    def __init__(
+        self, index: int, time_ms: int, keys: IdempotencyKeys, workflows: Workflows
+    ) -> None:
         self.parts: list[Part] = []
         self._position = index * _PLACES
         self._time_ms = time_ms
         self._keys = keys
+        self._steps_by_job = workflows.steps_by_job
+        self._has_steps = bool(workflows.steps_by_job)
+        self._events: EventBatch | None = None
+        self._ended_steps: dict[int, tuple[int, str]] | None = None
 
     def _add(self, row: Any, size: int) -> None:
         parts = self.parts
@@ -72,12 +82,12 @@ class Capture:
         self._add((self._position, rows.REWOUND, 0, 0, self._time_ms), _REMOVAL_BYTES)
 
     def removals(self, events: EventBatch) -> set[tuple[int, int]]:
-        """Record the entry's replays and requested purges. Return the purged executions."""
+        """Record the entry's replays, and its purges except by retention. Return the purged."""
         died: set[tuple[int, int]] = set()
         purged: set[tuple[int, int]] = set()
         for kind, state, queue, job, nominal_ms, _, _, _, _, why in events:
             name = (job, nominal_ms)
-            if kind == EventKind.PURGED and why == REQUESTED:
+            if kind == EventKind.PURGED and why != RETENTION:
                 purged.add(name)
                 removal = rows.PURGED
             elif kind == EventKind.REPLAYED and name not in died:  # or its death has no row
@@ -142,7 +152,10 @@ class Capture:
         if job.recurrence is not None:
             fields = _for_one_run(fields, execution.nominal_ms)
         body = (fields, None if job.executions is execution else execution_fields(execution))
-        row = (
+        step = self._step_of(execution) if self._has_steps else None
+        if step is not None:
+            labels += (rows.LABEL + rows.workflow_label(step[0]),)
+        row: Any = (
             self._position,
             int(execution.state),
             job.id,
@@ -161,7 +174,39 @@ class Capture:
             labels,
             body,
         )
-        self._add(row, kept_bytes(execution))
+        self._add(row if step is None else (*row, step), kept_bytes(execution))
+
+    def expect_steps(self, events: EventBatch) -> None:
+        """Note that steps of workflows may have ended in the entry that has these events."""
+        self._has_steps, self._events = True, events
+
+    def _step_of(self, execution: Execution) -> tuple[int, str] | None:
+        job = execution.job
+        step = self._steps_by_job.get(job.id)
+        if step is not None:
+            return step[0].workflow.id, step[0].name_of(step[1])
+        if self._events is None or job.executions is execution or job.recurrence is not None:
+            return None
+        if self._ended_steps is None:  # retention has removed the job within its last entry
+            self._ended_steps = {
+                event[3]: (event[5], event[8]) for event in self._events if event[0] == _STEP_ENDED
+            }
+        return self._ended_steps.get(job.id)
+
+    def workflow(self, workflow: Workflow) -> None:
+        """Record a workflow that has ended. A retry makes it end, and be recorded, again."""
+        parts, state = step_parts(workflow), workflow.state.name.lower()
+        queue = min(workflow.queues) if len(workflow.queues) == 1 else ""
+        origin = workflow.started_by
+        row = rows.Row(self._position, rows.WORKFLOW, workflow.id, 0, self._time_ms, queue)
+        row.nominal_ms = 0 if origin is None else origin[0]
+        row.task, row.reason = workflow.name, state
+        row.labels = tuple([rows.USES + name for name in sorted(workflow.queues)])
+        row.body = rows.as_body(summary_fields(workflow, len(parts)))
+        self._add(row, len(row.body))
+        for steps, size in parts:
+            head = (self._position, rows.STEPS, workflow.id, 0, self._time_ms, queue)
+            self._add((*head, "", False, "", "", "", -1, -1, 0, state, _NO_LABELS, steps), size)
 
     def _job(self, job: Job) -> None:
         # Encoded at once, because the record refers to collections that may still change.

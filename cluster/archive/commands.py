@@ -14,6 +14,7 @@ from timeball.cluster.archive.queries import (
     Filter,
     Statistics,
     StatisticsQuery,
+    WorkflowFilter,
 )
 from timeball.cluster.archive.rows import Row
 
@@ -157,6 +158,21 @@ class Search(Message, frozen=True):
     limit: int
 
 
+class ListWorkflows(Message, frozen=True):
+    """Lists matching workflows by descending id."""
+
+    wanted: WorkflowFilter
+    below: int
+    limit: int
+
+
+class ListSteps(Message, frozen=True):
+    """Returns the first of the `STEPS` rows above the position `after`, and up to `through`."""
+
+    after: int
+    through: int
+
+
 class GroupDead(Message, frozen=True):
     """Groups matching dead letters."""
 
@@ -232,5 +248,15 @@ class Failure(Message, frozen=True):
 
 
 Change = Open | Write | Piece | Salvage | StatisticsPage | KeepStatistics | Repair | Close
-Read = Lookup | ListRuns | Search | GroupDead | Summarize | Export | ExportStatistics
+Read = (
+    Lookup
+    | ListRuns
+    | Search
+    | ListWorkflows
+    | ListSteps
+    | GroupDead
+    | Summarize
+    | Export
+    | ExportStatistics
+)
 Reply = Summary | Found | Grouped | Summarized | Piece | StatisticsPage | Failure

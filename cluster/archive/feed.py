@@ -94,12 +94,17 @@ class Feed(Observer):
         time_ms, counters = state.log_time_ms, state.counters
         removed = counters.replayed + counters.purged
         if index > self.stored_index:
-            capture, purged = Capture(index, time_ms, state.keys), _NOTHING_PURGED
+            capture, purged = Capture(index, time_ms, state.keys, state.workflows), _NOTHING_PURGED
             if time_ms < self._time_ms:
                 capture.rewound()
             if removed != self._removed:
                 purged = capture.removals(applied.events)
+            if state.workflows.running or applied.workflows:
+                capture.expect_steps(applied.events)
             capture.finished(applied.touched, purged)
+            for workflow in applied.workflows:
+                if workflow.finished_ms:  # or the same entry has retried it
+                    capture.workflow(workflow)
             for part in capture.parts:
                 if part is capture.parts[-1] and part.size < WRITE_BYTES:
                     data = encode(part.rows)
@@ -205,7 +210,7 @@ class Feed(Observer):
         kept = sorted(self._in_memory, key=attrgetter("finished_ms"))
         start = 0
         while start < len(kept):
-            capture = Capture(0, 0, self._state.keys)
+            capture = Capture(0, 0, self._state.keys, self._state.workflows)
             for execution in kept[start : start + _SALVAGE_STEP]:
                 if len(capture.parts) > 1:
                     break

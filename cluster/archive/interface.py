@@ -7,8 +7,15 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from timeball.cluster.archive.commands import Export, ExportStatistics, Piece, StatisticsPage
-from timeball.cluster.archive.queries import DeadGroups, Filter, Statistics, StatisticsQuery
+from timeball.cluster.archive.queries import (
+    DeadGroups,
+    Filter,
+    Statistics,
+    StatisticsQuery,
+    WorkflowFilter,
+)
 from timeball.cluster.state.model.records import Execution, Job
+from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.snapshot.format import JobRecord
 
 DIRECTORY = "archive"
@@ -27,6 +34,8 @@ class Archived(NamedTuple):
     position: int
     record: JobRecord
     """The same as snapshots store it. `record.execution` is set for a recurring job too."""
+    step: tuple[int, str] | None = None
+    """The id of its workflow, and the name of its step."""
 
 
 class Page(NamedTuple):
@@ -86,6 +95,19 @@ class Archive:
 
     async def search(self, wanted: Filter, after: int | None, limit: int) -> Page:  # noqa: ARG002
         """List matching executions by descending position, starting below `after`."""
+        raise ArchiveUnavailable(_OFF)
+
+    async def workflow(self, workflow_id: int, *, with_steps: bool) -> Workflow | None:  # noqa: ARG002
+        """Look up a workflow as it last ended. Callers share it and must not change it."""
+        return None
+
+    async def workflows(
+        self,
+        wanted: WorkflowFilter,  # noqa: ARG002
+        below: int | None,  # noqa: ARG002
+        limit: int,  # noqa: ARG002
+    ) -> tuple[list[Workflow], int | None]:
+        """List ended workflows without their steps by descending id, and where to continue."""
         raise ArchiveUnavailable(_OFF)
 
     async def dead_groups(self, wanted: Filter, limit: int) -> DeadGroups:  # noqa: ARG002

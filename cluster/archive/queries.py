@@ -51,6 +51,18 @@ class Filter(msgspec.Struct, frozen=True, kw_only=True):
     """The queues that the caller may see: exact names, and prefixes that end in `*`."""
 
 
+class WorkflowFilter(msgspec.Struct, frozen=True, kw_only=True):
+    """A filter on workflows. All conditions must match; None matches anything."""
+
+    id: int | None = None
+    state: str | None = None
+    name: str | None = None
+    queue: str | None = None
+    """The queue of any step."""
+    job: int | None = None
+    """The job whose execution started it."""
+
+
 class DeadGroup(msgspec.Struct, frozen=True):
     """The dead letters of one queue, task and error type."""
 

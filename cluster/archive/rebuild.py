@@ -34,7 +34,7 @@ def archived(row: Row) -> Archived:
     if record.attempts:
         attempts = tuple([_attempt(one, row.finished_ms) for one in record.attempts])
         execution.tries = attempts[0] if len(attempts) == 1 else attempts
-    return Archived(execution, row.position, replace(job_record, execution=record))
+    return Archived(execution, row.position, replace(job_record, execution=record), row.step)
 
 
 def _job(record: JobRecord, latest_ms: int) -> Job:

@@ -11,6 +11,11 @@ PLACE_BITS: Final = 22
 
 SUCCEEDED, DEAD, CANCELLED, SKIPPED = FINISHED = (3, 4, 5, 6)
 """The values of `ExecutionState`, which the child process does not import."""
+WORKFLOW: Final = 8
+"""An ended workflow. `job` is its id, `task` its name, `reason` its state, and `nominal_ms` the job
+that started it (0: none). `queue` is set if it has only one; each has a label `USES`."""
+STEPS: Final = 9
+"""Some steps of a workflow. They follow its row, with the same `job`, `queue` and `reason`."""
 JOB: Final = 10
 """A recurring job that has ended. Its nominal time is `JOB_NOMINAL_MS`."""
 REPLAYED: Final = 11
@@ -20,7 +25,7 @@ REWOUND: Final = 13
 """Log time was set back to `finished_ms`."""
 JOB_NOMINAL_MS: Final = 2**62
 
-TAG, KEY, WORKER, LABEL = "tag:", "key:", "worker:", "label:"
+TAG, KEY, WORKER, LABEL, USES = "tag:", "key:", "worker:", "label:", "uses:"
 """The prefixes of labels."""
 
 
@@ -47,6 +52,13 @@ class Row(msgspec.Struct, array_like=True, gc=False):
     labels: tuple[str, ...] = ()
     body: msgspec.Raw = msgspec.Raw(b"\xc0")
     """The job and the execution in the snapshot format. Only the node decodes it."""
+    step: tuple[int, str] | None = None
+    """The id of the workflow that the execution belongs to, and the name of its step."""
+
+
+def workflow_label(workflow_id: int) -> str:
+    """Return the `Filter.label` that finds the executions of a workflow's steps."""
+    return f"workflow:{workflow_id}"
 
 
 def end_of(index: int) -> int:

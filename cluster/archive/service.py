@@ -24,12 +24,15 @@ from timeball.cluster.archive.queries import (
     Filter,
     Statistics,
     StatisticsQuery,
+    WorkflowFilter,
 )
 from timeball.cluster.archive.rows import PLACE_BITS
 from timeball.cluster.archive.storage_client import StorageClient
+from timeball.cluster.archive.workflow_reader import WorkflowReader
 from timeball.cluster.raft.interface import Replica
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Job
+from timeball.cluster.state.model.workflows import Workflow
 
 _log = logging.getLogger(__name__)
 R = TypeVar("R")
@@ -78,6 +81,7 @@ class ArchiveService(Archive):
         self._filler = GapFiller(
             self.storage, self.feed, self._peers, clock, self.caught_up, self._write_through
         )
+        self._workflows = WorkflowReader(lambda command: self.read(command, Found), clock)
         self._tasks: list[asyncio.Task[None]] = []
         self._filling: asyncio.Task[None] | None = None
         self._waiting: dict[asyncio.Future[None], int] = {}
@@ -126,6 +130,7 @@ class ArchiveService(Archive):
         while True:
             await asyncio.sleep(TICK_S)
             self._sample_backlog()
+            self._workflows.forget_unused()
             self._wake.set()
 
     def _sample_backlog(self) -> None:
@@ -281,6 +286,14 @@ class ArchiveService(Archive):
             if count % 50 == 0:
                 await asyncio.sleep(0)
         return Page(items, found.next_after)
+
+    async def workflow(self, workflow_id: int, *, with_steps: bool) -> Workflow | None:
+        return await self._workflows.one(workflow_id, with_steps=with_steps)
+
+    async def workflows(
+        self, wanted: WorkflowFilter, below: int | None, limit: int
+    ) -> tuple[list[Workflow], int | None]:
+        return await self._workflows.page(wanted, below, limit)
 
     async def dead_groups(self, wanted: Filter, limit: int) -> DeadGroups:
         return (await self.read(commands.GroupDead(wanted, limit), commands.Grouped)).groups

@@ -34,6 +34,7 @@ _FILTERS = (
     _QUEUE,
     _TASK,
     click.option("--job", help="Only executions of the job with this id."),
+    click.option("--workflow", help="Only the steps of the workflow with this id."),
     click.option(
         "--state",
         type=click.Choice(get_args(SearchState)),

@@ -18,6 +18,7 @@ from timeball.cluster.api.history.lookups import (
     find_job,
     history_status,
     not_found,
+    render_execution,
     with_archived,
 )
 from timeball.cluster.api.job_errors import MAY_BE_GONE, no_such_execution
@@ -34,7 +35,7 @@ from timeball.cluster.api.query import (
     query_warnings,
 )
 from timeball.cluster.api.spec import NOT_FOUND, Endpoints, Parameter, Reply
-from timeball.cluster.api.views.executions import EXECUTION_STATES, execution_state, execution_view
+from timeball.cluster.api.views.executions import EXECUTION_STATES, execution_state
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.state.model.records import Execution, Job
 
@@ -160,8 +161,7 @@ def render_page(
     """Render one page of executions."""
     services = call.services
     now_ms = services.wall_clock_ms()
-    form, steps = call.request.response_format, services.state.workflows.steps_by_job
-    views = [execution_view(one, form, now_ms, steps.get(one.job.id)) for one in found]
+    views = [render_execution(call, one, now_ms) for one in found]
     return HandlerResult(
         messages.ExecutionList(
             executions=views,
@@ -202,8 +202,7 @@ async def get_execution(call: Call) -> HandlerResult:
         await services.completion_waiters.wait(execution, wait_s)
         execution = await _find_execution(call)
         headers[APPLIED] = f"wait={wait_s}"
-    step = services.state.workflows.steps_by_job.get(execution.job.id)
-    view = execution_view(execution, request.response_format, services.wall_clock_ms(), step)
+    view = render_execution(call, execution, services.wall_clock_ms())
     return HandlerResult(view, headers=headers)
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from itertools import islice
 from typing import Annotated
 
 from msgspec import Meta
@@ -18,6 +17,7 @@ from timeball.cluster.api.encoding.ids import (
     encode_workflow_id,
 )
 from timeball.cluster.api.handler import HandlerResult, parse_idempotency_key
+from timeball.cluster.api.history.workflows import find_workflow, workflows_page
 from timeball.cluster.api.idempotency import Write
 from timeball.cluster.api.job_errors import no_such_execution
 from timeball.cluster.api.pagination import (
@@ -48,8 +48,8 @@ from timeball.cluster.api.views import workflows as views
 from timeball.cluster.api.views.parents import parents_page, render_parents
 from timeball.cluster.api.workflows.errors import no_such_workflow, refusal_error, require_level
 from timeball.cluster.api.workflows.graphs import parse_graph, upload_draft
-from timeball.cluster.state.model.workflows import Workflow
-from timeball.cluster.state.queries import MAX_SCANNED
+from timeball.cluster.archive.queries import WorkflowFilter
+from timeball.cluster.state.model.workflows import Workflow, WorkflowState
 from timeball.cluster.state.schema import operations
 from timeball.cluster.state.schema.results import ChangeStatus
 from timeball.cluster.state.schema.workflows import MAX_WORKFLOW_STEPS, OVERLAP, WorkflowResult
@@ -132,34 +132,23 @@ async def _create(call: Call, write: Write[WorkflowResult]) -> WorkflowResult:
 )
 async def list_workflows(call: Call) -> HandlerResult:
     services, query = call.services, call.query
-    limit, queue, job_id = parse_limit(query), parse_queue_filter(query), parse_job_filter(query)
-    state = views.WORKFLOW_STATES.get(parse_choice(query, "state", views.WORKFLOW_STATES) or "")
-    name, after = query.get("name"), parse_cursor(query, "workflows", 1)
+    limit, after = parse_limit(query), parse_cursor(query, "workflows", 1)
+    wanted = WorkflowFilter(
+        state=parse_choice(query, "state", views.WORKFLOW_STATES),
+        name=query.get("name"),
+        queue=parse_queue_filter(query),
+        job=parse_job_filter(query),
+    )
     await call.wait_until_fresh()
-    call.require_access(queue)
-    candidates = services.state.workflows.newest_first(after[0] if after else None)
-    found: list[Workflow] = []
-    last = 0
-    for workflow in islice(candidates, MAX_SCANNED):
-        last = workflow.id
-        if (
-            (state is None or workflow.state is state)
-            and (name is None or workflow.name == name)
-            and (queue is None or queue in workflow.queues)
-            and (job_id is None or (workflow.started_by or (0, 0))[0] == job_id)
-            and not workflow.dropping
-            and _is_visible(call, workflow)
-        ):
-            found.append(workflow)
-            if len(found) == limit:
-                break
-    cursor = None if next(candidates, None) is None else encode_cursor("workflows", (last,))
+    call.require_access(wanted.queue)
+    found, end, history = await workflows_page(call, wanted, after[0] if after else None, limit)
+    cursor = None if end is None else encode_cursor("workflows", (end,))
     running = views.running_steps(services.state)
     summaries = [
         messages.WorkflowSummary(**views.summary_fields(one, len(running.get(one, ()))))
         for one in found
     ]
-    return HandlerResult(messages.WorkflowList(summaries, cursor, services.applied_index))
+    return HandlerResult(messages.WorkflowList(summaries, cursor, services.applied_index, history))
 
 
 @endpoints.declare(
@@ -195,19 +184,22 @@ async def get_workflow(call: Call) -> HandlerResult:
     wanted = _STEP_STATES.get(parse_choice(query, "state", _STEP_STATES) or "")
     number, place = parse_cursor(query, "steps", 2) or (0, 0)
     await call.wait_until_fresh()
-    workflow = _find_workflow(call)
+    with_steps = bool(limit) or "step" in query
+    workflow = await find_workflow(call, with_steps=with_steps)
     headers: dict[str, str] = {}
     wait_s = preferred_wait_s(request.headers.get("prefer", ""))
     if wait_s and services.completion_waiters.has_capacity:
         request.long_poll = True
         await services.completion_waiters.wait_for_workflow(workflow, wait_s)
-        workflow = _find_workflow(call)
+        workflow = await find_workflow(call, with_steps=with_steps)
         headers[APPLIED] = f"wait={wait_s}"
     state = services.state
     if "step" in query:
         steps, rest = _named_step(call, workflow, wanted), None
     else:
         steps, rest = views.steps_page(state, workflow, (number, place), limit, wanted)
+        if not workflow.subgraphs:  # it was read from the archive without its steps
+            rest = (number, place)
     view = messages.WorkflowView(
         **views.summary_fields(workflow, len(views.running_steps_of(state, workflow))),
         steps={
@@ -250,7 +242,7 @@ def _named_step(call: Call, workflow: Workflow, wanted: int | None) -> list[view
 async def get_workflow_graph(call: Call) -> HandlerResult:
     start = parse_number(call.query, "start", range(MAX_WORKFLOW_STEPS + 1), 0)
     await call.wait_until_fresh()
-    workflow = _find_workflow(call)
+    workflow = await find_workflow(call)
     running = views.running_steps_of(call.services.state, workflow)
     graph = messages.WorkflowGraph(
         **views.summary_fields(workflow, len(running)),
@@ -279,6 +271,8 @@ async def cancel_workflow(call: Call) -> HandlerResult:
 
     async def attempt() -> WorkflowResult:
         workflow = await _find_current(call)
+        if _is_archived(call, workflow):
+            return WorkflowResult(ChangeStatus.UNCHANGED, workflow.id)
         return await write.propose(operations.CancelWorkflow(workflow.id, body.force))
 
     return _render_change(call, await write.run(attempt))
@@ -300,6 +294,13 @@ async def retry_workflow(call: Call) -> HandlerResult:
 
     async def attempt() -> WorkflowResult:
         workflow = await _find_current(call)
+        if _is_archived(call, workflow):
+            if workflow.state is WorkflowState.SUCCEEDED:
+                return WorkflowResult(ChangeStatus.UNCHANGED, workflow.id)
+            raise Conflict(
+                f"workflow {encode_workflow_id(workflow.id)} has left memory, so it can be read but"
+                " not retried: create it again"
+            )
         return await write.propose(operations.RetryWorkflow(workflow.id))
 
     return _render_change(call, await write.run(attempt))
@@ -376,23 +377,13 @@ def _find_step(call: Call) -> views.Step:
     return step
 
 
-def _is_visible(call: Call, workflow: Workflow) -> bool:
-    """Return whether the caller's key covers every queue of a workflow."""
-    return call.scope is None or all(map(call.scope.allows, workflow.queues))
-
-
-def _find_workflow(call: Call) -> Workflow:
-    """Return the workflow whose id is in the path. Raises NotFound, also if it is hidden."""
-    text = call.request.parameters["workflow_id"]
-    workflow = call.services.state.workflows.get(decode_workflow_id(text))
-    if workflow is None or not _is_visible(call, workflow):
-        raise no_such_workflow(text)
-    return workflow
-
-
 async def _find_current(call: Call) -> Workflow:
-    """Like `_find_workflow`, but a deposed leader must not deny that a workflow exists."""
+    """Like `find_workflow`, but a deposed leader must not deny that a workflow exists."""
     text = call.request.parameters["workflow_id"]
     if call.services.state.workflows.get(decode_workflow_id(text)) is None:
         await call.services.confirm_current()
-    return _find_workflow(call)
+    return await find_workflow(call, with_steps=False)
+
+
+def _is_archived(call: Call, workflow: Workflow) -> bool:
+    return call.services.state.workflows.get(workflow.id) is None

@@ -78,6 +78,8 @@ async def move_by_id(
             for place, execution in zip(places, found, strict=True):
                 if execution is not None and execution.state is not ExecutionState.DEAD:
                     verdicts[place] = ItemResult.NOT_DEAD
+                elif execution is not None and execution.job.id in (call.archived_steps or ()):
+                    verdicts[place] = ItemResult.IN_WORKFLOW
     return verdicts
 
 
@@ -207,6 +209,9 @@ async def _operation(
     letters: list[tuple[int, int, int, bytes]] = []
     size = 0
     for target in targets:
+        if target.archived is not None and target.archived.step is not None:
+            letters.append((target.job_id, target.nominal_ms, 0, b""))  # it cannot run on its own
+            continue
         record = b"" if target.archived is None else await _record(call, target.archived)
         letters.append((*_death(target), record))
         size += len(record)

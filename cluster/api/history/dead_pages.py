@@ -15,7 +15,13 @@ from typing import Final, NamedTuple
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
 from timeball.cluster.api.call import Call
-from timeball.cluster.api.history.lookups import history_status, required, scope_of
+from timeball.cluster.api.history.lookups import (
+    executions_in,
+    history_status,
+    may_see,
+    required,
+    scope_of,
+)
 from timeball.cluster.api.pagination import PagePosition, decode_cursor, encode_cursor
 from timeball.cluster.archive.interface import Archived, ArchiveUnavailable
 from timeball.cluster.archive.queries import END_MS, Filter
@@ -148,9 +154,10 @@ async def _from_archive(
     # A letter from memory may have been replayed during the read.
     letters = [one for one in newer if one.position[0] == one.execution.finished_ms]
     letters += [
-        Letter(one.execution, (last_ms, token, one.position), one)
-        for one in page.items
-        if (one.execution.finished_ms, one.execution.token) < (last_ms, token)
+        Letter(execution, (last_ms, token, one.position), one)
+        for one, execution in zip(page.items, executions_in(call, page.items), strict=True)
+        if (execution.finished_ms, execution.token) < (last_ms, token)
+        and may_see(call, execution.job)
     ]
     next_after = None if page.next_after is None else (last_ms, token, page.next_after)
     return DeadPage(letters, next_after, history_status(call))

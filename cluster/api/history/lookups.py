@@ -7,14 +7,18 @@ because a replay moves a dead letter the other way.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Sequence
 from typing import TypeVar
+
+from msgspec.structs import replace
 
 from timeball.client import messages
 from timeball.client.errors import NotFound, Unavailable
 from timeball.cluster.api.call import Call
+from timeball.cluster.api.encoding.ids import encode_workflow_id
 from timeball.cluster.api.encoding.timestamps import render_timestamp
-from timeball.cluster.archive.interface import ArchiveUnavailable
+from timeball.cluster.api.views.executions import execution_view
+from timeball.cluster.archive.interface import Archived, ArchiveUnavailable
 from timeball.cluster.archive.queries import END_MS
 from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.queries import is_visible
@@ -71,6 +75,25 @@ def may_be_archived(call: Call, job_id: int) -> bool:
     return 0 < job_id < (call.services.state.applied_index + 1) * NUMBERED_PER_ENTRY
 
 
+def executions_in(call: Call, items: Sequence[Archived]) -> list[Execution]:
+    """Return archived executions, and remember their workflow steps for `render_execution`."""
+    steps = {one.execution.job.id: one.step for one in items if one.step is not None}
+    if steps:
+        call.archived_steps = (call.archived_steps or {}) | steps
+    return [one.execution for one in items]
+
+
+def render_execution(call: Call, execution: Execution, now_ms: int) -> messages.ExecutionView:
+    """Render an execution from memory or from the archive, with its workflow step."""
+    job_id = execution.job.id
+    step = call.services.state.workflows.steps_by_job.get(job_id)
+    view = execution_view(execution, call.request.response_format, now_ms, step)
+    if call.archived_steps is not None and job_id in call.archived_steps:
+        workflow_id, name = call.archived_steps[job_id]
+        return replace(view, workflow_id=encode_workflow_id(workflow_id), step=name)
+    return view
+
+
 async def find_execution(call: Call, job_id: int, nominal_ms: int) -> Execution | None:
     """Return an execution from memory or the archive, unless it is hidden from the caller."""
     services = call.services
@@ -79,7 +102,7 @@ async def find_execution(call: Call, job_id: int, nominal_ms: int) -> Execution 
         archived = await required(services.archive.execution(job_id, nominal_ms))
         execution = services.state.execution(job_id, nominal_ms)
         if execution is None and archived is not None:
-            execution = archived.execution
+            execution = executions_in(call, [archived])[0]
     return execution if execution is not None and may_see(call, execution.job) else None
 
 
@@ -106,7 +129,7 @@ async def with_archived(
     horizon_ms = None
     if job.recurrence is not None or not found:
         page = await call.services.archive.executions_of(job.id, before_ms, limit)
-        found |= {one.execution.nominal_ms: one.execution for one in page.items}
+        found |= {one.nominal_ms: one for one in executions_in(call, page.items)}
         found |= {one.nominal_ms: one for one in state.executions_of(state.job(job.id) or job)}
         horizon_ms = page.next_after
     times = sorted((ms for ms in found if before_ms is None or ms < before_ms), reverse=True)

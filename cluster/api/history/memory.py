@@ -14,6 +14,7 @@ from timeball.cluster.api.call import Call
 from timeball.cluster.api.pagination import PagePosition
 from timeball.cluster.api.views.executions import execution_state
 from timeball.cluster.archive.queries import Filter
+from timeball.cluster.archive.rows import workflow_label
 from timeball.cluster.state.model.events import error_type_of
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.transitions import TERMINAL
@@ -158,5 +159,11 @@ def _matches(call: Call, wanted: Filter, execution: Execution) -> bool:
         and (wanted.tag is None or wanted.tag in job.options.tags)
         and (wanted.error_type is None or wanted.error_type == error_type_of(execution))
         and (wanted.worker is None or any(a.worker == wanted.worker for a in execution.attempts))
+        and (wanted.label is None or wanted.label == _label_of(call, execution))
         and (call.scope is None or is_visible(job, call.scope.allows))
     )
+
+
+def _label_of(call: Call, execution: Execution) -> str:
+    step = call.services.state.workflows.steps_by_job.get(execution.job.id)
+    return "" if step is None else workflow_label(step[0].workflow.id)

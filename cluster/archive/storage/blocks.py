@@ -19,7 +19,8 @@ from typing import NamedTuple
 import msgspec
 import zstandard
 
-from timeball.cluster.archive.rows import DEAD, JOB, Row, decode_rows, encode
+from timeball.cluster.archive.rows import DEAD, SKIPPED, WORKFLOW, Row, decode_rows, encode
+from timeball.cluster.archive.storage import workflows
 from timeball.cluster.archive.storage.database import scalar
 from timeball.cluster.archive.storage.terms import job_range_term, terms_of
 
@@ -133,7 +134,10 @@ class Blocks:
         contents = (_pack("I", terms), _pack("q", jobs), self.compress(encode(rows)))
         size = sum(map(len, contents)) + _BLOCK_BYTES
         size += _POSTING_BYTES * len(terms) + _RUN_BYTES * len(recurring)
-        executions = len(rows) - sum(row.state == JOB for row in recurring)
+        others = [row for row in rows if row.state > SKIPPED]
+        executions = len(rows) - len(others)
+        if others:
+            size += workflows.add(db, block_id, [row for row in others if row.state == WORKFLOW])
         db.execute(
             "INSERT INTO blocks VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
             (
@@ -191,6 +195,7 @@ class Blocks:
         db.execute("DELETE FROM blocks WHERE id = ?", (block.id,))
         db.execute("DELETE FROM contents WHERE id = ?", (block.id,))
         db.execute("DELETE FROM dead_groups WHERE block = ?", (block.id,))
+        db.execute("DELETE FROM workflows WHERE block = ?", (block.id,))
         db.execute("UPDATE eras SET postings = postings - ? WHERE start = ?", (postings, era))
         db.execute("DELETE FROM eras WHERE start = ? AND postings = 0", (era,))
 

@@ -37,6 +37,13 @@ CREATE TABLE dead_groups (
     block INTEGER, queue TEXT, task TEXT, error_type TEXT, count INTEGER,
     first_ms INTEGER, last_ms INTEGER, position INTEGER, job INTEGER, nominal_ms INTEGER,
     PRIMARY KEY (block, queue, task, error_type)) WITHOUT ROWID;
+CREATE TABLE workflows (
+    id INTEGER PRIMARY KEY, position INTEGER, block INTEGER, name TEXT, state TEXT, job INTEGER,
+    summary BLOB);
+CREATE INDEX workflows_by_block ON workflows (block);
+CREATE INDEX workflows_by_name ON workflows (name);
+CREATE INDEX workflows_by_state ON workflows (state);
+CREATE INDEX workflows_by_job ON workflows (job);
 CREATE TABLE removals (
     position INTEGER PRIMARY KEY, state INTEGER, job INTEGER, nominal_ms INTEGER,
     time_ms INTEGER, queue TEXT, task TEXT);

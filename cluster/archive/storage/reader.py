@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from timeball.cluster.archive import commands
 from timeball.cluster.archive.commands import Found, Piece, StatisticsPage
 from timeball.cluster.archive.queries import END_MS, DeadGroup, DeadGroups, Filter
-from timeball.cluster.archive.rows import DEAD, JOB_NOMINAL_MS, Row, encode, end_of
-from timeball.cluster.archive.storage import statistics, terms
+from timeball.cluster.archive.rows import DEAD, JOB_NOMINAL_MS, STEPS, WORKFLOW, Row, encode, end_of
+from timeball.cluster.archive.storage import statistics, terms, workflows
 from timeball.cluster.archive.storage.blocks import Block, Blocks, by_position, group_dead
 from timeball.cluster.archive.storage.database import load_progress, scalar, transaction
 
@@ -48,6 +48,10 @@ class Reader:
                     return self._runs(command)
                 case commands.Search():
                     return self._search(command.wanted, command.after, command.limit)
+                case commands.ListWorkflows():
+                    return workflows.find(self._db, command)
+                case commands.ListSteps():
+                    return Found(self._steps(command.after, command.through))
                 case commands.GroupDead():
                     return commands.Grouped(self._group_dead(command.wanted, command.limit))
                 case commands.Summarize():
@@ -63,6 +67,7 @@ class Reader:
     def _lookup(self, job: int, nominal_ms: int | None) -> list[Row]:
         for block_id in self._blocks.holding(job, nominal_ms):
             rows = [row for row in self._rows(block_id) if row.job == job]
+            rows = [row for row in rows if row.state not in (WORKFLOW, STEPS)]
             rows = [row for row in rows if nominal_ms in (None, row.nominal_ms)]
             if rows:
                 return [max(rows, key=attrgetter("nominal_ms", "position"))]
@@ -91,6 +96,18 @@ class Reader:
             found.append(_detached(rows[position]))
             size += len(found[-1].body)
         return Found(found, found[-1].nominal_ms if len(found) < len(runs) else None)
+
+    def _steps(self, after: int, through: int) -> list[Row]:
+        found: list[Row] = []
+        size = 0
+        for row in self._rows_after(after):
+            if row.position > through or row.state != STEPS:
+                break
+            found.append(_detached(row))
+            size += len(row.body)
+            if size >= PAGE_BYTES or row.position == through:
+                break
+        return found
 
     # Search.
 

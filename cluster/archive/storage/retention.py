@@ -11,7 +11,7 @@ from __future__ import annotations
 from itertools import islice
 
 from timeball.cluster.archive.commands import Limits, QueueLimits
-from timeball.cluster.archive.rows import DEAD, JOB_NOMINAL_MS, Row
+from timeball.cluster.archive.rows import DEAD, JOB_NOMINAL_MS, STEPS, WORKFLOW, Row
 from timeball.cluster.archive.storage import statistics
 from timeball.cluster.archive.storage.blocks import Block, Blocks
 from timeball.cluster.archive.storage.database import (
@@ -34,6 +34,10 @@ _SHARES = {FAILED: 0.5, LATEST_RUNS: 0.2, STATISTICS: 0.15, REMOVALS: 0.05}
 """The part of the size limit up to which each kind is safe from a flood of the others."""
 
 
+def _has_failed(row: Row) -> bool:
+    return row.state == DEAD or (row.state in (WORKFLOW, STEPS) and row.reason == "failed")
+
+
 class Retention:
     """The retention rules, within one transaction."""
 
@@ -46,11 +50,11 @@ class Retention:
     def split(self, rows: list[Row]) -> dict[tuple[str, int], list[Row]]:
         """Group rows by the lane and the kind of their block."""
         queues = self._progress.queues
-        if not queues and DEAD not in [row.state for row in rows]:
+        if not queues and {DEAD, WORKFLOW, STEPS}.isdisjoint([row.state for row in rows]):
             return {("", ORDINARY): rows} if rows else {}
         groups: dict[tuple[str, int], list[Row]] = {}
         for row in rows:
-            key = (self._lane_of(row), FAILED if row.state == DEAD else ORDINARY)
+            key = (self._lane_of(row), FAILED if _has_failed(row) else ORDINARY)
             groups.setdefault(key, []).append(row)
         return groups
 

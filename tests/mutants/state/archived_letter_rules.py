@@ -127,7 +127,7 @@ RULES = (
         "archived-letters-listed-twice",
         "The archive does not repeat the letters that were listed from memory.",
         "cluster/api/history/dead_pages.py::_from_archive",
-        "(one.execution.finished_ms, one.execution.token) < (last_ms, token)",
+        "(execution.finished_ms, execution.token) < (last_ms, token)",
         "True",
         ["test_the_list_has_each_letter_once_while_letters_leave_memory"],
     ),

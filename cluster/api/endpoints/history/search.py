@@ -12,12 +12,20 @@ from timeball.client import messages
 from timeball.client.errors import InvalidRequest
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
+from timeball.cluster.api.encoding.ids import decode_workflow_id
 from timeball.cluster.api.encoding.payloads import render_value
 from timeball.cluster.api.endpoints.executions import rendered_size
 from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.history import memory
 from timeball.cluster.api.history.filters import ERROR_TYPE, TASK, parse_text, text_filter
-from timeball.cluster.api.history.lookups import history_status, required, scope_of
+from timeball.cluster.api.history.lookups import (
+    executions_in,
+    history_status,
+    may_see,
+    render_execution,
+    required,
+    scope_of,
+)
 from timeball.cluster.api.pagination import (
     PagePosition,
     count_fitting,
@@ -25,7 +33,7 @@ from timeball.cluster.api.pagination import (
     parse_cursor,
     parse_limit,
 )
-from timeball.cluster.api.parameters import CURSOR, JOB, LIMIT, QUEUE, TAG
+from timeball.cluster.api.parameters import CURSOR, JOB, LIMIT, QUEUE, TAG, Identifier
 from timeball.cluster.api.query import (
     parse_choice,
     parse_job_filter,
@@ -35,10 +43,10 @@ from timeball.cluster.api.query import (
     query_warnings,
 )
 from timeball.cluster.api.spec import Endpoints, Parameter, Reply
-from timeball.cluster.api.views.executions import EXECUTION_STATES, execution_view
+from timeball.cluster.api.views.executions import EXECUTION_STATES
 from timeball.cluster.archive.interface import ArchiveUnavailable, Page
 from timeball.cluster.archive.queries import Filter
-from timeball.cluster.http.messages import Format
+from timeball.cluster.archive.rows import workflow_label
 from timeball.cluster.state.model.records import Execution, payload_of
 
 endpoints = Endpoints("history")
@@ -62,6 +70,7 @@ _KEY: Final = text_filter("idempotency_key", 1, 255, "Filter by the job's idempo
         TASK,
         JOB,
         Parameter("state", messages.SearchState, "Filter by state.", default="finished"),
+        Parameter("workflow", Identifier, "Only the steps of the workflow with this id."),
         TAG,
         _WORKER,
         ERROR_TYPE,
@@ -104,10 +113,18 @@ def _parse_filter(call: Call, state: str) -> Filter:
         worker=parse_text(query, _WORKER),
         error_type=parse_text(query, ERROR_TYPE),
         idempotency_key=parse_text(query, _KEY),
+        label=_parse_workflow(query),
         from_ms=finished.from_ms,
         before_ms=finished.before_ms,
         scope=scope_of(call),
     )
+
+
+def _parse_workflow(query: dict[str, str]) -> str | None:
+    text = query.get("workflow")
+    if text is not None and decode_workflow_id(text) < 0:
+        raise InvalidRequest.at("workflow", f"expected an id such as wf-4096, got {text[:50]!r}")
+    return None if text is None else workflow_label(decode_workflow_id(text))
 
 
 async def _search_finished(call: Call, wanted: Filter, limit: int) -> HandlerResult:
@@ -131,7 +148,8 @@ async def _search_finished(call: Call, wanted: Filter, limit: int) -> HandlerRes
 
 
 async def _respond_archived(call: Call, wanted: Filter, page: Page) -> HandlerResult:
-    found, positions = [one.execution for one in page.items], [(a.position,) for a in page.items]
+    items = [one for one in page.items if may_see(call, one.execution.job)]
+    found, positions = executions_in(call, items), [(one.position,) for one in items]
     next_after = None if page.next_after is None else (page.next_after,)
     status = history_status(call, from_ms=wanted.from_ms)
     return await _respond(call, found, _ARCHIVED, positions, next_after, status)
@@ -145,14 +163,14 @@ async def _respond(
     next_after: PagePosition | None,
     status: messages.HistoryStatus,
 ) -> HandlerResult:
-    services, form = call.services, call.request.response_format
+    services = call.services
     count = count_fitting(rendered_size(one) + len(payload_of(one)) for one in found)
     if count < len(found):
         next_after = positions[count - 1]
     now_ms = services.wall_clock_ms()
     views: list[messages.FoundExecution] = []
     async for chunk in memory.in_chunks(call, found[:count]):
-        views += [_found_view(one, form, now_ms) for one in chunk]
+        views += [_found_view(call, one, now_ms) for one in chunk]
     return HandlerResult(
         messages.SearchPage(
             executions=views,
@@ -164,11 +182,11 @@ async def _respond(
     )
 
 
-def _found_view(execution: Execution, form: Format, now_ms: int) -> messages.FoundExecution:
+def _found_view(call: Call, execution: Execution, now_ms: int) -> messages.FoundExecution:
     job = execution.job
     return messages.FoundExecution(
-        **msgspec.structs.asdict(execution_view(execution, form, now_ms)),
-        payload=render_value(payload_of(execution), form),
+        **msgspec.structs.asdict(render_execution(call, execution, now_ms)),
+        payload=render_value(payload_of(execution), call.request.response_format),
         tags=job.options.tags,
         idempotency_key=job.idempotency_key or None,
         job_name=(job.recurrence and job.recurrence.name) or None,

@@ -13,7 +13,7 @@ from timeball.cluster.state.apply.jobs import cancel_job, create_accepted
 from timeball.cluster.state.apply.retention import RETENTION
 from timeball.cluster.state.indexes.workflows import step_event
 from timeball.cluster.state.model.events import EventKind
-from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.model.records import Execution, ExecutionState, JobState
 from timeball.cluster.state.model.workflows import (
     ACTIVE,
     CANCEL_FORCED,
@@ -106,11 +106,17 @@ def _dead_letter(store: Store, job_id: int) -> Execution | None:
 
 
 def _unlink(store: Store, subgraph: Subgraph, place: int, reason: str) -> None:
-    """Separate a step from its ended job. A dead letter goes too: it cannot run on its own."""
+    """Separate a step from its ended job, whose dead letter must not run on its own.
+
+    A retry deletes the letter. When the workflow is removed, the letter stays and its job is
+    cancelled: dead letters leave memory oldest first, which the list of them relies on.
+    """
     job_id = subgraph.jobs[place]
     if job_id:
         execution = _dead_letter(store, job_id)
-        if execution is not None:
+        if execution is not None and reason == RETENTION:
+            execution.job.state = JobState.CANCELLED
+        elif execution is not None:
             store.purge_dead(execution, reason)
             store.counters.purged += 1
         store.workflows.steps_by_job.pop(job_id, None)

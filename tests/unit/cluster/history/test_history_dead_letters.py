@@ -13,9 +13,11 @@ from timeball.cluster.api.history import dead_moves
 from timeball.cluster.archive.interface import Status
 
 
-@pytest.mark.parametrize("batch", [1, 4, 50])
+@pytest.mark.parametrize(("batch", "evicted"), [(1, 1), (4, 1), (5, 10), (50, 1)])
 @virtual
-async def test_the_list_has_each_letter_once_while_letters_leave_memory(history_nodes, batch):
+async def test_the_list_has_each_letter_once_while_letters_leave_memory(
+    history_nodes, batch, evicted
+):
     nodes = history_nodes(keep=10)
     client = await nodes.ready()
     expected = await nodes.run(22, error="E", batch=batch)
@@ -27,7 +29,7 @@ async def test_the_list_has_each_letter_once_while_letters_leave_memory(history_
     found = []
     async for letter in client.dead(page_size=3):
         found.append(letter.execution_id)
-        await nodes.run(error="E")
+        await nodes.run(evicted, error="E")
     assert sorted(found) == sorted(expected)
 
 

@@ -193,7 +193,7 @@ def test_retention_drops_the_oldest_ended_workflows(limit):
     assert list(driver.machine.workflows.by_id) == made[-1:]
 
 
-def test_a_dropped_workflow_takes_its_dead_letters_along():
+def test_the_dead_letter_of_a_dropped_workflow_stays_and_cannot_be_replayed():
     driver = Driver(keep_dead=2)
     first = driver.create("a")
     driver.kill("a")
@@ -202,7 +202,10 @@ def test_a_dropped_workflow_takes_its_dead_letters_along():
         _job_is_cancelled(driver)
     assert len(driver.machine.list_dead().items) == 1
     driver.apply()
-    assert (driver.machine.workflows.get(first), driver.machine.list_dead().items) == (None, [])
+    assert driver.machine.workflows.get(first) is None
+    [letter] = driver.machine.list_dead().items
+    [result] = driver.apply(op.Replay([(letter.job.id, letter.nominal_ms, 0)]))
+    assert result.name == "JOB_CANCELLED"
 
 
 def test_steps_count_toward_max_pending_but_a_release_is_never_refused():

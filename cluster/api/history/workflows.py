@@ -1,0 +1,84 @@
+"""Finds and lists workflows that may have left memory."""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from timeball.client import messages
+from timeball.cluster.api.call import Call
+from timeball.cluster.api.encoding.ids import decode_workflow_id
+from timeball.cluster.api.history.lookups import (
+    history_status,
+    may_be_archived,
+    not_found,
+    required,
+)
+from timeball.cluster.api.workflows.errors import no_such_workflow
+from timeball.cluster.archive.interface import ArchiveUnavailable
+from timeball.cluster.archive.queries import WorkflowFilter
+from timeball.cluster.state.model.workflows import Workflow
+from timeball.cluster.state.queries import MAX_SCANNED
+
+
+def may_see_workflow(call: Call, workflow: Workflow) -> bool:
+    """Return whether the caller's key covers every queue of a workflow."""
+    return call.scope is None or all(map(call.scope.allows, workflow.queues))
+
+
+async def find_workflow(call: Call, *, with_steps: bool = True) -> Workflow:
+    """Return the workflow whose id is in the path. Raises NotFound, also if it is hidden."""
+    services, text = call.services, call.request.parameters["workflow_id"]
+    workflow_id = decode_workflow_id(text)
+    workflow = services.state.workflows.get(workflow_id)
+    if workflow is None and may_be_archived(call, workflow_id):
+        workflow = await required(services.archive.workflow(workflow_id, with_steps=with_steps))
+    if workflow is None or not may_see_workflow(call, workflow):
+        raise not_found(call, no_such_workflow(text))
+    return workflow
+
+
+async def workflows_page(
+    call: Call, wanted: WorkflowFilter, below: int | None, limit: int
+) -> tuple[list[Workflow], int | None, messages.HistoryStatus]:
+    """List workflows by descending id. Returns the page, and the id at which the next begins."""
+    services = call.services
+    # Memory comes first: a workflow that leaves it meanwhile is then in both, not in neither.
+    found, memory_end = _from_memory(call, wanted, below, limit)
+    archive_end, problem = None, ""
+    if wanted.state != "running":
+        try:
+            archived, archive_end = await services.archive.workflows(wanted, below, limit)
+        except ArchiveUnavailable as error:
+            problem = str(error)
+        else:
+            in_memory = services.state.workflows
+            gone = {one.id: one for one in archived if in_memory.get(one.id) is None}
+            found |= {one.id: one for one in gone.values() if may_see_workflow(call, one)}
+    end = max(memory_end or 0, archive_end or 0)
+    ids = sorted((one for one in found if one >= end), reverse=True)
+    if len(ids) > limit:
+        ids, end = ids[:limit], ids[limit - 1]
+    return [found[one] for one in ids], end or None, history_status(call, problem)
+
+
+def _from_memory(
+    call: Call, wanted: WorkflowFilter, below: int | None, limit: int
+) -> tuple[dict[int, Workflow], int | None]:
+    candidates = call.services.state.workflows.newest_first(below)
+    found: dict[int, Workflow] = {}
+    last = 0
+    for workflow in islice(candidates, MAX_SCANNED):
+        last = workflow.id
+        if (
+            (wanted.state is None or workflow.state.name.lower() == wanted.state)
+            and (wanted.name is None or workflow.name == wanted.name)
+            and (wanted.queue is None or wanted.queue in workflow.queues)
+            and (wanted.job is None or (workflow.started_by or (0, 0))[0] == wanted.job)
+            and not workflow.dropping
+            and may_see_workflow(call, workflow)
+        ):
+            # Retention may take an ended one apart during the request.
+            found[workflow.id] = workflow.copy() if workflow.finished_ms else workflow
+            if len(found) == limit:
+                break
+    return found, None if next(candidates, None) is None else last

@@ -1,0 +1,93 @@
+"""Rebuilds ended workflows from rows, so that they are rendered like those in memory."""
+
+from __future__ import annotations
+
+import msgspec
+
+from timeball.cluster.archive.rows import Row
+from timeball.cluster.state.model.workflows import Graph, Subgraph, Workflow, WorkflowState
+from timeball.cluster.state.schema.definitions import Options
+from timeball.cluster.state.schema.operation_items import NewJob
+from timeball.cluster.state.schema.workflows import StepDefinition, StepEnd
+
+
+class SummaryRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The body of a `WORKFLOW` row. Its `parts` rows of steps have the next positions."""
+
+    name: str
+    state: WorkflowState
+    created_ms: int
+    cancel: int
+    retries: int
+    started_by: tuple[int, int] | None
+    subgraphs_made: int
+    counts: list[int]
+    queues: list[str]
+    parts: int
+
+
+class StepRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """An item of the body of a `STEPS` row."""
+
+    name: str
+    queue: str
+    task: str
+    after: tuple[int, ...]
+    when: int
+    state: int
+    end: StepEnd | None
+    begins: tuple[int, int, int] | None
+    """For a subgraph's first step: its number, its owner's (-1: none), and the adding step."""
+
+
+_decode_summary = msgspec.msgpack.Decoder(SummaryRecord).decode
+_decode_steps = msgspec.msgpack.Decoder(list[StepRecord]).decode
+
+
+class WorkflowBuilder:
+    """`workflow` has its summary at once, and its steps once all `parts` were added."""
+
+    def __init__(self, row: Row) -> None:
+        record = _decode_summary(row.body)
+        self.parts = record.parts
+        workflow = Workflow(row.job, record.name, min(record.created_ms, row.finished_ms))
+        workflow.state, workflow.finished_ms = record.state, row.finished_ms
+        workflow.cancel, workflow.retries = record.cancel, record.retries
+        workflow.started_by, workflow.subgraphs_made = record.started_by, record.subgraphs_made
+        workflow.counts, workflow.queues = record.counts, dict.fromkeys(record.queues, 1)
+        self.workflow = workflow
+        self._jobs: dict[tuple[str, str], NewJob] = {}
+        self._begun = (0, -1, 0)
+        self._graph = Graph(0)
+        self._states = bytearray()
+        self._ends: list[StepEnd | None] = []
+
+    def add(self, row: Row) -> None:
+        """Add the next part."""
+        for step in _decode_steps(row.body):
+            if step.begins is not None:
+                self._end_subgraph()
+                self._begun = step.begins
+            job = self._jobs.get((step.queue, step.task))
+            if job is None:
+                job = NewJob(step.queue, b"", options=Options(task=step.task))
+                self._jobs[step.queue, step.task] = job
+            self._graph.append(StepDefinition(step.name, job, step.after, step.when))
+            self._states.append(step.state)
+            self._ends.append(step.end)
+        self.parts -= 1
+        if not self.parts:
+            self._end_subgraph()
+
+    def _end_subgraph(self) -> None:
+        if not self._ends:
+            return
+        workflow, (number, owner_number, place) = self.workflow, self._begun
+        owner = workflow.subgraphs.get(owner_number)
+        subgraph = workflow.subgraphs[number] = Subgraph(
+            workflow, number, self._graph, owner, place
+        )
+        subgraph.states, subgraph.ends = self._states, self._ends
+        if owner is not None:
+            owner.added[place] = subgraph
+        self._graph, self._states, self._ends = Graph(0), bytearray(), []
