@@ -212,6 +212,13 @@ async def test_a_terminated_process_is_not_replaced(project):
     assert await worker.exit_code() == 0
 
 
+async def test_a_worker_that_the_cluster_refuses_is_not_restarted(project):
+    worker = await project.run(f"worker tasks --max-jobs 9 --tag {'x' * 65}")
+    assert await worker.exit_code() == 1
+    assert worker.output.count("is ready") == 1
+    assert re.match("Error: .*tags", worker.output.splitlines()[-1])
+
+
 async def test_a_bad_schedule_is_reported_once_and_pruning_has_a_dry_run(project):
     head = "from timeball.client import Cron, task\n"
     good = "@task(queue='{queue}', schedule=Cron('0 3 1 1 *'))\ndef good(): ...\n"

@@ -1,4 +1,4 @@
-"""Periodic tasks across deploys."""
+"""Periodic tasks across deploys, and the recycling of worker processes."""
 
 from mutants.mutant import Mutant
 
@@ -53,5 +53,13 @@ RULES = (
         "get(name, self._since_s)",
         "get(name, -HOLD_S)",
         ["test_a_new_leader_assumes_that_the_newer_code_still_runs"],
+    ),
+    Mutant(
+        "recycling-interrupts",
+        "Recycling lets running jobs finish.",
+        "client/worker/hosting/process.py::WorkerProcess.recycle",
+        "request_stop(_UNLIMITED_MS)",
+        "request_stop(self._drain_ms)",
+        ["test_recycling_runs_exactly_n_jobs_per_process_and_loses_no_attempt"],
     ),
 )
