@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -36,12 +37,18 @@ def test_a_seed_is_one_trace_in_one_process():
 
 
 def test_some_of_what_a_run_hands_out_expires_or_requires_something():
-    runs = (simulate(plan(seed)) for seed in range(4, 10))
+    runs = (simulate(plan(seed, basic=True)) for seed in range(4, 10))
     assert any(run.demands > 20 and run.expired > 5 for run in runs)
 
 
+def test_runs_have_workflows_with_retries_added_steps_and_stale_follow_ups():
+    seen = Counter(simulate(plan(3)).workflows) + Counter(simulate(plan(7)).workflows)
+    kinds = ("steps", "retries", "added steps", "follow-ups", "stale follow-ups", "scheduled runs")
+    assert all(seen[kind] for kind in kinds), seen
+
+
 def test_in_some_runs_queues_are_bounded_while_leaders_change():
-    runs = (simulate(plan(seed)) for seed in range(0, 18, OPERATED_EVERY))
+    runs = (simulate(plan(seed, basic=True)) for seed in range(0, 18, OPERATED_EVERY))
     assert any(run.limited > 100 and run.leaderships > 1 and not run.violations for run in runs)
 
 

@@ -38,6 +38,19 @@ FIRST_SEED = {
 }
 """The seed that shows each fault, if not 0. Later seeds are tried if it no longer does."""
 
+OF_TASKS_AND_WORKFLOWS = {
+    "task-goes-to-any-claim": (8, "task"),
+    "child-released-at-first-parent": (3, "step_order"),
+    "children-ignore-added-steps": (11, "step_outcome"),
+    "failed-parent-releases-its-child": (3, "step_outcome"),
+    "retry-repeats-finished-work": (3, "step_once"),
+    "stale-completion-adds-follow-ups": (11, "follow-ups"),
+    "step-result-lost-with-its-job": (3, "step_inputs"),
+    "expired-step-strands-its-workflow": (3, "workflow_stuck"),
+}
+"""The seed and the broken rule of the faults that need a full run. The others use a basic one."""
+FIRST_SEED |= {name: seed for name, (seed, _) in OF_TASKS_AND_WORKFLOWS.items()}
+
 SEEN: dict[str, tuple[tuple[str, ...], set[str]]] = {
     "acks-before-sync": (DISKS, {"lost", "applied"}),
     "rewind-and-truncate": (PATHS, {"applied", "lost", "stuck", "failure"}),
@@ -61,6 +74,7 @@ SEEN: dict[str, tuple[tuple[str, ...], set[str]]] = {
     "due-alone-makes-the-line": ((), {"overlap"}),
     "receipts-are-not-consulted": (("lose_responses",), {"idempotency"}),
     "silence-counts-as-loss": (("slow", "wipe"), {"flow"}),
+    **{name: ((), {rule}) for name, (_, rule) in OF_TASKS_AND_WORKFLOWS.items()},
 }
 """What is put back: the kinds of faults that bring it out (none: any), and the rules it breaks."""
 
@@ -110,6 +124,7 @@ def test_the_checkers_see_what_is_unsafe(name: str, tmp_path: Path):
             *(sys.executable, RUN, "--unsafe", name, "--jobs", "1", "--traces", tmp_path),
             *("--first", str(first), "--seeds", str(MOST_SEEDS), "--until", *rules),
             *(("--only", *kinds) if kinds else ()),
+            *(() if name in OF_TASKS_AND_WORKFLOWS else ("--basic",)),
         ],
         capture_output=True,
         text=True,

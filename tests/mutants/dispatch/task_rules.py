@@ -1,4 +1,4 @@
-"""Task names: which claim gets a job, and what the list of workers reveals."""
+"""Which claim gets a task, what the list of workers reveals, and the output of attempts."""
 
 from mutants.mutant import Mutant
 
@@ -110,5 +110,29 @@ RULES = (
         "self._weight > CAPACITY",
         "False",
         ["test_the_registry_is_bounded_and_keeps_the_latest_workers"],
+    ),
+    Mutant(
+        "output-of-every-attempt-is-kept",
+        "An execution keeps a bounded number of outputs.",
+        "cluster/state/apply/leases.py::_keep_output",
+        'attempt.output = b""',
+        "pass",
+        ["test_the_state_keeps_five_bounded_outputs_and_charges_retention_for_them"],
+    ),
+    Mutant(
+        "output-below-level-4",
+        "Below feature level 4, a report is proposed without its output.",
+        "cluster/api/endpoints/reports.py::_pack_output",
+        "call.services.state.level < FOURTH_LEVEL",
+        "False",
+        ["test_below_level_4_a_report_counts_without_its_output"],
+    ),
+    Mutant(
+        "output-loses-the-report",
+        "A server that rejects output still gets the report.",
+        "client/worker/output_fallback.py::OutputFallback.__call__",
+        'not any(one.field.endswith(".output") for one in error.errors)',
+        "True",
+        ["test_an_old_server_gets_the_reports_without_output"],
     ),
 )

@@ -14,8 +14,9 @@ from typing import Any
 
 import msgspec
 
-from support.sim.checks.options import OFFERS, Demands, draw_from, with_options
+from support.sim.checks.options import OFFERS, TASK_LISTS, TASKS, Demands, draw_from, with_options
 from support.sim.checks.timetable_events import QUEUE, Handed
+from support.sim.checks.workflows import QUEUES as STEP_QUEUES
 from support.sim.http import Answer, Lost, Refused, Web, render_request
 from support.sim.loop import Process, SimLoop
 from timeball.bench.verify.history import (
@@ -34,6 +35,8 @@ _encode = msgspec.msgpack.Encoder().encode
 
 ADMINISTERED = "administered"
 """The queue of the administrator's jobs, which no other client touches."""
+SEPARATE = (ADMINISTERED, *STEP_QUEUES)
+"""The queues whose jobs have checks of their own."""
 _ASK_AGAIN = (429, 503, 507)
 """Statuses that say: not now."""
 
@@ -59,6 +62,7 @@ class Environment(msgspec.Struct, eq=False):
     honest: bool = False
     """Whether workers have ceased to do any mischief."""
     skewed: bool = False
+    tasks: bool = False
     demands: Demands = msgspec.field(default_factory=Demands)
 
 
@@ -196,6 +200,8 @@ class Submitter(Client):
             timeout_ms=rng.choice([None, None, None, 1_500]),
         )
         job = with_options(job, self._demanding)
+        if around.tasks:
+            job = msgspec.structs.replace(job, task=self._demanding.choice(TASKS))
         if isinstance(schedule, messages.At) and rng.random() < 0.4:
             key = f"{self.name}-key-{len(self._keyed)}"
             job = msgspec.structs.replace(job, idempotency_key=key)
@@ -268,7 +274,7 @@ class Submitter(Client):
         around = self.around
         page = await self.ask("GET", "/v1/executions?state=dead", kind=messages.ExecutionList)
         listed = page.executions if isinstance(page, messages.ExecutionList) else []
-        dead = [one for one in listed if one.queue != ADMINISTERED]
+        dead = [one for one in listed if one.queue not in SEPARATE]
         if not dead:
             return
         execution_id = self.rng.choice(dead).execution_id
@@ -331,6 +337,9 @@ class Worker(Client):
                 request_id=self.new_id(),
                 tags=offered,
             )
+            if around.tasks:
+                tasks = TASK_LISTS[-1] if around.honest else self._offering.choice(TASK_LISTS)
+                claim = msgspec.structs.replace(claim, tasks=tasks)
             sent_us = around.judge_us()
             patience_s = rng.choice([0.0, 2.0, 8.0])
             timeout_s = wait_ms / 1000 + (0.02 if rng.random() < self._spite() / 4 else 1.0)
@@ -345,7 +354,7 @@ class Worker(Client):
             if not isinstance(answer, messages.Claimed):
                 continue
             for delivery in answer.executions:
-                around.demands.handed(delivery, claim.tags)
+                around.demands.handed(delivery, claim)
                 around.record(
                     Delivered(
                         at_us=around.judge_us(),

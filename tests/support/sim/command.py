@@ -10,6 +10,7 @@ import gc
 import multiprocessing
 import os
 import time
+from collections import Counter
 from pathlib import Path
 
 import msgspec
@@ -28,10 +29,10 @@ def main(arguments: list[str] | None = None) -> int:
     if asked.plan is not None:
         chosen = [msgspec.json.decode(asked.plan.read_bytes(), type=Plan)]
     elif asked.seed is not None:
-        chosen = [plan(asked.seed, asked.only)]
+        chosen = [plan(asked.seed, asked.only, basic=asked.basic)]
     else:
         seeds = range(asked.first, asked.first + asked.seeds)
-        chosen = [plan(seed, asked.only) for seed in seeds]
+        chosen = [plan(seed, asked.only, basic=asked.basic) for seed in seeds]
     failed = _run_all(chosen, asked)
     if asked.shrink and failed:
         _shorten(failed[0], asked)
@@ -49,6 +50,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--only", nargs="+", default=(), choices=sorted(KINDS), help="these kinds of faults"
     )
+    parser.add_argument("--basic", action="store_true", help="without tasks and workflows")
     parser.add_argument("--jobs", type=int, default=len(os.sched_getaffinity(0)))
     parser.add_argument("--traces", type=Path, default=Path("build/simulation"))
     parser.add_argument(
@@ -68,8 +70,10 @@ def _run_all(chosen: list[Plan], asked: argparse.Namespace) -> list[Plan]:
     work = [(one, asked.unsafe) for one in chosen]
     jobs = min(asked.jobs, len(chosen))
     alone = len(chosen) == 1
+    checked: Counter[str] = Counter()
     with multiprocessing.Pool(jobs, _settle) as pool:
         for number, outcome in enumerate(pool.imap_unordered(_one, work), 1):
+            checked.update(outcome.workflows)
             if outcome.violations:
                 failed.append(outcome.plan)
                 _tell(outcome, asked)
@@ -83,6 +87,8 @@ def _run_all(chosen: list[Plan], asked: argparse.Namespace) -> list[Plan]:
                 tell_at = time.monotonic() + PROGRESS_S
                 rate = number / (time.monotonic() - began)
                 print(f"{number} of {len(chosen)} seeds, {rate:.1f} a second", flush=True)
+    if checked:
+        print("workflows:", ", ".join(f"{count} {what}" for what, count in sorted(checked.items())))
     return sorted(failed, key=lambda one: one.seed)
 
 
@@ -111,6 +117,7 @@ def _tell(outcome: Outcome, asked: argparse.Namespace) -> None:
     trace, kept = _keep(outcome, asked)
     switched = f" --unsafe {asked.unsafe}" if asked.unsafe else ""
     only = f" --only {' '.join(asked.only)}" if asked.only else ""
+    only += " --basic" if asked.basic else ""
     print(f"seed {outcome.plan.seed} broke something:")
     for violation in outcome.violations[:10]:
         print(f"    {violation}")

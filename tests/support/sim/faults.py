@@ -11,6 +11,7 @@ import random
 from collections.abc import Collection
 
 import msgspec
+from msgspec.structs import replace
 
 LEADER = "leader"
 """Stands for the node that leads when the fault comes."""
@@ -57,6 +58,8 @@ BYTES_PER_S = (125_000_000, 1_250_000, 125_000)
 TIMEKEEPERS = (0, 2, 4)
 """How many recurring jobs are kept all through a run."""
 
+SHORT_RETENTION_EVERY = 4
+
 QUIET_MS = 2_000
 """Nothing goes wrong before."""
 
@@ -86,14 +89,33 @@ class Plan(msgspec.Struct, frozen=True):
     timekeepers: int = 0
     bytes_per_s: int = BYTES_PER_S[0]
     administrator: bool = False
+    tasks: bool = False
+    """Whether jobs have tasks, and claims name some of them."""
+    composers: int = 0
+    """How many clients run workflows."""
+    short_retention: bool = False
+    """Whether the run has only workflows, keeps few ended records, and does little per entry."""
 
 
 EVERYTHING = NODE_FAULTS | PAIR_FAULTS | WIDE_FAULTS | VICTIM_FAULTS
 KINDS = (*EVERYTHING, CLOCK_JUMP, *LINK_FAULTS)
 
 
-def plan(seed: int, only: Collection[str] = ()) -> Plan:
-    """The run of a seed; with `only`, of these kinds of faults."""
+def plan(seed: int, only: Collection[str] = (), *, basic: bool = False) -> Plan:
+    """The run of a seed; with `only`, of these kinds of faults.
+
+    A `basic` run has no tasks and no workflows. In others, a composer replaces a second submitter.
+    """
+    chosen = _basic_plan(seed, only)
+    if basic:
+        return chosen
+    if seed % SHORT_RETENTION_EVERY == SHORT_RETENTION_EVERY - 1:
+        nobody_else = {"workers": 0, "submitters": 0, "timekeepers": 0, "administrator": False}
+        return replace(chosen, **nobody_else, composers=2, short_retention=True)
+    return replace(chosen, submitters=max(1, chosen.submitters - 1), tasks=True, composers=1)
+
+
+def _basic_plan(seed: int, only: Collection[str]) -> Plan:
     rng = random.Random(f"{seed}/plan")
     nodes = 5 if rng.random() < 0.15 else 3
     length_ms = rng.choice([20_000, 40_000, 60_000])

@@ -10,16 +10,33 @@ import importlib
 from pathlib import Path
 from typing import Any
 
-from mutants.dispatch import timetable_rules
+from mutants.dispatch import task_rules, timetable_rules
 from mutants.mutant import Mutant
 from mutants.raft import flow_rules
-from mutants.state import idempotency_rules
+from mutants.state import idempotency_rules, workflow_rules
 
 ROOT = Path(__file__).parents[3]
-_OTHERS = ("receipts-are-not-consulted", "silence-counts-as-loss")
+_OTHERS = (
+    "receipts-are-not-consulted",
+    "silence-counts-as-loss",
+    "task-goes-to-any-claim",
+    "child-released-at-first-parent",
+    "children-ignore-added-steps",
+    "failed-parent-releases-its-child",
+    "retry-repeats-finished-work",
+    "stale-completion-adds-follow-ups",
+    "step-result-lost-with-its-job",
+    "expired-step-strands-its-workflow",
+)
 BY_NAME: dict[str, Mutant] = {
     mutant.name: mutant
-    for mutant in (*timetable_rules.RULES, *flow_rules.RULES, *idempotency_rules.RULES)
+    for mutant in (
+        *timetable_rules.RULES,
+        *flow_rules.RULES,
+        *idempotency_rules.RULES,
+        *task_rules.RULES,
+        *workflow_rules.RULES,
+    )
     if mutant in timetable_rules.RULES or mutant.name in _OTHERS
 }
 

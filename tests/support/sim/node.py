@@ -30,7 +30,7 @@ EPOCH_MS = 1_800_000_000_000
 SUPERVISOR_S = 0.5
 
 
-def settings_for(names: list[str]) -> Settings:
+def settings_for(names: list[str], short_retention: bool = False) -> Settings:
     """One cluster's configuration; hosts are named like the nodes."""
     return Settings(
         path=Path("/simulated/timeball.toml"),
@@ -38,7 +38,7 @@ def settings_for(names: list[str]) -> Settings:
         secret=b"simulated secret",
         nodes=tuple(NodeSettings(n, Address(n, 7101), Address(n, 7201)) for n in names),
         queues=None,
-        limits=Limits(),
+        limits=Limits(keep_finished=4, keep_dead=3) if short_retention else Limits(),
         process=ProcessSettings(),
     )
 

@@ -11,6 +11,7 @@ import random
 from collections.abc import Callable, Iterator
 from itertools import permutations
 from typing import Any
+from unittest import mock
 
 import msgspec
 
@@ -20,7 +21,9 @@ from support.sim.checks.run import JudgesClock, Ledger, judge
 from support.sim.checks.states import complaints
 from support.sim.checks.timetable_events import QUEUE
 from support.sim.checks.timetables import judge_timetables
-from support.sim.clients import ADMINISTERED, Client, Environment, Submitter, Worker
+from support.sim.checks.workflows import QUEUES as STEP_QUEUES
+from support.sim.checks.workflows import WorkflowJudge
+from support.sim.clients import SEPARATE, Client, Environment, Submitter, Worker
 from support.sim.faults import CLOCK_JUMP, MOST_SKEW_MS, Plan, node_names
 from support.sim.http import Web
 from support.sim.injector import Injector
@@ -28,11 +31,13 @@ from support.sim.loop import SimLoop, Spinning
 from support.sim.net import Network
 from support.sim.node import EPOCH_MS, Place, SimNode, settings_for
 from support.sim.timekeeper import Closing, Timekeeper
+from support.sim.workflows import Composer, Scheduler, StepWorker, WorkflowClient, check_at_rest
 from timeball.bench.verify.history import AnyEvent, FinalAnswers
 from timeball.client import messages
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.errors import Halted, SnapshotInProgress
 from timeball.cluster.raft.observer import Applied, Observer
+from timeball.cluster.state.schema import workflows as workflow_limits
 
 SETTLE_S = 90.0
 """How long a cluster in which nothing goes wrong any more has to finish all that is due."""
@@ -64,6 +69,8 @@ class Outcome(msgspec.Struct):
     """Leases that nodes granted in queues with settings, all nodes together."""
     repeated: int
     """Writes that the administrator repeated because their outcome was unknown."""
+    workflows: dict[str, int]
+    """How much the checks of workflows saw, by kind."""
 
 
 class Simulation:
@@ -81,6 +88,7 @@ class Simulation:
         self.final: FinalAnswers | None = None
         """What the cluster answered in the end."""
         self._ledger = Ledger()
+        self._workflows = WorkflowJudge(self._ledger.violated)
         self._clock = JudgesClock()
         self.network = Network(self.loop, self._chance(), self._ledger.violated)
         self.web = Web(self.network)
@@ -103,10 +111,13 @@ class Simulation:
             violated=self._ledger.violated,
             ends_ms=EPOCH_MS + plan.length_ms,
             skewed=self._skewed,
+            tasks=plan.tasks,
         )
         self._workers: dict[str, Worker] = {}
         self._worker_number = 0
-        self._submitters: list[Submitter | Timekeeper | Operator | Administrator] = []
+        self._submitters: list[
+            Submitter | Timekeeper | Operator | Administrator | Composer | Scheduler
+        ] = []
         self.limited = 0
         """Leases that were judged by the limits of their queue."""
         self._injector = Injector(self, self._chance())
@@ -119,7 +130,7 @@ class Simulation:
     def _make_places(self) -> dict[str, Place]:
         plan = self.plan
         names = node_names(plan.nodes)
-        settings = settings_for(names)
+        settings = settings_for(names, plan.short_retention)
         raft = RaftSettings(
             cluster=settings.name,
             tick_s=0.04,
@@ -170,12 +181,14 @@ class Simulation:
         for number in range(plan.timekeepers):
             keeper = Timekeeper(self._around, f"t{number + 1}", self._chance(), number + 1)
             self._submitters.append(keeper)
-        if plan.seed % OPERATED_EVERY == 0:
+        if plan.seed % OPERATED_EVERY == 0 and plan.submitters:
             rng = random.Random(f"{plan.seed}/operator")
             self._submitters.append(Operator(self._around, "operator", rng))
         if plan.administrator:
             rng = random.Random(f"{plan.seed}/administrator")
             self._submitters.append(Administrator(self._around, "administrator", rng))
+        if plan.composers:
+            self._start_workflows()
         self._auditor.process.start(self._audit())
         try:
             ends_s = self.plan.length_ms / 1000 + SETTLE_S + 60
@@ -191,6 +204,19 @@ class Simulation:
             self.log("VIOLATION", violation)
         self.loop.end()
         return self._outcome()
+
+    def _start_workflows(self) -> None:
+        plan = self.plan
+
+        def parts(name: str) -> tuple[Environment, str, random.Random, WorkflowJudge]:
+            return self._around, name, random.Random(f"{plan.seed}/{name}"), self._workflows
+
+        for queue in STEP_QUEUES:
+            StepWorker(*parts(f"{queue}-worker"), queue)
+        for number in range(plan.composers):
+            self._submitters.append(Composer(*parts(f"composer{number}"), plan.short_retention))
+        if plan.seed % 3 == 1:
+            self._submitters.append(Scheduler(*parts("scheduler")))
 
     def _outcome(self) -> Outcome:
         trace = "\n".join([*self._trace, ""])
@@ -208,6 +234,7 @@ class Simulation:
             expired=self._around.demands.skipped,
             limited=self.limited,
             repeated=sum(one.repeated for one in self._submitters if type(one) is Administrator),
+            workflows=dict(self._workflows.counts),
         )
 
     async def _audit(self) -> None:
@@ -216,7 +243,7 @@ class Simulation:
         self.log("heal")
         self.healed = self._around.honest = True
         self._injector.heal()
-        if not self._workers:
+        if not self._workers and self.plan.submitters:
             self._start_worker()
         await self._all_ended()
         if self.plan.timekeepers:
@@ -229,6 +256,10 @@ class Simulation:
             self._ledger.violations += judge(self.events, final)
             self._ledger.violations += self._around.demands.judge(final)
             self._ledger.violations += judge_timetables(self.events, final, skewed=self._skewed)
+            if self.plan.composers:
+                auditor = WorkflowClient(self._around, "auditor", self._chance(), self._workflows)
+                auditor.process = self._auditor.process
+                await check_at_rest(auditor, self.plan.short_retention)
         self.done = True
 
     async def _all_ended(self) -> None:
@@ -288,9 +319,8 @@ class Simulation:
             return None
         return FinalAnswers(
             asked_us=asked_us,
-            # The administrator checks its own jobs.
-            jobs=[job for job in jobs if job.queue != ADMINISTERED],
-            executions=[one for one in executions if one.queue != ADMINISTERED],
+            jobs=[job for job in jobs if job.queue not in SEPARATE],
+            executions=[one for one in executions if one.queue not in SEPARATE],
             nodes=nodes,
             expected_nodes=self.plan.nodes,
         )
@@ -370,6 +400,8 @@ class Simulation:
 
     def crash_worker(self) -> None:
         """One worker is killed, and another takes its place."""
+        if not self._workers:
+            return
         name = next(iter(self._workers))
         worker = self._workers.pop(name)
         worker.process.kill()
@@ -410,6 +442,7 @@ class _Witness(Observer):
     def on_applied(self, index: int, term: int, entry: bytes, applied: Applied) -> None:
         digest = self._place.node.group.state.digest() if index % DIGEST_EVERY == 0 else None
         state, judge = self._place.node.group.state, self._limits
+        self._run._workflows.applied(index, state.log_time_ms, applied)
         told = list(complaints(state, index, applied.touched))
         ahead_ms = state.log_time_ms - self._run._true_ms()
         if ahead_ms > self._run._most_skew_ms:
@@ -480,5 +513,6 @@ def quiet() -> Iterator[None]:
 
 def simulate(plan: Plan) -> Outcome:
     """Run a plan."""
-    with quiet():
+    work = {"WORK_PER_ENTRY": 15, "WORK_PER_TOUCHED": 0} if plan.short_retention else {}
+    with quiet(), mock.patch.dict(vars(workflow_limits), work):
         return Simulation(plan).run()

@@ -17,6 +17,9 @@ from timeball.bench.verify.run import instant_ms
 from timeball.client import messages
 
 OFFERS = ((), ("gpu",), ("eu", "gpu"), ("eu", "gpu", "ssd"))
+TASKS = ("", "a", "a", "b")
+TASK_LISTS = ((), ("a",), ("b", "c"), ("a", "b"))
+"""What claims name. The last has every task."""
 
 
 def draw_from(rng: random.Random) -> random.Random:
@@ -49,19 +52,25 @@ class Demands:
         self.skipped = 0
         """Executions that expired, in the end."""
         self._jobs: dict[str, messages.NewJob] = {}
-        self._handed: list[tuple[messages.Delivery, tuple[str, ...]]] = []
+        self._handed: list[tuple[messages.Delivery, messages.Claim]] = []
 
     def created(self, job_id: str, job: messages.NewJob) -> None:
         self._jobs.setdefault(job_id, job)
 
-    def handed(self, delivery: messages.Delivery, offered: tuple[str, ...]) -> None:
-        """A worker that offered these tags got an execution; its job may not be known yet."""
-        self._handed.append((delivery, offered))
+    def handed(self, delivery: messages.Delivery, claim: messages.Claim) -> None:
+        """A claim got an execution; its job may not be known yet."""
+        self._handed.append((delivery, claim))
 
     def judge(self, final: FinalAnswers) -> list[str]:
         """All that is not as it was asked for."""
-        for delivery, offered in self._handed:
-            job = self._jobs.get(delivery.job_id)
+        for delivery, claim in self._handed:
+            job, offered = self._jobs.get(delivery.job_id), claim.tags
+            if job is not None and job.task:
+                self.examined += 1
+                if delivery.task != job.task or job.task not in (claim.tasks or TASKS):
+                    self.violations.append(
+                        f"task: {delivery.execution_id}: {claim.tasks} got {job.task!r}"
+                    )
             if job is not None and job.requires:
                 self.examined += 1
                 if not set(job.requires) <= set(offered):
