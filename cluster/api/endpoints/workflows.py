@@ -82,9 +82,9 @@ _CHANGED = Reply(messages.WorkflowChanged, "The request took effect, or there wa
 )
 async def create_workflow(call: Call) -> HandlerResult:
     call.services.require_capacity()
-    require_level(call.services.state)
+    body: messages.NewWorkflow = call.body()
     write = Write(call, WorkflowResult)
-    result = await write.run(lambda: _create(call, write))
+    result = await write.run(lambda: _create(call, write, body))
     if result.status not in (ChangeStatus.CREATED, ChangeStatus.UNCHANGED):
         raise refusal_error(call.services.state, result)
     is_new, workflow_id = result.status is ChangeStatus.CREATED, encode_workflow_id(result.id)
@@ -93,8 +93,10 @@ async def create_workflow(call: Call) -> HandlerResult:
     return HandlerResult(message, 201 if is_new else 200, headers)
 
 
-async def _create(call: Call, write: Write[WorkflowResult]) -> WorkflowResult:
-    body: messages.NewWorkflow = call.body()
+async def _create(
+    call: Call, write: Write[WorkflowResult], body: messages.NewWorkflow
+) -> WorkflowResult:
+    require_level(call.services.state)
     key = parse_idempotency_key(call.request)
     if key and body.idempotency_key not in (None, key):
         raise InvalidRequest.at(
