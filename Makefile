@@ -1,5 +1,6 @@
 # Every target needs only python3 and make, and `test`, `wheel` and `core` a C compiler too.
 # `lint`, `types`, `format` and `test` need Node.js and npm, to check the web UI.
+# `test` needs Chromium on PATH, which .ci/run installs.
 # `test` also installs `programs`, with the package managers that tests/support/programs.py names.
 PYTHON ?= python3
 VENV := .venv
