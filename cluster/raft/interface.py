@@ -156,6 +156,12 @@ class Replica(Protocol):
     def obstacle(self) -> str | None:
         """Why this node cannot vote or no leader can be elected; None if all is well."""
 
+    @property
+    def room(self) -> DiskState: ...
+
+    @property
+    def free_bytes(self) -> int: ...
+
     def read(self, index: int, *, strong: bool) -> asyncio.Future[None]:
         """Return a future that completes when `index` is applied on this node.
 
@@ -188,12 +194,6 @@ class Member(Replica, Protocol):
 
     @property
     def waiting_reads(self) -> int: ...
-
-    @property
-    def room(self) -> DiskState: ...
-
-    @property
-    def free_bytes(self) -> int: ...
 
     async def start(self) -> None: ...
 
