@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import Failure, Report, Success
 
-RETRY_S = 60.0
+RETRY_S = 10.0
 """How long output is left out after a server has rejected it."""
 
 Outcome = TypeVar("Outcome", Success, Failure)
