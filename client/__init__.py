@@ -3,12 +3,12 @@
 from timeball.client import aliases
 from timeball.client.api.client import Client
 from timeball.client.api.connection import DEFAULT_URLS, InsecureKeyWarning
-from timeball.client.api.history import IncompleteHistoryWarning
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.errors import (
     Conflict,
     DuplicateJob,
     EventsGone,
+    IncompleteHistoryWarning,
     InternalError,
     InvalidRequest,
     KeyReused,

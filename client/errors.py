@@ -357,3 +357,7 @@ def from_problem(problem: Problem) -> TimeballError:
     if isinstance(error, EventsGone):
         error.oldest_index = problem.oldest_index
     return error
+
+
+class IncompleteHistoryWarning(UserWarning):
+    """The responding node lacks part of the history, so some executions may be missing."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import warnings
 from collections.abc import Callable, Mapping
 from random import Random, SystemRandom
 from types import TracebackType
@@ -11,8 +12,8 @@ from urllib.parse import quote
 
 from timeball.client.api.connection import ConnectionSettings
 from timeball.client.api.environment import Environment
-from timeball.client.errors import InvalidRequest
-from timeball.client.messages import Consistency
+from timeball.client.errors import IncompleteHistoryWarning, InvalidRequest
+from timeball.client.messages import Consistency, HistoryStatus
 from timeball.client.times import Duration, Time, duration_ms, query_value
 from timeball.client.transport.async_http import AsyncTransport
 from timeball.client.transport.failover import Backoff, Nodes
@@ -186,3 +187,11 @@ def segment(text: str) -> str:
         return quote(text, safe="")
     except (TypeError, UnicodeEncodeError):
         raise InvalidRequest(f"expected an id or name as a string, got {text!r:.80}") from None
+
+
+def warn_if_incomplete(history: HistoryStatus | None) -> bool:
+    """Issue `IncompleteHistoryWarning` unless the history is complete, and return whether."""
+    if history is None or history.state == "complete":
+        return False
+    warnings.warn(f"some executions may be missing: {history.detail}", IncompleteHistoryWarning, 3)
+    return True

@@ -16,7 +16,6 @@ from timeball.client.api.cluster import ClusterCalls
 from timeball.client.api.connection import FilePath, Urls, resolve
 from timeball.client.api.create_middleware import CreateMiddleware, around_create_many, chain
 from timeball.client.api.environment import Environment
-from timeball.client.api.history import HistoryCalls
 from timeball.client.api.job_keywords import CreateKeywords, job_fields, shows_keywords
 from timeball.client.api.jobs import JobCalls
 from timeball.client.api.leases import LeaseCalls
@@ -35,7 +34,6 @@ from timeball.client.transport.scopes import PerLoop
 class Client(
     ApiKeyCalls,
     ClusterCalls,
-    HistoryCalls,
     JobCalls,
     LeaseCalls,
     QueueCalls,

@@ -6,8 +6,7 @@ from collections.abc import AsyncIterator, Sequence
 from datetime import datetime, timedelta
 
 from timeball.client import messages
-from timeball.client.api.base import BaseClient
-from timeball.client.api.history import warn_if_incomplete
+from timeball.client.api.base import BaseClient, warn_if_incomplete
 from timeball.client.errors import TimeballError
 from timeball.client.messages import MAX_BATCH, Consistency, DeadReason, DeadSelection
 from timeball.client.times import Time, instant

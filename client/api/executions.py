@@ -1,4 +1,4 @@
-"""Client methods that read, list and wait for executions."""
+"""Client methods that read, search and wait for executions, and that read their statistics."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from typing import TypeVar
 
 from timeball.client import messages
-from timeball.client.api.base import read_call, segment
+from timeball.client.api.base import read_call, segment, warn_if_incomplete
 from timeball.client.api.dead_letters import DeadLetterCalls
-from timeball.client.messages import Consistency
+from timeball.client.messages import Consistency, SearchState, StatisticsGroup
 from timeball.client.times import Duration, Time, duration_ms
 from timeball.client.transport.flow import pausing
 
@@ -113,3 +113,104 @@ class ExecutionCalls(DeadLetterCalls):
         pages = self._execution_pages("/v1/executions", query, consistency, min_index)
         async for execution in pages:
             yield execution
+
+    async def search_executions(
+        self,
+        *,
+        queue: str | None = None,
+        task: str | None = None,
+        job: str | None = None,
+        workflow: str | None = None,
+        state: SearchState = "finished",
+        tag: str | None = None,
+        worker: str | None = None,
+        error_type: str | None = None,
+        idempotency_key: str | None = None,
+        finished_after: Time | None = None,
+        finished_before: Time | None = None,
+        page_size: int = 100,
+        consistency: Consistency = "applied",
+        min_index: int = 0,
+    ) -> AsyncIterator[messages.FoundExecution]:
+        """Iterate over the executions that match all given filters, most recently finished first.
+
+        Warns with `IncompleteHistoryWarning` if some of them may be missing.
+
+        Args:
+            queue: Only executions of this queue.
+            task: Only executions of this task; "" for those without one.
+            job: Only executions of the job with this id.
+            workflow: Only the steps of the workflow with this id.
+            state: One state, "finished" or "unfinished". Unfinished executions are listed by job,
+                the newest first.
+            tag: Only executions of jobs with this tag.
+            worker: Only executions that this worker attempted.
+            error_type: The exact error type of the last attempt; "" for none.
+            idempotency_key: Only executions of jobs that were created with this key.
+            finished_after: Inclusive lower bound on the time at which it ended.
+            finished_before: Exclusive upper bound on that time.
+            page_size: Executions per request. `consistency` and `min_index` apply to each page.
+        """
+        query: dict[str, Time | None] = {
+            "queue": queue,
+            "task": task,
+            "job": job,
+            "workflow": workflow,
+            "state": state,
+            "tag": tag,
+            "worker": worker,
+            "error_type": error_type,
+            "idempotency_key": idempotency_key,
+            "finished_after": finished_after,
+            "finished_before": finished_before,
+            "limit": page_size,
+        }
+        cursor: str | None = None
+        warned = False
+        while True:
+            fresh = self._freshness(consistency, min_index)
+            page = await self._get(
+                "/v1/history/executions", messages.SearchPage, **query, **fresh, cursor=cursor
+            )
+            warned = warned or warn_if_incomplete(page.history)
+            for execution in page.executions:
+                yield execution
+            if (cursor := page.cursor) is None:
+                return
+
+    async def statistics(
+        self,
+        *,
+        after: Time | None = None,
+        before: Time | None = None,
+        step_ms: Duration | None = None,
+        queue: str | None = None,
+        task: str | None = None,
+        group_by: StatisticsGroup | None = None,
+        limit: int = 20,
+        consistency: Consistency = "applied",
+        min_index: int = 0,
+    ) -> messages.Statistics:
+        """Return counts by outcome, fire lag, duration and backlog over time.
+
+        Args:
+            after: The start of the range. Default: an hour before its end.
+            before: The end of the range. Default: now.
+            step_ms: The length of a bucket. Default: one that gives at most 180 buckets.
+            queue: Only executions of this queue.
+            task: Only executions of this task; "" for those without one.
+            group_by: Return one series per queue or per task, instead of a single one.
+            limit: The most series to return. The busiest come first.
+        """
+        return await self._get(
+            "/v1/history/statistics",
+            messages.Statistics,
+            after=after,
+            before=before,
+            step_ms=None if step_ms is None else duration_ms(step_ms, "step_ms"),
+            queue=queue,
+            task=task,
+            group_by=group_by,
+            limit=limit,
+            **self._freshness(consistency, min_index),
+        )

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Mapping
 import msgspec
 
 from timeball.client import messages
-from timeball.client.api.base import segment
+from timeball.client.api.base import segment, warn_if_incomplete
 from timeball.client.api.executions import ExecutionCalls
 from timeball.client.errors import InvalidRequest, TooLarge
 from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, Consistency, NewStep
@@ -116,11 +116,14 @@ class WorkflowCalls(ExecutionCalls):
         """
         query = {"state": state, "name": name, "queue": queue, "job": job, "limit": page_size}
         cursor: str | None = None
+        warned = False
         while True:
             fresh = self._freshness(consistency, min_index)
             page = await self._get(
                 "/v1/workflows", messages.WorkflowList, **query, **fresh, cursor=cursor
             )
+            if not warned and page.history is not None and page.history.state != "off":
+                warned = warn_if_incomplete(page.history)
             for workflow in page.workflows:
                 yield workflow
             if (cursor := page.cursor) is None:

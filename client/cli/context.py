@@ -13,11 +13,10 @@ import click
 
 from timeball.client.api.client import Client
 from timeball.client.api.connection import ConnectionSettings
-from timeball.client.api.history import IncompleteHistoryWarning
 from timeball.client.cli import output
 from timeball.client.cli.options.connection import connection_options
 from timeball.client.cli.options.duration import Milliseconds
-from timeball.client.errors import TimeballError
+from timeball.client.errors import IncompleteHistoryWarning, TimeballError
 from timeball.client.messages import MAX_BATCH, MAX_INDEX, Consistency, HistoryStatus
 from timeball.client.times import ScheduleWarning
 

@@ -13,7 +13,6 @@ from timeball.client.messages.cluster import *
 from timeball.client.messages.dead_letters import *
 from timeball.client.messages.events import *
 from timeball.client.messages.executions import *
-from timeball.client.messages.history import *
 from timeball.client.messages.job_updates import *
 from timeball.client.messages.jobs import *
 from timeball.client.messages.options import *

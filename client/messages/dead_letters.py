@@ -1,4 +1,4 @@
-"""Messages that replay and purge dead letters."""
+"""Messages that group, replay and purge dead letters."""
 
 from __future__ import annotations
 
@@ -102,3 +102,29 @@ class DeadMoved(Answer, frozen=True, omit_defaults=True):
     """Input that was accepted but probably does not mean what was intended."""
     history: HistoryStatus | None = None
     """Set if some dead letters have left memory. Unless it is complete, they were left alone."""
+
+
+class DeadGroup(Answer, frozen=True, kw_only=True):
+    """The dead letters of one queue, task and error type. "" stands for no task or error type."""
+
+    queue: str
+    task: str
+    error_type: str
+    count: int
+    first_died_at: str
+    last_died_at: str
+    latest_execution_id: str
+    latest_message: str
+    """The error message of the most recent dead letter."""
+
+
+class DeadGroups(Answer, frozen=True, kw_only=True):
+    """The largest groups of the dead letters that match a filter."""
+
+    groups: list[DeadGroup]
+    total: int
+    """All matching dead letters, including those of groups beyond `limit`."""
+    history: HistoryStatus
+    applied_index: int
+    warnings: list[str] = msgspec.field(default_factory=list)
+    """Input that was accepted but probably does not mean what was intended."""

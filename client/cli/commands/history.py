@@ -172,9 +172,11 @@ def export(cli: CliContext, /, form: str, **filters: Any) -> None:
 @limit_option
 @consistency_options
 @with_client
-def stats(cli: CliContext, /, step_ms: int | None, group_by: Any, **options: Any) -> None:
+def stats(
+    cli: CliContext, /, step_ms: int | None, group_by: StatisticsGroup | None, **options: Any
+) -> None:
     """Show counts by outcome, fire lag and duration over a range of time."""
-    by = group_by or ("queue" if step_ms is None else None)
+    by: StatisticsGroup | None = group_by or ("queue" if step_ms is None else None)
     response = cli.call(lambda client: client.statistics(step_ms=step_ms, group_by=by, **options))
     cli.warn_about(response.history)
     cli.show(response, lambda: _statistics_table(response, by, by_step=step_ms is not None))

@@ -131,4 +131,20 @@ RULES = (
         "True",
         ["test_the_list_has_each_letter_once_while_letters_leave_memory"],
     ),
+    Mutant(
+        "archived-step-runs-alone",
+        "The archived dead letter of a workflow's step is not replayed as a plain job.",
+        f"{MOVES}::_operation",
+        "target.archived.step is not None",
+        "False",
+        ["test_a_step_of_an_archived_workflow_cannot_run_on_its_own"],
+    ),
+    Mutant(
+        "dropped-step-runs-alone",
+        "The dead letter of a removed workflow is not replayed as a plain job.",
+        "cluster/state/apply/workflows/steps.py::_unlink",
+        "execution.job.state = JobState.CANCELLED",
+        "pass",
+        ["test_a_dead_step_stays_listed_when_its_workflow_leaves_memory_first"],
+    ),
 )
