@@ -149,10 +149,11 @@ async def test_one_command_runs_a_periodic_task_shows_failures_and_reloads(proje
 
 async def test_recycling_runs_exactly_n_jobs_per_process_and_loses_no_attempt(project):
     slow = await project.submit(until="go")
-    jobs = [slow] + [await project.submit() for _ in range(11)]
     worker = await project.run("worker tasks --max-jobs 4 --drain 1ms")
+    await worker.expect("working")
+    jobs = [slow] + [await project.submit() for _ in range(11)]
     await worker.expect("recycling this process")
-    await asyncio.sleep(0.3)  # far beyond the drain time
+    await asyncio.sleep(1)  # far beyond the drain time
     (project.directory / "go").touch()
     assert list(Counter([await project.result(job) for job in jobs]).values()) == [4, 4, 4]
 
