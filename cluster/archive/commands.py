@@ -241,7 +241,8 @@ class Summarized(Message, frozen=True):
 class Failure(Message, frozen=True):
     """The command changed nothing."""
 
-    kind: Literal["corrupt", "error"]
+    kind: Literal["corrupt", "error", "rejected"]
+    """After `error` the command may succeed later; after `rejected` it would fail again."""
     detail: str
     block: int = 0
     """The damaged block, if the rest of the file may be intact."""

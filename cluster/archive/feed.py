@@ -113,6 +113,9 @@ class Feed(Observer):
                     through = index if part is capture.parts[-1] else self.index
                     self._append(_Chunk(through, time_ms, part.size, part.rows))
                 self.changed_index = index
+        else:  # no write may claim this entry, in case the archive is deleted before the next
+            self._chunks.clear()
+            self.bytes, self._taken = 0, (index, time_ms)
         self.index, self._time_ms, self._removed = index, time_ms, removed
         for queue in applied.queues:
             self._read_limits(queue)
@@ -169,10 +172,10 @@ class Feed(Observer):
             if chunks[0].through > last or self._taken[0] >= last:
                 break
             chunk = chunks.popleft()
-            data.append(rows if isinstance(rows, bytes) else encode(rows))
             size += chunk.size
+            self.bytes -= chunk.size
             self._taken = chunk[:2]
-        self.bytes -= size
+            data.append(rows if isinstance(rows, bytes) else encode(rows))
         if not chunks or (chunks[0].rows is not None and chunks[0].through > last):
             self._taken = max(self._taken, (last, self._time_ms))
         return Write(*after, *self._taken, data)

@@ -102,8 +102,8 @@ class _Channel(asyncio.Protocol):
         elif len(self.waiting) >= MAX_WAITING_READS:
             future.set_result(Failure("error", "too many searches are waiting"))
         else:
-            self.waiting.append(future)
             message = encode(command)
+            self.waiting.append(future)
             self.transport.writelines((len(message).to_bytes(4), message))
         return future
 

@@ -23,6 +23,8 @@ PURGED: Final = 12
 """This and `REPLAYED` remove the earlier row of the same execution."""
 REWOUND: Final = 13
 """Log time was set back to `finished_ms`."""
+CHANGES: Final = frozenset({REPLAYED, PURGED, REWOUND})
+"""The rows that change other rows, instead of being stored in blocks."""
 JOB_NOMINAL_MS: Final = 2**62
 
 TAG, KEY, WORKER, LABEL, USES = "tag:", "key:", "worker:", "label:", "uses:"

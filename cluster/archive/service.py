@@ -89,6 +89,7 @@ class ArchiveService(Archive):
         self._backlog: list[list[tuple[int, str, int, int]]] = []
         self._aged: tuple[int, float] | None = None
         """The latest time by which records expired, and when that was."""
+        self._created = clock()
         self._disk_low = False
         replica.add_observer(self.feed)
 
@@ -143,10 +144,7 @@ class ArchiveService(Archive):
         while True:
             await self._wake.wait()
             self._wake.clear()
-            try:
-                async with storage.lock:
-                    await storage.write(self._complete)
-            except ArchiveUnavailable:
+            if not await self._write():
                 await asyncio.sleep(pause_s)
                 pause_s = min(2 * pause_s, SLOW_S)
                 self._wake.set()
@@ -158,6 +156,18 @@ class ArchiveService(Archive):
                 self._wake.set()
             hurry = self._inline or self.feed.bytes >= WRITE_BYTES
             await asyncio.sleep(0 if hurry else SPACING_S)
+
+    async def _write(self) -> bool:
+        """Store the next rows, and return whether that succeeded."""
+        try:
+            async with self.storage.lock:
+                await self.storage.write(self._complete)
+        except ArchiveUnavailable:
+            return False
+        except Exception as error:  # noqa: BLE001 — or the archive would stop without a sign
+            self.storage.fail(commands.Failure("rejected", f"{type(error).__name__}: {error}"))
+            return False
+        return True
 
     async def _write_through(self, index: int) -> None:
         """Store the entries up to `index`, and no others. The caller holds the lock."""
@@ -191,7 +201,7 @@ class ArchiveService(Archive):
         if not self._is_current() or self.feed.index < self.feed.stored_index:
             return 0
         now = self._clock()
-        before_ms, before = self._aged or (self._state.log_time_ms, now)
+        before_ms, before = self._aged or (self._state.log_time_ms, self._created)
         now_ms = min(self._wall_clock_ms(), before_ms + int((now - before) * 1_000 * MAX_AGEING))
         self._aged = (now_ms, now)
         return now_ms

@@ -68,7 +68,7 @@ class StorageClient:
         reply = await self.link.read(command)
         if isinstance(reply, Failure):
             if reply.kind == "corrupt":
-                self._fail(reply)
+                self.fail(reply)
             raise ArchiveUnavailable(f"this node's archive cannot be read: {reply.detail}")
         assert isinstance(reply, expected)
         return reply
@@ -80,7 +80,7 @@ class StorageClient:
         try:
             await self.link.connect()
         except OSError as error:
-            raise self._fail(Failure("error", f"its process cannot start: {error}")) from error
+            raise self.fail(Failure("error", f"its process cannot start: {error}")) from error
         damage = self._damage
         reset = damage is not None and not damage.block
         await self._send(replace(self.opening, reset=reset))
@@ -97,12 +97,15 @@ class StorageClient:
         finally:
             self.waiting_since = None
         if isinstance(reply, Failure):
-            raise self._fail(reply)
+            if reply.kind == "rejected" and command is self._unconfirmed:
+                self._unconfirmed = None  # its entries become a gap, so that later ones are stored
+            raise self.fail(reply)
         assert isinstance(reply, Summary)
         self.summary = reply
         self._feed.stored_index = reply.index
 
-    def _fail(self, failure: Failure) -> ArchiveUnavailable:
+    def fail(self, failure: Failure) -> ArchiveUnavailable:
+        """Record a failure, and return the error for the caller."""
         self.is_open = False
         self.failures += 1
         problem = f"this node's archive is not being written: {failure.detail}"

@@ -18,7 +18,7 @@ from timeball.cluster.archive.storage.blocks import DamagedBlock
 from timeball.cluster.archive.storage.reader import Reader
 from timeball.cluster.archive.storage.writer import MIN_BYTES, Writer
 
-_CORRUPT = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CONSTRAINT)
+_CORRUPT = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
 
 
 class Engine:
@@ -120,5 +120,6 @@ def _failure(error: Exception) -> Failure:
         return Failure("corrupt", str(error))
     if code in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE):
         return Failure("error", _DISK_FULL)
-    known = isinstance(error, sqlite3.Error | OSError | database.SchemaTooNew)
-    return Failure("error", str(error) if known else f"{type(error).__name__}: {error}")
+    if isinstance(error, sqlite3.OperationalError | OSError | MemoryError | database.SchemaTooNew):
+        return Failure("error", str(error))
+    return Failure("rejected", f"{type(error).__name__}: {error}")

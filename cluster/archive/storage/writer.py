@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from itertools import accumulate, chain, takewhile
 from pathlib import Path
 
+import msgspec
 from msgspec.structs import replace
 
 from timeball.cluster.archive.commands import (
@@ -24,8 +25,8 @@ from timeball.cluster.archive.commands import (
     Write,
 )
 from timeball.cluster.archive.rows import (
+    CHANGES,
     DEAD,
-    JOB,
     PLACE_BITS,
     PURGED,
     REWOUND,
@@ -85,6 +86,7 @@ class Writer:
                     )
                 self._db.execute("DELETE FROM removals WHERE position > ?", (end,))
                 progress.index, progress.position, progress.tail = last_index, 0, (0, 0, 0)
+                progress.adopting = FIRST_CELL  # the statistics have counted those entries
                 progress.gaps, progress.lost = _cut(progress.gaps, end), _cut(progress.lost, end)
             progress.incarnation = incarnation
             save_progress(self._db, progress)
@@ -171,7 +173,7 @@ class Writer:
             progress.gaps, progress.tail = [*progress.gaps, gap], (0, 0, 0)
             self._blocks.begin_era(through + 1)
             progress.index, progress.time_ms = write.after, write.after_ms
-        rows = list(chain.from_iterable(map(decode_rows, write.chunks)))
+        rows = list(chain.from_iterable(map(_received, write.chunks)))
         stored = max(end_of(progress.index), progress.position)
         if rows and rows[0].position <= stored:
             rows = [row for row in rows if row.position > stored]
@@ -184,8 +186,8 @@ class Writer:
 
     def _add(self, rows: list[Row], *, live: bool) -> None:
         """Store rows in position order. `live` rows are newer than all that are stored."""
-        changes = [row for row in rows if row.state > JOB]
-        records = [row for row in rows if row.state <= JOB] if changes else rows
+        changes = [row for row in rows if row.state in CHANGES]
+        records = [row for row in rows if row.state not in CHANGES] if changes else rows
         if not live:
             records = [row for row in records if not self._removed(row)]
         for rewound in [row for row in changes if row.state == REWOUND]:
@@ -268,7 +270,7 @@ class Writer:
         gap = next((gap for gap in progress.gaps if gap.after == piece.after), None)
         if gap is None or not gap.after < piece.through <= gap.through:
             return  # a repeat
-        rows = decode_rows(self._blocks.decompress(piece.rows)) if piece.rows else []
+        rows = _received(self._blocks.decompress(piece.rows)) if piece.rows else []
         if not gap.counted:
             self._counting.count(rows)
         self._add(rows, live=False)
@@ -289,7 +291,7 @@ class Writer:
         self.progress.lost = sorted([*lost, gap], key=lambda one: one.after)[-_LOST_KEPT:]
 
     def _salvage(self, salvage: Salvage) -> None:
-        gap, rows = salvage.gap, decode_rows(salvage.chunk)
+        gap, rows = salvage.gap, _received(salvage.chunk)
         blocks = {found for row in rows for found in self._blocks.holding(row.job, row.nominal_ms)}
         held = {
             (row.job, row.nominal_ms)
@@ -331,6 +333,14 @@ class Writer:
         )
         self.progress.gaps = sorted([*self.progress.gaps, gap], key=lambda one: one.after)
         self.progress.tail = (0, 0, 0)
+
+
+def _received(data: bytes) -> list[Row]:
+    """Decode the rows of a command. An error in them must not pass for damage to the file."""
+    try:
+        return decode_rows(data)
+    except msgspec.DecodeError as error:
+        raise ValueError(f"invalid rows: {error}") from error
 
 
 def _segments(rows: list[Row]) -> Iterator[tuple[list[Row], int]]:

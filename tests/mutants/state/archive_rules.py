@@ -27,6 +27,14 @@ RULES = (
         ["test_an_overflowing_buffer_becomes_a_gap_that_a_peer_fills"],
     ),
     Mutant(
+        "archive-claims-replayed-entries",
+        "A write does not claim entries whose rows were left out as already stored.",
+        f"{FEED}._capture",
+        "self.bytes, self._taken = 0, (index, time_ms)",
+        "self.bytes = 0",
+        ["test_an_archive_that_is_lost_while_the_log_is_replayed_is_refilled_whole"],
+    ),
+    Mutant(
         "snapshot-overtakes-the-archive",
         "A snapshot waits for the archive before it replaces the log.",
         "cluster/raft/core/snapshotter.py::Snapshotter._write",

@@ -6,6 +6,7 @@ import sqlite3
 from contextlib import closing
 
 import pytest
+from msgspec.structs import replace
 
 from support.archive.nodes import ArchiveNodes
 from support.raft_harness import virtual
@@ -56,6 +57,34 @@ async def test_a_write_that_is_repeated_changes_nothing(tmp_path):
         holds = await cluster.run(30)
         with pytest.raises(ArchiveUnavailable, match="its process has ended"):
             await cluster.found()
+        await assert_all_have(cluster, holds, 30)
+
+
+@virtual
+async def test_a_write_that_is_rejected_costs_only_its_own_entries(tmp_path):
+    async with ArchiveNodes(tmp_path, limits="keep_finished = 0") as cluster:
+        link, execute = cluster.links["a"], cluster.links["a"].change
+        holds = await cluster.run(3)
+        await cluster.archive().caught_up()
+        link.change = lambda command: execute(
+            replace(command, chunks=[b"\xc1"]) if getattr(command, "chunks", None) else command
+        )
+        await cluster.run(3)
+        await cluster.archive().try_to_catch_up()
+        await asyncio.sleep(1)
+        link.change = execute
+        await assert_all_have(cluster, holds + await cluster.run(3), 6)
+        assert "were not archived" in cluster.archive().status().detail
+
+
+@virtual
+async def test_an_archive_that_is_lost_while_the_log_is_replayed_is_refilled_whole(tmp_path):
+    async with ArchiveNodes(tmp_path, "abc") as cluster:
+        holds = await cluster.run(30)
+        await assert_all_have(cluster, holds, 30)
+        await cluster.restart("a")
+        await cluster.settled()
+        cluster.archive().storage.fail(commands.Failure("corrupt", "a bad page"))
         await assert_all_have(cluster, holds, 30)
 
 

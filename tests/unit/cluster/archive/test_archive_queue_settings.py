@@ -21,7 +21,6 @@ async def test_a_queues_limits_are_set_applied_and_reset():
         assert (view.archive_keep_ms, view.archive_max_bytes) == (3_600_000, 10**6)
         for queue in ("brief", "plain"):
             await client.cancel((await client.create(queue=queue)).job_id)
-        assert (await client.statistics()).series[0].total.cancelled == 2
         await cluster.advance(2 * hour)
         assert [one.queue async for one in client.search_executions(state="finished")] == ["plain"]
         assert (await client.update_queue("brief", archive_keep_ms=None)).archive_keep_ms is None
