@@ -24,7 +24,7 @@ def pytest_configure(config: pytest.Config) -> None:
         "runs during the test, and the options of its virtual cluster",
     )
     decorate: Any = pytest.fixture(name="timeball_cluster")
-    if config.pluginmanager.hasplugin("asyncio"):
+    if any(map(config.pluginmanager.hasplugin, ("asyncio", "pytest_asyncio.plugin"))):
         import pytest_asyncio
 
         try:

@@ -22,6 +22,9 @@ from timeball.client.api.create_middleware import (
     CreateMany,
     CreateManyMiddleware,
     CreateMiddleware,
+    Given,
+    Made,
+    around_create_many,
     chain,
     for_create_many,
 )
@@ -32,8 +35,11 @@ __all__ = [
     "CreateMany",
     "CreateManyMiddleware",
     "CreateMiddleware",
+    "Given",
     "Handle",
     "HandlerMiddleware",
+    "Made",
+    "around_create_many",
     "chain",
     "for_create_many",
 ]

@@ -76,7 +76,8 @@ class Copy:
             **os.environ,
             broken_patch.REPORT_FILE: str(self._stale_names),
             "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",  # loading all of them takes most of a run
-            "PYTEST_PLUGINS": "pytest_asyncio.plugin,pytest_timeout,_hypothesis_pytestplugin",
+            "PYTEST_PLUGINS": "pytest_asyncio.plugin,pytest_timeout,_hypothesis_pytestplugin,"
+            "timeball.bench.pytest_plugin",
             "PYTHONPATH": f"{packages.parent}{os.pathsep}{self.root / 'tests'}",
             "PYTHONSAFEPATH": "1",
             "COLUMNS": "1000",  # names of tests are told whole
