@@ -20,12 +20,6 @@ from timeball.cluster.dev.local_cluster import free_ports
 pytestmark = pytest.mark.timeout(420)
 
 LAYERS = ("client", "wheel", "cluster", "bench")
-EXAMPLE_ON_OTHER_PORT = """
-import runpy, sys
-from timeball.client import Client
-Client.__init__.__defaults__ = (sys.argv[1],)
-runpy.run_path("example.py", run_name="__main__")
-"""
 
 
 def modules_in_the_tree() -> set[str]:
@@ -125,22 +119,26 @@ def test_a_users_program_is_type_checked_against_the_installed_package(
 
 
 def test_timeball_dev_runs_the_readme_example(installed: Path, tmp_path: Path) -> None:
-    [example] = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text("utf-8"), re.S)
-    assert len([line for line in example.splitlines() if line.strip()]) <= 15
+    tasks, example = re.findall(
+        r"```python\n(.*?)```", (ROOT / "README.md").read_text("utf-8"), re.S
+    )
+    assert len([line for line in (tasks + example).splitlines() if line.strip()]) <= 16
+    (tmp_path / "tasks.py").write_text(tasks, "utf-8")
     (tmp_path / "example.py").write_text(example, "utf-8")
     (port,) = free_ports(1)
-    command = [installed.parent / "timeball", "dev", "--base-port", str(port)]
+    command = [installed.parent / "timeball", "dev", "tasks", "--base-port", str(port)]
     with subprocess.Popen(
         command, cwd=tmp_path, env=clean_variables(), stdout=subprocess.PIPE, text=True
     ) as dev:
         try:
             assert any("Ctrl-C" in line for line in dev.stdout)
-            program = ("-W", "error", "-c", EXAMPLE_ON_OTHER_PORT, f"http://127.0.0.1:{port}")
-            done = run(installed, *program, cwd=tmp_path)
+            # An empty PYTHONSAFEPATH lets a script import its neighbours, as it does by default.
+            variables = {"TIMEBALL_URLS": f"http://127.0.0.1:{port}", "PYTHONSAFEPATH": ""}
+            done = run(installed, "-W", "error", "example.py", cwd=tmp_path, **variables)
         finally:
             dev.send_signal(signal.SIGINT)
             dev.communicate()
-    assert (done.returncode, done.stdout, done.stderr) == (0, "succeeded sent to ann\n", "")
+    assert (done.returncode, done.stdout, done.stderr) == (0, "hello, ann\nHELLO, BOB\n", "")
     assert dev.returncode == 0
 
 
