@@ -15,6 +15,7 @@ from timeball.bench.load.driver import RunFailed
 from timeball.bench.ui.browser import LOADED, chromium, until_loaded
 from timeball.client.messages import MAX_BATCH
 from timeball.cluster.dev.local_cluster import LocalCluster
+from timeball.cluster.state.schema.feature_levels import FOURTH_LEVEL
 
 if TYPE_CHECKING:
     from playwright.async_api import Page
@@ -26,6 +27,7 @@ SCHEDULES = 20
 DEAD_EVERY = 97
 """About one execution in a hundred fails, spread over all tasks."""
 DAY_MS = 86_400_000
+LEVEL_TIMEOUT_S = 30
 ARCHIVE_TIMEOUT_S = 600
 _STOPWATCH = f"""
 new MutationObserver((_, observer) => {{
@@ -48,6 +50,7 @@ class _Filler:
 
     async def fill(self) -> dict[str, str]:
         """Return the address of each page, by name."""
+        await self._wait_for_feature_level()
         await asyncio.gather(*map(self._fill_queue, QUEUES))
         await self._wait_for_archive()
         for number in range(SCHEDULES):
@@ -67,6 +70,14 @@ class _Filler:
         lists = ("queues", "schedules", "executions", "workflows", "dead", "workers", "cluster")
         targets |= {name: name for name in lists}
         return {name: f"{self._url}/ui/#/{target}" for name, target in targets.items()}
+
+    async def _wait_for_feature_level(self) -> None:
+        """A new cluster accepts tasks and workflows only once it has raised its level."""
+        async with asyncio.timeout(LEVEL_TIMEOUT_S):
+            while True:
+                if (await self._call("GET", "/v1/cluster"))["feature_level"] >= FOURTH_LEVEL:
+                    return
+                await asyncio.sleep(0.1)
 
     async def _fill_queue(self, queue: str) -> None:
         share = self._size // len(QUEUES)
