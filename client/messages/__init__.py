@@ -20,5 +20,4 @@ from timeball.client.messages.queues import *
 from timeball.client.messages.schedule_list import *
 from timeball.client.messages.schedules import *
 from timeball.client.messages.worker import *
-from timeball.client.messages.worker_registry import *
 from timeball.client.messages.workflows import *

@@ -34,7 +34,7 @@ RULES = (
         "work-stays-with-a-claim-that-left",
         "What one claim leaves of a set goes to the next claim that satisfies it.",
         f"{OFFERS}._first_matched",
-        "            if has_work:\n",
+        "            if ready.holds(requires):\n",
         "            if False:\n",
         ["test_work_of_one_set_reaches_every_claim_that_waited_for_it"],
     ),
