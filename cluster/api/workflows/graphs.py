@@ -18,8 +18,9 @@ from timeball.client.errors import InvalidRequest, TooLarge
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.codec import fingerprint
 from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
-from timeball.cluster.api.services import Services
+from timeball.cluster.api.services import Services, all_results
 from timeball.cluster.api.workflows.errors import refusal_error
+from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.runtime.time_slice import TimeSlice
 from timeball.cluster.state.schema import operations, workflows
 from timeball.cluster.state.schema.results import ChangeStatus
@@ -29,6 +30,8 @@ _PART_BYTES: Final = 384 * 1024
 """A part ends at this estimated size, which is at least 1 KiB per step."""
 _EDGE_BYTES: Final = 20
 """More than an edge takes in the log, so that a part has at most about 20,000."""
+_PARTS_IN_FLIGHT: Final = 8
+"""Parts that are proposed together. They keep their order, and one that does not is refused."""
 _STEPS_PER_CLOCK_CHECK: Final = 16
 _CYCLE_SHOWN: Final = 20
 _is_name: Final = re.compile(messages.STEP_NAME).match
@@ -226,10 +229,18 @@ async def upload_draft(services: Services, graph: ParsedGraph) -> GraphPart:
     Raises the error for a refusal, or a consensus error. The draft then expires unused.
     """
     draft = start = 0
-    for steps in graph.parts[:-1]:
-        operation = operations.UploadGraph(GraphPart(steps, draft, start))
-        result: WorkflowResult = await services.propose(operation)
-        if result.status is not ChangeStatus.CREATED:
-            raise refusal_error(services.state, result)
-        draft, start = result.id, start + len(steps)
+    remaining = graph.parts[:-1]
+    while remaining:
+        count = _PARTS_IN_FLIGHT if draft else 1  # the first result names the draft
+        proposed: list[Promise[WorkflowResult]] = []
+        for steps in remaining[:count]:
+            operation = operations.UploadGraph(GraphPart(steps, draft, start))
+            proposed.append(services.propose(operation))
+            start += len(steps)
+        del remaining[:count]
+        results: list[WorkflowResult] = await all_results(proposed)
+        for result in results:
+            if result.status is not ChangeStatus.CREATED:
+                raise refusal_error(services.state, result)
+            draft = result.id
     return GraphPart(graph.parts[-1], draft, start)
