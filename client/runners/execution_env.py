@@ -24,6 +24,9 @@ FIELDS = (
 )
 """The fields of a `Delivery` that are passed on, in this order."""
 
+STEP_FIELDS = ("workflow_id", "step", "workflow_nominal_ms")
+"""Passed on for a workflow's step. The last is missing unless an execution started the workflow."""
+
 IDEMPOTENCY_HEADER = "Idempotency-Key"
 """The conventional header name. The other fields use `Timeball-*` headers."""
 
@@ -34,9 +37,16 @@ class NotTold(NonRetryable):
     """The execution cannot be passed to a command or webhook, so it is not retried."""
 
 
+def _values(delivery: Delivery) -> dict[str, str]:
+    values = {name: getattr(delivery, name) for name in FIELDS}
+    if (step := delivery.step) is not None:
+        values |= zip(STEP_FIELDS, (step.workflow_id, step.name, step.nominal_ms), strict=True)
+    return {name: str(value) for name, value in values.items() if value is not None}
+
+
 def environment(delivery: Delivery) -> dict[str, str]:
     """Return the fields as environment variables, such as TIMEBALL_EXECUTION_ID."""
-    variables = {f"TIMEBALL_{name.upper()}": str(getattr(delivery, name)) for name in FIELDS}
+    variables = {f"TIMEBALL_{name.upper()}": value for name, value in _values(delivery).items()}
     for name, value in variables.items():
         if "\0" in value:
             raise NotTold(
@@ -47,7 +57,9 @@ def environment(delivery: Delivery) -> dict[str, str]:
 
 def headers(delivery: Delivery) -> dict[str, str]:
     """Return the fields as headers, such as Timeball-Execution-Id and Idempotency-Key."""
-    return {header_name(name): encode_header_value(str(getattr(delivery, name))) for name in FIELDS}
+    return {
+        header_name(name): encode_header_value(text) for name, text in _values(delivery).items()
+    }
 
 
 def header_name(field: str) -> str:

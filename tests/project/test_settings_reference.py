@@ -10,7 +10,7 @@ import msgspec
 import pytest
 from msgspec import inspect
 
-from timeball.client.runners.execution_env import FIELDS
+from timeball.client.runners.execution_env import FIELDS, STEP_FIELDS
 from timeball.cluster.config.schema import ConfigFile
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -69,5 +69,5 @@ def test_every_environment_variable_is_listed():
     sources += [path for layer in ("client", "cluster") for path in (ROOT / layer).rglob("*.py")]
     code = "".join(path.read_text("utf-8") for path in sources)
     used = set(re.findall(r'"(TIMEBALL_[A-Z_]*[A-Z])"', code))
-    used |= {f"TIMEBALL_{name.upper()}" for name in FIELDS}
+    used |= {f"TIMEBALL_{name.upper()}" for name in FIELDS + STEP_FIELDS}
     assert rows("Environment variables").keys() == used

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from timeball.client.handlers.attempt_output import Tail
-from timeball.client.messages import MAX_PAYLOAD_BYTES, Delivery
+from timeball.client.messages import MAX_PAYLOAD_BYTES, Delivery, StepContext
 from timeball.client.runners import execution_env, http_status
 from timeball.client.runners.output import MAX_OUTPUT_BYTES, result_of, tail_text
 from timeball.client.runners.throttle import MAX_PAUSE_MS, Throttle
@@ -38,6 +38,20 @@ def test_the_environment_tells_every_fact() -> None:
         "TIMEBALL_TIMEOUT_MS": "0",
         "TIMEBALL_IDEMPOTENCY_KEY": "7-1764480000000",
     }
+
+
+def test_a_step_gets_its_workflow_and_the_time_of_a_scheduled_run() -> None:
+    plain = execution_env.environment(delivery())
+    named = {"TIMEBALL_WORKFLOW_ID": "wf-5", "TIMEBALL_STEP": "split/a"}
+    submitted = delivery(step=StepContext("wf-5", "split/a", []))
+    assert execution_env.environment(submitted) == plain | named
+    scheduled = delivery(step=StepContext("wf-5", "split/a", [], 60_000))
+    assert execution_env.environment(scheduled)["TIMEBALL_WORKFLOW_NOMINAL_MS"] == "60000"
+    assert list(execution_env.headers(scheduled).items())[-3:] == [
+        ("Timeball-Workflow-Id", "wf-5"),
+        ("Timeball-Step", "split/a"),
+        ("Timeball-Workflow-Nominal-Ms", "60000"),
+    ]
 
 
 def test_headers_tell_every_fact() -> None:
