@@ -11,6 +11,7 @@ from timeball.client.errors import OutcomeUnknown, Overloaded, TimeballError, Un
 from timeball.cluster.api.call import NO_JOB, Call
 from timeball.cluster.api.history.dead_pages import dead_page, some_left_memory
 from timeball.cluster.api.history.lookups import find_execution, may_be_archived, may_see, required
+from timeball.cluster.api.history.workflows import may_see_workflow
 from timeball.cluster.api.idempotency import Write
 from timeball.cluster.api.job_errors import FULL
 from timeball.cluster.api.pagination import PagePosition
@@ -20,6 +21,7 @@ from timeball.cluster.archive.interface import Archived
 from timeball.cluster.raft.errors import ConsensusError
 from timeball.cluster.state.archived_letters import LettersMoved, letters_moved
 from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.model.workflows import workflow_id_of
 from timeball.cluster.state.queries import DeadFilter
 from timeball.cluster.state.schema.feature_levels import FOURTH_LEVEL
 from timeball.cluster.state.schema.operations import (
@@ -89,7 +91,12 @@ async def _move_some(
     services = call.services
     write = _write(call, start)
     if services.state.level < FOURTH_LEVEL or services.archive.status().state == "off":
-        operation = action([(call.accessible_id(job), at_ms, 0) for job, at_ms in named])
+        targets = [
+            _Target(call.accessible_id(job), at_ms, services.state.execution(job, at_ms))
+            for job, at_ms in named
+        ]
+        targets = await _without_foreign_runs(call, action, targets)
+        operation = action([(one.job_id, one.nominal_ms, 0) for one in targets])
         return _verdicts(await write.propose(operation))
 
     async def propose(again: bool) -> LettersMoved:
@@ -121,6 +128,7 @@ async def move_matching(
         ]
         operation: AdminOperation
         if services.state.level < FOURTH_LEVEL or services.archive.status().state == "off":
+            targets = await _without_foreign_runs(call, action, targets)
             operation = action([_death(one) for one in targets])
         else:
             if again and targets:
@@ -202,6 +210,7 @@ async def _operation(
     """Build the operation for as many leading targets as fit, and return how many that are."""
     if any(one.archived is not None for one in targets):
         _require_complete(call)
+    targets = await _without_foreign_runs(call, action, targets)
     targets = [_unless_hidden(call, one) for one in targets]
     if action is PurgeDead:
         purged = [(*_death(one), one.dead.job.queue if one.dead else "") for one in targets]
@@ -224,6 +233,33 @@ def _unless_hidden(call: Call, target: _Target) -> _Target:
     if target.dead is None:
         return _Target(call.accessible_id(target.job_id), target.nominal_ms)
     return target if may_see(call, target.dead.job) else _Target(NO_JOB, target.nominal_ms)
+
+
+async def _without_foreign_runs(
+    call: Call, action: Action, targets: Sequence[_Target]
+) -> list[_Target]:
+    """Hide the scheduled workflow runs whose replay would use a queue that the caller may not."""
+    if action is not Replay or call.scope is None:
+        return list(targets)
+    return [
+        one if await _may_replay(call, one.dead) else _Target(NO_JOB, one.nominal_ms)
+        for one in targets
+    ]
+
+
+async def _may_replay(call: Call, dead: Execution | None) -> bool:
+    """Check the run that a replay would resume, and the job's latest steps, which it may start.
+
+    An archived letter has its job's steps as they were when it died.
+    """
+    if dead is None or dead.job.options.workflow is None:
+        return True
+    services = call.services
+    run = services.state.workflows.get(workflow_id_of(dead))
+    if run is not None and not may_see_workflow(call, run):
+        return False
+    job = services.state.job(dead.job.id) or await required(services.archive.job(dead.job.id))
+    return may_see(call, job or dead.job)
 
 
 async def _record(call: Call, archived: Archived) -> bytes:

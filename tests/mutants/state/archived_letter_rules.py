@@ -116,6 +116,22 @@ RULES = (
         FOREIGN,
     ),
     Mutant(
+        "replayed-run-starts-steps-of-another-queue",
+        "Replaying an archived run needs the queues of its job's latest steps.",
+        f"{MOVES}::_may_replay",
+        "job or dead.job",
+        "dead.job",
+        ["test_replaying_an_archived_run_needs_the_queues_of_the_jobs_steps"],
+    ),
+    Mutant(
+        "replayed-run-resumes-steps-of-another-queue",
+        "Replaying a run needs every queue of the workflow that it resumes.",
+        f"{MOVES}::_may_replay",
+        "may_see_workflow(call, run)",
+        "True",
+        ["test_replaying_a_run_needs_the_queues_of_its_added_steps"],
+    ),
+    Mutant(
         "archived-execution-of-another-queue",
         "A key reads only the archived executions of its own queues.",
         "cluster/api/history/lookups.py::find_execution",

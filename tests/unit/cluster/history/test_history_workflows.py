@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from support.raft_harness import virtual
-from timeball.client import Conflict, NotFound, Retry, Success
+from timeball.client import Conflict, Cron, Every, NotFound, Retry, Success
 from timeball.client.messages import NewStep
 
 
@@ -135,3 +135,53 @@ async def test_a_dead_step_stays_listed_when_its_workflow_leaves_memory_first(hi
     assert await nodes.listed(client.dead()) == letters[::-1]
     assert (await client.dead_groups()).total == 3
     assert await client.replay_matching() == 1
+
+
+async def scheduled(nodes, *queues, schedule):
+    """Create or change a schedule in the queue "mail", with one step in each of `queues`."""
+    steps = {queue: step(queue=queue) for queue in queues}
+    return (await nodes.client().put_job("m", queue="mail", schedule=schedule, steps=steps)).job_id
+
+
+async def assert_only_an_unlimited_key_replays(nodes, job_id):
+    client = nodes.client()
+    [letter] = await nodes.listed(client.dead(job=job_id))
+    tenant = nodes.client(key=await nodes.create_key("tenant", "admin", queues=["mail"]))
+    assert await tenant.replay_matching(job=job_id) == 0
+    assert (await tenant.replay([letter]))[0].status == "unknown"
+    assert await client.replay_matching(job=job_id) == 1
+    await nodes.finish(queue="other")
+
+
+@pytest.mark.parametrize("since", ["the start", "a change", "a change, and the job has ended"])
+@virtual
+async def test_replaying_an_archived_run_needs_the_queues_of_the_jobs_steps(history_nodes, since):
+    nodes = history_nodes(keep=2)
+    client = await nodes.ready()
+    first = "other" if since == "the start" else "mail"
+    twice = Every(60_000, max_runs=2)
+    job_id = await scheduled(nodes, first, schedule=twice)
+    await asyncio.sleep(30)
+    await nodes.finish(queue=first, error="E")
+    await scheduled(nodes, "other", schedule=twice)
+    if "ended" in since:
+        await asyncio.sleep(30)
+        await nodes.finish(queue="other")
+    await flood(nodes, 3)
+    assert (nodes.nodes["a"].group.state.job(int(job_id)) is None) == ("ended" in since)
+    assert not nodes.in_memory(*await nodes.listed(client.dead(job=job_id)))
+    await assert_only_an_unlimited_key_replays(nodes, job_id)
+
+
+@pytest.mark.parametrize("archive", ["", "enabled = false"])
+@virtual
+async def test_replaying_a_run_needs_the_queues_of_its_added_steps(history_nodes, archive):
+    nodes = history_nodes(archive=archive)
+    client = await nodes.ready()
+    job_id = await scheduled(nodes, "mail", schedule=Cron("0 3 1 1 *"))
+    await nodes.admin("POST", f"/v1/jobs/{job_id}/trigger")
+    [split] = (await client.claim(worker="w", queue="mail", wait_ms=9_000)).executions
+    added = {"a": step(queue="other")}
+    await client.complete([Success(split.execution_id, split.token, steps=added)])
+    await nodes.finish(queue="other", error="E")
+    await assert_only_an_unlimited_key_replays(nodes, job_id)
