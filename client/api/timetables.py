@@ -111,6 +111,11 @@ class TimetableCalls(BaseClient):
         for field, value in fields.items():
             if field.endswith("_ms") and value is not None:
                 fields[field] = duration_ms(value, field)
+        if not isinstance(steps, Mapping | None):
+            raise TypeError(
+                f"steps must map names to NewStep objects, got {type(steps).__name__}; for a "
+                "Workflow, pass its `steps`"
+            )
         fields["steps"] = None if steps is None else dict(steps)
         put = messages.JobPut(schedule=schedule, payload=payload, **fields)
         return await self._call(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
@@ -16,10 +16,10 @@ from timeball.client.api.sync_client import SyncClient
 from timeball.client.errors import LeaseLost
 from timeball.client.handlers.attempt_output import AttemptOutput
 from timeball.client.handlers.progress import pack_progress
-from timeball.client.messages import Delivery, NewJob, NewStep, StepContext
+from timeball.client.messages import Delivery, NewStep, StepContext
 from timeball.client.times import Duration, duration_ms
-from timeball.client.workflows.follow_ups import FollowUps
-from timeball.client.workflows.steps import Step, Steps
+from timeball.client.workflows.follow_ups import FollowUp, FollowUps
+from timeball.client.workflows.steps import Steps
 
 
 class RetryLater(Exception):
@@ -221,11 +221,11 @@ class ExecutionContext:
         """The workflow's id and this step's name; None outside a workflow."""
         return self.delivery.step
 
-    def follow_up(self, *jobs: Step[Any] | NewJob) -> None:
+    def follow_up(self, *jobs: FollowUp | Iterable[FollowUp]) -> None:
         """Create these one-time jobs if this attempt succeeds: ``follow_up(send.step("ann"))``.
 
         The completion carries them, so they exist exactly once, however often the handler runs.
-        They belong to no workflow. Raises ValueError beyond 1,000 jobs.
+        They belong to no workflow, and may be given in lists. Raises ValueError beyond 1,000 jobs.
         """
         self._follow_ups().add_jobs(jobs)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import msgspec
 
@@ -14,6 +14,8 @@ from timeball.client.workflows.steps import Graph, Step, Steps, flatten
 
 _MAX_BYTES = MAX_BODY_BYTES - 128 * 1024
 """Leaves room in the request for the result."""
+
+FollowUp = Step[Any] | NewJob
 
 
 class EncodedFollowUps(NamedTuple):
@@ -31,9 +33,9 @@ class FollowUps:
         self._graph = Graph()
         self._bytes = 0
 
-    def add_jobs(self, jobs: Iterable[Step[Any] | NewJob]) -> None:
+    def add_jobs(self, items: Iterable[FollowUp | Iterable[FollowUp]]) -> None:
         """Add independent jobs. Raises TypeError, ValueError or `InvalidRequest`."""
-        encoded = [encode_request(_as_job(job)) for job in jobs]
+        encoded = [encode_request(_as_job(job)) for item in items for job in _listed(item)]
         count = len(self.encoded.jobs) + len(encoded)
         if count > MAX_BATCH:
             raise ValueError(
@@ -91,7 +93,12 @@ class FollowUps:
         self._bytes += size
 
 
-def _as_job(job: Step[Any] | NewJob) -> NewJob:
+def _listed(item: FollowUp | Iterable[FollowUp]) -> Iterable[FollowUp]:
+    many = isinstance(item, Iterable) and not isinstance(item, str | Mapping)
+    return cast("Iterable[FollowUp]", item if many else (item,))
+
+
+def _as_job(job: FollowUp) -> NewJob:
     if isinstance(job, NewJob):
         return job
     if not isinstance(job, Step):

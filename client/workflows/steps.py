@@ -75,9 +75,10 @@ class Step(Generic[T_co]):
 
     def labelled(self, label: str) -> Self:
         """Name this step "TASK:LABEL" instead of "TASK", "TASK:2" and so on, and return it."""
-        if not _LABEL.fullmatch(label):
+        if not isinstance(label, str) or not _LABEL.fullmatch(label):
             raise ValueError(
-                f"a label has 1 to 63 ASCII letters, digits, '_', '.', ':' or '-', got {label!r}"
+                "a label is a string of 1 to 63 ASCII letters, digits, '_', '.', ':' or '-', "
+                f"got {label!r}"
             )
         self._label = label
         return self

@@ -49,7 +49,7 @@ class WorkflowFailed(Exception):
     def __str__(self) -> str:
         lines = [f"{_describe(self.workflow)} has no result: its state is {self.workflow.state!r}"]
         lines += [
-            f"step {name!r} is {step.state}: {step.error or step.reason}"
+            f"step {name!r} is {step.state}: {step.error or step.reason or ''}".rstrip(": ")
             for name, step in list(self.steps.items())[:5]
         ]
         if self.traceback:

@@ -184,6 +184,19 @@ def replay(
     _confirm(cli, "Replay", filters, everything, limit, yes)
     count = cli.call(lambda client: client.replay_matching(limit=limit, **filters))
     cli.show({"replayed": count}, lambda: f"{count} replayed")
+    if count != limit:
+        _mention_steps(cli, filters)
+
+
+def _mention_steps(cli: CliContext, filters: dict[str, Any]) -> None:
+    """Explain why a replay by filter has left the steps of workflows."""
+    left = cli.collect(lambda client, size: client.dead(page_size=size, **filters), 100)
+    if step := next((view for view in left if view.step), None):
+        click.echo(
+            "Steps of workflows are not replayed. Retry their workflows instead, for example with "
+            f"`timeball workflow retry {step.workflow_id}`.",
+            err=True,
+        )
 
 
 @dead.command()

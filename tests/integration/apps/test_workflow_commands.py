@@ -45,6 +45,11 @@ def test_a_workflow_from_create_to_retry_and_cancel(run, shared_cluster, tmp_pat
         listed = run("list", "--state=failed", f"--queue={QUEUE}")
         assert workflow in listed
         assert "\x1b" not in listed + run("get", workflow)
+        words = ["dead", "replay", f"--queue={QUEUE}", "--yes"]
+        replay = CliRunner().invoke(
+            main, words, env={"TIMEBALL_URLS": ",".join(shared_cluster.urls)}
+        )
+        assert f"timeball workflow retry {workflow}" in replay.stderr
         assert "changed" in run("retry", workflow)
         client.complete([Success(*claim())])
     assert "succeeded 2" in run("wait", workflow)

@@ -13,6 +13,7 @@ from support.tasks.composed import fail, square, total
 from timeball.client import (
     After,
     Conflict,
+    Cron,
     InvalidRequest,
     NewJob,
     NewStep,
@@ -182,6 +183,30 @@ async def test_a_plain_handler_outside_a_workflow_starts_one(timeball_cluster):
     steps = (await client.workflow(started.workflow_id)).steps
     assert {name: step.result for name, step in steps.items()} == {"raw": 25, "square": 36}
     assert len([one async for one in client.jobs(queue="later")]) == 1
+
+
+async def test_follow_ups_may_be_given_in_lists_like_added_steps(timeball_cluster):
+    async def handler(context):
+        context.follow_up([NewJob("later", 1), NewJob("later", 2)], NewJob("later", 3))
+
+    client = timeball_cluster.client()
+    async with Worker(client, "plain", handler):
+        await client.wait((await client.create(queue="plain")).execution_id)
+    assert [one.payload async for one in client.jobs(queue="later")] == [3, 2, 1]
+
+
+async def test_a_cancelled_step_is_described_without_an_empty_reason(timeball_cluster):
+    client = timeball_cluster.client()
+    run = await Workflow(square.with_options(queue="idle").step(1)).submit(client)
+    await client.cancel_workflow(run.workflow_id)
+    with pytest.raises(WorkflowFailed, match=r"step 'square' is cancelled\Z"):
+        await run.result()
+
+
+async def test_a_schedule_that_is_given_a_workflow_asks_for_its_steps(timeball_cluster):
+    flow = Workflow(square.step(1))
+    with pytest.raises(TypeError, match="pass its `steps`"):
+        await timeball_cluster.client().put_job("n", schedule=Cron("0 3 * * *"), steps=flow)
 
 
 async def test_a_worker_that_lost_its_lease_creates_no_follow_ups(timeball_cluster):
