@@ -16,6 +16,7 @@ from timeball.cluster.api.routes import all_routes
 from timeball.cluster.api.services import Services
 from timeball.cluster.dispatch.dispatcher import Dispatcher
 from timeball.cluster.dispatch.recurring.catchup import plan
+from timeball.cluster.dispatch.worker_registry import WorkerRegistry
 from timeball.cluster.http.messages import Request
 from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.state.schema.operations import AdvanceTimetables
@@ -62,6 +63,12 @@ class Dispatch(Dispatcher):
 
     def held_back_by(self, queue: str) -> list[str]:
         return ["paused"]
+
+    def waiting_for_worker(self, queue: str) -> dict[str, int]:
+        return {}
+
+    def workers(self) -> WorkerRegistry:
+        return WorkerRegistry(lambda: 0)
 
 
 class Desk:
