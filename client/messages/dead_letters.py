@@ -67,7 +67,7 @@ class PurgeAnswers(Answer, frozen=True):
     results: list[Purged]
 
 
-class DeadSelection(Request, frozen=True, kw_only=True):
+class DeadSelection(Request, frozen=True, kw_only=True, omit_defaults=True):
     """Selects the newest `limit` dead letters that match all given filters.
 
     `error_type` must equal the error type of the last attempt, and `task` the job's task ("" for

@@ -32,7 +32,7 @@ class RateLimit(Request, frozen=True, kw_only=True):
         ) -> None: ...
 
 
-class QueueSettings(Request, frozen=True, kw_only=True):
+class QueueSettings(Request, frozen=True, kw_only=True, omit_defaults=True):
     """All settings of a queue. An omitted limit means unlimited."""
 
     state: QueueState = "active"

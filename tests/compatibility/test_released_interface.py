@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 
 from compatibility import facts, python_interface, server_interface
+from timeball.client import messages
 
 each_release = pytest.mark.parametrize("release", facts.releases(), ids=lambda path: path.name)
 
@@ -27,6 +29,22 @@ def test_commands_routes_settings_and_stored_fields_are_kept(release, part):
     released = facts.read(release / f"{part}.json")
     changes = facts.breaking_changes(released, server_interface.STATIC[part]())
     assert not changes, "\n".join(changes)
+
+
+@each_release
+def test_a_newer_request_field_is_sent_only_when_it_is_set(release):
+    """A server of that release rejects a field that it does not know, even if it is null."""
+    released = facts.read(release / "http.json")
+    always_sent = [
+        f"{name}.{field.encode_name}"
+        for name, kind in vars(messages).items()
+        if name in released and isinstance(kind, type) and issubclass(kind, messages.Request)
+        for field in msgspec.structs.fields(kind)
+        if f"{name}.{field.encode_name}" not in released
+        and field.default is not msgspec.UNSET
+        and not kind.__struct_config__.omit_defaults
+    ]
+    assert not always_sent
 
 
 def released_function(a, b=1, *, c=2): ...

@@ -67,8 +67,7 @@ def test_a_change_says_what_it_changes_and_nothing_else(kit) -> None:
             assert update.body["max_concurrency"] is None
             assert "state" not in update.body
             assert put.method == "PUT"
-            assert put.body["max_concurrency_per_key"] == 1
-            assert put.body["state"] == "active"
+            assert put.body == {"max_concurrency_per_key": 1}
             assert pause.headers["if-match"] == '"3"'
 
     kit.run(scenario())
