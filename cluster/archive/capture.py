@@ -148,9 +148,11 @@ class Capture:
         if job.options is not NO_OPTIONS or job.idempotency_key:
             task = job.options.task
             labels += _labels_of(job)
-        fields = job_fields(job, self._keys)
+        fields, size = job_fields(job, self._keys), kept_bytes(execution)
         if job.recurrence is not None:
             fields = _for_one_run(fields, execution.nominal_ms)
+            if job.options.workflow is not None:
+                size += len(job.options.workflow.steps)
         body = (fields, None if job.executions is execution else execution_fields(execution))
         step = self._step_of(execution) if self._has_steps else None
         if step is not None:
@@ -174,7 +176,7 @@ class Capture:
             labels,
             body,
         )
-        self._add(row if step is None else (*row, step), kept_bytes(execution))
+        self._add(row if step is None else (*row, step), size)
 
     def expect_steps(self, events: EventBatch) -> None:
         """Note that steps of workflows may have ended in the entry that has these events."""

@@ -53,6 +53,11 @@ class Feed(Observer):
         self._due = due
         self._chunks: deque[_Chunk] = deque()
         self.bytes = 0
+        self._allowance = 0
+        """The size of the largest entry that ended a workflow, until the buffer has drained.
+
+        It may exceed the limit on its own, on every node. Its rows only refer to the results.
+        """
         self.index = 0
         """The last entry that was seen."""
         self.changed_index = 0
@@ -93,6 +98,8 @@ class Feed(Observer):
         state = self._state
         time_ms, counters = state.log_time_ms, state.counters
         removed = counters.replayed + counters.purged
+        if self.bytes <= MAX_BUFFER_BYTES // 2:
+            self._allowance = 0
         if index > self.stored_index:
             capture, purged = Capture(index, time_ms, state.keys, state.workflows), _NOTHING_PURGED
             if time_ms < self._time_ms:
@@ -105,6 +112,8 @@ class Feed(Observer):
             for workflow in applied.workflows:
                 if workflow.finished_ms:  # or the same entry has retried it
                     capture.workflow(workflow)
+            if applied.workflows:
+                self._allowance = max(self._allowance, sum(part.size for part in capture.parts))
             for part in capture.parts:
                 if part is capture.parts[-1] and part.size < WRITE_BYTES:
                     data = encode(part.rows)
@@ -119,7 +128,7 @@ class Feed(Observer):
         self.index, self._time_ms, self._removed = index, time_ms, removed
         for queue in applied.queues:
             self._read_limits(queue)
-        if self.bytes > MAX_BUFFER_BYTES:
+        if self.bytes > MAX_BUFFER_BYTES + self._allowance:
             _log.error("the archive is too far behind: skipping the entries up to %d", index)
             self.overflows += 1
             self._chunks.clear()

@@ -10,12 +10,16 @@ from msgspec.structs import replace
 
 from support.archive.nodes import ArchiveNodes
 from support.raft_harness import virtual
-from timeball.cluster.archive import commands, feed, gaps, rows
+from support.workflows.state_driver import Driver, steps
+from timeball.cluster.archive import capture, commands, feed, gaps, rows
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.archive.queries import Filter
 from timeball.cluster.archive.storage import reader
 from timeball.cluster.archive.storage.engine import Engine
+from timeball.cluster.state.schema import operations as op
+from timeball.cluster.state.schema.definitions import Every, Options, StoredWorkflow, Timetable
 from timeball.cluster.state.schema.operations import PurgeDead, Replay
+from timeball.cluster.state.schema.workflows import GraphPart, encode_steps
 
 
 async def follower_of(cluster):
@@ -126,6 +130,43 @@ async def test_an_overflowing_buffer_becomes_a_gap_that_a_peer_fills(tmp_path, m
                 await cluster.archive(name).caught_up()
         cluster.links[slow].gate.set()
         await assert_all_have(cluster, holds, 243)
+
+
+@virtual
+async def test_a_workflow_that_exceeds_the_buffer_leaves_no_gap(tmp_path, monkeypatch):
+    """Every node would skip its entry, so no peer could fill the gap."""
+    monkeypatch.setattr(feed, "MAX_BUFFER_BYTES", 100_000)
+    async with ArchiveNodes(tmp_path) as cluster:
+        await cluster.complete()
+        created = await cluster.apply(op.CreateWorkflow(GraphPart(steps(*"abcde"))))
+        for _, due in list((await cluster.serving()).group.state.pending.upto(10**15)):
+            for hold in [(one.job.id, one.nominal_ms) for one in due]:
+                await cluster.archive().caught_up()
+                (token,) = await cluster.apply(op.Claim("w", "", 10_000, [hold]))
+                cluster.links["a"].gate.clear()
+                await cluster.apply(op.Succeed([op.Success(*hold, token, bytes(30_000))]))
+                await cluster.run(1)
+                cluster.links["a"].gate.set()
+        await cluster.complete()
+        assert cluster.archive().feed.overflows == 0
+        assert (await cluster.archive().workflow(created.id, with_steps=True)).step_count == 5
+
+
+def test_the_steps_of_a_schedule_count_toward_the_size_of_its_runs():
+    """A part is encoded in one step of the event loop, and each run's row holds the steps."""
+    driver = Driver()
+    packed = encode_steps(steps("a", a={"payload": bytes(60_000)}))
+    options = Options(workflow=StoredWorkflow(packed, 1, ("q",)))
+    first_ms = driver.now_ms + 1_000
+    timetable = Timetable((Every(1_000, first_ms),))
+    new = op.NewJob("q", b"", first_ms, timetable=timetable, options=options)
+    job = driver.apply(op.PutJob("etl", new)).job
+    driver.apply(op.BackfillJob(job, 1, list(range(1_000, 50_000, 1_000))))
+    driver.apply(op.CancelJobs([job]))
+    captured = capture.Capture(1, driver.now_ms, driver.machine.keys, driver.machine.workflows)
+    captured.finished(driver.applied.touched, set())
+    sizes = [len(rows.encode(part.rows)) for part in captured.parts]
+    assert max(sizes) < 2 * capture.PART_BYTES < sum(sizes)
 
 
 @virtual
