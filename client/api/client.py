@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from random import Random
 from typing import Any, Unpack
 
@@ -164,21 +165,20 @@ class Client(
         """
         fields = job_fields(options, CreateKeywords.__annotations__, "create()")
         job = NewJob(payload=payload, **fields)
+        return await chain(self._middleware, partial(self._create_one, request_id))(job)
 
-        async def last(job: NewJob) -> messages.JobCreated:
-            if self._batchers is not None and request_id is None:
-                return await self._batchers.get().create(job)
-            call = Call(
-                "POST",
-                "/v1/jobs",
-                messages.JobCreated,
-                encode_request(job),
-                request_id or self.new_request_id(),
-                repeat=Repeat.ALWAYS_SAFE,
-            )
-            return await self._call(call)
-
-        return await chain(self._middleware, last)(job)
+    async def _create_one(self, request_id: str | None, job: NewJob) -> messages.JobCreated:
+        if self._batchers is not None and request_id is None:
+            return await self._batchers.get().create(job)
+        call = Call(
+            "POST",
+            "/v1/jobs",
+            messages.JobCreated,
+            encode_request(job),
+            request_id or self.new_request_id(),
+            repeat=Repeat.ALWAYS_SAFE,
+        )
+        return await self._call(call)
 
     async def create_many(self, jobs: Sequence[NewJob]) -> list[messages.JobCreated]:
         """Create any number of jobs, and return one result per job, in order.

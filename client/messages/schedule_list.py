@@ -10,7 +10,7 @@ from msgspec import Meta
 
 from timeball.client.messages.base import MAX_BATCH, Answer, JobName, Problem, Request
 from timeball.client.messages.job_updates import FateView, JobPut
-from timeball.client.messages.jobs import JobView
+from timeball.client.messages.jobs import JobCreated, JobView
 from timeball.client.messages.options import MAX_TAG
 
 OWNER_TAG = "managed-by:"
@@ -107,7 +107,7 @@ class ScheduleDeclaration(Request, frozen=True):
 
     The program vouches that `modules` declare nothing but `jobs` and the names in `others`.
     `force` applies superseded and ended declarations too. `prune` cancels the jobs that `modules`
-    no longer declare.
+    no longer declare. `submit` creates missing jobs and changes none; each result then has `job`.
     """
 
     jobs: Annotated[tuple[DeclaredJob, ...], Meta(max_length=MAX_BATCH)] = ()
@@ -116,10 +116,19 @@ class ScheduleDeclaration(Request, frozen=True):
     force: bool = False
     prune: bool = False
     dry_run: bool = False
+    submit: bool = False
 
 
 DeclarationStatus = Literal[
-    "created", "changed", "unchanged", "superseded", "ended", "refused", "undeclared", "removed"
+    "created",
+    "changed",
+    "unchanged",
+    "submitted",
+    "superseded",
+    "ended",
+    "refused",
+    "undeclared",
+    "removed",
 ]
 
 
@@ -132,6 +141,8 @@ class DeclarationResult(Answer, frozen=True, omit_defaults=True):
     description: str = ""
     """The job's schedule in English."""
     detail: str = ""
+    job: JobCreated | None = None
+    """With `submit`: the job, as a create would describe it."""
 
 
 class SchedulesDeclared(Answer, frozen=True):

@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import inspect
-import warnings
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Generic, ParamSpec, TypeVar, Unpack, cast, overload
 
 from timeball.client.api.client import Client
 from timeball.client.api.job_keywords import CreateKeywords, job_fields
-from timeball.client.api.sync_client import SyncClient, then
+from timeball.client.api.sync_client import SyncClient, run_sync, then
 from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.executors import (
@@ -19,8 +18,9 @@ from timeball.client.handlers.executors import (
     handling,
     is_async,
 )
-from timeball.client.messages import NewJob, NewStep, Recurring
+from timeball.client.messages import DeclaredJob, NewJob, NewStep, Recurring
 from timeball.client.tasks.arguments import Parameters, ResultType, TypeHint
+from timeball.client.tasks.declared_job import DECLARABLE, declared_job, submit_declared
 from timeball.client.tasks.envelope import Envelope, envelope_of
 from timeball.client.tasks.results import (
     JobsOf,
@@ -36,7 +36,7 @@ from timeball.client.tasks.step_arguments import (
     read_parents,
     read_parents_blocking,
 )
-from timeball.client.times import Duration, ScheduleWarning
+from timeball.client.times import Duration
 from timeball.client.workflows.inputs import INPUTS
 from timeball.client.workflows.steps import Step, take_outputs
 
@@ -141,6 +141,7 @@ class Task(Generic[P, R]):
         """Create a job that calls the function with these arguments. Await it with a `Client`.
 
         Returns a `JobCreated` with a `result` method, which waits for the function's return value.
+        A periodic task has one job: without arguments, this returns it, or creates it if need be.
 
         Raises:
             TypeError: The arguments do not match the function's signature.
@@ -149,8 +150,8 @@ class Task(Generic[P, R]):
             TimeballError: As for `Client.create`.
         """
         payload = self.envelope(*args, **kwargs)
-        if "schedule" in self.declared_options and not (args or kwargs):
-            self._warn_if_periodic()
+        if "schedule" in self.declared_options and (declared := self._declaration(payload)):
+            return self._bound(client, partial(self._submit_declared, client, declared, payload))
         return self._bound(client, partial(client.create, payload=payload, **self.options))
 
     @overload
@@ -277,16 +278,24 @@ class Task(Generic[P, R]):
     def _bound(self, client: Client | SyncClient, create: Callable[[], Any]) -> Any:
         return then(client, create, partial(bind, client, partial(self.result, client)))
 
-    def _warn_if_periodic(self) -> None:
-        schedule = self.options["schedule"]
-        declared = schedule is self.declared_options["schedule"] and isinstance(schedule, Recurring)
-        if declared and not self.options.get("idempotency_key"):
-            warnings.warn(
-                f"workers schedule the task {self.name!r} themselves, and submit creates another "
-                "recurring job; to run it once, use with_options(schedule=None).submit",
-                ScheduleWarning,
-                stacklevel=3,
-            )
+    def _declaration(self, call: Envelope) -> DeclaredJob | None:
+        """Return what workers declare for this task, if it is this call on a schedule."""
+        given = {k: v for k, v in self.declared_options.items() if v is not None}
+        recurs = all(isinstance(o.get("schedule"), Recurring) for o in (given, self.options))
+        if recurs and not call.args and given.keys() <= DECLARABLE:
+            with suppress(InvalidRequest, TypeError, ValueError):  # the create reports it
+                return declared_job(self.__module__, call, given)
+        return None
+
+    def _submit_declared(
+        self, client: Client | SyncClient, declared: DeclaredJob, call: Envelope
+    ) -> Any:
+        options: dict[str, Any] = {k: v for k, v in self.options.items() if v is not None}
+        request_id = options.pop("request_id", None)
+        job = NewJob(payload=call, **options)
+        if isinstance(client, Client):
+            return submit_declared(client, declared, job, request_id)
+        return run_sync(submit_declared(client.stepped, declared, job, request_id))
 
     def _envelope_of_call(self, call: CallArguments) -> Envelope:
         envelope: Callable[..., Envelope] = self.envelope

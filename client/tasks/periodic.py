@@ -2,28 +2,16 @@
 
 from __future__ import annotations
 
-import hashlib
 import re
 import sys
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-import msgspec
-
-from timeball.client.api.job_keywords import JobKeywords
 from timeball.client.errors import InvalidRequest, TimeballError
-from timeball.client.messages import (
-    MAX_BATCH,
-    DeclaredJob,
-    JobPut,
-    Recurring,
-    ScheduleDeclaration,
-)
+from timeball.client.messages import MAX_BATCH, DeclaredJob, Recurring, ScheduleDeclaration
+from timeball.client.tasks.declared_job import DECLARABLE, declared_job, name_of
 from timeball.client.tasks.definition import Task
-from timeball.client.times import duration_ms, normalized
-from timeball.client.transport.flow import encode_request
 
-_MAX_NAME = 64
 _FIELD = re.compile(r"jobs\[(\d+)\]\.(?:job\.)?")
 
 
@@ -69,12 +57,8 @@ class PeriodicTasks:
 
 
 def job_name(task: Task[..., Any]) -> str:
-    """Return `QUEUE.TASK`. If that is no valid job name, shorten it and append a hash."""
-    name = f"{_queue_of(task)}.{task.name}"
-    valid = re.sub(r"[^A-Za-z0-9_.-]", "_", name)
-    if valid == name and len(name) <= _MAX_NAME:
-        return name
-    return f"{valid[: _MAX_NAME - 9]}-{_hash(name.encode(errors='replace'))[:8]}"
+    """Return the name of a periodic task's job."""
+    return name_of(_queue_of(task), task.name)
 
 
 def _queue_of(task: Task[..., Any]) -> str:
@@ -97,24 +81,13 @@ def _why_not_declared(task: Task[..., Any]) -> str:
     except TypeError:
         return "it needs arguments; give its parameters defaults"
     given = {name for name, value in task.declared_options.items() if value is not None}
-    if extra := given - {"schedule", *JobKeywords.__annotations__}:
+    if extra := given - DECLARABLE:
         return f"{min(extra)} applies only to submitted jobs; remove it"
     return ""
 
 
 def _declared_job(task: Task[..., Any]) -> DeclaredJob:
-    options: dict[str, Any] = {k: v for k, v in task.declared_options.items() if v is not None}
     try:
-        for name in options.keys() & {"timeout_ms", "expires_after_ms"}:
-            options[name] = duration_ms(options[name], name)
-        for name in options.keys() & {"tags", "requires"}:
-            options[name] = tuple(sorted(options[name]))  # a set's order differs between processes
-        job = normalized(JobPut(payload=task.envelope(), **options))
-        content = msgspec.msgpack.encode((task.__module__, encode_request(job)))
+        return declared_job(task.__module__, task.envelope(), task.declared_options)
     except (InvalidRequest, TypeError, ValueError) as error:
         raise InvalidSchedule(task, str(error)) from error
-    return DeclaredJob(job_name(task), task.__module__, _hash(content), job)
-
-
-def _hash(content: bytes) -> str:
-    return hashlib.blake2b(content, digest_size=8).hexdigest()

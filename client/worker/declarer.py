@@ -83,8 +83,10 @@ class Declarer:
     def _log_results(self, results: Sequence[DeclarationResult]) -> None:
         before, self._logged = self._logged, {}
         for result in results:
-            in_effect = result.status in ("created", "changed", "unchanged")
-            state = ("", result.description) if in_effect else (result.status, result.detail)
+            in_effect = result.status in ("created", "changed", "unchanged", "submitted")
+            state = (
+                (result.job_id, result.description) if in_effect else (result.status, result.detail)
+            )
             self._logged[result.name] = state
             if before.get(result.name) == state:
                 continue

@@ -31,8 +31,10 @@ async def declare_schedules(call: Call) -> HandlerResult:
     body: messages.ScheduleDeclaration = call.body()
     _check_names(call, body.jobs)
     reconciler = Reconciler(call, body)
-    if (body.force or body.prune) and not reconciler.may_write:
-        raise PermissionDenied("`force` and `prune` need an API key with the role `submit`")
+    if (body.force or body.prune or body.submit) and not reconciler.may_write:
+        raise PermissionDenied(
+            "`force`, `prune` and `submit` need an API key with the role `submit`"
+        )
     if services.state.level < FOURTH_LEVEL:
         raise Conflict(
             f"declaring jobs in code needs feature level {FOURTH_LEVEL}, and the cluster is at"
@@ -40,6 +42,7 @@ async def declare_schedules(call: Call) -> HandlerResult:
         )
     await services.confirm_current()
     services.declaration_holds.enter(services.replica.term)
+    await reconciler.find_submitted()
     steps: list[Step] = []
     for index, declared in enumerate(body.jobs):
         await services.time_slice.begin()
@@ -48,6 +51,8 @@ async def declare_schedules(call: Call) -> HandlerResult:
         await services.time_slice.begin()
         steps += reconciler.plan_undeclared(module)
     results = [await reconciler.apply(step) for step in steps]
+    if body.submit:
+        results = [reconciler.with_job(result) for result in results]
     return HandlerResult(messages.SchedulesDeclared(results))
 
 

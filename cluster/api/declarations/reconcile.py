@@ -5,6 +5,8 @@
 | the one in effect | nothing changes: a pause, an edit or a cancellation stays |
 | new | it takes effect, and the one in effect becomes superseded |
 | superseded | it takes effect once the one in effect is no longer held, or with `force` |
+
+A job that was submitted for the same task stands in for the declared one, for as long as it exists.
 """
 
 from __future__ import annotations
@@ -19,19 +21,19 @@ from timeball.client.messages import DeclarationResult, DeclarationStatus, Decla
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.declarations.holds import HOLD_S
+from timeball.cluster.api.declarations.submitted import find_submitted
+from timeball.cluster.api.encoding.ids import encode_execution_id
 from timeball.cluster.api.job_errors import change_error
 from timeball.cluster.api.parsing.job_changes import changed_fields
 from timeball.cluster.api.parsing.jobs import JobParser
 from timeball.cluster.api.views.descriptions import describe_timetable
+from timeball.cluster.api.views.schedules import render_fires
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema import operations
 from timeball.cluster.state.schema.declarations import MAX_DECLARATIONS, REMOVED, Declaration
 from timeball.cluster.state.schema.results import Changed, ChangeStatus
 
 _OWNER = messages.OWNER_TAG + messages.CODE_OWNER
-_UNNAMED = "~"
-"""Recurring jobs without a name are listed after this key."""
-_MAX_UNNAMED = 2_000
 _STATUSES: dict[ChangeStatus, DeclarationStatus] = {
     ChangeStatus.CREATED: "created",
     ChangeStatus.CHANGED: "changed",
@@ -57,9 +59,14 @@ class Reconciler:
         # With a request id, a schedule without future times is reported instead of raised.
         self._parser = JobParser(call.services, request_id="declare")
         self._names = {each.name for each in body.jobs}.union(body.others)
-        self._unnamed: dict[tuple[str, bytes], int] | None = None
+        self._submitted: dict[str, list[tuple[Job, bool]]] = {}
         roles = None if call.principal is None else call.principal.roles
         self.may_write = roles is None or not roles.isdisjoint(permissions.SUBMIT.roles)
+
+    async def find_submitted(self) -> None:
+        """Look for submitted jobs that would run beside a new one. Call this before `plan`."""
+        missing = [each for each in self._body.jobs if self._state.named(each.name) is None]
+        self._submitted = await find_submitted(self._call.services, missing)
 
     def plan(self, declared: DeclaredJob, prefix: str) -> Step:
         """Plan one declaration. Raises InvalidRequest or NotFound, with `prefix` before fields."""
@@ -70,7 +77,9 @@ class Reconciler:
         owner = "" if job is None else messages.owner_of(job.options.tags)
         if owner not in ("", messages.CODE_OWNER):
             return _leave(name, "refused", job, f"a job of this name is managed by {owner!r}")
-        if known is not None and not force:
+        if self._body.submit and job is not None:
+            return _leave(name, "unchanged" if owner else "refused", job)
+        if known is not None and not (force or self._body.submit):
             if declared.fingerprint == known.fingerprint:
                 self._confirm(name)
                 if job is None:
@@ -95,7 +104,10 @@ class Reconciler:
         assert new.timetable is not None
         if parsed.over is not None:
             return _leave(name, "refused", job, "the declared schedule has no future run time")
-        if obstacle := self._obstacle(declared, new, known, job):
+        description = describe_timetable(new.timetable)
+        if job is None and (step := self._leave_submitted(name, description)):
+            return step
+        if obstacle := self._obstacle(declared, job):
             return _leave(name, "refused", job, obstacle)
         same = known is not None and known.fingerprint == declared.fingerprint
         status: DeclarationStatus = "changed"
@@ -105,20 +117,14 @@ class Reconciler:
             name,
             status,
             "" if job is None else str(job.id),
-            describe_timetable(new.timetable),
+            description,
             "; ".join(parsed.warnings or ()),
         )
         declaration = Declaration(name, new.queue, declared.module, declared.fingerprint)
         operation = _operation(declaration, known, job, new)
         return Step(result, None if status == "unchanged" else operation)
 
-    def _obstacle(
-        self,
-        declared: DeclaredJob,
-        new: operations.NewJob,
-        known: Declaration | None,
-        job: Job | None,
-    ) -> str:
+    def _obstacle(self, declared: DeclaredJob, job: Job | None) -> str:
         """Return why the job cannot be put, or ""."""
         if not self.may_write:
             return "this API key needs the role `submit` to create or change a job"
@@ -133,18 +139,46 @@ class Reconciler:
                 )
             if not (self._body.force or messages.owner_of(job.options.tags)):
                 return "a job of this name exists that was not declared in code"
-        elif known is None and not self._body.force and (twin := self._submitted_twin(new)):
-            return (
-                f"job {twin}, which was submitted, already makes this call on a schedule: cancel "
-                "it, and the declaration takes over"
-            )
         return ""
 
-    def _submitted_twin(self, new: operations.NewJob) -> int | None:
-        if self._unnamed is None:
-            jobs = self._state.recurring.after(_UNNAMED, _MAX_UNNAMED)
-            self._unnamed = {(job.queue, job.payload): job.id for job in jobs}
-        return self._unnamed.get((new.queue, new.payload))
+    def _leave_submitted(self, name: str, description: str) -> Step | None:
+        """Return the step if the task has a submitted job. `description` is the declared one."""
+        standing_in = None
+        for job, has_arguments in self._submitted.get(name, ()):
+            step = _leave(name, "submitted", job)
+            same_times = step.result.description == description
+            if same_times and not has_arguments:
+                return step
+            if same_times or not has_arguments:
+                standing_in = standing_in or job
+        if standing_in is None:
+            return None
+        detail = (
+            f"job {standing_in.id}, which was submitted, runs this task with other arguments or at "
+            "other times: cancel it, and the declaration takes over"
+        )
+        # A submit goes on to create its own job. No worker declares one beside it.
+        return _leave(name, "refused" if self._body.submit else "submitted", standing_in, detail)
+
+    def with_job(self, result: DeclarationResult) -> DeclarationResult:
+        """Add the job that a submit returns, if it has one."""
+        job = self._state.named(result.name)  # also if another request has just created it
+        if result.status == "submitted":
+            job = self._call.job(int(result.job_id))
+        elif job is not None and messages.owner_of(job.options.tags) != messages.CODE_OWNER:
+            return result
+        visible = self._call.visible
+        if job is None or job.recurrence is None or not (visible is None or visible(job.queue)):
+            return result
+        is_new, job_id = result.status == "created", str(job.id)
+        created = messages.JobCreated(
+            "created" if is_new else "duplicate",
+            job_id,
+            encode_execution_id(job_id, max(job.executions, default=job.recurrence.planned_ms)),
+            render_fires(job, self._call.services.now_ms()),
+            warnings=[result.detail] if is_new and result.detail else [],
+        )
+        return msgspec.structs.replace(result, job=created)
 
     def plan_undeclared(self, module: str) -> list[Step]:
         """Plan the jobs that a module declared before and does not declare now."""

@@ -39,6 +39,14 @@ RULES = (
         ["test_a_key_changes_only_what_its_role_and_queues_allow"],
     ),
     Mutant(
+        "declaration-beside-submitted",
+        "No job is declared beside a submitted one that makes the same call.",
+        f"{RECONCILE}._leave_submitted",
+        "in self._submitted.get(name, ()):",
+        "in ():",
+        ["test_a_submit_and_workers_leave_one_job"],
+    ),
+    Mutant(
         "declaration-outdated",
         "A declaration applies only to the state that the leader decided on.",
         "cluster/state/apply/declarations.py::declare_job",

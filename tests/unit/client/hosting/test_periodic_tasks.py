@@ -9,7 +9,7 @@ from types import ModuleType
 import pytest
 from msgspec.structs import replace
 
-from timeball.client import Cron, Every, ScheduleWarning, Worker, current_execution, task
+from timeball.client import Cron, Every, Worker, current_execution, task
 from timeball.client.tasks.periodic import PeriodicTasks, job_name
 from timeball.client.testing import VirtualCluster
 
@@ -187,16 +187,79 @@ async def test_jobs_that_others_manage_are_left_alone(cluster):
     assert await expression(cluster) == DAILY.expression
 
 
-async def test_a_submitted_recurring_job_is_not_doubled(cluster, caplog):
-    tasks = release(HOURLY)
-    with pytest.warns(ScheduleWarning, match="another recurring job"):
-        submitted = await tasks[0].submit(cluster.api)
-    await start(cluster, tasks)
-    assert [view.job_id for view in await schedules(cluster)] == [submitted.job_id]
-    assert f"job {submitted.job_id}, which was submitted" in caplog.text
-    await cluster.api.cancel(submitted.job_id)
+@pytest.mark.parametrize("key", [None, "nightly"])
+@pytest.mark.parametrize("order", ["before the upgrade", "first", "together", "last"])
+@pytest.mark.parametrize("schedule", [Cron("* * * * *"), Every(timedelta(minutes=1))])
+async def test_a_submit_and_workers_leave_one_job(cluster, caplog, schedule, order, key):
+    ran = []
+    tasks = release(schedule, ran)
+    submit = tasks[0].with_options(idempotency_key=key).submit
+    jobs = []
+    if order == "before the upgrade":
+        payload = {"task": "report", "headers": {"traceparent": "00-1-2-01"}}
+        jobs += [await cluster.api.create(payload=payload, schedule=schedule, idempotency_key=key)]
+    elif order == "first":
+        jobs += [await submit(cluster.api)]
+        assert jobs[0].status == "created"
+    elif order == "together":
+        *jobs, _ = await asyncio.gather(
+            submit(cluster.api), submit(cluster.client()), declare(cluster, tasks)
+        )
+    await start(cluster, tasks, tasks, tasks)
+    again = await submit(cluster.api)
+    await declare(cluster, tasks, force=True)
+
+    (view,) = await schedules(cluster)
+    assert {job.job_id for job in [*jobs, again]} == {view.job_id}
+    assert (again.status, again.next_fires[0]) == ("duplicate", view.job.next_fires[0])
+    assert await again.result() is None
+    await cluster.advance(minutes=2, seconds=5)
+    assert len(ran) == len({each.nominal_ms // 60_000 for _, each in ran}) == 3
+    assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
+
+
+@pytest.mark.parametrize(("args", "schedule"), [({}, DAILY), ({"region": "us"}, HOURLY)])
+async def test_a_submitted_job_that_differs_stands_in_until_it_is_cancelled(
+    cluster, caplog, args, schedule
+):
+    for _ in range(250):
+        await cluster.api.create(payload="no task", schedule=DAILY)
+    old = await cluster.api.create(payload={"task": "report", "args": args}, schedule=schedule)
+    await start(cluster, release(HOURLY))
+    assert not any(view.name for view in await schedules(cluster))
+    assert f"job {old.job_id}, which was submitted" in caplog.text
+    await cluster.api.cancel(old.job_id)
     await cluster.advance(seconds=20)
-    assert [view.name for view in await schedules(cluster)] == [NAME]
+    assert [view.name for view in await schedules(cluster) if view.name] == [NAME]
+
+
+async def test_a_submit_changes_no_job_but_replaces_a_cancelled_one(cluster):
+    await start(cluster, release(DAILY))
+    job = await release(HOURLY)[0].submit(cluster.api)
+    assert await expression(cluster) == DAILY.expression
+    await cluster.api.cancel(job.job_id)
+    assert (await release(DAILY)[0].submit(cluster.api)).status == "created"
+
+
+@pytest.mark.parametrize(
+    "options", [{"schedule": DAILY}, {"schedule": None}, {"queue": "b"}, {"partition_key": "b"}]
+)
+async def test_a_submit_for_other_times_or_places_is_a_job_of_its_own(cluster, options):
+    report = release(HOURLY)[0]
+    first = await report.with_options(**options).submit(cluster.api)
+    await cluster.api.cancel(first.job_id)
+    await declare(cluster, [report])
+    assert (await report.with_options(**options).submit(cluster.api)).status == "created"
+
+
+def test_a_blocking_submit_passes_middleware_and_keeps_its_options(timeball_sync_cluster):
+    async def tagged(job, call_next):
+        return await call_next(replace(job, tags=("seen",)))
+
+    client = timeball_sync_cluster.client(middleware=[tagged])
+    submit = release(HOURLY)[0].with_options(priority=9).submit
+    (job_id,) = {submit(client).job_id for _ in range(2)}
+    assert (client.job(job_id).priority, "seen" in client.job(job_id).tags) == (9, True)
 
 
 async def test_only_the_decorators_schedule_of_a_call_without_arguments_is_declared(

@@ -1,0 +1,83 @@
+"""The one job of a periodic task: its name, its declaration, and how `submit` finds it."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from timeball.client.api.client import Client
+from timeball.client.api.create_middleware import chain
+from timeball.client.api.job_keywords import JobKeywords
+from timeball.client.errors import Conflict, InvalidRequest, TimeballError
+from timeball.client.messages import DeclaredJob, JobCreated, JobPut, NewJob, ScheduleDeclaration
+from timeball.client.tasks.envelope import Envelope
+from timeball.client.times import duration_ms, normalized
+from timeball.client.transport.flow import encode_request
+
+DECLARABLE = frozenset({"schedule", *JobKeywords.__annotations__})
+"""The options that a declared job can have."""
+
+_MAX_NAME = 64
+_IDENTITY = ("queue", "schedule", "partition_key", "concurrency_key")
+"""A submit that changes one of these options, or `requires`, asks for a job of its own."""
+
+
+def name_of(queue: str, task: str) -> str:
+    """Return `QUEUE.TASK`. If that is no valid job name, shorten it and append a hash."""
+    name = f"{queue}.{task}"
+    valid = re.sub(r"[^A-Za-z0-9_.-]", "_", name)
+    if valid == name and len(name) <= _MAX_NAME:
+        return name
+    return f"{valid[: _MAX_NAME - 9]}-{_hash(name.encode(errors='replace'))[:8]}"
+
+
+def declared_job(module: str, call: Envelope, given: Mapping[str, Any]) -> DeclaredJob:
+    """Declare a call with a decorator's options. Raises InvalidRequest, TypeError or ValueError."""
+    job = _definition(call, given)
+    content = msgspec.msgpack.encode((module, encode_request(job)))
+    return DeclaredJob(name_of(job.queue, call.task), module, _hash(content), job)
+
+
+async def submit_declared(
+    client: Client, declared: DeclaredJob, job: NewJob, request_id: str | None
+) -> JobCreated:
+    """Return the task's job, and create it if no worker has.
+
+    Submits and workers use the same request, so they leave one job in any order. If the cluster
+    refuses the declaration, it refuses a worker's too, and this is a plain create.
+    """
+
+    async def last(job: NewJob) -> JobCreated:
+        put = _definition(job.payload, {name: getattr(job, name) for name in DECLARABLE})
+        if all(getattr(put, n) == getattr(declared.job, n) for n in (*_IDENTITY, "requires")):
+            request = ScheduleDeclaration((replace(declared, job=put),), submit=True)
+            try:
+                with suppress(InvalidRequest, Conflict):  # the create reports what is invalid
+                    (result,) = await client.declare_schedules(request)
+                    if result.job is not None:
+                        return result.job
+            except TimeballError as error:
+                if error.http_status not in (404, 405):  # a node before 0.4.0
+                    raise
+        return await client._create_one(request_id, job)
+
+    return await chain(client._middleware, last)(job)
+
+
+def _definition(payload: object, given: Mapping[str, Any]) -> JobPut:
+    options = {name: value for name, value in given.items() if value is not None}
+    for name in options.keys() & {"timeout_ms", "expires_after_ms"}:
+        options[name] = duration_ms(options[name], name)
+    for name in options.keys() & {"tags", "requires"}:
+        options[name] = tuple(sorted(options[name]))  # a set's order differs between processes
+    return normalized(JobPut(payload=payload, **options))
+
+
+def _hash(content: bytes) -> str:
+    return hashlib.blake2b(content, digest_size=8).hexdigest()

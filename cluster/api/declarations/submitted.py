@@ -1,0 +1,51 @@
+"""Finds the recurring jobs that a program submitted for a task that workers now declare."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import msgspec
+
+from timeball.client.messages import DeclaredJob, owner_of
+from timeball.cluster.api.parsing.tasks import called_task
+from timeball.cluster.api.services import Services
+from timeball.cluster.state.indexes.recurring_jobs import listing_key
+from timeball.cluster.state.model.records import Job
+
+_PAGE = 200
+
+
+class _Call(msgspec.Struct):
+    """A task's payload, without headers such as a trace context."""
+
+    task: str
+    args: dict[str, msgspec.Raw] = {}
+
+
+_decoder = msgspec.msgpack.Decoder(_Call)
+
+
+async def find_submitted(
+    services: Services, declarations: Iterable[DeclaredJob]
+) -> dict[str, list[tuple[Job, bool]]]:
+    """By declared name: the ownerless jobs that call its task, and whether they pass arguments.
+
+    The payload is read because a job from before feature level 4 has no task name.
+    """
+    names = {(d.job.queue, called_task(d.job.payload)): d.name for d in declarations}
+    queues = {queue for queue, _ in names}
+    found: dict[str, list[tuple[Job, bool]]] = {}
+    key = ""
+    while names and (jobs := services.state.recurring.after(key, _PAGE)):
+        key = listing_key(jobs[-1])
+        for job in jobs:
+            if job.queue not in queues or owner_of(job.options.tags):
+                continue
+            try:
+                call = _decoder.decode(job.payload)
+            except msgspec.DecodeError:
+                continue
+            if name := names.get((job.queue, call.task)):
+                found.setdefault(name, []).append((job, bool(call.args)))
+        await services.time_slice.begin()
+    return found
