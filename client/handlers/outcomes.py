@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import traceback
+from types import TracebackType
 from typing import NamedTuple
 
 import msgspec
@@ -78,6 +79,16 @@ def encode_result(result: object) -> msgspec.Raw:
     return msgspec.Raw(encoded)
 
 
+def _from_user_code(first: TracebackType) -> TracebackType:
+    """Skip the worker's frames that lead to the handler, unless there are no others."""
+    frames: TracebackType | None = first
+    while frames is not None:
+        if not str(frames.tb_frame.f_globals.get("__name__")).startswith("timeball.client."):
+            return frames
+        frames = frames.tb_next
+    return first
+
+
 def backtrace_of(error: BaseException) -> str:
     """Render the traceback of an exception and its causes; only the end, if it is too long.
 
@@ -86,7 +97,8 @@ def backtrace_of(error: BaseException) -> str:
     if error.__traceback__ is None:
         return ""
     try:
-        text = "".join(traceback.format_exception(error, limit=-MAX_FRAMES))
+        frames = _from_user_code(error.__traceback__)
+        text = "".join(traceback.format_exception(type(error), error, frames, limit=-MAX_FRAMES))
     except Exception as broken:  # noqa: BLE001 (what a user's exception does when it is rendered)
         text = f"no backtrace: {type(broken).__name__} while it was rendered"
     mark = "[…] "

@@ -149,6 +149,11 @@ class Task(Generic[P, R]):
                 unchanged.
             TimeballError: As for `Client.create`.
         """
+        if not hasattr(client, "create"):
+            raise TypeError(
+                f"{self.name}: the first argument must be a Client or a SyncClient, got "
+                f"{type(client).__name__}; write {self.name}.submit(client, ...)"
+            )
         payload = self.envelope(*args, **kwargs)
         if "schedule" in self.declared_options and (declared := self._declaration(payload)):
             return self._bound(client, partial(self._submit_declared, client, declared, payload))

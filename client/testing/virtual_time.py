@@ -182,7 +182,8 @@ class VirtualTime:
                 self._waited_s = 0.0
                 raise TimeStood(
                     f"the test is still waiting after {MAX_WAIT_MS // 3_600_000} hours of virtual "
-                    "time; if it needs more time than that, call cluster.advance()"
+                    "time; if it waits for a job, check that a worker has the task (`tasks=`); "
+                    "if it needs more time than that, call cluster.advance()"
                 )
         passed_us = round((self._now_s + by_s - self._begin_s) * 1_000_000)
         self._now_s = self._begin_s + passed_us / 1_000_000

@@ -204,10 +204,12 @@ class Reporter:
         summary = f"{failure.error_type}: {failure.message}"
         planned = failure.retry_after_ms is not None  # `RetryLater` is not an error
         remote = isinstance(error, RemoteError)
+        early = failure.non_retryable and delivery.attempt < delivery.max_attempts
         log.log(
             logging.INFO if planned and delivery.attempt < delivery.max_attempts else logging.ERROR,
-            "%s failed: %s",
+            "%s failed%s: %s",
             self._describe(lease),
+            " and is not retried" if early else "",
             f"{summary}\n{failure.backtrace.rstrip()}" if remote else summary,
             exc_info=None if remote or error.__traceback__ is None else error,
         )

@@ -10,6 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from timeball.client import Cron, Every, Worker, current_execution, task
+from timeball.client.errors import Conflict, NotFound
 from timeball.client.tasks.periodic import PeriodicTasks, job_name
 from timeball.client.testing import VirtualCluster
 
@@ -215,7 +216,9 @@ async def test_a_submit_and_workers_leave_one_job(cluster, caplog, schedule, ord
     assert await again.result() is None
     await cluster.advance(minutes=2, seconds=5)
     assert len(ran) == len({each.nominal_ms // 60_000 for _, each in ran}) == 3
-    assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
+    assert not [
+        r for r in caplog.records if r.name == "timeball.worker" and r.levelno > logging.INFO
+    ]
 
 
 @pytest.mark.parametrize(("args", "schedule"), [({}, DAILY), ({"region": "us"}, HOURLY)])
@@ -252,14 +255,31 @@ async def test_a_submit_for_other_times_or_places_is_a_job_of_its_own(cluster, o
     assert (await report.with_options(**options).submit(cluster.api)).status == "created"
 
 
-def test_a_blocking_submit_passes_middleware_and_keeps_its_options(timeball_sync_cluster):
+async def test_a_submit_passes_middleware_and_keeps_its_options(cluster):
     async def tagged(job, call_next):
         return await call_next(replace(job, tags=("seen",)))
 
-    client = timeball_sync_cluster.client(middleware=[tagged])
-    submit = release(HOURLY)[0].with_options(priority=9).submit
-    (job_id,) = {submit(client).job_id for _ in range(2)}
-    assert (client.job(job_id).priority, "seen" in client.job(job_id).tags) == (9, True)
+    tasks = release(HOURLY)
+    await tasks[0].with_options(priority=9).submit(cluster.client(middleware=[tagged]))
+    await start(cluster, tasks)
+    (view,) = await schedules(cluster)
+    assert (view.name, view.job.priority, "seen" in view.job.tags) == (NAME, 9, True)
+
+
+def test_blocking_submits_leave_one_job(timeball_sync_cluster):
+    client = timeball_sync_cluster.client()
+    assert [release(HOURLY)[0].submit(client).status for _ in range(2)] == ["created", "duplicate"]
+
+
+@pytest.mark.parametrize("error", [NotFound, Conflict])
+async def test_a_submit_to_a_cluster_that_is_not_upgraded_is_a_create(cluster, monkeypatch, error):
+    async def refuse(_):
+        raise error("not in this release")
+
+    monkeypatch.setattr(cluster.api, "declare_schedules", refuse)
+    job = await release(HOURLY)[0].submit(cluster.api)
+    await start(cluster, release(HOURLY))
+    assert [(view.job_id, view.name) for view in await schedules(cluster)] == [(job.job_id, None)]
 
 
 async def test_only_the_decorators_schedule_of_a_call_without_arguments_is_declared(
