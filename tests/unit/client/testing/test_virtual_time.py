@@ -112,7 +112,7 @@ def test_a_test_that_waits_for_what_does_not_come_is_ended() -> None:
             worker.start()
             await asyncio.Event().wait()
 
-    with pytest.raises(TimeStood, match="24 hours of virtual time.*a worker has the task"):
+    with pytest.raises(TimeStood, match=r"24 hours of virtual time.*a worker has the task"):
         asyncio.run(story())
 
 
