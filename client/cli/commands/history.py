@@ -14,7 +14,7 @@ from timeball.client.cli import export as formats
 from timeball.client.cli import output
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
 from timeball.client.cli.options.duration import DURATION, format_duration
-from timeball.client.cli.options.past_time import FORMS, PAST_TIME
+from timeball.client.cli.options.past_time import FORMS, PAST_TIME, require_order
 from timeball.client.messages import (
     MAX_BATCH,
     ExecutionView,
@@ -82,6 +82,7 @@ def _search_options(command: Callable[P, None]) -> Callable[P, None]:
 @with_client
 def search(cli: CliContext, /, limit: int, **filters: Any) -> None:
     """Search the history of executions, most recently finished first."""
+    require_order(filters["finished_after"], filters["finished_before"])
     found = cli.collect(
         lambda client, page_size: client.search_executions(page_size=page_size, **filters), limit
     )
@@ -131,6 +132,7 @@ def export(cli: CliContext, /, form: str, **filters: Any) -> None:
     """Write all matching executions to standard output, most recently finished first."""
     if cli.as_json and form == "csv":
         raise click.UsageError("--json cannot be combined with --format csv")
+    require_order(filters["finished_after"], filters["finished_before"])
     stream = sys.stdout.buffer
     for_terminal = stream.isatty()
 
@@ -176,6 +178,7 @@ def stats(
     cli: CliContext, /, step_ms: int | None, group_by: StatisticsGroup | None, **options: Any
 ) -> None:
     """Show counts by outcome, fire lag and duration over a range of time."""
+    require_order(options["after"], options["before"])
     by: StatisticsGroup | None = group_by or ("queue" if step_ms is None else None)
     response = cli.call(lambda client: client.statistics(step_ms=step_ms, group_by=by, **options))
     cli.warn_about(response.history)

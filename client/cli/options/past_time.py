@@ -1,16 +1,21 @@
-"""Options that name a time in the past: a timestamp, or how long ago it was (1d)."""
+"""Options that name a time in the past: a timestamp, a day, or how long ago it was (1d)."""
 
 from __future__ import annotations
 
 import re
 import time
+from datetime import date, timedelta
 
 import click
 
 from timeball.client.cli.options.duration import parse_duration
 from timeball.client.cli.options.schedule import parse_timestamp
 
-FORMS = "a duration ago such as 90m or 1d, ISO 8601, or epoch ms"
+FORMS = (
+    "a duration ago such as 90m or 1d; today, yesterday or a date (local midnight); ISO 8601; "
+    "or epoch ms"
+)
+_DAY = re.compile(r"today|yesterday|[0-9]{4}-[0-9]{2}-[0-9]{2}")
 _TIMESTAMP = re.compile(r"@?[0-9]{4,}(\.[0-9]+)?\Z|[0-9]{4}-|[0-9]{8}T")
 
 
@@ -24,6 +29,11 @@ class PastTime(click.ParamType[str | int]):
     ) -> str | int:
         """Parse the text. A duration counts back from this machine's clock."""
         text = str(value).strip()
+        if _DAY.fullmatch(text):
+            try:
+                return _local_midnight_ms(text)
+            except (ValueError, OverflowError) as error:
+                self.fail(f"{text!r} is not a valid date: {error}", param, ctx)
         if _TIMESTAMP.match(text):
             return parse_timestamp(text)
         try:
@@ -34,3 +44,16 @@ class PastTime(click.ParamType[str | int]):
 
 
 PAST_TIME = PastTime()
+
+
+def _local_midnight_ms(text: str) -> int:
+    today = date(*time.localtime(time.time_ns() // 10**9)[:3])
+    named = {"today": today, "yesterday": today - timedelta(days=1)}
+    day = named.get(text) or date.fromisoformat(text)
+    return max(int(time.mktime(day.timetuple())) * 1_000, 0)
+
+
+def require_order(since: str | int | None, until: str | int | None) -> None:
+    """Reject a reversed range, which would look as if nothing had happened in it."""
+    if isinstance(since, int) and isinstance(until, int) and since > until:
+        raise click.UsageError("--since must be earlier than --until, as in --since 2d --until 1d")

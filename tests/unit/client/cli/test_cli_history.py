@@ -5,13 +5,16 @@ from __future__ import annotations
 import csv
 import io
 import time
+from datetime import datetime
 
 import click
 import msgspec
 import pytest
+from click.testing import CliRunner
 
 from timeball.client import FoundExecution
 from timeball.client.cli import export
+from timeball.client.cli.commands import history
 from timeball.client.cli.options.past_time import PAST_TIME
 
 EXECUTION = {
@@ -65,13 +68,49 @@ def test_a_duration_counts_back_from_now(text, ago_ms, monkeypatch):
     assert PAST_TIME.convert(text, None, None) == 10**12 - ago_ms
 
 
+@pytest.mark.parametrize(
+    ("text", "start"),
+    [
+        ("today", "2026-03-30T00:00+02:00"),
+        ("yesterday", "2026-03-29T00:00+01:00"),  # a day of 23 hours
+        ("2026-01-05", "2026-01-05T00:00+01:00"),
+    ],
+)
+def test_a_day_starts_at_local_midnight(text, start, monkeypatch):
+    now = int(datetime.fromisoformat("2026-03-30T00:30+02:00").timestamp())
+    with monkeypatch.context() as patch:
+        patch.setattr(time, "time_ns", lambda: now * 10**9)
+        patch.setenv("TZ", "CET-1CEST,M3.5.0,M10.5.0/3")
+        time.tzset()
+        try:
+            converted = PAST_TIME.convert(text, None, None)
+        finally:
+            patch.undo()
+            time.tzset()
+    assert converted == datetime.fromisoformat(start).timestamp() * 1_000
+
+
+@pytest.mark.parametrize("command", [history.search, history.export, history.stats])
+def test_a_reversed_range_is_a_usage_error(command, monkeypatch):
+    monkeypatch.setattr(history.CliContext, "call", lambda *_: pytest.fail("sent a request"))
+    result = CliRunner().invoke(command, ["--since", "1d", "--until", "2d"])
+    assert result.exit_code == 2
+    assert "--since must be earlier than --until" in result.output
+
+
 def test_a_timestamp_is_passed_on():
     assert PAST_TIME.convert("2026-01-01T03:00+01:00", None, None) == "2026-01-01T03:00+01:00"
     assert PAST_TIME.convert("1767225600000", None, None) == 1_767_225_600_000
 
 
 @pytest.mark.parametrize(
-    ("text", "why"), [("yesterday", "not a duration"), ("5", "no unit"), ("1767225600", "seconds")]
+    ("text", "why"),
+    [
+        ("monday", "not a duration"),
+        ("5", "no unit"),
+        ("1767225600", "seconds"),
+        ("2026-02-30", "not a valid date"),
+    ],
 )
 def test_any_other_time_is_a_usage_error(text, why):
     with pytest.raises(click.UsageError, match=why):
