@@ -94,7 +94,7 @@ def _charts(overview: Overview, width: int) -> list[Line]:
 
 def _queues(overview: Overview, width: int) -> list[Line]:
     if overview.queues == []:
-        return [Line("No jobs yet. Submit one: timeball job create")]
+        return [Line("No job is waiting or running. Submit one: timeball job create")]
     rows = []
     for queue in sorted(overview.queues or (), key=lambda q: (-(q.ready or 0), -q.leased)):
         waited = waited_ms(queue, overview.time_ms)

@@ -110,6 +110,25 @@ async def test_edit_a_schedule_and_ask_why_it_did_not_run(admin, client):
     await admin.shows("The schedule did not exist until")
 
 
+async def test_a_schedule_opens_by_name_and_says_why_a_run_died(admin, client, cluster):
+    async def fail(_):
+        raise OSError
+
+    job = await client.put_job("audit.yearly", queue="audit", schedule=YEARLY, retry=ONCE)
+    await call(cluster, "POST", f"/v1/jobs/{job.job_id}/trigger", {})
+    await cluster.caught_up()
+    async with Worker(client, "audit", fail):
+        await admin.go("schedules/audit.yearly")
+        await admin.shows("Its last attempt failed.")
+
+
+async def test_an_empty_result_says_what_the_filters_left_out(admin):
+    await admin.go("executions?task=unheard-of")
+    await admin.shows("Each filter must match the whole value. For those that are waiting")
+    await admin.go("dead?task=unheard-of")
+    await admin.shows("No dead letters match")
+
+
 async def test_pause_and_resume_a_queue_with_the_keyboard(admin, client):
     await client.create(queue="mail")
     await admin.go("queues")

@@ -42,13 +42,18 @@ export function DeadLettersPage({ query: { queue, task, error_type } }) {
     <//>
     ${filterForm([field("Task", "task", task), field("Queue", "queue", queue), field("Error type", "error_type", error_type)])}
     ${historyNotice(polled.data?.history)}
-    <div class="card">${loaded(polled, groupTable)}</div>`;
+    <div class="card">${loaded(polled, (list) => (list.groups.length ? groupTable(list) : noGroups(filter)))}</div>`;
+}
+
+/** @param {Selection} filter */
+function noGroups(filter) {
+  return Object.values(filter).some((value) => value !== undefined)
+    ? empty("No dead letters match", "Each filter must match the whole value.")
+    : empty("No dead letters", "An execution appears here when its last attempt has failed.");
 }
 
 /** @param {Api.DeadGroups} list */
 function groupTable({ groups, total }) {
-  if (!groups.length)
-    return empty("No dead letters", "An execution appears here when its last attempt has failed.");
   const filterOf = (/** @type {Api.DeadGroup} */ { queue, task, error_type }) => ({
     queue,
     task,

@@ -79,4 +79,4 @@ async def test_a_part_that_cannot_be_read_is_named(monkeypatch):
         monkeypatch.setattr(client, "dead_groups", denied)
         text = text_of(await read_overview(client), 80, 24)
     assert "cannot read dead letters: this key lacks the role read" in text
-    assert "No jobs yet" in text
+    assert "No job is waiting or running" in text

@@ -37,12 +37,15 @@ function outcomeText({ state, attempts, reason }) {
   return html`<span class="muted" title=${text}>${text}</span>`;
 }
 
-/** @param {Api.SearchPage} page */
-export function resultTable({ executions, cursor }) {
+/**
+ * @param {Api.SearchPage} page
+ * @param {string} [help] Shown if nothing matches.
+ */
+export function resultTable({ executions, cursor }, help) {
   if (!executions.length) {
     return empty(
       cursor ? "No match so far" : "No executions match",
-      cursor && "The next page searches further back.",
+      cursor ? "The next page searches further back." : help,
     );
   }
   const finished = executions.some((one) => one.finished_at);

@@ -36,6 +36,17 @@ function withTimestamps(values) {
   return values;
 }
 
+/** @param {Record<string, string>} query */
+function helpIfEmpty(query) {
+  return [
+    Object.keys({ ...MAIN_FILTERS, ...MORE_FILTERS }).some((name) => query[name]) &&
+      "Each filter must match the whole value.",
+    !query.state && 'For those that are waiting or running, choose the state "Not finished".',
+  ]
+    .filter(Boolean)
+    .join(" ");
+}
+
 /** @param {SubmitEvent} event */
 function openById(event) {
   event.preventDefault();
@@ -74,5 +85,5 @@ export function ExecutionsPage({ query }) {
     ${filterForm(fields, withTimestamps)}
     ${historyNotice(polled.data?.history)}
     ${polled.data?.warnings?.map((warning) => notice("warning", warning))}
-    <div class="card">${loaded(polled, (page) => [resultTable(page), pager(page.cursor)])}</div>`;
+    <div class="card">${loaded(polled, (page) => [resultTable(page, helpIfEmpty(query)), pager(page.cursor)])}</div>`;
 }

@@ -111,7 +111,7 @@ function firstJob() {
   ];
   return html`<${Card} title="Submit your first job">
     <div class="body">
-      <p class="muted">There are no jobs. These commands submit one, and start a worker that runs it.</p>
+      <p class="muted">No job is waiting or running. These commands submit one, and start a worker that runs it.</p>
       ${codeBlock("Commands", commands.join("\n"))}
     </div>
   <//>`;

@@ -15,6 +15,12 @@ const REASONS = {
   expired: "It expired before a worker could start it.",
 };
 /** @type {Record<string, string>} */
+const DEATHS = {
+  "attempts_exhausted:failed": "Its last attempt failed.",
+  "attempts_exhausted:lease_expired": "The worker of its last attempt stopped responding.",
+  "attempts_exhausted:timed_out": "Its last attempt timed out.",
+};
+/** @type {Record<string, string>} */
 const FATES = {
   coalesced: "The cluster had no leader, or the schedule was paused. One later run made up for it.",
   missed:
@@ -33,7 +39,7 @@ export function stateOf({ fate, state }) {
 
 /** @param {Api.FateView} outcome */
 export function explanation({ fate, reason, state }) {
-  if (state === "dead") return `It failed: ${words(reason)}.`;
+  if (state === "dead") return DEATHS[reason] ?? `It failed: ${words(reason)}.`;
   return (fate !== "missed" && REASONS[reason]) || FATES[fate] || words(reason);
 }
 

@@ -20,8 +20,10 @@ import { Why } from "./why.js";
 
 /** @import {Timetable} from "./editor.js" */
 
-/** @param {string} id */
-async function load(id) {
+/** @param {string} idOrName */
+async function load(idOrName) {
+  const named = !/^\d+$/.test(idOrName);
+  const id = named ? (await get(path`v1/jobs/by-name/${idOrName}`)).job_id : idOrName;
   /** @type {[Api.JobView, Api.JobExplained]} */
   const [job, explained] = await Promise.all([
     get(path`v1/jobs/${id}`),
