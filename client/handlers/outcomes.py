@@ -61,7 +61,15 @@ def failed(error: BaseException) -> Failed:
         message=_message(error),
         retry_after_ms=None if after_ms is None else int(min(MAX_DELAY_MS, after_ms)),
         non_retryable=isinstance(error, NonRetryable),
-        backtrace=backtrace_of(error),
+        backtrace="" if _is_runner_outcome(error) else backtrace_of(error),
+    )
+
+
+def _is_runner_outcome(error: BaseException) -> bool:
+    """Whether it only reports how a command or request ended, so its traceback says nothing."""
+    return (
+        str(type(error).__module__).startswith("timeball.client.runners.")
+        and error.__cause__ is None
     )
 
 

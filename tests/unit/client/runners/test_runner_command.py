@@ -16,6 +16,7 @@ import pytest
 
 from timeball.client import ExecutionContext
 from timeball.client.errors import LeaseLost
+from timeball.client.handlers.outcomes import failed
 from timeball.client.messages import Delivery
 from timeball.client.runners import CommandRunner, command, process_group
 from timeball.client.runners.command import (
@@ -134,6 +135,7 @@ async def test_exit_codes_are_outcomes(script, kind, message) -> None:
     with pytest.raises(kind) as raised:
         await CommandRunner(script, retry_after_ms=777)(context())
     assert str(raised.value).startswith(message)
+    assert failed(raised.value).backtrace == ""
     if kind is CommandNotNow:
         assert raised.value.after_ms == 777
 
