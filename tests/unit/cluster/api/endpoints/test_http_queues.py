@@ -25,6 +25,7 @@ DEFAULTS = {
     "oldest_due_ms": 17,
     "waiting_claims": 2,
     "held_back_by": ["paused"],
+    "waiting_for_worker": {},
     "applied_index": 7,
 }
 

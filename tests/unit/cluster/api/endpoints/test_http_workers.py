@@ -7,7 +7,13 @@ import pytest
 from timeball.cluster.state.schema import limits
 
 WORKER = "/v1/workers/w%2F1"
-NOTHING = {"name": "w/1", "instruction": None, "instructed_at": None, "applied_index": 7}
+NOTHING = {
+    "name": "w/1",
+    "instruction": None,
+    "instructed_at": None,
+    "applied_index": 7,
+    "warnings": [],
+}
 
 
 async def test_a_worker_is_told_something_and_nothing_any_more(desk) -> None:
@@ -17,10 +23,11 @@ async def test_a_worker_is_told_something_and_nothing_any_more(desk) -> None:
         reply = await desk.ask("POST", f"{WORKER}/{verb}")
         assert (reply.status, reply.body["instruction"]) == (200, verb)
         assert reply.body["instructed_at"].endswith("Z")
-        assert (await desk.ask("GET", WORKER)).body == reply.body
-    for _ in range(2):
+        assert (await desk.ask("GET", WORKER)).body == {**reply.body, "warnings": []}
+    for warnings in range(2):  # the second finds neither a worker nor an instruction
         reply = await desk.ask("POST", f"{WORKER}/resume", {})
-        assert (reply.status, reply.body) == (200, NOTHING)
+        assert len(reply.body["warnings"]) == warnings
+        assert (reply.status, {**reply.body, "warnings": []}) == (200, NOTHING)
 
 
 async def test_one_too_many_is_refused_and_told_why(desk, monkeypatch) -> None:
