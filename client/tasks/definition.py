@@ -267,6 +267,11 @@ class Task(Generic[P, R]):
             plain[INPUTS] = inputs
         options: dict[str, Any] = {k: v for k, v in self.options.items() if v is not None}
         if isinstance(options.get("schedule"), Recurring):
+            if options["schedule"] is not self.declared_options.get("schedule"):
+                raise TypeError(
+                    f"{self.name}: a step cannot recur; to schedule the whole workflow, use "
+                    "client.put_job(name, schedule=..., steps=workflow.steps)"
+                )
             del options["schedule"]
         job = NewStep(payload=Envelope(self.name, plain, types=types), **options)
         return Step(self.name, job, parents, self._result_type.decode)

@@ -54,6 +54,7 @@ def cycle():
         (lambda: square.step(1).labelled(5), ValueError, "a label is a string"),
         (lambda: square.step(1).after("square"), TypeError, "got 'square'"),
         (lambda: square.step(1).after(when="failed"), ValueError, "'failure'"),
+        (lambda: square.with_options(schedule=Cron("0 3 * * *")).step(1), TypeError, "put_job"),
         (lambda: square.step(), TypeError, "missing a required argument"),
         (lambda: square.step("2"), InvalidRequest, "square.number: expected an integer"),
         (lambda: square.step(square.step(1)), InvalidRequest, "a step's `output`"),
