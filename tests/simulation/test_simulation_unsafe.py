@@ -33,7 +33,7 @@ FIRST_SEED = {
     "backfill-makes-doubles": 3,
     "running-gets-the-new-definition": 17,
     "times-before-the-creation": 117,
-    "due-alone-makes-the-line": 5,
+    "due-alone-makes-the-line": 17,
     "silence-counts-as-loss": 261,
 }
 """The seed that shows each fault, if not 0. Later seeds are tried if it no longer does."""
