@@ -37,6 +37,8 @@ ADMINISTERED = "administered"
 """The queue of the administrator's jobs, which no other client touches."""
 SEPARATE = (ADMINISTERED, *STEP_QUEUES)
 """The queues whose jobs have checks of their own."""
+HURRY_MS = 30_000
+"""This long after the end, workers poll briefly: a lone one could wait at the empty queue."""
 _ASK_AGAIN = (429, 503, 507)
 """Statuses that say: not now."""
 
@@ -325,6 +327,8 @@ class Worker(Client):
         around, rng = self.around, self.rng
         while True:
             wait_ms = rng.choice([0, 1_500, 4_000, 8_000])
+            if around.true_ms() > around.ends_ms + HURRY_MS:
+                wait_ms = min(wait_ms, 1_500)
             offered = self._offering.choice(OFFERS)
             if around.honest:
                 offered = OFFERS[-1]  # all that any job requires: everything is to end
