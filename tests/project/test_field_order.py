@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import msgspec
 
+from support.workflows.state_driver import Driver
 from timeball.client import messages
 from timeball.cluster.api.parsing import jobs as parser
-from timeball.cluster.state.schema import definitions, operations
+from timeball.cluster.state.schema import definitions, operations, workflows
 
 
 def test_the_log_s_new_job_has_the_fields_that_create_unpacks():
@@ -53,3 +54,29 @@ def test_an_operation_needs_the_level_of_the_options_that_it_sets(monkeypatch):
     assert operations.PutJob("nightly", new).required_level() == 9
     changes = [operations.Change(options=options) for options in (None, old.options, new.options)]
     assert [operations.UpdateJob(1, 0, one).required_level() for one in changes] == [1, 3, 9]
+
+
+def test_later_fields_change_neither_stored_steps_nor_the_digest():
+    class Options(definitions.Options, frozen=True):
+        owner: str = ""
+
+    class NewJob(operations.NewJob, frozen=True):
+        owner: str = ""
+
+    class Step(workflows.StepDefinition, frozen=True):
+        owner: str = ""
+
+    def graph(step, job, options):
+        second = job("q", b"", options=options(task="t"))
+        return [step("a", job("q", b"")), step("b", second, (0,), workflows.ALWAYS)]
+
+    now = graph(workflows.StepDefinition, operations.NewJob, definitions.Options)
+    later = graph(Step, NewJob, Options)
+    assert workflows.encode_steps(later) == workflows.encode_steps(now)
+    assert workflows.decode_steps(workflows.encode_steps(now)) == now
+
+    driver = Driver()
+    driver.id = driver.apply(operations.CreateWorkflow(workflows.GraphPart(now))).id
+    digest = driver.machine.digest()
+    driver.workflow.subgraphs[0].graph.steps[:] = later
+    assert driver.machine.digest() == digest

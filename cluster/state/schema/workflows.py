@@ -44,13 +44,40 @@ class StepDefinition(msgspec.Struct, frozen=True, array_like=True, gc=False):
     after: tuple[int, ...] = ()
     when: int = ON_SUCCESS
 
+    def stored(self) -> list[object]:
+        """Return the fields as snapshots and the options of a recurring job contain them.
+
+        Trailing defaults are left out, here and in the job and its options. So a new field changes
+        no existing digest, and makes no stored schedule differ from the same one put again.
+        """
+        options = self.job.options
+        job = _without_trailing_defaults(self.job)
+        if options is not None:
+            job[_OPTIONS] = options.stored()
+        fields = _without_trailing_defaults(self)
+        fields[_JOB] = job
+        return fields
+
+
+_JOB = StepDefinition.__struct_fields__.index("job")
+_OPTIONS = NewJob.__struct_fields__.index("options")
+
+
+def _without_trailing_defaults(struct: msgspec.Struct) -> list[object]:
+    fields = list(msgspec.structs.astuple(struct))
+    for default in reversed(struct.__struct_defaults__):
+        if fields[-1] != default:
+            break
+        fields.pop()
+    return fields
+
 
 _steps_decoder = msgspec.msgpack.Decoder(list[StepDefinition])
 
 
 def encode_steps(steps: Sequence[StepDefinition]) -> bytes:
     """Pack the steps of a recurring job."""
-    return msgspec.msgpack.encode(steps)
+    return msgspec.msgpack.encode([step.stored() for step in steps])
 
 
 def decode_steps(packed: bytes) -> list[StepDefinition]:

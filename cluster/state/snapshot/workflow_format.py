@@ -29,7 +29,7 @@ class GraphRecord(_Record, frozen=True, tag=1):
 
 
 class DefinitionRecord(_Record, frozen=True, tag=2):
-    """The next step of the graph."""
+    """The next step of the graph. It is written as `StepDefinition.stored` returns it."""
 
     step: StepDefinition
 

@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Final
 
 from timeball.cluster.state.indexes.workflows import WorkflowsView
 from timeball.cluster.state.model.workflows import Subgraph, Workflow
@@ -21,6 +22,8 @@ from timeball.cluster.state.snapshot.workflow_format import (
     WorkflowRecord,
 )
 
+_DEFINITION: Final = DefinitionRecord.__struct_config__.tag
+
 
 def workflow_records(view: WorkflowsView) -> Iterator[object]:
     """Yield every record. Entries may be applied between any two."""
@@ -30,7 +33,7 @@ def workflow_records(view: WorkflowsView) -> Iterator[object]:
     for graph in view.graphs:
         yield GraphRecord(graph.id)
         for step in graph.steps[: draft_lengths.get(graph.id)]:
-            yield DefinitionRecord(step)
+            yield (_DEFINITION, step.stored())
     for graph_id, since_ms, _ in view.drafts:
         yield DraftRecord(graph_id, since_ms)
     for current in view.workflows:
