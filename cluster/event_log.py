@@ -61,6 +61,8 @@ class LoggedEvent(NamedTuple):
     log_time_ms: int
     happening: RawEvent
     task: str = ""
+    step_queues: tuple[str, ...] = ()
+    """If the job has steps, their queues. A reader needs those too."""
 
 
 class Counts(msgspec.Struct):
@@ -234,8 +236,8 @@ class Reader:
             self._unpacked = self._number, EventBatch.unpack(batch.packed)
         events = self._unpacked[1]
         happening = events[self._place]
-        task = events.task_of(happening[3])
-        found = LoggedEvent(batch.entry, self._place, batch.log_time_ms, happening, task)
+        task, queues = events.task_of(happening[3]), events.step_queues_of(happening[3])
+        found = LoggedEvent(batch.entry, self._place, batch.log_time_ms, happening, task, queues)
         self._place += 1
         self._leave_batch_when_read(batch)
         return found

@@ -41,10 +41,9 @@ from timeball.cluster.api.spec import (
     Reply,
 )
 from timeball.cluster.api.views.events import EVENT_STREAM, frame_event, frame_position
-from timeball.cluster.event_log import Position, Reader, behind
+from timeball.cluster.event_log import LoggedEvent, Position, Reader, behind
 from timeball.cluster.http.messages import Request, Response, Stream, StreamBroken
 from timeball.cluster.raft.errors import NotCaughtUp, TooManyReads
-from timeball.cluster.state.model.events import RawEvent
 
 endpoints = Endpoints("events")
 
@@ -222,9 +221,11 @@ class _Subscription:
             except TimeballError as error:
                 raise StreamBroken from error
 
-    def _admits(self, event: RawEvent) -> bool:
-        _, _, queue, *_ = event
-        return (self._visible is None or self._visible(queue)) and self._wanted.admits(event)
+    def _admits(self, event: LoggedEvent) -> bool:
+        queue, visible = event.happening[2], self._visible
+        if visible is not None and not (visible(queue) and all(map(visible, event.step_queues))):
+            return False
+        return self._wanted.admits(event.happening)
 
     def _next_frames(self) -> list[bytes]:
         """Render the next events. Raises StreamBroken if they have been evicted."""
@@ -237,7 +238,7 @@ class _Subscription:
             if found is None:
                 self.count_cut_off()
                 raise StreamBroken
-            if self._admits(found.happening) and self._wanted.task in (None, found.task):
+            if self._admits(found) and self._wanted.task in (None, found.task):
                 frames.append(frame_event(found))
                 size += len(frames[-1])
         self._event_log.counts.sent += len(frames)

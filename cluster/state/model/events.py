@@ -96,7 +96,9 @@ TaskTransitions = dict[tuple[str, str, int, int], list[int]]
 _WIDTH: Final = 54
 """Bytes per event: kind and state, five integers, and three indexes into the string table."""
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(tuple[bytes, list[str], dict[int, int]]).decode
+_decode = msgspec.msgpack.Decoder(
+    tuple[bytes, list[str], dict[int, int], dict[int, tuple[str, ...]]]
+).decode
 
 
 class EventBatch:
@@ -113,6 +115,7 @@ class EventBatch:
         "_queue",
         "_queue_place",
         "_read",
+        "_step_queues",
         "_tasks",
         "_texts",
         "_who",
@@ -131,6 +134,8 @@ class EventBatch:
         self._places = {"": 0}
         self._tasks: dict[int, int] = {}
         """For each job that has a task, the index of its name in the string table."""
+        self._step_queues: dict[int, tuple[str, ...]] = {}
+        """For each recurring job that has steps, their queues."""
         self._queue = ""
         self._queue_place: i64 = 0
         self._who = ""
@@ -145,13 +150,13 @@ class EventBatch:
     def unpack(cls, packed: bytes) -> EventBatch:
         """Rebuild a batch from the result of `pack`."""
         happenings = cls()
-        written, happenings._texts, happenings._tasks = _decode(packed)
+        written, happenings._texts, happenings._tasks, happenings._step_queues = _decode(packed)
         happenings._written.write(written)
         return happenings
 
     def pack(self) -> bytes:
         """Serialise the batch, at about 60 bytes per event."""
-        return _encode((self._written.getvalue(), self._texts, self._tasks))
+        return _encode((self._written.getvalue(), self._texts, self._tasks, self._step_queues))
 
     def add(
         self,
@@ -184,10 +189,16 @@ class EventBatch:
         write_i32_le(written, i32(self._place_of(why)) if why else 0)
 
     def note_task(self, job: Job) -> None:
-        """Record the task of a job that has an event in this batch."""
+        """Record the task, or the queues of the steps, of a job with an event in this batch."""
         task = job.options.task
         if task:
             self._tasks[job.id] = self._place_of(task)
+        elif job.recurrence is not None and job.options.workflow is not None:
+            self._step_queues[job.id] = job.options.workflow.queues
+
+    def step_queues_of(self, job_id: int) -> tuple[str, ...]:
+        """Return the queues of the steps of a job that has an event in this batch."""
+        return self._step_queues.get(job_id, ())
 
     def task_of(self, job_id: int) -> str:
         """Return the task of a job that has an event in this batch; "" if it has none."""

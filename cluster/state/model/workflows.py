@@ -166,6 +166,8 @@ class Workflow:
         self.retries = 0
         self.started_by: tuple[int, int] | None = None
         """The job id and nominal time of the execution that started it."""
+        self.schedule_queue = ""
+        """For a scheduled run, the queue of the recurring job. It is one of `queues`."""
         self.dropping = False
         """Retention is removing it, so it no longer exists for requests."""
         self.subgraphs: dict[int, Subgraph] = {}
@@ -176,7 +178,7 @@ class Workflow:
         # Derived from the subgraphs:
         self.counts = [0] * STEP_STATES
         self.queues: dict[str, int] = {}
-        """The number of subgraphs that use each queue."""
+        """The number of subgraphs that use each queue, plus one for `schedule_queue`."""
         self.edges = 0
         self.size = 0
 
@@ -184,6 +186,12 @@ class Workflow:
     def step_count(self) -> int:
         """The number of steps, including added ones."""
         return sum(self.counts)
+
+    def set_schedule_queue(self, queue: str) -> None:
+        """Before steps are added, name the recurring job's queue; "" if there is no such job."""
+        self.schedule_queue = queue
+        if queue:
+            self.queues[queue] = 1
 
     def find(self, name: str) -> tuple[Subgraph, int] | None:
         """Return the subgraph and position of the step with this full name."""
@@ -203,6 +211,7 @@ class Workflow:
         twin.finished_ms, twin.state, twin.cancel = self.finished_ms, self.state, self.cancel
         twin.retries, twin.started_by, twin.dropping = self.retries, self.started_by, self.dropping
         twin.subgraphs, twin.subgraphs_made = self.subgraphs.copy(), self.subgraphs_made
+        twin.schedule_queue = self.schedule_queue
         twin.agenda, twin.counts = self.agenda.copy(), self.counts.copy()
         twin.queues, twin.edges, twin.size = self.queues.copy(), self.edges, self.size
         return twin

@@ -54,6 +54,7 @@ class WorkflowRecord(_Record, frozen=True, tag=4):
     started_by: tuple[int, int] | None
     dropping: bool
     subgraphs_made: int
+    schedule_queue: str
 
 
 class SubgraphRecord(_Record, frozen=True, tag=5):

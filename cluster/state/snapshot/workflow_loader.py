@@ -121,6 +121,7 @@ class WorkflowLoader:
         workflow.cancel, workflow.retries = record.cancel, record.retries
         workflow.started_by, workflow.dropping = record.started_by, record.dropping
         workflow.subgraphs_made = record.subgraphs_made
+        workflow.set_schedule_queue(record.schedule_queue)
         self._index.add(workflow)
         self._unlisted += not (running or record.dropping)
 

@@ -61,6 +61,7 @@ def _workflow_record(workflow: Workflow) -> WorkflowRecord:
         workflow.started_by,
         workflow.dropping,
         workflow.subgraphs_made,
+        workflow.schedule_queue,
     )
 
 

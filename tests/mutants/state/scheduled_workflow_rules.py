@@ -97,4 +97,20 @@ RULES = (
         "True or",
         ["test_a_key_needs_the_queues_of_all_steps"],
     ),
+    Mutant(
+        "run-is-open-to-the-queues-of-its-steps",
+        "A key needs the queue of the recurring job to reach its runs.",
+        "cluster/state/model/workflows.py::Workflow.set_schedule_queue",
+        "if queue:",
+        "if False:",
+        ["test_a_run_needs_the_queue_of_its_job"],
+    ),
+    Mutant(
+        "events-of-a-run-are-open-to-other-queues",
+        "A key needs the queues of all steps to see the events of their job.",
+        "cluster/api/endpoints/events.py::_Subscription._admits",
+        "event.step_queues",
+        "()",
+        ["test_the_events_of_a_job_need_the_queues_of_its_steps"],
+    ),
 )

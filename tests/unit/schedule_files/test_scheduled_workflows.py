@@ -5,7 +5,7 @@ import asyncio
 import msgspec
 import pytest
 
-from support.auth_nodes import ADMIN, AuthNodes
+from support.auth_nodes import ADMIN, AuthNodes, read_stream
 from support.backups import backup_of, loaded, restored
 from support.raft_harness import virtual
 from timeball.cluster.state.schema import operations
@@ -304,3 +304,56 @@ async def test_a_key_needs_the_queues_of_all_steps():
     assert (await etl.nodes.ask(key, "POST", "/v1/dead/replay-matching", {})).status == 200
     await asyncio.sleep(1)
     assert await etl.past() == ["dead"]
+
+
+async def failed_run_in_another_queue():
+    etl = await Etl.start(steps={"secret-step": {"queue": "other"}})
+    await etl.post("trigger")
+    error = {"error_type": "secret-type", "message": "secret-text"}
+    await etl.report(*await etl.claim("other"), "fail", non_retryable=True, **error)
+    return etl
+
+
+@virtual
+async def test_a_run_needs_the_queue_of_its_job():
+    etl = await failed_run_in_another_queue()
+    [run] = await etl.runs()
+    partial = await etl.nodes.create_key("partial", "admin", queues=["other"])
+    whole = await etl.nodes.create_key("whole", "admin", queues=["other", "q"])
+    assert (await etl.nodes.ask(partial, "GET", "/v1/workflows")).body["workflows"] == []
+    for method, end in (("GET", ""), ("GET", "/graph"), ("POST", "/retry"), ("POST", "/cancel")):
+        path = f"/v1/workflows/{run['workflow_id']}{end}"
+        assert (await etl.nodes.ask(partial, method, path)).status == 404
+        assert (await etl.nodes.ask(whole, method, path)).status == 200
+    [reloaded] = loaded(backup_of(await etl.state())).workflows.by_id.values()
+    assert sorted(reloaded.queues) == run["queues"] == ["other", "q"]
+
+
+@virtual
+async def test_the_events_of_a_job_need_the_queues_of_its_steps():
+    etl = await failed_run_in_another_queue()
+    await etl.post("pause")
+
+    async def seen(*queues):
+        key = await etl.nodes.create_key("-".join(queues), "read", queues=list(queues))
+        reply = await etl.nodes.ask(key, "GET", "/v1/events?after=oldest&follow=false")
+        lines = (await read_stream(reply)).splitlines()
+        events = [msgspec.json.decode(line[6:]) for line in lines if line.startswith(b"data: ")]
+        return {event["type"] for event in events}
+
+    assert await seen("q") == set()
+    assert "workflow.failed" not in await seen("other")
+    assert {"job.created", "job.paused", "execution.failed"} <= await seen("q", "other")
+
+
+@virtual
+async def test_dead_letter_groups_show_nothing_of_a_step_in_another_queue():
+    etl = await failed_run_in_another_queue()
+    key = await etl.nodes.create_key("tenant", "read", queues=["q"])
+    assert "secret-text" in str(await etl.nodes.admin("GET", "/v1/dead/groups"))
+    reply = await etl.nodes.ask(key, "GET", "/v1/dead/groups")
+    assert (reply.status, "secret" in str(reply.body)) == (200, False)
+    occurrence = await etl.nodes.admin(
+        "GET", f"/v1/executions/{(await etl.runs())[0]['started_by']}"
+    )
+    assert "secret" not in str(occurrence), "the archive's groups and statistics count this record"

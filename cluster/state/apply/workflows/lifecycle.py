@@ -81,12 +81,17 @@ def find_keyed(store: Store, scope: str, key: str, fingerprint: bytes) -> Workfl
 
 
 def start_workflow(
-    store: Store, graph: Graph, name: str, started_by: tuple[int, int] | None = None
+    store: Store,
+    graph: Graph,
+    name: str,
+    started_by: tuple[int, int] | None = None,
+    schedule_queue: str = "",
 ) -> Workflow:
     """Start a run of an accepted graph. It takes one of the entry's job ids."""
     index = store.workflows
     workflow = Workflow(store.number_job(), name, store.log_time_ms)
     workflow.started_by = started_by
+    workflow.set_schedule_queue(schedule_queue)
     index.add(workflow)
     index.totals[WorkflowState.RUNNING] += 1
     add_subgraph(store, workflow, graph, None, 0)

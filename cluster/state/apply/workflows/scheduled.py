@@ -82,7 +82,9 @@ def _create(store: Store, execution: Execution) -> WorkflowResult:
     if refusal is not None:
         return refusal
     name = "" if job.recurrence is None else job.recurrence.name
-    workflow = lifecycle.start_workflow(store, graph, name, (job.id, execution.nominal_ms))
+    workflow = lifecycle.start_workflow(
+        store, graph, name, (job.id, execution.nominal_ms), job.queue
+    )
     return WorkflowResult(ChangeStatus.CREATED, workflow.id)
 
 
