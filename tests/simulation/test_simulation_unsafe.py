@@ -32,7 +32,6 @@ FIRST_SEED = {
     "backfill-gives-way": 5,
     "backfill-makes-doubles": 3,
     "running-gets-the-new-definition": 17,
-    "times-before-the-creation": 117,
     "due-alone-makes-the-line": 17,
     "silence-counts-as-loss": 261,
 }
@@ -125,6 +124,7 @@ def test_the_checkers_see_what_is_unsafe(name: str, tmp_path: Path):
             *("--first", str(first), "--seeds", str(MOST_SEEDS), "--until", *rules),
             *(("--only", *kinds) if kinds else ()),
             *(() if name in OF_TASKS_AND_WORKFLOWS else ("--basic",)),
+            *(("--early-pauses",) if name == "times-before-the-creation" else ()),
         ],
         capture_output=True,
         text=True,

@@ -33,6 +33,8 @@ def main(arguments: list[str] | None = None) -> int:
     else:
         seeds = range(asked.first, asked.first + asked.seeds)
         chosen = [plan(seed, asked.only, basic=asked.basic) for seed in seeds]
+    if asked.early_pauses:
+        chosen = [msgspec.structs.replace(one, early_pauses=True) for one in chosen]
     failed = _run_all(chosen, asked)
     if asked.shrink and failed:
         _shorten(failed[0], asked)
@@ -51,6 +53,9 @@ def _parser() -> argparse.ArgumentParser:
         "--only", nargs="+", default=(), choices=sorted(KINDS), help="these kinds of faults"
     )
     parser.add_argument("--basic", action="store_true", help="without tasks and workflows")
+    parser.add_argument(
+        "--early-pauses", action="store_true", help="also pause jobs before their first run"
+    )
     parser.add_argument("--jobs", type=int, default=len(os.sched_getaffinity(0)))
     parser.add_argument("--traces", type=Path, default=Path("build/simulation"))
     parser.add_argument(
@@ -118,6 +123,7 @@ def _tell(outcome: Outcome, asked: argparse.Namespace) -> None:
     switched = f" --unsafe {asked.unsafe}" if asked.unsafe else ""
     only = f" --only {' '.join(asked.only)}" if asked.only else ""
     only += " --basic" if asked.basic else ""
+    only += " --early-pauses" if asked.early_pauses else ""
     print(f"seed {outcome.plan.seed} broke something:")
     for violation in outcome.violations[:10]:
         print(f"    {violation}")

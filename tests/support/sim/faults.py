@@ -95,6 +95,8 @@ class Plan(msgspec.Struct, frozen=True):
     """How many clients run workflows."""
     short_retention: bool = False
     """Whether the run has only workflows, keeps few ended records, and does little per entry."""
+    early_pauses: bool = False
+    """Whether one more timekeeper pauses each of its jobs before the first run."""
 
 
 EVERYTHING = NODE_FAULTS | PAIR_FAULTS | WIDE_FAULTS | VICTIM_FAULTS

@@ -30,7 +30,7 @@ from support.sim.injector import Injector
 from support.sim.loop import SimLoop, Spinning
 from support.sim.net import Network
 from support.sim.node import EPOCH_MS, Place, SimNode, settings_for
-from support.sim.timekeeper import Closing, Timekeeper
+from support.sim.timekeeper import Closing, EarlyPauser, Timekeeper
 from support.sim.workflows import Composer, Scheduler, StepWorker, WorkflowClient, check_at_rest
 from timeball.bench.verify.history import AnyEvent, FinalAnswers
 from timeball.client import messages
@@ -176,11 +176,14 @@ class Simulation:
                 Submitter(self._around, f"c{number + 1}", self._chance(), pause_s)
             )
         self._auditor = Client(self._around, "auditor", self._chance())
-        if plan.timekeepers:
+        if plan.timekeepers or plan.early_pauses:
             self._start_worker((QUEUE,))
         for number in range(plan.timekeepers):
             keeper = Timekeeper(self._around, f"t{number + 1}", self._chance(), number + 1)
             self._submitters.append(keeper)
+        if plan.early_pauses:
+            place = plan.timekeepers + 1
+            self._submitters.append(EarlyPauser(self._around, f"t{place}", self._chance(), place))
         if plan.seed % OPERATED_EVERY == 0 and plan.submitters:
             rng = random.Random(f"{plan.seed}/operator")
             self._submitters.append(Operator(self._around, "operator", rng))
@@ -246,7 +249,7 @@ class Simulation:
         if not self._workers and self.plan.submitters:
             self._start_worker()
         await self._all_ended()
-        if self.plan.timekeepers:
+        if self.plan.timekeepers or self.plan.early_pauses:
             self._ledger.violations += await Closing(self._auditor).close()
         at_rest = await self._rest()
         self.final = final = await self._final_answers() if at_rest else None

@@ -13,7 +13,7 @@ from typing import Any
 
 from support.sim.checks.timetable_events import QUEUE, Asked, Explained, Told
 from support.sim.clients import Client, Environment
-from support.sim.schedules import new_schedule
+from support.sim.schedules import MOST_JITTER_MS, new_schedule
 from timeball.bench.verify.history import CancelAcknowledged
 from timeball.bench.verify.run import instant_ms
 from timeball.client import messages
@@ -125,6 +125,9 @@ class Timekeeper(Client):
             self._begin_anew()
         return answer
 
+    def _new_schedule(self) -> messages.Timetable:
+        return new_schedule(self.rng, self.around.true_ms())
+
     def _new_payload(self) -> int:
         return self._first_payload + self._numbers + 1
 
@@ -134,7 +137,7 @@ class Timekeeper(Client):
         payload = self._new_payload()
         schedule = self._schedule
         if schedule is None or (self._style == "edited" and rng.random() < 0.5):
-            schedule = new_schedule(rng, self.around.true_ms())
+            schedule = self._new_schedule()
         facts = {"payload": payload, "schedule": schedule}
         attempts = rng.choice([1, 2, 4])
         definition: dict[str, Any] = {
@@ -172,7 +175,7 @@ class Timekeeper(Client):
         if chance < 0.6:
             payload = parts["payload"] = self._new_payload()
         if chance < 0.1 or 0.6 < chance < 0.85:
-            schedule = parts["schedule"] = new_schedule(rng, self.around.true_ms())
+            schedule = parts["schedule"] = self._new_schedule()
         if chance > 0.8:
             parts["priority"] = rng.choice([1, 5, 9])
         version = None
@@ -282,6 +285,22 @@ class Timekeeper(Client):
     def _expect(self, answer: Any, *statuses: int) -> None:
         if isinstance(answer, messages.Problem) and answer.status not in statuses:
             self.around.broken(f"a timekeeper was refused: {answer}")
+
+
+class EarlyPauser(Timekeeper):
+    """Pauses and resumes each new job at once. Its jitter spans several nominal times."""
+
+    def _new_schedule(self) -> messages.Timetable:
+        anchor_ms = self.around.true_ms() - 2 * MOST_JITTER_MS
+        return messages.Every(500, anchor=anchor_ms, jitter_ms=MOST_JITTER_MS)
+
+    async def _act(self) -> None:
+        if self._job_id:
+            await self._cancel()
+        for step in (self._make, self._pause, self._resume):
+            await step()
+            if not self._job_id:
+                return
 
 
 def _told(answer: Any) -> dict[str, Any]:
