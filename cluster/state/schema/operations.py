@@ -420,7 +420,7 @@ class Audited(AdminOperation, frozen=True, tag=29):
         return self.operation.item_count() if self.operation else 1
 
 
-class ReplayArchived(AdminOperation, frozen=True, tag=40):
+class ReplayArchived(AdminOperation, frozen=True, tag=30):
     """Like `Replay`, also for dead executions that have left memory. Result: `LettersMoved`.
 
     Each is (job, nominal_ms, token, record). The record is from `snapshot.dead_letter`, or empty if
@@ -435,7 +435,7 @@ class ReplayArchived(AdminOperation, frozen=True, tag=40):
     executions: Sequence[tuple[int, int, int, bytes]]
 
 
-class PurgeArchived(AdminOperation, frozen=True, tag=41):
+class PurgeArchived(AdminOperation, frozen=True, tag=31):
     """Like `PurgeDead`, also for dead executions that have left memory. Result: `LettersMoved`.
 
     Each is (job, nominal_ms, token, queue), with the queue "" for one that was not found to be
@@ -449,7 +449,7 @@ class PurgeArchived(AdminOperation, frozen=True, tag=41):
     executions: Sequence[tuple[int, int, int, str]]
 
 
-class UploadGraph(Operation, frozen=True, tag=50):
+class UploadGraph(Operation, frozen=True, tag=32):
     """Start or extend the draft of a graph that exceeds one entry. Result: `WorkflowResult`."""
 
     LEVEL = FOURTH_LEVEL
@@ -462,7 +462,7 @@ class UploadGraph(Operation, frozen=True, tag=50):
         return self.part.item_count()
 
 
-class CreateWorkflow(AdminOperation, frozen=True, tag=51):
+class CreateWorkflow(AdminOperation, frozen=True, tag=33):
     """Create a workflow from the graph that ends with `part`. Result: `WorkflowResult`.
 
     `key` is its idempotency key ("": none), which is unique within `key_scope`.
@@ -482,7 +482,7 @@ class CreateWorkflow(AdminOperation, frozen=True, tag=51):
         return self.part.item_count()
 
 
-class CancelWorkflow(AdminOperation, frozen=True, tag=52):
+class CancelWorkflow(AdminOperation, frozen=True, tag=34):
     """Cancel a workflow; with `force`, its clean-up steps too. Result: `WorkflowResult`."""
 
     LEVEL = FOURTH_LEVEL
@@ -491,7 +491,7 @@ class CancelWorkflow(AdminOperation, frozen=True, tag=52):
     force: bool = False
 
 
-class RetryWorkflow(AdminOperation, frozen=True, tag=53):
+class RetryWorkflow(AdminOperation, frozen=True, tag=35):
     """Run an ended workflow again, from its failed steps. Result: `WorkflowResult`."""
 
     LEVEL = FOURTH_LEVEL
@@ -499,13 +499,13 @@ class RetryWorkflow(AdminOperation, frozen=True, tag=53):
     workflow: int
 
 
-class ContinueWorkflows(Operation, frozen=True, tag=54):
+class ContinueWorkflows(Operation, frozen=True, tag=36):
     """Fill an entry, at whose end workflows do the work that they have left. Result: None."""
 
     LEVEL = FOURTH_LEVEL
 
 
-class SucceedWithFollowUps(Operation, frozen=True, tag=55):
+class SucceedWithFollowUps(Operation, frozen=True, tag=37):
     """Complete an execution, create `jobs` and add the graph that ends with `steps`, or do nothing.
 
     Result: the `ItemResult` of the success, or the `WorkflowResult` that refuses the follow-ups.
@@ -522,7 +522,7 @@ class SucceedWithFollowUps(Operation, frozen=True, tag=55):
         return 1 + len(self.jobs) + (0 if self.steps is None else self.steps.item_count())
 
 
-class StartWorkflowRuns(Operation, frozen=True, tag=58):
+class StartWorkflowRuns(Operation, frozen=True, tag=38):
     """Start the workflow of each due occurrence (job, nominal_ms). Result: a bool each."""
 
     LEVEL = FOURTH_LEVEL
@@ -534,7 +534,7 @@ class StartWorkflowRuns(Operation, frozen=True, tag=58):
         return 2 * len(self.executions)
 
 
-class DeclareJob(Operation, frozen=True, tag=60):
+class DeclareJob(Operation, frozen=True, tag=39):
     """Put a job that is declared in code, or cancel it if `job` is None. Result: `Changed`."""
 
     LEVEL = FOURTH_LEVEL
