@@ -192,24 +192,29 @@ def _declare_instruction(verb: str, instruction: str, summary: str, outcome: str
     async def instruct(call: Call) -> HandlerResult:
         call.body()  # it has no fields; this rejects any that are sent
         name = _parse_name(call.request)
-        warnings = await _warn_if_unknown(call, name, instruction)
-        status = await Write(call, ChangeStatus).propose(InstructWorker(name, instruction))
+        write = Write(call, ChangeStatus)
+        # In the receipt, so that a repeated request gets the warning only if the first one did.
+        write.context = "" if await _is_known(call, name, instruction) else "unknown"
+        status = await write.propose(InstructWorker(name, instruction))
         if status is ChangeStatus.FULL:
             raise cluster_full(_TOO_MANY)
         assert status is not ChangeStatus.INVALID, "the state accepts every name that the API does"
+        warnings = [_unknown_warning(name, instruction)] if write.context else []
         return _render_worker(call.services, name, warnings)
 
 
-async def _warn_if_unknown(call: Call, name: str, instruction: str) -> list[str]:
+async def _is_known(call: Call, name: str, instruction: str) -> bool:
     clears = not instruction and name in call.services.state.instructions
-    if (
+    return (
         clears
-        or _entries(call, name)
+        or bool(_entries(call, name))
         or name in await leases_by_worker(call.services.state, call.visible)
-    ):
-        return []
+    )
+
+
+def _unknown_warning(name: str, instruction: str) -> str:
     effect = "; the instruction applies if one starts within a day" if instruction else ""
-    return [f"no current worker is named {name!r}{effect}. See `timeball workers list`"]
+    return f"no current worker is named {name!r}{effect}. See `timeball workers list`"
 
 
 _STOPPED = "The worker gets no more executions."
