@@ -171,10 +171,11 @@ class Reconciler:
         if job is None or job.recurrence is None or not (visible is None or visible(job.queue)):
             return result
         is_new, job_id = result.status == "created", str(job.id)
+        nominals = (each.nominal_ms for each in self._state.executions_of(job))
         created = messages.JobCreated(
             "created" if is_new else "duplicate",
             job_id,
-            encode_execution_id(job_id, max(job.executions, default=job.recurrence.planned_ms)),
+            encode_execution_id(job_id, max(nominals, default=job.recurrence.planned_ms)),
             render_fires(job, self._call.services.now_ms()),
             warnings=[result.detail] if is_new and result.detail else [],
         )
