@@ -145,7 +145,7 @@ def test_a_payload_that_does_not_fit_fails_its_attempt_with_the_reason(
                 await peer.until(lambda: peer.to(FAIL))
         [item] = peer.to(FAIL)[0].body["items"]
         assert item["error_type"] == kind
-        assert not item["non_retryable"]  # a newer worker may know better
+        assert "non_retryable" not in item  # a newer worker may know better
         with pytest.raises(AssertionError, match=says):
             raise AssertionError(item["message"])
 

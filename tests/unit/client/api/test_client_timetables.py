@@ -22,6 +22,7 @@ from timeball.client import (
     Union,
     WindowExcluded,
 )
+from timeball.client.messages import JobPut
 
 CHANGED = {"status": "changed", "job_id": "7", "version": 3, "next_fires": ["2026-01-01T00:00:00Z"]}
 TRIGGERED = {"status": "created", "job_id": "7", "execution_id": "7-5"}
@@ -124,7 +125,8 @@ def test_a_put_names_the_job_and_says_it_all(kit) -> None:
             [seen] = peer.seen
             assert (seen.method, seen.body["queue"]) == ("PUT", "mail")
             assert seen.body["schedule"]["expression"] == "0 3 * * *"
-            assert seen.body["retry"]["max_attempts"] == Retry().max_attempts
+            assert msgspec.convert(seen.body, JobPut).retry == Retry()
+            assert "steps" not in seen.body, "servers before 0.4.0 reject the field"
             assert "if-match" not in seen.headers
 
     kit.run(scenario())

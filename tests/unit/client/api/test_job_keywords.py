@@ -12,7 +12,9 @@ from timeball.client.messages import JobPut
 
 def test_every_field_of_a_request_is_a_keyword():
     assert {*CreateKeywords.__annotations__, "payload"} == set(NewJob.__struct_fields__)
-    assert {*JobKeywords.__annotations__, "payload", "schedule"} == set(JobPut.__struct_fields__)
+    explicit = {"payload", "schedule", "steps"}
+    assert explicit <= set(inspect.signature(Client.put_job).parameters)
+    assert {*JobKeywords.__annotations__, *explicit} == set(JobPut.__struct_fields__)
 
 
 @pytest.mark.parametrize("kind", [Client, SyncClient])

@@ -142,7 +142,8 @@ def test_a_create_with_a_name_puts_the_whole_definition(kit) -> None:
     assert result.exit_code == 0, result.output
     assert ["version", "3"] in [line.split() for line in result.stdout.splitlines()]
     assert (seen.method, seen.body["queue"]) == ("PUT", "mail")
-    assert (seen.body["retry"]["max_attempts"], seen.body["payload"]) == (2, None)
+    assert seen.body["retry"]["max_attempts"] == 2
+    assert "payload" not in seen.body, "a put gives omitted fields their defaults"
 
 
 def test_an_update_sends_what_was_given_and_no_more(kit) -> None:

@@ -112,7 +112,7 @@ async def test_retr_03_a_handler_that_kills_its_process_fails_and_the_worker_liv
     [failure] = items(peer, FAIL)
     assert failure["error_type"] == "ProcessDied"
     assert how in failure["message"]
-    assert not failure["non_retryable"]
+    assert "non_retryable" not in failure
     assert worker.counts == {"claimed": 2, "failed": 1, "completed": 1}
 
 

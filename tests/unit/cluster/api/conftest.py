@@ -20,6 +20,7 @@ from timeball.cluster.dispatch.worker_registry import WorkerRegistry
 from timeball.cluster.http.messages import Request
 from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.state.schema.operations import AdvanceTimetables
+from timeball.cluster.upgrade import level_check
 
 
 class Reply(NamedTuple):
@@ -116,6 +117,9 @@ class Desk:
             self.before(operation)
         except Exception as error:  # noqa: BLE001 — the log's, as the test has it
             verdict.set_exception(error)
+            return verdict
+        if too_low := level_check(self.log.machine)(operation):
+            verdict.set_exception(too_low)
             return verdict
         self.proposed.append(operation)
         verdict.set_result(self.log.apply(operation)[0])

@@ -17,6 +17,10 @@ from timeball.cluster.api.routes import ENDPOINTS
 from timeball.cluster.http.messages import Request
 from timeball.cluster.raft import errors as consensus
 
+SCHEDULE_CHECK = (
+    b'{"jobs": [{"name": "a", "job": {"schedule": {"type": "every", "interval_ms": 1000}}}]}'
+)
+
 
 class Node:
     """A replica that has applied seven entries, and keeps every reader waiting."""
@@ -75,16 +79,18 @@ async def test_what_is_no_freshness_is_refused_by_name_without_waiting(
 
 
 @pytest.mark.parametrize(
-    "path",
-    [re.sub(r"{\w+}", "1", endpoint.path) for endpoint in ENDPOINTS if endpoint.kind == "read"],
+    ("method", "path"),
+    [(one.method, re.sub(r"{\w+}", "1", one.path)) for one in ENDPOINTS if one.kind == "read"],
 )
 async def test_every_read_looks_at_the_state_only_once_it_is_fresh(
-    path: str, services_with: Any
+    method: str, path: str, services_with: Any
 ) -> None:
     node = Node()
     services = services_with(replica=node, settings=SimpleNamespace(queues=None))
     query = "consistency=strong&min_index=9"
-    request = Request(method="GET", path=path, query=query)
+    body = SCHEDULE_CHECK if method == "POST" else b""
+    headers = {"content-type": "application/json"}
+    request = Request(method=method, path=path, query=query, headers=headers, body=body)
     reading = asyncio.ensure_future(call_handler(services, request))
     await asyncio.sleep(0)
     assert node.asked == [(9, True)]

@@ -233,6 +233,17 @@ async def test_a_handler_is_told_what_failed_and_a_retry_resumes():
 
 
 @virtual
+async def test_a_repeated_cancel_does_not_undo_a_later_retry():
+    cluster = await Cluster().start()
+    path = await cluster.create(CHAIN)
+    first = await cluster.admin("POST", f"{path}/cancel", timeball_request_id="once")
+    await cluster.admin("POST", f"{path}/retry")
+    again = await cluster.admin("POST", f"{path}/cancel", timeball_request_id="once")
+    assert again["status"] == first["status"]
+    assert (await cluster.admin("GET", path))["state"] == "running"
+
+
+@virtual
 async def test_workflows_are_listed_and_filtered():
     cluster = await Cluster().start()
     paths = [await cluster.create({"a": {"queue": name}}, name=name) for name in "xyz"]
