@@ -21,7 +21,14 @@ from timeball.client.errors import InvalidRequest
 from timeball.client.messages.validation import explain
 from timeball.client.tasks.value_types import ValueType
 from timeball.client.tasks.values import TypeHint as TypeHint
-from timeball.client.tasks.values import convert, find_hints, restore, to_plain, with_native_types
+from timeball.client.tasks.values import (
+    convert,
+    decode_other,
+    find_hints,
+    restore,
+    to_plain,
+    with_native_types,
+)
 
 
 class InvalidArguments(Exception):
@@ -57,6 +64,7 @@ class Parameters:
                 self._named[name] = kind = ValueType(function, each.annotation, what)
                 fields.append((name, kind.kind) + (() if each.default is each.empty else (UNSET,)))
         self._loaded = [name for name, kind in self._named.items() if kind.load is not None]
+        self._needs_only_msgspec = self._others is None and not self._loaded
         self._fields = fields
         self._type = self._define(frozenset())
         self._partial_types = {frozenset[str](): self._type}
@@ -92,7 +100,14 @@ class Parameters:
     def decode(self, args: dict[str, Any], hints: Sequence[TypeHint]) -> dict[str, Any]:
         """Return the keyword arguments for the function. Raises `InvalidArguments`."""
         try:
-            values = self._convert(args, self._type)
+            if self._needs_only_msgspec:  # `_convert`, inlined because this runs for every job
+                decoded = msgspec.convert(args, self._type, str_keys=True, dec_hook=decode_other)
+                values = {name: getattr(decoded, name) for name in args}
+            else:
+                values = self._convert(args, self._type)
+        except msgspec.ValidationError as error:
+            field, detail = explain(error, self._type, args)
+            raise InvalidArguments(f"{self._task}.{field}: {detail}") from None
         except _Mismatch as mismatch:
             raise InvalidArguments("{}.{}: {}".format(self._task, *mismatch.args)) from None
         for hint in hints:
@@ -122,7 +137,7 @@ class Parameters:
             decoded = convert(args, struct)
         except msgspec.ValidationError as error:
             raise _Mismatch(*explain(error, struct, args)) from None
-        if self._others is None and not self._loaded:
+        if self._needs_only_msgspec:
             return {name: getattr(decoded, name) for name in args}
         values = {}
         for name, plain in args.items():
@@ -153,9 +168,7 @@ class ResultType:
         self._task = task
 
     def encode(self, result: Any) -> Any:
-        """Prepare a return value: the cluster stores only string keys. `decode` reverses it."""
-        if result is None or not self._has_other_keys:
-            return result
+        """Prepare a return value if `has_other_keys`. `decode` reverses it."""
         try:
             return with_native_types(result)
         except Exception:  # noqa: BLE001 (the worker reports why the result cannot be stored)
@@ -172,7 +185,8 @@ class ResultType:
             ) from None
 
     @functools.cached_property
-    def _has_other_keys(self) -> bool:
+    def has_other_keys(self) -> bool:
+        """Whether results have map keys other than strings, which the cluster cannot store."""
         try:
             return self._kind.has_other_keys()
         except TypeError:

@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, Generic, ParamSpec, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar, Unpack, cast, overload
 
 from timeball.client.api.client import Client
 from timeball.client.api.job_keywords import CreateKeywords, job_fields
@@ -32,7 +32,6 @@ from timeball.client.tasks.results import (
 )
 from timeball.client.tasks.step_arguments import (
     decode_with_parents,
-    needs_parents,
     read_parents,
     read_parents_blocking,
 )
@@ -62,6 +61,13 @@ def recording_definitions() -> Iterator[list[Task[..., Any]]]:
         yield _recordings[-1]
     finally:
         _recordings.pop()
+
+
+def _use_submit(task: Task[..., Any]) -> NoReturn:
+    raise AttributeError(
+        f"task {task.name!r} has no delay() or apply_async(): use submit(client, ...), or "
+        "with_options(...).submit(client, ...) to set job options"
+    )
 
 
 class Task(Generic[P, R]):
@@ -103,6 +109,9 @@ class Task(Generic[P, R]):
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call the function directly, without creating a job."""
         return self.function(*args, **kwargs)
+
+    if not TYPE_CHECKING:  # so that type checkers still report these names
+        delay = apply_async = property(_use_submit)
 
     @property
     def queue(self) -> str:
@@ -324,20 +333,22 @@ class Task(Generic[P, R]):
     def _handle(self, context: ExecutionContext) -> object:
         function: Callable[..., R] = self.function
         envelope = envelope_of(context.payload)
-        if needs_parents(context, envelope):
+        if INPUTS in envelope.args and context.step is not None:
             kwargs = decode_with_parents(self._parameters, envelope, read_parents_blocking(context))
         else:
             kwargs = self._parameters.decode(envelope.args, envelope.types)
-        return self._result_type.encode(function(**kwargs))
+        result, kind = function(**kwargs), self._result_type
+        return kind.encode(result) if result is not None and kind.has_other_keys else result
 
     async def _handle_async(self, context: ExecutionContext) -> object:
         function: Callable[..., Any] = self.function
         envelope = envelope_of(context.payload)
-        if needs_parents(context, envelope):
+        if INPUTS in envelope.args and context.step is not None:
             kwargs = decode_with_parents(self._parameters, envelope, await read_parents(context))
         else:
             kwargs = self._parameters.decode(envelope.args, envelope.types)
-        return self._result_type.encode(await function(**kwargs))
+        result, kind = await function(**kwargs), self._result_type
+        return kind.encode(result) if result is not None and kind.has_other_keys else result
 
 
 @overload

@@ -13,11 +13,6 @@ from timeball.client.tasks.envelope import Envelope
 from timeball.client.workflows.inputs import INPUTS, select
 
 
-def needs_parents(context: ExecutionContext, envelope: Envelope) -> bool:
-    """Return whether some of a delivery's arguments are its parents' results."""
-    return context.delivery.step is not None and INPUTS in envelope.args
-
-
 async def read_parents(context: ExecutionContext) -> list[ParentResult]:
     """Return the results that came with the delivery, or read them if they were too large."""
     assert context.step is not None

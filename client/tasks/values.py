@@ -116,10 +116,11 @@ def find_hints(task: str, sent: Mapping[str, Any], decoded: Mapping[str, Any]) -
 
 def convert(plain: Any, kind: Any) -> Any:
     """Convert a value that has travelled to a type. Raises `msgspec.ValidationError`."""
-    return msgspec.convert(plain, kind, str_keys=True, dec_hook=_decode_other)
+    return msgspec.convert(plain, kind, str_keys=True, dec_hook=decode_other)
 
 
-def _decode_other(kind: type, value: Any) -> Any:
+def decode_other(kind: type, value: Any) -> Any:
+    """Convert a value to a type that msgspec does not know."""
     if pydantic_models.is_model_class(kind):
         return pydantic_models.load(kind, value)
     if kind is not ZoneInfo:

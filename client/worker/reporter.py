@@ -13,6 +13,7 @@ import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from operator import attrgetter
 from random import Random
 from typing import Any, Generic, TypeVar
 
@@ -31,6 +32,7 @@ from timeball.client.worker.lease import Lease
 from timeball.client.worker.output_fallback import OutputFallback
 
 log = logging.getLogger("timeball.worker")
+_refusal = attrgetter("refusal")
 
 MAX_UNACKNOWLEDGED = 2 * MAX_BATCH
 _REJECTED = (400, 413, 422)
@@ -249,7 +251,7 @@ class Reporter:
         if isinstance(responses, TimeballError) and not isinstance(responses, ACCESS_ERRORS):
             kind = ResultNotStored if leases[0].context.follow_ups is None else FollowUpsRefused
             self.fail(leases[0], kind(f"the cluster rejected it ({responses})"))
-        elif isinstance(responses, TimeballError) or not any(r.refusal for r in responses):
+        elif isinstance(responses, TimeballError) or not any(map(_refusal, responses)):
             self._settle("completed", leases, responses)
         else:
             for lease, response in zip(leases, responses, strict=True):

@@ -152,3 +152,13 @@ def test_tasks_work_without_importing_pydantic():
         "task(lambda a: a).envelope([(1,)]); assert 'pydantic' not in sys.modules"
     )
     subprocess.run([sys.executable, "-c", program], check=True)
+
+
+@pytest.mark.parametrize("method", ["delay", "apply_async"])
+def test_a_celery_method_points_to_submit(method):
+    @task
+    def send(to: str) -> None: ...
+
+    with pytest.raises(AttributeError, match=r"task 'send' has no delay.*use submit\(client"):
+        getattr(send, method)("ann")
+    assert not hasattr(send, method)

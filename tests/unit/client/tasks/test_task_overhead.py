@@ -1,0 +1,32 @@
+"""An ordinary job does not pay for the features that its task does not use."""
+
+from __future__ import annotations
+
+import gc
+import sys
+from types import SimpleNamespace
+
+from timeball.client import task
+
+
+def test_an_ordinary_job_makes_only_the_calls_that_decode_its_arguments():
+    @task
+    def double(n: int) -> int:
+        return 2 * n
+
+    handler, calls = double.handling.function, []
+    context = SimpleNamespace(payload={"task": "double", "args": {"n": 2}})
+    assert handler(context) == 4  # resolves the return annotation
+
+    def record(frame, event, _):
+        if event == "call" and not frame.f_code.co_name.startswith("<"):
+            calls.append(frame.f_code.co_name)
+
+    previous = sys.getprofile()
+    gc.collect()  # so that no finalizer runs in between
+    sys.setprofile(record)
+    try:
+        handler(context)
+    finally:
+        sys.setprofile(previous)
+    assert calls == ["_handle", "envelope_of", "decode", "double"]
