@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import time
-from datetime import date, timedelta
+from datetime import date, datetime, timedelta
 
 import click
 
@@ -55,5 +55,17 @@ def _local_midnight_ms(text: str) -> int:
 
 def require_order(since: str | int | None, until: str | int | None) -> None:
     """Reject a reversed range, which would look as if nothing had happened in it."""
-    if isinstance(since, int) and isinstance(until, int) and since > until:
+    since_ms, until_ms = _epoch_ms(since), _epoch_ms(until)
+    if since_ms is not None and until_ms is not None and since_ms > until_ms:
         raise click.UsageError("--since must be earlier than --until, as in --since 2d --until 1d")
+
+
+def _epoch_ms(given: str | int | None) -> int | None:
+    """Return None for text that is no timestamp with an offset: the server explains that."""
+    if not isinstance(given, str):
+        return given
+    try:
+        moment = datetime.fromisoformat(given.upper())
+    except ValueError:
+        return None
+    return None if moment.tzinfo is None else round(moment.timestamp() * 1_000)

@@ -14,8 +14,8 @@ from click.testing import CliRunner
 
 from timeball.client import FoundExecution
 from timeball.client.cli import export
-from timeball.client.cli.commands import history
-from timeball.client.cli.options.past_time import PAST_TIME
+from timeball.client.cli.commands import dead_letters, history
+from timeball.client.cli.options.past_time import PAST_TIME, require_order
 
 EXECUTION = {
     "execution_id": "7-2", "job_id": "7", "queue": "mail", "state": "dead", "reason": "",
@@ -90,12 +90,29 @@ def test_a_day_starts_at_local_midnight(text, start, monkeypatch):
     assert converted == datetime.fromisoformat(start).timestamp() * 1_000
 
 
-@pytest.mark.parametrize("command", [history.search, history.export, history.stats])
-def test_a_reversed_range_is_a_usage_error(command, monkeypatch):
+@pytest.mark.parametrize(
+    "command", [history.search, history.export, history.stats, *dead_letters.dead.commands.values()]
+)
+@pytest.mark.parametrize(
+    ("since", "until"),
+    [
+        ("1d", "2d"),
+        ("2020-01-01T09:00:00Z", "2020-01-01T10:00:00+02:00"),
+        ("1d", "2001-01-01T00:00:00Z"),
+    ],
+)
+def test_a_reversed_range_is_a_usage_error(command, since, until, monkeypatch):
     monkeypatch.setattr(history.CliContext, "call", lambda *_: pytest.fail("sent a request"))
-    result = CliRunner().invoke(command, ["--since", "1d", "--until", "2d"])
+    result = CliRunner().invoke(command, ["--since", since, "--until", until])
     assert result.exit_code == 2
     assert "--since must be earlier than --until" in result.output
+
+
+@pytest.mark.parametrize(
+    "since", ["2020-01-01T10:00:00+02:00", "2030-01-01T09:00", "2030-13", None]
+)
+def test_a_range_that_is_not_known_to_be_reversed_is_left_to_the_server(since):
+    assert require_order(since, "2020-01-01T09:00:00Z") is None
 
 
 def test_a_timestamp_is_passed_on():
