@@ -41,6 +41,7 @@ from timeball.cluster.api.spec import (
     Reply,
 )
 from timeball.cluster.api.views.schedules import render_fires
+from timeball.cluster.api.workflows.repeated_names import require_unique_names
 from timeball.cluster.api.workflows.scheduled import check_update, parse_put, parse_steps
 from timeball.cluster.http.messages import Request
 from timeball.cluster.state.model.records import Job
@@ -88,6 +89,8 @@ async def put_job(call: Call) -> HandlerResult:
     call.services.require_capacity()
     name = _parse_name(call.request)
     body: messages.JobPut = call.body()
+    if body.steps:
+        require_unique_names(call)
     call.require_access(body.queue)
     condition = parse_if_match(call.request)
     only_new = parse_if_none_match(call.request)

@@ -26,6 +26,7 @@ from timeball.cluster.api.prefer import APPLIED, MINIMAL, prefers_minimal
 from timeball.cluster.api.services import PARTLY_APPLIED, Propose, all_results
 from timeball.cluster.api.spec import CONFLICT, LEASE_LOST, NOT_FOUND, Endpoints, Reply
 from timeball.cluster.api.workflows.follow_ups import Refused, complete_with_follow_ups
+from timeball.cluster.api.workflows.repeated_names import repeated_name_errors
 from timeball.cluster.http.messages import Request
 from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.state.schema import operations
@@ -131,7 +132,12 @@ async def _with_follow_ups(
     call: Call, pending: PendingVerdicts, follow_ups: dict[int, tuple[operations.Success, Any]]
 ) -> Verdicts:
     """Propose the completions that have follow-ups, and put their verdicts among the others."""
-    parts = [complete_with_follow_ups(call, success, item) for success, item in follow_ups.values()]
+    has_steps = any(item.steps for _, item in follow_ups.values())
+    errors = repeated_name_errors(call) if has_steps else {}
+    parts = [
+        complete_with_follow_ups(call, success, item, errors.get(place))
+        for place, (success, item) in follow_ups.items()
+    ]
     outcomes: list[Any] = await asyncio.gather(_awaited(pending), *parts, return_exceptions=True)
     for outcome in outcomes:
         if isinstance(outcome, BaseException):

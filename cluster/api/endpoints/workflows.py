@@ -48,6 +48,7 @@ from timeball.cluster.api.views import workflows as views
 from timeball.cluster.api.views.parents import parents_page, render_parents
 from timeball.cluster.api.workflows.errors import no_such_workflow, refusal_error, require_level
 from timeball.cluster.api.workflows.graphs import parse_graph, upload_draft
+from timeball.cluster.api.workflows.repeated_names import require_unique_names
 from timeball.cluster.archive.queries import WorkflowFilter
 from timeball.cluster.state.model.workflows import Workflow, WorkflowState
 from timeball.cluster.state.schema import operations
@@ -103,6 +104,7 @@ async def _create(
             "idempotency_key", "differs from the Idempotency-Key header: send only one of them"
         )
     key = key or body.idempotency_key or ""
+    require_unique_names(call)
     graph = await parse_graph(call, body.steps, hashed=bool(key))
     # A cluster-wide key would reveal, or block, the workflows of other queues.
     scope = "" if call.scope is None or not key else call.scope.request_id_prefix

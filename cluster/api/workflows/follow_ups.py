@@ -45,10 +45,15 @@ class Refused:
 
 
 async def complete_with_follow_ups(
-    call: Call, success: operations.Success, item: Completion
+    call: Call, success: operations.Success, item: Completion, invalid: InvalidRequest | None
 ) -> ItemResult | Refused:
-    """Propose a success with its follow-ups, or else the failure. Raises consensus errors."""
+    """Propose a success with its follow-ups, or else the failure. Raises consensus errors.
+
+    `invalid` is a fault of the follow-ups that the caller has already found.
+    """
     services = call.services
+    if invalid is not None:
+        return await _fail(services, success, invalid)
     refusal = None
     try:
         operation = await _operation(call, success, item)
