@@ -19,6 +19,7 @@ from timeball.client.api.client import Client
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.testing.cluster import DAY, START, Instant, VirtualCluster
 from timeball.client.testing.transport import SteppedTransport
+from timeball.client.testing.virtual_time import TimeStood
 from timeball.client.times import Duration
 from timeball.client.worker import Worker
 from timeball.cluster.dev.embedded import URL
@@ -167,6 +168,11 @@ class SyncVirtualCluster:
             return asyncio.run_coroutine_threadsafe(work, self._runner.get_loop()).result()
         try:
             return self._runner.run(work)
+        except TimeStood:  # it comes from the loop, which leaves the call pending
+            for task in asyncio.all_tasks(self._runner.get_loop()):
+                if task.get_coro() is work:
+                    task.cancel()
+            raise
         except RuntimeError:
             work.close()  # another loop is running in this thread, so it never started
             raise

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import subprocess
 import sys
@@ -14,7 +15,7 @@ import uvloop
 
 from support.virtual_handlers import pid
 from timeball.client import Client, ExecutionContext, Worker
-from timeball.client.testing import TimeStood, VirtualCluster
+from timeball.client.testing import SyncVirtualCluster, TimeStood, VirtualCluster
 from timeball.client.testing.virtual_time import VirtualTime
 
 REAL_S = 0.2
@@ -114,6 +115,22 @@ def test_a_test_that_waits_for_what_does_not_come_is_ended() -> None:
 
     with pytest.raises(TimeStood, match=r"24 hours of virtual time.*a worker has the task"):
         asyncio.run(story())
+
+
+def test_a_blocking_call_that_waits_too_long_leaves_no_task_behind(caplog, monkeypatch) -> None:
+    monkeypatch.setattr("timeball.client.testing.virtual_time.MAX_WAIT_MS", 60_000)
+
+    def story() -> None:
+        with SyncVirtualCluster() as cluster:
+            client = cluster.client()
+            with pytest.raises(TimeStood):
+                client.wait(client.create().execution_id, wait_ms=3_600_000)
+
+    gc.collect()
+    caplog.clear()
+    story()
+    gc.collect()
+    assert [record.getMessage() for record in caplog.records if record.name == "asyncio"] == []
 
 
 async def test_after_the_cluster_its_clients_are_told_at_once() -> None:
