@@ -89,8 +89,7 @@ async def test_every_read_looks_at_the_state_only_once_it_is_fresh(
     services = services_with(replica=node, settings=SimpleNamespace(queues=None))
     query = "consistency=strong&min_index=9"
     body = SCHEDULE_CHECK if method == "POST" else b""
-    headers = {"content-type": "application/json"}
-    request = Request(method=method, path=path, query=query, headers=headers, body=body)
+    request = Request(method=method, path=path, query=query, body=body, body_format="json")
     reading = asyncio.ensure_future(call_handler(services, request))
     await asyncio.sleep(0)
     assert node.asked == [(9, True)]
