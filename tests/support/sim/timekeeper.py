@@ -13,7 +13,7 @@ from typing import Any
 
 from support.sim.checks.timetable_events import QUEUE, Asked, Explained, Told
 from support.sim.clients import Client, Environment
-from support.sim.schedules import MOST_JITTER_MS, new_schedule
+from support.sim.schedules import new_schedule
 from timeball.bench.verify.history import CancelAcknowledged
 from timeball.bench.verify.run import instant_ms
 from timeball.client import messages
@@ -24,6 +24,8 @@ LOOKS_S = 6.0
 """Between two looks at a timetable; what stands at one beat is late by then."""
 MOST_S = 45.0
 """How long timetables have to catch up after the faults."""
+WIDE_JITTER_MS = 30_000
+"""Well beyond the clock skew that the checkers have to allow for."""
 
 
 class Timekeeper(Client):
@@ -291,8 +293,8 @@ class EarlyPauser(Timekeeper):
     """Pauses and resumes each new job at once. Its jitter spans several nominal times."""
 
     def _new_schedule(self) -> messages.Timetable:
-        anchor_ms = self.around.true_ms() - 2 * MOST_JITTER_MS
-        return messages.Every(500, anchor=anchor_ms, jitter_ms=MOST_JITTER_MS)
+        anchor_ms = self.around.true_ms() - 2 * WIDE_JITTER_MS
+        return messages.Every(500, anchor=anchor_ms, jitter_ms=WIDE_JITTER_MS)
 
     async def _act(self) -> None:
         if self._job_id:
