@@ -211,6 +211,8 @@ class Node:
         else:
             await self._close()
         if self.group.halt_reason is not None:
+            # Again, so that the log ends with the reason even if the node halted while starting.
+            _log.critical("node %s has halted: %s", self.me.name, self.group.halt_reason)
             return EXIT_HALTED
         _log.info("node %s has stopped", self.me.name)
         return 0
