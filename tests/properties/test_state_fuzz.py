@@ -15,6 +15,7 @@ from hypothesis import given, settings
 
 from timeball.cluster.state.machine import _RULES, StateMachine
 from timeball.cluster.state.schema.definitions import Every, KeyRule, Timetable
+from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 from timeball.cluster.state.schema.operations import (
     AnyOperation,
     Claim,
@@ -57,7 +58,7 @@ def a_state() -> StateMachine:
             Fail([Failure(*holds[3], 3 * 4096 + 2, non_retryable=True)]),
             ConfigureQueue("q", 0, QueueChange("", 2, 1, RateLimit(1, 1_000, 5))),
             InstructWorker("w1", "quiet"),
-            RaiseLevel(1, 3),
+            RaiseLevel(1, SUPPORTED_LEVEL),
             Idempotent("a1", b"f", InstructWorker("w2", "quiet")),
         ],
         1,
