@@ -127,7 +127,9 @@ async def test_many_dead_letters_are_replayed_and_purged_by_what_they_died_of(
         async with Worker(client, "default", handler, concurrency=500):
             await until(lambda: reached("died", 2_500))
             letter = await anext(client.dead(error_type="KeyError", consistency="strong"))
-            assert "in handler" in letter.attempts[0].backtrace
+            *before, last = letter.attempts  # a busy worker releases what it cannot start soon
+            assert {attempt.outcome for attempt in before} <= {"released"}
+            assert "in handler" in last.backtrace
             assert await count(reason="non_retryable") == 1_250
             assert await client.purge_matching(error_type="NonRetryable", limit=1_100) == 1_100
             assert await count(error_type="NonRetryable", consistency="strong") == 150
