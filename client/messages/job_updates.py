@@ -22,7 +22,7 @@ from timeball.client.messages.executions import HistoryStatus
 from timeball.client.messages.jobs import TimetableView
 from timeball.client.messages.options import ExpiresAfter, JobOptions, Tags
 from timeball.client.messages.schedules import Retry, Schedule, Timetable
-from timeball.client.messages.workflows import NewStep
+from timeball.client.messages.workflows import NewSteps
 
 
 class JobUpdate(Request, frozen=True, kw_only=True):
@@ -70,7 +70,7 @@ class JobPut(JobOptions, frozen=True, kw_only=True, omit_defaults=True):
     partition_key: Annotated[str, Meta(max_length=255)] = ""
     retry: Retry = Retry()
     timeout_ms: Annotated[int, Meta(ge=1, le=MAX_DELAY_MS)] | None = None
-    steps: dict[str, NewStep] | None = None
+    steps: NewSteps | None = None
     """The workflow that each occurrence starts, instead of going to a worker."""
 
 

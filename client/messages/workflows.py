@@ -64,10 +64,17 @@ class NewStep(NewJob, frozen=True, omit_defaults=True, kw_only=True):
         ) -> None: ...
 
 
+NewSteps = Annotated[
+    dict[str, NewStep],
+    Meta(extra_json_schema={"minProperties": 1, "propertyNames": {"pattern": STEP_NAME}}),
+]
+"""Steps by name. A node checks the names itself, so that its error can quote them."""
+
+
 class NewWorkflow(Request, frozen=True, omit_defaults=True):
     """A graph of named steps. `name` is a label for lists and need not be unique."""
 
-    steps: dict[str, NewStep]
+    steps: NewSteps
     name: Annotated[str, Meta(max_length=MAX_STEP_NAME)] = ""
     idempotency_key: Key | None = None
 

@@ -9,6 +9,7 @@ and each kind of request succeeds at least once. The seed is fixed.
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import os
 import re
@@ -36,6 +37,7 @@ from schemathesis.specs.openapi.checks import (
 from timeball.client.messages import Problem
 from timeball.cluster.api.openapi import build
 from timeball.cluster.dev.local_cluster import LocalCluster
+from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 
 LARGE = "TIMEBALL_OPENAPI_EXAMPLES"
 EXAMPLES = int(os.environ.get(LARGE, "8"))
@@ -54,18 +56,21 @@ INSTANTS = {
     **dict.fromkeys(
         ("until", "died_before", "due_before", "created_before"), "2026-01-03T00:00:00Z"
     ),
+    "finished_after": "2026-01-01T00:00:00Z",
+    **dict.fromkeys(("before", "finished_before"), "2026-01-03T00:00:00Z"),
 }
 OWN_RULES = (
     *("schedule", "payload", "result", "start", "until", "after", "cursor", "job"),
     *("job_id", "died_after", "died_before", r"retry\.delays_ms", r"retry\.max_ms"),
     *("idempotency", "idempotency_key", "idempotency-key", "timeball-request-id", "if-none-match"),
     *("last-event-id", "due_after", "due_before", "created_after", "created_before"),
-    *("expires_at", "if-match"),
+    *("expires_at", "if-match", "before", "finished_after", "finished_before", "step_ms", "when"),
 )
 """Fields with rules beyond their schema: what it admits may still be refused for these. (`if-match`
 has a pattern, which Schemathesis does not heed at boundaries.)"""
-FRACTION = r"expected .*an integer.*, got -?\d+[.e][\d.e+-]+"
+FRACTION = r"expected .*an integer.*, got (-?\d+[.e][\d.e+-]+|a number)"
 """To JSON Schema 5.0 is an integer; numbers here are strict."""
+BESIDE_STEPS = "has no effect on a job with `steps`: set it on the steps"
 
 SCHEMA = schemathesis.openapi.from_dict(
     build(),
@@ -131,6 +136,7 @@ class Fuzzed:
         self.paths: dict[str, list[str]] = {}
         self.held: Iterator[dict[str, Any]] = iter(())
         self.dead: list[str] = []
+        self.step = ""
 
     def judge(self, case: schemathesis.Case) -> None:
         """Make one request, of each node in turn, and hold the answer against the document."""
@@ -178,7 +184,15 @@ class Fuzzed:
         self._post("/v1/executions/fail", {"items": failures})
         self.held = itertools.cycle(holds[DEAD:])
         self.dead = [hold["execution_id"] for hold in holds[:DEAD]]
+        self._post("/v1/workflows", {"steps": {"a": {"queue": "steps"}}})
+        (step,) = self._post("/v1/claims", claim | {"queue": "steps", "max_executions": 1})[
+            "executions"
+        ]
+        self.step = step["execution_id"]
+        workflow = self._post("/v1/workflows", {"steps": {"a": {"queue": "aim"}}})["workflow_id"]
+        self._post(f"/v1/workflows/{workflow}/cancel", None)  # so that it can be retried
         self.paths = {
+            "workflow_id": [workflow],
             "job_id": [once["job_id"], named["job_id"], held[-1]["job_id"]],
             "execution_id": [once["execution_id"], held[0]["execution_id"]],
             "request_id": [claimed["request_id"]],
@@ -226,6 +240,11 @@ class Fuzzed:
             case.body = _mended(case.body)
             if isinstance(case.body.get("items"), list):
                 case.body["items"][0] |= next(self.held)
+            if case.path == "/v1/workers/{worker}":
+                for place, served in enumerate(case.body["queues"]):
+                    served["queue"] = f"served-{place}"
+            if case.path == "/v1/workflows":
+                case.body["steps"] = {name: {} for name in case.body["steps"]}
             if "execution_ids" in case.body:
                 case.body["execution_ids"] = self.dead
             if "token" in case.body:
@@ -234,6 +253,10 @@ class Fuzzed:
                 case.body["token"] = hold["token"]
         if "job_id" in (case.path_parameters or {}):
             case.path_parameters["job_id"] = self.paths["job_id"][1]
+        elif "workflow_id" in (case.path_parameters or {}):
+            case.path_parameters["workflow_id"] = self.paths["workflow_id"][0]
+        elif case.path.endswith("/parents"):
+            case.path_parameters["execution_id"] = self.step
         elif "execution_id" in (case.path_parameters or {}) and not isinstance(case.body, dict):
             case.path_parameters["execution_id"] = self.paths["execution_id"][0]
         elif "name" in (case.path_parameters or {}):
@@ -258,6 +281,10 @@ def _mended(part: Any) -> Any:
 async def fuzzed(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Fuzzed]:
     cluster = LocalCluster.in_directory(tmp_path_factory.mktemp("fuzzed"))
     async with cluster:
+        await cluster.leader()
+        for name in cluster.names:  # workflows need the latest level
+            while (await cluster.view(name)).feature_level < SUPPORTED_LEVEL:  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
         fuzzed = Fuzzed(cluster)
         yield fuzzed
         fuzzed.session.close()
@@ -319,7 +346,7 @@ def check_problem(response: schemathesis.Response, *, positive: bool) -> None:
         assert problem.errors
         assert all(error.field and error.detail for error in problem.errors)
         for error in problem.errors if positive else ():
-            if re.fullmatch(FRACTION, error.detail):
+            if re.fullmatch(FRACTION, error.detail) or error.detail == BESIDE_STEPS:
                 continue
             told = (problem, response.request.headers, response.request.body)
             assert re.search(rf"(^|\.)({'|'.join(OWN_RULES)})\b", error.field), (
