@@ -55,7 +55,7 @@ _HEADERS: dict[str, dict[str, Any]] = {
     "Location": {
         "description": "The path of the created resource.",
         "required": True,
-        "schema": {"type": "string", "pattern": "^/v1/(jobs|executions)/[0-9-]+$"},
+        "schema": {"type": "string", "pattern": "^/v1/(jobs/|executions/|workflows/wf-)[0-9-]+$"},
     },
     IDEMPOTENT: {
         "description": "Present if the request took effect at most once under its request id.",

@@ -47,7 +47,9 @@ HELD, DEAD = 8, 2
 LATER = {"type": "after", "delay_ms": 10**9}
 DAILY = {"expression": "@daily"}
 CONDITIONS = ("Idempotency-Key", "Timeball-Request-Id", "If-Match", "If-None-Match")
-UNGUESSABLE = ("cursor", "job", "job_id", "queue", "retry", "idempotency", "idempotency_key")
+UNGUESSABLE = (
+    *("cursor", "job", "job_id", "workflow", "queue", "retry", "idempotency", "idempotency_key"),
+)
 """Left out of every other good request, so that more than refusals is seen."""
 INSTANTS = {
     **dict.fromkeys(
@@ -65,6 +67,7 @@ OWN_RULES = (
     *("idempotency", "idempotency_key", "idempotency-key", "timeball-request-id", "if-none-match"),
     *("last-event-id", "due_after", "due_before", "created_after", "created_before"),
     *("expires_at", "if-match", "before", "finished_after", "finished_before", "step_ms", "when"),
+    "workflow",
 )
 """Fields with rules beyond their schema: what it admits may still be refused for these. (`if-match`
 has a pattern, which Schemathesis does not heed at boundaries.)"""
