@@ -86,7 +86,8 @@ class ReportQueue(Generic[Item]):
         while True:
             await self._filled.wait()
             if len(self._items) < MAX_BATCH:
-                await asyncio.sleep(self._gather_ms / 1_000)
+                awaited = self._leases[0].delivery.step is not None  # by the step's children
+                await asyncio.sleep(0 if awaited else self._gather_ms / 1_000)
             leases, items = self._leases[:MAX_BATCH], self._items[:MAX_BATCH]
             del self._leases[:MAX_BATCH], self._items[:MAX_BATCH]
             self._in_flight = len(items)

@@ -288,3 +288,14 @@ async def test_an_output_is_not_confused_with_added_steps(timeball_cluster):
     async with Worker(client, tasks=[spread]):
         sums, both = await (await flow.submit(client)).result()
     assert (list(sums.sums.values()), both) == ([3, 9, 4, 1], 103)
+
+
+@pytest.mark.timeball(tasks=[])
+async def test_the_report_of_a_step_does_not_wait_for_a_batch(timeball_cluster):
+    client, start = timeball_cluster.client(), timeball_cluster.now
+    async with Worker(client, tasks=[square], gather_ms=5_000):
+        run = await Workflow(square.step(square.step(2).output)).submit(client)
+        assert await run.result() == 16
+        assert timeball_cluster.now - start < timedelta(seconds=1)
+        await (await square.submit(client, 2)).result()
+        assert timeball_cluster.now - start >= timedelta(seconds=5)
