@@ -20,6 +20,7 @@ import yaml
 from support.programs import program
 from timeball.client import Client, Retry, messages
 from timeball.cluster.dev.local_cluster import LocalCluster, free_ports
+from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 
 ROOT = Path(__file__).resolve().parents[3]
 CONFIGS = ROOT / "configs"
@@ -105,7 +106,7 @@ async def run_jobs(client):
     """Run three jobs in the queue `mail`: two succeed and one dies."""
     deliveries = []
     for _ in range(3):
-        await client.create(queue="mail", retry=Retry(max_attempts=1))
+        await client.create(queue="mail", task="send", retry=Retry(max_attempts=1))
         deliveries += (await client.claim(worker="w", queue="mail", wait_ms=20_000)).executions
     *good, bad = deliveries
     await asyncio.sleep(0.15)
@@ -122,6 +123,8 @@ async def test_the_dashboard_and_the_alerts_work_on_a_real_cluster(tmp_path):
     ):
         await client.create(queue="mail", schedule=messages.After(3_600_000))
         await values(api, 'count(timeball_queue_attempts_total{outcome="failed"} == 0) == 3')
+        while (await client.cluster()).feature_level < SUPPORTED_LEVEL:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
         await run_jobs(client)
 
         attempts = 'sum by (outcome) (timeball_queue_attempts_total{queue="mail"})'
