@@ -12,7 +12,7 @@ from timeball.client.api.client import Client
 from timeball.client.cli import output
 from timeball.client.cli.commands.history import last_error
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
-from timeball.client.cli.options.past_time import FORMS, PAST_TIME, require_order
+from timeball.client.cli.options.past_time import FORMS, PAST_TIME
 from timeball.client.errors import NotFound
 from timeball.client.messages import (
     MAX_BATCH,
@@ -59,8 +59,7 @@ def _filter_options(command: Callable[P, None]) -> Callable[P, None]:
 
     @functools.wraps(command)
     def wrapped(*args: P.args, **kwargs: P.kwargs) -> None:
-        given: dict[str, Any] = {name: kwargs.pop(name) for name in _FILTER_NAMES}
-        require_order(given["died_after"], given["died_before"])
+        given = {name: kwargs.pop(name) for name in _FILTER_NAMES}
         kwargs["filters"] = {name: value for name, value in given.items() if value is not None}
         command(*args, **kwargs)
 

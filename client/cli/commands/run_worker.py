@@ -71,8 +71,8 @@ class WorkerOptions(NamedTuple):
 @click.option(
     "--allow-commands",
     is_flag=True,
-    help="Run the shell commands that jobs carry, such as those of an imported crontab. Whoever "
-    "can submit to the --queue can then run anything as this worker's user.",
+    help="Run the shell commands that jobs carry, such as those of an imported crontab. Anyone "
+    "who can submit to the --queue can then run anything as this worker's user.",
 )
 @click.option(
     "--run-as",
