@@ -77,8 +77,12 @@ def _resolve(name: str):
 
 
 def _source(module_name: str) -> Path:
-    path = Path(sys.modules[module_name].__file__)
-    return path.with_name(path.name.partition(".")[0] + ".py")
+    """Not by `__file__`, which is wrong for a compiled module that another one imported first."""
+    module = sys.modules[module_name]
+    if hasattr(module, "__path__"):
+        return Path(module.__file__)
+    package, _, name = module_name.rpartition(".")
+    return Path(sys.modules[package].__path__[0], f"{name}.py")
 
 
 def _interpreted(value):
