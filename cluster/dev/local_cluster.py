@@ -26,6 +26,7 @@ import msgspec
 from timeball.client.messages import ClusterView
 from timeball.cluster.config import ConfigError, Settings, load_settings
 from timeball.cluster.log_time import MAX_AHEAD_MS
+from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 from timeball.cluster.tls import create_certificates
 
 LOOPBACK = "127.0.0.1"
@@ -33,6 +34,7 @@ START_S = 20.0
 """How long a cluster may take to elect a serving leader."""
 STOP_S = 10.0
 """How long a node may take to shut down before it is killed."""
+LEVEL_S = 10.0
 POLL_S = 0.02
 ADMIN_KEY_FILE = "admin.key"
 PORTS = range(12_000, 32_000)
@@ -229,9 +231,24 @@ class LocalCluster:
             for name in self.names:
                 await self.start_node(name)
             await self.wait_ready()
+            await self._wait_for_feature_level()
         except BaseException:
             await self.close()
             raise
+
+    async def _wait_for_feature_level(self) -> None:
+        """A new cluster is ready a moment before it has raised its level and has every feature.
+
+        One that cannot commit, such as one whose log time needs a repair, still has to start.
+        """
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(LEVEL_S):
+                for name in self.names:
+                    while True:
+                        view = await self.view(name)
+                        if view is not None and view.feature_level >= SUPPORTED_LEVEL:
+                            break
+                        await asyncio.sleep(POLL_S)
 
     def _check_ports(self) -> None:
         for node in self.settings.nodes:
