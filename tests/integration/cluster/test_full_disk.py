@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import subprocess
 from collections.abc import Iterator
@@ -46,10 +47,14 @@ def small_disks(tmp_path: Path) -> Iterator[Path]:
 
 
 def fill(folder: Path, leave: int) -> None:
-    """Take all the room of a file system but so much."""
+    """Fill a file system until at most `leave` bytes are free, while a node also writes to it."""
     found = os.statvfs(folder)
-    with (folder / "ballast").open("ab") as file:
-        file.write(bytes(max(0, found.f_bavail * found.f_frsize - leave)))
+    try:
+        with (folder / "ballast").open("ab", buffering=0) as file:
+            file.write(bytes(max(0, found.f_bavail * found.f_frsize - leave)))
+    except OSError as error:
+        if error.errno != errno.ENOSPC:
+            raise
 
 
 def free(folder: Path) -> None:
