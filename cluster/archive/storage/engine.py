@@ -100,7 +100,7 @@ class Engine:
             size = (directory / database.FILE_NAME).stat().st_size
             if (
                 size > 2 * MIN_BYTES
-                and shutil.disk_usage(directory).free < opened.limits.min_free_bytes
+                and shutil.disk_usage(directory).free < 2 * opened.limits.min_free_bytes
             ):
                 database.delete_files(directory)
                 return Failure("error", f"{_DISK_FULL}, so the archive was deleted to make room")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import shutil
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -212,10 +213,12 @@ async def test_the_archive_leaves_a_filling_disk_to_the_journal(small_disks: Pat
 
         for _ in range(125):
             await client.cancel((await client.create(payload=os.urandom(60_000))).job_id)
-        await archive_until(lambda one: one.bytes > 6 * 2**20)
+        await archive_until(lambda one: one.executions == 125 and one.bytes > 6 * 2**20)
         fill(disk, leave)
-        archive = await archive_until(lambda one: one.bytes < 2 * 2**20 and "almost" in one.detail)
-        assert archive.state == "degraded"
+        # The state `degraded` may last only milliseconds, so look for what remains of it.
+        log = cluster.log_path("a")
+        await archive_until(lambda _: "disk is almost full" in log.read_text("utf-8"))
+        await archive_until(lambda _: shutil.disk_usage(disk).free > 6 * 2**20)
         await client.create(payload="the journal has room again")
         free(disk)
         await archive_until(lambda one: one.state == "complete")
