@@ -17,5 +17,6 @@ SECOND_LEVEL: Final = 2
 """Code that is new at this level checks `level >= SECOND_LEVEL` and otherwise works as before."""
 THIRD_LEVEL: Final = 3
 FOURTH_LEVEL: Final = 4
-SUPPORTED_LEVEL: Final = FOURTH_LEVEL
+FIFTH_LEVEL: Final = 5
+SUPPORTED_LEVEL: Final = FIFTH_LEVEL
 """The highest level that this release supports."""
