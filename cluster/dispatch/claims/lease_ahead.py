@@ -21,7 +21,7 @@ from heapq import heappop, heappush
 from typing import Final
 
 from timeball.cluster.dispatch.claims.queue_limits import QueueLimiter, QueueLimits
-from timeball.cluster.dispatch.claims.ready import ReadyWork
+from timeball.cluster.dispatch.claims.ready import MAX_CLAIM_BYTES, ReadyWork
 from timeball.cluster.dispatch.claims.waiter_queue import WaiterQueue
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest, Waiter
 from timeball.cluster.dispatch.config import DispatchSettings
@@ -29,7 +29,7 @@ from timeball.cluster.dispatch.hooks import SchedulerHooks
 from timeball.cluster.dispatch.interfaces import Commit
 from timeball.cluster.dispatch.leases.tracker import HELD, Lease, LeaseTracker
 from timeball.cluster.runtime.timers import Timers
-from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.model.records import Execution, payload_of
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.limits import MAX_LOOKAHEAD_MS
 
@@ -85,6 +85,8 @@ def assign_to_claims(
         most = min(waiter.request.max_executions, max_per_claim)
         last_ms = executions[at].due_ms + span_ms
         taken = [one for one in executions[at : at + most] if one.due_ms <= last_ms]
+        if full := _count_to_fill(taken):
+            most, taken = full, taken[:full]
         if last_ms > until_ms and len(taken) < most:
             return given
         request = waiter.request
@@ -104,6 +106,16 @@ def assign_to_claims(
             if (before := [one for one in taken if one.due_ms < full_ms])
         ]
     return given
+
+
+def _count_to_fill(executions: list[Execution]) -> int:
+    """Count the leading executions whose payloads fill a claim; 0 if all of them do not."""
+    size = 0
+    for place, execution in enumerate(executions):
+        size += len(payload_of(execution))
+        if size >= MAX_CLAIM_BYTES:
+            return place + 1
+    return 0
 
 
 def _known_prefix(request: ClaimRequest, executions: list[Execution]) -> int:

@@ -16,11 +16,11 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
-from timeball.cluster.dispatch.claims.ready import ReadyWork
+from timeball.cluster.dispatch.claims.ready import MAX_CLAIM_BYTES, ReadyWork
 from timeball.cluster.dispatch.leases.tracker import HELD
 from timeball.cluster.state.apply.queues import rate_available_at_ms, rate_capacity
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.model.records import Execution, Job
+from timeball.cluster.state.model.records import Execution, Job, payload_of
 from timeball.cluster.state.schema.settings import PAUSED
 from timeball.wheel import Tasks, Timer, TimingWheel
 
@@ -192,11 +192,10 @@ class QueueLimits:
             limiter.bind(executions)
             return Taken(executions, len(executions))
         taken: list[Execution] = []
-        looked = 0
+        looked, free_bytes = 0, MAX_CLAIM_BYTES
         while len(taken) < limit:
-            found = self._ready.take(
-                limiter.queue, min(limit - len(taken), looks - looked), offered, tasks
-            )
+            step = min(limit - len(taken), looks - looked)
+            found = self._ready.take(limiter.queue, step, offered, tasks, free_bytes)
             if not found:
                 break
             looked += len(found)
@@ -204,6 +203,7 @@ class QueueLimits:
                 if limiter.key_capacity(execution.job.options.concurrency_key):
                     limiter.bind((execution,))
                     taken.append(execution)
+                    free_bytes -= len(payload_of(execution))
                 else:
                     self._ready.blocked.put(execution)
         return Taken(taken, looked)

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from timeball.cluster.dispatch.claims.key_blocked import KeyBlockedSet
-from timeball.cluster.state.model.records import Execution, definition_of
+from timeball.cluster.state.model.records import Execution, definition_of, payload_of
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.wheel import (
     NOTHING,
@@ -19,6 +19,10 @@ from timeball.wheel import (
     partition_of_numbers,
 )
 
+MAX_CLAIM_BYTES: Final = 1024 * 1024
+"""A claim gets no further execution once its payloads have reached this size."""
+_LARGEST_PAYLOAD: Final = 64 * 1024
+"""The largest payload that the API accepts."""
 _IDLE_QUEUES_KEPT: Final = 256
 """With more queues than this, one that runs empty is dropped."""
 
@@ -75,13 +79,30 @@ class ReadyWork:
         return True
 
     def take(
-        self, queue: str, limit: int, offered: frozenset[str] = NOTHING, tasks: Tasks = None
+        self,
+        queue: str,
+        limit: int,
+        offered: frozenset[str] = NOTHING,
+        tasks: Tasks = None,
+        max_bytes: int = MAX_CLAIM_BYTES,
     ) -> list[Execution]:
-        """Remove and return the next executions of a queue for these tags and tasks."""
+        """Remove and return the next executions of a queue for these tags and tasks.
+
+        Stops after `limit` executions, or after the one whose payload reaches `max_bytes` in total.
+        """
         ready = self._queues.get(queue)
         if ready is None:
             return []
-        taken = ready.take(limit, offered, tasks)
+        taken: list[Execution] = []
+        while len(taken) < limit and max_bytes > 0:
+            # Only as many as are sure to fit: putting some back would cost partitions their turn.
+            step = min(limit - len(taken), (max_bytes - 1) // _LARGEST_PAYLOAD + 1)
+            found = ready.take(step, offered, tasks)
+            taken += found
+            if len(found) < step:
+                break
+            for execution in found:
+                max_bytes -= len(payload_of(execution))
         self.blocked.left(taken)  # regardless of the current limit on their keys
         self._drop_if_idle(queue, ready)
         return taken

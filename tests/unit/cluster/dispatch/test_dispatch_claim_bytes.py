@@ -1,0 +1,39 @@
+"""A claim gets no further execution once its payloads have reached 1 MiB."""
+
+from __future__ import annotations
+
+import pytest
+
+from timeball.cluster.state.schema.definitions import Options
+from timeball.cluster.state.schema.operations import ConfigureQueue, NewJob
+from timeball.cluster.state.schema.settings import QueueChange
+
+LARGE = bytes(60_000)
+FULL_CLAIM = 18
+"""The payloads of 17 such jobs are just below 1 MiB."""
+
+
+@pytest.mark.parametrize("limit", [None, "max_concurrency", "max_concurrency_per_key"])
+async def test_large_payloads_are_spread_over_claims_in_order(world, limit):
+    if limit is not None:
+        await world.write(ConfigureQueue("q", -1, QueueChange(**{limit: 1_000})))
+    holds = await world.create(*[NewJob("q", LARGE, options=Options(concurrency_key="k"))] * 40)
+    claims = [await world.claim(n=500) for _ in range(3)]
+    assert [len(leases) for leases in claims] == [FULL_CLAIM, FULL_CLAIM, 4]
+    delivered = [lease.execution.job.id for leases in claims for lease in leases]
+    assert delivered == [job for job, _ in holds]
+
+
+async def test_small_payloads_still_fill_a_claim(world):
+    await world.create(*[NewJob("q", bytes(1_000))] * 1_000)
+    assert len(await world.claim(n=1_000)) == 1_000
+
+
+async def test_a_claim_that_is_leased_ahead_is_bounded_too(world):
+    await world.create(*[NewJob("q", LARGE, first_ms=world.wall_ms() + 1_000)] * 30)
+    claims = [world.asking(n=500) for _ in range(3)]
+    await world.settle()
+    await world.pass_ms(990)
+    assert world.dispatcher.live_leases == 30
+    await world.pass_ms(10)
+    assert [len(claim.result()) for claim in claims[:2]] == [FULL_CLAIM, 12]
