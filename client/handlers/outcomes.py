@@ -22,6 +22,9 @@ from timeball.client.transport.flow import encode_request
 MAX_FRAMES = 50
 """Innermost frames kept of each exception in a chain: those of a recursion are all alike."""
 
+_SCALARS = frozenset({str, int, float, bool})
+_pack = msgspec.msgpack.Encoder().encode
+
 
 class ResultNotStored(NonRetryable):
     """The handler finished, but its result cannot be stored. A retry would repeat finished work."""
@@ -75,10 +78,13 @@ def _is_runner_outcome(error: BaseException) -> bool:
 
 def encode_result(result: object) -> msgspec.Raw:
     """Encode a handler's result. Raises `ResultNotStored`."""
-    if isinstance(result, msgspec.Raw):
-        return result
     try:
-        encoded = encode_request(result)
+        if type(result) in _SCALARS:
+            encoded = _pack(result)
+        elif isinstance(result, msgspec.Raw):
+            return result
+        else:
+            encoded = encode_request(result)
     except Exception as error:  # noqa: BLE001 (encoding runs the user's code, such as properties)
         cause = error.__cause__ if isinstance(error, InvalidRequest) else None
         raise ResultNotStored(_message(cause or error)) from None

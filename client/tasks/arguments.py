@@ -19,6 +19,7 @@ from msgspec import UNSET
 
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages.validation import explain
+from timeball.client.tasks.simple_calls import SimpleCalls
 from timeball.client.tasks.value_types import ValueType
 from timeball.client.tasks.values import TypeHint as TypeHint
 from timeball.client.tasks.values import (
@@ -66,6 +67,8 @@ class Parameters:
         self._loaded = [name for name, kind in self._named.items() if kind.load is not None]
         self._needs_only_msgspec = self._others is None and not self._loaded
         self._fields = fields
+        simple_types = {name: kind.simple_types for name, kind in self._named.items()}
+        self.simple = SimpleCalls(self.signature, simple_types)
         self._type = self._define(frozenset())
         self._partial_types = {frozenset[str](): self._type}
 
@@ -166,9 +169,13 @@ class ResultType:
     def __init__(self, function: Callable[..., Any], task: str) -> None:
         self._function = function
         self._task = task
+        self.simple_types = frozenset({str, int, float, bool})
+        """The types of results that need no `encode`."""
 
     def encode(self, result: Any) -> Any:
-        """Prepare a return value if `has_other_keys`. `decode` reverses it."""
+        """Prepare a return value for storing. `decode` reverses it."""
+        if result is None or not self.has_other_keys:
+            return result
         try:
             return with_native_types(result)
         except Exception:  # noqa: BLE001 (the worker reports why the result cannot be stored)

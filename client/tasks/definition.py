@@ -90,8 +90,9 @@ class Task(Generic[P, R]):
                 "return a list instead of yielding"
             )
         self._parameters = Parameters(function, self.name)
+        self._simple = self._parameters.simple
         self._result_type = ResultType(function, self.name)
-        self.handling = handling(self._handler(), run_in, f"the task {self.name!r}")
+        self.handling = handling(self._handler(run_in), run_in, f"the task {self.name!r}")
         self.__doc__ = function.__doc__
         self.__module__ = function.__module__
         self.__qualname__ = getattr(function, "__qualname__", self.name)
@@ -287,6 +288,8 @@ class Task(Generic[P, R]):
 
     def envelope(self, /, *args: P.args, **kwargs: P.kwargs) -> Envelope:
         """Return the payload for a call with these arguments. Validates them like `submit`."""
+        if (simple := self._simple.encode(args, kwargs)) is not None:
+            return Envelope(self.name, simple)
         plain, types = self._parameters.encode(self._parameters.bind(args, kwargs))
         return Envelope(self.name, plain, types=types)
 
@@ -327,8 +330,11 @@ class Task(Generic[P, R]):
             f"arguments, got {type(call).__name__}; for one argument write (value,)"
         )
 
-    def _handler(self) -> Callable[[ExecutionContext], Any]:
-        return self._handle_async if is_async(self.function) else self._handle
+    def _handler(self, run_in: RunIn | None) -> Callable[[ExecutionContext], Any]:
+        general = self._handle_async if is_async(self.function) else self._handle
+        if run_in == "process":  # it must be pickled
+            return general
+        return self._simple.handler(self, general, self._result_type)
 
     def _handle(self, context: ExecutionContext) -> object:
         function: Callable[..., R] = self.function
@@ -337,8 +343,7 @@ class Task(Generic[P, R]):
             kwargs = decode_with_parents(self._parameters, envelope, read_parents_blocking(context))
         else:
             kwargs = self._parameters.decode(envelope.args, envelope.types)
-        result, kind = function(**kwargs), self._result_type
-        return kind.encode(result) if result is not None and kind.has_other_keys else result
+        return self._result_type.encode(function(**kwargs))
 
     async def _handle_async(self, context: ExecutionContext) -> object:
         function: Callable[..., Any] = self.function
@@ -347,8 +352,7 @@ class Task(Generic[P, R]):
             kwargs = decode_with_parents(self._parameters, envelope, await read_parents(context))
         else:
             kwargs = self._parameters.decode(envelope.args, envelope.types)
-        result, kind = await function(**kwargs), self._result_type
-        return kind.encode(result) if result is not None and kind.has_other_keys else result
+        return self._result_type.encode(await function(**kwargs))
 
 
 @overload

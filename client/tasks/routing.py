@@ -51,13 +51,12 @@ class TaskRoute:
         return {queue: cls(queue, list(named.values())) for queue, named in queues.items()}
 
     def __call__(self, context: ExecutionContext) -> HandlerSpec:
-        payload = context.payload
-        name = payload.get("task") if isinstance(payload, dict) else None
-        if not isinstance(name, str):
-            name = envelope_of(payload).task  # raises, with the reason
-        if name not in self._tasks:
-            known = ", ".join(sorted(self._tasks))
-            raise UnknownTask(
-                f"this worker has no task {name!r} for queue {self._queue!r}; it has: {known}"
-            )
-        return self._tasks[name].handling
+        try:
+            return self._tasks[context.delivery.payload["task"]].handling
+        except (KeyError, TypeError):
+            pass
+        name = envelope_of(context.payload).task  # raises if it is no task call, with the reason
+        known = ", ".join(sorted(self._tasks))
+        raise UnknownTask(
+            f"this worker has no task {name!r} for queue {self._queue!r}; it has: {known}"
+        )

@@ -5,8 +5,8 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable, Iterator
-from types import SimpleNamespace
-from typing import Any, get_type_hints
+from types import NoneType, SimpleNamespace, UnionType
+from typing import Any, Union, get_args, get_origin, get_type_hints
 from zoneinfo import ZoneInfo
 
 import msgspec
@@ -14,6 +14,8 @@ import msgspec
 from timeball.client import pydantic_models
 from timeball.client.messages.validation import explain
 from timeball.client.tasks.values import convert
+
+_SIMPLE: frozenset[type] = frozenset({str, int, float, bool, NoneType})
 
 
 class ValueType:
@@ -50,6 +52,17 @@ class ValueType:
             return convert(plain, self.kind)
         except msgspec.ValidationError as error:
             raise ValueError(": ".join(filter(None, explain(error, self.kind, plain)))) from None
+
+    @functools.cached_property
+    def simple_types(self) -> frozenset[type]:
+        """The types of which every value is valid and arrives as it is, such as `int`."""
+        if self.load is not None:
+            return frozenset()
+        if self.kind is Any:
+            return _SIMPLE
+        union = get_origin(self.kind) in (Union, UnionType)
+        members = get_args(self.kind) if union else (self.kind,)
+        return frozenset(each for each in _SIMPLE if each in members)
 
     def has_other_keys(self) -> bool:
         """Return whether the type contains a dict whose keys are not strings."""

@@ -9,13 +9,14 @@ from types import SimpleNamespace
 from timeball.client import task
 
 
-def test_an_ordinary_job_makes_only_the_calls_that_decode_its_arguments():
+def test_an_ordinary_job_makes_no_call_between_its_handler_and_its_function():
     @task
     def double(n: int) -> int:
         return 2 * n
 
     handler, calls = double.handling.function, []
-    context = SimpleNamespace(payload={"task": "double", "args": {"n": 2}})
+    payload = {"task": "double", "args": {"n": 2}}
+    context = SimpleNamespace(payload=payload, delivery=SimpleNamespace(payload=payload))
     assert handler(context) == 4  # resolves the return annotation
 
     def record(frame, event, _):
@@ -29,4 +30,4 @@ def test_an_ordinary_job_makes_only_the_calls_that_decode_its_arguments():
         handler(context)
     finally:
         sys.setprofile(previous)
-    assert calls == ["_handle", "envelope_of", "decode", "double"]
+    assert calls == ["handle", "double"]
