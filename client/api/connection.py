@@ -49,6 +49,8 @@ class ConnectionSettings:
     urls: tuple[str, ...]
     api_key: Secret | None
     trust: TrustStore
+    is_default: bool = False
+    """Nothing has named a cluster, so `urls` are `DEFAULT_URLS`."""
 
     def as_environment(self) -> dict[str, str]:
         """Return the variables that give another process the same access, including the key."""
@@ -76,9 +78,10 @@ def resolve(
         return urls
     environ: Mapping[str, str] = os.environ if use_environment else {}
     key = _find_key(api_key, api_key_file, environ)
+    listed = environ.get(URLS_VARIABLE, "").split()
     if urls is not None:
         bases = parse_urls(urls)
-    elif listed := environ.get(URLS_VARIABLE, "").split():
+    elif listed:
         try:
             bases = parse_urls(",".join(listed))
         except ValueError as error:
@@ -93,7 +96,7 @@ def resolve(
     trust = _trust_store(ca_file, environ)
     if key is not None:
         _warn_if_unencrypted(bases)
-    return ConnectionSettings(tuple(bases), key, trust)
+    return ConnectionSettings(tuple(bases), key, trust, urls is None and not listed)
 
 
 def parse_urls(urls: Sequence[str] | str) -> list[str]:

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import functools
 import re
+import sys
 from collections.abc import Iterator
+from contextlib import contextmanager
+from types import ModuleType
 from typing import Any
 
 import msgspec
@@ -13,6 +16,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
+from timeball.client.api.connection import ConnectionSettings, resolve
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.django import jobs
 from timeball.client.django.jobs import Call, DjangoTask, TaskResult
@@ -42,8 +46,29 @@ class TimeballBackend(backends.BaseTaskBackend):
     def client(self) -> SyncClient:
         """The client, which all threads share. Raises `ImproperlyConfigured`."""
         urls, *others = (self.options.get(name) for name in _CONNECTION_OPTIONS)
-        try:
+        with self._checking_options():
             return _client(tuple(urls) if isinstance(urls, list) else urls, *others)
+
+    def connection(
+        self,
+        urls: str | None = None,
+        api_key: str | None = None,
+        api_key_file: str | None = None,
+        ca_file: str | None = None,
+    ) -> ConnectionSettings:
+        """Return the `OPTIONS`' cluster, with these changes. Raises `ImproperlyConfigured`."""
+        option = self.options.get
+        if api_key is None and api_key_file is None:
+            api_key, api_key_file = option("API_KEY"), option("API_KEY_FILE")
+        with self._checking_options():
+            return resolve(
+                urls or option("URLS"), api_key, api_key_file, ca_file or option("CA_FILE")
+            )
+
+    @contextmanager
+    def _checking_options(self) -> Iterator[None]:
+        try:
+            yield
         except (TypeError, ValueError, InvalidRequest) as error:
             raise ImproperlyConfigured(f"TASKS[{self.alias!r}]: {error}") from None
 
@@ -137,6 +162,18 @@ def _client(urls: Any, api_key: Any, api_key_file: Any, ca_file: Any, limit_ms: 
     )
 
 
+def imported_tasks() -> dict[str, DjangoTask]:
+    """Return this process's Django tasks by module path, whatever backend they were defined for."""
+    found = {
+        value.module_path: value
+        for module in list(sys.modules.values())
+        if issubclass(type(module), ModuleType)
+        for value in list(vars(module).values())
+        if issubclass(type(value), base.Task)  # `isinstance` would evaluate a lazy object
+    }
+    return found | DEFINED
+
+
 def _find(path: str) -> DjangoTask:
     """Return the task with this module path. Raises `TaskResultDoesNotExist`."""
     try:
@@ -144,5 +181,7 @@ def _find(path: str) -> DjangoTask:
     except ImportError:
         task = None
     if not isinstance(task, base.Task):
+        task = imported_tasks().get(path)  # as in `other_name = task(function)`
+    if task is None:
         raise exceptions.TaskResultDoesNotExist(f"this project has no task {path!r}")
     return task

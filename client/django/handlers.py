@@ -1,22 +1,12 @@
-"""Runs Django tasks in a worker: signals, errors and database connections.
-
-A task is treated like a request. Each thread keeps its connections for `CONN_MAX_AGE`, and drops
-broken ones before and after every task. An async task's synchronous calls share one thread, whose
-connections are closed when the task ends.
-"""
+"""Runs Django tasks in a worker, with their `TaskResult`, signals and errors."""
 
 from __future__ import annotations
 
 import inspect
-import pickle
-from functools import partial
 from typing import Any
 
-import django
 import msgspec
-from asgiref.sync import ThreadSensitiveContext, sync_to_async
-from django.apps import apps
-from django.db import close_old_connections, connections, reset_queries
+from asgiref.sync import sync_to_async
 from django.utils import timezone
 
 from timeball.client.django import jobs
@@ -30,7 +20,6 @@ from timeball.client.handlers.context import (
     RetryLater,
     current_execution,
 )
-from timeball.client.handlers.executors import Handler, HandlerSpec
 from timeball.client.handlers.outcomes import RemoteError, ResultNotStored, encode_result, failed
 from timeball.client.messages import MAX_ERROR_TYPE, ExecutionView
 from timeball.client.tasks import Task
@@ -131,40 +120,3 @@ def _storable(value: Any) -> Any:
         raise ResultNotStored(str(error)) from None
     encode_result(plain)
     return plain
-
-
-def with_connections(task: Task[..., Any]) -> Task[..., Any]:
-    """Return a copy of a task whose handler manages Django's database connections."""
-    function, run_in = task.handling
-    managed = task.with_options()
-    if run_in == "process":
-        managed.handling = HandlerSpec(partial(_call_in_process, pickle.dumps(function)), run_in)
-    else:
-        managed.handling = HandlerSpec(
-            partial(_await if run_in == "loop" else _call, function), run_in
-        )
-    return managed
-
-
-def _call(function: Handler, context: ExecutionContext) -> object:
-    reset_queries()  # with DEBUG, the query log would grow
-    close_old_connections()
-    try:
-        return function(context)
-    finally:
-        close_old_connections()
-
-
-async def _await(function: Handler, context: ExecutionContext) -> object:
-    async with ThreadSensitiveContext():
-        try:
-            return await function(context)
-        finally:
-            await sync_to_async(connections.close_all)()
-
-
-def _call_in_process(pickled: bytes, context: ExecutionContext) -> object:
-    """Set Django up in a handler's new process, before the task's module imports its models."""
-    if not apps.ready:
-        django.setup()
-    return _call(pickle.loads(pickled), context)

@@ -10,6 +10,7 @@ It ends when it is stopped, locally or through the cluster, or when the cluster 
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import os
 import socket
 from collections import Counter
@@ -273,12 +274,25 @@ class Worker:
                 "Worker.start() needs a running event loop: call it in an async function, or use "
                 "asyncio.run(worker.run())"
             ) from None
-        self._session = session = Session(
-            self.client, self._options, self._queues, self._counts, self._declarer
+        self._session = session = _without_django_state().run(
+            Session, self.client, self._options, self._queues, self._counts, self._declarer
         )
         if self._early_stop_ms is not None:
             session.request_stop(self._early_stop_ms)
         return session
+
+
+def _without_django_state() -> contextvars.Context:
+    """Copy the context variables that handlers inherit, except those of `asgiref.local.Local`.
+
+    Django keeps each request's cache clients, language, time zone and URLconf there. Handlers
+    that inherited a cache client would use its one socket at the same time.
+    """
+    clean = contextvars.Context()
+    for variable, value in contextvars.copy_context().items():
+        if variable.name != "asgiref.local":
+            clean.run(variable.set, value)
+    return clean
 
 
 def _task_name(context: ExecutionContext) -> str:

@@ -36,7 +36,7 @@ def declare(cli: CliContext, /, modules: tuple[str, ...], prune: bool, dry_run: 
         periodic = periodic_tasks(application.tasks, application.modules)
         for reason in periodic.skipped:
             click.echo(f"Warning: {reason}", err=True)
-        results = cli.call(send)
+        results = cli._replace(connection=application.choose_cluster(cli.connection)).call(send)
     except WorkerStartError as error:
         raise click.ClickException(str(error)) from error
     cli.show(results, lambda: _table(results, dry_run))

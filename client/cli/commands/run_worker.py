@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import ssl
 from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
@@ -30,8 +31,8 @@ from timeball.client.logs import LogFormat, log_format_option, log_to_stderr
 from timeball.client.runners import CommandRunner, WebhookRunner
 from timeball.client.runners.job_command import JobCommandRunner
 from timeball.client.runners.webhook import parse_url
-from timeball.client.tasks import Task
 from timeball.client.worker import Worker, WorkerStartError, run_worker
+from timeball.client.worker.hosting.discovery import Source
 
 _log = logging.getLogger("timeball.cli")
 
@@ -167,9 +168,26 @@ class WorkerOptions(NamedTuple):
 @click.option("--quiet", is_flag=True, help="Log only warnings and failures.")
 @log_format_option
 @connection_options
-def worker(
+def worker(**options: Any) -> None:
+    """Run Python tasks, or a command or a URL for each execution.
+
+    Each MODULE, such as myapp.tasks, is imported from the current directory. The worker runs the
+    functions that it decorates with @task, and creates or updates the jobs of periodic ones.
+
+    With --exec or --http, the job's payload is passed as JSON, on standard input or as the request
+    body. Details of the execution are passed in the environment variables TIMEBALL_EXECUTION_ID,
+    _JOB_ID, _QUEUE, _TOKEN, _ATTEMPT, _MAX_ATTEMPTS, _NOMINAL_MS, _DUE_MS, _TIMEOUT_MS and
+    _IDEMPOTENCY_KEY, or in the corresponding HTTP headers. Exit code 0 or a 2xx status means
+    success, and the output becomes the job's result.
+
+    On SIGTERM the worker finishes its running jobs and exits.
+    """
+    start_worker(**options)
+
+
+def start_worker(
     connection: ConnectionSettings,
-    modules: tuple[str, ...],
+    modules: tuple[Source, ...],
     command: str | None,
     target: str | None,
     allow_commands: bool,
@@ -184,19 +202,7 @@ def worker(
     tags: tuple[str, ...],
     **options: Any,
 ) -> None:
-    """Run Python tasks, or a command or a URL for each execution.
-
-    Each MODULE, such as myapp.tasks, is imported from the current directory. The worker runs the
-    functions that it decorates with @task, and creates or updates the jobs of periodic ones.
-
-    With --exec or --http, the job's payload is passed as JSON, on standard input or as the request
-    body. Details of the execution are passed in the environment variables TIMEBALL_EXECUTION_ID,
-    _JOB_ID, _QUEUE, _TOKEN, _ATTEMPT, _MAX_ATTEMPTS, _NOMINAL_MS, _DUE_MS, _TIMEOUT_MS and
-    _IDEMPOTENCY_KEY, or in the corresponding HTTP headers. Exit code 0 or a 2xx status means
-    success, and the output becomes the job's result.
-
-    On SIGTERM the worker finishes its running jobs and exits.
-    """
+    """Do what `worker` does with its options. `manage.py timeball_worker` calls this too."""
     require_utf8({"queue": queues, "exec": command, "http": target, "name": name, "tag": tags})
     if not LEASE_MS[0] <= lease_ms <= LEASE_MS[1]:
         raise click.BadParameter("the lease must be between 500ms and 1h", param_hint="--lease")
@@ -208,7 +214,7 @@ def worker(
             " --http URL"
         )
     slots = dict(concurrency)
-    tasks: list[Task[..., Any] | str] = [*modules]
+    tasks: list[Source] = [*modules]
     if allow_commands:
         commands = _job_command_runner(queues, users, options.pop("timeout_ms"))
         tasks += [commands.task(queue) for queue in dict.fromkeys(queues)]
@@ -250,7 +256,7 @@ def _job_command_runner(
 
 
 def _run_tasks(
-    tasks: Sequence[Task[..., Any] | str], quiet: bool, options: dict[str, Any], **shared: Any
+    tasks: Sequence[Source], quiet: bool, options: dict[str, Any], **shared: Any
 ) -> None:
     _reject_options(options, "requires --exec or --http", *sorted(options.keys() - TASK_OPTIONS))
     try:
@@ -259,7 +265,7 @@ def _run_tasks(
             prefetch=options["prefetch"],
             processes=options["processes"] or 1,
             max_jobs=options["max_jobs"],
-            max_memory_bytes=options["max_memory"],
+            max_memory_bytes=options["max_memory_bytes"],
             reload=bool(options["reload"]),
             middleware=options["middleware"],
             log_level=options["log_level"] or ("warning" if quiet else "info"),
@@ -376,7 +382,7 @@ def read_headers(given: Sequence[str], file: Path | None) -> dict[str, str]:
 def _reject_options(options: dict[str, Any], why: str, *names: str) -> None:
     shown = {"grace_ms": "--kill-grace", "headers": "--header", "headers_file": "--headers-file"}
     for name in names:
-        flag = shown.get(name, "--" + name.removesuffix("_ms").replace("_", "-"))
+        flag = shown.get(name, "--" + re.sub("_ms$|_bytes$", "", name).replace("_", "-"))
         if options.get(name) not in (None, ()) and options[name] is not False:
             raise click.UsageError(f"{flag} {why}")
 

@@ -21,6 +21,8 @@ class Size(click.ParamType[int]):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
         """Return the size in bytes."""
+        if isinstance(value, int):
+            return value
         found = _SIZE.fullmatch(str(value).strip())
         if found is None or not float(found[1]):
             self.fail(f"expected a size with a unit, such as 512MB or 2GB: {value!r}", param, ctx)
@@ -54,8 +56,9 @@ _OPTIONS = {
         metavar="N",
         help="With modules: replace a process after N jobs.",
     ),
-    "max_memory": click.option(
+    "max_memory_bytes": click.option(
         "--max-memory",
+        "max_memory_bytes",
         type=Size(),
         help="With modules: replace a process that uses more memory than this after a job, such "
         "as 512MB.",

@@ -3,18 +3,29 @@
 from __future__ import annotations
 
 import importlib
+import logging
 import os
 import sys
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from types import ModuleType
-from typing import Any
+from typing import Any, TypeAlias
 
+from timeball.client.api.connection import ConnectionSettings
 from timeball.client.logs import printable
 from timeball.client.tasks import Task
 from timeball.client.tasks.definition import recording_definitions
+from timeball.client.worker.hosting import django_project
 from timeball.client.worker.hosting.hooks import Hook, kinds_of
 from timeball.client.worker.hosting.locations import location_of_function, summary
+
+log = logging.getLogger("timeball.worker")
+
+Source: TypeAlias = "Task[..., Any] | str | django_project.InstalledApps"
+"""A task, the name of a module, or the apps of a Django project."""
+
+_broken_settings: dict[str, BaseException] = {}
+"""Why Django could not be set up. A second `django.setup()` would hide the cause."""
 
 
 class WorkerStartError(Exception):
@@ -32,6 +43,13 @@ class Application:
     startup: list[Hook] = field(default_factory=list)
     shutdown: list[Hook] = field(default_factory=list)
     modules: list[str] = field(default_factory=list)
+    django_tasks: list[Any] = field(default_factory=list)
+    connection: ConnectionSettings | None = None
+    """The cluster in the settings of a Django project."""
+
+    def choose_cluster(self, given: ConnectionSettings) -> ConnectionSettings:
+        """Return `given` if it names a cluster, or else the project's."""
+        return self.connection if given.is_default and self.connection else given
 
     def tasks_of(self, queues: Sequence[str]) -> list[Task[..., Any]]:
         """Return the tasks of these queues, or all tasks if none is given."""
@@ -44,20 +62,27 @@ class Application:
         return [task for task in self.tasks if not queues or task.queue in queues]
 
 
-def discover(sources: Iterable[Task[..., Any] | str], *, allow_empty: bool = False) -> Application:
+def discover(
+    sources: Sequence[Source], *, allow_empty: bool = False, queues: Sequence[str] = ()
+) -> Application:
     """Collect tasks, given as such or as the names of their modules. Raises `WorkerStartError`.
 
     A module contributes the tasks and hooks among its attributes, and those of its submodules
-    that have been imported.
+    that have been imported. In a Django project these include Django's tasks, which are also
+    served in `queues` if their backend allows any queue.
     """
     found = Application()
+    alias = None
     for source in sources:
         if isinstance(source, Task):
             found.tasks.append(source)
+        elif isinstance(source, django_project.InstalledApps):
+            alias = source.backend
+            for name in django_project.tasks_modules():
+                _collect(import_module(name), found)
         elif isinstance(source, str):
-            module, before = import_module(source), len(found.tasks)
-            _collect(module, found)
-            if len(found.tasks) == before and not (allow_empty or _has_hooks(module)):
+            module = _import_in_project(source)
+            if not (_collect(module, found) or allow_empty or alias or _has_hooks(module)):
                 raise WorkerStartError(
                     f"module {module.__name__!r} ({getattr(module, '__file__', None) or 'no file'})"
                     " has no tasks: decorate a function with @task, or name the module that does"
@@ -65,9 +90,76 @@ def discover(sources: Iterable[Task[..., Any] | str], *, allow_empty: bool = Fal
         else:
             raise TypeError(f"expected a task or the name of a module, got {source!r}")
     found.tasks = _distinct(found.tasks)
+    if django_project.is_ready():
+        _add_django(found, alias, queues)
     if not (found.tasks or allow_empty):
-        raise WorkerStartError("there are no tasks to run: decorate a function with @task")
+        hint = ", and make timeball.client.django.TimeballBackend a backend in TASKS"
+        raise WorkerStartError(
+            "there are no tasks to run: decorate a function with @task"
+            + hint * bool(found.django_tasks)
+        )
     return found
+
+
+def _import_in_project(name: str) -> ModuleType:
+    """Import a module, and set Django up if the module belongs to a project.
+
+    Unless the environment names the settings, the module comes first: it may choose others than
+    those of `manage.py`.
+    """
+    if os.environ.get(django_project.SETTINGS_VARIABLE):
+        _set_up_django(required=False)
+    try:
+        module = import_module(name)
+    except WorkerStartError as error:
+        if not django_project.needs_set_up(error.__cause__):
+            raise
+        if django_project.settings_module() is None:
+            raise WorkerStartError(
+                f"{error}; set {django_project.SETTINGS_VARIABLE}, or start the worker in the "
+                "directory of manage.py"
+            ) from error.__cause__
+        _set_up_django(required=True)
+        module = import_module(name)
+    _set_up_django(required=False)
+    return module
+
+
+def _set_up_django(*, required: bool) -> None:
+    """Set Django up if there is a project. Modules that do not need it run also if that fails."""
+    if django_project.is_ready() or (settings := django_project.settings_module()) is None:
+        return
+    _search_current_directory()
+    try:
+        if settings not in _broken_settings:
+            django_project.set_up(settings)
+    except (Exception, SystemExit) as error:  # noqa: BLE001 (it is reported below)
+        _broken_settings[settings] = error
+        if not required:
+            log.warning("cannot set Django up with %s: %s", settings, summary(error))
+    if required and (cause := _broken_settings.get(settings)):
+        raise WorkerStartError(f"cannot set Django up with {settings}: {summary(cause)}") from cause
+
+
+def _add_django(found: Application, alias: str | None, queues: Sequence[str]) -> None:
+    """Add the project's Django tasks and its cluster, and treat every task like a request."""
+    from django.conf import settings
+
+    from timeball.client.worker.hosting.django_requests import as_requests
+
+    backends = getattr(settings, "TASKS", {}).values()
+    if alias or found.django_tasks or any("Timeball" in each["BACKEND"] for each in backends):
+        # By name, because the backend is a higher layer and needs Django's Tasks API.
+        plugin = importlib.import_module("timeball.client.django.worker")
+        tasks, found.connection = plugin.tasks_and_cluster(alias, found.django_tasks, queues)
+        found.tasks = _distinct([*found.tasks, *tasks])
+    found.tasks = as_requests(found.tasks)
+
+
+def _search_current_directory() -> str:
+    if (directory := os.getcwd()) not in sys.path:
+        sys.path.insert(0, directory)
+    return directory
 
 
 def import_module(given: str) -> ModuleType:
@@ -78,8 +170,7 @@ def import_module(given: str) -> ModuleType:
             f"{given!r} is not a module name: write it as in an import statement, such as "
             "myapp.tasks, and start the worker in the directory that contains it"
         )
-    if (directory := os.getcwd()) not in sys.path:
-        sys.path.insert(0, directory)
+    directory = _search_current_directory()
     try:
         with recording_definitions() as defined:
             module = importlib.import_module(name)
@@ -113,7 +204,9 @@ def _has_hooks(module: ModuleType) -> bool:
     return any(kinds_of(value) for value in vars(module).values())
 
 
-def _collect(root: ModuleType, found: Application) -> None:
+def _collect(root: ModuleType, found: Application) -> bool:
+    """Add a module's tasks and hooks, and return whether it has a task."""
+    before = len(found.tasks) + len(found.django_tasks)
     for name, module in list(sys.modules.items()):
         if module is None or not _is_within(name, root.__name__):
             continue
@@ -121,10 +214,13 @@ def _collect(root: ModuleType, found: Application) -> None:
         for value in list(vars(module).values()):
             if issubclass(type(value), Task):  # `isinstance` would evaluate a lazy proxy
                 found.tasks.append(value)
+            elif django_project.is_django_task(value):
+                found.django_tasks.append(value)
             for kind in kinds_of(value):
                 hooks = found.startup if kind == "startup" else found.shutdown
                 if value not in hooks:
                     hooks.append(value)
+    return len(found.tasks) + len(found.django_tasks) > before
 
 
 def _distinct(tasks: Iterable[Task[..., Any]]) -> list[Task[..., Any]]:

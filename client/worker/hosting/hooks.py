@@ -6,6 +6,8 @@ import inspect
 from collections.abc import Callable
 from typing import Any, Literal, TypeVar
 
+from timeball.client.worker.hosting.django_project import allowing_queries
+
 Hook = Callable[[], object]
 """A plain or async function without arguments."""
 HookKind = Literal["startup", "shutdown"]
@@ -38,7 +40,9 @@ def kinds_of(value: Any) -> tuple[HookKind, ...]:
 
 async def call_hook(hook: Hook) -> None:
     """Call a hook in the worker's event loop, and await it if it is async."""
-    if inspect.isawaitable(result := hook()):
+    with allowing_queries():
+        result = hook()
+    if inspect.isawaitable(result):
         await result
 
 

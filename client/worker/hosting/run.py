@@ -18,7 +18,12 @@ from timeball.client.middleware import HandlerMiddleware
 from timeball.client.tasks import Task
 from timeball.client.times import Duration, duration_ms
 from timeball.client.worker.hosting.console import configure_logging, log_banner
-from timeball.client.worker.hosting.discovery import WorkerStartError, discover, import_object
+from timeball.client.worker.hosting.discovery import (
+    Source,
+    WorkerStartError,
+    discover,
+    import_object,
+)
 from timeball.client.worker.hosting.hooks import Hook
 from timeball.client.worker.hosting.link import Status, SupervisorLink
 from timeball.client.worker.hosting.process import HostedWorker, WorkerProcess
@@ -32,7 +37,7 @@ log = logging.getLogger("timeball.worker")
 
 
 def run_worker(
-    tasks: Sequence[Task[..., Any] | str],
+    tasks: Sequence[Source],
     *,
     queues: Sequence[str] = (),
     concurrency: int | Mapping[str, int] = CONCURRENCY,
@@ -126,7 +131,8 @@ def run_worker(
             await process.run(worker, startup, [*on_shutdown, *application.shutdown], ready)
 
     try:
-        application = discover(tasks)
+        application = discover(tasks, queues=queues)
+        connection = application.choose_cluster(connection)
         served = application.tasks_of(queues)
         periodic = periodic_tasks(served, application.modules)
         slots = _slots_by_queue(concurrency, {task.queue for task in served})

@@ -1,148 +1,81 @@
-"""`manage.py timeball_worker`: runs the tasks of a Django project."""
+"""`manage.py timeball_worker`: `timeball worker` for all the tasks of a Django project."""
 
 from __future__ import annotations
 
-import argparse
-from collections.abc import Callable, Sequence
 from typing import Any
 
 import click
-from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError, CommandParser
-from django.db import connections
-from django.utils.module_loading import module_has_submodule
 
-from timeball.client.cli.options.duration import DURATION
-from timeball.client.cli.options.task_worker import Size
-from timeball.client.django.backend import DEFINED, TimeballBackend
-from timeball.client.django.handlers import as_timeball_task, with_connections
+from timeball.client.cli.commands.run_worker import start_worker, worker
 from timeball.client.django.tasks_api import root
-from timeball.client.errors import TimeballError
-from timeball.client.tasks import Task
-from timeball.client.worker.hosting.discovery import WorkerStartError, discover
-from timeball.client.worker.hosting.run import run_worker
+from timeball.client.django.worker import project_backend
+from timeball.client.worker.hosting.django_project import InstalledApps
 
-_PASSED_ON = (
-    "queues", "concurrency", "processes", "max_jobs", "max_memory_bytes", "reload", "name",
-    "lease_ms", "drain_ms", "log_format", "keep_logs",
-)  # fmt: skip
-"""The options that `run_worker` takes under the same name."""
+_OPTIONS = [each for each in worker.params if isinstance(each, click.Option)]
+_CONNECTION = ("urls", "api_key", "api_key_file", "ca_file")
+_LOG_LEVELS = ("warning", None, "debug", "debug")
+"""The default of `--log-level` for each `--verbosity`."""
 
 
 class Command(BaseCommand):
-    """The counterpart of `timeball worker MODULE`."""
+    """Takes its options, their checks and their defaults from `timeball worker`."""
 
-    help = "Run the tasks in each installed app's tasks module, until SIGTERM or Ctrl-C."
+    help = (
+        "Run the tasks in each installed app's tasks module, until SIGTERM or Ctrl-C. The backend's"
+        " OPTIONS are the defaults of --url, --api-key, --api-key-file and --ca-file."
+    )
 
     def add_arguments(self, parser: CommandParser) -> None:
-        add, duration = parser.add_argument, _argument_type(DURATION)
+        add, context = parser.add_argument, click.Context(worker)
         add("modules", nargs="*", metavar="MODULE", help="More modules that define tasks.")
-        add("--backend", default="default", help="Alias in TASKS. Default: default.")
-        add(
-            "--queue",
-            dest="queues",
-            action="append",
-            default=[],
-            metavar="NAME",
-            help="Serve only this queue. Repeatable. Default: all queues.",
-        )
-        add(
-            "--concurrency",
-            type=_count,
-            default=10,
-            metavar="N",
-            help="Tasks at a time, per queue and process. Default: 10.",
-        )
-        add("--processes", type=_count, default=1, metavar="N", help="Worker processes.")
-        add("--max-jobs", type=_count, metavar="N", help="Replace a process after this many tasks.")
-        add(
-            "--max-memory",
-            dest="max_memory_bytes",
-            type=_argument_type(Size()),
-            metavar="SIZE",
-            help="Replace a process that uses more memory, such as 500M.",
-        )
-        add("--reload", action="store_true", help="Restart when a source file changes.")
-        add("--name", help="Worker name. Default: host-pid-random.")
-        add(
-            "--lease",
-            dest="lease_ms",
-            type=duration,
-            default=10_000,
-            metavar="DURATION",
-            help="If the worker dies, its tasks run again after this long. Default: 10s.",
-        )
-        add(
-            "--drain",
-            dest="drain_ms",
-            type=duration,
-            default=30_000,
-            metavar="DURATION",
-            help="How long tasks may continue after a signal. Default: 30s.",
-        )
-        add(
-            "--keep-logs",
-            choices=("failed", "all", "none"),
-            default="failed",
-            help="The attempts whose log records are stored. Default: failed.",
-        )
-        add("--log-format", choices=("text", "json"), default="text")
+        add("--backend", default="default", help="Alias in TASKS. [default: default]")
+        for option in _OPTIONS:
+            _, text = option.get_help_record(context) or ("", "")
+            form: dict[str, Any] = {"action": "store_true"}
+            if not option.is_flag:
+                action = "append" if option.multiple else "store"
+                form = {"action": action, "metavar": option.make_metavar(context).strip("[]")}
+            add(*option.opts, dest=option.name, default=None, help=text.replace("%", "%%"), **form)
 
     def handle(self, *_: Any, **options: Any) -> None:
         try:
-            backend = root.task_backends[options["backend"]]
-            if not isinstance(backend, TimeballBackend):
-                raise CommandError(
-                    f"TASKS[{backend.alias!r}] is {type(backend).__name__}; set its BACKEND to "
-                    "timeball.client.django.TimeballBackend, or choose another with --backend"
-                )
-            found = discover([*_tasks_modules(), *options["modules"]], allow_empty=True)
-            tasks = [*found.tasks, *_django_tasks(backend, options["queues"])]
-            connections.close_all()  # those that the checks or the imports have opened
-            run_worker(
-                [with_connections(task) for task in tasks],
-                urls=backend.client.stepped.connection_settings,
-                on_startup=found.startup,
-                on_shutdown=found.shutdown,
-                log_level=("warning", "info", "debug", "debug")[options["verbosity"]],
-                tracebacks=options["traceback"],
-                **{name: options[name] for name in _PASSED_ON},
-            )
-        except (ImproperlyConfigured, TimeballError, WorkerStartError) as error:
+            _run(options)
+        except ImproperlyConfigured as error:
             raise CommandError(str(error)) from error
+        except click.ClickException as error:
+            raise CommandError(error.format_message(), returncode=error.exit_code) from error
 
 
-def _tasks_modules() -> list[str]:
-    return [
-        f"{app.name}.tasks"
-        for app in apps.get_app_configs()
-        if module_has_submodule(app.module, "tasks")
-    ]
+def _run(options: dict[str, Any]) -> None:
+    alias = options["backend"]
+    if (backend := project_backend(alias)) is None:
+        raise CommandError(
+            f"TASKS[{alias!r}] is {type(root.task_backends[alias]).__name__}; set its BACKEND to "
+            "timeball.client.django.TimeballBackend, or choose another with --backend"
+        )
+    context = worker.make_context("timeball_worker", [])
+    given = {
+        str(option.name): _convert(option, value, context)
+        for option in _OPTIONS
+        if (value := options[str(option.name)]) is not None
+    }
+    values = {**context.params, **given, "modules": tuple(options["modules"])}
+    for name in _CONNECTION:
+        del values[name]
+    if "urls" in given:
+        given["urls"] = ",".join(given["urls"])
+    connection = backend.connection(*(given.get(name) for name in _CONNECTION))
+    if values["command"] is None and values["target"] is None:
+        values["modules"] = (InstalledApps(alias), *values["modules"])
+        values["log_level"] = values["log_level"] or _LOG_LEVELS[options["verbosity"]]
+        values["tracebacks"] = values["tracebacks"] or options["traceback"]
+    start_worker(connection, **values)
 
 
-def _django_tasks(backend: TimeballBackend, queues: Sequence[str]) -> list[Task[..., Any]]:
-    """Return each Django task once per queue, because `using` can send it to any of them."""
-    defined = list(DEFINED.values())
-    served = backend.queues or {*queues, *(task.queue_name for task in defined)}
-    return [
-        task.with_options(queue=queue)
-        for task in map(as_timeball_task, defined)
-        for queue in sorted(served)
-    ]
-
-
-def _count(text: str) -> int:
-    if not text.isdecimal() or int(text) < 1:
-        raise argparse.ArgumentTypeError(f"expected a whole number of at least 1, got {text!r}")
-    return int(text)
-
-
-def _argument_type(kind: click.ParamType[int]) -> Callable[[str], int]:
-    def convert(text: str) -> int:
-        try:
-            return kind.convert(text, None, None)
-        except click.BadParameter as error:
-            raise argparse.ArgumentTypeError(str(error)) from None
-
-    return convert
+def _convert(option: click.Option, value: Any, context: click.Context) -> Any:
+    """Check a value from the command line, or from `call_command`."""
+    if option.multiple and not isinstance(value, list | tuple):
+        value = [value]
+    return option.type_cast_value(context, value)

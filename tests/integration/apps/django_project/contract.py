@@ -157,6 +157,20 @@ class Contract(unittest.IsolatedAsyncioTestCase):
         while tasks.query(f"select count(*) from pg_stat_activity where pid = {pid}"):
             assert time.monotonic() < by
 
+    def test_a_transaction_that_a_task_leaves_open_does_not_reach_the_next(self):
+        until(tasks.leave_a_transaction_open.enqueue())
+        assert value(tasks.run_sql.enqueue("select 1")) == 1
+
+    def test_each_task_starts_from_a_clean_context(self):
+        for task in (tasks.state_async, tasks.state) * 2:
+            assert value(task.enqueue()) == [False, "en-us", "Asia/Tokyo", None]
+
+    def test_a_plain_hook_uses_the_database(self):
+        assert value(tasks.at_startup.enqueue()) == [7]
+
+    def test_a_task_of_another_backend_runs_when_it_is_sent_to_this_one(self):
+        assert value(tasks.of_another_backend.using(backend="default").enqueue()) == "ran"
+
     def test_the_worker_also_runs_timeball_tasks(self):
         job = tasks.native_in_process.submit(api.default_task_backend.client)
         assert job.result(wait_ms=60_000) is True

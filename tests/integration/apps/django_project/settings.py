@@ -22,12 +22,14 @@ if django.VERSION < (6,):
     INSTALLED_APPS.append("django_tasks")
 
 QUEUE = os.environ["QUEUE"]
+_api = "django_tasks" if django.VERSION < (6,) else "django.tasks"
 _backend = {
     "BACKEND": "timeball.client.django.TimeballBackend",
     "QUEUES": [QUEUE, f"{QUEUE}-other"],
 }
 TASKS = {
     "default": _backend,
+    "dummy": {**_backend, "BACKEND": f"{_api}.backends.dummy.DummyBackend"},
     "retrying": {**_backend, "OPTIONS": {"RETRY": {"max_attempts": 3, "initial_ms": 1}}},
     "limited": {**_backend, "OPTIONS": {"RETRY": {"max_attempts": 1}, "TIMEOUT_MS": 200}},
 }

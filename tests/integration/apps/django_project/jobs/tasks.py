@@ -8,7 +8,10 @@ import django
 from asgiref.sync import sync_to_async
 from django.apps import apps
 from django.conf import settings
-from django.db import connection
+from django.core.cache import caches
+from django.db import connection, transaction
+from django.urls import get_urlconf, set_urlconf
+from django.utils import timezone, translation
 
 import timeball.client
 
@@ -20,6 +23,7 @@ else:
 QUEUE = settings.QUEUE
 SIGNALS = []
 ORDER = []
+AT_STARTUP = []
 
 
 def record(signal, sender, task_result, **_):
@@ -99,6 +103,51 @@ def run_sql(sql):
 @task(queue_name=QUEUE)
 async def run_sql_async(sql):
     return await sync_to_async(query)(sql)
+
+
+@task(queue_name=QUEUE)
+def leave_a_transaction_open():
+    transaction.atomic().__enter__()
+
+
+@task(queue_name=QUEUE, backend="dummy")
+def of_another_backend():
+    return "ran"
+
+
+def read_and_change_state():
+    found = [
+        hasattr(caches["default"], "used"),
+        translation.get_language(),
+        timezone.get_current_timezone_name(),
+        get_urlconf(),
+    ]
+    caches["default"].used = True
+    translation.activate("de")
+    timezone.activate("Europe/Berlin")
+    set_urlconf("other.urls")
+    return found
+
+
+@task(queue_name=QUEUE)
+def state():
+    return read_and_change_state()
+
+
+@task(queue_name=QUEUE)
+async def state_async():
+    return read_and_change_state()
+
+
+@timeball.client.on_startup
+def start_up():
+    read_and_change_state()
+    AT_STARTUP.append(query("select 7"))
+
+
+@task(queue_name=QUEUE)
+def at_startup():
+    return AT_STARTUP
 
 
 @timeball.client.task(queue=QUEUE, run_in="process")

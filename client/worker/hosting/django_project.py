@@ -1,0 +1,105 @@
+"""Finds the Django project that a worker's modules belong to, and sets Django up.
+
+Nothing here imports Django unless there is a project. A project is named by
+`DJANGO_SETTINGS_MODULE`, or else by the `manage.py` in the current directory.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from importlib import import_module
+from importlib.util import find_spec
+from pathlib import Path
+from typing import NamedTuple
+
+SETTINGS_VARIABLE = "DJANGO_SETTINGS_MODULE"
+
+_ALLOW_VARIABLE = "DJANGO_ALLOW_ASYNC_UNSAFE"
+_NAMED_SETTINGS = re.compile(
+    rf"""^[^#\n]*["']{SETTINGS_VARIABLE}["']\s*(?:,|\]\s*=)\s*["']([\w.]+)["']""", re.MULTILINE
+)
+_TASK_CLASSES = ("django.tasks.base.Task", "django_tasks.base.Task")
+_NOT_SET_UP = (
+    "django.core.exceptions.AppRegistryNotReady",
+    "django.core.exceptions.ImproperlyConfigured",
+)
+
+
+class InstalledApps(NamedTuple):
+    """A source of tasks: each installed app's tasks module, and every imported Django task."""
+
+    backend: str
+    """The alias in `TASKS` whose queues are served."""
+
+
+def is_ready() -> bool:
+    """Whether Django has been set up in this process."""
+    registry = getattr(sys.modules.get("django.apps"), "apps", None)
+    return registry is not None and bool(registry.ready)
+
+
+def is_django_task(value: object) -> bool:
+    """Whether `value` was made by Django's `@task`. A lazy object is not evaluated."""
+    return _has_class(value, _TASK_CLASSES)
+
+
+def needs_set_up(error: BaseException | None) -> bool:
+    """Whether an import raised `error` because Django had not been set up."""
+    return not is_ready() and _has_class(error, _NOT_SET_UP)
+
+
+def settings_module() -> str | None:
+    """Return the name of the project's settings, or None if there is no project or no Django."""
+    name = os.environ.get(SETTINGS_VARIABLE) or _settings_of_manage_py()
+    return name if name and find_spec("django") else None
+
+
+def set_up(settings: str) -> None:
+    """Set Django up, for this process and those that it starts. Raises what the project raises."""
+    os.environ[SETTINGS_VARIABLE] = settings
+    import_module("django").setup()
+
+
+def tasks_modules() -> list[str]:
+    """Return the names of the installed apps' tasks modules."""
+    from django.apps import apps
+    from django.utils.module_loading import module_has_submodule
+
+    found = (app for app in apps.get_app_configs() if module_has_submodule(app.module, "tasks"))
+    return [f"{app.name}.tasks" for app in found]
+
+
+@contextmanager
+def allowing_queries() -> Iterator[None]:
+    """Let a plain hook use the ORM in the event loop. No job is running that it could delay."""
+    if not is_ready():
+        yield
+        return
+    from django.db import connections
+
+    was_allowed = _ALLOW_VARIABLE in os.environ
+    os.environ.setdefault(_ALLOW_VARIABLE, "true")
+    try:
+        yield
+    finally:
+        try:
+            connections.close_all()
+        finally:
+            if not was_allowed:
+                os.environ.pop(_ALLOW_VARIABLE, None)
+
+
+def _has_class(value: object, paths: tuple[str, ...]) -> bool:
+    return any(f"{kind.__module__}.{kind.__name__}" in paths for kind in type(value).__mro__)
+
+
+def _settings_of_manage_py() -> str | None:
+    try:
+        names = set(_NAMED_SETTINGS.findall(Path("manage.py").read_text("utf-8", "replace")))
+    except OSError:
+        return None
+    return names.pop() if len(names) == 1 else None

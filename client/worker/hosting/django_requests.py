@@ -1,0 +1,77 @@
+"""Gives each task of a Django project what Django gives a request.
+
+A thread keeps its database connections for `CONN_MAX_AGE`, and drops broken ones before and after
+every task. An async task's synchronous calls share one thread, whose connections are closed when
+the task ends. A task's cache connections are closed when it ends.
+"""
+
+from __future__ import annotations
+
+import os
+import pickle
+from functools import partial
+from typing import Any
+
+import django
+from asgiref.sync import ThreadSensitiveContext, sync_to_async
+from django.apps import apps
+from django.core.cache import caches
+from django.db import close_old_connections, connections, reset_queries
+
+from timeball.client.handlers.context import ExecutionContext
+from timeball.client.handlers.executors import Handler, HandlerSpec
+from timeball.client.tasks import Task
+from timeball.client.worker.hosting.django_project import SETTINGS_VARIABLE
+
+
+def as_requests(tasks: list[Task[..., Any]]) -> list[Task[..., Any]]:
+    """Return copies of the tasks whose handlers manage Django's connections."""
+    _close_all()  # those that the checks or the imports have opened
+    return [_managed(task) for task in tasks]
+
+
+def _managed(task: Task[..., Any]) -> Task[..., Any]:
+    function, run_in = task.handling
+    managed = task.with_options()
+    if run_in == "process":
+        managed.handling = HandlerSpec(partial(_call_in_process, pickle.dumps(function)), run_in)
+    else:
+        managed.handling = HandlerSpec(
+            partial(_await if run_in == "loop" else _call, function), run_in
+        )
+    return managed
+
+
+def _call(function: Handler, context: ExecutionContext) -> object:
+    reset_queries()  # with DEBUG, the query log would grow
+    close_old_connections()
+    try:
+        return function(context)
+    finally:
+        for connection in connections.all(initialized_only=True):
+            if connection.in_atomic_block:  # closing alone would fail this thread's later tasks
+                connection.close()
+                del connections[connection.alias]
+        close_old_connections()
+        caches.close_all()
+
+
+async def _await(function: Handler, context: ExecutionContext) -> object:
+    async with ThreadSensitiveContext():
+        try:
+            return await function(context)
+        finally:
+            await sync_to_async(_close_all)()
+
+
+def _close_all() -> None:
+    connections.close_all()
+    caches.close_all()
+
+
+def _call_in_process(pickled: bytes, context: ExecutionContext) -> object:
+    """Set Django up in a handler's new process, before the task's module imports its models."""
+    if not apps.ready and os.environ.get(SETTINGS_VARIABLE):
+        django.setup()
+    function = pickle.loads(pickled)  # without the variable, this import may configure Django
+    return _call(function, context) if apps.ready else function(context)

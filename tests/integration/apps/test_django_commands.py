@@ -1,0 +1,96 @@
+"""`timeball worker`, `schedule declare` and `manage.py timeball_worker` in a Django project."""
+
+import json
+import re
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from support.building import ROOT
+from timeball.client import SyncClient
+from timeball.client.cli.commands.run_worker import worker
+from timeball.cluster.dev.local_cluster import free_ports
+
+TASKS = """
+from django.db import connection
+from timeball.client import Every, on_startup, task as timeball_task
+from shop.models import Order
+from django_tasks import task
+
+@on_startup
+def create_table():
+    with connection.schema_editor() as editor:
+        editor.create_model(Order)
+
+@task(queue_name="django-commands")
+def add(email):
+    Order.objects.create(email=email)
+
+@timeball_task(queue="django-commands", name="count", run_in="process")
+def count() -> int:
+    return Order.objects.count()
+
+@timeball_task(queue="django-commands", schedule=Every(86_400_000))
+def daily() -> None: ...
+"""
+ENQUEUE = """
+import time
+from shop.tasks import add
+result = add.enqueue("ann@example.com")
+while not result.is_finished:
+    time.sleep(0.02)
+    result.refresh()
+assert result.status == "SUCCESSFUL", result.errors
+"""
+
+
+@pytest.fixture
+def project(tmp_path, shared_cluster):
+    """The example project, with other tasks, and with the cluster in its settings."""
+    shutil.copytree(ROOT / "examples/django", tmp_path, dirs_exist_ok=True)
+    (tmp_path / "shop/tasks.py").write_text(TASKS)
+    (tmp_path / "mysite/urls.py").write_text("urlpatterns = []")
+    options = {"QUEUES": ["django-commands"], "OPTIONS": {"URLS": list(shared_cluster.urls)}}
+    with (tmp_path / "mysite/settings.py").open("a") as settings:
+        settings.write(f"TASKS['default'] |= {options!r}\n")
+    return tmp_path
+
+
+def timeball(*arguments):
+    """Return a command line whose default cluster is a port of this test, where none listens."""
+    [port] = free_ports(1)
+    program = (
+        "from timeball.client.api import connection; from timeball.client.cli.app import main;"
+        f"connection.DEFAULT_URLS = ('http://127.0.0.1:{port}',); main()"
+    )
+    return sys.executable, "-c", program, *arguments
+
+
+def test_timeball_worker_sets_the_project_up_and_uses_its_cluster(project, start, shared_cluster):
+    declare = start(*timeball("schedule", "declare", "shop.tasks", "--json"), TIMEBALL_URLS="")
+    assert declare.wait() == 0
+    [daily] = json.loads(declare.log.read_text())
+    assert daily["status"] == "created"
+    start(*timeball("worker", "shop.tasks"), TIMEBALL_URLS="")
+    assert start(sys.executable, "manage.py", "shell", "-c", ENQUEUE, PYTHONPATH=".").wait(30) == 0
+    with SyncClient(shared_cluster.urls) as client:
+        job = client.create(queue="django-commands", payload={"task": "count", "args": {}})
+        assert client.wait(job.execution_id, wait_ms=30_000).result == 1
+        client.cancel(daily["job_id"])
+
+
+def test_a_project_that_cannot_be_found_is_reported_with_the_remedy(project, start):
+    (project / "manage.py").unlink()
+    command = start(*timeball("worker", "shop.tasks"))
+    assert command.wait() == 1
+    assert "set DJANGO_SETTINGS_MODULE, or start the worker in" in command.log.read_text()
+
+
+def test_the_management_command_has_every_option_of_timeball_worker(project, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", ".")
+    command = (sys.executable, "manage.py", "timeball_worker", "--help")
+    shown = subprocess.run(command, cwd=project, check=True, capture_output=True, text=True).stdout
+    flags = {flag for each in worker.params for flag in each.opts if flag.startswith("--")}
+    assert flags - set(re.findall(r"(?m)^  (--[\w-]+)", shown)) == set()
