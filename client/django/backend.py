@@ -5,6 +5,8 @@ from __future__ import annotations
 import functools
 import re
 import sys
+import uuid
+import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from types import ModuleType
@@ -18,17 +20,22 @@ from django.utils.module_loading import import_string
 
 from timeball.client.api.connection import ConnectionSettings, resolve
 from timeball.client.api.sync_client import SyncClient
-from timeball.client.django import jobs
+from timeball.client.django import jobs, transactions
 from timeball.client.django.jobs import Call, DjangoTask, TaskResult
 from timeball.client.django.tasks_api import backends, base, exceptions, normalize_json, signals
 from timeball.client.errors import InvalidRequest, NotFound
-from timeball.client.messages import NAME_RULE, QUEUE_NAME, At, Retry
+from timeball.client.messages import MAX_PAYLOAD_BYTES, NAME_RULE, QUEUE_NAME, At, Retry
 from timeball.client.messages.validation import suggestion
 from timeball.client.tasks import Envelope
 from timeball.client.times import duration_ms, normalized
+from timeball.client.transport.flow import encode_request
 
 _CONNECTION_OPTIONS = ("URLS", "API_KEY", "API_KEY_FILE", "CA_FILE", "REQUEST_TIMEOUT_MS")
-_OPTIONS = (*_CONNECTION_OPTIONS, "RETRY", "TIMEOUT_MS")
+_OPTIONS = (*_CONNECTION_OPTIONS, "RETRY", "TIMEOUT_MS", "ENQUEUE_ON_COMMIT")
+
+_RESULT_TAG = "django:"
+"""With a result id after it, the tag of a job that was created after its `enqueue` had returned."""
+_OWN_ID = re.compile("[0-9a-f]{32}")
 
 DEFINED: dict[str, DjangoTask] = {}
 """Every task that this process has defined for a Timeball backend, by module path."""
@@ -90,8 +97,12 @@ class TimeballBackend(backends.BaseTaskBackend):
         DEFINED.setdefault(task.module_path, task)
 
     def enqueue(self, task: DjangoTask, args: Any, kwargs: Any) -> TaskResult:
-        """Create the job at once, also inside a transaction. Raises as `Client.create` does."""
+        """Create the job, at once or with `ENQUEUE_ON_COMMIT` when the transaction commits.
+
+        Raises as `Client.create` does.
+        """
         self.validate_task(task)
+        waits_for = self._transactions_to_wait_for(task)
         call = Call(
             args=normalize_json(args),
             kwargs=normalize_json(kwargs),
@@ -99,28 +110,58 @@ class TimeballBackend(backends.BaseTaskBackend):
             priority=int(task.priority),
             enqueued_at=jobs.to_utc(timezone.now()),
             run_after=task.run_after and jobs.to_utc(task.run_after),
+            result_id=uuid.uuid4().hex if waits_for else "",
         )
-        created = self.client.create(
-            payload=Envelope(task.module_path, {"call": msgspec.to_builtins(call, str_keys=True)}),
-            queue=task.queue_name,
-            priority=jobs.job_priority(call.priority),
-            schedule=At(call.run_after) if call.run_after else None,
-            retry=self.retry,
-            timeout_ms=self.options.get("TIMEOUT_MS"),
-        )
-        result = jobs.new_result(task, call, created.execution_id, task.queue_name)
-        signals.task_enqueued.send(type(self), task_result=result)
+        payload = Envelope(task.module_path, {"call": msgspec.to_builtins(call, str_keys=True)})
+        result = jobs.new_result(task, call, "", task.queue_name)
+        client, retry = self.client, self.retry
+
+        def create() -> None:
+            created = client.create(
+                payload=payload,
+                queue=task.queue_name,
+                priority=jobs.job_priority(call.priority),
+                schedule=At(call.run_after) if call.run_after else None,
+                retry=retry,
+                timeout_ms=self.options.get("TIMEOUT_MS"),
+                tags=[_RESULT_TAG + call.result_id] if call.result_id else [],
+            )
+            jobs.update(result, id=call.result_id or created.execution_id)
+            signals.task_enqueued.send(type(self), task_result=result)
+
+        if not waits_for:
+            create()
+        elif (size := len(encode_request(payload))) > MAX_PAYLOAD_BYTES:  # while it can roll back
+            raise InvalidRequest.at("payload", f"has {size} bytes; at most {MAX_PAYLOAD_BYTES} fit")
+        else:
+            transactions.after_commit(waits_for, create)
         return result
+
+    def _transactions_to_wait_for(self, task: DjangoTask) -> list[Any]:
+        on_commit = self.options.get("ENQUEUE_ON_COMMIT")
+        if on_commit is not None:
+            return transactions.open_transactions() if on_commit else []
+        if transactions.open_transactions():
+            warnings.warn(
+                f"{task.module_path} is enqueued inside a transaction, so it may run before the "
+                f"commit, or despite a rollback; set ENQUEUE_ON_COMMIT in TASKS[{self.alias!r}]"
+                "['OPTIONS'] to True to wait for the commit, or to False to accept this",
+                RuntimeWarning,
+                stacklevel=4,  # the caller of `Task.enqueue`
+            )
+        return []
 
     def get_result(self, result_id: str) -> TaskResult:
         """Return a result from any process, for as long as the cluster retains its execution."""
         try:
-            execution = self.client.execution(result_id, consistency="strong")
+            own = _OWN_ID.fullmatch(str(result_id))
+            execution_id = _execution_id(self.client, result_id) if own else str(result_id)
+            execution = self.client.execution(execution_id, consistency="strong")
             envelope = msgspec.convert(self.client.job(execution.job_id).payload, Envelope)
             call = msgspec.convert(envelope.args.get("call"), Call)
         except (NotFound, InvalidRequest, msgspec.ValidationError):
             raise exceptions.TaskResultDoesNotExist(result_id) from None
-        result = jobs.new_result(_find(envelope.task), call, result_id, execution.queue)
+        result = jobs.new_result(_find(envelope.task), call, execution_id, execution.queue)
         jobs.add_execution(result, execution)
         return result
 
@@ -143,6 +184,10 @@ class TimeballBackend(backends.BaseTaskBackend):
             duration_ms(self.options.get("TIMEOUT_MS") or 0, "TIMEOUT_MS")
         except (TypeError, ValueError, InvalidRequest) as error:
             yield checks.Error(f"{where}: {error}", id="timeball.E002")
+        if not isinstance(self.options.get("ENQUEUE_ON_COMMIT", False), bool):
+            yield checks.Error(
+                f"{where}: ENQUEUE_ON_COMMIT must be True or False", id="timeball.E002"
+            )
         for queue in sorted(self.queues):
             if not re.match(QUEUE_NAME, queue):
                 yield checks.Error(
@@ -160,6 +205,17 @@ def _client(urls: Any, api_key: Any, api_key_file: Any, ca_file: Any, limit_ms: 
         ca_file=ca_file,
         timeout_ms=10_000 if limit_ms is None else limit_ms,
     )
+
+
+@functools.lru_cache(maxsize=10_000)
+def _execution_id(client: SyncClient, result_id: str) -> str:
+    """Search for the execution of a delayed enqueue. Raises `TaskResultDoesNotExist`."""
+    # Only the first search uses an index. The third finds what has finished in the meantime.
+    for state in ("finished", "unfinished", "finished"):
+        tag = _RESULT_TAG + result_id
+        for found in client.search_executions(state=state, tag=tag, consistency="strong"):
+            return found.execution_id
+    raise exceptions.TaskResultDoesNotExist(result_id)
 
 
 def imported_tasks() -> dict[str, DjangoTask]:

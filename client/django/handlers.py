@@ -24,6 +24,9 @@ from timeball.client.handlers.outcomes import RemoteError, ResultNotStored, enco
 from timeball.client.messages import MAX_ERROR_TYPE, ExecutionView
 from timeball.client.tasks import Task
 
+_FAILURES = (Exception, SystemExit, KeyboardInterrupt)
+"""A worker handles its signals itself, so a `KeyboardInterrupt` comes from the task."""
+
 
 def as_timeball_task(task: DjangoTask) -> Task[..., Any]:
     """Return the task that runs the jobs of a Django task."""
@@ -37,7 +40,7 @@ def as_timeball_task(task: DjangoTask) -> Task[..., Any]:
         try:
             attempt.start()
             value = _storable(task.func(*attempt.args, **call.kwargs))
-        except (Exception, SystemExit) as error:  # noqa: BLE001 (it is reported)
+        except _FAILURES as error:
             raise attempt.fail(error) from None
         return attempt.succeed(value)
 
@@ -50,7 +53,7 @@ def as_timeball_task(task: DjangoTask) -> Task[..., Any]:
         try:
             await sync_to_async(attempt.start)()
             value = _storable(await task.func(*attempt.args, **call.kwargs))
-        except (Exception, SystemExit) as error:  # noqa: BLE001 (it is reported)
+        except _FAILURES as error:
             raise await sync_to_async(attempt.fail)(error) from None
         return await sync_to_async(attempt.succeed)(value)
 
@@ -89,7 +92,9 @@ class _Attempt:
         """Return what to raise. Call it while handling `error`, which Django's logging reads."""
         if self._context.is_interrupted and isinstance(error, ExecutionCancelled):
             return error
-        path = f"{type(error).__module__}.{type(error).__qualname__}"[:MAX_ERROR_TYPE]
+        # As in Django's own backends, a return value that is not JSON is a `TypeError`.
+        kind = type(error.__cause__ or error if isinstance(error, ResultNotStored) else error)
+        path = f"{kind.__module__}.{kind.__qualname__}"[:MAX_ERROR_TYPE]
         final = self._is_final(error, path)
         failure = failed(error)._replace(error_type=path, non_retryable=final)
         self._result.errors.append(
@@ -117,6 +122,6 @@ def _storable(value: Any) -> Any:
     try:
         plain = msgspec.to_builtins(normalize_json(value), str_keys=True)
     except (TypeError, ValueError) as error:
-        raise ResultNotStored(str(error)) from None
+        raise ResultNotStored(str(error)) from error
     encode_result(plain)
     return plain

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from bisect import bisect_right
 from collections.abc import Sequence
 from datetime import UTC, datetime
@@ -34,7 +35,7 @@ _ERROR_CLASSES = {
 }
 
 
-class Call(msgspec.Struct, frozen=True):
+class Call(msgspec.Struct, frozen=True, omit_defaults=True):
     """The `args` of the envelope of a Django task's job: all that its `TaskResult` shows."""
 
     args: list[Any]
@@ -43,6 +44,8 @@ class Call(msgspec.Struct, frozen=True):
     priority: int
     enqueued_at: datetime
     run_after: datetime | None = None
+    result_id: str = ""
+    """Set if the result needed an id before its job existed. Otherwise that is the execution id."""
 
 
 def job_priority(priority: int) -> int:
@@ -65,16 +68,22 @@ def _local(moment: datetime | str | None) -> datetime | None:
     return aware if settings.USE_TZ else timezone.make_naive(aware, timezone.get_default_timezone())
 
 
+def _not_before(earlier: datetime | None, moment: datetime | None) -> datetime | None:
+    """Keep a result's times in order, although they come from different clocks."""
+    return max(earlier, moment) if earlier and moment else moment
+
+
 def new_result(task: DjangoTask, call: Call, execution_id: str, queue: str) -> TaskResult:
     """Return the result of a call that has not been attempted. `task` may have other options."""
     return base.TaskResult(
-        task=task.using(
+        task=dataclasses.replace(
+            task,
             backend=call.backend,
             queue_name=queue,
             priority=call.priority,
             run_after=_local(call.run_after),
         ),
-        id=execution_id,
+        id=call.result_id or execution_id,
         status=base.TaskResultStatus.READY,
         enqueued_at=_local(call.enqueued_at),
         started_at=None,
@@ -97,6 +106,7 @@ def update(result: TaskResult, **fields: Any) -> None:
 def add_attempt(result: TaskResult, worker: str, started_at: datetime | None) -> None:
     """Record that an attempt has started."""
     result.worker_ids.append(worker)
+    started_at = _not_before(result.enqueued_at, started_at)
     update(result, started_at=result.started_at or started_at, last_attempted_at=started_at)
 
 
@@ -122,7 +132,9 @@ def add_execution(result: TaskResult, execution: ExecutionView) -> None:
     update(
         result,
         status=status,
-        finished_at=_local(execution.finished_at),
+        finished_at=_not_before(
+            result.last_attempted_at or result.enqueued_at, _local(execution.finished_at)
+        ),
         _return_value=execution.result,
     )
     if execution.state in ("cancelled", "skipped"):

@@ -16,5 +16,10 @@ INSTALLED_APPS = ["shop", "timeball.client.django"]
 if django.VERSION < (6,):
     INSTALLED_APPS.append("django_tasks")
 
-# Without OPTIONS, the backend reads TIMEBALL_URLS, or uses the addresses of `timeball dev`.
-TASKS = {"default": {"BACKEND": "timeball.client.django.TimeballBackend"}}
+# Without the option URLS, the backend reads TIMEBALL_URLS, or uses the addresses of `timeball dev`.
+TASKS = {
+    "default": {
+        "BACKEND": "timeball.client.django.TimeballBackend",
+        "OPTIONS": {"ENQUEUE_ON_COMMIT": True},
+    }
+}

@@ -6,6 +6,7 @@
 import tempfile
 import time
 import unittest
+import warnings
 from datetime import timedelta
 from importlib import import_module
 from pathlib import Path
@@ -19,6 +20,8 @@ from django.utils import timezone
 django.setup()
 
 from jobs import tasks  # noqa: E402
+
+from timeball.client import InvalidRequest  # noqa: E402
 
 API = "django_tasks" if django.VERSION < (6,) else "django.tasks"
 api, exceptions, signals = (import_module(API + name) for name in ("", ".exceptions", ".signals"))
@@ -64,8 +67,8 @@ class Contract(unittest.IsolatedAsyncioTestCase):
         assert value(result) == [[[1, "a"]], {"key": {"1": None}}]
         assert (result.attempts, result.worker_ids, result.errors) == (1, ["django-worker"], [])
         slack = timedelta(seconds=1)
-        assert result.enqueued_at - slack < result.started_at == result.last_attempted_at
-        assert result.started_at - slack < result.finished_at < timezone.now() + slack
+        assert result.enqueued_at <= result.started_at == result.last_attempted_at
+        assert result.started_at <= result.finished_at < timezone.now() + slack
         assert value(tasks.signals_of.enqueue(result.id)) == [
             ["started", "TimeballBackend", "RUNNING"],
             ["finished", "TimeballBackend", "SUCCESSFUL"],
@@ -101,6 +104,41 @@ class Contract(unittest.IsolatedAsyncioTestCase):
         result = until(tasks.return_an_object.using(backend="retrying").enqueue())
         assert (result.status, result.attempts) == (Status.FAILED, 1)
         assert "Unsupported type" in result.errors[0].traceback
+        assert result.errors[0].exception_class is TypeError
+
+    def test_a_keyboard_interrupt_fails_only_its_task(self):
+        assert until(tasks.interrupt.enqueue()).errors[0].exception_class is KeyboardInterrupt
+
+    def test_enqueue_on_commit_waits_for_every_open_transaction(self):
+        task = tasks.own_id.using(backend="on_commit")
+        with transaction.atomic():
+            with transaction.atomic(using="second"):
+                kept = task.enqueue()
+                later = task.using(run_after=timezone.now() + timedelta(days=1)).enqueue()
+            with transaction.atomic():
+                dropped = task.enqueue()
+                transaction.set_rollback(True)
+            raises(InvalidRequest, task.enqueue, "x" * 70_000)
+            raises(exceptions.TaskResultDoesNotExist, task.get_result, kept.id)
+            stored_id = kept.id
+        assert value(task.get_result(stored_id)) == stored_id
+        assert task.get_result(later.id) == later
+        raises(exceptions.TaskResultDoesNotExist, task.get_result, dropped.id)
+        with transaction.atomic():
+            finished = task.enqueue()
+        value(tasks.echo.enqueue())  # the worker runs one task at a time
+        assert value(task.get_result(finished.id)) == finished.id
+
+    def test_without_the_setting_an_enqueue_inside_a_transaction_warns(self):
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always", RuntimeWarning)
+            tasks.echo.enqueue()
+            with transaction.atomic():
+                for backend in ("default", "at_once"):
+                    assert value(tasks.echo.using(backend=backend).enqueue()) == [[], {}]
+        [warning] = [each for each in caught if each.category is RuntimeWarning]
+        assert "ENQUEUE_ON_COMMIT" in str(warning.message)
+        assert warning.filename == __file__
 
     def test_a_deferred_task_is_not_early_with_or_without_time_zones(self):
         for use_tz in (True, False):

@@ -17,6 +17,7 @@ DATABASES = {
         "CONN_MAX_AGE": 600,
     }
 }
+DATABASES["second"] = dict(DATABASES["default"])
 INSTALLED_APPS = ["jobs", "timeball.client.django"]
 if django.VERSION < (6,):
     INSTALLED_APPS.append("django_tasks")
@@ -29,6 +30,8 @@ _backend = {
 }
 TASKS = {
     "default": _backend,
+    "on_commit": {**_backend, "OPTIONS": {"ENQUEUE_ON_COMMIT": True}},
+    "at_once": {**_backend, "OPTIONS": {"ENQUEUE_ON_COMMIT": False}},
     "dummy": {**_backend, "BACKEND": f"{_api}.backends.dummy.DummyBackend"},
     "retrying": {**_backend, "OPTIONS": {"RETRY": {"max_attempts": 3, "initial_ms": 1}}},
     "limited": {**_backend, "OPTIONS": {"RETRY": {"max_attempts": 1}, "TIMEOUT_MS": 200}},

@@ -78,6 +78,16 @@ def third_time(context):
     return [result.id, str(result.status), len(result.errors), result.worker_ids]
 
 
+@task(queue_name=QUEUE, takes_context=True)
+def own_id(context):
+    return context.task_result.id
+
+
+@task(queue_name=QUEUE)
+async def interrupt():
+    raise KeyboardInterrupt
+
+
 @task(queue_name=QUEUE)
 def signals_of(result_id):
     return [entry[1:] for entry in SIGNALS if entry[0] == result_id]
