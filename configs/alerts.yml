@@ -68,6 +68,13 @@ groups:
         annotations:
           summary: "The archive of node {{ $labels.instance }} is degraded or has a gap."
           description: "Jobs still run, but its history is incomplete. timeball cluster gives the cause."
+      - alert: TimeballDeadLettersDropped
+        expr: increase(timeball_archive_dead_letters_dropped_total{cause!="age"}[15m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "The archive of node {{ $labels.instance }} deleted dead letters early."
+          description: "Replay or purge dead letters, and raise archive.max_bytes or free disk space."
   - name: timeball-tls
     rules:
       - alert: TimeballCertificateExpiring

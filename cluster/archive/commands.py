@@ -24,6 +24,12 @@ CellKey = tuple[int, int, int, str, str]
 """The primary key of a statistics bucket."""
 FIRST_CELL: CellKey = (0, 0, 0, "", "")
 """Sorts before every key."""
+DROP_CAUSES = {
+    "age": "they are older than archive.keep_ms, or than their queue's own limit",
+    "size": "the archive has reached archive.max_bytes, or their queue's own limit",
+    "disk": "the disk is full; the node copies them back from its peers once it has space",
+}
+"""Why the archive deletes dead letters that were neither replayed nor purged."""
 
 
 class Message(msgspec.Struct, frozen=True, tag=True):
@@ -41,6 +47,16 @@ class Gap(msgspec.Struct, frozen=True):
     """Whether the statistics include them already."""
 
 
+class Evicted(msgspec.Struct, frozen=True):
+    """The positions among which records were deleted for lack of disk space. Others remain."""
+
+    after: int
+    through: int
+    through_ms: int
+    dead_letters: bool
+    """Whether dead letters were deleted."""
+
+
 class Limits(msgspec.Struct, frozen=True):
     """The node's `[archive]` settings."""
 
@@ -48,7 +64,7 @@ class Limits(msgspec.Struct, frozen=True):
     max_bytes: int
     keep_runs: int
     min_free_bytes: int = 0
-    """The free space below which the journal is in trouble. The archive leaves twice as much."""
+    """The free space below which the journal is in trouble. See `storage.disk`."""
 
 
 # Commands that change the archive. Each is one transaction, and is answered with a `Summary`.
@@ -92,9 +108,19 @@ class Piece(Message, frozen=True):
     rows: bytes = b""
     """Compressed; empty for none."""
     source: Literal["archived", "lost", "missing"] = "archived"
-    """`lost`: no node archived this range. `missing`: it is a gap of the sender's too."""
+    """`lost`: the sender has only part of this range, and no node may have more. `missing`: it is a
+    gap of the sender's too."""
     lost_ms: int = 0
     """If it is lost, the log time at the end of the lost range."""
+
+
+class CopyBack(Message, frozen=True):
+    """Adds the rows of peers' pieces that the archive lacks, at the start of its evicted range."""
+
+    after: int
+    through: int
+    pieces: list[Piece]
+    """Unless one of them is `archived`, the range is lost."""
 
 
 class Salvage(Message, frozen=True):
@@ -217,6 +243,16 @@ class Summary(Message, frozen=True):
     disk_low: bool = False
     busy: bool = False
     """Whether retention has more to do."""
+    evicted: Evicted | None = None
+    lacks: Literal["nothing", "successes", "dead letters"] = "nothing"
+    """What was evicted, or may be by the next change. So no read can miss a record unnoticed."""
+    dropped: dict[str, int] = {}
+    """The dead letters that were deleted since the last summary, by `DROP_CAUSES`."""
+
+    @property
+    def needs_peers(self) -> bool:
+        """Whether records or statistics are yet to be copied from a peer."""
+        return bool(self.gaps) or self.evicted is not None or self.adopting is not None
 
 
 class Found(Message, frozen=True):
@@ -248,7 +284,8 @@ class Failure(Message, frozen=True):
     """The damaged block, if the rest of the file may be intact."""
 
 
-Change = Open | Write | Piece | Salvage | StatisticsPage | KeepStatistics | Repair | Close
+Update = Write | Piece | CopyBack | Salvage | StatisticsPage | KeepStatistics | Repair
+Change = Open | Update | Close
 Read = (
     Lookup
     | ListRuns

@@ -6,6 +6,9 @@ still holds of a lost gap are archived instead.
 
 A peer has also counted executions that it no longer holds. So its statistics are copied after the
 last gap, page by page, each at a moment when both archives are at the same log index.
+
+Records that were evicted for lack of disk space are copied back in the same way, once there is
+space. Until then the node only gives up the part that no peer has either.
 """
 
 from __future__ import annotations
@@ -14,8 +17,10 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 
+from msgspec.structs import replace
+
 from timeball.cluster.archive import commands
-from timeball.cluster.archive.commands import CellKey, Gap, Piece, StatisticsPage
+from timeball.cluster.archive.commands import CellKey, Evicted, Gap, Piece, StatisticsPage
 from timeball.cluster.archive.feed import Feed
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.archive.peers import Peers
@@ -25,6 +30,7 @@ _log = logging.getLogger(__name__)
 
 GIVE_UP_S = 600.0
 RETRY_S = 0.25
+_NO_SPACE_RETRY_S = 30.0
 _ALIGN_S = 1.0
 """How long writing may pause for a page of statistics."""
 _POLL_S = 0.005
@@ -49,14 +55,15 @@ class GapFiller:
         self._caught_up = caught_up
         self._write_through = write_through
         self._progress_at = 0.0
+        self._no_space_until = 0.0
 
     async def run(self) -> None:
         """Fill every gap, and copy the statistics."""
         storage = self._storage
         self._progress_at = self._clock()
         self._feed.hold_memory()
-        _log.info("the archive has missed part of the log, and asks its peers for it")
-        while storage.summary.gaps or storage.summary.adopting is not None:
+        _log.info("the archive lacks some records, and asks its peers for them")
+        while storage.summary.needs_peers:
             began = self._clock()
             try:
                 progressed = await self._step()
@@ -70,6 +77,8 @@ class GapFiller:
 
     async def _step(self) -> bool:
         summary = self._storage.summary
+        if summary.evicted is not None and not summary.gaps and self._storage.is_open:
+            return await self._copy_back(summary.evicted)
         if summary.disk_low or not self._storage.is_open:
             raise ArchiveUnavailable("there is no room for more")
         if summary.gaps:
@@ -101,8 +110,18 @@ class GapFiller:
 
     async def _best_piece(self, gap: Gap) -> Piece | None:
         """Return the next piece of a gap, or None to wait for a peer that may have it."""
-        lost: Piece | None = None
-        missing_through, all_answered = gap.through, True
+        pieces, all_answered = await self._ask_peers(gap)
+        for source in ("archived", "lost"):
+            if piece := next((one for one in pieces if one.source == source), None):
+                return piece
+        if all_answered or self._overdue:
+            return Piece(gap.after, _common_end(gap, pieces), source="missing")
+        return None
+
+    async def _ask_peers(self, gap: Gap | Evicted) -> tuple[list[Piece], bool]:
+        """Return one whole piece, or else each peer's; and whether no better one is to be had."""
+        pieces: list[Piece] = []
+        all_answered = True
         for peer, keeps_archive in self._peers.known().items():
             if keeps_archive is False:
                 continue
@@ -111,14 +130,28 @@ class GapFiller:
             if not isinstance(piece, Piece) or not gap.after < piece.through <= gap.through:
                 all_answered = False
             elif piece.source == "archived":
-                return piece
-            elif piece.source == "lost":
-                lost = lost or piece
+                return [piece], True
             else:
-                missing_through = min(missing_through, piece.through)
-        if lost is None and (all_answered or self._overdue):
-            return Piece(gap.after, missing_through, source="missing")
-        return lost
+                pieces.append(piece)
+        return pieces, all_answered
+
+    async def _copy_back(self, evicted: Evicted) -> bool:
+        storage = self._storage
+        if storage.summary.index >= self._feed.skipped_index:
+            self._feed.release_memory()
+        if storage.summary.disk_low and self._clock() < self._no_space_until:
+            raise ArchiveUnavailable("there is no room for more")
+        pieces, all_answered = await self._ask_peers(evicted)
+        if storage.summary.disk_low:
+            useful = [one for one in pieces if evicted.dead_letters or one.source == "archived"]
+            if useful or not all_answered:
+                self._no_space_until = self._clock() + _NO_SPACE_RETRY_S
+                raise ArchiveUnavailable("there is no room for more")
+            pieces = [replace(one, rows=b"") for one in pieces]
+        if not all_answered and not self._overdue:
+            return False
+        await self._change(commands.CopyBack(evicted.after, _common_end(evicted, pieces), pieces))
+        return True
 
     async def _salvage(self, gap: Gap) -> None:
         if gap.counted:
@@ -164,3 +197,7 @@ class GapFiller:
                 break
             await asyncio.sleep(_POLL_S)
         return self._storage.summary.index == index
+
+
+def _common_end(gap: Gap | Evicted, pieces: list[Piece]) -> int:
+    return min([piece.through for piece in pieces], default=gap.through)

@@ -58,7 +58,16 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     oldest_ms: int = 0
     """When the oldest archived execution finished; 0 if there is none."""
     complete_since_ms: int = 0
-    """Some executions that finished before this time were never archived by any node; else 0."""
+    """Some executions that finished before this time are in no node's archive; else 0."""
+    partial: bool = False
+    """Whether a peer may have records that this archive lacks."""
+    dead_letters_intact: bool = False
+    """Whether it is readable, and lacks at most some successes that it evicted for disk space."""
+
+    @property
+    def has_all_dead_letters(self) -> bool:
+        """Whether dead letters can be replayed, purged and backed up from this archive."""
+        return self.state == "complete" or self.dead_letters_intact
 
 
 _OFF = "this node keeps no archive: set archive.enabled = true in its configuration"

@@ -216,7 +216,7 @@ class ArchiveService(Archive):
             self._disk_low = summary.disk_low
             _log.warning("%s", _DISK_LOW if summary.disk_low else "the archive has room again")
         if self._tasks and not self._is_filling():
-            if summary.gaps or summary.adopting is not None:
+            if summary.needs_peers:
                 self._filling = asyncio.create_task(self._filler.run())
             elif summary.index >= self.feed.skipped_index:
                 self.feed.release_memory()
@@ -329,6 +329,9 @@ class ArchiveService(Archive):
     def status(self) -> Status:
         storage, summary = self.storage, self.storage.summary
         lost_ms = max([gap.through_ms for gap in summary.lost], default=0)
+        has_gap = summary.index < self.feed.skipped_index or bool(summary.gaps)
+        copying = summary.adopting is not None or (self._is_filling() and not summary.evicted)
+        failing = storage.problem or (_SLOW if self._is_slow() else "")
         status = Status(
             state="complete",
             detail=_LOST.format(_render(lost_ms)) if lost_ms else "",
@@ -337,23 +340,27 @@ class ArchiveService(Archive):
             executions=summary.executions,
             oldest_ms=summary.oldest_ms,
             complete_since_ms=lost_ms,
+            partial=has_gap or summary.lacks != "nothing",
+            dead_letters_intact=not (failing or has_gap or copying)
+            and summary.lacks != "dead letters",
         )
-        if storage.problem or self._is_slow() or summary.disk_low:
-            detail = storage.problem or (_SLOW if self._is_slow() else _DISK_LOW)
-            return replace(status, state="degraded", detail=detail)
-        skipped = summary.index < self.feed.skipped_index
-        if skipped or summary.gaps or summary.adopting is not None or self._is_filling():
+        if failing or summary.disk_low:
+            return replace(status, state="degraded", detail=failing or _DISK_LOW)
+        if has_gap or copying or summary.evicted:
             return replace(status, state="incomplete", detail=_INCOMPLETE)
         return status
 
 
 _SLOW = "this node's archive is not responding in time: retry, or ask another node"
 _DISK_LOW = (
-    "this node's disk is almost full, so its archive deletes records early to leave the space to "
-    "the journal: free some space"
+    "this node's disk is almost full, so its archive may delete old successes to leave the space "
+    "to the journal: free some space, and it copies them back from its peers"
 )
-_INCOMPLETE = "this node's archive has missed some executions, and is copying them from its peers"
-_LOST = "some executions that finished before {} were not archived by any node"
+_INCOMPLETE = "this node's archive lacks some executions, and is copying them from its peers"
+_LOST = (
+    "some executions that finished before {} were not archived by any node, or were deleted for "
+    "lack of disk space"
+)
 
 
 async def _within(future: asyncio.Future[R], timeout_s: float) -> R:

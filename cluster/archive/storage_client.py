@@ -17,6 +17,7 @@ from timeball.cluster.archive.links import Link
 
 _log = logging.getLogger(__name__)
 R = TypeVar("R")
+_DROP_LOG_S = 60.0
 
 
 class StorageClient:
@@ -38,6 +39,10 @@ class StorageClient:
         self.problem = ""
         """Why changes fail; empty if they succeed."""
         self.failures = 0
+        self.dropped = dict.fromkeys(commands.DROP_CAUSES, 0)
+        """The dead letters that the archive has deleted, by cause."""
+        self._logged = dict.fromkeys(commands.DROP_CAUSES, (0, float("-inf")))
+        """How many of them were logged, and when."""
         self.waiting_since: float | None = None
         """When the change in flight was sent."""
         self._feed = feed
@@ -103,6 +108,16 @@ class StorageClient:
         assert isinstance(reply, Summary)
         self.summary = reply
         self._feed.stored_index = reply.index
+        self._report_dropped(reply.dropped)
+
+    def _report_dropped(self, dropped: dict[str, int]) -> None:
+        for cause, reason in commands.DROP_CAUSES.items():
+            self.dropped[cause] += dropped.get(cause, 0)
+            logged, logged_at = self._logged[cause]
+            if self.dropped[cause] > logged and self._clock() - logged_at >= _DROP_LOG_S:
+                count = self.dropped[cause] - logged
+                _log.warning("the archive has deleted %d dead letters: %s", count, reason)
+                self._logged[cause] = self.dropped[cause], self._clock()
 
     def fail(self, failure: Failure) -> ArchiveUnavailable:
         """Record a failure, and return the error for the caller."""

@@ -104,8 +104,8 @@ def _restore(file: Path, settings: Settings, name: str, generation: int) -> None
 def _restore_archive(
     file: Path, info: BackupInfo, state: StateMachine, settings: Settings, directory: Path
 ) -> None:
-    own, min_free_bytes = settings.archive, settings.process.min_free_mib * 1024 * 1024
-    limits = Limits(own.keep_ms, own.max_bytes, own.keep_runs, min_free_bytes)
+    own = settings.archive
+    limits = Limits(own.keep_ms, own.max_bytes, own.keep_runs)  # the node decides about disk space
     try:
         with file.open("rb") as data:
             executions = restore_archive(data, info, state, directory, limits)

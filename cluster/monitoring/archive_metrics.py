@@ -18,6 +18,7 @@ class ArchiveMetrics(Collector):
 
     def collect(self) -> Iterator[Metric]:
         archive, status = self._archive, self._archive.status()
+        summary = archive.storage.summary
         for name, description, value in (
             (
                 "degraded",
@@ -27,7 +28,7 @@ class ArchiveMetrics(Collector):
             (
                 "gaps",
                 "Gaps that are yet to be filled from a peer.",
-                len(archive.storage.summary.gaps),
+                len(summary.gaps) + (summary.evicted is not None),
             ),
             ("bytes", "Size of the archive's file.", status.bytes),
             ("executions", "Executions in the archive.", status.executions),
@@ -44,3 +45,11 @@ class ArchiveMetrics(Collector):
             "Failed writes, damaged data, and overflows of the buffer.",
             value=archive.storage.failures + archive.feed.overflows,
         )
+        dropped = CounterMetricFamily(
+            "timeball_archive_dead_letters_dropped",
+            "Dead letters that the archive deleted for their age, its size or disk space.",
+            labels=["cause"],
+        )
+        for cause, count in archive.storage.dropped.items():
+            dropped.add_metric([cause], count)
+        yield dropped

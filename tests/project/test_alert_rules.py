@@ -31,6 +31,7 @@ def everywhere(metric, value, labels=""):
 
 
 MAIL = 'queue="mail"'
+DROPPED = "timeball_archive_dead_letters_dropped_total"
 NODE_EXPIRY = on("a", "timeball_tls_certificate_expiry_timestamp_seconds", 'certificate="node"')
 HEALTHY = {
     **everywhere("up", 1),
@@ -43,6 +44,7 @@ HEALTHY = {
     **everywhere("timeball_raft_snapshot_failures_total", 4),
     **everywhere("timeball_archive_degraded", 0),
     **everywhere("timeball_archive_gaps", 0),
+    **everywhere(DROPPED, 0, 'cause="disk"'),
     **everywhere("timeball_tls_reload_failing", 0),
     NODE_EXPIRY: 16 * DAY_S,
     **everywhere("timeball_clock_skew_seconds", -0.4),
@@ -89,6 +91,7 @@ CASES = [
     at_node("TimeballSnapshotsFailing", "timeball_raft_snapshot_failures_total", 5, 0),
     at_node("TimeballArchiveDegraded", "timeball_archive_degraded", 1, 10),
     at_node("TimeballArchiveDegraded", "timeball_archive_gaps", 1, 10),
+    at_node("TimeballDeadLettersDropped", DROPPED, 1, 0, 'cause="disk"'),
     Case(
         {NODE_EXPIRY: 14 * DAY_S},
         0,

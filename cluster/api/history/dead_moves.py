@@ -119,7 +119,7 @@ async def move_matching(
     async def propose(again: bool) -> LettersMoved:
         await services.confirm_current()
         moved = letters_moved(services.state.counters)
-        complete = services.archive.status().state == "complete"
+        complete = services.archive.status().has_all_dead_letters
         page = await dead_page(call, wanted, after, limit, MAX_ARCHIVED if complete else 0)
         if after is None and page.history is None:
             services.require_known_queue(wanted.queue)
@@ -193,7 +193,7 @@ async def _look_up(call: Call, named: Sequence[tuple[int, int]], again: bool) ->
 async def _with_records(call: Call, targets: Sequence[_Target]) -> list[_Target]:
     """Add each execution's record in the archive, where it is a dead letter there."""
     archive = call.services.archive
-    if any(one.dead is not None for one in targets) and archive.status().state != "complete":
+    if any(one.dead is not None for one in targets) and not archive.status().has_all_dead_letters:
         return list(targets)
     reads = [archive.execution(one.job_id, one.nominal_ms) for one in targets]
     return [
@@ -272,7 +272,7 @@ async def _record(call: Call, archived: Archived) -> bytes:
 def _require_complete(call: Call) -> None:
     """Refuse to rely on an archive that may have missed a replay, a purge or a death."""
     status = call.services.archive.status()
-    if status.state != "complete":
+    if not status.has_all_dead_letters:
         raise Unavailable(
             f"dead letters that have left memory cannot be changed while the history of the leader,"
             f" {call.services.me.name}, is {status.state}: {status.detail}"

@@ -16,7 +16,6 @@ from timeball.client import messages
 from timeball.client.errors import NotFound, Unavailable
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.ids import encode_workflow_id
-from timeball.cluster.api.encoding.timestamps import render_timestamp
 from timeball.cluster.api.views.executions import execution_view
 from timeball.cluster.archive.interface import Archived, ArchiveUnavailable
 from timeball.cluster.archive.queries import END_MS
@@ -36,9 +35,7 @@ def history_status(call: Call, problem: str = "", from_ms: int = END_MS) -> mess
     if problem and status.state != "off":
         return messages.HistoryStatus(state="degraded", detail=problem)
     if status.state == "complete" and status.complete_since_ms > max(from_ms, status.oldest_ms):
-        since = render_timestamp(status.complete_since_ms)
-        detail = f"some executions that finished before {since} were not archived by any node"
-        return messages.HistoryStatus(state="incomplete", detail=detail)
+        return messages.HistoryStatus(state="incomplete", detail=status.detail)
     return messages.HistoryStatus(state=status.state, detail=status.detail)
 
 
@@ -63,9 +60,9 @@ async def required(read: Awaitable[T]) -> T:
 def not_found(call: Call, error: NotFound) -> NotFound | Unavailable:
     """Return the error for a record that is in neither place, given the archive's condition."""
     status = call.services.archive.status()
-    if status.state == "incomplete":
+    if status.state == "incomplete" or status.partial:
         return Unavailable(f"{status.detail}; try another node")
-    if status.state == "degraded":
+    if status.state == "degraded" or status.complete_since_ms:
         return NotFound(f"{error.detail}; also, {status.detail}", errors=error.errors)
     return error
 

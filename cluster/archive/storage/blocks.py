@@ -13,6 +13,7 @@ from __future__ import annotations
 import sqlite3
 import struct
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -76,6 +77,12 @@ class Blocks:
         if block is None:
             raise DamagedBlock(0)
         return block
+
+    def segments_from(self, position: int) -> Iterator[list[Block]]:
+        """Yield the blocks of each segment in order, from the first that may hold `position`."""
+        sql = "SELECT segment FROM blocks WHERE id <= ? ORDER BY id DESC LIMIT 1"
+        blocks = self.where("id >= ? ORDER BY id", scalar(self.db, sql, position))
+        return (list(group) for _, group in groupby(blocks, attrgetter("segment")))
 
     def rows(self, block: Block) -> list[Row]:
         """Decode a block. Raises DamagedBlock."""

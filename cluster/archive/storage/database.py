@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgspec
 
-from timeball.cluster.archive.commands import CellKey, Gap, QueueLimits
+from timeball.cluster.archive.commands import CellKey, Evicted, Gap, QueueLimits
 
 SCHEMA_VERSION = 1
 FILE_NAME = "archive.db"
@@ -110,6 +110,9 @@ class Progress(msgspec.Struct, omit_defaults=True):
     scrub: bool = False
     """Whether the write-ahead log may still hold purged bytes."""
     queues: QueueLimits = {}
+    evicted: Evicted | None = None
+    dropped: dict[str, int] = {}
+    """See `Summary.dropped`."""
 
 
 def open_for_writing(directory: Path | None) -> sqlite3.Connection:
@@ -143,7 +146,10 @@ def open_for_reading(directory: Path) -> sqlite3.Connection:
 
 
 def _connect(path: str) -> sqlite3.Connection:
-    return sqlite3.connect(path, isolation_level=None, check_same_thread=False)
+    db = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
+    # Large statements and sorts would use temporary files, and only the data directory is writable.
+    db.execute("PRAGMA temp_store = MEMORY")
+    return db
 
 
 def delete_files(directory: Path) -> None:
@@ -180,6 +186,11 @@ def save_progress(db: sqlite3.Connection, progress: Progress) -> None:
     """Write the progress record, if it has changed."""
     text = msgspec.json.encode(progress).decode()
     db.execute("UPDATE progress SET json = ?1 WHERE json != ?1", (text,))
+
+
+def file_bytes(db: sqlite3.Connection) -> int:
+    """Return the size of the file, once the write-ahead log has been copied into it."""
+    return scalar(db, "PRAGMA page_count") * scalar(db, "PRAGMA page_size")
 
 
 def used_bytes(db: sqlite3.Connection) -> int:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import fcntl
-import shutil
 import sqlite3
 import threading
 from contextlib import ExitStack, closing
@@ -15,10 +14,12 @@ from timeball.cluster.archive import commands
 from timeball.cluster.archive.commands import Failure, Summary
 from timeball.cluster.archive.storage import database
 from timeball.cluster.archive.storage.blocks import DamagedBlock
+from timeball.cluster.archive.storage.disk import Disk
 from timeball.cluster.archive.storage.reader import Reader
-from timeball.cluster.archive.storage.writer import MIN_BYTES, Writer
+from timeball.cluster.archive.storage.writer import Writer
 
 _CORRUPT = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
+_DISK_FULL = "the disk is full"
 
 
 class Engine:
@@ -30,7 +31,7 @@ class Engine:
     def __init__(self) -> None:
         self._resources = ExitStack()
         self._reading = threading.Lock()
-        self._opened: commands.Open | None = None
+        self._disk: Disk | None = None
         self.writer: Writer | None = None
         self._reader: Reader | None = None
 
@@ -48,7 +49,10 @@ class Engine:
         except Exception as error:  # noqa: BLE001 — reported to the node, which logs it
             failure = _failure(error)
         self.close()
-        return self._give_up_space(failure)
+        disk, opening = self._disk, isinstance(command, commands.Open)
+        if failure.detail == _DISK_FULL and disk is not None and (opening or disk.plan):
+            disk.release_reserve()
+        return failure
 
     def read(self, command: commands.Read) -> commands.Reply:
         """Execute a command that reads."""
@@ -68,8 +72,8 @@ class Engine:
 
     def _open(self, command: commands.Open) -> Summary:
         self.close()
-        self._opened = command
         directory = None if command.directory is None else Path(command.directory)
+        self._disk = self._disk or Disk(directory, command.limits.min_free_bytes)
         if directory is not None:
             directory.mkdir(mode=0o700, exist_ok=True)
             # The process of a node that was killed may still be finishing a write.
@@ -79,7 +83,7 @@ class Engine:
             if command.reset:
                 database.delete_files(directory)
         db = self._resources.enter_context(closing(database.open_for_writing(directory)))
-        writer = Writer(db, directory, command.limits)
+        writer = Writer(db, self._disk, command.limits)
         foreign = writer.progress.incarnation not in (0, command.incarnation)
         if foreign and command.last_index == 0:  # the log was deleted, and may be another cluster's
             return self._open(msgspec.structs.replace(command, reset=True))
@@ -89,27 +93,6 @@ class Engine:
         with self._reading:
             self.writer, self._reader = writer, Reader(db)
         return summary
-
-    def _give_up_space(self, failure: Failure) -> Failure:
-        """Delete the archive if the disk is too full even to delete rows, which needs a write."""
-        opened = self._opened
-        if failure.detail != _DISK_FULL or opened is None or opened.directory is None:
-            return failure
-        directory = Path(opened.directory)
-        try:
-            size = (directory / database.FILE_NAME).stat().st_size
-            if (
-                size > 2 * MIN_BYTES
-                and shutil.disk_usage(directory).free < 2 * opened.limits.min_free_bytes
-            ):
-                database.delete_files(directory)
-                return Failure("error", f"{_DISK_FULL}, so the archive was deleted to make room")
-        except OSError as error:
-            return _failure(error)
-        return failure
-
-
-_DISK_FULL = "the disk is full"
 
 
 def _failure(error: Exception) -> Failure:

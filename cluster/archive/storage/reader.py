@@ -11,7 +11,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from timeball.cluster.archive import commands
-from timeball.cluster.archive.commands import Found, Piece, StatisticsPage
+from timeball.cluster.archive.commands import Evicted, Found, Gap, Piece, StatisticsPage
 from timeball.cluster.archive.queries import END_MS, DeadGroup, DeadGroups, Filter
 from timeball.cluster.archive.rows import DEAD, JOB_NOMINAL_MS, STEPS, WORKFLOW, Row, encode, end_of
 from timeball.cluster.archive.storage import statistics, terms, workflows
@@ -239,8 +239,9 @@ class Reader:
         for gap in progress.gaps:
             if gap.after <= after < gap.through:
                 return Piece(after, min(through, gap.through), source="missing")
-        lost = next((gap for gap in progress.lost if gap.after <= after < gap.through), None)
-        bounds = [gap.after for gap in (*progress.gaps, *progress.lost) if gap.after > after]
+        partial: list[Gap | Evicted] = [*filter(None, [progress.evicted]), *progress.lost]
+        lost = next((gap for gap in partial if gap.after <= after < gap.through), None)
+        bounds = [gap.after for gap in [*partial, *progress.gaps] if gap.after > after]
         through = min(through, *bounds, through if lost is None else lost.through)
         removals = [
             Row(*row)
@@ -268,10 +269,8 @@ class Reader:
         return Piece(after, through, data, "lost", lost.through_ms)
 
     def _rows_after(self, after: int) -> Iterator[Row]:
-        sql = "SELECT segment FROM blocks WHERE id <= ? ORDER BY id DESC LIMIT 1"
-        blocks = self._blocks.where("id >= ? ORDER BY id", scalar(self._db, sql, after))
-        for _, group in groupby(blocks, _segment_of):
-            rows = chain.from_iterable(map(self._blocks.rows, group))
+        for blocks in self._blocks.segments_from(after):
+            rows = chain.from_iterable(map(self._blocks.rows, blocks))
             yield from sorted([row for row in rows if row.position > after], key=by_position)
 
     def _export_statistics(self, after: commands.CellKey) -> StatisticsPage:

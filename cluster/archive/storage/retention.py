@@ -4,13 +4,17 @@ By age    a row expires after its queue's limit, or else the node's. The latest 
           job are exempt from the node's limit for `LATEST_RUNS_MS`.
 By size   the oldest ordinary block goes first, but its latest runs stay. Failures and latest runs
           go only while they exceed their share, or when nothing else is left.
+For space the oldest ordinary blocks go, and failures last of all; see `disk`. The range is noted,
+          so that its records are copied back from a peer.
+
+Dead letters are counted whenever they are deleted, so that the node reports them.
 """
 
 from __future__ import annotations
 
 from itertools import islice
 
-from timeball.cluster.archive.commands import Limits, QueueLimits
+from timeball.cluster.archive.commands import FIRST_CELL, Evicted, Limits, QueueLimits
 from timeball.cluster.archive.rows import DEAD, JOB_NOMINAL_MS, STEPS, WORKFLOW, Row
 from timeball.cluster.archive.storage import statistics
 from timeball.cluster.archive.storage.blocks import Block, Blocks
@@ -116,12 +120,22 @@ class Retention:
     def _keep_ms(self, queue: str) -> int:
         return self._own_keep_ms(queue) or self._limits.keep_ms
 
+    def _drop(self, block: Block, kept: list[Row], cause: str) -> int:
+        """Delete a block, of which the caller stores `kept` again. Return the dead letters lost."""
+        dead = scalar(self._db, "SELECT sum(count) FROM dead_groups WHERE block = ?", block.id)
+        dead -= sum([row.state == DEAD for row in kept])
+        if dead:
+            dropped = self._progress.dropped
+            dropped[cause] = dropped.get(cause, 0) + dead
+        self._blocks.delete(block)
+        return dead
+
     # By age.
 
     def _expire(self, block: Block, now_ms: int) -> None:
         expired = block.check_ms != 0 and block.last_ms + self._keep_ms(block.lane) <= now_ms
         if expired and not block.recurring:
-            self._blocks.delete(block)
+            self._drop(block, [], "age")
             return
         rows = self._blocks.rows(block)
         old = [row for row in rows if row.finished_ms + self._keep_ms(row.queue) <= now_ms]
@@ -132,7 +146,7 @@ class Retention:
             if not self._own_keep_ms(row.queue) and row.finished_ms + LATEST_RUNS_MS > now_ms
         ]
         latest = self._latest_runs(exempt)
-        self._blocks.delete(block)
+        self._drop(block, latest + young, "age")
         self._add_latest(latest, block.segment, now_ms)
         for (lane, kind), group in self.split(young).items():
             self.add(group, block.segment, lane, kind)
@@ -190,12 +204,41 @@ class Retention:
             return bool(
                 self._db.execute(f"DELETE FROM removals WHERE position IN ({oldest})").rowcount
             )
+        self._evict_block(self._oldest(kind, lane), now_ms, "size")
+        return True
+
+    def _oldest(self, kind: int, lane: str | None = None) -> Block:
         condition = "kind = ?" if lane is None else "kind = ? AND lane = ? AND lane != ''"
         parameters = (kind,) if lane is None else (kind, lane)
         oldest = f"SELECT min(id) FROM blocks WHERE {condition}"
-        block = self._blocks.get(scalar(self._db, oldest, *parameters))
-        spared = block.recurring and kind != LATEST_RUNS
+        return self._blocks.get(scalar(self._db, oldest, *parameters))
+
+    def _evict_block(self, block: Block, now_ms: int, cause: str) -> int:
+        spared = block.recurring and block.kind != LATEST_RUNS
         latest = self._latest_runs(self._blocks.rows(block)) if spared else []
-        self._blocks.delete(block)
+        dead = self._drop(block, latest, cause)
         self._add_latest(latest, block.segment, now_ms)
+        return dead
+
+    # For disk space.
+
+    def free_space(self, now_ms: int, *, everything: bool) -> bool:
+        """Delete the least valuable block. Return False if there is none that may be deleted."""
+        progress, usage = self._progress, self._usage(None)
+        kinds = (ORDINARY, STATISTICS, LATEST_RUNS, FAILED) if everything else (ORDINARY,)
+        kind = next((kind for kind in kinds if usage.get(kind)), None)
+        if kind is None:
+            return False
+        if kind == STATISTICS:
+            progress.adopting = FIRST_CELL
+            return statistics.evict(self._db)
+        block = self._oldest(kind)
+        dead = self._evict_block(block, now_ms, "disk") > 0
+        before = progress.evicted or Evicted(block.id - 1, 0, 0, dead_letters=False)
+        progress.evicted = Evicted(
+            min(before.after, block.id - 1),
+            max(before.through, block.last_position),
+            max(before.through_ms, block.last_ms),
+            before.dead_letters or dead,
+        )
         return True

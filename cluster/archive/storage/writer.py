@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import os
 import sqlite3
 from bisect import bisect_left
 from collections.abc import Iterator
 from itertools import accumulate, chain, takewhile
-from pathlib import Path
 
 import msgspec
 from msgspec.structs import replace
 
 from timeball.cluster.archive.commands import (
     FIRST_CELL,
+    CopyBack,
     Gap,
     KeepStatistics,
     Limits,
@@ -22,6 +21,7 @@ from timeball.cluster.archive.commands import (
     Salvage,
     StatisticsPage,
     Summary,
+    Update,
     Write,
 )
 from timeball.cluster.archive.rows import (
@@ -37,12 +37,14 @@ from timeball.cluster.archive.rows import (
 from timeball.cluster.archive.storage import statistics
 from timeball.cluster.archive.storage.blocks import Block, Blocks, by_position
 from timeball.cluster.archive.storage.database import (
+    file_bytes,
     load_progress,
     save_progress,
     scalar,
     transaction,
     used_bytes,
 )
+from timeball.cluster.archive.storage.disk import MIN_BYTES, Disk, Plan
 from timeball.cluster.archive.storage.retention import Retention
 
 SEGMENT_ROWS = 512
@@ -50,19 +52,19 @@ SEGMENT_BYTES = 512 * 1024
 TAIL_ROWS = 128
 TAIL_BYTES = 64 * 1024
 """The newest segment takes further rows until it has reached one of these."""
-MIN_BYTES = 1024 * 1024
-"""The archive does not shrink below this for a full disk."""
 _STEPS = 32
 _LOST_KEPT = 100
 _VACUUM_PAGES = 2_048
+_SHRINK_BYTES = 4 * 1024 * 1024
+"""How much one transaction deletes or moves for a full disk, at most."""
 
 
 class Writer:
     """The writing connection. After an exception it must be closed."""
 
-    def __init__(self, db: sqlite3.Connection, directory: Path | None, limits: Limits) -> None:
+    def __init__(self, db: sqlite3.Connection, disk: Disk, limits: Limits) -> None:
         self._db = db
-        self._directory = directory
+        self._disk = disk
         self._limits = limits
         self._blocks = Blocks(db)
         self._counting = statistics.Counting(db)
@@ -88,21 +90,31 @@ class Writer:
                 progress.index, progress.position, progress.tail = last_index, 0, (0, 0, 0)
                 progress.adopting = FIRST_CELL  # the statistics have counted those entries
                 progress.gaps, progress.lost = _cut(progress.gaps, end), _cut(progress.lost, end)
+                if evicted := progress.evicted:
+                    cut = replace(evicted, through=min(evicted.through, end))
+                    progress.evicted = cut if cut.after < end else None
             progress.incarnation = incarnation
             save_progress(self._db, progress)
         return self.apply(Write(0, 0, 0, 0))
 
-    def apply(
-        self, command: Write | Piece | Salvage | StatisticsPage | KeepStatistics | Repair
-    ) -> Summary:
+    def apply(self, command: Update) -> Summary:
         """Apply a command, and then the retention rules."""
-        shortfall = self.shortfall()
+        disk, announced = self._disk, self._disk.plan
+        free = disk.free_bytes()
+        disk.update_plan(self._db, free)
+        busy = disk.plan is not None
+        if disk.plan and announced and announced.everything >= disk.plan.everything:
+            busy = self._shrink(disk.plan)
+        if isinstance(command, Write) and disk.is_full(free):
+            command = replace(command, backlog=[])  # so that an idle archive writes nothing
         with transaction(self._db):
             match command:
                 case Write():
                     self._write(command)
                 case Piece():
                     self._fill(command)
+                case CopyBack():
+                    self._copy_back(command)
                 case Salvage():
                     self._salvage(command)
                 case StatisticsPage():
@@ -111,50 +123,71 @@ class Writer:
                     self.progress.adopting = None
                 case Repair():
                     self._repair(command.block)
-            max_bytes = self._limits.max_bytes
-            if shortfall > 0:
-                max_bytes = min(max_bytes, max(MIN_BYTES, self._file_bytes() - shortfall))
-            busy = self._retention.enforce(self._now_ms, max_bytes, self._steps)
+            busy |= self._retention.enforce(self._now_ms, self._limits.max_bytes, self._steps)
             self._steps = _STEPS
             save_progress(self._db, self.progress)
-        busy = self._return_space(max_bytes, shortfall > 0) or busy
-        return self._summary(shortfall > 0, busy)
+        if not disk.is_full(free):
+            busy |= self._return_space()
+        if self.progress.scrub:
+            self.progress.scrub = not self._empty_log()
+        return self._summary(busy)
 
-    def shortfall(self) -> int:
-        """Return how many more bytes should be free on the disk; negative if there are enough."""
-        if self._directory is None:
-            return -1
-        disk = os.statvfs(self._directory)
-        return 2 * self._limits.min_free_bytes - disk.f_bavail * disk.f_frsize
+    def _shrink(self, plan: Plan) -> bool:
+        """Shrink the file, in steps that fit into the free space. Return whether more remains."""
+        db, disk = self._db, self._disk
+        if disk.is_full(disk.free_bytes()):
+            disk.release_reserve()
+        for _ in range(4):
+            if not self._empty_log():
+                return True
+            step = max(64 * 1024, min(_SHRINK_BYTES, disk.free_bytes() // 4))
+            if scalar(db, "PRAGMA freelist_count"):
+                pages = step // scalar(db, "PRAGMA page_size")
+                db.executescript(f"PRAGMA incremental_vacuum({pages})")
+                continue
+            before = used_bytes(db)
+            with transaction(db):
+                while used_bytes(db) > max(plan.max_bytes, before - step):
+                    if not self._retention.free_space(self._now_ms, everything=plan.everything):
+                        break
+                    self.progress.tail = (0, 0, 0)
+                save_progress(db, self.progress)
+            if used_bytes(db) >= before:
+                return False
+        return True
 
-    def _file_bytes(self) -> int:
-        return scalar(self._db, "PRAGMA page_count") * scalar(self._db, "PRAGMA page_size")
+    def _empty_log(self) -> bool:
+        """Empty the write-ahead log. Return False if a reader prevents that."""
+        return not scalar(self._db, "PRAGMA wal_checkpoint(TRUNCATE)")
 
-    def _return_space(self, max_bytes: int, urgent: bool) -> bool:
-        """Shrink the file and empty the write-ahead log if needed. Return whether more remains."""
-        db, size = self._db, self._file_bytes()
+    def _return_space(self) -> bool:
+        """Shrink the file if it is too large or too empty. Return whether more remains."""
+        db, size = self._db, file_bytes(self._db)
         unused = size - used_bytes(db)
-        shrink = unused > 0 and (urgent or size > max_bytes * 1.05 or unused > size / 4 + MIN_BYTES)
-        if shrink:
-            db.executescript(f"PRAGMA incremental_vacuum({_VACUUM_PAGES})")
-        if self.progress.scrub or (shrink and urgent):
-            blocked = scalar(db, "PRAGMA wal_checkpoint(TRUNCATE)")
-            self.progress.scrub = self.progress.scrub and bool(blocked)
-        return shrink and scalar(db, "PRAGMA freelist_count") > 0
+        if not unused or (size <= self._limits.max_bytes * 1.05 and unused <= size / 4 + MIN_BYTES):
+            return False
+        db.executescript(f"PRAGMA incremental_vacuum({_VACUUM_PAGES})")
+        return scalar(db, "PRAGMA freelist_count") > 0
 
-    def _summary(self, disk_low: bool, busy: bool) -> Summary:
-        db, progress = self._db, self.progress
+    def _summary(self, busy: bool) -> Summary:
+        db, progress, disk = self._db, self.progress, self._disk
+        dropped, progress.dropped = progress.dropped, {}
+        evicted, plan = progress.evicted, disk.plan
+        dead = (evicted and evicted.dead_letters) or (plan and plan.everything)
         return Summary(
             progress.index,
             progress.time_ms,
             progress.gaps,
             progress.lost,
             progress.adopting,
-            bytes=self._file_bytes(),
+            bytes=file_bytes(db),
             executions=scalar(db, "SELECT sum(executions) FROM usage"),
             oldest_ms=scalar(db, "SELECT min(first_ms) FROM blocks"),
-            disk_low=disk_low,
+            disk_low=disk.low,
             busy=busy,
+            evicted=evicted,
+            lacks="dead letters" if dead else "successes" if evicted or plan else "nothing",
+            dropped=dropped,
         )
 
     # From this node's log.
@@ -285,20 +318,73 @@ class Writer:
         progress.gaps = [one for one in progress.gaps if one.after < one.through]
 
     def _lose(self, gap: Gap) -> None:
-        lost = self.progress.lost
-        if lost and lost[-1].through == gap.after:
-            gap = replace(lost.pop(), through=gap.through, through_ms=gap.through_ms)
-        self.progress.lost = sorted([*lost, gap], key=lambda one: one.after)[-_LOST_KEPT:]
+        lost: list[Gap] = []
+        for one in sorted([*self.progress.lost, gap], key=lambda one: one.after):
+            if lost and one.after <= lost[-1].through:
+                last = max(lost[-1], one, key=lambda one: one.through)
+                lost[-1] = replace(lost[-1], through=last.through, through_ms=last.through_ms)
+            else:
+                lost.append(one)
+        self.progress.lost = lost[-_LOST_KEPT:]
+
+    def _copy_back(self, command: CopyBack) -> None:
+        progress, after, through = self.progress, command.after, command.through
+        evicted = progress.evicted
+        if evicted is None or not evicted.after == after < through <= evicted.through:
+            return  # a repeat, or more was evicted meanwhile
+        found = {
+            row.position: row
+            for piece in command.pieces
+            if piece.rows
+            for row in _received(self._blocks.decompress(piece.rows))
+            if row.position <= through and row.state not in CHANGES and not self._removed(row)
+        }
+        # Each node gives its own positions to salvaged rows, so compare dead letters by identity.
+        held = self._held([row for row in found.values() if row.state == DEAD], DEAD)
+        rows = [row for row in found.values() if row.state != DEAD or _identity(row) not in held]
+        self._merge(sorted(rows, key=by_position))
+        if all(piece.source != "archived" for piece in command.pieces):
+            lost_ms = max([piece.lost_ms for piece in command.pieces], default=0)
+            lost_ms = min(lost_ms or evicted.through_ms, evicted.through_ms)
+            self._lose(Gap(after, through, 0, lost_ms, counted=True))
+        progress.evicted = replace(evicted, after=through) if through < evicted.through else None
+
+    def _merge(self, rows: list[Row]) -> None:
+        """Store the rows that are missing, within the segments that exist and between them."""
+        if not rows:
+            return
+        spans = takewhile(
+            lambda blocks: blocks[0].segment <= rows[-1].position,
+            self._blocks.segments_from(rows[0].position),
+        )
+        start = 0
+        for blocks in list(spans):
+            segment, last = blocks[0].segment, max(block.last_position for block in blocks)
+            first = bisect_left(rows, segment, start, key=by_position)
+            self._store(rows[start:first], live=False)
+            start = bisect_left(rows, last + 1, first, key=by_position)
+            if first < start:
+                held = {row.position for block in blocks for row in self._blocks.rows(block)}
+                missing = [row for row in rows[first:start] if row.position not in held]
+                for (lane, kind), group in self._retention.split(missing).items():
+                    self._retention.add(group, segment, lane, kind)
+                    self._steps += 2
+        self._store(rows[start:], live=False)
+
+    def _held(self, rows: list[Row], state: int | None = None) -> set[tuple[int, int]]:
+        """Return the executions, in this state or any, of the blocks that may hold `rows`."""
+        blocks = {found for row in rows for found in self._blocks.holding(*_identity(row))}
+        return {
+            _identity(row)
+            for block_id in blocks
+            for row in self._blocks.rows(self._blocks.get(block_id))
+            if state in (None, row.state)
+        }
 
     def _salvage(self, salvage: Salvage) -> None:
         gap, rows = salvage.gap, _received(salvage.chunk)
-        blocks = {found for row in rows for found in self._blocks.holding(row.job, row.nominal_ms)}
-        held = {
-            (row.job, row.nominal_ms)
-            for block_id in blocks
-            for row in self._blocks.rows(self._blocks.get(block_id))
-        }
-        rows = [row for row in rows if (row.job, row.nominal_ms) not in held]
+        held = self._held(rows)
+        rows = [row for row in rows if _identity(row) not in held]
         sql = "SELECT max(last_position) FROM blocks WHERE id > ? AND id <= ?"
         middle = gap.through - (1 << PLACE_BITS) // 2
         first = max(scalar(self._db, sql, middle, gap.through), middle) + 1
@@ -333,6 +419,10 @@ class Writer:
         )
         self.progress.gaps = sorted([*self.progress.gaps, gap], key=lambda one: one.after)
         self.progress.tail = (0, 0, 0)
+
+
+def _identity(row: Row) -> tuple[int, int]:
+    return row.job, row.nominal_ms
 
 
 def _received(data: bytes) -> list[Row]:

@@ -103,7 +103,7 @@ RULES = (
         "archived-letter-from-a-gap",
         "An archive that may have missed a replay or a purge is not used for one.",
         f"{MOVES}::_require_complete",
-        'status.state != "complete"',
+        "not status.has_all_dead_letters",
         "False",
         ["test_an_archive_with_a_gap_is_not_trusted_for_a_replay"],
     ),

@@ -70,7 +70,7 @@ async def _count(
         try:
             archived = await archive.dead_groups(archive_filter(call, wanted), limit)
             oldest = next(iter(state.dead), None)
-            if archive.status().state == "complete" and (
+            if archive.status().has_all_dead_letters and (
                 oldest is None or await archive_has(call, oldest)
             ):
                 return archived, history_status(call)

@@ -1,0 +1,136 @@
+"""Decides how much the archive deletes when its disk is short of space.
+
+The archive aims for the highest of these amounts of free space that it can reach, in multiples of
+`min_free_bytes`. If it can reach none, deleting would not help the journal, and it deletes nothing.
+
+    aim     which lets the node          when free space is         by deleting
+    2       keep a margin                below 1.25, or lastingly   successes
+    1.3     lead                         below 1.25                 successes
+    0.375   accept log entries           below 0.3125               successes
+    0.375   accept log entries           lastingly below 0.3125     anything, dead letters last
+
+Deleting rows needs a write. So the archive keeps a reserve file, which it deletes on a full disk.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sqlite3
+import time
+from pathlib import Path
+from typing import NamedTuple
+
+from timeball.cluster.archive.storage.database import (
+    FILE_NAME,
+    ORDINARY,
+    file_bytes,
+    scalar,
+    used_bytes,
+)
+
+MIN_BYTES = 1024 * 1024
+"""The archive does not shrink below this for a full disk."""
+LASTING_S = 60.0
+"""A shortage is lasting after this long."""
+_PLAN_S = 10.0
+"""How long a plan holds. A file system may report freed space late, which must not cost more."""
+_MAX_RESERVE_BYTES = 8 * 1024 * 1024
+"""Enough to copy a full write-ahead log into the file, and to delete the largest block."""
+_SPARE, _MARGIN = 2.25, 2.0
+_LEADING, _LEADING_AIM = 1.25, 1.3
+_WRITING, _WRITING_AIM = 0.3125, 0.375
+"""The journal recovers at `_WRITING` and at `_LEADING`; see `raft.storage.disk_space`."""
+
+
+class Plan(NamedTuple):
+    """The size to which the archive shrinks, until `free_bytes` are free."""
+
+    max_bytes: int
+    everything: bool
+    """Whether it may delete more than successes."""
+    free_bytes: float
+    made_at: float
+
+
+class Disk:
+    """The disk of one archive. It outlives the connections, which a full disk closes."""
+
+    def __init__(self, directory: Path | None, min_free_bytes: int) -> None:
+        self._directory = directory
+        self._mark = min_free_bytes
+        self._reserve_bytes = int(min(_MAX_RESERVE_BYTES, _LEADING * min_free_bytes))
+        self._below_since: dict[float, float] = {}
+        self.plan: Plan | None = None
+        self.low = False
+        """Whether the journal lacks its margin, or would if records were copied back."""
+
+    def free_bytes(self) -> int:
+        """Measure the free space."""
+        if self._directory is None:
+            return 2**62
+        found = os.statvfs(self._directory)
+        return found.f_bavail * found.f_frsize
+
+    def is_full(self, free: int) -> bool:
+        """Return whether the rest of the space is needed to delete rows."""
+        return free < min(self._reserve_bytes, _WRITING * self._mark)
+
+    def update_plan(self, db: sqlite3.Connection, free: int) -> None:
+        """Set `low` and `plan`, and keep the reserve while there is space for it."""
+        margin = free - _MARGIN * self._mark
+        self.low = margin < 0 or (self.low and free < _SPARE * self._mark)
+        if margin >= 0:
+            self.plan, self._below_since = None, {}
+            if not self.low and margin >= self._reserve_bytes and file_bytes(db) > 2 * MIN_BYTES:
+                self._keep_reserve()
+            return
+        now, plan = time.monotonic(), self.plan
+        self._below_since = {
+            level: self._below_since.get(level, now)
+            for level in (_MARGIN, _LEADING, _WRITING)
+            if free < level * self._mark
+        }
+        if plan is None or free >= plan.free_bytes or now - plan.made_at >= _PLAN_S:
+            self.plan = self._new_plan(db, free, now)
+
+    def _new_plan(self, db: sqlite3.Connection, free: int, now: float) -> Plan | None:
+        below = self._below_since
+        lasting = {level for level, since in below.items() if now - since >= LASTING_S}
+        used = used_bytes(db)
+        unused = self._size_of(FILE_NAME) + self._size_of(f"{FILE_NAME}-wal") - used
+        if self.is_full(free):
+            unused += self._size_of("reserve")
+        records = max(0, used - MIN_BYTES)
+        successes = min(
+            records, scalar(db, "SELECT sum(bytes) FROM usage WHERE kind = ?", ORDINARY)
+        )
+        for aim, applies, everything in (
+            (_MARGIN, _LEADING in below or _MARGIN in lasting, False),
+            (_LEADING_AIM, _LEADING in below, False),
+            (_WRITING_AIM, _WRITING in below, False),
+            (_WRITING_AIM, _WRITING in lasting, True),
+        ):
+            needed = max(0, int(aim * self._mark) - free - unused)
+            if applies and needed <= (records if everything else successes):
+                return Plan(max(MIN_BYTES, used - needed), everything, aim * self._mark, now)
+        return None
+
+    def _size_of(self, name: str) -> int:
+        assert self._directory is not None
+        try:
+            return (self._directory / name).stat().st_size
+        except FileNotFoundError:
+            return 0
+
+    def _keep_reserve(self) -> None:
+        if self._directory is not None and self._size_of("reserve") < self._reserve_bytes:
+            with contextlib.suppress(OSError):  # it is tried again with the next write
+                # Random, so that a file system cannot compress it.
+                (self._directory / "reserve").write_bytes(os.urandom(self._reserve_bytes))
+
+    def release_reserve(self) -> None:
+        """Delete the reserve file."""
+        if self._directory is not None:
+            with contextlib.suppress(OSError):
+                (self._directory / "reserve").unlink()
