@@ -27,10 +27,11 @@ from timeball.cluster.api.auth.principal import Principal
 from timeball.cluster.api.encoding.codec import (
     CONTENT_TYPES,
     body_format,
-    encode,
     negotiate,
     response_format,
 )
+from timeball.cluster.api.encoding.payloads import StoredValue
+from timeball.cluster.api.encoding.responses import ResponseEncoder
 from timeball.cluster.api.forwarding.forwarder import Forwarder
 from timeball.cluster.api.handler import APPLIED_INDEX, HOPS, REQUEST_RULES, Deferred, HandlerResult
 from timeball.cluster.api.origins import OriginPolicy, grant, preflight_response
@@ -121,6 +122,7 @@ class ApiApplication(Application):
         self._checks_host: bool = self._origins.checks_host
         self._before_handler = before_handler
         self._settled: list[RequestTask] = []
+        self.encoder: Final = ResponseEncoder()
         self.open_requests: Final = OpenRequests()
         self.response_counts: dict[tuple[str, str, int], int] = {}
         """Responses sent, by method, route pattern and status."""
@@ -308,11 +310,25 @@ class RequestTask(PendingResponse, Watcher):
             self._application.count(self._route, response.status)
             self.set_result(response)
 
-    def _render(self, result: HandlerResult, position: str) -> Response:
-        form, headers = self.request.response_format, result.headers
-        headers[APPLIED_INDEX] = position
-        body = encode(result.message, form)
-        return Response(result.status, body, CONTENT_TYPES[form], headers, result.undelivered)
+    def _render(self, result: HandlerResult, position: str) -> Response | Awaitable[Response]:
+        """Return the response, or for a large one a coroutine that must be run at once."""
+        result.headers[APPLIED_INDEX] = position
+        body = self._application.encoder.encode(result.message, self.request.response_format)
+        if isinstance(body, bytes):
+            return self._response(result, body)
+        return self._render_in_slices(result, body)
+
+    async def _render_in_slices(self, result: HandlerResult, values: list[StoredValue]) -> Response:
+        try:
+            body = await self._application.encoder.encode_in_slices(result.message, values)
+        except BaseException:
+            _drop(self._response(result, b""))
+            raise
+        return self._response(result, body)
+
+    def _response(self, result: HandlerResult, body: bytes) -> Response:
+        content_type = CONTENT_TYPES[self.request.response_format]
+        return Response(result.status, body, content_type, result.headers, result.undelivered)
 
     def _render_error(self, error: Exception) -> None:
         """Render a handler's error, unless it means that this node is not the leader.
@@ -378,12 +394,17 @@ class RequestTask(PendingResponse, Watcher):
             deferred.promise.abandon()
             self._render_error(denied)
             return 0
+        unfinished: Awaitable[Response] | None = None
         try:
-            self._rendered = self._render(deferred.finish(), position)
+            rendered = self._render(deferred.finish(), position)
+            if isinstance(rendered, Response):
+                self._rendered = rendered
+            else:
+                unfinished = rendered
         except Exception as error:  # noqa: BLE001 — all are rendered
             self._render_error(error)
         if self._rendered is None:
-            self._run(None)
+            self._run(unfinished)
             return 0
         return len(self._rendered.body)
 
@@ -399,10 +420,13 @@ class RequestTask(PendingResponse, Watcher):
             try:
                 result = await handler
                 if self._watched_for is not None and (denied := self._lost_access()) is not None:
+                    if isinstance(result, Response):
+                        _drop(result)
                     self._render_error(denied)
                     return
                 if isinstance(result, HandlerResult):
-                    result = self._render(result, group.position())
+                    rendered = self._render(result, group.position())
+                    result = rendered if isinstance(rendered, Response) else await rendered
                 self._rendered = result
             except Exception as error:  # noqa: BLE001 — all are rendered
                 self._render_error(error)
@@ -425,7 +449,8 @@ class RequestTask(PendingResponse, Watcher):
         assert not isinstance(handler, Deferred), "this route must be a read"
         result = await handler
         if isinstance(result, HandlerResult):
-            return self._render(result, group.position())
+            rendered = self._render(result, group.position())
+            return rendered if isinstance(rendered, Response) else await rendered
         return result
 
     def _ran(self) -> None:

@@ -10,6 +10,7 @@ from typing import Any, Final, cast
 from timeball.cluster.api.auth.principal import Principal, QueueScope
 from timeball.cluster.api.consistency import wait_until_fresh
 from timeball.cluster.api.encoding.codec import BodyDecoder
+from timeball.cluster.api.encoding.payloads import LARGE_BODY_BYTES
 from timeball.cluster.api.handler import Deferred, HandlerResult
 from timeball.cluster.api.job_errors import no_such_job
 from timeball.cluster.api.parsing.jobs import parse_job_id
@@ -80,6 +81,11 @@ class Call:
         decoder = self._decoder
         assert decoder is not None, "the endpoint declares no body"
         return decoder.decode(self.request.body, self.request.body_format)
+
+    @property
+    def is_large(self) -> bool:
+        """Whether the body is so large that its values are left undecoded (see `large_bodies`)."""
+        return len(self.request.body) > LARGE_BODY_BYTES
 
     async def wait_until_fresh(self) -> None:
         """Wait as `min_index` and `consistency` require. Read the state before the next await."""
@@ -154,7 +160,7 @@ EndpointHandler = Callable[[Call], Deferred | Awaitable[HandlerResult | Response
 class BoundHandler:
     """An endpoint's handler, bound to the services of a Raft group."""
 
-    __slots__ = ("_action", "_decoder", "_handler", "_query_names", "_services")
+    __slots__ = ("_action", "_decoder", "_handler", "_paged", "_query_names", "_services")
 
     def __init__(
         self,
@@ -168,6 +174,7 @@ class BoundHandler:
         self._services: Final = services
         self._handler: Final = handler
         self._query_names: Final = query_names
+        self._paged: Final = query_names is not None and "cursor" in query_names
         self._action: Final = action
         self._decoder: Final = decoder
 
@@ -176,4 +183,18 @@ class BoundHandler:
         query = _NO_QUERY
         if request.query and self._query_names is not None:
             query = parse_query(request.query, self._query_names)
-        return self._handler(Call(self._services, request, query, self._decoder, self._action))
+        call = Call(self._services, request, query, self._decoder, self._action)
+        begun = self._handler(call)
+        if (self._paged or call.is_large) and not isinstance(begun, Deferred):
+            return self._in_turn(begun)
+        return begun
+
+    async def _in_turn(self, coroutine: Any) -> HandlerResult | Response:
+        """Run a handler that may take milliseconds, but not many such in one loop iteration."""
+        try:
+            await self._services.time_slice.wait_for_turn()
+        except BaseException:
+            coroutine.close()
+            raise
+        result: HandlerResult | Response = await coroutine
+        return result

@@ -18,7 +18,7 @@ from timeball.cluster.api.query import parse_number
 DEFAULT_LIMIT: Final = 100
 MAX_CURSOR: Final = 100
 MAX_PAGE_BYTES: Final = 2 * 1024 * 1024
-"""A page ends before its payloads, or results and errors, exceed this, whatever its limit."""
+"""A page ends before the estimated size of its items exceeds this, whatever its limit."""
 
 PagePosition = tuple[int, ...]
 """The sort key of the last record that a page examined."""

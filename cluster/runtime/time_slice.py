@@ -32,6 +32,15 @@ class TimeSlice:
         if self.clock() >= self.ends_s:
             await self.yield_now()
 
+    async def wait_for_turn(self) -> None:
+        """Wait until a slice has time left. Callers proceed in order, as many as fit in a slice.
+
+        With `begin`, all that wait proceed in the next iteration, which suits only small steps.
+        """
+        while self._active and self.clock() >= self.ends_s:  # noqa: ASYNC110
+            await asyncio.sleep(0)
+        self._join()
+
     async def yield_now(self) -> None:
         """Let other work run, and continue in a later loop iteration."""
         await asyncio.sleep(0)

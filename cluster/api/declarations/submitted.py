@@ -7,6 +7,7 @@ from collections.abc import Iterable
 import msgspec
 
 from timeball.client.messages import DeclaredJob, owner_of
+from timeball.cluster.api.encoding.payloads import decode_value
 from timeball.cluster.api.parsing.tasks import called_task
 from timeball.cluster.api.services import Services
 from timeball.cluster.state.indexes.recurring_jobs import listing_key
@@ -32,7 +33,11 @@ async def find_submitted(
 
     The payload is read because a job from before feature level 4 has no task name.
     """
-    names = {(d.job.queue, called_task(d.job.payload)): d.name for d in declarations}
+    names: dict[tuple[str, str], str] = {}
+    for declared in declarations:
+        await services.time_slice.begin()
+        task = called_task(decode_value(declared.job.payload, "payload"))
+        names[declared.job.queue, task] = declared.name
     queues = {queue for queue, _ in names}
     found: dict[str, list[tuple[Job, bool]]] = {}
     key = ""

@@ -28,7 +28,8 @@ from timeball.cluster.api.encoding.decode_errors import (
     syntax_error,
     validation_error,
 )
-from timeball.cluster.api.encoding.payloads import MAX_DEPTH
+from timeball.cluster.api.encoding.large_bodies import LargeBodyDecoder
+from timeball.cluster.api.encoding.payloads import LARGE_BODY_BYTES, MAX_DEPTH, StoredValue
 from timeball.cluster.http.messages import Format
 
 Message = TypeVar("Message")
@@ -53,7 +54,13 @@ _ANY = ("*/*", "application/*")
 
 _msgpack: Final = msgspec.msgpack.Encoder()
 _canonical = msgspec.msgpack.Encoder(order="deterministic")
-_json: Final = msgspec.json.Encoder()
+
+
+def _convert(value: StoredValue) -> Any:
+    return value.to_json()
+
+
+_json: Final = msgspec.json.Encoder(enc_hook=_convert)
 
 
 # --- negotiation -----------------------------------------------------------------------------
@@ -134,6 +141,7 @@ class BodyDecoder:
             "json": msgspec.json.Decoder(kind).decode,
             "msgpack": msgspec.msgpack.Decoder(kind).decode,
         }
+        self._large: dict[Format, LargeBodyDecoder] = {}
 
     def decode(self, body: bytes, form: Format | None, retried: bool = False) -> Any:
         """Decode a body; raises InvalidRequest or TooLarge, naming the field at fault."""
@@ -142,9 +150,13 @@ class BodyDecoder:
         if form is None or not body:
             raise InvalidRequest.at("body", "this request needs a body")
         try:
+            if len(body) > LARGE_BODY_BYTES:
+                if form not in self._large:
+                    self._large[form] = LargeBodyDecoder(self.kind, form)
+                return self._large[form].decode(body)
             return self._decoders[form](body)
         except msgspec.DecodeError as error:
-            other = normalize_body(body, form)
+            other = normalize_body(body, form, str(error))
             if other != body and not retried:
                 return self.decode(other, form, True)
             if isinstance(error, msgspec.ValidationError):

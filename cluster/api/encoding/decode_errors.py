@@ -6,7 +6,7 @@ import codecs
 import json
 import re
 from datetime import datetime
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
@@ -14,19 +14,31 @@ from timeball.client.errors import InvalidRequest, TooLarge
 from timeball.client.messages import MAX_BATCH, MAX_PAYLOAD_BYTES, NAME_RULE, FieldError, NewStep
 from timeball.client.messages.validation import MAX_FIELD, explain, explain_json
 from timeball.client.messages.warnings import INSTANT_FIELDS
-from timeball.cluster.api.encoding.payloads import MAX_DEPTH
+from timeball.cluster.api.encoding.payloads import LARGE_BODY_BYTES, MAX_DEPTH
 from timeball.cluster.http.messages import Format
 
 _BATCHES = ("jobs", "items", "execution_ids")
 _IN_STEPS = re.compile(r"(items\[(?P<item>\d+)\]\.)?steps\[\.\.\.\]")
 _UNKNOWN = "unknown field"
+_TIMESTAMP = "got `ext`"
 _OPAQUE = ("payload", "result", "progress")
+_TOO_MANY = re.compile(rf".* length <= {MAX_BATCH} - at `\$\.({'|'.join(_BATCHES)})`")
+_SMALL_PART_BYTES = 512
+_MAX_OUTLINE_DEPTH = 10
+_MAX_PARTS = 50_000
+"""More than any list of a valid request has, outside of its values."""
+_Parts = Annotated[list[msgspec.Raw], msgspec.Meta(max_length=_MAX_PARTS)]
 
 
-def normalize_body(body: bytes, form: Format) -> bytes:
-    """Return a body without a byte order mark, and with timestamps in time fields as text."""
+def normalize_body(body: bytes, form: Format, error: str) -> bytes:
+    """Return a body without a byte order mark, and with timestamps in time fields as text.
+
+    `error` is why the body could not be decoded as it is.
+    """
     if form == "json":
         return body.removeprefix(codecs.BOM_UTF8)
+    if _TIMESTAMP not in error:
+        return body
     document = _untyped(body, form)
     try:
         changed = _with_text_timestamps(document, "")
@@ -38,7 +50,7 @@ def normalize_body(body: bytes, form: Format) -> bytes:
 def _with_text_timestamps(value: Any, name: str) -> Any:
     if isinstance(value, datetime) and name in INSTANT_FIELDS:
         return value.isoformat()
-    if isinstance(value, list):
+    if isinstance(value, list) and name not in _OPAQUE:
         return [_with_text_timestamps(item, name) for item in value]
     if isinstance(value, dict) and name not in _OPAQUE:
         return {key: _with_text_timestamps(item, key) for key, item in value.items()}
@@ -49,11 +61,12 @@ def validation_error(
     error: msgspec.ValidationError, kind: Any, body: bytes, form: Format
 ) -> InvalidRequest:
     """Explain a body that is well-formed but does not match the type `kind`."""
+    if too_many := _TOO_MANY.fullmatch(str(error)):
+        detail = f"more than {MAX_BATCH} items; split them into several requests"
+        return TooLarge.at(too_many[1], detail)
     document = _untyped(body, form)
     field, detail = explain(error, kind, document)
     field = _with_step_name(field, document) or "body"
-    if field in _BATCHES and f"length <= {MAX_BATCH}" in str(error):
-        return TooLarge.at(field, f"more than {MAX_BATCH} items; split them into several requests")
     if detail.startswith(_UNKNOWN):  # programs compare the entry; people read the detail
         return InvalidRequest(f"{field}: {detail}", errors=[FieldError(field, _UNKNOWN)])
     if field == "queue" or field.endswith(".queue"):
@@ -92,10 +105,27 @@ def syntax_error(body: bytes, form: Format, detail: str) -> InvalidRequest:
 
 
 def _untyped(body: bytes, form: Format) -> Any:
+    decode: Any = msgspec.json.decode if form == "json" else msgspec.msgpack.decode
     try:
-        return msgspec.json.decode(body) if form == "json" else msgspec.msgpack.decode(body)
+        return _outline(body, decode, "") if len(body) > LARGE_BODY_BYTES else decode(body)
     except (msgspec.DecodeError, RecursionError):
         return msgspec.UNSET
+
+
+def _outline(raw: Any, decode: Any, name: str, depth: int = 0) -> Any:
+    """Decode the part `name` of a large body, but leave its large values as they were sent."""
+    if len(raw) <= _SMALL_PART_BYTES:
+        return decode(raw)
+    parts = _split(raw, decode) if depth < _MAX_OUTLINE_DEPTH else []
+    if not parts:
+        return msgspec.Raw(raw)
+    if isinstance(parts[0][0], int):
+        return [_outline(part, decode, "", depth + 1) for _, part in parts]
+    opaque = () if name == "steps" else _OPAQUE
+    return {
+        key: part if key in opaque else _outline(part, decode, str(key), depth + 1)
+        for key, part in parts
+    }
 
 
 class _Constant(str):
@@ -141,7 +171,7 @@ def _undecodable_field(body: bytes, form: Format) -> str:
 
 
 def _split(raw: bytes, decode: Any) -> list[tuple[str | int, msgspec.Raw]]:
-    for shape in (dict[str, msgspec.Raw], list[msgspec.Raw]):
+    for shape in (dict[str, msgspec.Raw], _Parts):
         try:
             found = decode(raw, type=shape)
         except (msgspec.DecodeError, RecursionError):

@@ -20,15 +20,65 @@ MIN_INTEGER: Final = -(2**63)
 MAX_INTEGER: Final = 2**64 - 1
 EMPTY: Final = b"\xc0"
 """MessagePack's nil: a payload or result that was not given."""
+LARGE_BODY_BYTES: Final = 256 * 1024
+"""A larger request is parsed in time slices, and its values are decoded one at a time."""
 
 _msgpack: Final = msgspec.msgpack.Encoder()
 _Raw: Final = msgspec.Raw
+_SMALL_BYTES: Final = 256
+_MAX_PACKING_GAIN: Final = 9
+"""MessagePack allows nine bytes for an integer that fits in one."""
+
+
+class UndecodedValue:
+    """A value in a large request, as it was sent (see `large_bodies`)."""
+
+    def __init__(self, raw: msgspec.Raw, form: Format) -> None:
+        self.raw: Final = raw
+        self.form: Final = form
+        self.packed = b""
+        """The result of `pack_value`, once it has succeeded."""
+
+
+class StoredValue:
+    """A stored value in a JSON response, which is converted when the response is encoded."""
+
+    def __init__(self, packed: bytes) -> None:
+        self.packed: Final = packed
+        self._json = b""
+
+    def to_json(self) -> Any:
+        """Convert the value, only once, and return it in a form that the encoder copies."""
+        if not self._json:
+            self._json = msgspec.json.encode(msgspec.msgpack.decode(self.packed))
+        return _Raw(self._json)
+
+
+def decode_value(
+    value: Any, field: str, prefix: str = "", max_bytes: int = MAX_PAYLOAD_BYTES
+) -> Any:
+    """Return a request's payload, result or progress as Python objects. Raises as `pack_value`."""
+    if not isinstance(value, UndecodedValue):
+        return value
+    field, data = f"{prefix}{field}", bytes(value.raw)
+    if value.form == "json":  # each of these stands for at least one byte of MessagePack
+        min_bytes = max(data.count(b","), data.count(b"[") + data.count(b"{"))
+        if min_bytes > max_bytes:
+            raise _too_large(field, f"at least {min_bytes}", max_bytes)
+    elif len(data) > _MAX_PACKING_GAIN * max_bytes:
+        raise _too_large(field, str(len(data)), max_bytes)
+    try:
+        return msgspec.json.decode(data) if value.form == "json" else msgspec.msgpack.decode(data)
+    except RecursionError as error:
+        raise InvalidRequest.at(field, f"nested more than {MAX_DEPTH} deep") from error
+    except ValueError as error:
+        raise InvalidRequest.at(field, f"cannot be decoded: {error}") from error
 
 
 def pack_value(
     value: Any, field: str, prefix: str = "", max_bytes: int = MAX_PAYLOAD_BYTES
 ) -> bytes:
-    """Encode a decoded payload, result or progress as MessagePack, in which it is stored.
+    """Encode a request's payload, result or progress as MessagePack, in which it is stored.
 
     Raises TooLarge above `max_bytes`. Raises InvalidRequest for the field `prefix` + `field` if
     only one of the two formats can carry the value: extension types other than timestamps, NaN,
@@ -36,6 +86,11 @@ def pack_value(
     """
     if value is None:
         return EMPTY
+    if isinstance(value, UndecodedValue):
+        if not value.packed:
+            decoded = decode_value(value, field, prefix, max_bytes)
+            value.packed = pack_value(decoded, field, prefix, max_bytes)
+        return value.packed
     if type(value) not in _ALWAYS_VALID:
         _check_value(value, f"{prefix}{field}")
     try:
@@ -45,13 +100,13 @@ def pack_value(
             f"{prefix}{field}", f"an integer is outside of {MIN_INTEGER} to {MAX_INTEGER}"
         ) from error
     if len(packed) > max_bytes:
-        field = f"{prefix}{field}"
-        detail = (
-            f"{len(packed)} bytes as MessagePack, more than {max_bytes};"
-            " send a reference to the data"
-        )
-        raise TooLarge(f"{field}: {detail}", errors=[FieldError(field=field, detail=detail)])
+        raise _too_large(f"{prefix}{field}", str(len(packed)), max_bytes)
     return packed
+
+
+def _too_large(field: str, size: str, max_bytes: int) -> TooLarge:
+    detail = f"{size} bytes as MessagePack, more than {max_bytes}; send a reference to the data"
+    return TooLarge(f"{field}: {detail}", errors=[FieldError(field=field, detail=detail)])
 
 
 _ALWAYS_VALID: Final = frozenset({type(None), str, bool, int, bytes, datetime})
@@ -90,4 +145,6 @@ def render_value(packed: bytes, form: Format) -> Any:
     """Prepare a stored payload or result for a response in the given format."""
     if not packed:
         return None
-    return _Raw(packed) if form == "msgpack" else msgspec.msgpack.decode(packed)
+    if form == "msgpack":
+        return _Raw(packed)
+    return msgspec.msgpack.decode(packed) if len(packed) <= _SMALL_BYTES else StoredValue(packed)

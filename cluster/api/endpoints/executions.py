@@ -41,6 +41,9 @@ from timeball.cluster.state.model.records import Execution, Job
 
 endpoints: Final = Endpoints("executions")
 
+_ATTEMPT_BYTES: Final = 256
+"""The size of an attempt's view without its error, progress and output."""
+
 
 @endpoints.declare(
     "GET",
@@ -147,9 +150,8 @@ def rendered_size(execution: Execution) -> int:
     attempts = execution.attempts
     errors = [attempt.error for attempt in attempts if attempt.error is not None]
     texts = sum(len(one.error_type) + len(one.message) + len(one.backtrace) for one in errors)
-    return (
-        len(execution.result) + texts + sum(len(one.progress) + len(one.output) for one in attempts)
-    )
+    rest = sum(_ATTEMPT_BYTES + len(one.progress) + len(one.output) for one in attempts)
+    return len(execution.result) + texts + rest
 
 
 def render_page(

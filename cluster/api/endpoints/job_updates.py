@@ -12,7 +12,7 @@ from timeball.client.errors import InvalidRequest, PermissionDenied, Preconditio
 from timeball.client.messages.warnings import warnings_for
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
-from timeball.cluster.api.encoding.payloads import pack_value
+from timeball.cluster.api.encoding.payloads import decode_value, pack_value
 from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.idempotency import Write
 from timeball.cluster.api.job_errors import change_error, conflict_at, no_such_job, version_mismatch
@@ -211,8 +211,9 @@ def _parse_change(body: messages.JobUpdate, job: Job, services: Services) -> ope
     given: dict[str, object] = {}
     plan: SchedulePlan | None = None
     if body.payload is not msgspec.UNSET:
-        given["payload"] = pack_value(body.payload, "payload")
-        given["task"] = task_after_update(services.state, job, body.payload)
+        payload = decode_value(body.payload, "payload")
+        given["payload"] = pack_value(payload, "payload")
+        given["task"] = task_after_update(services.state, job, payload)
     if body.retry is not msgspec.UNSET:
         given["retry"] = parse_retry_policy(body.retry, "") or DEFAULT_POLICY
     if body.priority is not msgspec.UNSET:

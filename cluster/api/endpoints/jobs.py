@@ -57,7 +57,7 @@ from timeball.cluster.api.spec import (
     Parameter,
     Reply,
 )
-from timeball.cluster.api.views.jobs import JOB_STATES, job_view
+from timeball.cluster.api.views.jobs import JOB_STATES, job_size, job_view
 from timeball.cluster.api.views.scheduled_steps import render_steps
 from timeball.cluster.api.views.schedules import render_first_fires
 from timeball.cluster.runtime.promise import Promise
@@ -323,7 +323,7 @@ async def list_jobs(call: Call) -> HandlerResult:
         created=created,
         visible=call.visible,
     )
-    jobs = page.items[: count_fitting([len(job.payload) for job in page.items])]
+    jobs = page.items[: count_fitting([job_size(job) for job in page.items])]
     next_after = page.next_after if len(jobs) == len(page.items) else jobs[-1].id
     now_ms = services.now_ms()
     views = [

@@ -15,7 +15,7 @@ from timeball.cluster.api.call import Call
 from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.idempotency import Write
 from timeball.cluster.api.job_errors import BEYOND_LIMITS
-from timeball.cluster.api.pagination import invalid_cursor, parse_limit
+from timeball.cluster.api.pagination import count_fitting, invalid_cursor, parse_limit
 from timeball.cluster.api.parameters import CURSOR, IF_MATCH_HEADER, LIMIT
 from timeball.cluster.api.parsing.preconditions import (
     IF_NONE_MATCH,
@@ -93,7 +93,8 @@ async def list_queues(call: Call) -> HandlerResult:
     page = call.queue_names(after, limit + 1, state.queue_names, state.configured_names)
     shown = page[:limit]
     views = [_view(services, name, *_settings_of(services, name)) for name in shown]
-    cursor = shown[-1] if len(page) > limit else None
+    del views[count_fitting(sum(map(len, one.waiting_for_worker or ())) for one in views) :]
+    cursor = views[-1].name if len(views) < len(page) else None
     return HandlerResult(messages.QueueList(views, cursor, services.applied_index))
 
 

@@ -9,16 +9,17 @@ negative verdict into an HTTP error.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import chain
 from typing import Any, Final, cast
 
 from timeball.client import messages
-from timeball.client.errors import Conflict, LeaseLost, OutcomeUnknown
+from timeball.client.errors import Conflict, LeaseLost, OutcomeUnknown, TimeballError
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.ids import decode_execution_id
-from timeball.cluster.api.encoding.payloads import EMPTY, pack_value
+from timeball.cluster.api.encoding.payloads import EMPTY, UndecodedValue, pack_value
 from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.job_errors import MAX_ID_SHOWN, no_such_execution
 from timeball.cluster.api.parameters import PREFER_MINIMAL
@@ -72,6 +73,8 @@ def _declare_report(
 
     async def handle_batch(call: Call) -> HandlerResult:
         items = call.body().items
+        if call.is_large and verb == "complete":
+            await _pack_in_slices(call, [item.result for item in items], messages.MAX_PAYLOAD_BYTES)
         ids = [item.execution_id for item in items]
         pending = reporter(call, ids, items, _IN_BATCH)
         items.clear()  # free them while they are in the CPU cache
@@ -104,6 +107,17 @@ def _declare_report(
         replies={200: Reply(messages.Report, "The report was accepted.")},
         problems=(NOT_FOUND, CONFLICT, LEASE_LOST),
     )(handle_single)
+
+
+async def _pack_in_slices(call: Call, values: list[Any], max_bytes: int) -> None:
+    """Pack a large batch's values in advance. An invalid one raises later, with its item's name."""
+    time_slice = call.services.time_slice
+    for value in values:
+        if isinstance(value, UndecodedValue):
+            with contextlib.suppress(TimeballError):
+                pack_value(value, "", "", max_bytes)
+            if time_slice.clock() >= time_slice.ends_s:
+                await time_slice.yield_now()
 
 
 def _start(call: Call, ids: Ids, items: Items, _prefix: str) -> PendingVerdicts:
@@ -185,6 +199,8 @@ _declare_report(
 )
 async def heartbeat_batch(call: Call) -> HandlerResult:
     items = call.body().items
+    if call.is_large:
+        await _pack_in_slices(call, [item.progress for item in items], messages.MAX_PROGRESS_BYTES)
     results = _heartbeat(call, [item.execution_id for item in items], items, _IN_BATCH)
     return HandlerResult(messages.HeartbeatAnswers(results))
 

@@ -29,7 +29,7 @@ from timeball.cluster.api.query import (
 )
 from timeball.cluster.api.spec import Endpoints, Parameter, Reply
 from timeball.cluster.api.views.descriptions import describe_timetable
-from timeball.cluster.api.views.jobs import job_view
+from timeball.cluster.api.views.jobs import job_size, job_view
 from timeball.cluster.api.views.timetable_history import history_views
 from timeball.cluster.api.workflows.scheduled import parse_put, parse_steps
 from timeball.cluster.state.indexes.recurring_jobs import listing_key
@@ -48,6 +48,8 @@ _Count = Annotated[int, Meta(ge=_COUNTS[0], le=_COUNTS[-1])]
 _STATES = get_args(messages.ScheduleState)
 _CURSOR = re.compile(r"[\w.~-]{1,64}", re.ASCII)
 _SCANNED_AT_ONCE = 200
+_ENTRY_BYTES = 100
+"""About the size of an upcoming run or a recent outcome."""
 
 
 @endpoints.declare(
@@ -94,7 +96,7 @@ async def list_schedules(call: Call) -> HandlerResult:
                 continue
             if wanted(job):
                 views.append(_schedule_view(call, job, fires, outcomes))
-                size += len(job.payload)
+                size += job_size(job) + _ENTRY_BYTES * (fires + len(views[-1].recent))
             # A cursor is a name, so a page may end only at a job that the caller can see.
             if scanned >= MAX_SCANNED:
                 return HandlerResult(messages.ScheduleList(views, after, applied_index))

@@ -22,6 +22,7 @@ from timeball.cluster.api.idempotency import Write
 from timeball.cluster.api.job_errors import no_such_execution
 from timeball.cluster.api.pagination import (
     MAX_PAGE_BYTES,
+    count_fitting,
     encode_cursor,
     invalid_cursor,
     parse_cursor,
@@ -146,6 +147,9 @@ async def list_workflows(call: Call) -> HandlerResult:
     await call.wait_until_fresh()
     call.require_access(wanted.queue)
     found, end, history = await workflows_page(call, wanted, after[0] if after else None, limit)
+    fitting = count_fitting(sum(map(len, one.queues)) for one in found)
+    if fitting < len(found):
+        found, end = found[:fitting], found[fitting - 1].id
     cursor = None if end is None else encode_cursor("workflows", (end,))
     running = views.running_steps(services.state)
     summaries = [

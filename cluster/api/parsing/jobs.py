@@ -15,7 +15,7 @@ from timeball.client.errors import InvalidRequest
 from timeball.client.messages.warnings import EPOCH_SECONDS, warnings_for
 from timeball.cluster.api.encoding.codec import fingerprint
 from timeball.cluster.api.encoding.ids import decode_job_id
-from timeball.cluster.api.encoding.payloads import pack_value
+from timeball.cluster.api.encoding.payloads import decode_value, pack_value
 from timeball.cluster.api.job_errors import no_such_job
 from timeball.cluster.api.parsing.job_options import parse_options, weight_of_options
 from timeball.cluster.api.parsing.schedules import SchedulePlan, parse_one_shot, parse_schedule
@@ -137,6 +137,7 @@ class JobParser:
         if not (self._repeatable or key):  # otherwise it may be a retry, which the log decides
             plan.settled()
         policy = parse_retry_policy(retry, prefix)
+        value = decode_value(value, "payload", prefix)
         called = called_task(value)
         options = None
         if expires_at is not None or _has_options(all_fields):

@@ -10,7 +10,7 @@ from timeball.client import messages
 from timeball.cluster.api.encoding.ids import encode_execution_id, encode_workflow_id
 from timeball.cluster.api.encoding.payloads import render_value
 from timeball.cluster.api.encoding.timestamps import render_optional, render_timestamp
-from timeball.cluster.api.views.parents import step_context
+from timeball.cluster.api.views.parents import StepContexts
 from timeball.cluster.dispatch.leases.tracker import Lease
 from timeball.cluster.http.messages import Format
 from timeball.cluster.state.model.expiry import expires_ms
@@ -126,6 +126,7 @@ def deliveries(
 ) -> list[messages.Delivery]:
     """Render granted leases for their worker. Consecutive ones usually share time and policy."""
     rendered: list[messages.Delivery] = []
+    contexts = StepContexts(form) if steps_by_job else None
     nominal_ms, id_ending = -1, ""
     policy, max_attempts = DEFAULT_POLICY, DEFAULT_POLICY.max_attempts
     for lease in leases:
@@ -154,7 +155,7 @@ def deliveries(
             identity,
             render_value(payload_of(execution), form),
             "" if options is NO_OPTIONS else options.task,
-            None if step is None else step_context(step[0], step[1], form),
+            None if contexts is None or step is None else contexts.render(step[0], step[1]),
         )
         rendered.append(delivery)
     return rendered

@@ -23,10 +23,13 @@ from timeball.cluster.state.model.records import (
     Recurrence,
     origin_of,
 )
-from timeball.cluster.state.schema.definitions import RetryPolicy
+from timeball.cluster.state.schema.definitions import At, Dates, RetryPolicy
 from timeball.cluster.state.schema.limits import MAX_TIME_MS
 
 JOB_STATES: Final[dict[str, JobState]] = {state.name.lower(): state for state in JobState}
+_RULE_BYTES: Final = 256
+_TIME_BYTES: Final = 64
+"""More than a time takes in a response, because it is slow to render."""
 
 JobStateName = Literal["active", "completed", "cancelled"]
 _JOB_STATE_NAMES: Final[dict[JobState, JobStateName]] = {
@@ -39,6 +42,20 @@ _JOB_STATE_NAMES: Final[dict[JobState, JobStateName]] = {
 def job_state(job: Job) -> JobStateName:
     """Return the API name of a job's state."""
     return _JOB_STATE_NAMES[job.state]
+
+
+def job_size(job: Job) -> int:
+    """Estimate the size of the parts of a job's view that can be large."""
+    options, timetable = job.options, job.timetable
+    names = (*options.tags, *options.requires, *job.retry.non_retryable_errors)
+    size = len(job.payload) + sum([len(name) for name in names])
+    if timetable is not None:
+        for rule in timetable.rules:
+            size += _RULE_BYTES + (_TIME_BYTES * len(rule.times_ms) if isinstance(rule, At) else 0)
+        for exclusion in timetable.exclusions:
+            days = len(exclusion.days) if isinstance(exclusion, Dates) else 0
+            size += _RULE_BYTES + 2 * _TIME_BYTES * days
+    return size
 
 
 def job_view(

@@ -15,7 +15,9 @@ from timeball.cluster.state.schema.workflows import StepEnd
 
 INLINE_PARENTS: Final = 32
 INLINE_BYTES: Final = 8 * 1024
-"""A delivery includes the parents only within both limits, so a full claim stays small."""
+"""A delivery includes the parents only within both limits. Otherwise the worker reads pages."""
+_INLINE_BYTES_PER_CLAIM: Final = 1024 * 1024
+"""The same for all deliveries of a claim together."""
 _STATES: Final = messages.STEP_STATES
 _ParentResult: Final = messages.ParentResult
 _StepContext: Final = messages.StepContext
@@ -24,17 +26,26 @@ ParentCursor: TypeAlias = tuple[int, int, int]
 """Which of a step's parents, then the subgraph number and position of it or of a step below."""
 
 
-def step_context(subgraph: Subgraph, place: int, form: Format) -> messages.StepContext:
-    """Render what a worker needs to know about a step."""
-    parents: list[messages.ParentResult] | None = None
-    if subgraph.graph.parent_counts[place] <= INLINE_PARENTS:
-        found, rest = parents_page(subgraph, place, None, INLINE_PARENTS, INLINE_BYTES)
-        if rest is None and (len(found) != 1 or _size_of(found[0][0], found[0][1]) <= INLINE_BYTES):
-            parents = render_parents(found, form)
-    workflow_id = encode_workflow_id(subgraph.workflow.id)
-    started_by = subgraph.workflow.started_by
-    nominal_ms = None if started_by is None else started_by[1]
-    return _StepContext(workflow_id, subgraph.name_of(place), parents, nominal_ms)
+class StepContexts:
+    """Renders what a worker needs to know about the steps of one claim."""
+
+    def __init__(self, form: Format) -> None:
+        self._form: Final = form
+        self._free_bytes = _INLINE_BYTES_PER_CLAIM
+
+    def render(self, subgraph: Subgraph, place: int) -> messages.StepContext:
+        """Render one step."""
+        parents: list[messages.ParentResult] | None = None
+        if subgraph.graph.parent_counts[place] <= INLINE_PARENTS:
+            found, rest = parents_page(subgraph, place, None, INLINE_PARENTS, INLINE_BYTES)
+            size = sum([_size_of(at, position) for at, position in found])
+            if rest is None and size <= min(INLINE_BYTES, self._free_bytes):
+                self._free_bytes -= size
+                parents = render_parents(found, self._form)
+        workflow_id = encode_workflow_id(subgraph.workflow.id)
+        started_by = subgraph.workflow.started_by
+        nominal_ms = None if started_by is None else started_by[1]
+        return _StepContext(workflow_id, subgraph.name_of(place), parents, nominal_ms)
 
 
 def parents_page(

@@ -98,7 +98,7 @@ def steps_page(
         found.append((subgraph, place))
         end = subgraph.ends[place]
         room -= (1 + subgraph.graph.parent_counts[place]) * (_NAME_BYTES + len(subgraph.prefix))
-        room -= 0 if end is None else len(end.result)
+        room -= 0 if end is None else len(end.result) + len(end.error)
     return found, None
 
 

@@ -54,6 +54,8 @@ async def complete_with_follow_ups(
     services = call.services
     if invalid is not None:
         return await _fail(services, success, invalid)
+    if call.is_large:
+        await services.time_slice.wait_for_turn()
     refusal = None
     try:
         operation = await _operation(call, success, item)

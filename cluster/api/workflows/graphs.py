@@ -17,6 +17,7 @@ from timeball.client import messages
 from timeball.client.errors import InvalidRequest, TooLarge
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.codec import fingerprint
+from timeball.cluster.api.encoding.payloads import decode_value
 from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
 from timeball.cluster.api.services import Services, all_results
 from timeball.cluster.api.workflows.errors import refusal_error
@@ -220,7 +221,8 @@ def _digest_of(name: str, spec: messages.NewStep, job: operations.NewJob) -> int
     options = None if job.options is None else replace(job.options, task=spec.task).stored()
     timing = (job.first_ms, job.delay_ms, job.timeout_ms, job.retry)
     placing = (job.queue, job.priority, job.partition_key, options)
-    return int.from_bytes(fingerprint(name, spec.payload, spec.after, spec.when, timing, placing))
+    payload = decode_value(spec.payload, "payload")
+    return int.from_bytes(fingerprint(name, payload, spec.after, spec.when, timing, placing))
 
 
 async def upload_draft(services: Services, graph: ParsedGraph) -> GraphPart:

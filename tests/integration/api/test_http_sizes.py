@@ -216,3 +216,27 @@ async def terms_and_index(cluster: LocalCluster) -> tuple[int, int]:
     view = await cluster.view(await cluster.leader())
     assert view is not None
     return view.term, view.applied_index
+
+
+async def test_a_claim_of_large_jobs_through_a_follower_is_bounded(
+    shared_cluster: LocalCluster, session: aiohttp.ClientSession
+) -> None:
+    leader = await shared_cluster.leader()
+    url = next(shared_cluster.url(name) for name in shared_cluster.names if name != leader)
+    payload = [{"id": number, "name": "abcdefgh", "ok": True} for number in range(2_300)]
+
+    async def ask(path: str, body: Any) -> Any:
+        status, answer = await post(session, url + path, msgspec.json.encode(body), length=True)
+        assert status == 200, answer
+        return answer
+
+    await ask("/v1/jobs/batch", {"jobs": [{"queue": "large-claims", "payload": payload}] * 30})
+    claim = {"queue": "large-claims", "worker": "w", "max_executions": 500, "wait_ms": 10_000}
+    left = 30
+    while left:
+        held = (await ask("/v1/claims", claim))["executions"]
+        assert 0 < len(held) <= MIB // len(msgspec.msgpack.encode(payload)) + 1
+        assert all(one["payload"] == payload for one in held)
+        items = [{"execution_id": one["execution_id"], "token": one["token"]} for one in held]
+        await ask("/v1/executions/complete", {"items": items})
+        left -= len(held)

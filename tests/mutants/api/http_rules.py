@@ -37,9 +37,17 @@ RULES = (
         "deferred-not-forwarded",
         "What a deposed leader has not done goes to the next.",
         f"{APP}::RequestTask.resume",
-        "self._run(None)",
+        "self._run(unfinished)",
         "pass",
         ["test_what_a_promise_fails_with_is_answered_or_forwarded"],
+    ),
+    Mutant(
+        "sliced-response-keeps-leases",
+        "A claim that is abandoned while its response is encoded releases its leases.",
+        f"{APP}::RequestTask._render_in_slices",
+        '_drop(self._response(result, b""))',
+        "pass",
+        ["test_a_claim_that_is_abandoned_while_it_is_encoded_releases_its_leases"],
     ),
     Mutant(
         "deferred-stranded",

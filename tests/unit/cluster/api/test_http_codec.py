@@ -169,7 +169,7 @@ def test_a_payload_means_the_same_in_both_forms(value: Any) -> None:
     as_pack = DECODER.decode(codec.encode({"jobs": [{"payload": value}]}, "msgpack"), "msgpack")
     packed = values.pack_value(as_json.jobs[0].payload, "payload")
     assert packed == values.pack_value(as_pack.jobs[0].payload, "payload")
-    assert values.render_value(packed, "json") == value
+    assert msgspec.json.decode(codec.encode(values.render_value(packed, "json"), "json")) == value
     shown = codec.encode({"payload": values.render_value(packed, "msgpack")}, "msgpack")
     assert msgspec.msgpack.decode(shown) == {"payload": value}
 
