@@ -338,10 +338,12 @@ class ExecutionContext:
         if self.stopping:
             raise ExecutionCancelled("the worker is stopping")
 
-    def lose(self, why: str) -> None:
+    def lose(self, why: str | LeaseLost) -> None:
         """Mark the lease as lost (the worker does this)."""
         if self.error is None:
-            self.error = LeaseLost(f"{self.execution_id}, token {self.token}: {why}")
+            if isinstance(why, str):
+                why = LeaseLost(f"{self.execution_id}, token {self.token}: {why}")
+            self.error = why
             self._interrupt(self.lost)
 
     def cancel(self) -> None:

@@ -85,6 +85,9 @@ class Claimed(Answer, frozen=True, omit_defaults=True):
     `start` or with a heartbeat that is not `buffered`, and that a last attempt must not run until
     its `start` is accepted. `may_prefetch` means that the queue has no limits that prefetching
     would use up.
+
+    `expiries` has a number for each execution, or is empty if all would be 0: how many of its
+    attempts in a row have just ended without a report, as they do when their worker dies.
     """
 
     request_id: str
@@ -92,6 +95,7 @@ class Claimed(Answer, frozen=True, omit_defaults=True):
     instruction: Instruction | None = None
     reserved: bool = False
     may_prefetch: bool = False
+    expiries: tuple[int, ...] = ()
 
 
 class Hold(Request, frozen=True):
@@ -111,13 +115,15 @@ class Beat(Request, frozen=True, omit_defaults=True):
     """A heartbeat, which extends a lease.
 
     `progress` is any small value; if it is omitted, the previous one is kept. `buffered` extends a
-    reserved lease without starting its attempt.
+    reserved lease without starting its attempt. With `reports_timeout`, the worker takes over
+    `timeout_ms`: the lease outlasts it, until the worker reports that its handler has stopped.
     """
 
     execution_id: str
     token: Token
     progress: Any = None
     buffered: bool = False
+    reports_timeout: bool = False
 
 
 class Heartbeats(Request, frozen=True):
@@ -150,12 +156,17 @@ class Successes(Request, frozen=True):
     items: Annotated[list[Success], Meta(min_length=1, max_length=MAX_BATCH)]
 
 
+TimeoutState = Literal["running", "stopped"]
+"""Whether the handler of an attempt that has exceeded its timeout is still running."""
+
+
 class Failure(Request, frozen=True, omit_defaults=True):
     """Reports a failed attempt.
 
     `retry_after_ms` overrides the retry policy's delay. `non_retryable` prevents further attempts.
     `output` is what the attempt printed or logged. If it or `backtrace` is too long, its end is
-    kept.
+    kept. With `timeout` "stopped", the attempt's outcome is `timed_out`. With "running", only the
+    error and the output are stored, and the lease continues.
     """
 
     execution_id: str
@@ -167,6 +178,7 @@ class Failure(Request, frozen=True, omit_defaults=True):
     started_ms: Annotated[int, Meta(ge=0, le=MAX_INSTANT_MS)] | None = None
     backtrace: str = ""
     output: str = ""
+    timeout: TimeoutState | None = None
 
 
 class Failures(Request, frozen=True):
@@ -187,6 +199,7 @@ class SingleBeat(Request, frozen=True, omit_defaults=True):
     token: Token
     progress: Any = None
     buffered: bool = False
+    reports_timeout: bool = False
 
 
 class SingleSuccess(Request, frozen=True, omit_defaults=True):
@@ -211,6 +224,7 @@ class SingleFailure(Request, frozen=True, omit_defaults=True):
     started_ms: Annotated[int, Meta(ge=0, le=MAX_INSTANT_MS)] | None = None
     backtrace: str = ""
     output: str = ""
+    timeout: TimeoutState | None = None
 
 
 ReportVerdict = Literal["accepted", "duplicate", "stale", "finished", "unknown"]
@@ -254,6 +268,7 @@ class Heartbeat(Answer, frozen=True, omit_defaults=True):
 
     `instruction` is the worker's current instruction, if it still holds the lease. `wanted`
     responds to a `buffered` heartbeat: another worker is waiting for this execution, so release it.
+    `reports_timeout` confirms that field of the heartbeat.
     """
 
     execution_id: str
@@ -261,6 +276,7 @@ class Heartbeat(Answer, frozen=True, omit_defaults=True):
     lease_remaining_ms: int
     instruction: Instruction | None = None
     wanted: bool = False
+    reports_timeout: bool = False
 
 
 class HeartbeatAnswers(Answer, frozen=True):
@@ -326,6 +342,8 @@ class RunningExecution(Answer, frozen=True, kw_only=True):
     attempt: int
     claimed_at: str
     started_at: str | None
+    stuck: bool = False
+    """Whether the attempt has exceeded its timeout and its handler has not stopped."""
 
 
 class WorkerView(Answer, frozen=True, kw_only=True):
@@ -347,6 +365,8 @@ class WorkerView(Answer, frozen=True, kw_only=True):
     """The ten of them that it claimed first."""
     last_seen_at: str
     instruction: Instruction | None
+    stuck: int = 0
+    """How many of its executions have exceeded their timeout and are still running."""
 
 
 class WorkerList(Answer, frozen=True):

@@ -19,6 +19,7 @@ from timeball.client.api.client import Client
 from timeball.client.errors import ACCESS_ERRORS, InvalidRequest, NotFound, TimeballError
 from timeball.client.messages import MAX_BATCH, Claimed, Instruction
 from timeball.client.transport.failover import Backoff
+from timeball.client.worker.admission import Admission
 from timeball.client.worker.heartbeats import LeaseKeeper
 from timeball.client.worker.lease import Lease
 from timeball.client.worker.prefetch import MAX_BUFFER_MS
@@ -58,6 +59,7 @@ class FetcherEnvironment(NamedTuple):
     """Gets the number of executions and the instruction of each response."""
     failed: Callable[[Exception], None]
     """Gets an error after which no claim can succeed."""
+    admission: Admission
 
 
 @dataclass(eq=False, slots=True)
@@ -94,8 +96,9 @@ class Fetcher:
         # A subclass of `Client` may override `claim` with a signature that predates an option.
         parameters = inspect.signature(environment.client.claim).parameters
         takes_any = any(p.kind is p.VAR_KEYWORD for p in parameters.values())
-        if prefetch != 0 and (takes_any or "prefetch" in parameters):
-            self._claim_options["prefetch"] = True
+        self._can_reserve = takes_any or "prefetch" in parameters
+        if prefetch != 0:
+            self.reserve_leases()
         self._names_tasks = bool(tasks) and (takes_any or "tasks" in parameters)
         self._filter = TaskFilter(tasks if self._names_tasks else ())
         self._keeper, self._reporter = environment.keeper, environment.reporter
@@ -118,6 +121,12 @@ class Fetcher:
         if not self._refill_scheduled:
             self._refill_scheduled = True
             self._loop.call_soon(self._refill, context=self._variables)
+
+    def reserve_leases(self) -> bool:
+        """Request reserved leases from now on. Return False if that is not possible."""
+        if self._can_reserve:
+            self._claim_options["prefetch"] = True
+        return self._can_reserve
 
     def release_buffer(self) -> None:
         """Release all buffered executions, so that their order is kept."""
@@ -259,7 +268,7 @@ class Fetcher:
                 self._reporter.release(lease)
         elif leases:
             self._keeper.keep(leases)
-            self.runner.add(leases)
+            self.runner.add(self._env.admission.admit(leases, claimed, self))
             if self.runner.buffer and self._check is None:
                 self._schedule_check(_CHECK_MS)
         if claimed.instruction is not None:

@@ -9,9 +9,9 @@ from collections.abc import Callable
 from functools import partial
 
 from timeball.client.api.client import Client
-from timeball.client.errors import ACCESS_ERRORS, TimeballError
+from timeball.client.errors import ACCESS_ERRORS, InvalidRequest, TimeballError
 from timeball.client.handlers.context import post
-from timeball.client.messages import Beat, Heartbeat, Instruction
+from timeball.client.messages import Beat, Heartbeat, Hold, Instruction
 from timeball.client.transport.failover import Backoff
 from timeball.client.worker.lease import BEATS_PER_LEASE, NEVER_MS, Lease, clock_of
 
@@ -22,6 +22,8 @@ PROGRESS_MS = 1_000
 _BATCH_FRACTION = 18
 """Heartbeats that are due within this fraction of a lease share a request."""
 _MAX_SLEEP_MS = 60_000
+_ASK_AGAIN_MS = 60_000
+"""How long heartbeats leave out `reports_timeout` after a server has rejected it."""
 
 
 class LeaseKeeper:
@@ -39,7 +41,13 @@ class LeaseKeeper:
         wanted: Callable[[Lease], None],
         instructed: Callable[[Instruction], None],
         denied: Callable[[Exception], None],
+        hold_timeouts: bool = True,
     ) -> None:
+        self.holds_timeouts: bool | None = None if hold_timeouts else False
+        """Whether a lease outlasts its timeout; None until the cluster has said so."""
+        self.on_interrupt: Callable[[Lease], None] = lambda _: None
+        """Like `interrupted`, but called at once, in any thread."""
+        self._ask_from_ms = 0 if hold_timeouts else NEVER_MS
         self.leases: dict[int, Lease] = {}
         """By token."""
         self._client = client
@@ -92,9 +100,15 @@ class LeaseKeeper:
         now_ms = self.now_ms()
         for lease in list(self.leases.values()):
             if lease.deadline_ms <= now_ms:
-                self.drop(lease)
+                if self.holds_timeouts is False or not lease.outlast_timeout(now_ms):
+                    self.drop(lease)
                 lease.expire()
-                post(self._loop, self._interrupted, lease)
+                self._interrupt(lease)
+
+    def timeouts_refused(self) -> None:
+        """Leave timeouts to the cluster for a while: it is too old to let a worker report them."""
+        self.holds_timeouts = False
+        self._ask_from_ms = max(self._ask_from_ms, self.now_ms() + _ASK_AGAIN_MS)
 
     def due(self) -> list[Lease]:
         """List the leases that need a heartbeat now, with those that soon will."""
@@ -112,9 +126,8 @@ class LeaseKeeper:
         """Send one request with the heartbeats of these leases, and apply the response."""
         sent_ms = self.now_ms()
         timeout_ms = min(lease.delivery.lease_ms for lease in due) // BEATS_PER_LEASE
-        beats = [lease.next_beat(sent_ms) for lease in due]
         try:
-            responses = await client.heartbeat(beats, timeout_ms=timeout_ms)
+            beats, responses = await self._send(client, due, sent_ms, timeout_ms=timeout_ms)
         except ACCESS_ERRORS as error:
             for lease in due:
                 lease.beat_due_ms = NEVER_MS
@@ -139,7 +152,7 @@ class LeaseKeeper:
         """Return those leases that are still held, of some that arrived after their deadline."""
         sent_ms = self.now_ms()
         try:
-            responses = await self._client.heartbeat([one.next_beat(sent_ms) for one in late])
+            _, responses = await self._send(self._client, late, sent_ms)
         except TimeballError as error:
             log.warning("%d leases arrived late and could not be confirmed: %s", len(late), error)
             return []
@@ -150,18 +163,39 @@ class LeaseKeeper:
                 held.append(lease)
         return held
 
+    async def _send(
+        self, client: Client, leases: list[Lease], now_ms: int, **options: int
+    ) -> tuple[list[Hold | Beat], list[Heartbeat]]:
+        asks = now_ms >= self._ask_from_ms
+        beats = [lease.next_beat(now_ms, asks) for lease in leases]
+        try:
+            responses = await client.heartbeat(beats, **options)
+        except InvalidRequest as error:
+            if not (asks and any(one.field.endswith(".reports_timeout") for one in error.errors)):
+                raise
+            self.timeouts_refused()
+            return await self._send(client, leases, now_ms, **options)
+        for lease, response in zip(leases, responses, strict=True):
+            if asks and lease.delivery.timeout_ms and response.lease_remaining_ms:
+                self.holds_timeouts = response.reports_timeout
+        return beats, responses
+
+    def _interrupt(self, lease: Lease) -> None:
+        self.on_interrupt(lease)
+        post(self._loop, self._interrupted, lease)
+
     def _apply(self, lease: Lease, response: Heartbeat, sent_ms: int) -> None:
         if lease.delivery.token not in self.leases:
             return
         if response.verdict in ("lost", "finished", "unknown"):
             self.drop(lease)
             lease.context.lose(f"the heartbeat returned {response.verdict!r}")
-            post(self._loop, self._interrupted, lease)
+            self._interrupt(lease)
             return
         lease.extend(sent_ms, response.lease_remaining_ms)
         if response.verdict == "cancel_requested" and not lease.context.cancelled:
             lease.context.cancel()
-            post(self._loop, self._interrupted, lease)
+            self._interrupt(lease)
         elif response.wanted:
             post(self._loop, self._wanted, lease)
 

@@ -2,8 +2,9 @@
 
 A lease is measured on the worker's monotonic clock from the moment that the claim, or the last
 answered heartbeat, was SENT. The cluster counts from a later moment, so a lease never lasts longer
-here than there: at its local deadline it is lost, with or without a network. `timeout_ms` bounds
-it too, counted from the handler's start for a reserved lease and from the claim for any other.
+here than there: at its local deadline it is lost, with or without a network. `timeout_ms` is a
+deadline too, counted from the handler's start for a reserved lease and from the claim for any
+other. The lease may outlast it; see `interruptions`.
 """
 
 from __future__ import annotations
@@ -15,11 +16,16 @@ from collections.abc import Callable
 import msgspec
 
 from timeball.client.handlers.context import ExecutionContext
+from timeball.client.handlers.timeouts import time_out
 from timeball.client.messages import Beat, Delivery, Hold
 
 BEATS_PER_LEASE = 3
 """A heartbeat is due after this fraction of the lease, so that two may fail."""
 NEVER_MS = 1 << 62
+_OUTLIVED = (
+    "the attempt did not end in time while its worker process was replaced; give the job a "
+    "timeout_ms, or raise --recycle-drain"
+)
 
 Clock = Callable[[], float]
 """Returns monotonic seconds; any thread may call it."""
@@ -80,6 +86,18 @@ class Lease:
         self.limit_ms = now_ms + self.delivery.timeout_ms
         self._clip_deadline()
 
+    def limit(self, at_ms: int) -> None:
+        """Give an attempt without a timeout one."""
+        self.limit_ms = at_ms
+        self._clip_deadline()
+
+    def outlast_timeout(self, now_ms: int) -> bool:
+        """Keep the lease if only the timeout of its handler is over. Return whether it is kept."""
+        if self.finished or self.limit_ms > now_ms:
+            return False
+        self.limit_ms, self.deadline_ms = NEVER_MS, self.extended_ms + self.delivery.lease_ms
+        return self.deadline_ms > now_ms
+
     def extend(self, sent_ms: int, remaining_ms: int) -> None:
         """Apply the response to a heartbeat. Less than a whole lease ends with the timeout."""
         if sent_ms >= self.extended_ms:  # else a later heartbeat was answered first
@@ -89,21 +107,26 @@ class Lease:
             self.deadline_ms = sent_ms + remaining_ms
             self._clip_deadline()
 
-    def next_beat(self, now_ms: int) -> Hold | Beat:
+    def next_beat(self, now_ms: int, reports_timeout: bool) -> Hold | Beat:
         """Build a heartbeat that is sent now, with the latest progress."""
         delivery = self.delivery
         self.beat_sent_ms, self.progress_due_ms = now_ms, NEVER_MS
         self.beat_due_ms = now_ms + delivery.lease_ms // BEATS_PER_LEASE
-        if self.reserved and not self.started:
-            return Beat(delivery.execution_id, delivery.token, buffered=True)
-        if (packed := self.context.packed_progress) is not None:
-            return Beat(delivery.execution_id, delivery.token, msgspec.Raw(packed))
-        return self.hold
+        buffered, packed = self.reserved and not self.started, self.context.packed_progress
+        reports_timeout = reports_timeout and delivery.timeout_ms > 0
+        if not (buffered or reports_timeout or packed):
+            return self.hold
+        progress = None if packed is None else msgspec.Raw(packed)
+        return Beat(delivery.execution_id, delivery.token, progress, buffered, reports_timeout)
 
     def expire(self) -> None:
         """Mark the lease as lost because its local deadline has passed."""
         if self.timed_out:
-            self.context.lose(f"the attempt exceeded its timeout_ms of {self.delivery.timeout_ms}")
+            timeout_ms = self.delivery.timeout_ms
+            why = (
+                f"the attempt exceeded its timeout_ms of {timeout_ms}" if timeout_ms else _OUTLIVED
+            )
+            time_out(self.context, self.task, why)
         else:
             self.context.lose("no heartbeat succeeded before the lease expired")
 

@@ -4,7 +4,7 @@
                                                                ├ returned      complete
                                                                ├ raised        fail
                                                                ├ interrupted   release
-                                                               └ lease lost    no report
+                                                               └ lease lost    see `interruptions`
 
 An async handler, or any handler under middleware, gets a task. Otherwise a thread takes the slot
 and runs buffered executions one after another, without waiting for the event loop in between.
@@ -38,6 +38,7 @@ from timeball.client.worker.heartbeats import LeaseKeeper
 from timeball.client.worker.lease import Lease, clock_of
 from timeball.client.worker.prefetch import PrefetchEstimator
 from timeball.client.worker.reporter import Reporter
+from timeball.client.worker.signals import is_caused_by_signal
 
 Route = Callable[[ExecutionContext], HandlerSpec]
 """Chooses the handler of a delivery; raises if there is none."""
@@ -60,6 +61,8 @@ class RunnerEnvironment(NamedTuple):
     outside_loop: Callable[[], AbstractContextManager[None]]
     """Entered around work in threads and processes; see `Environment`."""
     access: WorkerAccess
+    lost: Callable[[Lease], None]
+    """Gets a lease that was lost or has timed out, when its handler has ended."""
 
 
 class HandlerRunner:
@@ -83,8 +86,9 @@ class HandlerRunner:
         self.on_capacity: Callable[[], None] = lambda: None
         """Called when a lease has left a slot or the buffer."""
         self._route = route
-        self._keeper, self._reporter, middleware, self._wall_clock_ms, outside, access = environment
-        self._access = access
+        self._keeper, self._reporter, middleware, self._wall_clock_ms, outside = environment[:5]
+        self._access = access = environment.access
+        self._lost = environment.lost
         self._outside_loop = outside
         self._loop = asyncio.get_running_loop()
         self._clock = clock_of(self._loop)
@@ -230,13 +234,12 @@ class HandlerRunner:
         self.finished += 1
         context = lease.context
         if context.error is not None:
-            self._reporter.lose(lease)
-            if lease.reserved and lease.timed_out:
-                self._reporter.start(lease)  # else the cluster would wait for the whole lease
+            self._lost(lease)
         elif not isinstance(outcome, BaseException):
             self._reporter.complete(lease, outcome)
-        elif context.is_interrupted and isinstance(
-            outcome, ExecutionCancelled | asyncio.CancelledError
+        elif is_caused_by_signal(outcome) or (
+            context.is_interrupted
+            and isinstance(outcome, ExecutionCancelled | asyncio.CancelledError)
         ):
             self._reporter.release(lease)
         else:

@@ -18,9 +18,11 @@ from timeball.client.handlers.exits import contain_exits
 from timeball.client.handlers.log_capture import capture_log_records
 from timeball.client.messages import Instruction, ServedQueue
 from timeball.client.middleware import HandlerMiddleware
+from timeball.client.worker.admission import Admission
 from timeball.client.worker.declarer import Declarer
 from timeball.client.worker.fetcher import Fetcher, FetcherEnvironment
 from timeball.client.worker.heartbeats import LeaseKeeper
+from timeball.client.worker.interruptions import Interruptions
 from timeball.client.worker.lease import NEVER_MS, Lease
 from timeball.client.worker.registration import Registration
 from timeball.client.worker.reporter import Reporter
@@ -61,6 +63,8 @@ class WorkerOptions(NamedTuple):
     owns_client: bool
     """Whether the worker created its client, and therefore closes it."""
     keep_logs: KeepLogs = "failed"
+    hold_timeouts: bool = True
+    isolate_crashes: bool = True
 
 
 class Session:
@@ -91,10 +95,11 @@ class Session:
         self._changed = asyncio.Event()
         self._keeper = keeper = LeaseKeeper(
             client,
-            interrupted=lambda lease: self._fetchers[lease.queue].runner.interrupt(lease),
+            interrupted=self._interrupted,
             wanted=lambda lease: self._fetchers[lease.queue].release_buffer(),
             instructed=self._instructed,
             denied=self._fail,
+            hold_timeouts=options.hold_timeouts,
         )
         self._reporter = reporter = Reporter(
             client,
@@ -106,6 +111,13 @@ class Session:
             denied=self._fail,
             keep_logs=options.keep_logs,
         )
+        self.interruptions = interruptions = Interruptions(
+            client, keeper, reporter, counts, self._describe, options.keep_logs
+        )
+        keeper.on_interrupt, interruptions.on_change = interruptions.begin, self._changed.set
+        self._admission = Admission(
+            keeper, reporter, interruptions, self._describe, options.isolate_crashes
+        )
         if options.keep_logs != "none":
             capture_log_records()
         target = ProxyTarget(client)
@@ -116,6 +128,7 @@ class Session:
             options.wall_clock_ms,
             client.surroundings.elsewhere,
             WorkerAccess(options.name, ClientProxy(target.perform), target),
+            interruptions.ended,
         )
         fetching = FetcherEnvironment(
             client,
@@ -127,6 +140,7 @@ class Session:
             reporter,
             self._claimed,
             self._fail,
+            self._admission,
         )
         self._fetchers: dict[str, Fetcher] = {}
         for queue, served in queues.items():
@@ -155,6 +169,23 @@ class Session:
     def signalled(self) -> None:
         """Handle SIGTERM or SIGINT. A second signal ends the grace period."""
         self.request_stop(0 if self.stopping else self.grace_ms)
+
+    def running(self) -> list[Lease]:
+        """List the leases whose handlers have not ended; from any thread."""
+        in_slots = [lease for one in self._fetchers.values() for lease in list(one.runner.running)]
+        return list({*in_slots, *self.interruptions.running()})
+
+    def limit_running(self, limit_ms: int) -> None:
+        """Let the running attempts that have no timeout continue for at most this long."""
+        now_ms = self._keeper.now_ms()
+        for lease in self.running():
+            if not lease.delivery.timeout_ms:
+                lease.limit(min(lease.limit_ms, now_ms + limit_ms))
+                self._keeper.beat_by(lease, now_ms)
+
+    def _interrupted(self, lease: Lease) -> None:
+        self._fetchers[lease.queue].runner.interrupt(lease)
+        self.interruptions.watch(lease)
 
     def _claimed(self, count: int, instruction: Instruction | None) -> None:
         if count:
@@ -195,11 +226,18 @@ class Session:
         services = [self.loop.create_task(self._keeper.run())]
         services += [self.loop.create_task(queue.run()) for queue in self._reporter.queues]
         services.append(self.loop.create_task(self._registration.run()))
+        services.append(self.loop.create_task(self.interruptions.run()))
         services.append(self.loop.create_task(self._declarer.run()))
         for service in services:
             service.add_done_callback(self._service_ended)
         watchdog = Watchdog(
-            self._client, self._keeper, self._reporter, fetchers, self._describe, self._lease_ms
+            self._client,
+            self._keeper,
+            self._reporter,
+            fetchers,
+            self._describe,
+            self._lease_ms,
+            self.interruptions,
         )
         try:
             watchdog.start()
@@ -209,6 +247,7 @@ class Session:
             await self._drain(fetchers)
         finally:
             watchdog.stop()
+            self._admission.close()
             tasks = services + [task for fetcher in fetchers for task in fetcher.tasks()]
             for task in tasks:
                 task.cancel()
@@ -227,12 +266,13 @@ class Session:
     async def _drain(self, fetchers: list[Fetcher]) -> None:
         """Release what has not started, let handlers finish, interrupt the rest, report all."""
         runners = [fetcher.runner for fetcher in fetchers]
+        self._admission.close()
         for fetcher in fetchers:
             fetcher.stop()
             fetcher.runner.on_capacity = self._changed.set
 
         def idle() -> bool:
-            return not any(runner.busy for runner in runners)
+            return all(map(self.interruptions.is_given_up, self.running()))
 
         if not await self._wait_until(idle, lambda: self._stop_by_ms):
             for runner in runners:
@@ -241,13 +281,17 @@ class Session:
                     runner.interrupt(lease)
             cancel_by_ms = self._keeper.now_ms() + CANCEL_GRACE_MS
             if not await self._wait_until(idle, lambda: cancel_by_ms):
-                left = [self._describe(lease) for one in runners for lease in list(one.running)]
+                left = [self._describe(lease) for lease in self.running()]
                 log.warning("abandoning handlers that did not stop: %s", ", ".join(left))
         if withdrawals := [task for fetcher in fetchers for task in fetcher.tasks()]:
             await asyncio.wait(withdrawals)
         reporter, report_by_ms = self._reporter, self._keeper.now_ms() + REPORT_GRACE_MS
-        if not await self._wait_until(lambda: not reporter.unacknowledged, lambda: report_by_ms):
-            log.warning("%d reports were not acknowledged", reporter.unacknowledged)
+
+        def unacknowledged() -> int:
+            return reporter.unacknowledged + len(self.interruptions.unsent)
+
+        if not await self._wait_until(lambda: not unacknowledged(), lambda: report_by_ms):
+            log.warning("%d reports were not acknowledged", unacknowledged())
 
     async def _wait_until(self, condition: Callable[[], bool], by_ms: Callable[[], int]) -> bool:
         """Wait for a condition on this worker's state. Return False if `by_ms` comes first."""

@@ -3,46 +3,80 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import signal
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 
-from timeball.client.handlers.context import post
+from timeball.client.handlers.context import NonRetryable, RetryLater, post
 
-_callbacks: list[Callable[[], None]] = []
+_SIGNALS = (signal.SIGTERM, signal.SIGINT)
+_KILLED = frozenset(code for number in _SIGNALS for code in (-number, 128 + number))
+"""The return codes of a process that one of them has ended, directly or under a shell."""
+_CTRL_C_S = 2.0
+"""For this long after SIGINT, any error may come from a subprocess that has received it too."""
+
+_callbacks: list[tuple[Callable[[], None], Callable[[], None] | None]] = []
+_received_s: dict[int, float] = {}
 _installed = ExitStack()
 
 
 @contextmanager
-def on_stop_signal(callback: Callable[[], None]) -> Iterator[None]:
-    """Call `callback` in the running loop on each signal. Only the main thread gets signals."""
+def on_stop_signal(
+    callback: Callable[[], None], at_once: Callable[[], None] | None = None
+) -> Iterator[None]:
+    """Call `callback` in the running loop on each signal. Only the main thread gets signals.
+
+    `at_once` is called by the signal handler itself, even if the loop is blocked.
+    """
     if threading.current_thread() is not threading.main_thread():
         yield
         return
     if not _callbacks:
-        for number in (signal.SIGTERM, signal.SIGINT):
+        for number in _SIGNALS:
             _install(asyncio.get_running_loop(), number)
-    _callbacks.append(callback)
+    _callbacks.append((callback, at_once))
     try:
         yield
     finally:
-        _callbacks.remove(callback)
+        _callbacks.remove((callback, at_once))
         if not _callbacks:
             _installed.close()
+            _received_s.clear()
+
+
+def is_caused_by_signal(error: BaseException) -> bool:
+    """Whether a handler has probably failed because its subprocess got the worker's signal.
+
+    A terminal signals the whole process group, and a service manager may do so too.
+    """
+    if not _received_s or isinstance(error, NonRetryable | RetryLater):
+        return False
+    if time.monotonic() < _received_s.get(signal.SIGINT, -_CTRL_C_S) + _CTRL_C_S:
+        return True
+    causes = (error, error.__cause__, error.__context__)
+    codes = (getattr(cause, "returncode", None) for cause in causes)
+    return any(isinstance(code, int) and code in _KILLED for code in codes)
 
 
 def _install(loop: asyncio.AbstractEventLoop, number: signal.Signals) -> None:
     if (previous := signal.getsignal(number)) is not None:
         _installed.callback(signal.signal, number, previous)
     try:
-        loop.add_signal_handler(number, _notify)
+        loop.add_signal_handler(number, lambda: None)  # wakes the loop, whichever thread gets it
     except (NotImplementedError, AttributeError):  # Windows
-        signal.signal(number, lambda *_: post(loop, _notify))
+        pass
     else:
         _installed.callback(loop.remove_signal_handler, number)
 
+    def handle(*_: object) -> None:
+        _received_s[number] = time.monotonic()
+        for callback, at_once in _callbacks:
+            if at_once is not None:
+                at_once()
+            variables.copy().run(post, loop, callback)
 
-def _notify() -> None:
-    for callback in _callbacks:
-        callback()
+    variables = contextvars.copy_context()
+    signal.signal(number, handle)

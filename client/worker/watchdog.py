@@ -18,6 +18,7 @@ from timeball.client.errors import TimeballError
 from timeball.client.handlers.context import post
 from timeball.client.worker.fetcher import Fetcher
 from timeball.client.worker.heartbeats import LeaseKeeper
+from timeball.client.worker.interruptions import Interruptions
 from timeball.client.worker.lease import BEATS_PER_LEASE, Lease
 from timeball.client.worker.reporter import Reporter
 
@@ -48,7 +49,9 @@ class Watchdog:
         fetchers: Sequence[Fetcher],
         describe: Callable[[Lease], str],
         lease_ms: int,
+        interruptions: Interruptions,
     ) -> None:
+        self._interruptions = interruptions
         self._client = client
         self._keeper = keeper
         self._reporter = reporter
@@ -92,6 +95,7 @@ class Watchdog:
                 self._keeper.expire_overdue()
                 if due := self._keeper.due():
                     await self._keeper.beat(due, client)
+                await self._interruptions.while_blocked(client, _TIMEOUT_MS)
                 now_ms = self._keeper.now_ms()
                 withdraw = now_ms >= withdraw_at_ms
                 if withdraw:

@@ -70,6 +70,9 @@ class Worker:
         tags: The worker's capabilities. It receives only jobs whose `requires` are all among them.
         keep_logs: Which attempts store the last 8 KiB of what their handler logged: "failed",
             "all" or "none". The output of a command is always stored.
+        hold_timeouts: Keep the lease of an attempt that has timed out until its handler has
+            stopped. If False, it is retried at once, even if a thread still runs it.
+        isolate_crashes: Run jobs whose workers have died repeatedly apart from each other.
         wall_clock_ms: For tests: the wall clock, in epoch milliseconds.
         urls, api_key, api_key_file, ca_file: As for `Client`, if `client` is omitted.
 
@@ -95,6 +98,8 @@ class Worker:
         name: str | None = None,
         tags: Sequence[str] = (),
         keep_logs: KeepLogs = "failed",
+        hold_timeouts: bool = True,
+        isolate_crashes: bool = True,
         wall_clock_ms: Callable[[], int] | None = None,
         urls: Sequence[str] | str | None = None,
         api_key: str | None = None,
@@ -131,6 +136,8 @@ class Worker:
             wall_clock_ms or defaults.wall_clock_ms,
             owns_client,
             keep_logs,
+            hold_timeouts,
+            isolate_crashes,
         )
         self._queues: dict[str, QueueOptions] = {}
         self._declarer = Declarer(client)

@@ -120,11 +120,14 @@ class Dispatcher:
         token: int,
         progress: bytes | None = None,
         buffered: bool = False,
+        reports_timeout: bool = False,
     ) -> Heartbeat:
         """Extend a lease by its own length from now; `progress` is in MessagePack. Raises
         NotServing."""
         scheduler = self._serving()
-        beat = scheduler.leases.heartbeat(job, nominal_ms, token, progress, buffered)
+        beat = scheduler.leases.heartbeat(
+            job, nominal_ms, token, progress, buffered, reports_timeout
+        )
         execution = self._state.leased.get(token) if beat.lease_remaining_ms else None
         if execution is not None:
             scheduler.workers.heard(execution.latest.worker, execution.job.queue, 0)

@@ -102,7 +102,7 @@ def _table(views: list[WorkerView]) -> str:
                 view.tasks,
                 f"{view.running}/{view.concurrency}" if view.concurrency else view.running,
                 view.last_seen_at,
-                view.instruction or "active",
+                (view.instruction or "active") + (f", {view.stuck} stuck" if view.stuck else ""),
             )
             for view in views
         ],

@@ -22,7 +22,7 @@ from timeball.cluster.api.prefer import prefers_prefetch
 from timeball.cluster.api.problems import cluster_full
 from timeball.cluster.api.services import PARTLY_APPLIED, Services
 from timeball.cluster.api.spec import LIMIT_REACHED, NOT_FOUND, Endpoints, Parameter, Reply
-from timeball.cluster.api.views.executions import deliveries
+from timeball.cluster.api.views.executions import deliveries, expiries
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest
 from timeball.cluster.dispatch.errors import TooManyClaims
 from timeball.cluster.dispatch.leases.tracker import Lease
@@ -65,7 +65,9 @@ class _PendingClaim(Deferred):
             may_prefetch = dispatcher.allows_prefetch(self._claim.queue)
         granted = deliveries(leases, self._format, self._services.state.workflows.steps_by_job)
         return HandlerResult(
-            message=_Claimed(self._request_id, granted, instruction, reserved, may_prefetch),
+            message=_Claimed(
+                self._request_id, granted, instruction, reserved, may_prefetch, expiries(leases)
+            ),
             undelivered=(lambda: dispatcher.release_unused(leases)) if leases else None,
         )
 

@@ -15,7 +15,13 @@ from itertools import chain
 from typing import Any, Final, cast
 
 from timeball.client import messages
-from timeball.client.errors import Conflict, LeaseLost, OutcomeUnknown, TimeballError
+from timeball.client.errors import (
+    Conflict,
+    InvalidRequest,
+    LeaseLost,
+    OutcomeUnknown,
+    TimeballError,
+)
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.ids import decode_execution_id
@@ -31,7 +37,7 @@ from timeball.cluster.api.workflows.repeated_names import repeated_name_errors
 from timeball.cluster.http.messages import Request
 from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.state.schema import operations
-from timeball.cluster.state.schema.feature_levels import FOURTH_LEVEL
+from timeball.cluster.state.schema.feature_levels import FIFTH_LEVEL, FOURTH_LEVEL
 from timeball.cluster.state.schema.results import ItemResult
 
 endpoints: Final = Endpoints("workers")
@@ -168,8 +174,10 @@ async def _awaited(pending: PendingVerdicts) -> Verdicts:
     return await pending
 
 
-def _fail(call: Call, ids: Ids, items: Items, _prefix: str) -> PendingVerdicts:
-    def build(job: int, nominal_ms: int, item: Any, _place: int) -> operations.Failure:
+def _fail(call: Call, ids: Ids, items: Items, prefix: str) -> PendingVerdicts:
+    def build(job: int, nominal_ms: int, item: Any, place: int) -> operations.Failure:
+        if item.timeout is not None and call.services.state.level < FIFTH_LEVEL:
+            raise InvalidRequest.at(f"{prefix.format(place)}timeout", "needs feature level 5")
         return _failure(job, nominal_ms, item, _pack_output(call, item.output))
 
     return _report(call, ids, items, build, operations.Fail)
@@ -233,11 +241,12 @@ def _heartbeat(call: Call, ids: Ids, items: Items, prefix: str) -> list[messages
             results.append(messages.Heartbeat(text[:MAX_ID_SHOWN], "unknown", 0))
             continue
         job = call.accessible_id(job)
-        beat = dispatcher.heartbeat(job, nominal_ms, item.token, progress, item.buffered)
+        reports: bool = item.reports_timeout and call.services.state.level >= FIFTH_LEVEL
+        beat = dispatcher.heartbeat(job, nominal_ms, item.token, progress, item.buffered, reports)
         instruction = cast("messages.Instruction | None", beat.instruction)
         results.append(
             messages.Heartbeat(
-                text, beat.verdict, beat.lease_remaining_ms, instruction, beat.wanted
+                text, beat.verdict, beat.lease_remaining_ms, instruction, beat.wanted, reports
             )
         )
     return results
@@ -334,6 +343,8 @@ def _failure(job: int, nominal_ms: int, item: Any, output: bytes) -> operations.
         item.started_ms or 0,
         clip_beginning(item.backtrace, messages.MAX_BACKTRACE),
         output,
+        item.timeout is not None,
+        item.timeout == "running",
     )
 
 

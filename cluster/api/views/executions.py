@@ -161,6 +161,28 @@ def deliveries(
     return rendered
 
 
+def expiries(leases: list[Lease]) -> tuple[int, ...]:
+    """Return the field `expiries` of the response that grants these leases."""
+    for lease in leases:
+        if lease.attempt > 1:
+            counts = tuple([_expiries_in_a_row(one.execution) for one in leases])
+            return counts if any(counts) else ()
+    return ()
+
+
+def _expiries_in_a_row(execution: Execution) -> int:
+    """Count the latest attempts that ended without a report. Releases are skipped."""
+    count = 0
+    for attempt in execution.attempts:
+        if attempt.outcome is Outcome.LEASE_EXPIRED:
+            count += 1
+        elif attempt.outcome is Outcome.TIMED_OUT:
+            count = count + 1 if attempt.error is None else 0
+        elif attempt.outcome is Outcome.FAILED:
+            count = 0
+    return count
+
+
 def render_expiry(expires_ms: int) -> str | None:
     """Render an expiry time; None if there is none or it is too late to represent."""
     if not 0 < expires_ms <= messages.MAX_INSTANT_MS:

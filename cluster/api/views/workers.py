@@ -65,6 +65,7 @@ def worker_view(
         executions=[_running_view(*one) for one in held[:EXECUTIONS_SHOWN]],
         last_seen_at=render_timestamp(seen_ms),
         instruction=cast("messages.Instruction | None", instruction or None),
+        stuck=sum(attempt.error is not None for _, attempt in held),
     )
 
 
@@ -77,4 +78,5 @@ def _running_view(execution: Execution, attempt: Attempt) -> messages.RunningExe
         attempt=attempt.number,
         claimed_at=render_timestamp(attempt.claimed_ms),
         started_at=render_optional(attempt.started_ms),
+        stuck=attempt.error is not None,
     )

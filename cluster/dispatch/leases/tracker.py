@@ -216,11 +216,12 @@ class LeaseTracker:
         token: int,
         progress: bytes | None = None,
         buffered: bool = False,
+        reports_timeout: bool = False,
     ) -> Heartbeat:
         """Extend a lease by its duration from now, and return its status.
 
         `progress` is an optional MessagePack progress report. A `buffered` heartbeat does not start
-        a reserved lease.
+        a reserved lease. After one with `reports_timeout`, the timeout no longer ends the lease.
         """
         execution = self._state.execution(job, nominal_ms)
         if execution is None:
@@ -233,6 +234,8 @@ class LeaseTracker:
         lease = self.hold(execution, now_ms, self._state.log_time_ms)
         if lease.ending or lease.deadline_ms <= now_ms:
             return Heartbeat("lost")  # its end has already been proposed
+        if reports_timeout:
+            lease.limit_ms, lease.awaits_start = None, False
         lease.extend(now_ms)
         starts = not (buffered and is_unstarted_reservation(execution))
         if starts and execution.state is ExecutionState.LEASED and not lease.start_proposed:

@@ -8,6 +8,9 @@ claims the execution. After that it is rejected as stale.
 A reserved lease may wait in its worker's buffer. Until it is started, releasing it keeps the
 execution's place in its queue. Its worker runs a last attempt only after the start is committed, so
 a last attempt that expires unstarted has never run, and is released instead of counted.
+
+A worker may report a timeout while the handler still runs. The attempt then has an error but stays
+open, so it keeps its concurrency limits and is not retried until its lease ends.
 """
 
 # Compiled with mypyc.
@@ -242,7 +245,9 @@ def check_success(store: Store, item: Success) -> ItemResult:
 
 def fail(store: Store, operation: Fail) -> list[ItemResult]:
     """Record failed attempts, then retry or dead-letter each execution."""
-    return [_fail(store, item) for item in operation.items]
+    return [
+        _time_out(store, item) if item.timed_out else _fail(store, item) for item in operation.items
+    ]
 
 
 def _fail(store: Store, item: Failure) -> ItemResult:
@@ -260,6 +265,34 @@ def _fail(store: Store, item: Failure) -> ItemResult:
     _retry_or_die(
         store, execution, TransitionEvent.FAIL, attempt, item.retry_after_ms, item.non_retryable
     )
+    return verdict
+
+
+def _time_out(store: Store, item: Failure) -> ItemResult:
+    """Store a timeout that a worker reports, and end the attempt if its handler has stopped."""
+    execution = store.execution_to_change(item.job, item.nominal_ms)
+    if execution is None:
+        return ItemResult.UNKNOWN
+    verdict = _check_report(store, execution, item.token, Outcome.TIMED_OUT)
+    if execution.token != item.token or execution.state in TERMINAL:
+        return verdict
+    if verdict is not _ACCEPTED and verdict is not _DUPLICATE:
+        return verdict
+    attempt = execution.latest
+    attempt.error = _error(item) or attempt.error or AttemptError()
+    if item.output:
+        _keep_output(execution, item.output)
+    if attempt.outcome is _OPEN and not item.running:
+        _close_attempt(store, execution, Outcome.TIMED_OUT, item.started_ms)
+        store.counters.expired += 1
+        _retry_or_die(
+            store,
+            execution,
+            TransitionEvent.EXPIRE,
+            attempt,
+            item.retry_after_ms,
+            item.non_retryable,
+        )
     return verdict
 
 
@@ -339,6 +372,8 @@ def _expire(store: Store, job_id: int, nominal_ms: int, token: int, timed_out: b
     if is_last and is_unstarted_reservation(execution):
         _release_attempt(store, execution)
         return _ACCEPTED
+    if execution.latest.error is not None:  # its worker has reported the timeout
+        outcome = Outcome.TIMED_OUT
     attempt = _close_attempt(store, execution, outcome)
     store.counters.expired += 1
     _retry_or_die(store, execution, TransitionEvent.EXPIRE, attempt)

@@ -65,6 +65,10 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
     backtrace: str = ""
     output: bytes = b""
     """UTF-8. Level 4."""
+    timed_out: bool = False
+    """The attempt exceeded its timeout. Level 5."""
+    running: bool = False
+    """With `timed_out`: its handler has not stopped, so the lease continues. Level 5."""
 
 
 class OccurrenceOutcome(msgspec.Struct, frozen=True, array_like=True, gc=False):

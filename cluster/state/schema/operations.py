@@ -23,6 +23,7 @@ import msgspec
 from timeball.cluster.state.schema.api_keys import ApiKey
 from timeball.cluster.state.schema.declarations import Declaration
 from timeball.cluster.state.schema.feature_levels import (
+    FIFTH_LEVEL,
     FOURTH_LEVEL,
     SECOND_LEVEL,
     THIRD_LEVEL,
@@ -127,7 +128,9 @@ class Fail(Operation, frozen=True, tag=6):
     items: Sequence[Failure]
 
     def required_level(self) -> int:
-        """Return level 4 if an attempt has output."""
+        """Return level 5 if an attempt has timed out, or level 4 if one has output."""
+        if any(item.timed_out for item in self.items):
+            return FIFTH_LEVEL
         return FOURTH_LEVEL if any(item.output for item in self.items) else self.LEVEL
 
 

@@ -493,6 +493,8 @@ class Recorder:
             non_retryable=rng.random() < 0.1,
             backtrace=rng.choice(["", "", "line 1\nline 2", "é" * 9_000]),
             output=self.output(),
+            timed_out=(timed_out := self.machine.level > FOURTH_LEVEL and rng.random() < 0.3),
+            running=timed_out and rng.random() < 0.5,
         )
 
     def output(self) -> bytes:

@@ -7,7 +7,8 @@ LEASES = "cluster/dispatch/leases/tracker.py"
 FETCHER = "client/worker/fetcher.py"
 KILLED = "test_the_unstarted_jobs_of_a_killed_worker_all_run"
 POISON = "test_a_job_that_kills_its_workers_runs_max_attempts_times_and_dies"
-BUFFER_TIME = "test_time_in_the_buffer_does_not_count_against_the_timeout"
+FAILOVER = "test_a_reservation_survives_a_snapshot_and_a_change_of_leader"
+OUTLASTS = "test_a_timed_out_attempt_keeps_its_lease_until_its_thread_ends"
 
 RULES = (
     Mutant(
@@ -48,7 +49,7 @@ RULES = (
         f"{LEASES}::LeaseTracker.hold",
         "if timeout_ms and not awaits_start:",
         "if timeout_ms:",
-        [BUFFER_TIME],
+        [FAILOVER],
     ),
     Mutant(
         "a-reserved-lease-never-times-out",
@@ -56,7 +57,7 @@ RULES = (
         f"{LEASES}::LeaseTracker.hold",
         "lease.awaits_start = awaits_start",
         "pass",
-        ["test_the_timeout_still_ends_a_prefetched_attempt_long_before_its_lease"],
+        [FAILOVER],
     ),
     Mutant(
         "a-released-reservation-loses-its-place",
@@ -89,5 +90,21 @@ RULES = (
         "request.prefetch and self._state.level >= SECOND_LEVEL",
         "request.prefetch",
         ["test_leases_are_reserved_only_from_level_two_on"],
+    ),
+    Mutant(
+        "a-reported-timeout-ends-the-lease",
+        "A timed-out attempt stays open while its worker reports that its handler runs.",
+        f"{STATE}::_time_out",
+        "if attempt.outcome is _OPEN and not item.running:",
+        "if attempt.outcome is _OPEN:",
+        [OUTLASTS],
+    ),
+    Mutant(
+        "the-leader-enforces-a-timeout-that-the-worker-reports",
+        "The timeout does not end a lease whose worker reports it.",
+        f"{LEASES}::LeaseTracker.heartbeat",
+        "if reports_timeout:",
+        "if False:",
+        [OUTLASTS],
     ),
 )

@@ -1,0 +1,92 @@
+"""The error of an attempt that has exceeded its timeout, and where its handler is at that time.
+
+Nothing is recorded while a handler runs. When one times out, its thread is found by searching the
+stacks of all threads for its context.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import traceback
+from collections.abc import Iterator
+from concurrent.futures import Future
+from contextvars import Context
+from types import FrameType
+from typing import Any
+
+from timeball.client.errors import LeaseLost
+from timeball.client.handlers.context import CURRENT, ExecutionContext
+
+_MAX_FRAMES = 30
+_CALLERS = ("timeball.client.handlers.executors", "timeball.client.worker.runner")
+"""The modules that call handlers, with the context in a local variable."""
+
+
+class AttemptTimedOut(LeaseLost):
+    """The attempt has run for longer than it may. Its handler's outcome is ignored."""
+
+    why = ""
+    stack = ""
+    """Where the handler was, in the format of a traceback."""
+    threads: tuple[Future[Any], ...] = ()
+    """The handler's calls of `asyncio.to_thread`, which continue when it is cancelled."""
+
+
+def time_out(context: ExecutionContext, task: asyncio.Task[None] | None, why: str) -> None:
+    """Record where a handler is, and interrupt it. Any thread may call this."""
+    if context.error is None:
+        error = AttemptTimedOut(f"{context.execution_id}, token {context.token}: {why}")
+        error.why, error.stack = why, stack_of(context, task)
+        error.threads = tuple(future for _, future in _threads_of(context) if future is not None)
+        context.lose(error)
+
+
+def stack_of(context: ExecutionContext, task: asyncio.Task[None] | None = None) -> str:
+    """Render the current stack of a handler; "" if it is not running in this process."""
+    frames = next((frames for frames, _ in _threads_of(context)), None)
+    if frames is None:
+        frames = [] if task is None else list(_awaiting(task.get_coro()))
+    while frames and _module(frames[0]).startswith("timeball.client."):
+        del frames[0]
+    if not frames or _module(frames[0]).startswith("multiprocessing."):  # it waits for a process
+        return ""
+    lines = traceback.StackSummary.extract((one, one.f_lineno) for one in frames[-_MAX_FRAMES:])
+    text = "Traceback (most recent call last):\n" + "".join(lines.format())
+    return text.encode("utf-8", "replace").decode()
+
+
+def _threads_of(context: ExecutionContext) -> Iterator[tuple[list[FrameType], Future[Any] | None]]:
+    """Yield the frames of each thread that works for a handler, outermost first."""
+    for innermost in sys._current_frames().values():
+        frames: list[FrameType] = []
+        for frame, _ in traceback.walk_stack(innermost):
+            module = _module(frame)
+            if module == __name__:  # the caller's own thread
+                break
+            if module in _CALLERS and frame.f_locals.get("context") is context:
+                yield frames[::-1], None
+                break
+            if module == "concurrent.futures.thread" and frame.f_code.co_name == "run":
+                item: Any = frame.f_locals.get("self")
+                if _variables_of(item).get(CURRENT) is context:
+                    yield frames[::-1], item.future
+                break
+            frames.append(frame)
+
+
+def _variables_of(item: object) -> Context:
+    """Return the context variables of an executor's work item that `asyncio.to_thread` made."""
+    function = getattr(item, "fn", None) or getattr(item, "task", (None,))[0]  # before, since 3.14
+    owner = getattr(getattr(function, "func", function), "__self__", None)
+    return owner if isinstance(owner, Context) else Context()
+
+
+def _awaiting(coroutine: object) -> Iterator[FrameType]:
+    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
+        yield frame
+        coroutine = getattr(coroutine, "cr_await", None)
+
+
+def _module(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__"))

@@ -1,0 +1,141 @@
+"""Delays a redelivered execution while it could harm another job, or be harmed by one.
+
+**After a crash.** Any of the jobs of a process that died may have killed it. If they run together
+again, they all lose another attempt. So a *suspect*, whose previous attempt ended without a report,
+runs apart from this worker's other suspects if that has happened twice in a row, or if this is its
+last attempt. Other suspects run together, because most crashes have nothing to do with the jobs.
+A waiting last attempt is reserved and not started, so a crash does not use it up.
+
+**Beside itself.** An execution waits while the handler of its earlier attempt is still running.
+
+A waiting execution keeps its lease and needs no slot.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import NamedTuple, Protocol
+
+from timeball.client.messages import Claimed
+from timeball.client.worker.heartbeats import LeaseKeeper
+from timeball.client.worker.interruptions import Interruptions
+from timeball.client.worker.lease import Lease
+from timeball.client.worker.reporter import Reporter
+from timeball.client.worker.runner import HandlerRunner
+
+log = logging.getLogger("timeball.worker")
+
+_MIN_POLL_MS, _MAX_POLL_MS = 2, 500
+
+
+class Source(Protocol):
+    """The fetcher of a queue."""
+
+    runner: HandlerRunner
+
+    def reserve_leases(self) -> bool:
+        """Request reserved leases from now on. Return False if that is not possible."""
+
+
+class _Redelivery(NamedTuple):
+    lease: Lease
+    runner: HandlerRunner
+    suspect: bool
+    apart: bool
+
+
+class Admission:
+    """The waiting executions of one worker. It polls, so that other jobs pay nothing for it."""
+
+    def __init__(
+        self,
+        keeper: LeaseKeeper,
+        reporter: Reporter,
+        interruptions: Interruptions,
+        describe: Callable[[Lease], str],
+        isolate_crashes: bool,
+    ) -> None:
+        self._keeper = keeper
+        self._reporter = reporter
+        self._interruptions = interruptions
+        self._describe = describe
+        self._isolate_crashes = isolate_crashes
+        self._waiting: list[_Redelivery] = []
+        self._suspects: list[_Redelivery] = []
+        """Those that were started. Each counts until its report is acknowledged."""
+        self._changed_ms = 0
+        self._poll: asyncio.TimerHandle | None = None
+
+    def admit(self, leases: list[Lease], claimed: Claimed, source: Source) -> list[Lease]:
+        """Return the leases that can run now. The others are passed to their runner later."""
+        if not (claimed.expiries or self._interruptions.entries):
+            return leases
+        tokens = (delivery.token for delivery in claimed.executions)
+        expiries = dict(zip(tokens, claimed.expiries, strict=False))
+        running = self._refresh()
+        admitted = []
+        for lease in leases:
+            delivery = lease.delivery
+            if count := expiries.get(delivery.token, 0):
+                log.warning("%s follows an attempt whose worker was lost", self._describe(lease))
+            suspect = count > 0 and self._isolate_crashes
+            apart = suspect and (count > 1 or delivery.attempt >= delivery.max_attempts)
+            one = _Redelivery(lease, source.runner, suspect, apart)
+            if apart and not lease.reserved and source.reserve_leases():
+                self._reporter.release(lease)  # it comes back reserved
+            elif (suspect and self._waiting) or not self._try_to_start(one, running):
+                self._waiting.append(one)
+            else:
+                admitted.append(lease)
+        if self._waiting:
+            self._changed_ms = self._keeper.now_ms()
+            self._schedule()
+        return admitted
+
+    def close(self) -> None:
+        """Release the waiting executions."""
+        waiting, self._waiting = self._waiting, []
+        for one in waiting:
+            self._reporter.release(one.lease)
+
+    def _refresh(self) -> set[str]:
+        """Forget the suspects that have ended, and return the interrupted executions."""
+        kept = self._keeper.leases
+        self._suspects = [
+            one
+            for one in self._suspects
+            if one.lease.delivery.token in kept or not one.lease.finished
+        ]
+        return {lease.delivery.execution_id for lease in self._interruptions.running()}
+
+    def _try_to_start(self, one: _Redelivery, interrupted: set[str]) -> bool:
+        if one.lease.delivery.execution_id in interrupted:
+            return False
+        if one.suspect:
+            if self._suspects and (one.apart or self._suspects[0].apart):
+                return False
+            self._suspects.append(one)
+        if one.apart:
+            log.warning("%s runs apart from other such jobs", self._describe(one.lease))
+        return True
+
+    def _schedule(self) -> None:
+        if self._poll is not None:
+            self._poll.cancel()
+        quiet_ms = self._keeper.now_ms() - self._changed_ms
+        delay_ms = min(max(quiet_ms // 8, _MIN_POLL_MS), _MAX_POLL_MS)
+        self._poll = asyncio.get_running_loop().call_later(delay_ms / 1_000, self._advance)
+
+    def _advance(self) -> None:
+        running, waiting, self._waiting = self._refresh(), self._waiting, []
+        for one in waiting:
+            lease = one.lease
+            if lease.context.is_interrupted or self._try_to_start(one, running):
+                lease.arrived_ms = self._changed_ms = self._keeper.now_ms()
+                one.runner.add([lease])  # which only reports one that is interrupted
+            else:
+                self._waiting.append(one)
+        if self._waiting:
+            self._schedule()

@@ -1,0 +1,232 @@
+"""The life cycle of a handler that is asked to stop: it timed out, lost its lease or was cancelled.
+
+    interrupted ──▶ stopped   a timeout is reported as the attempt's outcome
+         └────────▶ stuck     after `grace_ms`: logged, and a hosted worker replaces its process
+
+A timeout is logged and stored at once. The worker keeps the lease until the handler has stopped, so
+the retry does not start and the attempt counts against its concurrency limits. A cluster below
+feature level 5 ends the lease at the timeout; `Admission` then delays a retry in this worker.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass
+from itertools import count
+
+from timeball.client.api.client import Client
+from timeball.client.errors import ACCESS_ERRORS, InvalidRequest, TimeballError
+from timeball.client.handlers.attempt_output import KeepLogs
+from timeball.client.handlers.context import post
+from timeball.client.handlers.timeouts import AttemptTimedOut, stack_of
+from timeball.client.messages import Failure, TimeoutState
+from timeball.client.transport.failover import Backoff
+from timeball.client.worker.heartbeats import LeaseKeeper
+from timeball.client.worker.lease import Lease
+from timeball.client.worker.reporter import Reporter
+
+log = logging.getLogger("timeball.worker")
+
+KILL_GRACE_MS = 5_000
+"""How long an interrupted handler may run on, by default."""
+_KILL_MS = 1_000
+"""Added to that time, for a handler that ends by killing a process after a grace period."""
+_NOTICE_MS = 100
+"""A handler that stops within this time after its timeout needs only one report."""
+_BATCH = 50
+
+
+@dataclass(slots=True)
+class _Interrupted:
+    lease: Lease
+    since_ms: int
+    watched: bool = False
+    noticed: bool = False
+    """Whether the cluster has been sent its timeout."""
+    stuck: bool = False
+
+
+class Interruptions:
+    """The interrupted handlers of one worker. `describe` names the handler of a lease."""
+
+    def __init__(
+        self,
+        client: Client,
+        keeper: LeaseKeeper,
+        reporter: Reporter,
+        counts: Counter[str],
+        describe: Callable[[Lease], str],
+        keep_logs: KeepLogs,
+    ) -> None:
+        self.grace_ms = KILL_GRACE_MS
+        self.on_stuck: Callable[[bool], None] | None = None
+        """Gets whether the handler blocks the event loop; if so, it is called in another thread."""
+        self.on_change: Callable[[], None] = lambda: None
+        self.entries: dict[int, _Interrupted] = {}
+        """By token. Some of these handlers may have stopped."""
+        self.unsent: list[tuple[Lease, TimeoutState]] = []
+        self._client = client
+        self._keeper = keeper
+        self._reporter = reporter
+        self._counts = counts
+        self._describe = describe
+        self._keep_logs = keep_logs
+        self._loop = asyncio.get_running_loop()
+        self._queued = asyncio.Event()
+
+    def running(self) -> list[Lease]:
+        """List the leases whose interrupted handlers have not stopped; from any thread."""
+        return [one.lease for one in list(self.entries.values()) if _is_running(one.lease)]
+
+    def is_given_up(self, lease: Lease) -> bool:
+        """Whether a handler is stuck, and will end with its process."""
+        entry = self.entries.get(lease.delivery.token)
+        return entry is not None and entry.stuck and self.on_stuck is not None
+
+    def begin(self, lease: Lease) -> None:
+        """Note that a handler has been interrupted, and log a timeout; from any thread."""
+        entry = _Interrupted(lease, self._keeper.now_ms())
+        if not lease.finished and self.entries.setdefault(lease.delivery.token, entry) is entry:
+            self._log_timeout(lease)
+
+    def watch(self, lease: Lease) -> None:
+        """Start a handler's grace period, now that the event loop has passed on the interrupt."""
+        entry = self.entries.get(lease.delivery.token)
+        if entry is not None and not entry.watched:
+            entry.watched = True
+            self._loop.call_later(_NOTICE_MS / 1_000, self._notice, entry)
+            self._loop.call_later((self.grace_ms + _KILL_MS) / 1_000, self._check, entry)
+
+    def ended(self, lease: Lease) -> None:
+        """Report the end of a handler whose lease is lost or whose timeout is over."""
+        error = lease.context.error
+        if not isinstance(error, AttemptTimedOut):
+            self._reporter.lose(lease)
+        elif pending := [future for future in error.threads if not future.done()]:
+            pending[0].add_done_callback(lambda _: post(self._loop, self.ended, lease))
+        else:
+            if self.entries.pop(lease.delivery.token, None) is None:
+                self._log_timeout(lease)
+            self._counts["lost"] += 1
+            self._report(lease, "stopped")
+            self.on_change()
+
+    async def run(self) -> None:
+        """Report timeouts until cancelled."""
+        while await self._queued.wait():
+            batch = self.unsent[:_BATCH]
+            await self._send(batch)
+            del self.unsent[: len(batch)]
+            for lease, state in batch:
+                if state == "stopped":
+                    self._give_up(lease)
+            if not self.unsent:
+                self._queued.clear()
+            self.on_change()
+
+    async def while_blocked(self, client: Client, timeout_ms: int) -> None:
+        """Act on an interrupted handler that blocks the event loop. The watchdog calls this."""
+        task = asyncio.current_task(self._loop)
+        for entry in list(self.entries.values()):
+            if task is None or entry.lease.task is not task:
+                continue
+            if self._needs_notice(entry):
+                try:
+                    failure = self._failure(entry.lease, "running")
+                    await client.fail([failure], timeout_ms=timeout_ms)
+                    entry.noticed = True
+                except TimeballError as error:
+                    log.debug("could not report a timeout: %s", error)
+            if self._keeper.now_ms() >= entry.since_ms + self.grace_ms + _KILL_MS:
+                self._mark_stuck(entry, blocks_loop=True)
+
+    def _log_timeout(self, lease: Lease) -> None:
+        if isinstance(error := lease.context.error, AttemptTimedOut):
+            text = f"AttemptTimedOut: {error.why}\n{error.stack}".rstrip()
+            log.error("%s failed: %s", self._describe(lease), text)
+
+    def _needs_notice(self, entry: _Interrupted) -> bool:
+        timed_out = isinstance(entry.lease.context.error, AttemptTimedOut)
+        return timed_out and not entry.noticed and self._keeper.holds_timeouts is not False
+
+    def _notice(self, entry: _Interrupted) -> None:
+        if not _is_running(entry.lease):
+            self._forget(entry)
+        elif self._needs_notice(entry):
+            entry.noticed = True
+            self._report(entry.lease, "running")
+
+    def _check(self, entry: _Interrupted) -> None:
+        if _is_running(entry.lease):
+            self._mark_stuck(entry, blocks_loop=False)
+            self.on_change()
+            self._loop.call_later(KILL_GRACE_MS / 1_000, self._check, entry)
+        else:
+            self._forget(entry)
+
+    def _forget(self, entry: _Interrupted) -> None:
+        self.entries.pop(entry.lease.delivery.token, None)
+
+    def _mark_stuck(self, entry: _Interrupted, blocks_loop: bool) -> None:
+        lease, first = entry.lease, not entry.stuck
+        entry.stuck = True
+        if first:
+            log.error(
+                "%s is stuck: it is still running %.0f s after it was interrupted; %s",
+                self._describe(lease),
+                (self._keeper.now_ms() - entry.since_ms) / 1_000,
+                ("it keeps its slot" if self.on_stuck is None else "replacing this process")
+                + f"\n{stack_of(lease.context, lease.task)}".rstrip(),
+            )
+        if self.on_stuck is not None and (first or blocks_loop):
+            self.on_stuck(blocks_loop)
+
+    def _report(self, lease: Lease, state: TimeoutState) -> None:
+        if self._keeper.holds_timeouts is False:
+            self._give_up(lease)
+        else:
+            self.unsent.append((lease, state))
+            self._queued.set()
+
+    def _give_up(self, lease: Lease) -> None:
+        self._keeper.drop(lease)
+        if lease.reserved and self._keeper.holds_timeouts is False:
+            self._reporter.start(lease)  # else the cluster would wait for the whole lease
+
+    def _failure(self, lease: Lease, state: TimeoutState) -> Failure:
+        error, output = lease.context.error, lease.context.output
+        assert isinstance(error, AttemptTimedOut)
+        kept = output is not None and (output.of_command or self._keep_logs != "none")
+        return Failure(
+            lease.delivery.execution_id,
+            lease.delivery.token,
+            error_type="AttemptTimedOut",
+            message=error.why,
+            started_ms=lease.started_wall_ms,
+            backtrace=error.stack and f"{error.stack}AttemptTimedOut: {error.why}\n",
+            output=output.text() if output is not None and kept else "",
+            timeout=state,
+        )
+
+    async def _send(self, batch: list[tuple[Lease, TimeoutState]]) -> None:
+        for failures in count():
+            try:
+                await self._client.fail([self._failure(*one) for one in batch])
+                return
+            except InvalidRequest:
+                self._keeper.timeouts_refused()
+                return
+            except ACCESS_ERRORS:
+                return  # the next claim or heartbeat stops the worker
+            except TimeballError as error:
+                log.warning("%d timeouts are not reported yet: %s", len(batch), error)
+                await asyncio.sleep(Backoff().draw_ms(failures, self._client.rng) / 1_000)
+
+
+def _is_running(lease: Lease) -> bool:
+    error = lease.context.error
+    threads = error.threads if isinstance(error, AttemptTimedOut) else ()
+    return not lease.finished or not all(future.done() for future in threads)
