@@ -19,6 +19,7 @@ from timeball.cluster.archive.capture import Capture
 from timeball.cluster.archive.links import ProcessLink
 from timeball.cluster.archive.queries import Filter, StatisticsQuery
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
+from timeball.cluster.state.indexes.memory import MemoryAccount
 from timeball.cluster.state.indexes.workflows import Workflows
 from timeball.cluster.state.model.records import Attempt, Execution, ExecutionState, Job, Outcome
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY
@@ -90,7 +91,7 @@ def _key(number: int) -> str:
 def _entry(first: int) -> bytes:
     """Return the rows of the entry whose first execution has this number."""
     now_ms = _time_ms(first)
-    capture = Capture(first // _PER_ENTRY + 1, now_ms, _NO_KEYS, Workflows())
+    capture = Capture(first // _PER_ENTRY + 1, now_ms, _NO_KEYS, Workflows(MemoryAccount()))
     for number in range(first, first + _PER_ENTRY):
         job_id, key = _job_id(number), "" if number % _KEYED else _key(number)
         queue, payload = f"queue-{number % 7}", b"\xd9\x3e%062d" % number

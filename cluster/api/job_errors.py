@@ -21,16 +21,35 @@ from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
 from timeball.cluster.state.schema.limits import max_queues
-from timeball.cluster.state.schema.results import Changed, ChangeStatus
+from timeball.cluster.state.schema.results import NO_ROOM, Changed, ChangeStatus
 
 MAX_ID_SHOWN = 64
 """How much of an execution id a response repeats; no real id is longer."""
 
 BEYOND_LIMITS = "a value exceeds one of the cluster's limits"
-FULL = (
-    "the cluster has reached its limit of pending executions (`max_pending`) or of queues that hold"
-    " jobs: let workers catch up, raise `max_pending`, or use an existing queue"
-)
+_NO_ROOM = {
+    ChangeStatus.FULL: (
+        "the cluster has reached its limit of pending executions (`max_pending`) or of queues that"
+        " hold jobs: let workers catch up, raise `max_pending`, or use an existing queue"
+    ),
+    ChangeStatus.NO_MEMORY: (
+        "the cluster's memory budget has no room for new work: let workers catch up, cancel jobs,"
+        " or give the nodes more memory"
+    ),
+    ChangeStatus.OVER_QUOTA: (
+        "the queue has reached its quota (its `max_pending` or `max_bytes`): let workers catch up,"
+        " cancel jobs, or raise the quota"
+    ),
+    ChangeStatus.OVER_PENDING_SHARE: (
+        "the queue has reached its share of the cluster's limit of pending executions"
+        " (`max_pending`), and the rest is kept for other queues: let workers catch up, cancel"
+        " jobs, or raise `max_pending`"
+    ),
+    ChangeStatus.OVER_MEMORY_SHARE: (
+        "the queue has reached its share of the cluster's memory budget, and the rest is kept for"
+        " other queues: let workers catch up, cancel jobs, or give the nodes more memory"
+    ),
+}
 MAY_BE_GONE = "check it for typos, and note that finished work is kept for a limited time"
 _DRAINING = "this queue is draining: it accepts no new jobs until it is resumed"
 KEYS_FULL = (
@@ -62,9 +81,10 @@ def create_error(
             return cluster_full(KEYS_FULL)
         case CreateStatus.TOO_MANY_REQUIREMENTS:
             return too_many_requirements(prefix)
-        case status:
-            assert status is CreateStatus.INVALID, status
+        case CreateStatus.INVALID:
             return over or InvalidRequest.at(prefix.rstrip(".") or "body", BEYOND_LIMITS)
+        case status:
+            return no_room(ChangeStatus[status.name])
 
 
 def change_error(changed: Changed, request: Request, job: Job | None) -> TimeballError:
@@ -89,8 +109,8 @@ def change_error(changed: Changed, request: Request, job: Job | None) -> Timebal
             )
         case ChangeStatus.FIXED:
             return _immutable_fields(job)
-        case ChangeStatus.FULL:
-            return cluster_full(FULL)
+        case status if status in NO_ROOM:
+            return no_room(status)
         case ChangeStatus.DRAINING:
             return QueueDraining.at("queue", _DRAINING)
         case ChangeStatus.TOO_MANY_REQUIREMENTS:
@@ -98,6 +118,11 @@ def change_error(changed: Changed, request: Request, job: Job | None) -> Timebal
         case status:
             assert status is ChangeStatus.INVALID, status
             return InvalidRequest.at("body", BEYOND_LIMITS)
+
+
+def no_room(status: ChangeStatus) -> Overloaded:
+    """Return the error for work that was refused with one of `NO_ROOM`."""
+    return cluster_full(_NO_ROOM[status])
 
 
 def no_capacity(state: StateMachine) -> Overloaded:

@@ -10,7 +10,7 @@ Every archive removes a letter when it sees the `REPLAYED` or `PURGED` event.
 
 from __future__ import annotations
 
-from timeball.cluster.state.apply import dead_letters
+from timeball.cluster.state.apply import budget, dead_letters
 from timeball.cluster.state.indexes.fifo import Fifo
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey
 from timeball.cluster.state.model.events import EventKind
@@ -23,7 +23,7 @@ from timeball.cluster.state.model.records import (
     JobState,
     Origin,
 )
-from timeball.cluster.state.model.sizes import kept_bytes
+from timeball.cluster.state.model.sizes import Usage, add_usage, kept_bytes
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY
 from timeball.cluster.state.schema.limits import max_queues
 from timeball.cluster.state.schema.operations import (
@@ -38,7 +38,7 @@ from timeball.cluster.state.store import Store
 from timeball.cluster.state.store_records import EndedJob
 
 LettersMoved = list[ItemResult] | ChangeStatus
-"""One result per letter; or `FULL` or `OUTDATED`, which change nothing."""
+"""One result per letter; or `OUTDATED` or one of `NO_ROOM`, which change nothing."""
 
 
 def letters_moved(counters: Counters) -> int:
@@ -81,6 +81,12 @@ def replay_archived(store: Store, operation: ReplayArchived) -> LettersMoved:
             letters[job_id, nominal_ms] = letter
     if letters and not _has_capacity(store, [one.execution.job for one in letters.values()]):
         return ChangeStatus.FULL
+    demand: dict[str, Usage] = {}
+    for one in letters.values():
+        add_usage(demand, one.execution.job.queue, 0, one.execution.size)
+    no_room = budget.refusal_of_all(store, demand)
+    if no_room is not None:
+        return no_room
     results: list[ItemResult] = []
     for job_id, nominal_ms, token, _ in operation.executions:
         letter = letters.pop((job_id, nominal_ms), None)
@@ -130,6 +136,7 @@ def _put_back(store: Store, letter: DeadLetter) -> ItemResult | None:
     _rewind(execution, store.log_time_ms)
     store.dead[execution] = None
     store.dead_bytes += kept_bytes(execution)
+    store.charge(execution)
     store.queues[job.queue].dead += 1
     return None
 
@@ -188,6 +195,7 @@ def _keep_from_retention(store: Store, job: Job) -> None:
     for ended in store.finished:
         if isinstance(ended, EndedJob) and ended.job is job:
             store.finished_bytes -= kept_bytes(job)
+            store.memory.finished -= job.size
         else:
             kept.append(ended)
     store.finished = kept

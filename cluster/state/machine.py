@@ -19,6 +19,7 @@ from timeball.cluster.state import archived_letters, queries
 from timeball.cluster.state.apply import (
     api_keys,
     audit,
+    budget,
     catchup_budget,
     dead_letters,
     job_updates,
@@ -36,6 +37,7 @@ from timeball.cluster.state.apply.retention import trim
 from timeball.cluster.state.apply.workflows import agenda, follow_ups, graphs, lifecycle, scheduled
 from timeball.cluster.state.indexes.declarations import Declarations
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey, IdempotencyKeys
+from timeball.cluster.state.indexes.memory import MemoryAccount
 from timeball.cluster.state.indexes.recurring_jobs import RecurringJobs
 from timeball.cluster.state.indexes.sorted_names import SortedNames
 from timeball.cluster.state.indexes.workflows import Workflows
@@ -87,6 +89,7 @@ from timeball.cluster.state.schema.operations import (
     RetryWorkflow,
     RevokeApiKey,
     RewindLogTime,
+    SetBudget,
     SkipExpired,
     Start,
     StartWorkflowRuns,
@@ -167,6 +170,7 @@ _RULES: Final[dict[type, Callable[[Store, Any], object]]] = {
     AdvanceTimetables: timetables.advance_timetables,
     Replay: dead_letters.replay,
     Lead: _lead,
+    SetBudget: budget.set_budget,
     RaiseLevel: _raise_level,
     PauseJob: timetables.pause_job,
     ResumeJob: timetables.resume_job,
@@ -349,6 +353,11 @@ class StateMachine:
     def backlog(self) -> int:
         """What `max_pending` limits: scheduled executions, and steps that workflows hold."""
         return self._store.backlog
+
+    @property
+    def memory(self) -> MemoryAccount:
+        """The size of the state, and its budget."""
+        return self._store.memory
 
     def keyed_workflow(self, scope: str, key: str, fingerprint: bytes) -> WorkflowResult | None:
         """Return the result of creating a workflow with this idempotency key, if it is held."""

@@ -24,7 +24,7 @@ from timeball.cluster.state.model.records import (
     Recurrence,
     origin_of,
 )
-from timeball.cluster.state.model.sizes import kept_bytes
+from timeball.cluster.state.model.sizes import execution_bytes, kept_bytes
 from timeball.cluster.state.model.timetable_history import outcome_of, record_outcome
 from timeball.cluster.state.model.transitions import TERMINAL, TransitionEvent, move
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
@@ -51,7 +51,7 @@ class Store(StoreRecords):
     """The whole replicated state, with the changes that keep its indexes consistent."""
 
     def add_job(self, job: Job) -> None:
-        """Add a job without executions, creating its queue if necessary."""
+        """Add a job without executions, creating its queue if necessary. Its size is set."""
         counts = self.queues.get(job.queue)
         if counts is None:
             counts = self.queues[job.queue] = QueueCounts(job.queue)
@@ -65,6 +65,7 @@ class Store(StoreRecords):
         self.plan(job)
         recurrence = job.recurrence
         if recurrence is not None and not recurrence.ended:
+            self.recharge_schedule(job)
             self.recurring.add(job)
             if recurrence.name:
                 self.names[recurrence.name] = job
@@ -109,6 +110,7 @@ class Store(StoreRecords):
             recurrence.live[nominal_ms] = execution
         self.pending.add(execution.due_ms, execution)
         counts = self.queues[job.queue]
+        self._charge_unfinished(execution, counts)
         counts.scheduled += 1
         counts.total_created += 1
         self.counters.created += 1
@@ -119,6 +121,12 @@ class Store(StoreRecords):
             if expires_by(execution, execution.due_ms):
                 self.skip_expired(execution, TransitionEvent.SKIP)
         return execution
+
+    def _charge_unfinished(self, execution: Execution, counts: QueueCounts) -> None:
+        """Do what `charge` does, without its lookups."""
+        size = execution.size = execution_bytes(execution)
+        counts.size += size
+        self.memory.jobs += size
 
     def put_in_order(self, job: Job) -> None:
         """Sort a recurring job's executions by nominal time."""
@@ -161,6 +169,7 @@ class Store(StoreRecords):
         self.pending.add(due_ms, execution)
         if execution.attempts_used:
             self.retrying[execution] = None
+        self._charge_unfinished(execution, counts)
         counts.scheduled += 1
         self.touched.append(execution)
         self.events.moved(execution, event, "")
@@ -179,12 +188,15 @@ class Store(StoreRecords):
         execution.finished_ms = self.log_time_ms
         if job.recurrence is not None:
             self._leave_line(job, job.recurrence, execution)
+        execution.size = execution_bytes(execution)
         if target is _DEAD:
+            self.memory.dead += execution.size
             self.dead[execution] = None
             self.dead_bytes += kept_bytes(execution)
             counts.dead += 1
             counts.total_dead += 1
         else:
+            self.memory.finished += execution.size
             self.finished.append(execution)
             self.finished_bytes += kept_bytes(execution)
             if target is _SUCCEEDED:
@@ -300,8 +312,12 @@ class Store(StoreRecords):
             assert state is _DEAD, "only a dead execution leaves a terminal state"
             del self.dead[execution]
             self.dead_bytes -= kept_bytes(execution)
+            self.memory.dead -= execution.size
             counts.dead -= 1
             execution.finished_ms = 0
+            return
+        counts.size -= execution.size
+        self.memory.jobs -= execution.size
 
     def end_timetable(self, job: Job) -> None:
         """End a job's timetable, so that it creates no further occurrence."""
@@ -309,12 +325,14 @@ class Store(StoreRecords):
         if recurrence is not None and not recurrence.ended:
             self.unplan(job)
             recurrence.ended = True
+            self.recharge_job(job)
             self.names.pop(recurrence.name, None)
             self.recurring.remove(job)
             self.touched.append(job)
             if not job.executions:
                 self.finished.append(EndedJob(job, self.log_time_ms))
                 self.finished_bytes += kept_bytes(job)
+                self.memory.finished += job.size
 
     def complete_if_idle(self, job: Job) -> None:
         """Complete an active job that has no current or future execution."""
@@ -348,6 +366,10 @@ class Store(StoreRecords):
         job = execution.job
         counts = self.queues[job.queue]
         state = execution.state
+        if state is _DEAD:
+            self.memory.dead -= execution.size
+        else:
+            self.memory.finished -= execution.size
         if state is _SUCCEEDED:
             counts.succeeded -= 1
         elif state is _DEAD:
@@ -365,6 +387,7 @@ class Store(StoreRecords):
             recurrence.begun.pop(execution.nominal_ms, None)
             if recurrence.asked.pop(execution.nominal_ms, Origin.TIMETABLE) is Origin.TIMETABLE:
                 record_outcome(recurrence, outcome_of(execution))
+                self.recharge_schedule(job)
         if not executions and job.state is not _ACTIVE:
             self.drop_job(job)
 

@@ -20,6 +20,7 @@ from timeball.cluster.state.indexes.dedup import (
 from timeball.cluster.state.indexes.fifo import Fifo
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
 from timeball.cluster.state.indexes.job_map import JobMap
+from timeball.cluster.state.indexes.memory import MemoryAccount
 from timeball.cluster.state.indexes.recurring_jobs import RecurringJobs
 from timeball.cluster.state.indexes.sorted_names import SortedNames
 from timeball.cluster.state.indexes.workflows import Workflows
@@ -28,9 +29,12 @@ from timeball.cluster.state.model.records import (
     ConfiguredQueue,
     Counters,
     Execution,
+    ExecutionState,
     Job,
     QueueCounts,
 )
+from timeball.cluster.state.model.sizes import OUTCOME_BYTES, execution_bytes, job_bytes
+from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.schema.definitions import Options, RetryPolicy
 from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL
@@ -41,6 +45,11 @@ from timeball.wheel import TimeBuckets
 _BUCKET_MS: Final = 1_000
 _POLICIES_SHARED: Final = 1_024
 _OPTIONS_SHARED: Final = 4_096
+_QUEUE_BYTES: Final = 2_000
+"""Includes what the leader and the metrics keep for a queue."""
+_SETTING_BYTES: Final = 600
+"""The settings of a queue, or the instruction for a worker."""
+_DEAD: Final = ExecutionState.DEAD
 
 
 @mypyc_attr(acyclic=True)
@@ -110,7 +119,8 @@ class StoreRecords:
         """Each worker's instruction and the log time at which it was given, oldest first."""
         self.api_keys = ApiKeys()
         self.declarations = Declarations()
-        self.workflows = Workflows()
+        self.memory = MemoryAccount()
+        self.workflows = Workflows(self.memory)
         # Derived from the records:
         self.pending: TimeBuckets[Execution] = TimeBuckets(_BUCKET_MS)
         self.timetables: TimeBuckets[Job] = TimeBuckets(_BUCKET_MS)
@@ -157,6 +167,59 @@ class StoreRecords:
         self.events = EventBatch()
         self._next_job = self._next_token = index * NUMBERED_PER_ENTRY
         self._next_occurrence = self._next_job
+
+    def count_other_bytes(self) -> None:
+        """Update `memory.other`. Call it at the end of an entry, and after loading a snapshot."""
+        self.memory.other = (
+            self.keys.size
+            + self.requests.size
+            + self.claims.size
+            + self.receipts.size
+            + self.declarations.size
+            + self.api_keys.size
+            + _QUEUE_BYTES * len(self.queues)
+            + _SETTING_BYTES * (len(self.configured) + len(self.instructions))
+        )
+
+    def charge(self, execution: Execution) -> None:
+        """Measure an execution, and add it to the total for its state."""
+        execution.size = execution_bytes(execution)
+        self._add_bytes(execution, execution.size)
+
+    def refund(self, execution: Execution) -> None:
+        """Undo `charge`. Call it before the execution changes its state."""
+        self._add_bytes(execution, -execution.size)
+
+    def recharge(self, execution: Execution) -> None:
+        """Measure an execution again after its content has changed."""
+        self.refund(execution)
+        self.charge(execution)
+
+    def _add_bytes(self, execution: Execution, size: int) -> None:
+        if execution.state not in TERMINAL:
+            self.queues[execution.job.queue].size += size
+            self.memory.jobs += size
+        elif execution.state is _DEAD:
+            self.memory.dead += size
+        else:
+            self.memory.finished += size
+
+    def recharge_schedule(self, job: Job) -> None:
+        """Measure a schedule again after its history has changed."""
+        recurrence = job.recurrence
+        assert recurrence is not None
+        size = 0 if recurrence.ended else job.size + OUTCOME_BYTES * len(recurrence.history)
+        self.queues[job.queue].size += size - recurrence.size
+        self.memory.jobs += size - recurrence.size
+        recurrence.size = size
+
+    def recharge_job(self, job: Job) -> None:
+        """Measure a job and its executions again after an edit, or when its timetable ends."""
+        job.size = job_bytes(job)
+        if job.recurrence is not None:
+            self.recharge_schedule(job)
+        for execution in self.executions_of(job):
+            self.recharge(execution)
 
     def number_job(self) -> int:
         """Allocate a job id."""

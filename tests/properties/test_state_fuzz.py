@@ -13,6 +13,7 @@ import msgspec
 import pytest
 from hypothesis import given, settings
 
+from support.sim.checks.sizes import check_sizes
 from timeball.cluster.state.machine import _RULES, StateMachine
 from timeball.cluster.state.schema.definitions import Every, KeyRule, Timetable
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
@@ -83,6 +84,7 @@ def apply_fuzz(entry: bytes) -> StateMachine:
         again = StateMachine()
         again.load(list(machine.dump()))
         assert again.digest() == machine.digest()
+        check_sizes(machine)
         after = encode_entry(EPOCH_MS, [Lead("n1", ClusterSettings()), CreateJobs("", [])])
         assert machine.apply(index + 1, after).halt is None
     return machine

@@ -15,9 +15,9 @@ from timeball.cluster.api.encoding.timestamps import parse_timestamp, render_tim
 from timeball.cluster.api.handler import HandlerResult, parse_request_id
 from timeball.cluster.api.idempotency import Write
 from timeball.cluster.api.job_errors import (
-    FULL,
     change_error,
     job_ended,
+    no_room,
     no_such_job,
     not_recurring,
     request_id_reused,
@@ -25,7 +25,7 @@ from timeball.cluster.api.job_errors import (
 from timeball.cluster.api.parameters import REQUEST_ID_HEADER
 from timeball.cluster.api.parsing.jobs import parse_job_id
 from timeball.cluster.api.parsing.preconditions import reject_conditions
-from timeball.cluster.api.problems import RETRY_MS, cluster_full
+from timeball.cluster.api.problems import RETRY_MS
 from timeball.cluster.api.spec import (
     CONFLICT,
     KEY_REUSED,
@@ -115,8 +115,7 @@ def _trigger_error(status: TriggerStatus, request: Request) -> Exception:
         case TriggerStatus.KEY_REUSED:
             return request_id_reused()
         case _:
-            assert status is TriggerStatus.FULL, status
-            return cluster_full(FULL)
+            return no_room(ChangeStatus[status.name])
 
 
 @endpoints.declare(

@@ -13,9 +13,8 @@ from timeball.cluster.api.history.dead_pages import dead_page, some_left_memory
 from timeball.cluster.api.history.lookups import find_execution, may_be_archived, may_see, required
 from timeball.cluster.api.history.workflows import may_see_workflow
 from timeball.cluster.api.idempotency import Write
-from timeball.cluster.api.job_errors import FULL
+from timeball.cluster.api.job_errors import no_room
 from timeball.cluster.api.pagination import PagePosition
-from timeball.cluster.api.problems import cluster_full
 from timeball.cluster.api.services import PARTLY_APPLIED
 from timeball.cluster.archive.interface import Archived
 from timeball.cluster.raft.errors import ConsensusError
@@ -31,7 +30,7 @@ from timeball.cluster.state.schema.operations import (
     Replay,
     ReplayArchived,
 )
-from timeball.cluster.state.schema.results import ChangeStatus, ItemResult
+from timeball.cluster.state.schema.results import NO_ROOM, ChangeStatus, ItemResult
 from timeball.cluster.state.snapshot.dead_letter import encode_letter
 
 Action = type[Replay] | type[PurgeDead]
@@ -163,7 +162,7 @@ async def _until_current(
 
 def _verdicts(result: LettersMoved) -> list[ItemResult]:
     if not isinstance(result, list):
-        raise cluster_full(FULL)
+        raise no_room(result if result in NO_ROOM else ChangeStatus.FULL)
     return result
 
 

@@ -16,6 +16,7 @@ from timeball.cluster.api.job_errors import (
     BEYOND_LIMITS,
     KEYS_FULL,
     MAY_BE_GONE,
+    no_room,
     too_many_requirements,
 )
 from timeball.cluster.api.problems import RETRY_MS, cluster_full
@@ -23,7 +24,7 @@ from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema import workflows
 from timeball.cluster.state.schema.feature_levels import FOURTH_LEVEL
 from timeball.cluster.state.schema.limits import max_queues
-from timeball.cluster.state.schema.results import ChangeStatus
+from timeball.cluster.state.schema.results import NO_ROOM, ChangeStatus
 from timeball.cluster.state.schema.workflows import WorkflowResult
 
 
@@ -54,6 +55,8 @@ def refusal_error(state: StateMachine, result: WorkflowResult) -> TimeballError:
             return too_many_requirements(f"queue {subject!r}: ")
         case ChangeStatus.FULL:
             return _no_capacity(state, subject)
+        case status if status in NO_ROOM:
+            return no_room(status)
         case _:
             return _over_limit(subject)
 

@@ -12,6 +12,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from timeball.cluster.state.apply import budget
 from timeball.cluster.state.apply.jobs import create, shared_policy
 from timeball.cluster.state.apply.timetables import (
     find_timetable,
@@ -29,6 +30,7 @@ from timeball.cluster.state.model.records import (
     JobState,
     Recurrence,
 )
+from timeball.cluster.state.model.sizes import definition_bytes
 from timeball.cluster.state.model.transitions import TERMINAL, TransitionEvent
 from timeball.cluster.state.schema import limits
 from timeball.cluster.state.schema.create_result import CreateStatus
@@ -42,13 +44,6 @@ from timeball.cluster.state.store import Store
 from timeball.wheel import PRIORITIES
 
 _SCHEDULED: Final = ExecutionState.SCHEDULED
-_REJECTIONS: Final = {
-    CreateStatus.FULL: ChangeStatus.FULL,
-    CreateStatus.TOO_MANY_REQUIREMENTS: ChangeStatus.TOO_MANY_REQUIREMENTS,
-    CreateStatus.DRAINING: ChangeStatus.DRAINING,
-    CreateStatus.INVALID: ChangeStatus.INVALID,
-}
-"""Why a put can fail to create a job. It has no idempotency key, so it is never a duplicate."""
 
 
 def update_job(store: Store, operation: UpdateJob) -> Changed:
@@ -96,7 +91,7 @@ def _create(store: Store, new: NewJob, name: str) -> Changed:
     created = create(store, new, name)
     if created.status is CreateStatus.CREATED:
         return Changed(ChangeStatus.CREATED, created.job, 1)
-    return Changed(_REJECTIONS[created.status])
+    return Changed(ChangeStatus[created.status.name])  # without a key, it is never a duplicate
 
 
 def _change(store: Store, job: Job, change: Change, new_options: Options) -> Changed:
@@ -109,6 +104,9 @@ def _change(store: Store, job: Job, change: Change, new_options: Options) -> Cha
     counts = store.queues[job.queue]
     if requires != job.options.requires and not counts.can_add_requirements(requires, store.level):
         return Changed(ChangeStatus.TOO_MANY_REQUIREMENTS, job.id, job.version)
+    refusal = _refusal_of_growth(store, job, definition, options, change.timetable)
+    if refusal is not None:
+        return Changed(refusal, job.id, job.version)
     if job.recurrence is None:
         status = _change_one_shot(store, job, change, definition, options)
     else:
@@ -116,6 +114,20 @@ def _change(store: Store, job: Job, change: Change, new_options: Options) -> Cha
     if status is ChangeStatus.CHANGED:
         store.events.of_job(job, EventKind.JOB_UPDATED)
     return Changed(status, job.id, job.version)
+
+
+def _refusal_of_growth(
+    store: Store, job: Job, definition: Definition, options: Options, timetable: Timetable | None
+) -> ChangeStatus | None:
+    size = definition_bytes(
+        definition.payload,
+        job.partition_key,
+        job.idempotency_key,
+        definition.retry,
+        options,
+        timetable or job.timetable,
+    )
+    return budget.refusal(store, job.queue, 0, size - job.size) if size > job.size else None
 
 
 def _definition(store: Store, job: Job, change: Change) -> Definition | None:
@@ -195,6 +207,7 @@ def _change_one_shot(
     if nominal_ms != before_ms:
         store.events.of_execution(execution, EventKind.CREATED)
     _define(store, job, definition, options)
+    store.recharge_job(job)
     if expires_by(execution, max(execution.due_ms, store.log_time_ms)):
         store.skip_expired(execution, TransitionEvent.SKIP)
     return ChangeStatus.CHANGED
@@ -219,6 +232,7 @@ def _change_recurring(
     store.unplan(job)
     if replanned:
         _replan(store, job, recurrence, timetable)
+    store.recharge_job(job)
     recurrence.parked = ""
     store.plan(job)
     store.touched.append(job)

@@ -8,6 +8,7 @@ from typing import Final, TypeAlias
 
 from msgspec.structs import astuple
 
+from timeball.cluster.state.apply import budget
 from timeball.cluster.state.apply.queues import is_draining
 from timeball.cluster.state.indexes.dedup import RememberedRequest
 from timeball.cluster.state.indexes.idempotency_keys import (
@@ -26,6 +27,7 @@ from timeball.cluster.state.model.records import (
     JobState,
     Recurrence,
 )
+from timeball.cluster.state.model.sizes import EXECUTION_BYTES, definition_bytes
 from timeball.cluster.state.model.transitions import TransitionEvent
 from timeball.cluster.state.schema import limits
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
@@ -94,8 +96,11 @@ def create_jobs(store: Store, operation: CreateJobs) -> JobsCreated:
     return JobsCreated(answer)
 
 
-def create(store: Store, new: NewJob, name: str = "") -> Created:
-    """Create one job, or return the job that holds its idempotency key."""
+def create(store: Store, new: NewJob, name: str = "", has_room: bool = False) -> Created:
+    """Create one job, or return the job that holds its idempotency key.
+
+    `has_room` means that the caller has checked the budget and the quotas.
+    """
     settings = store.settings
     fields: _Fields = astuple(new)
     queue, _, first_ms, delay_ms, _, _, _, retry, _, key, _, options, key_rule = fields
@@ -122,8 +127,12 @@ def create(store: Store, new: NewJob, name: str = "") -> Created:
         return _TOO_MANY
     if key and rule.until_ended and store.keys.held >= settings.idempotency_keys_held:
         return _KEYS_FULL
+    size = _size_of(fields, policy)
+    refusal = None if has_room else budget.refusal(store, queue, 1, size + EXECUTION_BYTES)
+    if refusal is not None:
+        return Created(CreateStatus[refusal.name], 0, 0)
     nominal_ms = _nominal_ms(store, first_ms, delay_ms)
-    job = _add_job(store, fields, policy, nominal_ms, name)
+    job = _add_job(store, fields, policy, nominal_ms, name, size)
     if (first_ms or delay_ms) and job.recurrence is None and store.level >= SECOND_LEVEL:
         job.delay_ms = AT_INSTANT if first_ms else delay_ms
     if key:
@@ -151,7 +160,8 @@ def create_accepted(store: Store, new: NewJob) -> Execution:
     _, _, first_ms, delay_ms, _, _, _, retry, _, _, _, _, _ = fields
     policy = shared_policy(store, retry)
     assert policy is not None
-    job = _add_job(store, fields, policy, _nominal_ms(store, first_ms, delay_ms), "")
+    nominal_ms = _nominal_ms(store, first_ms, delay_ms)
+    job = _add_job(store, fields, policy, nominal_ms, "", _size_of(fields, policy))
     if first_ms or delay_ms:
         job.delay_ms = AT_INSTANT if first_ms else delay_ms
     assert isinstance(job.executions, Execution)
@@ -206,7 +216,14 @@ def _first_nominal(store: Store, known: IdempotencyKey) -> int:
     return job.planned_ms
 
 
-def _add_job(store: Store, fields: _Fields, policy: RetryPolicy, nominal_ms: int, name: str) -> Job:
+def _size_of(fields: _Fields, policy: RetryPolicy) -> int:
+    _, payload, _, _, timetable, _, partition_key, _, _, key, _, options, _ = fields
+    return definition_bytes(payload, partition_key, key, policy, options or NO_OPTIONS, timetable)
+
+
+def _add_job(
+    store: Store, fields: _Fields, policy: RetryPolicy, nominal_ms: int, name: str, size: int
+) -> Job:
     queue, payload, _, _, timetable, priority, partition_key, _, timeout_ms, key, _, options, _ = (
         fields
     )
@@ -224,6 +241,7 @@ def _add_job(store: Store, fields: _Fields, policy: RetryPolicy, nominal_ms: int
         NO_EXECUTIONS if timetable is None else {},
         options=options or NO_OPTIONS,
     )
+    job.size = size
     if timetable is not None:
         # Nominal times before the job's creation have passed, even if jitter would delay them.
         passed_ms = min(store.log_time_ms, nominal_ms - 1)

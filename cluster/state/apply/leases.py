@@ -19,8 +19,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
+from timeball.cluster.state.apply.budget import shed_details
 from timeball.cluster.state.apply.queues import admit
 from timeball.cluster.state.apply.timetables import died
 from timeball.cluster.state.indexes.dedup import RememberedClaim
@@ -67,6 +68,14 @@ _ACCEPTED: Final = ItemResult.ACCEPTED
 _DUPLICATE: Final = ItemResult.DUPLICATE
 _LATE_OUTCOMES: Final = frozenset({Outcome.OPEN, Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT})
 """Outcomes of the latest attempt for which its holder's report is still accepted."""
+RESULT_REFUSED: Final = "ResultRefused"
+"""The error type of an attempt for whose result there was no room."""
+NO_ROOM_FOR_RESULT: Final = (
+    "the cluster's memory budget has no room for the result of this step: return less, let other"
+    " work finish, or give the nodes more memory"
+)
+_SMALL_RESULT: Final = 256
+"""A result of up to this many bytes is always accepted."""
 
 
 def claim(store: Store, operation: Claim) -> list[int]:
@@ -145,6 +154,7 @@ def _lease(
         number = execution.latest.number + 1
         attempt = Attempt(token, worker, lease_ms, claimed_ms, number, reserve)
         execution.tries = (*execution.attempts[1 - limits.ATTEMPTS_KEPT :], attempt)
+        store.recharge(execution)
     job, due_ms = execution.job, execution.due_ms
     store.events.add(
         _LEASED_EVENT, 1, job.queue, job_id, nominal_ms, token, number, due_ms, worker, ""
@@ -199,7 +209,10 @@ def _report_progress(
         return _stale_or_finished(execution, token)
     if len(progress) > limits.MAX_PROGRESS_BYTES:
         return ItemResult.TOO_LARGE
+    if len(progress) > len(execution.latest.progress) and not store.memory.fits(len(progress)):
+        return ItemResult.TOO_LARGE
     execution.latest.progress = progress
+    store.recharge(execution)
     return _ACCEPTED
 
 
@@ -208,8 +221,8 @@ def succeed(store: Store, operation: Succeed) -> list[ItemResult]:
     return [succeed_one(store, item) for item in operation.items]
 
 
-def succeed_one(store: Store, item: Success) -> ItemResult:
-    """Complete one execution."""
+def succeed_one(store: Store, item: Success, has_room: bool = False) -> ItemResult:
+    """Complete one execution. `has_room` means that the caller has checked `result_fits`."""
     fields: tuple[int, int, int, bytes, int, bytes] = astuple(item)  # read more than once
     job_id, nominal_ms, token, result, started_ms, output = fields
     execution = store.held(job_id, nominal_ms, token)
@@ -220,6 +233,10 @@ def succeed_one(store: Store, item: Success) -> ItemResult:
             return verdict
     if len(result) > limits.MAX_RESULT_BYTES:
         return ItemResult.TOO_LARGE
+    if not (has_room or result_fits(store, job_id, result)):
+        failure = Failure(job_id, nominal_ms, token, RESULT_REFUSED, NO_ROOM_FOR_RESULT)
+        _fail(store, replace(failure, started_ms=started_ms, output=output))
+        return ItemResult.RESULT_REFUSED
     _close_attempt(store, execution, _SUCCEEDED, started_ms)
     execution.result = result
     if len(output) > 0:
@@ -227,6 +244,15 @@ def succeed_one(store: Store, item: Success) -> ItemResult:
     store.finish(execution, _SUCCEED, _DONE)
     store.counters.succeeded += 1
     return _ACCEPTED
+
+
+def result_fits(store: Store, job_id: int, result: bytes) -> bool:
+    """Retention bounds the results of jobs, but a running workflow keeps those of its steps."""
+    return (
+        len(result) <= _SMALL_RESULT
+        or job_id not in store.workflows.steps_by_job
+        or store.memory.fits(len(result))
+    )
 
 
 def check_success(store: Store, item: Success) -> ItemResult:
@@ -238,6 +264,11 @@ def check_success(store: Store, item: Success) -> ItemResult:
     if verdict is _DUPLICATE and execution.result != item.result:
         store.counters.stale += 1
         return ItemResult.FINISHED
+    if verdict is ItemResult.STALE:
+        attempt = _attempt_of(execution, item.token)
+        error = None if attempt is None else attempt.error
+        if error is not None and error.error_type == RESULT_REFUSED:
+            return ItemResult.RESULT_REFUSED  # a repeat gets the same verdict
     if verdict is _ACCEPTED and len(item.result) > limits.MAX_RESULT_BYTES:
         return ItemResult.TOO_LARGE
     return verdict
@@ -293,6 +324,9 @@ def _time_out(store: Store, item: Failure) -> ItemResult:
             item.retry_after_ms,
             item.non_retryable,
         )
+    else:
+        store.recharge(execution)
+        shed_details(store, execution)
     return verdict
 
 
@@ -346,6 +380,7 @@ def _release_attempt(store: Store, execution: Execution) -> None:
         store.counters.cancelled += 1
     else:
         store.reschedule(execution, TransitionEvent.RELEASE, due_ms)
+        shed_details(store, execution)
 
 
 def is_unstarted_reservation(execution: Execution) -> bool:
@@ -431,6 +466,7 @@ def _retry_or_die(
         held = execution.state is not _SCHEDULED
         due_ms = min(store.log_time_ms + delay_ms, limits.MAX_TIME_MS)
         store.reschedule(execution, event, due_ms)
+        shed_details(store, execution)
         if held and execution.state is _SCHEDULED:
             store.counters.retried += 1
 

@@ -75,6 +75,8 @@ def _changed(before: QueueSettings, change: QueueChange) -> QueueSettings:
         rate,
         before.archive_keep_ms if change.archive_keep_ms == -1 else change.archive_keep_ms,
         before.archive_max_bytes if change.archive_max_bytes == -1 else change.archive_max_bytes,
+        before.max_pending if change.max_pending == -1 else change.max_pending,
+        before.max_bytes if change.max_bytes == -1 else change.max_bytes,
     )
 
 

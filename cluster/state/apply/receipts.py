@@ -17,6 +17,7 @@ import msgspec
 from timeball.cluster.state.indexes.dedup import Receipt
 from timeball.cluster.state.schema.operations import Idempotent
 from timeball.cluster.state.schema.results import (
+    NO_ROOM,
     Backfilled,
     ChangeStatus,
     QueueConfigured,
@@ -25,9 +26,7 @@ from timeball.cluster.state.schema.results import (
 from timeball.cluster.state.store import Store
 
 _encode: Final = msgspec.msgpack.Encoder().encode
-_RETRYABLE: Final = frozenset(
-    {ChangeStatus.FULL, ChangeStatus.TOO_MANY_REQUIREMENTS, ChangeStatus.OUTDATED}
-)
+_RETRYABLE: Final = NO_ROOM | {ChangeStatus.TOO_MANY_REQUIREMENTS, ChangeStatus.OUTDATED}
 
 
 def find_receipt(store: Store, request_id: str) -> Recorded | None:

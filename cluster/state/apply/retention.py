@@ -2,6 +2,9 @@
 
 It runs as part of every entry, by log time and in small steps. Every node therefore removes the
 same records at the same entry, and no entry stalls.
+
+While the state takes more than half of its memory budget, each kind of record is also cut down to
+its part of the budget. The parts add up to about that half, so they cannot keep new work out.
 """
 
 # Compiled with mypyc.
@@ -18,6 +21,13 @@ from timeball.cluster.state.store_records import EndedJob
 
 RETENTION: Final = "retention"
 """The event reason for a dead execution that retention removed."""
+_FINISHED_PART: Final = 16
+_REQUESTS_PART: Final = 16
+_CLAIMS_PART: Final = 32
+_RECEIPTS_PART: Final = 32
+_KEYS_PART: Final = 8
+_DEAD_PART: Final = 8
+"""Each kind may always keep the budget divided by this."""
 
 
 def trim(store: Store) -> None:
@@ -36,6 +46,39 @@ def trim(store: Store) -> None:
     store.receipts.trim(now_ms, settings.request_memory_ms, settings.request_memory, steps)
     if store.instructions:
         _trim_instructions(store, steps)
+    store.count_other_bytes()
+    if store.memory.used > store.memory.retention_limit:
+        _trim_to_budget(store, steps)
+
+
+def allowed_bytes(store: Store, size: int, part: int) -> int:
+    """Return how far a kind of record that takes `size` bytes must shrink for the budget."""
+    memory = store.memory
+    return max(memory.limit // part, size - (memory.used - memory.retention_limit))
+
+
+def _trim_to_budget(store: Store, steps: int) -> None:
+    """Remove what is missed least first. The archive keeps the executions."""
+    memory = store.memory
+    allowed = allowed_bytes(store, memory.finished, _FINISHED_PART)
+    for _ in range(min(steps, len(store.finished))):
+        if memory.finished <= allowed:
+            break
+        _drop(store, [store.finished.take()])
+    store.claims.shrink(allowed_bytes(store, store.claims.size, _CLAIMS_PART), steps)
+    store.count_other_bytes()
+    store.receipts.shrink(allowed_bytes(store, store.receipts.size, _RECEIPTS_PART), steps)
+    store.count_other_bytes()
+    store.requests.shrink(allowed_bytes(store, store.requests.size, _REQUESTS_PART), steps)
+    store.count_other_bytes()
+    allowed = allowed_bytes(store, memory.dead, _DEAD_PART)
+    for _ in range(min(steps, len(store.dead))):
+        if memory.dead <= allowed:
+            break
+        store.purge_dead(next(iter(store.dead)), RETENTION)
+    allowed = allowed_bytes(store, store.keys.size, _KEYS_PART)
+    store.counters.keys_forgotten += store.keys.shrink(allowed, steps)
+    store.count_other_bytes()
 
 
 def _trim_finished(store: Store, steps: int) -> None:
@@ -59,6 +102,7 @@ def _drop(store: Store, records: list[Execution | EndedJob]) -> None:
         if isinstance(ended, Execution):
             store.drop_execution(ended)
         else:
+            store.memory.finished -= ended.job.size
             store.drop_job(ended.job)
 
 

@@ -77,6 +77,7 @@ def rewind_timetable(store: Store, job: Job, from_ms: int, forgotten: list[Execu
     ]
     recurrence.ran_early = _merged(recurrence.ran_early + ran)
     recurrence.planned_ms = recurrence.passed_ms = resume_ms
+    store.recharge_job(job)
     store.plan(job)
     store.touched.append(job)
     return reopened
@@ -198,8 +199,10 @@ def forget_skipped(store: Store, forgotten: list[Execution], reopened: list[Job]
     for ended in store.finished:
         if isinstance(ended, EndedJob) and ended.job in jobs:
             store.finished_bytes -= kept_bytes(ended.job)
+            store.memory.finished -= ended.job.size
         elif isinstance(ended, Execution) and ended in executions:
             store.finished_bytes -= kept_bytes(ended)
+            store.refund(ended)
             _forget(store, ended)
         else:
             kept.append(ended)

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from timeball.cluster.state.apply import catchup_budget
+from timeball.cluster.state.apply import budget, catchup_budget
 from timeball.cluster.state.indexes.dedup import RememberedRequest
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import expires_by
@@ -22,6 +22,7 @@ from timeball.cluster.state.model.records import (
     Recurrence,
     origin_of,
 )
+from timeball.cluster.state.model.sizes import EXECUTION_BYTES
 from timeball.cluster.state.model.timetable_history import record_outcome
 from timeball.cluster.state.model.transitions import TransitionEvent
 from timeball.cluster.state.schema import limits
@@ -51,6 +52,9 @@ from timeball.cluster.state.store import Store
 OVERLAP: Final = "overlap"
 SUPERSEDED: Final = "superseded"
 """Why the overlap rule dropped an occurrence: another was active, or a newer one became due."""
+QUEUE_FULL: Final = "queue_full"
+"""Why an occurrence was skipped when earlier ones of its job were waiting in a full queue."""
+_WAITING_IN_FULL_QUEUE: Final = 100
 FAILURE: Final = "failure"
 """The reason of a pause by `pause_on_failure`."""
 _SCHEDULED: Final = ExecutionState.SCHEDULED
@@ -89,13 +93,29 @@ def _advance(store: Store, item: Advance) -> AdvanceResult:
             job, kind, outcome.count, outcome.first_ms, outcome.last_ms, outcome.reason
         )
         record_outcome(recurrence, outcome)
+    if item.outcomes:
+        store.recharge_schedule(job)
     for execution in came_due:
         apply_overlap_rule(store, execution)
+    if len(recurrence.live) > 2:  # more than the one that is due, and the next
+        _skip_if_full(store, recurrence, came_due)
     store.touched.append(job)
     if item.ended:
         store.end_timetable(job)
         store.complete_if_idle(job)
     return AdvanceResult.MOVED
+
+
+def _skip_if_full(store: Store, recurrence: Recurrence, came_due: list[Execution]) -> None:
+    """Stop a schedule whose occurrences are not being run from filling the cluster."""
+    for execution in reversed(came_due):
+        allowed = _WAITING_IN_FULL_QUEUE if store.memory.fits(0) else 2
+        if len(recurrence.live) <= allowed:
+            return
+        if budget.refusal(store, execution.job.queue, 1, EXECUTION_BYTES) is None:
+            return
+        if execution.state is _SCHEDULED:
+            store.skip(execution, OutcomeKind.SKIPPED, QUEUE_FULL)
 
 
 def _create_occurrences(store: Store, job: Job, item: Advance) -> list[Execution]:
@@ -347,6 +367,9 @@ def trigger_job(store: Store, operation: TriggerJob) -> Triggered:
         return Triggered(TriggerStatus.ENDED)
     if store.backlog >= store.settings.max_pending:
         return Triggered(TriggerStatus.FULL)
+    refusal = budget.refusal(store, job.queue, 1, EXECUTION_BYTES)
+    if refusal is not None:
+        return Triggered(TriggerStatus[refusal.name])
     assert isinstance(job.executions, dict)
     nominal_ms = store.log_time_ms
     while nominal_ms in job.executions:
@@ -380,6 +403,9 @@ def backfill_job(store: Store, operation: BackfillJob) -> Backfilled:
         return Backfilled(ChangeStatus.INVALID)
     if store.backlog + len(nominals) > store.settings.max_pending:
         return Backfilled(ChangeStatus.FULL)
+    refusal = budget.refusal(store, job.queue, len(nominals), len(nominals) * EXECUTION_BYTES)
+    if refusal is not None:
+        return Backfilled(refusal)
     assert isinstance(job.executions, dict)
     created: list[int] = []
     existing: list[int] = []

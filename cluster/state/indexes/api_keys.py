@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from timeball.cluster.state.indexes.sorted_names import SortedNames
+from timeball.cluster.state.model.sizes import string_bytes
 from timeball.cluster.state.schema.api_keys import ApiKey
+
+_RECORD_BYTES = 600
 
 
 class ApiKeys:
@@ -15,6 +18,8 @@ class ApiKeys:
         self._by_name: dict[str, ApiKey] = {}
         self._by_digest: dict[bytes, ApiKey] = {}
         self._names = SortedNames()
+        self.size = 0
+        """Their bytes in the memory budget."""
 
     def __len__(self) -> int:
         return len(self._by_name)
@@ -41,8 +46,14 @@ class ApiKeys:
             self.remove(key.name)
         self._by_name[key.name] = self._by_digest[key.digest] = key
         self._names.add(key.name)
+        self.size += _size_of(key)
 
     def remove(self, name: str) -> None:
         """Remove a key, which must be present."""
+        self.size -= _size_of(self._by_name[name])
         del self._by_digest[self._by_name.pop(name).digest]
         self._names.remove(name)
+
+
+def _size_of(key: ApiKey) -> int:
+    return _RECORD_BYTES + sum(map(string_bytes, (key.name, *key.queues)))

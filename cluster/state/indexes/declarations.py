@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from timeball.cluster.state.model.sizes import string_bytes
 from timeball.cluster.state.schema.declarations import Declaration
+
+_RECORD_BYTES = 400
 
 
 class Declarations:
@@ -13,6 +16,8 @@ class Declarations:
     def __init__(self) -> None:
         self._by_name: dict[str, Declaration] = {}
         self._by_module: dict[str, set[str]] = {}
+        self.size = 0
+        """Their bytes in the memory budget."""
 
     def __len__(self) -> int:
         return len(self._by_name)
@@ -33,12 +38,19 @@ class Declarations:
         """Store a declaration in place of the one with its name."""
         self.discard(declaration.name)
         self._by_name[declaration.name] = declaration
+        self.size += _size_of(declaration)
         self._by_module.setdefault(declaration.module, set()).add(declaration.name)
 
     def discard(self, name: str) -> None:
         """Forget a name, if it is known."""
         if (declaration := self._by_name.pop(name, None)) is not None:
+            self.size -= _size_of(declaration)
             names = self._by_module[declaration.module]
             names.remove(name)
             if not names:
                 del self._by_module[declaration.module]
+
+
+def _size_of(declaration: Declaration) -> int:
+    texts = (declaration.name, declaration.queue, declaration.module, declaration.fingerprint)
+    return _RECORD_BYTES + sum(map(string_bytes, (*texts, *declaration.superseded)))

@@ -17,12 +17,14 @@ from librt.strings import BytesWriter, read_i64_le, write_i64_le
 from mypy_extensions import mypyc_attr
 
 from timeball.cluster.state.indexes.fifo import Fifo
+from timeball.cluster.state.model.sizes import string_bytes
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
 from timeball.cluster.state.schema.results import Recorded
 
 _SHARDS: Final = 64
 _STATUSES: Final = {int(status): status for status in CreateStatus}
 _RECEIPT_BYTES: Final = 256
+_RECORD_BYTES: Final = 150
 _WIDTH: Final = 3
 """Integers per job result: status, job id, first nominal time."""
 
@@ -49,6 +51,10 @@ class Remembered:
     def weight(self) -> int:
         """Return how much it counts toward the cache's limit."""
         raise NotImplementedError
+
+    def size(self) -> int:
+        """Return its bytes in the memory budget."""
+        return _RECORD_BYTES + string_bytes(self.key) + len(self._numbers)
 
 
 @mypyc_attr(acyclic=True)
@@ -113,6 +119,11 @@ class Receipt(Remembered):
         """Return 1, or more for a large result, roughly in proportion to its memory."""
         return 1 + len(self.recorded.verdict) // _RECEIPT_BYTES
 
+    def size(self) -> int:
+        """Return its bytes in the memory budget."""
+        texts = string_bytes(self.key) + string_bytes(self.recorded.context)
+        return 2 * _RECORD_BYTES + texts + len(self.recorded.verdict)
+
 
 R = TypeVar("R", bound=Remembered)
 
@@ -131,13 +142,15 @@ def _keeping_hashes() -> dict[str, Any]:
 class DedupCache(Generic[R]):
     """Records by key, evicted oldest first."""
 
-    __slots__ = ("_order", "_shards", "total")
+    __slots__ = ("_order", "_shards", "size", "total")
 
     def __init__(self) -> None:
         self._order: Fifo[R] = Fifo()
         self._shards: list[dict[str, R]] = [_keeping_hashes() for _ in range(_SHARDS)]
         self.total = 0
         """The sum of the weights held."""
+        self.size = 0
+        """The sum of their sizes."""
 
     def __iter__(self) -> Iterator[R]:
         """Iterate over the current records, oldest first."""
@@ -158,6 +171,7 @@ class DedupCache(Generic[R]):
         self._shards[hash(record.key) % _SHARDS][record.key] = record
         self._order.append(record)
         self.total += record.weight()
+        self.size += record.size()
 
     def trim(self, now_ms: int, window_ms: int, limit: int, steps: int) -> None:
         """Evict up to `steps` records that are too old or exceed `limit`."""
@@ -166,8 +180,19 @@ class DedupCache(Generic[R]):
             oldest = order.oldest
             if self.total <= limit and oldest.since_ms + window_ms > now_ms:
                 return
-            order.take()
-            self.total -= oldest.weight()
-            shard = self._shards[hash(oldest.key) % _SHARDS]
-            if shard.get(oldest.key) is oldest:
-                del shard[oldest.key]
+            self._evict()
+
+    def shrink(self, size: int, steps: int) -> None:
+        """Evict up to `steps` records while the cache is larger than `size` bytes."""
+        for _ in range(min(steps, len(self._order))):
+            if self.size <= size:
+                return
+            self._evict()
+
+    def _evict(self) -> None:
+        oldest = self._order.take()
+        self.total -= oldest.weight()
+        self.size -= oldest.size()
+        shard = self._shards[hash(oldest.key) % _SHARDS]
+        if shard.get(oldest.key) is oldest:
+            del shard[oldest.key]

@@ -22,8 +22,10 @@ from mypy_extensions import mypyc_attr
 
 from timeball.cluster.state.indexes.fifo import Fifo
 from timeball.cluster.state.model.records import Job
+from timeball.cluster.state.model.sizes import string_bytes
 
 _SHARDS: Final = 64
+_KEY_BYTES: Final = 130
 _FINGERPRINT: Final = (1 << 60) - 1
 
 
@@ -82,7 +84,7 @@ def window_class(window_ms: int) -> int:
 class IdempotencyKeys:
     """All held keys, and the keys of stored jobs that may be held again."""
 
-    __slots__ = ("_of_jobs", "_orders", "_shards", "held", "windowed")
+    __slots__ = ("_of_jobs", "_orders", "_shards", "held", "size", "windowed")
 
     def __init__(self) -> None:
         self._shards: list[dict[KeyName, IdempotencyKey]] = [{} for _ in range(_SHARDS)]
@@ -92,6 +94,8 @@ class IdempotencyKeys:
         """Keys held until their job ends, by job id, for as long as the job is stored."""
         self.windowed = 0
         """How many keys with a window are in memory."""
+        self.size = 0
+        """Their bytes. The other keys count as part of their jobs."""
         self.held = 0
         """How many keys are held until their job ends."""
 
@@ -130,6 +134,7 @@ class IdempotencyKeys:
             self._orders = dict(sorted([*self._orders.items(), (number, order)]))
         order.append(record)
         self.windowed += 1
+        self.size += _key_bytes(record.name)
 
     def _name(self, record: IdempotencyKey) -> None:
         shard = self._shards[hash(record.name) % _SHARDS]
@@ -148,12 +153,24 @@ class IdempotencyKeys:
                 steps -= 1
         early = max(0, min(steps, self.windowed - limit))
         for _ in range(early):
-            self._forget(min(filter(len, self._orders.values()), key=lambda one: one.oldest.job))
+            self._forget_oldest()
         return early
+
+    def shrink(self, size: int, steps: int) -> int:
+        """Remove up to `steps` of the oldest keys beyond `size` bytes. Returns how many."""
+        removed = 0
+        while removed < steps and self.size > size:
+            self._forget_oldest()
+            removed += 1
+        return removed
+
+    def _forget_oldest(self) -> None:
+        self._forget(min(filter(len, self._orders.values()), key=lambda one: one.oldest.job))
 
     def _forget(self, order: Fifo[IdempotencyKey]) -> None:
         record = order.take()
         self.windowed -= 1
+        self.size -= _key_bytes(record.name)
         self._unname(record)
 
     def _unname(self, record: IdempotencyKey) -> None:
@@ -216,6 +233,12 @@ class IdempotencyKeys:
 
     def _is_held_by(self, record: IdempotencyKey) -> bool:
         return self._shards[hash(record.name) % _SHARDS].get(record.name) is record
+
+
+def _key_bytes(name: KeyName) -> int:
+    if isinstance(name, str):
+        return _KEY_BYTES + string_bytes(name)
+    return _KEY_BYTES + string_bytes(name[0]) + string_bytes(name[1])
 
 
 def _shard(job_id: int) -> int:

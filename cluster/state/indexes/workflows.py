@@ -9,8 +9,10 @@ from collections import OrderedDict
 from collections.abc import Iterator
 from typing import Final
 
+from timeball.cluster.state.indexes.memory import MemoryAccount
 from timeball.cluster.state.model.events import EventBatch, EventKind
 from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.model.sizes import add_usage, string_bytes
 from timeball.cluster.state.model.workflows import (
     ACTIVE,
     CANCELLED,
@@ -20,6 +22,7 @@ from timeball.cluster.state.model.workflows import (
     START,
     STEP_STATES,
     SUCCEEDED,
+    WAITING,
     Graph,
     Subgraph,
     Task,
@@ -45,22 +48,26 @@ class EndedWorkflows:
     def __init__(self) -> None:
         self.by_id: OrderedDict[int, Workflow] = OrderedDict()
         self.size = 0
+        self.memory_bytes = 0
 
     def add(self, workflow: Workflow) -> None:
         """Add the workflow that ended last."""
         self.by_id[workflow.id] = workflow
         self.size += workflow.size
+        self.memory_bytes += workflow.memory_bytes
 
     def remove(self, workflow: Workflow) -> None:
         """Remove a workflow, which must be present."""
         del self.by_id[workflow.id]
         self.size -= workflow.size
+        self.memory_bytes -= workflow.memory_bytes
 
 
 class Workflows:
     """The workflows of the replicated state."""
 
-    def __init__(self) -> None:
+    def __init__(self, memory: MemoryAccount) -> None:
+        self._memory = memory
         self.by_id: dict[int, Workflow] = {}
         """By ascending id, including those that are being dropped."""
         self.graphs: dict[int, Graph] = {}
@@ -122,7 +129,15 @@ class Workflows:
         one = 1 if state is _RUNNING else -1
         self.running += one
         self.held += one * workflow.step_count
+        self._memory.hold(workflow.usage, one)
         workflow.state = state
+
+    def count_draft(self, graph: Graph, one: int) -> None:
+        """Count a draft that was added (1) or removed (-1)."""
+        self.held += one * len(graph.steps)
+        self._memory.hold(graph.usage, one)
+        for usage in graph.usage.values():
+            self._memory.workflows += one * usage.size
 
     def attach(self, subgraph: Subgraph) -> None:
         """Add a subgraph to its workflow and its owner."""
@@ -158,6 +173,28 @@ class Workflows:
                 del workflow.queues[queue]
         workflow.edges += one * graph.edges
         workflow.size += one * (graph.size + len(subgraph.prefix) + subgraph.result_bytes)
+        for queue, usage in graph.usage.items():
+            self._charge(workflow, queue, one * usage.jobs, one * usage.size)
+        if states.count(WAITING) < len(states):
+            for place in range(len(states)):
+                self._charge_step(subgraph, place, one)
+
+    def _charge_step(self, subgraph: Subgraph, place: int, one: int) -> None:
+        """Add (1) or remove (-1) the difference between a step and one that waits."""
+        state, end, graph = subgraph.states[place], subgraph.ends[place], subgraph.graph
+        if state != WAITING:
+            size = -graph.job_sizes[place]
+            if end is not None:
+                size += len(end.result) + string_bytes(end.error) + string_bytes(end.reason)
+            jobs = -one if state == ACTIVE else 0
+            self._charge(subgraph.workflow, graph.steps[place].job.queue, jobs, one * size)
+
+    def _charge(self, workflow: Workflow, queue: str, jobs: int, size: int) -> None:
+        add_usage(workflow.usage, queue, jobs, size)
+        workflow.memory_bytes += size
+        self._memory.workflows += size
+        if workflow.state is _RUNNING:
+            add_usage(self._memory.held, queue, jobs, size)
 
     def schedule(self, workflow: Workflow, task: Task) -> None:
         """Add a task to a workflow's agenda."""
@@ -173,8 +210,10 @@ class Workflows:
         grown = _size_of(end) - _size_of(former)
         subgraph.result_bytes += grown
         workflow.size += grown
+        self._charge_step(subgraph, place, -1)
         subgraph.states[place] = state
         subgraph.ends[place] = end
+        self._charge_step(subgraph, place, 1)
 
     def end_step(
         self, subgraph: Subgraph, place: int, state: int, end: StepEnd, events: EventBatch

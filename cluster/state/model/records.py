@@ -137,6 +137,7 @@ class Execution:
         "reason",
         "result",
         "sequence",
+        "size",
         "state",
         "tries",
     )
@@ -161,6 +162,8 @@ class Execution:
         self.reason = ""
         self.result = b""
         self.tries: Attempt | tuple[Attempt, ...] | None = None
+        self.size = 0
+        """The bytes that it is charged for (see `sizes.execution_bytes`)."""
 
     @property
     def token(self) -> int:
@@ -249,6 +252,8 @@ class Recurrence:
     """The old definitions of kept executions that started before an edit, by nominal time."""
     ran_early: list[tuple[int, int]] = field(default_factory=list)
     """Sorted ranges of future times that ran while log time was ahead (see `rewind`)."""
+    size: int = 0
+    """The bytes that the schedule is charged for, with its job; 0 once it has ended."""
 
     @property
     def moves(self) -> bool:
@@ -285,6 +290,7 @@ class Job:
         "queue",
         "recurrence",
         "retry",
+        "size",
         "state",
         "timeout_ms",
         "version",
@@ -321,6 +327,8 @@ class Job:
         self.delay_ms = NOT_RECORDED
         self.priority = priority
         self.options = options
+        self.size = 0
+        """See `sizes.job_bytes`."""
 
     @property
     def timetable(self) -> Timetable | None:
@@ -415,6 +423,8 @@ class QueueCounts:
     total_cancelled: int = 0
     total_skipped: int = 0
     """Includes occurrences withdrawn before they were due."""
+    size: int = 0
+    """The bytes of its unfinished executions and of its schedules."""
     leased_to_workflows: int = 0
     """The part of `leased` that occupies no worker: occurrences whose workflows are running."""
     leased_by_key: dict[str, int] = field(default_factory=dict)

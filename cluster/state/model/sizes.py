@@ -1,6 +1,7 @@
-"""The size that retention charges for a finished execution or job.
+"""The sizes of records: `kept_bytes` for the retention settings, the rest for the memory budget.
 
-Retention removes records by this size, so it is part of the replicated rules.
+Records are removed and refused by these sizes, so they are part of the replicated rules. The flat
+amounts are those of CPython's objects, rounded up.
 """
 
 # Compiled with mypyc.
@@ -10,12 +11,53 @@ from __future__ import annotations
 from typing import Final
 
 from timeball.cluster.state.model.records import Attempt, Execution, Job, payload_of
+from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
+from timeball.cluster.state.schema.definitions import (
+    At,
+    Cron,
+    Dates,
+    Options,
+    RetryPolicy,
+    Timetable,
+)
+from timeball.cluster.state.schema.operation_items import NewJob
 
 KEPT_RECORD: Final = 400
 """The size of a record without payload, result and errors."""
 
 _CHARACTER: Final = 4
 """The maximum encoded size of one character."""
+
+JOB_BYTES: Final = 250
+EXECUTION_BYTES: Final = 450
+"""Includes the first attempt, so that leasing accepted work needs no further room."""
+OUTCOME_BYTES: Final = 200
+"""One entry of a schedule's history."""
+_ATTEMPT: Final = 200
+_SCHEDULE: Final = 1_500
+_STRUCT: Final = 120
+_STRING: Final = 60
+_NUMBER: Final = 40
+
+
+class Usage:
+    """A number of jobs or steps, and their size in bytes."""
+
+    def __init__(self, jobs: int, size: int) -> None:
+        self.jobs = jobs
+        self.size = size
+
+
+def add_usage(by_queue: dict[str, Usage], queue: str, jobs: int, size: int) -> None:
+    """Change a queue's usage. A queue that uses nothing is not listed."""
+    usage = by_queue.get(queue)
+    if usage is None:
+        usage = by_queue[queue] = Usage(0, 0)
+    usage.jobs += jobs
+    usage.size += size
+    if not usage.jobs and not usage.size:
+        del by_queue[queue]
 
 
 def kept_bytes(ended: Execution | Job) -> int:
@@ -42,3 +84,103 @@ def kept_bytes(ended: Execution | Job) -> int:
 
 def _text_bytes(text: str) -> int:
     return len(text) if text.isascii() else len(text) * _CHARACTER
+
+
+def string_bytes(text: str) -> int:
+    """Return the size of a string object. The empty one is shared."""
+    return _STRING + _text_bytes(text) if text else 0
+
+
+def job_bytes(job: Job) -> int:
+    """Return the size of a job without its executions. `Job.size` caches it."""
+    return definition_bytes(
+        job.payload, job.partition_key, job.idempotency_key, job.retry, job.options, job.timetable
+    )
+
+
+def new_job_bytes(new: NewJob) -> int:
+    """Return the size that a job will have with its first execution."""
+    return EXECUTION_BYTES + definition_bytes(
+        new.payload,
+        new.partition_key,
+        new.idempotency_key,
+        new.retry or DEFAULT_POLICY,
+        new.options or NO_OPTIONS,
+        new.timetable,
+    )
+
+
+def definition_bytes(
+    payload: bytes,
+    partition_key: str,
+    key: str,
+    retry: RetryPolicy,
+    options: Options,
+    timetable: Timetable | None,
+) -> int:
+    """Return the size of a job with these parts."""
+    size = JOB_BYTES + len(payload) + string_bytes(partition_key)
+    if key:
+        size += _STRUCT + string_bytes(key)
+    if retry is not DEFAULT_POLICY:
+        size += _STRUCT + _NUMBER * len(retry.delays_ms)
+        size += _strings_bytes(retry.non_retryable_errors)
+    if options is not NO_OPTIONS:
+        size += _STRUCT + string_bytes(options.task) + string_bytes(options.concurrency_key)
+        size += _strings_bytes(options.tags) + _strings_bytes(options.requires)
+        workflow = options.workflow
+        if workflow is not None:
+            size += _STRUCT + len(workflow.steps) + _strings_bytes(workflow.queues)
+    return size if timetable is None else size + _timetable_bytes(timetable)
+
+
+def _strings_bytes(texts: tuple[str, ...]) -> int:
+    size = 0
+    for text in texts:
+        size += string_bytes(text)
+    return size
+
+
+def _timetable_bytes(timetable: Timetable) -> int:
+    size = _SCHEDULE + _STRUCT * (len(timetable.rules) + len(timetable.exclusions))
+    for rule in timetable.rules:
+        if isinstance(rule, At):
+            size += _NUMBER * len(rule.times_ms)
+        elif isinstance(rule, Cron):
+            size += string_bytes(rule.expression)
+    for exclusion in timetable.exclusions:
+        if isinstance(exclusion, Dates):
+            size += _STRUCT * len(exclusion.days)
+        else:
+            size += string_bytes(exclusion.expression)
+    return size
+
+
+def execution_bytes(execution: Execution) -> int:
+    """Return the size of an execution. `Execution.size` caches it.
+
+    It includes the job, because the execution keeps the job in memory. Only the unfinished
+    occurrences of a schedule that goes on leave the job out: the schedule is charged for it.
+    """
+    job, tries = execution.job, execution.tries
+    recurrence = job.recurrence
+    size = EXECUTION_BYTES + len(execution.result)
+    if recurrence is None or recurrence.ended or execution.state in TERMINAL:
+        size += job.size
+    if recurrence is not None and execution.nominal_ms in recurrence.begun:
+        size += _STRUCT + len(payload_of(execution))
+    if tries is None:
+        return size
+    if isinstance(tries, Attempt):
+        return size + _details_bytes(tries)
+    for attempt in tries:
+        size += _ATTEMPT + _details_bytes(attempt)
+    return size - _ATTEMPT
+
+
+def _details_bytes(attempt: Attempt) -> int:
+    size, error = len(attempt.progress) + len(attempt.output), attempt.error
+    if error is not None:
+        size += _STRING + string_bytes(error.error_type) + string_bytes(error.message)
+        size += string_bytes(error.backtrace)
+    return size

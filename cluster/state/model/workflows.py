@@ -14,7 +14,13 @@ from collections import deque
 from typing import Final, TypeAlias
 
 from timeball.cluster.state.model.records import Execution
-from timeball.cluster.state.model.sizes import KEPT_RECORD
+from timeball.cluster.state.model.sizes import (
+    KEPT_RECORD,
+    Usage,
+    add_usage,
+    new_job_bytes,
+    string_bytes,
+)
 from timeball.cluster.state.schema.workflows import StepDefinition, StepEnd
 
 WAITING: Final = 0
@@ -51,6 +57,9 @@ Task: TypeAlias = tuple[int, int, int, int]
 """Work that may span entries: its kind, a subgraph's number, a step, and the items already done."""
 
 _EDGE_BYTES: Final = 16
+_LINK_BYTES: Final = 80
+_STEP_BYTES: Final = 200
+_SUBGRAPH_BYTES: Final = 3_000
 ID_PREFIX: Final = "wf-"
 """Begins a workflow's id as text, which is the worker of the occurrence that it runs."""
 
@@ -83,6 +92,12 @@ class Graph:
         self.edges = 0
         self.size = 0
         """The bytes that retention charges for it."""
+        self.job_sizes: list[int] = []
+        """The size of each step's job. A step is charged for it once more while it waits, so that
+        there is room to create the job.
+        """
+        self.usage: dict[str, Usage] = {}
+        """What the steps take in the memory budget while they all wait, by queue."""
 
     def append(self, step: StepDefinition) -> None:
         """Add a step whose parents are present."""
@@ -100,6 +115,10 @@ class Graph:
             self.requirements.add((job.queue, job.options.requires))
         self.edges += len(after)
         self.size += KEPT_RECORD + len(job.payload) + _EDGE_BYTES * len(after)
+        job_size = new_job_bytes(job)
+        self.job_sizes.append(job_size)
+        size = _STEP_BYTES + string_bytes(step.name) + _LINK_BYTES * len(after) + 2 * job_size
+        add_usage(self.usage, job.queue, 1, size if place else size + _SUBGRAPH_BYTES)
 
 
 class Subgraph:
@@ -181,6 +200,10 @@ class Workflow:
         """The number of subgraphs that use each queue, plus one for `schedule_queue`."""
         self.edges = 0
         self.size = 0
+        self.usage: dict[str, Usage] = {}
+        """By queue, the steps that are not active, and the bytes of all steps."""
+        self.memory_bytes = 0
+        """The sum of those bytes."""
 
     @property
     def step_count(self) -> int:

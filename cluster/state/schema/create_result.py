@@ -30,6 +30,11 @@ class CreateStatus(enum.IntEnum):
     """The queue's jobs already require the maximum number of distinct tag sets."""
     DRAINING = 8
     """The queue is draining; nothing was created."""
+    NO_MEMORY = 9
+    OVER_QUOTA = 10
+    OVER_PENDING_SHARE = 11
+    OVER_MEMORY_SHARE = 12
+    """These four are as in `ChangeStatus`."""
 
 
 @mypyc_attr(acyclic=True)

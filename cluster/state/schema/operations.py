@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from timeball.cluster.state.schema.api_keys import ApiKey
+from timeball.cluster.state.schema.budget import SetBudget as SetBudget
 from timeball.cluster.state.schema.declarations import Declaration
 from timeball.cluster.state.schema.feature_levels import (
     FIFTH_LEVEL,
@@ -319,10 +320,8 @@ class ConfigureQueue(AdminOperation, frozen=True, tag=22):
     change: QueueChange
 
     def required_level(self) -> int:
-        """Return level 4 if the change concerns the archive."""
-        change = self.change
-        unchanged = change.archive_keep_ms == change.archive_max_bytes == -1
-        return self.LEVEL if unchanged else FOURTH_LEVEL
+        """Return the level that the change needs."""
+        return self.change.required_level()
 
 
 class SkipExpired(Operation, frozen=True, tag=23):

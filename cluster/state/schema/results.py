@@ -41,6 +41,8 @@ class ItemResult(enum.IntEnum):
     """Replay: the execution has expired, so no further attempt may start."""
     IN_WORKFLOW = 10
     """Replay: the execution is a step, and only a retry of its workflow runs it again."""
+    RESULT_REFUSED = 11
+    """Success of a step: the memory budget has no room for the result, so the attempt failed."""
 
 
 class CancelStatus(enum.IntEnum):
@@ -107,6 +109,27 @@ class ChangeStatus(enum.IntEnum):
     """Another API key has the name or the digest."""
     OUTDATED = 15
     """The dead letters changed after the leader had read them (see `archived_letters`)."""
+    NO_MEMORY = 16
+    """The state has reached the part of its memory budget that new work may fill."""
+    OVER_QUOTA = 17
+    """The queue has reached its own `max_pending` or `max_bytes`."""
+    OVER_PENDING_SHARE = 18
+    OVER_MEMORY_SHARE = 19
+    """The queue has reached its share of `max_pending`, or of the memory budget."""
+
+
+NO_ROOM = frozenset(
+    {
+        ChangeStatus.FULL,
+        ChangeStatus.NO_MEMORY,
+        ChangeStatus.OVER_QUOTA,
+        ChangeStatus.OVER_PENDING_SHARE,
+        ChangeStatus.OVER_MEMORY_SHARE,
+    }
+)
+"""The refusals that end when there is room again. `CreateStatus` and `TriggerStatus` have members
+with the same names.
+"""
 
 
 class Changed(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -146,6 +169,11 @@ class TriggerStatus(enum.IntEnum):
     FULL = 6
     KEY_REUSED = 7
     """The request id was used for a different request."""
+    NO_MEMORY = 8
+    OVER_QUOTA = 9
+    OVER_PENDING_SHARE = 10
+    OVER_MEMORY_SHARE = 11
+    """These four are as in `ChangeStatus`."""
 
 
 class Triggered(msgspec.Struct, frozen=True, gc=False):

@@ -9,6 +9,8 @@ from typing import Final
 
 import msgspec
 
+from timeball.cluster.state.schema.feature_levels import FIFTH_LEVEL, FIRST_LEVEL, FOURTH_LEVEL
+
 
 class ClusterSettings(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The settings that every node must share, because `apply` depends on them."""
@@ -53,8 +55,9 @@ class QueueSettings(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The limits on one queue's leases. 0 or None means no limit.
 
     `max_concurrency` limits the leases held at a time, and `max_concurrency_per_key` those of jobs
-    with the same `Options.concurrency_key`. The last two fields need feature level 4. They limit
-    what each node's archive keeps of the queue; 0 means the node's own settings.
+    with the same `Options.concurrency_key`. The `archive_` fields need feature level 4. They limit
+    what each node's archive keeps of the queue; 0 means the node's own settings. The quotas
+    `max_pending` and `max_bytes` need level 5; 0 means a share of the cluster's (see `budget`).
     """
 
     state: str = ACTIVE
@@ -63,11 +66,15 @@ class QueueSettings(msgspec.Struct, frozen=True, array_like=True, gc=False):
     rate_limit: RateLimit | None = None
     archive_keep_ms: int = 0
     archive_max_bytes: int = 0
+    max_pending: int = 0
+    max_bytes: int = 0
 
     def stored(self) -> tuple[object, ...]:
-        """Return the fields as the state stores them: without the last two, unless one is set."""
+        """Return the fields as the state stores them: without those of later levels, if unset."""
         fields = msgspec.structs.astuple(self)
-        return fields if self.archive_keep_ms or self.archive_max_bytes else fields[:-2]
+        if self.max_pending or self.max_bytes:
+            return fields
+        return fields[:-2] if self.archive_keep_ms or self.archive_max_bytes else fields[:-4]
 
 
 DEFAULT_QUEUE_SETTINGS: Final = QueueSettings()
@@ -86,3 +93,11 @@ class QueueChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
     rate_limit: RateLimit | None = None
     archive_keep_ms: int = -1
     archive_max_bytes: int = -1
+    max_pending: int = -1
+    max_bytes: int = -1
+
+    def required_level(self) -> int:
+        """Return level 4 if the change concerns the archive, and 5 if it concerns a quota."""
+        if not self.max_pending == self.max_bytes == -1:
+            return FIFTH_LEVEL
+        return FIRST_LEVEL if self.archive_keep_ms == self.archive_max_bytes == -1 else FOURTH_LEVEL

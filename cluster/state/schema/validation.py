@@ -84,6 +84,8 @@ def is_valid_queue(name: str, settings: QueueSettings) -> bool:
         and (rate is None or _is_rate(rate))
         and 0 <= settings.archive_keep_ms <= limits.MAX_SETTING
         and 0 <= settings.archive_max_bytes <= limits.MAX_SETTING
+        and 0 <= settings.max_pending <= limits.MAX_SETTING
+        and 0 <= settings.max_bytes <= limits.MAX_SETTING
     )
 
 

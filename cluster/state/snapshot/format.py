@@ -17,6 +17,7 @@ from timeball.cluster.state.model.records import (
     Outcome,
 )
 from timeball.cluster.state.schema.api_keys import ApiKey
+from timeball.cluster.state.schema.budget import DEFAULT_BUDGET, Budget
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.declarations import Declaration
 from timeball.cluster.state.schema.definitions import (
@@ -97,6 +98,13 @@ class Header(msgspec.Struct, array_like=True, frozen=True):
     counters: tuple[int, ...]
     level: int = FIRST_LEVEL
     catch_up_us: int = 0
+    budget: Budget = DEFAULT_BUDGET
+    """Written only if it is not the default, which needs level 5."""
+
+    def stored(self) -> tuple[object, ...]:
+        """Return the fields that are written."""
+        fields = msgspec.structs.astuple(self)
+        return fields[:-1] if self.budget == DEFAULT_BUDGET else fields
 
 
 class QueueTotals(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -24,6 +24,7 @@ from timeball.cluster.state.model.records import (
     QueueCounts,
     Recurrence,
 )
+from timeball.cluster.state.model.sizes import job_bytes
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import limits
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
@@ -120,6 +121,7 @@ class JobLoader:
         )
         job.state = record.state
         job.version, job.delay_ms = record.version, record.delay_ms
+        job.size = job_bytes(job)
         self._store.add_job(job)
         if record.held_key is not None:
             self._keep_key(job, record.held_key)
@@ -161,6 +163,7 @@ class JobLoader:
         execution.result = record.result
         execution.tries = self._tries(record.attempts)
         self._index(execution)
+        self._store.charge(execution)
         return execution
 
     def _tries(self, records: list[AttemptRecord] | None) -> Attempt | tuple[Attempt, ...] | None:

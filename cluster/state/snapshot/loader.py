@@ -200,6 +200,7 @@ class SnapshotLoader(JobLoader):
             refuse("ended jobs do not match the retention list")
         self._workflows.finish()
         store.leased = dict(sorted(store.leased.items()))
+        store.count_other_bytes()
         return store
 
     def _header(self, header: Header) -> None:
@@ -226,6 +227,9 @@ class SnapshotLoader(JobLoader):
             refuse("the header has counters that this release does not know")
         store.counters = Counters(*header.counters)
         store.catch_up_us = header.catch_up_us
+        if not header.budget.is_valid():
+            refuse("the memory budget is invalid")
+        store.memory.set_budget(header.budget)
         self._highest_number = (header.applied_index + 1) * NUMBERED_PER_ENTRY - 1
 
     def _queue(self, totals: QueueTotals) -> None:
@@ -296,6 +300,8 @@ class SnapshotLoader(JobLoader):
         if ended is None or ended.finished_ms != finished_ms or finished_ms < previous:
             refuse(f"the retention entry for {job_id}-{nominal_ms} does not match its record")
         store.finished.append(ended)
+        if isinstance(ended, EndedJob):
+            store.memory.finished += ended.job.size
         store.finished_bytes += kept_bytes(ended.job if isinstance(ended, EndedJob) else ended)
 
     def _dead_place(self, place: tuple[int, int]) -> None:

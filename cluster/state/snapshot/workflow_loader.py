@@ -106,7 +106,7 @@ class WorkflowLoader:
         if graph is None or graph.users or graph.id in index.drafts:
             refuse(f"draft {record.graph} is invalid")
         index.drafts[graph.id] = record.since_ms
-        index.held += len(graph.steps)
+        index.count_draft(graph, 1)
         self._unused -= 1
 
     def _begin_workflow(self, record: WorkflowRecord) -> None:

@@ -205,7 +205,8 @@ class SnapshotWriter(ChangeListener):
                     astuple(store.counters),
                     store.level,
                     store.catch_up_us,
-                ),
+                    store.memory.budget,
+                ).stored(),
             )
         )
         self._queues = [

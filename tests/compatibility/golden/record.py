@@ -22,6 +22,7 @@ from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema.api_keys import ROLES, ApiKey
+from timeball.cluster.state.schema.budget import Budget, SetBudget
 from timeball.cluster.state.schema.declarations import Declaration
 from timeball.cluster.state.schema.definitions import (
     At,
@@ -35,7 +36,12 @@ from timeball.cluster.state.schema.definitions import (
     Timetable,
     Window,
 )
-from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, FOURTH_LEVEL, SUPPORTED_LEVEL
+from timeball.cluster.state.schema.feature_levels import (
+    FIFTH_LEVEL,
+    FIRST_LEVEL,
+    FOURTH_LEVEL,
+    SUPPORTED_LEVEL,
+)
 from timeball.cluster.state.schema.operations import (
     INSTRUCTIONS,
     AdminOperation,
@@ -259,6 +265,9 @@ class Recorder:
         rng = self.rng
         if rng.random() < 0.04:
             return self.declare()
+        if rng.random() < 0.02:
+            max_bytes = rng.choice([0, 0, -1, 100_000, 200_000, 400_000])
+            return SetBudget(Budget(max_bytes, rng.choice([50, 90, 100]), "a"))
         if rng.random() < 0.15:
             return self.workflow_operation()
         if rng.random() < 0.1:
@@ -408,6 +417,9 @@ class Recorder:
             change = msgspec.structs.replace(
                 change, archive_keep_ms=keep_ms, archive_max_bytes=max_bytes
             )
+        if self.machine.level >= FIFTH_LEVEL:
+            jobs, size = rng.choice([-1, 0, 0, 20]), rng.choice([-1, 0, 0, 30_000])
+            change = msgspec.structs.replace(change, max_pending=jobs, max_bytes=size)
         version = rng.choice([-1, -1, 0, self.machine.counters.configured])
         return ConfigureQueue(rng.choice(["é", "é", "mail", "none yet"]), version, change)
 

@@ -13,6 +13,7 @@ from typing import Any, get_args
 
 import pytest
 
+from support.sim.checks.sizes import check_sizes
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Outcome
 from timeball.cluster.state.schema.definitions import At, Cron, Dates, Every, Window
@@ -92,3 +93,13 @@ def test_a_node_restored_around_a_rewind_of_log_time_ends_like_the_others(seed: 
         if position in record.REWINDS_AT or position + 1 in record.REWINDS_AT:
             restored.load(list(restored.dump()))
     assert restored.digest() == recorder.machine.digest()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("journal", JOURNALS[-2:], ids=lambda path: path.stem)
+def test_the_size_of_the_state_always_equals_a_recount(journal: Path) -> None:
+    machine = StateMachine()
+    for position, (index, entry) in enumerate(record.load(journal)):
+        machine.apply(index, entry)
+        if position % 10 == 0:
+            check_sizes(machine)

@@ -152,7 +152,7 @@ async def test_a_burst_comes_in_the_order_of_creation(
 
 
 async def test_what_a_full_cluster_refuses_is_counted_and_nothing_is_lost(tmp_path: Path) -> None:
-    full = LocalCluster.in_directory(tmp_path / "nodes", limits={"max_pending": 50})
+    full = LocalCluster.in_directory(tmp_path / "nodes", limits={"max_pending": 55})
     async with full as cluster:
         options = tiny(cluster, mode="preloaded", workers=1)
         figures, _ = await scenarios.fire_lag(tmp_path, options, show)

@@ -18,6 +18,7 @@ import msgspec
 from support.sim.administrator import Administrator
 from support.sim.checks.queues import LimitsJudge, Operator
 from support.sim.checks.run import JudgesClock, Ledger, judge
+from support.sim.checks.sizes import sizes_add_up
 from support.sim.checks.states import complaints
 from support.sim.checks.timetable_events import QUEUE
 from support.sim.checks.timetables import judge_timetables
@@ -447,6 +448,8 @@ class _Witness(Observer):
         state, judge = self._place.node.group.state, self._limits
         self._run._workflows.applied(index, state.log_time_ms, applied)
         told = list(complaints(state, index, applied.touched))
+        if digest is not None and not sizes_add_up(state):
+            told.append("sizes: the size of the state differs from a recount")
         ahead_ms = state.log_time_ms - self._run._true_ms()
         if ahead_ms > self._run._most_skew_ms:
             told.append(f"log time: it is {ahead_ms} ms ahead of the true time")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from support.sim.checks.sizes import totals
 from timeball.client.messages import STEP_STATES
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema import operations as op
@@ -136,6 +137,7 @@ class Driver:
 def _derived(machine):
     index = machine.workflows
     return (
+        totals(machine),
         (index.held, index.running, index.finished.size, index.failed.size),
         {job: (sub.workflow.id, sub.number, at) for job, (sub, at) in index.steps_by_job.items()},
         {graph.id: graph.users for graph in index.graphs.values()},

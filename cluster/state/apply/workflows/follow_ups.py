@@ -11,11 +11,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from timeball.cluster.state.apply import jobs, leases
-from timeball.cluster.state.apply.workflows.graphs import refusal_of, take_graph
+from timeball.cluster.state.apply.workflows.graphs import refusal_of, refusal_of_budget, take_graph
 from timeball.cluster.state.apply.workflows.lifecycle import add_subgraph, start_workflow
 from timeball.cluster.state.indexes.idempotency_keys import KeyName, key_name, short_fingerprint
 from timeball.cluster.state.indexes.workflows import step_event
 from timeball.cluster.state.model.events import EventKind
+from timeball.cluster.state.model.sizes import Usage, add_usage, new_job_bytes
 from timeball.cluster.state.model.workflows import Graph, Subgraph
 from timeball.cluster.state.schema import workflows
 from timeball.cluster.state.schema.create_result import CreateStatus
@@ -43,6 +44,7 @@ def succeed_with_follow_ups(
         refusal = _refusal_of_growth(step[0], graph)
     # A step that ends begins to count toward `max_pending`.
     refusal = refusal or _refusal_of_cluster(store, operation.jobs, graph, int(step is not None))
+    refusal = refusal or _refusal_of_size(store, operation, graph)
     if refusal is not None:
         return refusal
     if graph is not None and step is not None:  # before the step ends, so that its children wait
@@ -50,9 +52,9 @@ def succeed_with_follow_ups(
         add_subgraph(store, subgraph.workflow, graph, subgraph, place)
         kind = EventKind.WORKFLOW_STEPS_ADDED
         step_event(store.events, kind, subgraph, place, success.job, success.nominal_ms)
-    verdict = leases.succeed_one(store, success)
+    verdict = leases.succeed_one(store, success, has_room=True)
     for new in operation.jobs:
-        status = jobs.create(store, new).status
+        status = jobs.create(store, new, has_room=True).status
         assert status is CreateStatus.CREATED or status is CreateStatus.DUPLICATE
     if graph is not None and step is None:
         start_workflow(store, graph, "", (success.job, success.nominal_ms))
@@ -104,6 +106,28 @@ def _refusal_of_growth(subgraph: Subgraph, graph: Graph) -> WorkflowResult | Non
     ):
         return WorkflowResult(ChangeStatus.INVALID, workflow.id, workflows.SIZE)
     return None
+
+
+def _refusal_of_size(
+    store: Store, operation: SucceedWithFollowUps, graph: Graph | None
+) -> WorkflowResult | None:
+    """A job that is followed by one job in its own queue is work in progress, not new work."""
+    success = operation.success
+    if not leases.result_fits(store, success.job, success.result):
+        return WorkflowResult(ChangeStatus.NO_MEMORY)
+    demand: dict[str, Usage] = {}
+    for new in operation.jobs:
+        add_usage(demand, new.queue, 1, new_job_bytes(new))
+    if graph is not None:
+        for queue, usage in graph.usage.items():
+            add_usage(demand, queue, usage.jobs, usage.size)
+    elif len(operation.jobs) == 1:
+        job = store.jobs.get(success.job)
+        assert job is not None
+        own = demand.get(job.queue) if job.recurrence is None else None
+        if own is not None and store.memory.fits(own.size - job.size):
+            return None
+    return refusal_of_budget(store, demand)
 
 
 def _refusal_of_cluster(

@@ -10,8 +10,10 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
+from timeball.cluster.state.apply import budget
 from timeball.cluster.state.apply.jobs import is_valid_one_shot
 from timeball.cluster.state.apply.queues import is_draining
+from timeball.cluster.state.model.sizes import Usage
 from timeball.cluster.state.model.workflows import Graph
 from timeball.cluster.state.schema import limits, workflows
 from timeball.cluster.state.schema.operations import UploadGraph
@@ -27,10 +29,13 @@ def upload_graph(store: Store, operation: UploadGraph) -> WorkflowResult:
         return graph
     if not has_room(store, len(graph.steps)):
         return WorkflowResult(ChangeStatus.FULL, 0, workflows.PENDING)
+    refusal = refusal_of_budget(store, graph.usage)
+    if refusal is not None:
+        return refusal
     index = store.workflows
     index.graphs[graph.id] = graph
     index.drafts[graph.id] = store.log_time_ms
-    index.held += len(graph.steps)
+    index.count_draft(graph, 1)
     return WorkflowResult(ChangeStatus.CREATED, graph.id)
 
 
@@ -59,7 +64,7 @@ def take_draft(store: Store, graph_id: int) -> Graph | None:
     if index.drafts.pop(graph_id, None) is None:
         return None
     graph = index.graphs.pop(graph_id)
-    index.held -= len(graph.steps)
+    index.count_draft(graph, -1)
     return graph
 
 
@@ -81,6 +86,18 @@ def is_valid_step(store: Store, graph: Graph, step: StepDefinition) -> bool:
 def has_room(store: Store, count: int) -> bool:
     """Return whether `max_pending` allows this many more jobs or steps."""
     return store.backlog + count <= store.settings.max_pending
+
+
+def refusal_of_budget(store: Store, demand: dict[str, Usage]) -> WorkflowResult | None:
+    """Return why the memory budget or a queue's quota has no room for new work, if it has none."""
+    status = budget.refusal_of_all(store, demand)
+    return None if status is None else WorkflowResult(status)
+
+
+def refusal_of_graph(store: Store, graph: Graph) -> WorkflowResult | None:
+    """Return why the cluster does not accept a new workflow, if it does not."""
+    refusal = refusal_of(store, len(graph.steps), graph.queues, graph.requirements)
+    return refusal or refusal_of_budget(store, graph.usage)
 
 
 def refusal_of(

@@ -9,15 +9,19 @@ from __future__ import annotations
 
 from typing import Final
 
+from timeball.cluster.state.apply.retention import allowed_bytes
 from timeball.cluster.state.apply.workflows.graphs import (
     has_room,
-    refusal_of,
+    refusal_of_budget,
+    refusal_of_graph,
     take_draft,
     take_graph,
 )
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey, short_fingerprint
+from timeball.cluster.state.indexes.memory import WARNING_PCT
 from timeball.cluster.state.indexes.workflows import EndedWorkflows, workflow_event
 from timeball.cluster.state.model.events import EventKind
+from timeball.cluster.state.model.sizes import EXECUTION_BYTES, Usage
 from timeball.cluster.state.model.workflows import (
     CANCEL,
     CANCEL_FORCED,
@@ -39,6 +43,9 @@ from timeball.cluster.state.store import Store
 
 _KEY_SPACE: Final = "workflow:"
 """Takes the place of a queue in the names of idempotency keys. No queue's name has a colon."""
+_FINISHED_PART: Final = 32
+_FAILED_PART: Final = 16
+"""See `retention.allowed_bytes`."""
 _END_EVENTS: Final = {
     WorkflowState.SUCCEEDED: EventKind.WORKFLOW_SUCCEEDED,
     WorkflowState.FAILED: EventKind.WORKFLOW_FAILED,
@@ -57,7 +64,7 @@ def create_workflow(store: Store, operation: CreateWorkflow) -> WorkflowResult:
         return graph
     if len(operation.name) > workflows.MAX_NAME_CHARS or len(key) > limits.MAX_KEY_CHARS:
         return WorkflowResult(ChangeStatus.INVALID)
-    refusal = refusal_of(store, len(graph.steps), graph.queues, graph.requirements)
+    refusal = refusal_of_graph(store, graph)
     if refusal is not None:
         return refusal
     workflow = start_workflow(store, graph, operation.name)
@@ -143,6 +150,13 @@ def retry_workflow(store: Store, operation: RetryWorkflow) -> WorkflowResult:
         return WorkflowResult(ChangeStatus.UNCHANGED, workflow.id)
     if not has_room(store, workflow.step_count):
         return WorkflowResult(ChangeStatus.FULL, workflow.id, workflows.PENDING)
+    demand = {
+        queue: Usage(usage.jobs, usage.jobs * EXECUTION_BYTES)
+        for queue, usage in workflow.usage.items()
+    }
+    refusal = refusal_of_budget(store, demand)
+    if refusal is not None:
+        return WorkflowResult(refusal.status, workflow.id)
     index.will_change(workflow)
     index.ended_like(workflow).remove(workflow)
     index.set_state(workflow, WorkflowState.RUNNING)
@@ -180,6 +194,20 @@ def trim_workflows(store: Store) -> None:
         _trim(store, index.finished, settings.keep_finished, settings.keep_finished_bytes, gone_ms)
     if index.failed.size:
         _trim(store, index.failed, settings.keep_dead, settings.keep_dead_bytes, -1)
+    if store.memory.used > store.memory.retention_limit:
+        _trim_to_budget(store, index.finished, _FINISHED_PART)
+        _trim_to_budget(store, index.failed, _FAILED_PART)
+
+
+def _trim_to_budget(store: Store, ended: EndedWorkflows, part: int) -> None:
+    """The last workflow is spared, unless it takes the room of new work."""
+    memory, by_id = store.memory, ended.by_id
+    allowed = allowed_bytes(store, ended.memory_bytes, part)
+    spared = int(memory.used * 100 <= memory.limit * WARNING_PCT)
+    for _ in range(min(limits.TRIM_STEP + len(store.touched), len(by_id) - spared)):
+        if ended.memory_bytes <= allowed:
+            return
+        _begin_drop(store, ended, by_id[next(iter(by_id))])
 
 
 def _trim(store: Store, ended: EndedWorkflows, most: int, most_bytes: int, gone_ms: int) -> None:
@@ -190,7 +218,11 @@ def _trim(store: Store, ended: EndedWorkflows, most: int, most_bytes: int, gone_
         fits = len(by_id) <= most and (ended.size <= most_bytes or len(by_id) == 1)
         if fits and oldest.finished_ms > gone_ms:
             return
-        store.workflows.will_change(oldest)
-        ended.remove(oldest)
-        oldest.dropping = True
-        store.workflows.schedule(oldest, (DROP, 0, 0, 0))
+        _begin_drop(store, ended, oldest)
+
+
+def _begin_drop(store: Store, ended: EndedWorkflows, oldest: Workflow) -> None:
+    store.workflows.will_change(oldest)
+    ended.remove(oldest)
+    oldest.dropping = True
+    store.workflows.schedule(oldest, (DROP, 0, 0, 0))

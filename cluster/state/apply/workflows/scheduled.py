@@ -13,7 +13,7 @@ import msgspec
 from timeball.cluster.state.apply import leases
 from timeball.cluster.state.apply.dead_letters import replay_dead
 from timeball.cluster.state.apply.workflows import lifecycle
-from timeball.cluster.state.apply.workflows.graphs import refusal_of, take_graph
+from timeball.cluster.state.apply.workflows.graphs import refusal_of_graph, take_graph
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import expires_by
 from timeball.cluster.state.model.overlap import waits
@@ -27,7 +27,7 @@ from timeball.cluster.state.model.workflows import (
 )
 from timeball.cluster.state.schema import limits, operations
 from timeball.cluster.state.schema.definitions import ALLOW
-from timeball.cluster.state.schema.results import ChangeStatus, ItemResult
+from timeball.cluster.state.schema.results import NO_ROOM, ChangeStatus, ItemResult
 from timeball.cluster.state.schema.workflows import (
     OVERLAP,
     GraphPart,
@@ -62,7 +62,7 @@ def _start_run(store: Store, job_id: int, nominal_ms: int) -> bool:
     else:  # its dead letter was replayed, which resumes the run
         result = lifecycle.retry_workflow(store, operations.RetryWorkflow(workflow.id))
     _hold(store, execution, workflow)
-    if workflow is None or result.status is ChangeStatus.FULL:
+    if workflow is None or result.status in NO_ROOM:
         _fail(store, execution, REFUSED, _why_refused(result), final=False)
     elif workflow.state is WorkflowState.SUCCEEDED:  # it was retried apart from its occurrence
         end_run(store, workflow)
@@ -78,7 +78,7 @@ def _create(store: Store, execution: Execution) -> WorkflowResult:
         return WorkflowResult(ChangeStatus.INVALID)
     if isinstance(graph, WorkflowResult):
         return graph
-    refusal = refusal_of(store, len(graph.steps), graph.queues, graph.requirements)
+    refusal = refusal_of_graph(store, graph)
     if refusal is not None:
         return refusal
     name = "" if job.recurrence is None else job.recurrence.name
@@ -93,6 +93,10 @@ def _why_refused(result: WorkflowResult) -> str:
         return "the queue of one of the steps is draining"
     if result.status is ChangeStatus.INVALID:
         return "the steps are invalid"
+    if result.status in (ChangeStatus.NO_MEMORY, ChangeStatus.OVER_MEMORY_SHARE):
+        return "the cluster's memory budget has no room for the steps"
+    if result.status in (ChangeStatus.OVER_QUOTA, ChangeStatus.OVER_PENDING_SHARE):
+        return "the queue of one of the steps is at its quota, or at its share of `max_pending`"
     return "the cluster has no room for the steps: it is at `max_pending` or a limit on queues"
 
 
@@ -106,6 +110,7 @@ def _hold(store: Store, execution: Execution, workflow: Workflow | None) -> None
     attempt = Attempt(token, holder, limits.MAX_DURATION_MS, store.log_time_ms, number)
     earlier = execution.attempts[1 - limits.ATTEMPTS_KEPT :]
     execution.tries = (*earlier, attempt) if earlier else attempt
+    store.recharge(execution)
     store.counters.claimed += 1
     store.events.of_execution(execution, EventKind.LEASED)
     leases.start(store, operations.Start([(job.id, execution.nominal_ms, token)]))

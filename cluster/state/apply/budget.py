@@ -1,0 +1,100 @@
+"""Decides whether the cluster and a queue have room for more work (decision 0037).
+
+Without a quota, a queue may take `queue_share_pct` of what the rest of the state leaves free, of
+both `max_pending` and the memory for new work. A queue that is full therefore leaves room for the
+next, however many there are.
+"""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from typing import Final
+
+from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.model.sizes import Usage
+from timeball.cluster.state.schema.budget import SetBudget
+from timeball.cluster.state.schema.definitions import AttemptError
+from timeball.cluster.state.schema.feature_levels import FIFTH_LEVEL
+from timeball.cluster.state.schema.results import ChangeStatus
+from timeball.cluster.state.store import Store
+
+DETAILS_DROPPED: Final = " [details dropped: the cluster is low on memory]"
+_MESSAGE_KEPT: Final = 80
+
+
+def set_budget(store: Store, operation: SetBudget) -> bool:
+    """Adopt a budget, unless it is invalid."""
+    if not operation.budget.is_valid():
+        return False
+    store.memory.set_budget(operation.budget)
+    return True
+
+
+def refusal(store: Store, queue: str, jobs: int, size: int) -> ChangeStatus | None:
+    """Return why a queue cannot take this many more jobs and bytes; None if it can."""
+    memory = store.memory
+    if (
+        (store.backlog + jobs) * 100 <= store.settings.max_pending * memory.share_pct
+        and (memory.used + size) * 100 <= memory.new_work_limit * memory.share_pct
+        and not (store.configured and queue in store.configured)
+    ):
+        return None  # even if this queue held everything
+    return refusal_of_all(store, {queue: Usage(jobs, size)})
+
+
+def refusal_of_all(store: Store, demand: dict[str, Usage]) -> ChangeStatus | None:
+    """Like `refusal`, for work in several queues that is accepted as a whole."""
+    if store.level < FIFTH_LEVEL:
+        return None
+    memory = store.memory
+    free_jobs, free_bytes = store.settings.max_pending - store.backlog, memory.new_work_limit
+    free_bytes -= memory.used
+    for more in demand.values():
+        free_jobs -= more.jobs
+        free_bytes -= more.size
+    for queue, more in sorted(demand.items()):
+        counts, configured = store.queues.get(queue), store.configured.get(queue)
+        own = memory.of_queue(queue, counts)
+        jobs, size = own.jobs + more.jobs, own.size + more.size
+        max_jobs = 0 if configured is None else configured.settings.max_pending
+        max_bytes = 0 if configured is None else configured.settings.max_bytes
+        if (more.jobs and 0 < max_jobs < jobs) or (more.size and 0 < max_bytes < size):
+            return ChangeStatus.OVER_QUOTA
+        if more.jobs and free_jobs < 0:
+            return ChangeStatus.FULL
+        if more.size and free_bytes < 0:
+            return ChangeStatus.NO_MEMORY
+        if more.jobs and not max_jobs and _exceeds_share(jobs, free_jobs, memory.share_pct):
+            return ChangeStatus.OVER_PENDING_SHARE
+        if more.size and not max_bytes and _exceeds_share(size, free_bytes, memory.share_pct):
+            return ChangeStatus.OVER_MEMORY_SHARE
+    return None
+
+
+def _exceeds_share(own: int, free: int, share_pct: int) -> bool:
+    """The share is rounded up."""
+    return (own - 1) * 100 >= (own + free) * share_pct
+
+
+def shed_details(store: Store, execution: Execution) -> None:
+    """Cut a rescheduled execution down to a summary of its latest attempt, if memory is short.
+
+    Errors and output can be hundreds of times the size of a job, and a report cannot be refused.
+    The last attempt is always stored whole, because retention bounds finished executions.
+    """
+    if execution.state is not ExecutionState.SCHEDULED:
+        return
+    why = refusal(store, execution.job.queue, 0, 1)
+    if why is None or (why is ChangeStatus.OVER_QUOTA and store.memory.fits(0)):
+        return
+    attempt = execution.latest
+    error = attempt.error
+    if error is not None and (
+        error.backtrace or attempt.output or len(error.message) > _MESSAGE_KEPT
+    ):
+        message = error.message[:_MESSAGE_KEPT] + DETAILS_DROPPED
+        attempt.error = AttemptError(error.error_type, message)
+    attempt.progress = attempt.output = b""
+    execution.tries = attempt
+    store.recharge(execution)

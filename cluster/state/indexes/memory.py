@@ -1,0 +1,74 @@
+"""The running totals of the state's size, and the thresholds of its budget.
+
+    used / budget
+      50 %   retention removes finished records early
+      60 %   monitoring warns
+      80 %   new work is refused; jobs that wait for a retry lose their error details
+     100 %   large results of workflow steps, and progress, are refused
+
+Sizes come from `model.sizes`, so they are equal on every node and after a snapshot is loaded.
+"""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from typing import Final
+
+from timeball.cluster.state.model.records import QueueCounts
+from timeball.cluster.state.model.sizes import Usage, add_usage
+from timeball.cluster.state.schema.budget import DEFAULT_BUDGET, Budget
+from timeball.cluster.state.schema.limits import MAX_SETTING
+
+RETENTION_PCT: Final = 50
+WARNING_PCT: Final = 60
+NEW_WORK_PCT: Final = 80
+
+
+class MemoryAccount:
+    """The bytes that each part of the state takes."""
+
+    def __init__(self) -> None:
+        self.jobs = 0
+        """Unfinished executions with their jobs, and schedules."""
+        self.finished = 0
+        self.dead = 0
+        self.workflows = 0
+        self.other = 0
+        """Keys, request ids, queues, declarations and the like, as of the latest entry's end."""
+        self.held: dict[str, Usage] = {}
+        """What drafts and running workflows hold, by the queue of each step."""
+        self.budget = DEFAULT_BUDGET
+        self.limit = self.new_work_limit = self.retention_limit = self.share_pct = 0
+        self.set_budget(DEFAULT_BUDGET)
+
+    def set_budget(self, budget: Budget) -> None:
+        """Adopt a valid budget."""
+        self.budget = budget
+        self.limit = budget.max_bytes or MAX_SETTING
+        self.new_work_limit = self.limit * NEW_WORK_PCT // 100
+        self.retention_limit = self.limit * RETENTION_PCT // 100
+        self.share_pct = budget.queue_share_pct
+
+    @property
+    def used(self) -> int:
+        """The size of the whole state."""
+        return self.jobs + self.finished + self.dead + self.workflows + self.other
+
+    def fits(self, size: int) -> bool:
+        """Return whether work in progress may grow by this much."""
+        return self.used + size <= self.limit
+
+    def hold(self, usage: dict[str, Usage], one: int) -> None:
+        """Add (1) or remove (-1) what a draft or a running workflow holds."""
+        for queue, of_queue in usage.items():
+            add_usage(self.held, queue, one * of_queue.jobs, one * of_queue.size)
+
+    def of_queue(self, queue: str, counts: QueueCounts | None) -> Usage:
+        """Return a queue's part of the backlog, and the size of its unfinished work."""
+        usage = Usage(0, 0) if counts is None else Usage(counts.scheduled, counts.size)
+        held = self.held.get(queue)
+        if held is not None:
+            usage.jobs += held.jobs
+            usage.size += held.size
+        return usage

@@ -1,0 +1,55 @@
+"""Checks the running totals of the state's size against a count from nothing."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.model.records import ExecutionState
+from timeball.cluster.state.model.sizes import OUTCOME_BYTES, execution_bytes, job_bytes
+from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.store_records import EndedJob
+
+
+def totals(machine: StateMachine) -> dict[str, object]:
+    memory, workflows = machine.memory, machine.workflows
+    return {
+        "parts": (memory.jobs, memory.finished, memory.dead, memory.workflows, memory.other),
+        "queues": {name: counts.size for name, counts in machine.queues.items()},
+        "held": {name: (usage.jobs, usage.size) for name, usage in memory.held.items()},
+        "ended": (workflows.finished.memory_bytes, workflows.failed.memory_bytes),
+        "budget": memory.budget,
+    }
+
+
+def check_sizes(machine: StateMachine) -> None:
+    """The totals equal the sum over the records, and those of a node that loads a snapshot."""
+    assert sizes_add_up(machine)
+    twin = StateMachine()
+    twin.load(machine.dump())
+    assert totals(twin) == totals(machine)
+
+
+def sizes_add_up(machine: StateMachine) -> bool:
+    store, memory = machine._store, machine.memory
+    unfinished: Counter[str] = Counter()
+    finished = sum(one.job.size for one in store.finished if isinstance(one, EndedJob))
+    dead = 0
+    for job in store.jobs.newest_first():
+        if job.size != job_bytes(job):
+            return False
+        if not job.timetable_ended:
+            unfinished[job.queue] += job.size + OUTCOME_BYTES * len(job.recurrence.history)
+        for execution in store.executions_of(job):
+            size = execution_bytes(execution)
+            if execution.state is ExecutionState.DEAD:
+                dead += size
+            elif execution.state in TERMINAL:
+                finished += size
+            else:
+                unfinished[job.queue] += size
+    return (
+        (memory.jobs, memory.finished, memory.dead) == (unfinished.total(), finished, dead)
+        and Counter(totals(machine)["queues"]) == unfinished
+        and sum(usage.jobs for usage in memory.held.values()) == machine.workflows.held
+    )
