@@ -8,6 +8,7 @@ any other        failure; the job's retry policy applies. Redirects are not foll
 
 from __future__ import annotations
 
+from datetime import UTC
 from email.utils import parsedate_to_datetime
 
 from timeball.client.handlers.context import NonRetryable, RetryLater
@@ -67,9 +68,10 @@ def retry_after(header: str, wall_ms: int, default_ms: int) -> int:
     """Parse `Retry-After` (seconds or a date) into milliseconds; `default_ms` if it is invalid."""
     text = header.strip()
     if text.isascii() and text.isdigit():
-        return min(int(text[:9]) * 1_000, MAX_RETRY_AFTER_MS)
+        return min(int(text.lstrip("0")[:9] or 0) * 1_000, MAX_RETRY_AFTER_MS)
     try:
-        until_ms = int(parsedate_to_datetime(text).timestamp() * 1_000)
+        until = parsedate_to_datetime(text)  # the asctime form names no zone, and is in GMT too
+        until_ms = int(until.replace(tzinfo=until.tzinfo or UTC).timestamp() * 1_000)
     except (ValueError, OverflowError):
         return default_ms
     return min(max(0, until_ms - wall_ms), MAX_RETRY_AFTER_MS)

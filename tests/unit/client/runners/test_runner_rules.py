@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 import msgspec
 import pytest
 
@@ -224,6 +226,18 @@ WALL_MS = 1_764_480_000_000
 )
 def test_retry_after(header, expected) -> None:
     assert http_status.retry_after(header, WALL_MS, 777) == expected
+
+
+@pytest.mark.parametrize(
+    "header", ["Sun Nov 30 05:21:00 2025", "Sun, 30 Nov 2025 05:21:00 -0000", "00000000060"]
+)
+def test_retry_after_is_in_gmt_whatever_the_local_zone(header, monkeypatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setenv("TZ", "JST-9")
+        time.tzset()
+        delay_ms = http_status.retry_after(header, WALL_MS, 777)
+    time.tzset()
+    assert delay_ms == 60_000
 
 
 def outcome_of(status, body=b"", *, cut=False, location="", fatal=http_status.FATAL_STATUSES):
