@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import logging
 import re
-import ssl
 import time
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Self
@@ -31,6 +30,7 @@ from timeball.client.runners.output import MAX_OUTPUT_BYTES
 from timeball.client.runners.throttle import Throttle
 from timeball.client.runners.timeouts import attempt_timeouts
 from timeball.client.times import Duration, duration_ms
+from timeball.client.transport.tls import verifying_context
 
 log = logging.getLogger("timeball.runners")
 
@@ -102,7 +102,7 @@ class WebhookRunner:
         self._timeout_ms = duration_ms(timeout_ms, "timeout_ms")
         self._retry_after_ms = duration_ms(retry_after_ms, "retry_after_ms")
         self._fatal = frozenset(fatal)
-        self._trust = ssl.create_default_context(cafile=ca_file)
+        self._trust = verifying_context(ca_file)
         self._wall_clock_ms = wall_clock_ms
         self._throttle = Throttle(most)
         self._freed = asyncio.Condition()

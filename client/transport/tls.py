@@ -10,7 +10,9 @@ from pathlib import Path
 from timeball.client.messages.text import decode_text
 
 MAX_CA_BYTES = 4 * 1024 * 1024
-_CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[^-]*-----END CERTIFICATE-----")
+_CERTIFICATE = re.compile(
+    r"-----BEGIN (?:X509 )?CERTIFICATE-----[^-]*-----END (?:X509 )?CERTIFICATE-----"
+)
 
 _NOT_YET_VALID, _EXPIRED, _WRONG_NAME, _WRONG_ADDRESS = 9, 10, 62, 64
 _UNKNOWN_ISSUER = frozenset({2, 7, 18, 19, 20, 21})
@@ -80,7 +82,21 @@ def _load(path: Path) -> ssl.SSLContext:
         raise ValueError("a certificate in it is damaged; copy the file again") from None
 
 
+def verifying_context(
+    ca_file: str | Path | None = None, certificates: str | None = None
+) -> ssl.SSLContext:
+    """Return a client's context that accepts what a node accepts, on every version of Python.
+
+    From 3.13, Python's default rejects a CA without a key usage, which `openssl req -x509` makes.
+    Before 3.13, it rejects an intermediate CA that is trusted without its root.
+    """
+    context = ssl.create_default_context(cafile=ca_file, cadata=certificates)
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    return context
+
+
 def _new_context(certificates: str | None) -> ssl.SSLContext:
-    context = ssl.create_default_context(cadata=certificates)
+    context = verifying_context(certificates=certificates)
     context.set_alpn_protocols(["http/1.1"])
     return context

@@ -13,6 +13,8 @@ from timeball.cluster.config.errors import ConfigError
 from timeball.cluster.config.loader import load_settings
 from timeball.cluster.config.settings import Settings
 from timeball.cluster.tls import NodeTls
+from timeball.cluster.tls.credentials import load_credentials
+from timeball.cluster.tls.pem import CertificateError
 
 
 class InvalidConfig(click.ClickException):
@@ -61,9 +63,10 @@ def check(file: Path | None, option: Path | None, node: str | None, strict: bool
     click.echo(f"{path} is valid")
     for label, text in _summary(settings):
         click.echo(f"  {label:<9} {text}")
-    for warning in settings.warnings:
+    warnings = [*settings.warnings, *(_certificate_problems(settings) if node is None else ())]
+    for warning in warnings:
         click.echo(f"Warning: {path}: {warning}", err=True)
-    if strict and settings.warnings:
+    if strict and warnings:
         raise click.exceptions.Exit(1)
 
 
@@ -79,6 +82,17 @@ def _check_node(settings: Settings, name: str) -> None:
     if not os.access(existing, os.W_OK | os.X_OK):
         detail = f"this user cannot write to {existing}; change its owner, or the path"
         raise ConfigError(settings.path, "process.data_dir", detail)
+
+
+def _certificate_problems(settings: Settings) -> Iterator[str]:
+    """Check the certificates of the nodes whose files this user can read on this machine."""
+    for node in settings.nodes if settings.tls is not None else ():
+        files = settings.tls_files(node.name)
+        if all(os.access(path, os.R_OK) for path in (files.cert_file, files.key_file)):
+            try:
+                load_credentials(settings, node.name)
+            except CertificateError as error:
+                yield f"node {node.name} would not start: {error}"
 
 
 def _summary(settings: Settings) -> Iterator[tuple[str, str]]:

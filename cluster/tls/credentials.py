@@ -24,6 +24,17 @@ _UNTRUSTED = {2, 7, 18, 19, 20, 21}
 """OpenSSL's verification codes for a chain that leads to no trusted CA."""
 _WRONG_PURPOSE = 26
 _WRONG_HOST = {62, 64}
+_REMEDIES = {
+    (9, 10): "a CA or an intermediate is outside its validity period; renew it, or check the clock",
+    (24, 32, 79): (
+        "its issuer is not a CA; a CA needs basicConstraints=CA:TRUE, and keyCertSign if it has a "
+        "key usage"
+    ),
+    (25,): "the chain has more intermediates than a CA's pathlen allows",
+    (47, 48): "a name in it is outside a CA's name constraints",
+    (66, 67, 68): "use RSA keys of at least 2048 bits or ECDSA, and SHA-256 or better",
+}
+"""What to do about other verification codes."""
 
 
 class Credentials(NamedTuple):
@@ -138,4 +149,6 @@ def _explain(error: ssl.SSLCertVerificationError, files: TlsFiles, host: str) ->
             f"{files.cert_file} is not valid for the node's HTTP host {host!r}; issue a "
             "certificate with that subject alternative name"
         )
-    return f"{files.cert_file} fails verification against {files.ca_file}: {error.verify_message}"
+    failure = f"{files.cert_file} fails verification against {files.ca_file}"
+    remedies = (text for codes, text in _REMEDIES.items() if error.verify_code in codes)
+    return ": ".join([failure, error.verify_message, *remedies])

@@ -20,6 +20,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from timeball.client.messages import ClusterView
+from timeball.client.transport.tls import verifying_context
 
 PAUSE_S = 0.02
 """Between two tries to reach a leader."""
@@ -220,7 +221,7 @@ def _address(url: str) -> Address:
 
 @functools.cache
 def _tls_context() -> ssl.SSLContext:
-    return ssl.create_default_context(cafile=os.environ.get("TIMEBALL_CA_FILE") or None)
+    return verifying_context(os.environ.get("TIMEBALL_CA_FILE") or None)
 
 
 async def _ask(address: Address) -> ClusterView | None:

@@ -4,10 +4,12 @@ import os
 import stat
 
 import pytest
+from cryptography import x509
 
-from support.certificates import connect, tls_settings
+from support.certificates import authority_of, connect, install, sign, tls_settings
 from support.commands_on_files import contents, timeball
 from timeball.cluster.tls import NodeTls, pem
+from timeball.cluster.tls.authority import Authority
 
 
 def test_a_renewal_keeps_extra_hosts_and_file_modes_and_touches_no_other_node(tmp_path):
@@ -57,6 +59,16 @@ def test_a_refused_cert_command_changes_nothing(tmp_path, monkeypatch, arguments
     before = contents(tmp_path)
     assert message in timeball("cert", *arguments.split(), "--config", config, code=2)
     assert contents(tmp_path) == before
+
+
+def test_config_check_warns_of_an_unusable_certificate_without_being_given_its_node(tmp_path):
+    settings = tls_settings(tmp_path)
+    root = authority_of(settings)
+    not_a_ca = Authority(*sign(root, x509.BasicConstraints(ca=False, path_length=None), name="x"))
+    install(settings, "b", *not_a_ca.issue("test", settings.node("b")), not_a_ca.certificate)
+    said = timeball("config", "check", settings.path, "--strict", code=1)
+    assert "node b would not start" in said
+    assert "basicConstraints=CA:TRUE" in said
 
 
 def test_config_check_examines_the_certificate_of_the_given_node(tmp_path):
