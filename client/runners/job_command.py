@@ -76,7 +76,8 @@ class Command(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fi
 class JobCommandRunner(CommandExecutor):
     """Runs the command in a job's payload, as this process's user or as one of `users`.
 
-    The command gets cron's environment and nothing of the worker's, and starts in `HOME`.
+    The command gets cron's environment and nothing of the worker's, and starts in `HOME`. As
+    under cron, the processes that it starts in the background are not killed when it exits.
 
     Raises:
         ValueError: One of `users` does not exist, or this process cannot switch to it.
@@ -120,7 +121,8 @@ class JobCommandRunner(CommandExecutor):
             )
         env = {"SHELL": SHELL, "PATH": PATH, "HOME": account.pw_dir, **job.env}
         env |= {"LOGNAME": account.pw_name, "USER": account.pw_name, **environment(delivery)}
-        if not Path(env["HOME"]).is_dir():
+        has_home = Path(env["HOME"]).is_dir()  # a system account such as `nobody` may have none
+        if not has_home and "HOME" in job.env:
             raise CommandNotStarted(
                 f"cannot start in {env['HOME']!r}: no such directory; set HOME for this job"
             )
@@ -130,8 +132,9 @@ class JobCommandRunner(CommandExecutor):
                 env,
                 job.stdin.encode(),
                 shell=env["SHELL"],
-                directory=env["HOME"],
+                directory=env["HOME"] if has_home else "/",
                 account=None if account.pw_uid == self._own.pw_uid else account,
+                keeps_background=True,
             )
         except (FileNotFoundError, PermissionError) as error:
             raise CommandNotStarted(

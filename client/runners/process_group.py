@@ -3,6 +3,9 @@
     start ──▶ running ──▶ shell exits ──▶ rest of the group killed ──▶ output drained
                 └ end(grace): SIGTERM to the group, SIGKILL after the grace period
 
+With `keeps_background`, a command ends as under cron: when the shell has exited and its output is
+closed. Unless it is stopped before that, the rest of the group keeps running.
+
 On Linux the shell is watched through a pidfd and reaped last. Until then its process group id
 cannot be reused, so no signal reaches an unrelated process. Without pidfd, a thread reaps the shell
 and kills the rest of the group immediately afterwards. The id stays reserved while the group has
@@ -44,12 +47,13 @@ _UNAVAILABLE = (errno.ENOSYS, errno.EPERM)
 class ProcessGroup:
     """A running shell command. `output` and `stderr` hold the end of what it wrote."""
 
-    def __init__(self, process: subprocess.Popen[bytes]) -> None:
+    def __init__(self, process: subprocess.Popen[bytes], keeps_background: bool = False) -> None:
         self.output = Tail(MAX_OUTPUT_BYTES)
         self.stderr = Tail(MAX_STDERR_BYTES)
         self.combined = AttemptOutput(of_command=True)
         """Both streams, in the order in which they were read."""
         self._process = process
+        self._keeps_background = keeps_background
         self._pidfd = -1
         self._ended = asyncio.Event()
         self._pipes: list[_Pipe] = []
@@ -64,6 +68,7 @@ class ProcessGroup:
         shell: str = "",
         directory: str | None = None,
         account: pwd.struct_passwd | None = None,
+        keeps_background: bool = False,
     ) -> Self:
         """Start `command` with `stdin` as its standard input. Raises OSError.
 
@@ -83,7 +88,7 @@ class ProcessGroup:
                 extra_groups=groups,
                 start_new_session=True,
             )
-        child = cls(process)
+        child = cls(process, keeps_background)
         try:
             child._watch()
         except BaseException:
@@ -92,15 +97,20 @@ class ProcessGroup:
         return child
 
     async def ended(self) -> None:
-        """Wait until the shell has exited."""
+        """Wait until the shell has exited, and with `keeps_background` until its output ends."""
         await self._ended.wait()
+        for pipe in self._pipes if self._keeps_background else ():
+            await pipe.closed.wait()
 
     async def collect(self) -> int:
         """After the shell has exited, kill the rest of the group and drain the output.
 
         Returns the exit code, or the negated number of the signal that killed the shell.
         """
-        self._signal(signal.SIGKILL)
+        if self._keeps_background:
+            self._process.wait()
+        else:
+            self._signal(signal.SIGKILL)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(OUTPUT_DRAIN_S):
                 for pipe in self._pipes:
@@ -114,7 +124,7 @@ class ProcessGroup:
         self._signal(signal.SIGCONT)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(grace_ms / 1_000):
-                await self._ended.wait()
+                await self.ended()
         self._signal(signal.SIGKILL)
         await self._ended.wait()
 
@@ -149,7 +159,8 @@ class ProcessGroup:
     def _reap(self, loop: asyncio.AbstractEventLoop) -> None:
         """Wait for the shell in this thread, then kill the rest of its group."""
         self._process.wait()
-        self._signal_group(signal.SIGKILL)
+        if not self._keeps_background:
+            self._signal_group(signal.SIGKILL)
         with contextlib.suppress(RuntimeError):  # the loop is closed, so nothing waits
             loop.call_soon_threadsafe(self._ended.set)
 
@@ -158,8 +169,9 @@ class ProcessGroup:
         self._ended.set()
 
     def _signal(self, number: signal.Signals) -> None:
-        """Signal the whole group, which exists until the shell is reaped."""
-        if self._process.returncode is None:
+        """Signal the whole group, which exists until the shell is reaped or its output ends."""
+        is_awaited = self._keeps_background and not all(p.closed.is_set() for p in self._pipes)
+        if self._process.returncode is None or is_awaited:
             self._signal_group(number)
 
     def _signal_group(self, number: signal.Signals) -> None:

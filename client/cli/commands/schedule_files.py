@@ -68,7 +68,12 @@ def apply(cli: CliContext, /, file: str, dry_run: bool, prune: bool, take_over: 
 @click.command("import")
 @click.argument("crontab")
 @click.option("--queue", "-q", required=True, help="Queue of the jobs.")
-@click.option("--system", is_flag=True, help="The file has a user column, like /etc/crontab.")
+@click.option(
+    "--system/--no-system",
+    default=None,
+    help="Whether the file has a user column, like /etc/crontab. [default: it has none, and is "
+    "refused if it seems to]",
+)
 @click.option(
     "--time-zone",
     "--tz",
@@ -97,7 +102,7 @@ def import_crontab(
     /,
     crontab: str,
     queue: str,
-    system: bool,
+    system: bool | None,
     time_zone: str | None,
     name: str | None,
     overlap: messages.Overlap,
@@ -109,9 +114,8 @@ def import_crontab(
     Like `crontab FILE`, it replaces the previous import of that name into that queue. The jobs run
     on workers that are started with --allow-commands.
     """
-    entries, notes = read_crontab(
-        crontab, read_text(crontab, "CRONTAB", MAX_FILE_BYTES), system=system
-    )
+    text = read_text(crontab, "CRONTAB", MAX_FILE_BYTES, errors="surrogateescape")
+    entries, notes, left_out = read_crontab(crontab, text, system=system)
     time_zone = time_zone or crontab_jobs.local_time_zone()
     if time_zone is None and not all(entry.time_zone for entry in entries):
         raise click.UsageError("cannot find this machine's time zone: pass --time-zone")
@@ -122,7 +126,7 @@ def import_crontab(
 
     async def plan(client: Client) -> reconcile.Plan:
         existing = await reconcile.owned_by(client, how.owner, queue)
-        if crontab_jobs.is_unrelated(entries, existing) and not replace:
+        if crontab_jobs.is_unrelated([*entries, *left_out], existing) and not replace:
             problem = (
                 f"{crontab}: queue {queue!r} has {len(existing)} jobs from a crontab named"
                 f" {name!r}, and this file shares nothing with it; pass another --name to keep"

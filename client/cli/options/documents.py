@@ -16,7 +16,9 @@ from timeball.client.messages.text import decode_text
 from timeball.client.messages.validation import explain, explain_json
 
 
-def read_text(name: str, option: str, max_bytes: int = MAX_BODY_BYTES) -> str:
+def read_text(
+    name: str, option: str, max_bytes: int = MAX_BODY_BYTES, errors: str = "strict"
+) -> str:
     """Read a text file, or standard input for `-`. A failure is a usage error of `option`."""
     try:
         if name == "-":
@@ -26,7 +28,7 @@ def read_text(name: str, option: str, max_bytes: int = MAX_BODY_BYTES) -> str:
                 data = file.read(max_bytes + 1)
         if len(data) > max_bytes:
             raise ValueError(f"it is larger than {max_bytes} bytes")
-        return decode_text(data)
+        return decode_text(data, errors)
     except (OSError, ValueError, RuntimeError) as error:
         why = error.strerror if isinstance(error, OSError) else error
         raise click.BadParameter(f"cannot read {name!r}: {why}", param_hint=option) from error

@@ -1,13 +1,17 @@
-"""Reads a crontab as Vixie cron and cronie do: variables, time fields, user, command and input.
-
-The time fields are left to the cluster, whose cron syntax includes theirs.
-"""
+"""Reads a crontab as cronie, Debian's cron and busybox do: variables, times, user and command."""
 
 from __future__ import annotations
 
 import re
 from typing import NamedTuple
 
+from timeball.client.cli.schedule_files.crontab_times import translate
+from timeball.client.cli.schedule_files.crontab_users import (
+    HEADER,
+    Likelihood,
+    begins_with_user,
+    is_system_path,
+)
 from timeball.client.cli.schedule_files.declarations import InvalidFile
 from timeball.client.runners.job_command import USER_NAME, Command
 
@@ -16,7 +20,13 @@ _VARIABLE = re.compile(r"""("[^"=]+"|'[^'=]+'|[^\s="']+)[ \t]*=[ \t]*(.*)""")
 _ENTRY = re.compile(r"-?(@[^ \t]+|(?:[^ \t]+[ \t]+){4}[^ \t]+)[ \t]+(.+)")
 _MAIL = ("MAILTO", "MAILFROM")
 _SPECIAL = (*_MAIL, "CRON_TZ", "RANDOM_DELAY", "SHELL", "PATH", "HOME")
-_USUAL_USERS = ("root", "www-data", "nobody")
+_JOB = re.compile(r"-?(?:@[a-z]+|[0-9*~][^ \t]*[ \t]+[0-9*~])", re.IGNORECASE)
+_OPTIONS = re.compile(r"(?:-[nq][ \t]+(?=[^ \t]))*")
+"""They switch off mail after a success, and the log line."""
+_QUOTED_OR_COMMENT = re.compile(r"""\\.|'[^']*'|"(?:\\.|[^\\"])*"|`[^`]*`|(?<![^ \t])#.*""")
+_BACKGROUND = re.compile(r"(?<![&<>|])&(?![&>])")
+_URL_END = re.compile(r"://\S*\Z")
+_NOT_UTF8 = re.compile("[\udc80-\udcff]")
 
 
 class Entry(NamedTuple):
@@ -36,20 +46,40 @@ class Crontab(NamedTuple):
 
     entries: list[Entry]
     warnings: list[str]
+    left_out: list[Entry]
+    """Lines whose times give no job, such as 31 February."""
 
 
-def read_crontab(source: str, text: str, *, system: bool) -> Crontab:
-    """Parse a crontab; a `system` one has a user column. Raises `InvalidFile`."""
+def read_crontab(source: str, text: str, *, system: bool | None) -> Crontab:
+    """Parse a crontab, in which surrogates stand for bytes that are not UTF-8.
+
+    A `system` crontab has a user column. With None it has none, but is refused if it seems to.
+    Raises `InvalidFile`.
+    """
     reader = _Reader(source, system)
     problems = []
-    for number, line in enumerate(text.split("\n"), start=1):
+    for number, line, is_joined in _lines(text):
         try:
-            reader.read(number, line.lstrip(_BLANKS))
+            reader.read(number, line, is_joined)
         except ValueError as error:
             problems.append(f"{source}:{number}: {error}")
-    if problems:
+    if problems := problems or reader.check_user_column():
         raise InvalidFile(problems)
     return reader.crontab
+
+
+def _lines(text: str) -> list[tuple[int, str, bool]]:
+    """Number the lines. One that is invalid alone continues a line that ends in a backslash."""
+    lines: list[tuple[int, str, bool]] = []
+    for number, whole in enumerate(text.split("\n"), start=1):
+        line = whole.lstrip(_BLANKS)
+        start, previous, _ = lines[-1] if lines else (0, "", False)
+        is_valid = not line or line[0] == "#" or _VARIABLE.fullmatch(line) or _JOB.match(line)
+        if previous.endswith("\\") and not previous.startswith("#") and not is_valid:
+            lines[-1] = (start, previous[:-1] + whole, True)
+        else:
+            lines.append((number, line, False))
+    return lines
 
 
 def split_command(text: str) -> tuple[str, str]:
@@ -72,22 +102,28 @@ def split_command(text: str) -> tuple[str, str]:
 class _Reader:
     """Reads lines in order. A variable applies to the jobs below it."""
 
-    def __init__(self, source: str, system: bool) -> None:
-        self.crontab = Crontab([], [])
+    def __init__(self, source: str, system: bool | None) -> None:
+        self.crontab = Crontab([], [], [])
         self._source, self._system = source, system
         self._env: dict[str, str] = {}
         self._line = self._time_zone_line = self._jitter_ms = 0
         self._time_zone = ""
+        self._has_header = False
+        self._first_words: list[tuple[int, str, Likelihood]] = []
 
-    def read(self, number: int, line: str) -> None:
+    def read(self, number: int, line: str, is_joined: bool) -> None:
         """Read one line without leading blanks. Raises ValueError."""
         self._line = number
         if not line.strip() or line.startswith("#"):
+            self._has_header |= bool(HEADER.match(line))
             return
+        line = _without_legacy_comment(line)
+        if is_joined:
+            self._warn("the line continues after its backslash, as in busybox")
         if variable := _VARIABLE.fullmatch(line):
             self._set(variable[1].strip("\"'"), _unquoted(variable[2].rstrip(_BLANKS)))
         elif (entry := _ENTRY.fullmatch(line)) and line[0] in "0123456789*@-~":
-            self._add(" ".join(entry[1].split()), entry[2])
+            self._add(" ".join(entry[1].lower().split()), entry[2])
         else:
             raise ValueError(_diagnosis(line))
 
@@ -118,37 +154,84 @@ class _Reader:
             self._warn(f"{name} is taken literally, as in cron: $, ~ and # have no meaning there")
 
     def _add(self, expression: str, rest: str) -> None:
-        if expression.lower() == "@reboot":
+        if expression == "@reboot":
             self._warn("@reboot is not carried over: start this command from your init system")
             return
         user = ""
-        first, remainder = [*re.split("[ \t]+", rest, maxsplit=1), ""][:2]
         if self._system:
-            if not USER_NAME.fullmatch(first) or not remainder:
+            user, remainder = [*re.split("[ \t]+", rest, maxsplit=1), ""][:2]
+            if not USER_NAME.fullmatch(user) or not remainder:
                 raise ValueError(
                     f"expected a user name and a command after the schedule, got {rest[:60]!r};"
                     " omit --system for a crontab without a user column"
                 )
-            user, rest = first, remainder
-        elif first in _USUAL_USERS:
-            raise ValueError(f"{first!r} looks like a user column; import this file with --system")
+            rest = remainder
         if rest.startswith("*"):
             raise ValueError("there are more than five time fields; a crontab has no seconds")
-        command, stdin = split_command(rest)
-        if stdin and re.search(r"\+['\"]?\Z", command):
-            self._warn("the command ends at the first %, as in cron; write \\% for a percent sign")
+        rest = rest.removeprefix(_OPTIONS.findall(rest)[0])
+        if self._system is None:
+            self._first_words.append((self._line, rest.split()[0], begins_with_user(rest)))
+        text, stdin = self._read_command(rest)
+        command = Command(text, user, dict(self._env), stdin)
+        times = translate(expression, command.command)
+        for warning in times.warnings:
+            self._warn(warning)
+        entry = Entry(
+            self._line,
+            times.expression or expression,
+            self._time_zone,
+            self._time_zone_line,
+            self._jitter_ms,
+            command,
+        )
+        (self.crontab.entries if times.expression else self.crontab.left_out).append(entry)
+
+    def _read_command(self, text: str) -> tuple[str, str]:
+        command, stdin = split_command(text)
+        code = _QUOTED_OR_COMMENT.sub("_", command)
+        is_cut = re.search(r"""['"`]|\$\([^)]*\Z|\+_?\Z""", code) or _URL_END.search(command)
+        if stdin and is_cut:
+            self._warn(
+                "the command ends at the first %, as in cronie and Debian's cron; write \\% for a"
+                " percent sign"
+            )
         if "\\\\" in command:
             self._warn("a double backslash is kept, as in cronie; some other crons make it one")
-        self.crontab.entries.append(
-            Entry(
-                self._line,
-                expression.lower(),
-                self._time_zone,
-                self._time_zone_line,
-                self._jitter_ms,
-                Command(command, user, dict(self._env), stdin),
+        if _BACKGROUND.search(code) and not re.search(r"\bwait\b", code):
+            self._warn(
+                "& starts work in the background, as in cron, and the run succeeds even if that"
+                " work fails; remove the & to record its outcome"
             )
-        )
+        return command, stdin
+
+    def check_user_column(self) -> list[str]:
+        """Return the problems of a file that seems to have a user column, or warn if in doubt."""
+        words = self._first_words
+        has_column = self._has_header and bool(words)
+        kinds = {kind for _, _, kind in words}
+        has_column |= "likely" in kinds and "no" not in kinds
+        has_column |= bool(words) and is_system_path(self._source)
+        for self._line, word, kind in words:
+            if kind == "certain" or has_column:
+                return [
+                    f"{self._source}:{self._line}: {word!r} looks like a user column; import this"
+                    " file with --system, or with --no-system if it has no such column"
+                ]
+            if kind == "likely" or kinds == {"possible"}:
+                self._warn(f"{word!r} is run as a program; if it is a user, import with --system")
+        return []
+
+
+def _without_legacy_comment(line: str) -> str:
+    """Decode a command's trailing comment as Latin-1. Raises ValueError for any other such text."""
+    if not _NOT_UTF8.search(line):
+        return line
+    command, stdin = split_command(line)
+    comments = (part for part in _QUOTED_OR_COMMENT.finditer(command) if part[0][0] == "#")
+    comment = next(comments, None) if _JOB.match(line) and not stdin else None
+    if comment is None or _NOT_UTF8.search(command, 0, comment.start()):
+        raise ValueError("the line is not UTF-8 text; save the file as UTF-8")
+    return _NOT_UTF8.sub(lambda byte: chr(ord(byte[0]) - 0xDC00), line)
 
 
 def _unquoted(value: str) -> str:

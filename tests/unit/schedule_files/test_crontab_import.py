@@ -128,8 +128,92 @@ def test_a_bad_line_is_named_and_nothing_is_imported(schedule, jobs, line, messa
     assert not jobs()
 
 
-def test_a_legacy_encoding_is_named(schedule):
-    assert "line 1 is not UTF-8" in schedule(IMPORT, CRONTAB.encode("latin-1"), code=2).stderr
+def test_a_legacy_encoding_is_accepted_only_in_comments(schedule, jobs):
+    error = schedule(IMPORT, CRONTAB.encode("latin-1"), code=1).stderr
+    assert error.startswith("Error: crontab:7: the line is not UTF-8")
+    assert "not UTF-8" in schedule(IMPORT, b"@daily echo ' # caf\xe9'\n", code=1).stderr
+    schedule(IMPORT, "# café\n@daily a # café\n".encode("latin-1"))
+    assert by_program(jobs)["a"].payload["args"]["command"] == "a # café"
+
+
+@pytest.mark.parametrize(
+    ("times", "expression", "warning"),
+    [
+        ("*/90 * * * *", "0 * * * *", "minute: */90 means only 0"),
+        ("10-20/15 */100 * * *", "10 0 * * *", "hour: */100 means only 0"),
+        ("*/60 5-5/2 * * *", "0 5 * * *", ""),
+        ("0 0 1-9 * */8", "0 0 1-9 * */7", "day of week: */8 means only 0"),
+        ("0 0 */40 * *", "0 0 1 * *", "day of month: */40 means only 1"),
+        ("007 09 * * *", "07 09 * * *", ""),
+        ("7~7 3 * * sat~sat", "7 3 * * 6", "minute: 7~7 has become 7"),
+        ("0 22-2 * * *", "0 22-23,0-2 * * *", "Debian's cron never runs it"),
+        ("0 0 28-3/2 * *", "0 0 28,30,2 * *", "wraps around, as in busybox"),
+        ("0 0 0-2 * *", "0 0 1,2 * *", ""),
+        ("5/15 * * * *", "5/15 * * * *", "busybox runs it only at 5"),
+        ("0 9 * * 1#2", "0 9 * * 1#2", "Debian's cron ignores the #"),
+        ("*5 1.5 * * *", "* 1 * * *", "minute: *5 is read only up to *"),
+        ("0 0 31 2 mon", "0 0 31 2 mon", ""),
+        ("*/15 8-18/2 L-3,1 jan-mar/2 *", "*/15 8-18/2 l-3,1 jan-mar/2 *", ""),
+        ("0 0 31 2 *", None, "never occurs"),
+        ("0 0 31 apr,jun */2", None, "never occurs"),
+        ("0 0 */40 * mon", None, "cannot express"),
+    ],
+)
+def test_times_that_a_cron_accepts_are_imported(schedule, jobs, times, expression, warning):
+    result = schedule(IMPORT, f"@daily good\n{times} a\n")
+    job = by_program(jobs).get("a")
+    assert (job and job.schedule.expression) == expression
+    assert warning in result.stderr
+    assert result.stderr.startswith("Warning: crontab:2: ") == bool(warning)
+
+
+def test_a_random_range_keeps_its_value_and_differs_between_commands(schedule, jobs):
+    schedule(IMPORT, "".join(f"~ 1~5 * * * ./job{number}\n" for number in range(8)))
+    times = {tuple(job.schedule.expression.split()[:2]) for job in jobs().values()}
+    assert len(times) > 4
+    assert {hour for _, hour in times} <= set("12345")
+    assert "8 unchanged" in schedule(IMPORT).stdout
+
+
+def test_parking_a_line_removes_its_job(schedule, jobs):
+    schedule(IMPORT, "0 1 * * * a\n")
+    assert "1 removed" in schedule(IMPORT, "0 0 31 2 * a\n").stdout
+    assert not jobs()
+
+
+def test_cronies_options_and_busyboxs_continued_lines_are_not_part_of_the_command(schedule, jobs):
+    result = schedule(IMPORT, "@daily -n a -n\n@daily b \\\n  --all\n")
+    commands = {job.payload["args"]["command"] for job in jobs().values()}
+    assert commands == {"a -n", "b   --all"}
+    assert "crontab:2: the line continues" in result.stderr
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "@daily deployer /srv/app/bin/report",
+        "@daily app_user cd /srv && make\n@hourly app_user rotate-keys now",
+        "@daily postgres pg_dump shop",
+        "# m h dom mon dow user\tcommand\n@daily alice rotate-keys",
+    ],
+)
+def test_any_user_column_is_refused_without_system(schedule, jobs, text):
+    assert "import this file with --system" in schedule(IMPORT, text, code=1).stderr
+    assert not jobs()
+    assert not schedule(f"{IMPORT} --no-system").stderr
+
+
+def test_a_file_in_cron_d_is_refused_without_system(schedule, tmp_path):
+    (tmp_path / "cron.d").mkdir()
+    error = schedule("import cron.d/app --queue cron", "@daily node rotate-keys", code=1).stderr
+    assert "'node' looks like a user column" in error
+
+
+def test_ordinary_commands_get_no_warning(schedule):
+    commands = ("php /srv/cron.php", "find /tmp -delete 2>&1", "a && b &>log", "a '&' # b & c")
+    assert not schedule(IMPORT, "".join(f"@daily {each}\n" for each in commands)).stderr
+    doubtful = schedule(IMPORT, "@daily php /srv/cron.php\n@daily my-tool /srv/data\n")
+    assert "crontab:2: 'my-tool' is run as a program" in doubtful.stderr
 
 
 @pytest.mark.parametrize(
@@ -156,6 +240,9 @@ def test_percent_signs_are_read_as_cron_reads_them(text, command, stdin):
         "USER=x",
         "@daily date +%F",
         r"@daily a\\b",
+        "@daily work >/dev/null 2>&1 &",
+        "@daily curl http://host/a%20b",
+        "@daily printf '%s' a",
     ],
 )
 def test_a_line_that_cron_users_often_misread_gets_a_warning(line):

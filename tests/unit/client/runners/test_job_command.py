@@ -1,5 +1,6 @@
 """Commands that jobs carry: their environment, their user, and which workers receive them."""
 
+import asyncio
 import os
 import pwd
 import subprocess
@@ -11,7 +12,8 @@ from click.testing import CliRunner
 from timeball.client import ExecutionContext
 from timeball.client.cli import main
 from timeball.client.messages import Delivery
-from timeball.client.runners import job_command
+from timeball.client.runners import job_command, process_group
+from timeball.client.runners.command import CommandTimedOut
 from timeball.client.runners.job_command import Command, CommandNotStarted, JobCommandRunner
 from timeball.client.testing import SyncVirtualCluster
 
@@ -19,9 +21,9 @@ ME = pwd.getpwuid(os.geteuid())
 NOBODY = pwd.getpwnam("nobody")
 
 
-async def run(command, *users):
+async def run(command, *users, **options):
     delivery = Delivery("7-1", "7", "cron", 1, 1, 1, 1, 1, 10_000, 0, "key", command.payload())
-    return await JobCommandRunner(users)(ExecutionContext(delivery))
+    return await JobCommandRunner(users, **options)(ExecutionContext(delivery))
 
 
 async def test_a_command_gets_the_environment_of_cron_and_none_of_the_workers(monkeypatch):
@@ -49,6 +51,36 @@ async def test_a_command_is_not_run_in_any_other_way_than_its_job_says(tmp_path,
     with pytest.raises(CommandNotStarted, match=message):
         await run(Command(f"touch {tmp_path}/ran", **fields))
     assert not list(tmp_path.iterdir())
+
+
+@pytest.fixture(params=["pidfd", "thread"])
+def _either_watcher(request, monkeypatch):
+    if request.param == "thread":
+        monkeypatch.setattr(process_group, "_linux_descriptor", lambda *_: -1)
+
+
+@pytest.mark.usefixtures("_either_watcher")
+async def test_background_work_continues_as_under_cron(tmp_path):
+    assert await run(Command("(sleep 0.05; echo late) &")) == "late"
+    wait = "for _ in $(seq 3000); do test -e go && break; sleep 0.01; done"
+    await run(Command(f"({wait}; touch done) >/dev/null 2>&1 &", env={"HOME": str(tmp_path)}))
+    (tmp_path / "go").touch()
+    async with asyncio.timeout(20):
+        while not (tmp_path / "done").exists():  # noqa: ASYNC110 (another process creates it)
+            await asyncio.sleep(0.01)
+
+
+@pytest.mark.usefixtures("_either_watcher")
+async def test_a_time_limit_stops_background_work_that_holds_the_output():
+    async with asyncio.timeout(20):
+        with pytest.raises(CommandTimedOut):
+            await run(Command("sleep 30 &"), timeout_ms=100)
+
+
+async def test_an_account_without_a_home_directory_starts_in_the_root(monkeypatch):
+    homeless = pwd.struct_passwd((*ME[:5], "/nonexistent", ME.pw_shell))
+    monkeypatch.setattr(job_command, "_own_account", lambda: homeless)
+    assert await run(Command("echo $PWD $HOME")) == "/ /nonexistent"
 
 
 async def test_root_switches_to_the_user_and_drops_its_groups(monkeypatch):

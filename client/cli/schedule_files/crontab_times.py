@@ -1,0 +1,149 @@
+"""Rewrites the time fields that cronie, Debian's cron or busybox accept but the cluster rejects.
+
+Everything else is passed on unchanged, also what is invalid: the cluster explains that. Where the
+crons disagree with each other or with the cluster, there is a warning.
+"""
+
+from __future__ import annotations
+
+import re
+import zlib
+from typing import NamedTuple
+
+_ITEM = re.compile(r"(?:\*|(\w*)~(\w*)|(\w+)(?:-(\w+))?)(?:/([0-9]{1,9}))?", re.ASCII)
+_WITH_JUNK = re.compile(
+    r"((?:\*|\w+-\w+)/[0-9]+(?![\w,])|\*(?![/,])|\w+-\w+(?![\w/,#])|\w+(?![\w/,#~-])).+", re.ASCII
+)
+_DAYS_IN_MONTH = (31, 29, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31)
+
+
+class _Field(NamedTuple):
+    name: str
+    low: int
+    high: int
+    names: str = ""
+
+    def value(self, text: str) -> int:
+        """Read a number or a name. Raises ValueError."""
+        if text.isdecimal():
+            value = int(text)
+        else:
+            value = self.names.split().index(text[:3] if len(text) == 3 else "") + self.low
+        if not (self.low <= value <= self.high or (self is _DAY and value == 0)):
+            raise ValueError(text)
+        return value
+
+
+_DAY = _Field("day of month", 1, 31)
+_MONTH = _Field("month", 1, 12, "jan feb mar apr may jun jul aug sep oct nov dec")
+_WEEKDAY = _Field("day of week", 0, 7, "sun mon tue wed thu fri sat")
+_FIELDS = (_Field("minute", 0, 59), _Field("hour", 0, 23), _DAY, _MONTH, _WEEKDAY)
+
+
+class Times(NamedTuple):
+    """An expression for the cluster, or None if the line becomes no job; and the warnings."""
+
+    expression: str | None
+    warnings: list[str]
+
+
+def translate(expression: str, seed: str) -> Times:
+    """Translate a lower-case expression. `seed` decides what a random range becomes."""
+    given = expression.split()
+    if len(given) != len(_FIELDS):
+        return Times(expression, [])
+    warnings: list[str] = []
+    fields = [_FieldReader(*each, seed, warnings) for each in zip(_FIELDS, given, strict=True)]
+    _, _, day, month, weekday = fields
+    # As in cron, a day must match both day fields if one of them begins with *, and else either.
+    both = "*" in (given[2][0], given[4][0])
+    if (both or weekday.text == "?") and _never_occurs(day.values, month.values):
+        return Times(None, [f"{expression!r} never occurs, so this line is not carried over"])
+    if day.values == set():
+        day.text = "*"
+    elif both and "*" not in (day.text[0], weekday.text[0]) and weekday.text != "?":
+        reason = "runs only if the 1st of a month is such a weekday, which Timeball cannot express"
+        return Times(None, [f"{expression!r} {reason}, so this line is not carried over"])
+    return Times(" ".join(field.text for field in fields), warnings)
+
+
+def _never_occurs(days: set[int] | None, months: set[int] | None) -> bool:
+    if days is None or months is None:
+        return False
+    return not any(day <= _DAYS_IN_MONTH[month - 1] for day in days for month in months)
+
+
+class _FieldReader:
+    """One field: `text` is for the cluster; `values` is None if only the cluster can read it."""
+
+    def __init__(self, field: _Field, given: str, seed: str, warnings: list[str]) -> None:
+        self._field, self._seed, self._warnings = field, seed, warnings
+        self.values: set[int] | None = set()
+        items = []
+        for item in given.split(","):
+            if junk := _WITH_JUNK.fullmatch(item):
+                self._warn(f"{given} is read only up to {junk[1]}, as in Debian's cron")
+            items.append(self._read(junk[1] if junk else item))
+            if junk:
+                break
+        self.text = ",".join(item for item in items if item is not None) or given
+
+    def _warn(self, text: str) -> None:
+        self._warnings.append(f"{self._field.name}: {text}")
+
+    def _read(self, item: str) -> str | None:
+        """Return an item for the cluster, or None if it selects nothing."""
+        try:
+            text, values = self._rewrite(item)
+        except ValueError:
+            if re.fullmatch(r"\w+#[1-5]", item):
+                self._warn(f"{item} is one such day a month; Debian's cron ignores the #")
+            self.values = None
+            return item
+        if self.values is not None:
+            self.values.update(values)
+        return text if values else None
+
+    def _rewrite(self, item: str) -> tuple[str, list[int]]:
+        """Return an item for the cluster, and its values. Raises ValueError."""
+        field, found = self._field, _ITEM.fullmatch(item)
+        if found is None or (step := int(found[5] or 1)) == 0:
+            raise ValueError(item)
+        if found[1] is not None:
+            return self._random(item, found[1], found[2], found[5])
+        first = field.value(found[3]) if found[3] else field.low
+        last = field.value(found[4]) if found[4] else first
+        if not found[3] or (found[5] and not found[4]):
+            last = field.high
+        values = [*range(first, last + 1)]
+        if first > last:
+            self._warn(f"{item} wraps around, as in busybox; Debian's cron never runs it")
+            top, bottom = {_WEEKDAY: (6, 0), _DAY: (31, 0)}.get(field, (field.high, field.low))
+            values = [*range(first, max(first, top) + 1), *range(bottom + (first > top), last + 1)]
+        elif found[3] and found[5] and not found[4]:
+            self._warn(f"{item} is read as {first}-{last}/{step}; busybox runs it only at {first}")
+        too_long = step > max(1, len(values) - 1)
+        values = [value for value in values[::step] if value >= field.low]
+        if too_long and values:
+            cycle = 7 if field is _WEEKDAY else field.high - field.low + 1
+            if step > cycle or (found[4] and first < last):
+                self._warn(
+                    f"{item} means only {values[0]}, as in cron: a step does not continue past the"
+                    " end of its range"
+                )
+            # A leading * decides how the day fields combine.
+            return "*/7" if field is _WEEKDAY and not found[3] else str(values[0]), values
+        if field is _DAY and (0 in (first, last) or (first > last and step > 1)):
+            return ",".join(map(str, values)), values
+        return re.sub(r"\b0+(?=[0-9]{2}\b)", "", item), values
+
+    def _random(self, item: str, low: str, high: str, step: str | None) -> tuple[str, list[int]]:
+        """Choose from one of cronie's random ranges, the same value at every import."""
+        field = self._field
+        first = field.value(low) if low else field.low
+        last = field.value(high) if high else 6 if field is _WEEKDAY else field.high
+        if step or not field.low <= first <= last:
+            raise ValueError(item)
+        value = first + zlib.crc32(f"{field.name} {self._seed}".encode()) % (last - first + 1)
+        self._warn(f"{item} has become {value}; cronie chooses again whenever it loads the file")
+        return str(value), [value]
