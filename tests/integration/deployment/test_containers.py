@@ -1,7 +1,7 @@
 """The compose file and the StatefulSet form secure clusters.
 
 No container engine runs here. Each container is a set of namespaces with the file's own command,
-variables, mounts and host name.
+variables, mounts, read-only root and host name.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import shlex
 import subprocess
+import sys
 from pathlib import Path
 
 from support.deployment.files import (
@@ -57,6 +58,8 @@ def test_the_compose_project_forms_a_secure_cluster(network, tmp_path):
             if volume["type"] == "volume":
                 source.mkdir()
             containers[name].mount(source, volume["target"], read_only="read_only" in volume)
+        if services[name]["read_only"]:
+            containers[name].make_root_read_only()
 
     mount("init")
     containers.pop("init").run(image_command(services["init"]["command"]), image_environment())
@@ -71,6 +74,41 @@ def test_the_compose_project_forms_a_secure_cluster(network, tmp_path):
         assert create_job(client, connect(tmp_path / "cluster", name))
         assert_secure(client, container)
         assert list((tmp_path / f"data-{name[-1]}" / name[-1]).iterdir()), "data is on the volume"
+
+
+ARCHIVE_AT_WORK = """
+import os
+from timeball.cluster.archive import commands, rows
+from timeball.cluster.archive.storage.engine import Engine
+
+engine = Engine()
+
+def change(command):
+    summary = engine.change(command)
+    assert isinstance(summary, commands.Summary), summary
+    return summary
+
+directory, hour_ms = "/var/lib/timeball/archive", 3_600_000
+change(commands.Open(directory, commands.Limits(100 * hour_ms, 10**9, 30)))
+finished = [
+    rows.Row(rows.end_of(0) + n, rows.SUCCEEDED, n, 1, n // 30 * 1_000, "q", f"task{n % 30}")
+    for n in range(1, 30 * 120)
+]
+for row in finished:
+    row.body = rows.as_body(os.urandom(1_000))
+change(commands.Write(0, 0, 1, 120_000, [rows.encode(finished)]))
+change(commands.Write(1, 0, 1, 0, now_ms=3 * hour_ms))  # the statistics of each second expire
+change(commands.Open(directory, commands.Limits(100 * hour_ms, 2**20, 30)))
+assert change(commands.Write(1, 0, 1, 0, now_ms=3 * hour_ms)).executions < 1_000
+"""
+
+
+def test_the_archive_needs_no_directory_but_the_volume(network, tmp_path):
+    container = network.add("container")
+    (tmp_path / "volume").mkdir()
+    container.mount(tmp_path / "volume", "/var/lib/timeball")
+    container.make_root_read_only()
+    container.run([sys.executable, "-c", ARCHIVE_AT_WORK], image_environment())
 
 
 def secret_files(command, directory):
@@ -96,6 +134,8 @@ class Pod:
             source = directory / mount["name"]
             source.mkdir(exist_ok=True)
             self.machine.mount(source, mount["mountPath"], read_only="readOnly" in mount)
+        if self.container["securityContext"]["readOnlyRootFilesystem"]:
+            self.machine.make_root_read_only()
 
     def start(self):
         fields = {"metadata.name": self.name}

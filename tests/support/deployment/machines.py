@@ -24,6 +24,15 @@ ip link set lo up; ip address add "$address/24" dev eth0; ip link set eth0 up
 for kept; do mkdir -p "$root$kept"; mount -n --bind -r "$kept" "$root$kept"; done
 for directory in /opt /var/lib /etc; do mount -n --rbind "$root$directory" $directory; done
 """
+_READ_ONLY = """
+mount -n -o remount,bind,ro /
+for directory in /tmp /var/tmp /etc /opt /var/lib; do
+  mount -n --rbind $directory $directory; mount -n -o remount,bind,ro $directory
+done
+[ ! -w /tmp ]
+[ ! -w /var/tmp ]
+[ ! -w / ]
+"""
 _KEPT = sorted(
     path
     for path in {sys.base_prefix, sys.prefix, str(Path(__file__).resolve().parents[3])}
@@ -87,6 +96,10 @@ class Machine:
         (point if source.is_dir() else point.parent).mkdir(parents=True, exist_ok=True)
         point.touch()
         self.run(["mount", "-n", "--bind", *(["-r"] if read_only else []), str(source), target])
+
+    def make_root_read_only(self) -> None:
+        """Leave only the volumes writable. Call it after `mount`."""
+        self.shell(_READ_ONLY)
 
     def close(self) -> None:
         for process in self._processes:
