@@ -18,6 +18,7 @@ from timeball.client.transport.sse import SILENCE_MS, ResponseStream, StreamTran
 
 Progress = Callable[[int, int], None]
 
+_PATH = "/v1/cluster/backup"
 MAX_DOWNLOADS = 3
 """A download that breaks off or fails verification starts again, if possible on another node."""
 
@@ -30,14 +31,13 @@ async def download_backup(
     *,
     overwrite: bool,
     progress: Progress | None,
-    archive: bool = False,
+    archive: bool | None = None,
 ) -> BackupInfo:
     """See `Client.backup`."""
     problem = ""
-    target = "/v1/cluster/backup?archive=true" if archive else "/v1/cluster/backup"
     with _atomic_file(path, overwrite) as file:
         for _ in range(MAX_DOWNLOADS):
-            url, stream = await _connect(transport, policy, timeout_ms, target)
+            url, stream = await _request(transport, policy, timeout_ms, archive)
             try:
                 received = await _receive(stream, file, progress)
             finally:
@@ -49,6 +49,19 @@ async def download_backup(
             file.seek(0)
             file.truncate()
         raise errors.Unavailable(f"the backup failed {MAX_DOWNLOADS} times, last from {problem}")
+
+
+async def _request(
+    transport: StreamTransport, policy: Policy, timeout_ms: int, archive: bool | None
+) -> tuple[str, ResponseStream]:
+    """Start a download. The choice is always sent, because releases differ in their default."""
+    choice = "false" if archive is False else "true"
+    try:
+        return await _connect(transport, policy, timeout_ms, f"{_PATH}?archive={choice}")
+    except (errors.Conflict, errors.InvalidRequest):  # the node, or its release, has no archive
+        if archive:
+            raise
+    return await _connect(transport, policy, timeout_ms, _PATH)
 
 
 async def _connect(

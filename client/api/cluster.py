@@ -89,7 +89,7 @@ class ClusterCalls(BaseClient):
         *,
         overwrite: bool = False,
         progress: Callable[[int, int], None] | None = None,
-        archive: bool = False,
+        archive: bool | None = None,
     ) -> messages.BackupInfo:
         """Save a backup that contains every write acknowledged before this call.
 
@@ -101,12 +101,13 @@ class ClusterCalls(BaseClient):
             path: The file to write.
             overwrite: Whether to replace an existing file.
             progress: Called with the number of jobs received and the total number.
-            archive: Whether to include the node's archive of finished executions.
+            archive: Whether to include the node's archive, which has the dead letters and other
+                finished executions that have left memory. Default: if the node keeps one.
 
         Raises:
             OSError: The file cannot be written; `FileExistsError` if it exists.
-            Unavailable: No node has a quorum, or the download failed three times.
-            Conflict: `archive` is set, but the node keeps none.
+            Unavailable: No node has a quorum and a whole archive, or three downloads failed.
+            Conflict: `archive` is True, but the node keeps none.
         """
         return await download_backup(
             self._transport, self._policy, self.timeout_ms, Path(path),

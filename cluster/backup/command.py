@@ -97,6 +97,11 @@ def _restore(file: Path, settings: Settings, name: str, generation: int) -> None
     click.echo(f"leases released: {released}; restore id: {origin:012x} (the same on every node)")
     if info.archive and settings.archive.enabled:
         _restore_archive(file, info, state, settings, directory / DIRECTORY)
+    else:
+        _warn_of_dead_letters(
+            state,
+            "the backup has no archive" if settings.archive.enabled else "archive.enabled is false",
+        )
     _warn(settings, state)
     click.echo(f"The cluster starts once all of {', '.join(names)} are restored and running.")
 
@@ -115,6 +120,16 @@ def _restore_archive(
             "start the node, or empty its data directory and restore again"
         ) from error
     click.echo(f"archived executions: {executions:,}")
+
+
+def _warn_of_dead_letters(state: StateMachine, reason: str) -> None:
+    counters = state.counters
+    if left := counters.died - counters.replayed - counters.purged - len(state.dead):
+        click.echo(
+            f"Warning: up to {left:,} dead letters that had left memory were not restored, "
+            f"because {reason}.",
+            err=True,
+        )
 
 
 def _warn(settings: Settings, state: StateMachine) -> None:

@@ -15,15 +15,20 @@ _BAR_STEPS = 1_000
 @click.command()
 @click.argument("file", type=click.Path(dir_okay=False, readable=False, path_type=Path))
 @click.option("--force", is_flag=True, help="Replace FILE if it exists.")
-@click.option("--archive", is_flag=True, help="Include the archived history and statistics.")
+@click.option(
+    "--archive/--no-archive",
+    default=None,
+    help="Include the archive: older dead letters, results and statistics. Default: if the node "
+    "keeps one.",
+)
 @with_client
-def backup(cli: CliContext, /, file: Path, force: bool, archive: bool) -> None:
-    """Save all jobs, schedules, queue settings and API keys to FILE, while the cluster runs.
+def backup(cli: CliContext, /, file: Path, force: bool, archive: bool | None) -> None:
+    """Save all jobs, schedules, history, queue settings and API keys to FILE.
 
-    The backup contains every write acknowledged before the command started. FILE appears only when
-    it is complete and verified, and only its owner can read it. Needs an admin key if
-    authentication is on. --timeout-ms limits the search for a node, not the download. Use
-    `timeball restore` to start a new cluster from FILE.
+    The cluster keeps running. The backup contains every write acknowledged before the command
+    started. FILE appears only when it is complete and verified, and only its owner can read it.
+    Needs an admin key if authentication is on. --timeout-ms limits the search for a node, not the
+    download. Use `timeball restore` to start a new cluster from FILE.
     """
     if str(file) == "-":
         raise click.BadParameter("standard output is not supported; name a file", param_hint="FILE")
@@ -43,6 +48,12 @@ def backup(cli: CliContext, /, file: Path, force: bool, archive: bool) -> None:
         raise click.ClickException(f"{file} exists; pass --force to replace it") from error
     except OSError as error:
         raise click.ClickException(f"cannot write {file}: {error.strerror or error}") from error
+    if archive is None and not info.archive:
+        click.echo(
+            f"Warning: node {info.node} keeps no archive, so the backup has only the dead letters "
+            "and results that are in memory.",
+            err=True,
+        )
     cli.show(
         info,
         lambda: (

@@ -50,7 +50,9 @@ PAUSE_FACTOR = 3
     permission=permissions.ADMIN_CLUSTER,
     parameters=(
         Parameter(
-            "archive", Literal["true", "false"], "Include this node's archive.", default="false"
+            "archive",
+            Literal["true", "false"],
+            "Include this node's archive. Default: if it keeps one.",
         ),
     ),
     replies={200: Reply(None, "The backup file.", media_type=BACKUP_MEDIA_TYPE)},
@@ -58,7 +60,8 @@ PAUSE_FACTOR = 3
 )
 async def take_backup(call: Call) -> Response:
     services = call.services
-    with_archive = parse_choice(call.query, "archive", ("true", "false")) == "true"
+    choice = parse_choice(call.query, "archive", ("true", "false"))
+    with_archive = choice == "true" if choice else services.archive.status().state != "off"
     await services.confirm_current()
     if with_archive:
         _require_whole_archive(services)
@@ -79,8 +82,12 @@ def _require_whole_archive(services: Services) -> None:
     status = services.archive.status()
     if status.state == "off":
         raise Conflict(f"cannot back up the archive: {status.detail}")
-    if status.state != "complete":
-        raise Unavailable(f"cannot back up the archive: {status.detail}", retry_after_ms=RETRY_MS)
+    if not status.has_all_dead_letters:
+        raise Unavailable(
+            f"cannot back up the archive: {status.detail}; retry, or leave it out with "
+            "--no-archive (archive=false)",
+            retry_after_ms=RETRY_MS,
+        )
 
 
 async def _parts(services: Services, with_archive: bool) -> AsyncGenerator[bytes, None]:

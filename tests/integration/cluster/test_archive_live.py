@@ -120,7 +120,7 @@ async def test_a_secure_cluster_refills_an_archive_and_a_backup_carries_it(tmp_p
         await old.restart("c")
         await archive_reaches(old, "c", "complete", 2_500)
         assert "asks its peers" in old.log_end("c", 100_000)
-        command = ("cluster", "backup", "--archive", file, "--url", old.url("c"))
+        command = ("cluster", "backup", file, "--url", old.url("c"))
         await timeball(*command, environment=old.client_environment)
 
     new = LocalCluster.in_directory(tmp_path / "new", names=("x",), limits=FORGETFUL)
