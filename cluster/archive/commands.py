@@ -24,6 +24,8 @@ CellKey = tuple[int, int, int, str, str]
 """The primary key of a statistics bucket."""
 FIRST_CELL: CellKey = (0, 0, 0, "", "")
 """Sorts before every key."""
+LOOKUPS, SHORT, LONG = READERS = range(3)
+"""The readers, which work side by side, so that expensive reads do not hold up cheap ones."""
 DROP_CAUSES = {
     "age": "they are older than archive.keep_ms, or than their queue's own limit",
     "size": "the archive has reached archive.max_bytes, or their queue's own limit",
@@ -197,6 +199,8 @@ class ListSteps(Message, frozen=True):
 
     after: int
     through: int
+    outline: bool = False
+    """Whether to leave out large results; see `storage.outlines`."""
 
 
 class GroupDead(Message, frozen=True):
@@ -277,8 +281,9 @@ class Summarized(Message, frozen=True):
 class Failure(Message, frozen=True):
     """The command changed nothing."""
 
-    kind: Literal["corrupt", "error", "rejected"]
-    """After `error` the command may succeed later; after `rejected` it would fail again."""
+    kind: Literal["corrupt", "error", "rejected", "long"]
+    """After `error` the command may succeed later; after `rejected` it would fail again. A `long`
+    read has exceeded the time of the `SHORT` reader."""
     detail: str
     block: int = 0
     """The damaged block, if the rest of the file may be intact."""

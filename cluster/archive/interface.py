@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
 import msgspec
@@ -16,6 +17,7 @@ from timeball.cluster.archive.queries import (
 )
 from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.model.workflows import Workflow
+from timeball.cluster.state.schema.workflows import StepEnd
 from timeball.cluster.state.snapshot.format import JobRecord
 
 DIRECTORY = "archive"
@@ -107,8 +109,15 @@ class Archive:
         raise ArchiveUnavailable(_OFF)
 
     async def workflow(self, workflow_id: int, *, with_steps: bool) -> Workflow | None:  # noqa: ARG002
-        """Look up a workflow as it last ended. Callers share it and must not change it."""
+        """Look up a workflow as it last ended. Callers share it and must not change it.
+
+        Large results of its steps are left out; `whole_ends` reads them.
+        """
         return None
+
+    async def whole_ends(self, ends: Sequence[StepEnd], max_bytes: int) -> list[StepEnd]:  # noqa: ARG002
+        """Return as many leading ends of archived steps as fit, with their results."""
+        raise ArchiveUnavailable(_OFF)
 
     async def workflows(
         self,

@@ -15,7 +15,7 @@ from typing import NamedTuple, Protocol
 import msgspec
 
 from timeball.cluster.archive import commands
-from timeball.cluster.archive.commands import Failure, Reply
+from timeball.cluster.archive.commands import LONG, LOOKUPS, READERS, SHORT, Failure, Reply
 from timeball.cluster.archive.rows import encode
 from timeball.cluster.archive.storage.engine import Engine
 
@@ -74,6 +74,10 @@ class _Channel(asyncio.Protocol):
         self.waiting: deque[asyncio.Future[Reply]] = deque()
         self._buffer = bytearray()
 
+    def itself(self) -> _Channel:
+        """Serve as the protocol factory."""
+        return self
+
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = transport  # type: ignore[assignment]
 
@@ -113,21 +117,24 @@ class ProcessLink:
 
     def __init__(self) -> None:
         self._process: subprocess.Popen[bytes] | None = None
-        self._changes, self._reads = _Channel(), _Channel()
+        self._changes = _Channel()
+        self._reads = [_Channel() for _ in READERS]
+        self._long_turn = asyncio.Lock()
 
     async def connect(self) -> None:
-        if self._changes.transport is not None and self._reads.transport is not None:
+        if all(channel.transport is not None for channel in (self._changes, *self._reads)):
             return
         await self.close()
         loop = asyncio.get_running_loop()
-        self._changes, self._reads = changes, reads = _Channel(), _Channel()
-        ours, theirs = zip(socket.socketpair(), socket.socketpair(), strict=True)
+        self._changes, self._reads = _Channel(), [_Channel() for _ in READERS]
+        channels = (self._changes, *self._reads)
+        ours, theirs = zip(*[socket.socketpair() for _ in channels], strict=True)
         try:
             self._process = _spawn([end.fileno() for end in theirs])
-            await loop.create_connection(lambda: changes, sock=ours[0])
-            await loop.create_connection(lambda: reads, sock=ours[1])
+            for end, channel in zip(ours, channels, strict=True):
+                await loop.create_connection(channel.itself, sock=end)
         except BaseException:
-            for end, channel in zip(ours, (changes, reads), strict=True):
+            for end, channel in zip(ours, channels, strict=True):
                 if channel.transport is None:
                     end.close()
             raise
@@ -138,12 +145,20 @@ class ProcessLink:
     def change(self, command: commands.Change) -> Awaitable[Reply]:
         return self._changes.call(command)
 
-    def read(self, command: commands.Read) -> Awaitable[Reply]:
-        return self._reads.call(command)
+    async def read(self, command: commands.Read) -> Reply:
+        """Send a lookup to its own reader. Any other read moves to `LONG` if it proves long."""
+        by_id = isinstance(command, commands.Lookup | commands.ListSteps) or (
+            isinstance(command, commands.ListWorkflows) and command.wanted.id is not None
+        )
+        reply = await self._reads[LOOKUPS if by_id else SHORT].call(command)
+        if isinstance(reply, Failure) and reply.kind == "long":
+            async with self._long_turn:  # a read that is given up while it waits costs nothing
+                return await self._reads[LONG].call(command)
+        return reply
 
     async def close(self) -> None:
         """End the process. One that is stuck in the kernel is not waited for beyond a second."""
-        for channel in (self._changes, self._reads):
+        for channel in (self._changes, *self._reads):
             if channel.transport is not None:
                 channel.transport.abort()
         if (process := self._process) is not None:

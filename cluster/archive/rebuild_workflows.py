@@ -41,7 +41,7 @@ class StepRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 _decode_summary = msgspec.msgpack.Decoder(SummaryRecord).decode
-_decode_steps = msgspec.msgpack.Decoder(list[StepRecord]).decode
+decode_steps = msgspec.msgpack.Decoder(list[StepRecord]).decode
 
 
 class WorkflowBuilder:
@@ -64,7 +64,7 @@ class WorkflowBuilder:
 
     def add(self, row: Row) -> None:
         """Add the next part."""
-        for step in _decode_steps(row.body):
+        for step in decode_steps(row.body):
             if step.begins is not None:
                 self._end_subgraph()
                 self._begun = step.begins

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from typing import TypeVar
 
@@ -33,6 +33,7 @@ from timeball.cluster.raft.interface import Replica
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.model.workflows import Workflow
+from timeball.cluster.state.schema.workflows import StepEnd
 
 _log = logging.getLogger(__name__)
 R = TypeVar("R")
@@ -299,6 +300,9 @@ class ArchiveService(Archive):
 
     async def workflow(self, workflow_id: int, *, with_steps: bool) -> Workflow | None:
         return await self._workflows.one(workflow_id, with_steps=with_steps)
+
+    async def whole_ends(self, ends: Sequence[StepEnd], max_bytes: int) -> list[StepEnd]:
+        return await self._workflows.whole_ends(ends, max_bytes)
 
     async def workflows(
         self, wanted: WorkflowFilter, below: int | None, limit: int

@@ -3,20 +3,25 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 
 from timeball.cluster.archive.commands import Found, ListSteps, ListWorkflows, Read
+from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.archive.queries import END_MS, WorkflowFilter
-from timeball.cluster.archive.rebuild_workflows import WorkflowBuilder
+from timeball.cluster.archive.rebuild_workflows import WorkflowBuilder, decode_steps
 from timeball.cluster.archive.rows import Row
+from timeball.cluster.archive.storage import outlines
 from timeball.cluster.state.model.workflows import Workflow
+from timeball.cluster.state.schema.workflows import StepEnd
 
 CACHE_S = 10.0
 """How long the last rebuilt workflow is kept for a reader who pages through its steps."""
+_MAX_PARTS_READ = 32
+"""For the results of one page of steps."""
 
 
 class WorkflowReader:
-    """Rebuilds one workflow at a time, because a large one takes much memory."""
+    """Rebuilds one large workflow at a time, because it takes much memory."""
 
     def __init__(
         self, read: Callable[[Read], Awaitable[Found]], clock: Callable[[], float]
@@ -34,8 +39,11 @@ class WorkflowReader:
         if not found.rows:
             return None
         row = found.rows[0]
+        builder = WorkflowBuilder(row)
         if not with_steps:
-            return WorkflowBuilder(row).workflow
+            return builder.workflow
+        if builder.parts == 1:
+            return await self._rebuild(row)
         async with self._lock:
             last = self._last
             if last is None or last[0] != row.position:
@@ -46,7 +54,7 @@ class WorkflowReader:
     async def _rebuild(self, summary: Row) -> Workflow | None:
         builder, after = WorkflowBuilder(summary), summary.position
         while builder.parts:
-            rows = (await self._read(ListSteps(after, after + builder.parts))).rows
+            rows = (await self._read(ListSteps(after, after + builder.parts, outline=True))).rows
             if not rows or rows[-1].position != after + len(rows):
                 return None
             for row in rows:
@@ -54,6 +62,27 @@ class WorkflowReader:
                 await asyncio.sleep(0)
             after = rows[-1].position
         return builder.workflow
+
+    async def whole_ends(self, ends: Sequence[StepEnd], max_bytes: int) -> list[StepEnd]:
+        """Return the leading ends, at least one, with the results that `one` has left out."""
+        whole: list[StepEnd] = []
+        position = reads = size = 0
+        part: list[StepEnd | None] = []
+        for end in ends:
+            found = outlines.reference(end.result)
+            elsewhere = found is not None and found[0] != position
+            if size >= max_bytes or (elsewhere and reads == _MAX_PARTS_READ):
+                break
+            if found is not None and elsewhere:
+                position, reads = found[0], reads + 1
+                rows = (await self._read(ListSteps(position - 1, position))).rows
+                if not rows:
+                    self._last = None
+                    raise ArchiveUnavailable("the workflow has just left this node's archive")
+                part = [step.end for step in decode_steps(rows[0].body)]
+            whole.append(end if found is None else part[found[1]] or end)
+            size += len(whole[-1].result) + len(whole[-1].error)
+        return whole
 
     async def page(
         self, wanted: WorkflowFilter, below: int | None, limit: int

@@ -17,7 +17,7 @@ from timeball.cluster.api.encoding.ids import (
     encode_workflow_id,
 )
 from timeball.cluster.api.handler import HandlerResult, parse_idempotency_key
-from timeball.cluster.api.history.workflows import find_workflow, workflows_page
+from timeball.cluster.api.history.workflows import find_workflow, with_results, workflows_page
 from timeball.cluster.api.idempotency import Write
 from timeball.cluster.api.job_errors import no_such_execution
 from timeball.cluster.api.pagination import (
@@ -208,6 +208,7 @@ async def get_workflow(call: Call) -> HandlerResult:
         steps, rest = views.steps_page(state, workflow, (number, place), limit, wanted)
         if not workflow.subgraphs:  # it was read from the archive without its steps
             rest = (number, place)
+    steps, rest = await with_results(call, steps, rest)
     view = messages.WorkflowView(
         **views.summary_fields(workflow, len(views.running_steps_of(state, workflow))),
         steps={

@@ -13,11 +13,15 @@ from timeball.cluster.api.history.lookups import (
     not_found,
     required,
 )
+from timeball.cluster.api.views.workflows import Step
 from timeball.cluster.api.workflows.errors import no_such_workflow
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.archive.queries import WorkflowFilter
+from timeball.cluster.archive.storage import outlines
 from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.queries import MAX_SCANNED
+
+_PAGE_BYTES = 1024 * 1024
 
 
 def may_see_workflow(call: Call, workflow: Workflow) -> bool:
@@ -31,10 +35,29 @@ async def find_workflow(call: Call, *, with_steps: bool = True) -> Workflow:
     workflow_id = decode_workflow_id(text)
     workflow = services.state.workflows.get(workflow_id)
     if workflow is None and may_be_archived(call, workflow_id):
-        workflow = await required(services.archive.workflow(workflow_id, with_steps=with_steps))
+        workflow = await required(services.archive.workflow(workflow_id, with_steps=False))
+        if with_steps and workflow is not None and may_see_workflow(call, workflow):
+            workflow = await required(services.archive.workflow(workflow_id, with_steps=True))
     if workflow is None or not may_see_workflow(call, workflow):
         raise not_found(call, no_such_workflow(text))
     return workflow
+
+
+async def with_results(
+    call: Call, steps: list[Step], rest: tuple[int, int] | None
+) -> tuple[list[Step], tuple[int, int] | None]:
+    """Read the results of a page of archived steps. Returns those that fit, and the next step."""
+    ends = {(subgraph, at): end for subgraph, at in steps if (end := subgraph.ends[at]) is not None}
+    if not any(outlines.reference(end.result) for end in ends.values()):
+        return steps, rest
+    whole = await required(call.services.archive.whole_ends([*ends.values()], _PAGE_BYTES))
+    if len(whole) < len(ends):
+        cut = steps.index([*ends][len(whole)])
+        steps, rest = steps[:cut], (steps[cut][0].number, steps[cut][1])
+    copies = {subgraph: subgraph.copy() for subgraph in {subgraph for subgraph, _ in steps}}
+    for (subgraph, at), one in zip(ends, whole, strict=False):
+        copies[subgraph].ends[at] = one
+    return [(copies[subgraph], at) for subgraph, at in steps], rest
 
 
 async def workflows_page(

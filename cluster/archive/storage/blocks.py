@@ -20,8 +20,8 @@ from typing import NamedTuple
 import msgspec
 import zstandard
 
-from timeball.cluster.archive.rows import DEAD, SKIPPED, WORKFLOW, Row, decode_rows, encode
-from timeball.cluster.archive.storage import workflows
+from timeball.cluster.archive.rows import DEAD, SKIPPED, STEPS, WORKFLOW, Row, decode_rows, encode
+from timeball.cluster.archive.storage import outlines, workflows
 from timeball.cluster.archive.storage.database import scalar
 from timeball.cluster.archive.storage.terms import job_range_term, terms_of
 
@@ -145,6 +145,7 @@ class Blocks:
         executions = len(rows) - len(others)
         if others:
             size += workflows.add(db, block_id, [row for row in others if row.state == WORKFLOW])
+            size += outlines.add(db, block_id, [row for row in others if row.state == STEPS])
         db.execute(
             "INSERT INTO blocks VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
             (
@@ -200,7 +201,7 @@ class Blocks:
     def _forget(self, block: Block, postings: int) -> None:
         db, era = self.db, self._era_of(block.id)
         db.execute("DELETE FROM blocks WHERE id = ?", (block.id,))
-        db.execute("DELETE FROM contents WHERE id = ?", (block.id,))
+        db.execute("DELETE FROM contents WHERE id IN (?1, -?1)", (block.id,))  # and its outline
         db.execute("DELETE FROM dead_groups WHERE block = ?", (block.id,))
         db.execute("DELETE FROM workflows WHERE block = ?", (block.id,))
         db.execute("UPDATE eras SET postings = postings - ? WHERE start = ?", (postings, era))

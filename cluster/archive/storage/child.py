@@ -1,4 +1,4 @@
-"""The archive's process. It serves two sockets from its node: one for changes and one for reads.
+"""The archive's process. It serves one socket from its node for changes, and one for each reader.
 
 Each message is a 32-bit length and MessagePack. The process ends when the node closes a socket or
 dies, at once: an unfinished transaction is rolled back by the next start.
@@ -14,6 +14,7 @@ import socket
 import sys
 import threading
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NoReturn
 
 import msgspec
@@ -22,6 +23,8 @@ from timeball.cluster.archive import commands
 from timeball.cluster.archive.storage.engine import Engine
 
 NICENESS = 5
+_SWITCH_S = 0.0005
+"""A lookup needs the interpreter lock again after each call into SQLite, and waits this long."""
 
 
 def _serve(descriptor: int, kind: Any, execute: Callable[[Any], object]) -> NoReturn:
@@ -36,7 +39,7 @@ def _serve(descriptor: int, kind: Any, execute: Callable[[Any], object]) -> NoRe
 
 
 def main() -> None:
-    """Serve the two descriptors on the command line."""
+    """Serve the descriptors on the command line."""
     for number in (signal.SIGINT, signal.SIGTERM):  # the node stops it, after its last write
         signal.signal(number, signal.SIG_IGN)
     with contextlib.suppress(OSError, AttributeError):  # never take a CPU from the node
@@ -45,8 +48,11 @@ def main() -> None:
     gc.freeze()
     gc.set_threshold(20_000)
     engine = Engine()
-    changes, reads = map(int, sys.argv[1:3])
-    threading.Thread(target=_serve, args=(reads, commands.Read, engine.read), daemon=True).start()
+    sys.setswitchinterval(_SWITCH_S)
+    changes, *reads = map(int, sys.argv[1:])
+    for reader, descriptor in zip(commands.READERS, reads, strict=True):
+        serving = (descriptor, commands.Read, partial(engine.read, reader=reader))
+        threading.Thread(target=_serve, args=serving, daemon=True).start()
     _serve(changes, commands.Change, engine.change)
 
 

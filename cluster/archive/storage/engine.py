@@ -5,35 +5,43 @@ from __future__ import annotations
 import fcntl
 import sqlite3
 import threading
-from contextlib import ExitStack, closing
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 import msgspec
 
 from timeball.cluster.archive import commands
-from timeball.cluster.archive.commands import Failure, Summary
+from timeball.cluster.archive.commands import LONG, READERS, SHORT, Failure, Summary
 from timeball.cluster.archive.storage import database
 from timeball.cluster.archive.storage.blocks import DamagedBlock
 from timeball.cluster.archive.storage.disk import Disk
 from timeball.cluster.archive.storage.reader import Reader
+from timeball.cluster.archive.storage.replayed import Replayed
 from timeball.cluster.archive.storage.writer import Writer
 
 _CORRUPT = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
 _DISK_FULL = "the disk is full"
+SHORT_S = 0.02
+"""The CPU time after which the `SHORT` reader abandons a read."""
+_CHECK_EVERY = 200
+"""Instructions of SQLite's virtual machine. Fetching a block takes about 20."""
 
 
 class Engine:
-    """Executes commands, and never raises. One thread may change it while another reads.
+    """Executes commands, and never raises. One thread may change it while one uses each reader.
 
     A failed change closes the archive; the next command must be `Open`.
     """
 
     def __init__(self) -> None:
         self._resources = ExitStack()
-        self._reading = threading.Lock()
+        self._reading = [threading.Lock() for _ in READERS]
         self._disk: Disk | None = None
+        self._replayed = Replayed()
         self.writer: Writer | None = None
-        self._reader: Reader | None = None
+        self._readers: list[Reader] = []
 
     def change(self, command: commands.Change) -> Summary | Failure:
         """Execute a command that changes the archive."""
@@ -54,20 +62,26 @@ class Engine:
             disk.release_reserve()
         return failure
 
-    def read(self, command: commands.Read) -> commands.Reply:
-        """Execute a command that reads."""
-        with self._reading:
-            if self._reader is None:
+    def read(self, command: commands.Read, reader: int = LONG) -> commands.Reply:
+        """Execute a command that reads, with one of `READERS`."""
+        with self._reading[reader], ExitStack() as limit:
+            if not self._readers:
                 return Failure("error", "the archive is not open")
+            own = self._readers[reader]
+            # An export is small, and a peer or a backup must not wait behind long reads.
+            if reader == SHORT and not isinstance(command, commands.Export):
+                limit.enter_context(_time_limit(own.db, SHORT_S))
             try:
-                return self._reader.answer(command)
+                return own.answer(command)
             except Exception as error:  # noqa: BLE001 — reported to the node, which logs it
                 return _failure(error)
 
     def close(self) -> None:
         """Close the files. Safe to call twice."""
-        with self._reading:
-            self.writer = self._reader = None
+        with ExitStack() as locks:
+            for lock in reversed(self._reading):
+                locks.enter_context(lock)
+            self.writer, self._readers = None, []
             self._resources.close()
 
     def _open(self, command: commands.Open) -> Summary:
@@ -83,16 +97,37 @@ class Engine:
             if command.reset:
                 database.delete_files(directory)
         db = self._resources.enter_context(closing(database.open_for_writing(directory)))
-        writer = Writer(db, self._disk, command.limits)
+        writer = Writer(db, self._disk, command.limits, self._replayed)
         foreign = writer.progress.incarnation not in (0, command.incarnation)
         if foreign and command.last_index == 0:  # the log was deleted, and may be another cluster's
             return self._open(msgspec.structs.replace(command, reset=True))
         summary = writer.adopt(command.incarnation, command.last_index)
-        if directory is not None:
-            db = self._resources.enter_context(closing(database.open_for_reading(directory)))
-        with self._reading:
-            self.writer, self._reader = writer, Reader(db)
+        readers = []
+        for _ in READERS:
+            if directory is not None:
+                db = self._resources.enter_context(closing(database.open_for_reading(directory)))
+            readers.append(Reader(db, self._replayed))
+        self.writer, self._readers = writer, readers
         return summary
+
+
+@contextmanager
+def _time_limit(db: sqlite3.Connection, limit_s: float) -> Iterator[None]:
+    """Interrupt one statement once this thread has used `limit_s` of CPU time."""
+    deadline = time.thread_time() + limit_s
+
+    def expired() -> bool:
+        nonlocal deadline
+        if time.thread_time() < deadline:
+            return False
+        deadline = float("inf")  # the rollback must not be interrupted too
+        return True
+
+    db.set_progress_handler(expired, _CHECK_EVERY)
+    try:
+        yield
+    finally:
+        db.set_progress_handler(None, 0)
 
 
 def _failure(error: Exception) -> Failure:
@@ -101,6 +136,8 @@ def _failure(error: Exception) -> Failure:
     code = getattr(error, "sqlite_errorcode", 0)
     if code & 0xFF in _CORRUPT or isinstance(error, msgspec.DecodeError):
         return Failure("corrupt", str(error))
+    if code == sqlite3.SQLITE_INTERRUPT:
+        return Failure("long", "the read takes too long")
     if code in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE):
         return Failure("error", _DISK_FULL)
     if isinstance(error, sqlite3.OperationalError | OSError | MemoryError | database.SchemaTooNew):

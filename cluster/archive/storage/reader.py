@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterable, Iterator
+from heapq import merge
 from itertools import chain, groupby, islice
 from operator import attrgetter
 from typing import Any
@@ -14,9 +15,10 @@ from timeball.cluster.archive import commands
 from timeball.cluster.archive.commands import Evicted, Found, Gap, Piece, StatisticsPage
 from timeball.cluster.archive.queries import END_MS, DeadGroup, DeadGroups, Filter
 from timeball.cluster.archive.rows import DEAD, JOB_NOMINAL_MS, STEPS, WORKFLOW, Row, encode, end_of
-from timeball.cluster.archive.storage import statistics, terms, workflows
+from timeball.cluster.archive.storage import outlines, statistics, terms, workflows
 from timeball.cluster.archive.storage.blocks import Block, Blocks, by_position, group_dead
 from timeball.cluster.archive.storage.database import load_progress, scalar, transaction
+from timeball.cluster.archive.storage.replayed import Replayed
 
 MAX_DECODED = 200
 MAX_DECODED_BYTES = 32 * 1024 * 1024
@@ -27,6 +29,7 @@ PAGE_BYTES = 1024 * 1024
 PIECE_ROWS = 2_048
 PAGE_CELLS = 500
 _SAMPLE = 64
+_MAX_OUTLINED = 8
 _HIGHEST = 2**63 - 1
 _segment_of = attrgetter("segment")
 
@@ -34,13 +37,14 @@ _segment_of = attrgetter("segment")
 class Reader:
     """A reading connection."""
 
-    def __init__(self, db: sqlite3.Connection) -> None:
-        self._db = db
+    def __init__(self, db: sqlite3.Connection, replayed: Replayed) -> None:
+        self._replayed = replayed
+        self.db = db
         self._blocks = Blocks(db)
 
     def answer(self, command: commands.Read) -> commands.Reply:
         """Answer a command from one state of the archive."""
-        with transaction(self._db):
+        with transaction(self.db):
             match command:
                 case commands.Lookup():
                     return Found(self._lookup(command.job, command.nominal_ms))
@@ -49,13 +53,13 @@ class Reader:
                 case commands.Search():
                     return self._search(command.wanted, command.after, command.limit)
                 case commands.ListWorkflows():
-                    return workflows.find(self._db, command)
+                    return workflows.find(self.db, command)
                 case commands.ListSteps():
-                    return Found(self._steps(command.after, command.through))
+                    return Found(self._steps(command))
                 case commands.GroupDead():
                     return commands.Grouped(self._group_dead(command.wanted, command.limit))
                 case commands.Summarize():
-                    return commands.Summarized(statistics.summarize(self._db, command.query))
+                    return commands.Summarized(statistics.summarize(self.db, command.query))
                 case commands.Export():
                     return self._export(command.after, command.through)
                 case commands.ExportStatistics():
@@ -75,7 +79,7 @@ class Reader:
 
     def _runs(self, command: commands.ListRuns) -> Found:
         before_ms = min(command.before_nominal_ms, JOB_NOMINAL_MS)
-        runs = self._db.execute(
+        runs = self.db.execute(
             "SELECT position, block FROM runs WHERE job = ? AND nominal_ms < ?"
             " ORDER BY nominal_ms DESC LIMIT ?",
             (command.job, before_ms, command.limit + 1),
@@ -97,17 +101,23 @@ class Reader:
             size += len(found[-1].body)
         return Found(found, found[-1].nominal_ms if len(found) < len(runs) else None)
 
-    def _steps(self, after: int, through: int) -> list[Row]:
+    def _steps(self, command: commands.ListSteps) -> list[Row]:
+        after, through = command.after, command.through
         found: list[Row] = []
-        size = 0
-        for row in self._rows_after(after):
-            if row.position > through or row.state != STEPS:
+        size = decoded = 0
+        for blocks in self._blocks.segments_from(after + 1):
+            if blocks[0].segment > through or size >= PAGE_BYTES or decoded >= _MAX_OUTLINED:
                 break
-            found.append(_detached(row))
-            size += len(row.body)
-            if size >= PAGE_BYTES or row.position == through:
-                break
-        return found
+            for block in [one for one in blocks if after < one.last_position and one.id <= through]:
+                rows = outlines.stored(self.db, block.id) if command.outline else None
+                if rows is None:
+                    decoded += 1
+                    rows = [row for row in self._blocks.rows(block) if row.state == STEPS]
+                    rows = outlines.of(rows) if command.outline else rows
+                rows = [_detached(row) for row in rows if after < row.position <= through]
+                found += rows
+                size += sum([len(row.body) for row in rows])
+        return sorted(found, key=by_position)
 
     # Search.
 
@@ -154,10 +164,10 @@ class Reader:
         blocks = self._blocks
         if wanted.before_ms < END_MS:
             sql = "SELECT id FROM blocks WHERE first_ms < ? ORDER BY first_ms DESC, id DESC LIMIT 1"
-            highest = min(highest, scalar(self._db, sql, wanted.before_ms))
+            highest = min(highest, scalar(self.db, sql, wanted.before_ms))
         required = terms.required_terms(wanted)
         if wanted.job is not None:
-            if not scalar(self._db, "SELECT 1 FROM runs WHERE job = ? LIMIT 1", wanted.job):
+            if not scalar(self.db, "SELECT 1 FROM runs WHERE job = ? LIMIT 1", wanted.job):
                 ids = [one for one in blocks.holding_one_shot(wanted.job) if one <= highest]
                 return map(blocks.get, ids), required
             required.append(terms.recurring_term(wanted.job))
@@ -197,7 +207,7 @@ class Reader:
         groups = _merge_groups(parts)
         total = sum(group.count for group in groups)
         groups.sort(key=lambda group: (-group.count, group.queue, group.task, group.error_type))
-        return DeadGroups([self._with_message(group) for group in groups[:limit]], total, truncated)
+        return DeadGroups(self._with_messages(groups[:limit]), total, truncated)
 
     def _summarized_dead(self, wanted: Filter) -> list[Any]:
         """Group from the summaries of blocks. Only those that a time bound cuts are decoded."""
@@ -213,7 +223,7 @@ class Reader:
             wanted.from_ms,
             wanted.before_ms,
         )
-        whole = self._db.execute(
+        whole = self.db.execute(
             "SELECT sums.*, job, nominal_ms FROM (SELECT queue, task, error_type, sum(count),"
             " min(first_ms), max(last_ms), max(position) AS latest, max(block) AS newest"
             f" {matching} AND block NOT IN ({cut}) GROUP BY 1, 2, 3) AS sums"
@@ -223,18 +233,28 @@ class Reader:
         )
         visible = terms.in_scope(wanted.scope)
         parts: list[Any] = [(*row[:7], *row[8:]) for row in whole if visible(row[0])]
-        for (block_id,) in self._db.execute(cut, parameters).fetchall():
+        for (block_id,) in self.db.execute(cut, parameters).fetchall():
             parts += group_dead(terms.select(self._rows(block_id), wanted))
         return parts
 
-    def _with_message(self, group: DeadGroup) -> DeadGroup:
-        latest = self._lookup(group.latest_job, group.latest_nominal_ms)
-        return replace(group, latest_message=latest[0].message if latest else "")
+    def _with_messages(self, groups: list[DeadGroup]) -> list[DeadGroup]:
+        """Add each group's latest message. Groups share blocks, and each is decoded once."""
+        latest = [(group.latest_job, group.latest_nominal_ms) for group in groups]
+        messages = dict.fromkeys(latest, "")
+        for block_id in sorted({one for key in latest for one in self._blocks.holding(*key)}):
+            for row in self._rows(block_id):
+                if row.state == DEAD and (row.job, row.nominal_ms) in messages:
+                    messages[row.job, row.nominal_ms] = row.message
+        return [
+            replace(group, latest_message=messages[key])
+            for group, key in zip(groups, latest, strict=True)
+        ]
 
     # For peers and backups.
 
     def _export(self, after: int, through: int) -> Piece:
-        progress = load_progress(self._db)
+        progress = load_progress(self.db)
+        replayed = sorted(self._replayed.as_of(through, after), key=by_position)
         through = max(after, min(through, end_of(progress.index)))
         for gap in progress.gaps:
             if gap.after <= after < gap.through:
@@ -245,7 +265,7 @@ class Reader:
         through = min(through, *bounds, through if lost is None else lost.through)
         removals = [
             Row(*row)
-            for row in self._db.execute(
+            for row in self.db.execute(
                 "SELECT * FROM removals WHERE position > ? AND position <= ? ORDER BY 1 LIMIT ?",
                 (after, through, PIECE_ROWS),
             )
@@ -254,9 +274,11 @@ class Reader:
             through = removals[-1].position
         rows: list[Row] = []
         size = 0
-        for row in self._rows_after(after):
+        for row in merge(self._rows_after(after), replayed, key=by_position):
             if row.position > through:
                 break
+            if rows and row.position == rows[-1].position:  # its replay is not committed yet
+                continue
             if len(rows) == PIECE_ROWS or size >= PAGE_BYTES:
                 through = row.position - 1
                 break
@@ -274,8 +296,8 @@ class Reader:
             yield from sorted([row for row in rows if row.position > after], key=by_position)
 
     def _export_statistics(self, after: commands.CellKey) -> StatisticsPage:
-        progress = load_progress(self._db)
-        cells = statistics.cells_after(self._db, after, PAGE_CELLS)
+        progress = load_progress(self.db)
+        cells = statistics.cells_after(self.db, after, PAGE_CELLS)
         lost_through = progress.lost[-1].through if progress.lost else 0
         last = len(cells) < PAGE_CELLS
         index = progress.index if progress.position <= end_of(progress.index) else -1

@@ -29,6 +29,7 @@ from timeball.cluster.archive.rows import (
     DEAD,
     PLACE_BITS,
     PURGED,
+    REPLAYED,
     REWOUND,
     Row,
     decode_rows,
@@ -45,6 +46,7 @@ from timeball.cluster.archive.storage.database import (
     used_bytes,
 )
 from timeball.cluster.archive.storage.disk import MIN_BYTES, Disk, Plan
+from timeball.cluster.archive.storage.replayed import Replayed
 from timeball.cluster.archive.storage.retention import Retention
 
 SEGMENT_ROWS = 512
@@ -62,10 +64,13 @@ _SHRINK_BYTES = 4 * 1024 * 1024
 class Writer:
     """The writing connection. After an exception it must be closed."""
 
-    def __init__(self, db: sqlite3.Connection, disk: Disk, limits: Limits) -> None:
+    def __init__(
+        self, db: sqlite3.Connection, disk: Disk, limits: Limits, replayed: Replayed
+    ) -> None:
         self._db = db
         self._disk = disk
         self._limits = limits
+        self._replayed = replayed
         self._blocks = Blocks(db)
         self._counting = statistics.Counting(db)
         self.progress = load_progress(db)
@@ -212,6 +217,7 @@ class Writer:
             rows = [row for row in rows if row.position > stored]
         self._counting.count(rows, write.backlog)
         self._add(rows, live=True)
+        self._replayed.trim(write.now_ms)
         if rows:
             progress.position = rows[-1].position
         if write.through > progress.index:
@@ -270,11 +276,15 @@ class Writer:
 
     def _remove(self, removals: list[Row]) -> None:
         before = {(row.job, row.nominal_ms): row.position for row in removals}
+        replays = {_identity(row): row for row in reversed(removals) if row.state == REPLAYED}
         for block_id in {found for key in before for found in self._blocks.holding(*key)}:
             block = self._blocks.get(block_id)
             rows = self._blocks.take(block)
             kept = [row for row in rows if row.position > before.get((row.job, row.nominal_ms), 0)]
             self._put_back(block, kept)
+            for row in rows:
+                if (replay := replays.get(_identity(row))) and row.position < replay.position:
+                    self._replayed.add(replay, row)
         if any(row.state == PURGED for row in removals):
             self.progress.scrub = True
 

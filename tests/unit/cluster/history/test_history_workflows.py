@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import tracemalloc
 
 import pytest
 
@@ -185,3 +187,57 @@ async def test_replaying_a_run_needs_the_queues_of_its_added_steps(history_nodes
     await client.complete([Success(split.execution_id, split.token, steps=added)])
     await nodes.finish(queue="other", error="E")
     await assert_only_an_unlimited_key_replays(nodes, job_id)
+
+
+async def peak_bytes(request):
+    tracemalloc.start()
+    try:
+        await request
+        return tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.slow
+@virtual
+async def test_reading_an_archived_step_does_not_load_the_other_results(history_nodes):
+    nodes = history_nodes(keep=0)
+    client = await nodes.ready()
+    results = {f"s{n}": os.urandom(25_000).hex() if n % 9 else n for n in range(240)}
+    steps = {name: step(payload=name) for name in results}
+    workflow_id = (await client.create_workflow(steps)).workflow_id
+    for _ in range(len(steps) // 40):
+        claimed = await client.claim(worker="w", queue="mail", max_executions=40, wait_ms=9_000)
+        await client.complete(
+            [
+                Success(one.execution_id, one.token, results[one.payload])
+                for one in claimed.executions
+            ]
+        )
+    await flood(nodes, 1)
+    await nodes.archive().caught_up()
+    assert nodes.nodes["a"].group.state.workflows.get(int(workflow_id[3:])) is None
+    tenant = nodes.client(key=await nodes.create_key("tenant", "admin", queues=["other"]))
+
+    async def refused():
+        with pytest.raises(NotFound):
+            await tenant.workflow(workflow_id)
+
+    async def one_step():
+        page = await nodes.admin("GET", f"/v1/workflows/{workflow_id}?step=s200")
+        assert page["steps"]["s200"]["result"] == results["s200"]
+
+    async def all_steps():
+        return {
+            name: one.result for name, one in (await client.workflow(workflow_id)).steps.items()
+        }
+
+    assert await peak_bytes(refused()) < 500_000
+    assert await peak_bytes(one_step()) < 3_000_000  # the results have 10 MB
+    assert await all_steps() == results
+
+    db = nodes.links["a"].engine.writer._db
+    assert db.execute("DELETE FROM contents WHERE id < 0").rowcount > 10  # 0.4.0 wrote no outlines
+    await nodes.restart()
+    await one_step()
+    assert await all_steps() == results

@@ -1,0 +1,44 @@
+"""The dead letters that were replayed recently, which the archive no longer stores.
+
+A backup holds the state at one log index, and reads the archive afterwards. A letter that is
+replayed in between would be in neither, so an export up to that index still includes it.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+
+from timeball.cluster.archive.rows import Row
+
+_MAX_BYTES = 32 * 1024 * 1024
+_ROW_BYTES = 500
+_KEEP_MS = 6 * 3_600_000
+
+
+class Replayed:
+    """A bounded list in memory. One thread may add to it while others read."""
+
+    def __init__(self) -> None:
+        self._rows: deque[tuple[Row, Row]] = deque()
+        """The row of each replay, and of its letter."""
+        self._bytes = 0
+
+    def add(self, replay: Row, letter: Row) -> None:
+        """Remember a letter. Call this before its removal is committed."""
+        letter.body = letter.body.copy()  # or it would keep its whole block in memory
+        self._rows.append((replay, letter))
+        self._bytes += _ROW_BYTES + len(letter.body)
+
+    def trim(self, now_ms: int) -> None:
+        """Forget the oldest letters."""
+        rows = self._rows
+        while rows and (self._bytes > _MAX_BYTES or rows[0][0].finished_ms + _KEEP_MS < now_ms):
+            self._bytes -= _ROW_BYTES + len(rows.popleft()[1].body)
+
+    def as_of(self, position: int, after: int) -> list[Row]:
+        """Return the letters above `after` that were still dead at `position`."""
+        return [
+            letter
+            for replay, letter in self._rows.copy()
+            if after < letter.position <= position < replay.position
+        ]

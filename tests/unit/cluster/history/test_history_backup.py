@@ -1,0 +1,64 @@
+"""A backup keeps the dead letters that have left memory."""
+
+from contextlib import closing
+
+import pytest
+
+from support.raft_harness import virtual
+from timeball.client.errors import Conflict
+from timeball.cluster.archive import commands
+from timeball.cluster.archive.queries import Filter
+from timeball.cluster.archive.rows import DEAD
+from timeball.cluster.archive.storage.engine import Engine
+from timeball.cluster.backup.archive import restore_archive
+from timeball.cluster.backup.restore import fence_old_cluster, load_backup
+
+LIMITS = commands.Limits(10**12, 10**9, 30)
+
+
+def restored_dead_letters(file, directory):
+    with file.open("rb") as data:
+        info, state = load_backup(data)
+        fence_old_cluster(state, 1)
+        assert info.archive
+        data.seek(0)
+        restore_archive(data, info, state, directory, LIMITS)
+    with closing(Engine()) as engine:
+        engine.change(commands.Open(str(directory), LIMITS))
+        found = engine.read(commands.Search(Filter(states=(DEAD,)), None, 100))
+    return [f"{row.job}-{row.nominal_ms}" for row in found.rows]
+
+
+@virtual
+async def test_a_default_backup_has_every_dead_letter(history_nodes, tmp_path):
+    nodes = history_nodes()
+    client = await nodes.ready()
+    dead = await nodes.run(30, error="Boom")
+    await client.backup(tmp_path / "backup")
+    assert restored_dead_letters(tmp_path / "backup", tmp_path / "new") == dead
+    assert not (await client.backup(tmp_path / "small", archive=False)).archive
+
+
+@virtual
+async def test_a_dead_letter_that_is_replayed_during_a_backup_is_in_it(history_nodes, tmp_path):
+    nodes = history_nodes()
+    client = await nodes.ready()
+    dead = await nodes.run(30, error="Boom")
+    archive, export = nodes.archive(), nodes.archive().export
+
+    async def replay_first(question):
+        archive.export = export
+        assert (await client.replay([dead[-1]]))[0].status == "replayed"
+        return await export(question)
+
+    archive.export = replay_first
+    await client.backup(tmp_path / "backup", archive=True)
+    assert restored_dead_letters(tmp_path / "backup", tmp_path / "new") == dead
+
+
+@virtual
+async def test_a_node_without_an_archive_still_serves_a_default_backup(history_nodes, tmp_path):
+    client = await history_nodes(archive="enabled = false").ready()
+    assert not (await client.backup(tmp_path / "backup")).archive
+    with pytest.raises(Conflict, match="keeps no archive"):
+        await client.backup(tmp_path / "whole", archive=True)
