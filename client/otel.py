@@ -22,6 +22,7 @@ from functools import partial
 import msgspec
 
 from timeball.client.handlers.context import ExecutionContext
+from timeball.client.handlers.outcomes import RemoteError, error_type_of
 from timeball.client.handlers.process_scope import PROCESS_SCOPE
 from timeball.client.messages import JobCreated, NewJob
 from timeball.client.middleware import Create, CreateMany, Handle, for_create_many
@@ -119,5 +120,17 @@ def _span(
         try:
             yield span
         except Exception as error:
-            span.set_attribute("error.type", type(error).__qualname__)
-            raise
+            span.set_attribute("error.type", error_type_of(error))
+            if not isinstance(error, RemoteError):
+                raise
+            remote = error  # the SDK would record it as a `RemoteError`
+            described = {
+                "exception.type": error.failure.error_type,
+                "exception.message": error.failure.message,
+                "exception.stacktrace": error.failure.backtrace,
+            }
+            span.add_event("exception", described)
+            span.set_status(trace.StatusCode.ERROR, str(error))
+        else:
+            return
+    raise remote

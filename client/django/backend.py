@@ -20,7 +20,7 @@ from django.utils.module_loading import import_string
 
 from timeball.client.api.connection import ConnectionSettings, resolve
 from timeball.client.api.sync_client import SyncClient
-from timeball.client.django import jobs, transactions
+from timeball.client.django import jobs, transactions, values
 from timeball.client.django.jobs import Call, DjangoTask, TaskResult
 from timeball.client.django.tasks_api import backends, base, exceptions, normalize_json, signals
 from timeball.client.errors import InvalidRequest, NotFound
@@ -112,7 +112,8 @@ class TimeballBackend(backends.BaseTaskBackend):
             run_after=task.run_after and jobs.to_utc(task.run_after),
             result_id=uuid.uuid4().hex if waits_for else "",
         )
-        payload = Envelope(task.module_path, {"call": msgspec.to_builtins(call, str_keys=True)})
+        stored = msgspec.to_builtins(call.map_arguments(values.to_stored))
+        payload = Envelope(task.module_path, {"call": stored})
         result = jobs.new_result(task, call, "", task.queue_name)
         client, retry = self.client, self.retry
 
@@ -161,6 +162,7 @@ class TimeballBackend(backends.BaseTaskBackend):
             call = msgspec.convert(envelope.args.get("call"), Call)
         except (NotFound, InvalidRequest, msgspec.ValidationError):
             raise exceptions.TaskResultDoesNotExist(result_id) from None
+        call = call.map_arguments(values.from_stored)
         result = jobs.new_result(_find(envelope.task), call, execution_id, execution.queue)
         jobs.add_execution(result, execution)
         return result

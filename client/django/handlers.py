@@ -5,14 +5,13 @@ from __future__ import annotations
 import inspect
 from typing import Any
 
-import msgspec
 from asgiref.sync import sync_to_async
 from django.utils import timezone
 
-from timeball.client.django import jobs
+from timeball.client.django import jobs, values
 from timeball.client.django.backend import TimeballBackend
 from timeball.client.django.jobs import Call, DjangoTask, TaskResult
-from timeball.client.django.tasks_api import base, normalize_json, root, signals
+from timeball.client.django.tasks_api import base, root, signals
 from timeball.client.handlers.context import (
     ExecutionCancelled,
     ExecutionContext,
@@ -20,7 +19,13 @@ from timeball.client.handlers.context import (
     RetryLater,
     current_execution,
 )
-from timeball.client.handlers.outcomes import RemoteError, ResultNotStored, encode_result, failed
+from timeball.client.handlers.outcomes import (
+    RemoteError,
+    ResultNotStored,
+    encode_result,
+    failed,
+    is_one_of,
+)
 from timeball.client.messages import MAX_ERROR_TYPE, ExecutionView
 from timeball.client.tasks import Task
 
@@ -39,7 +44,7 @@ def as_timeball_task(task: DjangoTask) -> Task[..., Any]:
         attempt = _Attempt(task, call, context, earlier)
         try:
             attempt.start()
-            value = _storable(task.func(*attempt.args, **call.kwargs))
+            value = _storable(task.func(*attempt.args, **attempt.kwargs))
         except _FAILURES as error:
             raise attempt.fail(error) from None
         return attempt.succeed(value)
@@ -52,7 +57,7 @@ def as_timeball_task(task: DjangoTask) -> Task[..., Any]:
         attempt = _Attempt(task, call, context, earlier)
         try:
             await sync_to_async(attempt.start)()
-            value = _storable(await task.func(*attempt.args, **call.kwargs))
+            value = _storable(await task.func(*attempt.args, **attempt.kwargs))
         except _FAILURES as error:
             raise await sync_to_async(attempt.fail)(error) from None
         return await sync_to_async(attempt.succeed)(value)
@@ -68,12 +73,13 @@ class _Attempt:
         self, task: DjangoTask, call: Call, context: ExecutionContext, earlier: ExecutionView | None
     ) -> None:
         self._context = context
+        call = call.map_arguments(values.from_stored)
         self._backend = root.task_backends[call.backend]
         self._result: TaskResult = jobs.new_result(task, call, context.execution_id, context.queue)
         if earlier is not None:
             attempts = [each for each in earlier.attempts if each.token < context.token]
             jobs.add_attempts(self._result, attempts)
-        self.args = list(call.args)
+        self.args, self.kwargs = list(call.args), call.kwargs
         if task.takes_context:
             self.args.insert(0, base.TaskContext(task_result=self._result))
 
@@ -84,7 +90,7 @@ class _Attempt:
         signals.task_started.send(type(self._backend), task_result=self._result)
 
     def succeed(self, value: Any) -> Any:
-        jobs.update(self._result, _return_value=value)
+        jobs.update(self._result, _return_value=values.from_stored(value))
         self._finish(base.TaskResultStatus.SUCCESSFUL)
         return value
 
@@ -94,9 +100,10 @@ class _Attempt:
             return error
         # As in Django's own backends, a return value that is not JSON is a `TypeError`.
         kind = type(error.__cause__ or error if isinstance(error, ResultNotStored) else error)
-        path = f"{kind.__module__}.{kind.__qualname__}"[:MAX_ERROR_TYPE]
-        final = self._is_final(error, path)
-        failure = failed(error)._replace(error_type=path, non_retryable=final)
+        path = f"{kind.__module__}.{kind.__qualname__}"
+        final = self._is_final(error)
+        name = kind.__qualname__[:MAX_ERROR_TYPE]
+        failure = failed(error)._replace(error_type=name, non_retryable=final)
         self._result.errors.append(
             base.TaskError(exception_class_path=path, traceback=failure.backtrace)
         )
@@ -104,12 +111,11 @@ class _Attempt:
             self._finish(base.TaskResultStatus.FAILED)
         return RemoteError(failure)
 
-    def _is_final(self, error: BaseException, path: str) -> bool:
+    def _is_final(self, error: BaseException) -> bool:
         if isinstance(error, NonRetryable | RetryLater):
             return isinstance(error, NonRetryable)
         retry = self._backend.retry if isinstance(self._backend, TimeballBackend) else None
-        names = {path, type(error).__qualname__}
-        return retry is None or not names.isdisjoint(retry.non_retryable_errors)
+        return retry is None or is_one_of(error, retry.non_retryable_errors)
 
     def _finish(self, status: base.TaskResultStatus) -> None:
         jobs.update(self._result, status=status, finished_at=timezone.now())
@@ -120,7 +126,7 @@ class _Attempt:
 def _storable(value: Any) -> Any:
     """Return a task's return value as JSON. Raises `ResultNotStored`."""
     try:
-        plain = msgspec.to_builtins(normalize_json(value), str_keys=True)
+        plain = values.to_stored(value)
     except (TypeError, ValueError) as error:
         raise ResultNotStored(str(error)) from error
     encode_result(plain)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import builtins
 import dataclasses
+import re
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from typing import Any, TypeAlias
 
@@ -13,6 +15,7 @@ from django.conf import settings
 from django.utils import timezone
 
 from timeball.client.django.tasks_api import base
+from timeball.client.django.values import from_stored
 from timeball.client.messages import AttemptView, ExecutionView
 
 DjangoTask: TypeAlias = "base.Task[..., Any]"
@@ -46,6 +49,11 @@ class Call(msgspec.Struct, frozen=True, omit_defaults=True):
     run_after: datetime | None = None
     result_id: str = ""
     """Set if the result needed an id before its job existed. Otherwise that is the execution id."""
+
+    def map_arguments(self, convert: Callable[[Any], Any]) -> Call:
+        """Return a copy in which each argument is converted."""
+        kwargs = {str.__str__(name): convert(value) for name, value in self.kwargs.items()}
+        return msgspec.structs.replace(self, args=list(map(convert, self.args)), kwargs=kwargs)
 
 
 def job_priority(priority: int) -> int:
@@ -116,13 +124,25 @@ def add_attempts(result: TaskResult, attempts: Sequence[AttemptView]) -> None:
         if attempt.outcome != "released":
             add_attempt(result, attempt.worker, _local(attempt.started_at or attempt.claimed_at))
         if attempt.outcome in _ERROR_CLASSES:
-            # Only the Django handler reports importable names; Timeball's own errors have none.
-            importable = "." in attempt.error_type
-            path = attempt.error_type if importable else _ERROR_CLASSES[attempt.outcome]
+            path = _class_path(attempt)
             summary = f"{attempt.error_type or attempt.outcome}: {attempt.message}"
             result.errors.append(
                 base.TaskError(exception_class_path=path, traceback=attempt.backtrace or summary)
             )
+
+
+def _class_path(attempt: AttemptView) -> str:
+    """Return the import path of an attempt's error, whose module only its traceback names."""
+    name = attempt.error_type
+    if attempt.outcome == "failed" and name:
+        heading = rf"^(?:  \| )?((?:[\w<>]+\.)*{re.escape(name)})(?::|$)"
+        found: list[str] = re.findall(heading, attempt.backtrace, re.MULTILINE)
+        path = found[-1] if found else name  # a worker of release 0.4.0 reports the path itself
+        if "." in path:
+            return path
+        if hasattr(builtins, path):
+            return f"builtins.{path}"
+    return _ERROR_CLASSES[attempt.outcome]
 
 
 def add_execution(result: TaskResult, execution: ExecutionView) -> None:
@@ -135,7 +155,7 @@ def add_execution(result: TaskResult, execution: ExecutionView) -> None:
         finished_at=_not_before(
             result.last_attempted_at or result.enqueued_at, _local(execution.finished_at)
         ),
-        _return_value=execution.result,
+        _return_value=from_stored(execution.result),
     )
     if execution.state in ("cancelled", "skipped"):
         result.errors.append(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import traceback
+from collections.abc import Collection
 from types import TracebackType
 from typing import NamedTuple
 
@@ -10,6 +11,7 @@ import msgspec
 
 from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.context import NonRetryable, RetryLater
+from timeball.client.handlers.exits import HandlerExited
 from timeball.client.messages import (
     MAX_BACKTRACE,
     MAX_DELAY_MS,
@@ -54,16 +56,38 @@ class RemoteError(Exception):
         self.failure = failure
 
 
-def failed(error: BaseException) -> Failed:
+def error_type_of(error: BaseException) -> str:
+    """Return the name of an error's class, as attempts, filters, logs and traces spell it."""
+    if isinstance(error, RemoteError):
+        return error.failure.error_type
+    return type(_unwrapped(error)).__qualname__[:MAX_ERROR_TYPE]
+
+
+def is_one_of(error: BaseException, names: Collection[str]) -> bool:
+    """Return whether an error's class or a base class is named, with or without its module."""
+    return not isinstance(error, RetryLater) and any(
+        base.__qualname__ in names or f"{base.__module__}.{base.__qualname__}" in names
+        for base in type(error).__mro__
+    )
+
+
+def _unwrapped(error: BaseException) -> BaseException:
+    return (error.__cause__ or error) if isinstance(error, HandlerExited) else error
+
+
+def failed(error: BaseException, non_retryable_errors: Collection[str] = ()) -> Failed:
     """Render an exception for its report, clipped and as valid UTF-8. Never raises."""
     if isinstance(error, RemoteError):
         return error.failure
+    error, error_type = _unwrapped(error), error_type_of(error)
+    # The cluster recognises the exact name itself, and gives that as the reason.
+    listed = error_type not in non_retryable_errors and is_one_of(error, non_retryable_errors)
     after_ms = getattr(error, "after_ms", None) if isinstance(error, RetryLater) else None
     return Failed(
-        error_type=type(error).__qualname__[:MAX_ERROR_TYPE],
+        error_type=error_type,
         message=_message(error),
         retry_after_ms=None if after_ms is None else int(min(MAX_DELAY_MS, after_ms)),
-        non_retryable=isinstance(error, NonRetryable),
+        non_retryable=listed or isinstance(error, NonRetryable),
         backtrace="" if _is_runner_outcome(error) else backtrace_of(error),
     )
 

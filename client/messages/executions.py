@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any, Literal
 
 import msgspec
@@ -46,6 +48,29 @@ class AttemptView(Answer, frozen=True):
     """The end of what the attempt printed or logged. Only the latest five outputs are kept."""
 
 
+TYPES_KEY = "$types"
+"""A worker reports a result that has `ResultTypes` as `{"$types": …, "value": …}`."""
+
+
+class ResultTypes(Answer, frozen=True, omit_defaults=True):
+    """What the stored result of a Python task lacks to be the value that the task returned."""
+
+    hints: Sequence[list[str | int]] = ()
+    """The types to restore, like the `types` of a task's payload."""
+    altered: str = ""
+    """What differs, if the task's return annotation and the hints do not restore the value."""
+    actual_type: str = ""
+    """Identifies another annotation that does restore it, if there is one."""
+
+
+def split_result(reported: Any) -> tuple[Any, ResultTypes | None]:
+    """Return the value and the types of a result as its worker reported it."""
+    if type(reported) is dict and len(reported) == 2 and list(reported) == [TYPES_KEY, "value"]:
+        with suppress(msgspec.ValidationError):
+            return reported["value"], msgspec.convert(reported[TYPES_KEY], ResultTypes)
+    return reported, None
+
+
 class ExecutionView(Answer, frozen=True):
     """One run of a job, with its attempts. The state `retry` means waiting for another attempt."""
 
@@ -72,6 +97,7 @@ class ExecutionView(Answer, frozen=True):
     workflow_id: str | None = None
     """The workflow of which this execution is a step, while that workflow is retained."""
     step: str | None = None
+    result_types: ResultTypes | None = None
 
 
 class HistoryStatus(Answer, frozen=True, kw_only=True):

@@ -215,7 +215,8 @@ class Retry(Request, frozen=True):
 
     `max_ms` caps the delay. `jitter_pct` percent of it is randomised per execution and attempt; 100
     spreads retries over the whole delay. A failure whose error type equals one of
-    `non_retryable_errors` makes the execution a dead letter immediately.
+    `non_retryable_errors` makes the execution a dead letter immediately. In Python these may be
+    classes, and a worker applies them to subclasses too.
     """
 
     max_attempts: Annotated[int, Meta(ge=1, le=10_000)] = 5
@@ -238,5 +239,5 @@ class Retry(Request, frozen=True):
             jitter_pct: int = ...,
             backoff: BackoffName = ...,
             delays_ms: tuple[Duration, ...] = ...,
-            non_retryable_errors: tuple[str, ...] = ...,
+            non_retryable_errors: tuple[str | type[BaseException], ...] = ...,
         ) -> None: ...

@@ -70,6 +70,8 @@ class Delivery(Answer, frozen=True, omit_defaults=True):
     """The name of the job's task; empty if it has none."""
     step: StepContext | None = None
     """Set if the execution is a step of a workflow."""
+    non_retryable_errors: tuple[str, ...] = ()
+    """Those of the retry policy, so that a worker can apply them to subclasses."""
 
 
 Instruction = Literal["quiet", "terminate"]

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, Unpack
 from msgspec import Meta
 
 from timeball.client.messages.base import Answer, Duration, Key, Request, Time
-from timeball.client.messages.executions import HistoryStatus
+from timeball.client.messages.executions import HistoryStatus, ResultTypes
 from timeball.client.messages.jobs import NewJob
 from timeball.client.messages.options import JobOptionKeywords
 from timeball.client.messages.schedules import Retry, Schedule
@@ -118,6 +118,7 @@ class StepView(Answer, frozen=True, omit_defaults=True, kw_only=True):
     result: Any = None
     error: str = ""
     """The type and the beginning of the message of a dead step's last error."""
+    result_types: ResultTypes | None = None
 
 
 class WorkflowSummary(Answer, frozen=True, kw_only=True):
@@ -180,6 +181,7 @@ class ParentResult(Answer, frozen=True, omit_defaults=True):
     result: Any = None
     reason: str = ""
     error: str = ""
+    result_types: ResultTypes | None = None
 
 
 class ParentResults(Answer, frozen=True):

@@ -9,7 +9,6 @@ applies after decoding. Any other difference rejects the submit.
 
 from __future__ import annotations
 
-import functools
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Unpack, get_origin
@@ -18,18 +17,21 @@ import msgspec
 from msgspec import UNSET
 
 from timeball.client.errors import InvalidRequest
+from timeball.client.messages import MAX_PAYLOAD_BYTES
 from timeball.client.messages.validation import explain
+from timeball.client.tasks.annotations import signature_of
 from timeball.client.tasks.simple_calls import SimpleCalls
-from timeball.client.tasks.value_types import ValueType
-from timeball.client.tasks.values import TypeHint as TypeHint
+from timeball.client.tasks.value_types import ANY, ValueType
 from timeball.client.tasks.values import (
+    Altered,
+    apply_hints,
     convert,
     decode_other,
     find_hints,
-    restore,
     to_plain,
     with_native_types,
 )
+from timeball.client.tasks.values import TypeHint as TypeHint
 
 
 class InvalidArguments(Exception):
@@ -46,7 +48,7 @@ class Parameters:
     def __init__(self, function: Callable[..., Any], task: str) -> None:
         """Raises TypeError, naming the parameter, if a job could not call the function."""
         self._task = task
-        self.signature = inspect.signature(function)
+        self.signature = signature_of(function)
         self._named: dict[str, ValueType] = {}
         self._others_name = ""
         self._others: ValueType | None = None
@@ -62,15 +64,20 @@ class Parameters:
             if each.kind is each.VAR_KEYWORD:
                 self._others_name, self._others = name, _keyword_type(function, each, what)
             else:
-                self._named[name] = kind = ValueType(function, each.annotation, what)
-                fields.append((name, kind.kind) + (() if each.default is each.empty else (UNSET,)))
-        self._loaded = [name for name, kind in self._named.items() if kind.load is not None]
+                self._named[name] = kind = ValueType.of(function, each.annotation, what)
+                field = (name, kind.kind if kind.needs_only_msgspec else Any)
+                fields.append(field + (() if each.default is each.empty else (UNSET,)))
+        self._loaded = [name for name, kind in self._named.items() if not kind.needs_only_msgspec]
         self._needs_only_msgspec = self._others is None and not self._loaded
         self._fields = fields
         simple_types = {name: kind.simple_types for name, kind in self._named.items()}
         self.simple = SimpleCalls(self.signature, simple_types)
         self._type = self._define(frozenset())
         self._partial_types = {frozenset[str](): self._type}
+
+    def type_of(self, name: str) -> ValueType:
+        """Return the type of a parameter, or of a keyword of `**kwargs`."""
+        return self._named.get(name) or self._others or ANY
 
     def bind(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return the arguments of a call by name. Raises TypeError if they do not fit."""
@@ -82,7 +89,10 @@ class Parameters:
         return {**sent, **others}
 
     def encode(
-        self, sent: Mapping[str, Any], later: frozenset[str] = frozenset()
+        self,
+        sent: Mapping[str, Any],
+        later: frozenset[str] = frozenset(),
+        max_bytes: float = MAX_PAYLOAD_BYTES,
     ) -> tuple[dict[str, Any], list[TypeHint]]:
         """Return arguments as they travel, and their type hints. `later` names those left out.
 
@@ -90,11 +100,20 @@ class Parameters:
         that would not arrive as it is.
         """
         kind = self._partial_types.get(later) or self._define_partial(later)
-        plain = {name: to_plain(value, f"{self._task}.{name}") for name, value in sent.items()}
+        plain = {
+            name: to_plain(value, f"{self._task}.{name}", max_bytes) for name, value in sent.items()
+        }
         try:
-            hints = find_hints(self._task, sent, self._convert(plain, kind))
+            decoded = self._convert(plain, kind)
+            hints = [
+                hint
+                for name, value in sent.items()
+                for hint in find_hints(name, value, decoded[name], self.type_of(name).choices)
+            ]
             if hints:  # they must not carry a UUID, say, past the annotation `str`
-                self._convert(with_native_types(sent), kind)
+                self._convert(with_native_types(sent, paths=True), kind)
+        except Altered as altered:
+            raise InvalidRequest.at(f"{self._task}.{altered.field}", altered.detail) from None
         except _Mismatch as mismatch:
             field, detail = mismatch.args
             raise InvalidRequest.at(f"{self._task}.{field}", detail) from None
@@ -113,12 +132,11 @@ class Parameters:
             raise InvalidArguments(f"{self._task}.{field}: {detail}") from None
         except _Mismatch as mismatch:
             raise InvalidArguments("{}.{}: {}".format(self._task, *mismatch.args)) from None
-        for hint in hints:
+        if hints:
             try:
-                restore(values, hint[1:], str(hint[0]))
-            except (LookupError, TypeError, ValueError, AttributeError):
-                detail = f"the type hint {hint} does not match the arguments"
-                raise InvalidArguments(f"{self._task}: {detail}") from None
+                apply_hints(values, hints, {name: self.type_of(name).choices for name in values})
+            except ValueError as error:
+                raise InvalidArguments(f"{self._task}: {error}") from None
         return values
 
     def _define(self, left_out: frozenset[str]) -> type[msgspec.Struct]:
@@ -160,46 +178,4 @@ def _keyword_type(
     """Return the type of each keyword of `**kwargs`; `Any` for `Unpack[SomeTypedDict]`."""
     written = parameter.annotation
     unpacks = "Unpack[" in written if isinstance(written, str) else get_origin(written) is Unpack
-    return ValueType(function, Any if unpacks else written, what)
-
-
-class ResultType:
-    """The return type of one task. It is resolved on first use, so any annotation is accepted."""
-
-    def __init__(self, function: Callable[..., Any], task: str) -> None:
-        self._function = function
-        self._task = task
-        self.simple_types = frozenset({str, int, float, bool})
-        """The types of results that need no `encode`."""
-
-    def encode(self, result: Any) -> Any:
-        """Prepare a return value for storing. `decode` reverses it."""
-        if result is None or not self.has_other_keys:
-            return result
-        try:
-            return with_native_types(result)
-        except Exception:  # noqa: BLE001 (the worker reports why the result cannot be stored)
-            return result
-
-    def decode(self, stored: Any) -> Any:
-        """Convert a stored result. Raises TypeError if it does not match the annotation."""
-        try:
-            return self._kind.decode(stored)
-        except ValueError as error:
-            raise TypeError(
-                f"the result of task {self._task!r} does not match its return annotation "
-                f"({error}); client.execution(...).result has the stored value"
-            ) from None
-
-    @functools.cached_property
-    def has_other_keys(self) -> bool:
-        """Whether results have map keys other than strings, which the cluster cannot store."""
-        try:
-            return self._kind.has_other_keys()
-        except TypeError:
-            return False
-
-    @functools.cached_property
-    def _kind(self) -> ValueType:
-        annotation = inspect.signature(self._function).return_annotation
-        return ValueType(self._function, annotation, f"the result of task {self._task!r}")
+    return ValueType.of(function, Any if unpacks else written, what)

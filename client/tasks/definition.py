@@ -19,9 +19,10 @@ from timeball.client.handlers.executors import (
     is_async,
 )
 from timeball.client.messages import DeclaredJob, NewJob, NewStep, Recurring
-from timeball.client.tasks.arguments import Parameters, ResultType, TypeHint
+from timeball.client.tasks.arguments import Parameters, TypeHint
 from timeball.client.tasks.declared_job import DECLARABLE, declared_job, submit_declared
 from timeball.client.tasks.envelope import Envelope, envelope_of
+from timeball.client.tasks.result_type import ResultType
 from timeball.client.tasks.results import (
     JobsOf,
     SyncTaskJob,
@@ -32,6 +33,7 @@ from timeball.client.tasks.results import (
 )
 from timeball.client.tasks.step_arguments import (
     decode_with_parents,
+    describe_outputs,
     read_parents,
     read_parents_blocking,
 )
@@ -80,6 +82,7 @@ class Task(Generic[P, R]):
         name: str | None = None,
         run_in: RunIn | None = None,
         options: Options | None = None,
+        check_result: bool = True,
     ) -> None:
         self.function = function
         self.name = name or str(getattr(function, "__name__", type(function).__name__))
@@ -91,7 +94,7 @@ class Task(Generic[P, R]):
             )
         self._parameters = Parameters(function, self.name)
         self._simple = self._parameters.simple
-        self._result_type = ResultType(function, self.name)
+        self._result_type = ResultType(function, self.name, check_result)
         self.handling = handling(self._handler(run_in), run_in, f"the task {self.name!r}")
         self.__doc__ = function.__doc__
         self.__module__ = function.__module__
@@ -250,11 +253,12 @@ class Task(Generic[P, R]):
         Raises:
             TaskFailed: It is dead, cancelled or skipped. The exception has the remote traceback.
             TimeoutError: It did not finish within `wait_ms`. It keeps running.
-            TypeError: The stored result does not match the return annotation.
+            TypeError: The result would not arrive as it was returned, or does not match the
+                return annotation.
             NotFound: The execution does not exist, or is no longer retained.
         """
         wait = partial(client.wait, execution_id, wait_ms=wait_limit(wait_ms))
-        return then(client, wait, partial(result_of, self.name, self._result_type.decode))
+        return then(client, wait, partial(result_of, self.name, self._result_type))
 
     @overload
     def step(
@@ -271,7 +275,9 @@ class Task(Generic[P, R]):
         sent = self._parameters.bind(args, kwargs)
         if INPUTS in sent:
             raise TypeError(f"{self.name}: the keyword {INPUTS!r} is reserved")
+        given = dict(sent)
         inputs, parents = take_outputs(sent)
+        headers = describe_outputs(self._parameters, {name: given[name] for name in inputs})
         plain, types = self._parameters.encode(sent, later=frozenset(inputs))
         if inputs:
             plain[INPUTS] = inputs
@@ -283,8 +289,8 @@ class Task(Generic[P, R]):
                     "client.put_job(name, schedule=..., steps=workflow.steps)"
                 )
             del options["schedule"]
-        job = NewStep(payload=Envelope(self.name, plain, types=types), **options)
-        return Step(self.name, job, parents, self._result_type.decode)
+        job = NewStep(payload=Envelope(self.name, plain, headers, types), **options)
+        return Step(self.name, job, parents, self._result_type)
 
     def envelope(self, /, *args: P.args, **kwargs: P.kwargs) -> Envelope:
         """Return the payload for a call with these arguments. Validates them like `submit`."""
@@ -361,7 +367,11 @@ def task(function: Callable[P, R], /) -> Task[P, R]: ...
 
 @overload
 def task(
-    *, name: str | None = None, run_in: RunIn | None = None, **options: Unpack[Options]
+    *,
+    name: str | None = None,
+    run_in: RunIn | None = None,
+    check_result: bool = True,
+    **options: Unpack[Options],
 ) -> Callable[[Callable[P, R]], Task[P, R]]: ...
 
 
@@ -371,6 +381,7 @@ def task(
     *,
     name: str | None = None,
     run_in: RunIn | None = None,
+    check_result: bool = True,
     **options: Unpack[Options],
 ) -> Any:
     """Turn a function into a `Task`: ``@task``, or ``@task(queue=…, retry=…)``.
@@ -381,6 +392,8 @@ def task(
             are pending.
         run_in: "loop", "thread" or "process". Default: the event loop for an async function, else a
             thread.
+        check_result: If false, the result is converted to the annotation of whoever reads it, even
+            if that changes it.
         **options: Defaults for the task's jobs: the arguments of `Client.create`, except `payload`.
             With a recurring `schedule`, the task's workers keep one job that calls it.
 
@@ -389,7 +402,7 @@ def task(
     """
 
     def make(function: Callable[..., Any]) -> Task[..., Any]:
-        return Task(function, name=name, run_in=run_in, options=options)
+        return Task(function, name=name, run_in=run_in, options=options, check_result=check_result)
 
     return make if function is None else make(function)
 

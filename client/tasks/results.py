@@ -10,13 +10,13 @@ from msgspec.structs import astuple
 from timeball.client.api.client import Client
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.errors import from_problem
-from timeball.client.messages import ENDED, MAX_DELAY_MS, ExecutionView, JobCreated
+from timeball.client.messages import ENDED, MAX_DELAY_MS, ExecutionView, JobCreated, ResultTypes
 from timeball.client.times import Duration
 
 T_co = TypeVar("T_co", covariant=True)
 J = TypeVar("J", bound=JobCreated)
 
-Decode = Callable[[Any], Any]
+Decode = Callable[[Any, ResultTypes | None], Any]
 """Converts a stored result to the task's return type."""
 
 
@@ -60,7 +60,7 @@ def result_of(task: str, decode: Decode, execution: ExecutionView) -> Any:
         )
     if execution.state != "succeeded":
         raise TaskFailed(task, execution)
-    return decode(execution.result)
+    return decode(execution.result, execution.result_types)
 
 
 def wait_limit(wait_ms: Duration | None) -> Duration:

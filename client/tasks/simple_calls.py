@@ -41,13 +41,14 @@ def is_storable(value: Any) -> bool:
     """Return whether a string, number, boolean or None can certainly be stored."""
     kind = type(value)
     if kind is str:
-        return len(value) <= _MAX_CHARS and (value.isascii() or _is_unicode(value))
+        return len(value) <= _MAX_CHARS and (value.isascii() or is_unicode(value))
     if kind is int:
-        return -(2**63) <= value < 2**64
+        return -(2**63) <= value < 2**64  # type: ignore[no-any-return]
     return kind is not float or isfinite(value)
 
 
-def _is_unicode(text: str) -> bool:
+def is_unicode(text: str) -> bool:
+    """Return whether a string has no lone surrogates."""
     try:
         text.encode()
     except UnicodeError:

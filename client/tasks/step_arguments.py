@@ -1,16 +1,38 @@
-"""Gives a task that runs as a workflow step the arguments that are its parents' results."""
+"""Gives a task that runs as a workflow step the arguments that are its parents' results.
+
+A parent's worker has checked its result against its return annotation. If the parameter has the
+same annotation, decoding by that is enough. Otherwise the header `OUTPUTS` names the parent's
+return type, so that the worker can restore the value and check it like any other argument.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import copy
+import functools
+import math
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from itertools import groupby
 from typing import Any
 
+import msgspec
+
 from timeball.client.api.client import Client
+from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.context import ExecutionContext, NonRetryable
-from timeball.client.messages import ParentResult
-from timeball.client.tasks.arguments import InvalidArguments, Parameters
+from timeball.client.messages import ParentResult, ResultTypes, split_result
+from timeball.client.tasks.arguments import InvalidArguments, Parameters, TypeHint
 from timeball.client.tasks.envelope import Envelope
+from timeball.client.tasks.result_type import ResultType, decode_result
+from timeball.client.tasks.value_types import ANY, ValueType, decodes_alike, item_type
 from timeball.client.workflows.inputs import INPUTS, select
+from timeball.client.workflows.steps import Output
+
+OUTPUTS = "timeball-outputs"
+
+_Run = tuple[int, str, str]
+"""Consecutive outputs of one task: their number, the task, and its type's key or "" for JSON."""
+_Described = dict[str, list[_Run]]
 
 
 async def read_parents(context: ExecutionContext) -> list[ParentResult]:
@@ -32,28 +54,152 @@ def read_parents_blocking(context: ExecutionContext) -> list[ParentResult]:
     return parents
 
 
+def describe_outputs(parameters: Parameters, outputs: Mapping[str, Any]) -> dict[str, str]:
+    """Return the envelope's headers for these arguments, each an output or a list of them."""
+    described: dict[str, list[_Run]] = {}
+    for name, given in outputs.items():
+        wanted = parameters.type_of(name).kind
+        if not isinstance(given, Output) or given.added_task is not None:
+            wanted = item_type(wanted)
+        listed = [given] if isinstance(given, Output) else given
+        groups = [(kind, len(list(run))) for kind, run in groupby(each.returns for each in listed)]
+        with suppress(TypeError):  # a return annotation that cannot be evaluated says nothing
+            if all(kind.is_checked for kind, _ in groups) and not all(
+                wanted is not None and decodes_alike(kind.type.kind, wanted) for kind, _ in groups
+            ):
+                described[name] = [
+                    (count, kind.task, "" if kind.type.is_json else kind.type.key)
+                    for kind, count in groups
+                ]
+    return {OUTPUTS: msgspec.json.encode(described).decode()} if described else {}
+
+
 def decode_with_parents(
     parameters: Parameters, envelope: Envelope, parents: Sequence[ParentResult]
 ) -> dict[str, Any]:
     """Return the function's arguments. A parent that did not succeed gives None.
 
-    Raises `InvalidArguments`, or `NonRetryable` if such a None is what the task does not accept.
+    Raises `InvalidArguments`, or `NonRetryable` if a result was not stored as it was returned, or
+    if such a None is what the task does not accept.
     """
-    args = dict(envelope.args)
+    args, hints = dict(envelope.args), list(envelope.types)
     try:
         selected = select(args.pop(INPUTS), parents)
-    except ValueError as error:
+        described = msgspec.json.decode(envelope.headers.get(OUTPUTS, "{}"), type=_Described)
+    except (ValueError, msgspec.DecodeError) as error:
         raise InvalidArguments(f"{envelope.task}: {error}") from None
-    used: list[ParentResult] = []
-    for name, chosen in selected.items():
-        args[name] = [each.result for each in chosen] if isinstance(chosen, list) else chosen.result
-        used += chosen if isinstance(chosen, list) else [chosen]
     try:
-        return parameters.decode(args, envelope.types)
+        for name, chosen in selected.items():
+            argument = _Argument(parameters, envelope.task, name, chosen)
+            if name in described:
+                args[name], found = argument.as_submitted(described[name])
+            else:
+                args[name], found = argument.as_stored()
+            hints += found
+        return parameters.decode(args, hints)
     except InvalidArguments as error:
+        used = (one for chosen in selected.values() for one in _listed(chosen))
         if missing := next((each for each in used if each.state != "succeeded"), None):
             raise NonRetryable(
                 f"step {missing.step!r} is {missing.state}, so its output is None ({error}); "
                 "allow None in the annotation"
             ) from None
         raise
+
+
+class _Argument:
+    """An argument that is one parent's result, or a list of results."""
+
+    def __init__(
+        self,
+        parameters: Parameters,
+        task: str,
+        name: str,
+        chosen: ParentResult | list[ParentResult],
+    ) -> None:
+        self._parameters = parameters
+        self._field = f"{task}.{name}"
+        self._name = name
+        self._is_list = isinstance(chosen, list)
+        self._parents = list(map(_with_types, _listed(chosen)))
+
+    def as_stored(self) -> tuple[Any, list[TypeHint]]:
+        """Return the argument and its hints, for the parameter's own annotation to decode."""
+        hints: list[TypeHint] = []
+        for index, parent in enumerate(self._parents):
+            if types := parent.result_types:
+                if types.altered:
+                    self._actual_type(parent, types)
+                at: TypeHint = [self._name, index] if self._is_list else [self._name]
+                hints += [[*hint[:1], *at, *hint[2:]] for hint in types.hints]
+        results = [parent.result for parent in self._parents]
+        if hints:  # they change values in place, and another argument may share this one
+            results = copy.deepcopy(results)
+        return results if self._is_list else results[0], hints
+
+    def as_submitted(self, runs: list[_Run]) -> tuple[Any, list[TypeHint]]:
+        """Restore what the parents returned, and encode it as a submit would."""
+        values: list[Any] = []
+        for position, (count, task, key) in enumerate(runs, 1):
+            end = None if position == len(runs) else len(values) + count
+            if parents := self._parents[len(values) : end]:
+                kind = self._returned_by(task, key)
+                values += [self._returned(parent, kind) for parent in parents]
+        kind = self._parameters.type_of(self._name)
+        others = frozenset(self._parameters.signature.parameters) - {self._name}
+        try:
+            value = kind.collect(values) if self._is_list else values[0]
+            plain, hints = self._parameters.encode({self._name: value}, others, math.inf)
+        except (InvalidRequest, LookupError, TypeError) as error:
+            raise InvalidArguments(str(error)) from None
+        if self._is_list:  # the annotation chooses the container
+            hints = [hint for hint in hints if len(hint) > 2]
+        return plain[self._name], hints
+
+    def _returned_by(self, task: str, key: str) -> ValueType:
+        if (kind := ResultType.find(task, key) if key else ANY) is None:
+            raise InvalidArguments(
+                f"{self._field}: this worker does not know the return type of task {task!r}; "
+                "import that task's module in it, or give the parameter the same annotation"
+            )
+        return kind
+
+    def _returned(self, parent: ParentResult, kind: ValueType) -> Any:
+        types = parent.result_types
+        if types is not None and types.altered:
+            kind = self._actual_type(parent, types)
+        try:
+            return None if parent.result is None else decode_result(kind, parent.result, types)
+        except ValueError as error:
+            raise InvalidArguments(
+                f"{self._field}: the result of step {parent.step!r} does not match its return "
+                f"annotation ({error})"
+            ) from None
+
+    def _actual_type(self, parent: ParentResult, types: ResultTypes) -> ValueType:
+        """Return the parameter's type if it restores what the parent's annotation does not."""
+        kind = self._wanted
+        if kind is None or kind.key != types.actual_type:
+            raise NonRetryable(
+                f"{self._field}: the result of step {parent.step!r} was not stored as it was "
+                f"returned ({types.altered})"
+            )
+        return kind
+
+    @functools.cached_property
+    def _wanted(self) -> ValueType | None:
+        kind = self._parameters.type_of(self._name)
+        if not self._is_list:
+            return kind
+        return None if (item := item_type(kind.kind)) is None else ValueType(item)
+
+
+def _listed(chosen: ParentResult | list[ParentResult]) -> list[ParentResult]:
+    return chosen if isinstance(chosen, list) else [chosen]
+
+
+def _with_types(parent: ParentResult) -> ParentResult:
+    if parent.result_types is None and type(parent.result) is dict:
+        result, types = split_result(parent.result)
+        return msgspec.structs.replace(parent, result=result, result_types=types)
+    return parent

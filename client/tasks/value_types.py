@@ -1,132 +1,112 @@
-"""Resolves the annotations of a task, and decodes values by them."""
+"""`ValueType`, the annotation of a parameter or a result, which decodes the values that have it."""
 
 from __future__ import annotations
 
 import functools
-import inspect
-from collections.abc import Callable, Iterator
-from types import NoneType, SimpleNamespace, UnionType
-from typing import Any, Union, get_args, get_origin, get_type_hints
-from zoneinfo import ZoneInfo
+import hashlib
+import re
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from types import NoneType, UnionType
+from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
-import msgspec
-
-from timeball.client import pydantic_models
-from timeball.client.messages.validation import explain
-from timeball.client.tasks.values import convert
+from timeball.client.tasks.annotations import expand, members, parts, resolve
+from timeball.client.tasks.decoders import (
+    LISTS,
+    MAPPINGS,
+    SETS,
+    Decoders,
+    has_other_keys,
+    needs_only_msgspec,
+)
 
 _SIMPLE: frozenset[type] = frozenset({str, int, float, bool, NoneType})
+_JSON = (*_SIMPLE, Any, object, *LISTS, *MAPPINGS, Annotated, Literal, Union, UnionType)
 
 
 class ValueType:
     """The annotation of a parameter or result.
 
-    `kind` is the type for msgspec. It is `Any` if only Pydantic can decode the annotation, as for a
-    union of models; `load` then does that.
+    Attributes:
+        kind: The evaluated annotation.
+        decode: Converts a value that has travelled. Raises ValueError, which says where it differs.
+        choices: The classes that a type hint may choose from, by name.
+        simple_types: The types of which every value is valid and arrives as it is, such as `int`.
     """
 
-    def __init__(self, function: Callable[..., Any], annotation: Any, what: str) -> None:
-        """Raises TypeError, naming `what`, if values of this type cannot be decoded."""
-        self.kind: Any = Any
-        self.load: Callable[[Any], Any] | None = None
+    def __init__(self, kind: Any) -> None:
+        """Raises TypeError if values of this type cannot be decoded, or NameError."""
+        decoders = Decoders()
+        self.kind = kind
+        self.decode = decoders.build(kind)
+        self.choices = decoders.choices
+        self.needs_only_msgspec = needs_only_msgspec(kind)
+        allowed = members(kind) if self.needs_only_msgspec else []
+        self.simple_types = frozenset(t for t in _SIMPLE if t in allowed or Any in allowed)
+
+    @functools.cached_property
+    def key(self) -> str:
+        """Identifies this type in every process, also if its module runs as a script."""
+        text = re.sub(r"0x\w+", "", repr(_essence(self.kind)))  # the addresses of validators
+        text = re.sub(r"__(mp_)?main__", _script_name(), text)
+        return hashlib.blake2b(text.encode(), digest_size=6).hexdigest()
+
+    @functools.cached_property
+    def is_json(self) -> bool:
+        """Whether decoding by this type never converts a value, as with `list[str]`."""
+        kinds = [get_origin(kind) or kind for kind in map(expand, parts(self.kind))]
+        return not has_other_keys(self.kind) and all(kind in _JSON for kind in kinds)
+
+    def collect(self, items: list[Any]) -> Any:
+        """Return items as a set if this is a type of set, and else as they are."""
+        is_set = any((get_origin(each) or each) in SETS for each in members(self.kind))
+        return set(items) if is_set else items
+
+    @classmethod
+    def of(cls, function: Callable[..., Any], annotation: Any, what: str) -> ValueType:
+        """Evaluate an annotation of a function. Raises TypeError, naming `what`."""
         try:
-            self._choose_decoder(resolve(function, annotation))
+            return cls(resolve(function, annotation))
         except NameError as error:
             raise TypeError(
                 f"{what}: cannot resolve {error.name!r} in its annotation; define or import it at "
                 "module level, before the task and outside of `if TYPE_CHECKING`"
             ) from None
-        except (TypeError, NotImplementedError) as error:
-            raise TypeError(f"{what} has a type that cannot be decoded: {error}") from None
-        if unsupported := next(filter(None, map(_unsupported, _parts(self.kind))), ""):
+        except TypeError as error:
             raise TypeError(
-                f"{what} has a type that cannot be sent ({unsupported}); use built-in types, "
+                f"{what} has a type that cannot be sent ({error}); use built-in types, "
                 "dataclasses, msgspec structs or Pydantic models"
-            )
-
-    def decode(self, plain: Any) -> Any:
-        """Convert a value that has travelled. Raises ValueError, which says where it differs."""
-        if self.load is not None:
-            return self.load(plain)
-        try:
-            return convert(plain, self.kind)
-        except msgspec.ValidationError as error:
-            raise ValueError(": ".join(filter(None, explain(error, self.kind, plain)))) from None
-
-    @functools.cached_property
-    def simple_types(self) -> frozenset[type]:
-        """The types of which every value is valid and arrives as it is, such as `int`."""
-        if self.load is not None:
-            return frozenset()
-        if self.kind is Any:
-            return _SIMPLE
-        union = get_origin(self.kind) in (Union, UnionType)
-        members = get_args(self.kind) if union else (self.kind,)
-        return frozenset(each for each in _SIMPLE if each in members)
-
-    def has_other_keys(self) -> bool:
-        """Return whether the type contains a dict whose keys are not strings."""
-        types = msgspec.inspect
-        return any(
-            isinstance(part, types.DictType)
-            and not isinstance(part.key_type, types.StrType | types.AnyType)
-            for part in _parts(self.kind)
-        )
-
-    def _choose_decoder(self, kind: Any) -> None:
-        try:
-            msgspec.json.Decoder(kind)
-        except TypeError:
-            if not pydantic_models.mentions_model(kind):
-                raise
-            self.load = pydantic_models.loader(kind)
-        else:
-            self.kind = kind
+            ) from None
 
 
-def resolve(function: Callable[..., Any], annotation: Any) -> Any:
-    """Evaluate an annotation of `function`; a missing one is `Any`. Raises NameError."""
-    if annotation is inspect.Parameter.empty:
-        return Any
-    holder = SimpleNamespace(__annotations__={"it": annotation})
-    kind = get_type_hints(holder, _globals(function), include_extras=True)["it"]
-    return Any if kind is object else kind
+ANY = ValueType(Any)
 
 
-def _globals(function: Any) -> dict[str, Any]:
-    """Return the namespace in which the annotations of a callable were written."""
-    function = inspect.unwrap(function)
-    if isinstance(function, functools.partial):
-        return _globals(function.func)
-    module = inspect.getmodule(function)
-    return getattr(function, "__globals__", vars(module) if module else {})
+def decodes_alike(one: Any, other: Any) -> bool:
+    """Return whether two types give the same value for all that both accept, apart from None."""
+    return _essence(one) == _essence(other)
 
 
-def _parts(kind: Any) -> Iterator[msgspec.inspect.Type]:
-    """Yield a type and every type within it, once each."""
-    types = msgspec.inspect
-    seen: set[int] = set()
-    pending: list[Any] = [types.type_info(kind)]
-    for part in pending:
-        if isinstance(part, tuple):
-            pending.extend(part)
-        elif isinstance(part, types.Type | types.Field) and id(part) not in seen:
-            seen.add(id(part))
-            pending.extend(msgspec.structs.astuple(part))
-            if isinstance(part, types.Type):
-                yield part
+def _essence(kind: Any) -> list[Any]:
+    families: dict[Any, type] = {**dict.fromkeys(LISTS, list), **dict.fromkeys(MAPPINGS, dict)}
+    return [
+        (families[origin], get_args(each)) if (origin := get_origin(each)) in families else each
+        for each in members(kind)
+        if each is not NoneType
+    ]
 
 
-def _unsupported(kind: msgspec.inspect.Type) -> str:
-    """Name a type that no value could be sent for; empty for any other."""
-    types = msgspec.inspect
-    if isinstance(kind, types.CustomType):
-        known = kind.cls in (ZoneInfo, object) or pydantic_models.is_model_class(kind.cls)
-        return "" if known else kind.cls.__qualname__
-    if isinstance(kind, types.RawType | types.ExtType):
-        return "raw MessagePack"
-    composite = (types.CollectionType, types.TupleType, types.NamedTupleType, types.NoneType)
-    composite_key = (*composite, types.StructType, types.DataclassType, types.BoolType)
-    if isinstance(kind, types.DictType) and isinstance(kind.key_type, composite_key):
-        return "dict keys that are neither strings nor numbers"
-    return ""
+def item_type(kind: Any) -> Any:
+    """Return the type of the items of a list or a similar type; None for any other."""
+    kinds = [each for each in members(kind) if each is not NoneType]
+    if len(kinds) == 1 and get_origin(kinds[0]) in LISTS:
+        return (*get_args(kinds[0]), Any)[0]
+    return None
+
+
+def _script_name() -> str:
+    """Return the name that the main module has when it is imported."""
+    main = sys.modules["__main__"]
+    spec = getattr(main, "__spec__", None)
+    return str(spec.name) if spec else Path(getattr(main, "__file__", "")).stem

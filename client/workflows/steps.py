@@ -30,7 +30,7 @@ class Step(Generic[T_co]):
     """One call of a task in a workflow. Create it with `Task.step`."""
 
     def __init__(
-        self, task: str, job: NewStep, parents: Iterable[Step[Any]], decode: Callable[[Any], T_co]
+        self, task: str, job: NewStep, parents: Iterable[Step[Any]], decode: Callable[..., T_co]
     ) -> None:
         self._task = task
         self._job = job
@@ -49,7 +49,7 @@ class Step(Generic[T_co]):
         Pass it as a whole argument, or in a list that holds only outputs. It has the result's type
         for a type checker, but is not the value.
         """
-        return cast("T_co", Output(self))
+        return cast("T_co", Output(self, self._decode))
 
     @overload
     def outputs_of(self, task: Returning[Coroutine[Any, Any, T]], /) -> list[T]: ...
@@ -57,7 +57,7 @@ class Step(Generic[T_co]):
     def outputs_of(self, task: Returning[T], /) -> list[T]: ...
     def outputs_of(self, task: Returning[Any], /) -> Any:
         """Like `output`, for the results of the steps of `task` that this one adds at run time."""
-        return Output(self, base_name(task.name))
+        return Output(self, cast("Any", task)._result_type, base_name(task.name))
 
     def after(self, *parents: Steps, when: When | None = None) -> Self:
         """Make this step wait for these steps too, and return it.
@@ -100,10 +100,12 @@ def flatten(items: Iterable[Steps]) -> Iterator[Step[Any]]:
 class Output:
     """A placeholder for a step's result, or for those of the steps of `added_task` that it adds."""
 
-    __slots__ = ("added_task", "step")
+    __slots__ = ("added_task", "returns", "step")
 
-    def __init__(self, step: Step[Any], added_task: str | None = None) -> None:
+    def __init__(self, step: Step[Any], returns: Any, added_task: str | None = None) -> None:
         self.step = step
+        self.returns = returns
+        """The `ResultType` of the task whose result this is."""
         self.added_task = added_task
 
     def __repr__(self) -> str:

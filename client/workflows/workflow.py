@@ -178,7 +178,7 @@ class Workflow(Generic[T_co]):
                 raise NotFound(f"{_describe(summary)} has no step {name!r}: it is another workflow")
             if steps[name].state != "succeeded":
                 raise WorkflowFailed(summary, {name: steps[name]})
-            values.append(decode(steps[name].result))
+            values.append(decode(steps[name].result, steps[name].result_types))
         return values if self._is_group else values[0]
 
 

@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
-from pathlib import Path
 from typing import Any, Literal, NamedTuple, TypedDict
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -168,7 +167,7 @@ def test_accepted_signatures_work_end_to_end():
         (float, 2**53 + 1, "value: this int would arrive as float"),
         (int, 2**64, "value: an integer does not fit in 64 bits"),
         (str, 70_000 * "a", "value: 70005 bytes"),
-        (Any, Path("a"), "value: a value of type .*Path cannot be sent"),
+        (Any, range(2), "value: a value of type range cannot be sent"),
         (Any, functools.reduce(lambda inner, _: [inner], range(63), 1), "value: .*62 deep"),
     ],
     ids=lambda parameter: str(parameter)[:30],
@@ -184,7 +183,7 @@ def test_a_time_in_the_repeated_hour_is_not_refused():
 
 
 @pytest.mark.parametrize(
-    "annotation", [Path, list[Path], dict[tuple[int, int], str], msgspec.Raw, "Undefined"]
+    "annotation", [range, list[range], dict[tuple[int, int], str], msgspec.Raw, "Undefined"]
 )
 def test_an_annotation_that_cannot_work_is_refused_at_once(annotation):
     with pytest.raises(TypeError, match="parameter 'value' of task 'receive'"):

@@ -11,7 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from timeball.client.errors import InvalidRequest, TooLarge
-from timeball.client.messages import MAX_PAYLOAD_BYTES, FieldError
+from timeball.client.messages import MAX_PAYLOAD_BYTES, TYPES_KEY, FieldError, ResultTypes
 from timeball.cluster.http.messages import Format
 
 MAX_DEPTH: Final = 64
@@ -25,6 +25,10 @@ LARGE_BODY_BYTES: Final = 256 * 1024
 
 _msgpack: Final = msgspec.msgpack.Encoder()
 _Raw: Final = msgspec.Raw
+_TYPED_PREFIX: Final = b"\x82" + _msgpack.encode(TYPES_KEY)
+"""The beginning of a map of two items, of which the first is a result's types."""
+_decode_parts: Final = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
+_decode_types: Final = msgspec.msgpack.Decoder(ResultTypes).decode
 _SMALL_BYTES: Final = 256
 _MAX_PACKING_GAIN: Final = 9
 """MessagePack allows nine bytes for an integer that fits in one."""
@@ -148,3 +152,14 @@ def render_value(packed: bytes, form: Format) -> Any:
     if form == "msgpack":
         return _Raw(packed)
     return msgspec.msgpack.decode(packed) if len(packed) <= _SMALL_BYTES else StoredValue(packed)
+
+
+def render_result(packed: bytes, form: Format) -> tuple[Any, ResultTypes | None]:
+    """Like `render_value`, but apart from the types that a Python task has reported with it."""
+    if packed.startswith(_TYPED_PREFIX):
+        parts = _decode_parts(packed)
+        try:
+            return render_value(bytes(parts["value"]), form), _decode_types(parts[TYPES_KEY])
+        except (KeyError, msgspec.ValidationError):
+            pass  # it only looks like one
+    return render_value(packed, form), None

@@ -8,7 +8,7 @@ from typing import Final, Literal
 
 from timeball.client import messages
 from timeball.cluster.api.encoding.ids import encode_execution_id, encode_workflow_id
-from timeball.cluster.api.encoding.payloads import render_value
+from timeball.cluster.api.encoding.payloads import render_result, render_value
 from timeball.cluster.api.encoding.timestamps import render_optional, render_timestamp
 from timeball.cluster.api.views.parents import StepContexts
 from timeball.cluster.dispatch.leases.tracker import Lease
@@ -98,6 +98,7 @@ def execution_view(
     origin = None if job.recurrence is None else _ORIGIN_NAMES[origin_of(execution)]
     scheduled = execution.state is ExecutionState.SCHEDULED
     workflow_id = workflow_id_of(execution) if step is None else step[0].workflow.id
+    result, result_types = render_result(execution.result, form)
     return messages.ExecutionView(
         execution_id=encode_execution_id(str(job.id), execution.nominal_ms),
         job_id=str(job.id),
@@ -113,7 +114,8 @@ def execution_view(
         attempts_used=execution.attempts_used,
         max_attempts=retry_of(execution).max_attempts,
         cancel_requested=execution.cancel_requested,
-        result=render_value(execution.result, form),
+        result=result,
+        result_types=result_types,
         attempts=[attempt_view(attempt, form) for attempt in execution.attempts],
         expires_at=render_expiry(expires_ms(execution)),
         workflow_id=encode_workflow_id(workflow_id) if workflow_id else None,
@@ -156,6 +158,7 @@ def deliveries(
             render_value(payload_of(execution), form),
             "" if options is NO_OPTIONS else options.task,
             None if contexts is None or step is None else contexts.render(step[0], step[1]),
+            policy.non_retryable_errors,
         )
         rendered.append(delivery)
     return rendered

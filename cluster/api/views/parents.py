@@ -8,7 +8,7 @@ from typing import Final, TypeAlias
 
 from timeball.client import messages
 from timeball.cluster.api.encoding.ids import encode_workflow_id
-from timeball.cluster.api.encoding.payloads import render_value
+from timeball.cluster.api.encoding.payloads import render_result
 from timeball.cluster.http.messages import Format
 from timeball.cluster.state.model.workflows import PARENT_FAILED, PARENT_SKIPPED, Subgraph
 from timeball.cluster.state.schema.workflows import StepEnd
@@ -110,8 +110,9 @@ def render_parents(found: list[tuple[Subgraph, int]], form: Format) -> list[mess
         if end is None:  # a retry has reset it since the step ran
             rendered.append(_ParentResult(name, state))
         else:
-            result, reason = render_value(end.result, form), reason_of(subgraph, end)
-            rendered.append(_ParentResult(name, state, result, reason, end.error))
+            result, types = render_result(end.result, form)
+            reason = reason_of(subgraph, end)
+            rendered.append(_ParentResult(name, state, result, reason, end.error, types))
     return rendered
 
 

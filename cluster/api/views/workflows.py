@@ -9,7 +9,7 @@ from typing import Any, Final, TypeAlias
 
 from timeball.client import messages
 from timeball.cluster.api.encoding.ids import encode_execution_id, encode_workflow_id
-from timeball.cluster.api.encoding.payloads import render_value
+from timeball.cluster.api.encoding.payloads import render_result
 from timeball.cluster.api.encoding.timestamps import render_optional, render_timestamp
 from timeball.cluster.api.views.parents import reason_of
 from timeball.cluster.http.messages import Format
@@ -144,7 +144,8 @@ def step_view(
         fields["reason"], fields["error"] = reason_of(subgraph, end), end.error
         fields["started_at"] = render_optional(end.started_ms)
         fields["finished_at"] = render_timestamp(end.finished_ms)
-        fields["result"] = None if end.result == b"\xc0" else render_value(end.result, form)
+        if end.result != b"\xc0":
+            fields["result"], fields["result_types"] = render_result(end.result, form)
     elif current == WAITING:
         waited = [after[at] for at, parent in enumerate(step.after) if subgraph.open[parent]]
         fields["waiting_for"] = tuple(waited[:_WAITING_SHOWN])

@@ -46,10 +46,10 @@ def test_the_backend_keeps_the_contract(api, start, database, tmp_path):
     worker = start(python, *command, **variables)
     contract = start(python, PROJECT / "contract.py", **variables)
     assert contract.wait() == 0, contract.log.read_text()
-    assert "Ran 22 tests" in contract.log.read_text()
+    assert "Ran 24 tests" in contract.log.read_text()
     worker.terminate()
     assert worker.wait() == 0
-    assert "jobs.tasks.OutOfStock: no tea" in worker.log.read_text()
+    assert "failed and is not retried: OutOfStock: no tea" in worker.log.read_text()
 
 
 @pytest.mark.parametrize(

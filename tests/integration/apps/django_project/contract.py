@@ -3,6 +3,7 @@
 `test_django_backend.py` runs this with `django.tasks` and with the backport.
 """
 
+import functools
 import tempfile
 import time
 import unittest
@@ -16,6 +17,7 @@ from django.core import checks
 from django.db import OperationalError, transaction
 from django.test import override_settings
 from django.utils import timezone
+from django.utils.safestring import mark_safe
 
 django.setup()
 
@@ -98,6 +100,20 @@ class Contract(unittest.IsolatedAsyncioTestCase):
         client = api.default_task_backend.client
         client.cancel(client.execution(result.id).job_id)
         assert until(result).errors[0].exception_class.__name__ == "ExecutionCancelled"
+
+    def test_all_that_django_accepts_as_json_arrives(self):
+        deep = functools.reduce(lambda inner, _: [inner], range(70), 1)
+        sent = [mark_safe("<b>"), 2**70, float("inf"), "\ud800", deep, {"$json": "1"}]
+        result = tasks.echo.enqueue(*sent, key={None: Status.READY})
+        assert value(result) == [sent, {"key": {"null": "READY"}}]
+        assert tasks.echo.get_result(result.id).args == sent
+
+    def test_an_error_has_the_same_type_as_in_any_task(self):
+        client = api.default_task_backend.client
+        for task, args, kind in ((tasks.fail, (), tasks.OutOfStock), (tasks.sleep, "a", TypeError)):
+            result = until(task.enqueue(*args))
+            assert result.errors[0].exception_class is kind
+            assert client.execution(result.id).attempts[0].error_type == kind.__name__
 
     def test_values_must_be_json(self):
         raises(TypeError, tasks.echo.enqueue, timezone.now())

@@ -9,7 +9,9 @@ import pytest
 from opentelemetry import baggage, context, trace
 
 from support.otel_tasks import in_loop, in_process, in_thread
-from timeball.client import Client, InvalidRequest, SyncClient, Worker, otel
+from support.tasks.errors import decline_in_process
+from timeball.client import Client, InvalidRequest, Retry, SyncClient, Worker, otel
+from timeball.client.testing import VirtualCluster
 
 CREATED = {"status": "created", "job_id": "7", "execution_id": "7-1"}
 COMPLETE = "/v1/executions/complete"
@@ -88,3 +90,13 @@ def test_a_sync_client_traces_batches_and_failures(kit, spans) -> None:
     assert [job["payload"]["headers"]["baggage"] for job in jobs] == ["tenant=acme"] * 2
     assert spans[0].attributes["messaging.batch.message_count"] == 2
     assert spans[1].attributes["error.type"] == "InvalidRequest"
+
+
+@pytest.mark.slow
+async def test_the_error_type_of_a_process_is_the_class_that_it_raised(spans) -> None:
+    once = decline_in_process.with_options(retry=Retry(max_attempts=1))
+    async with VirtualCluster(patience_s=60) as cluster:
+        client = cluster.client()
+        async with Worker(client, tasks=[once], middleware=[otel.trace_handler]):
+            view = await client.wait((await once.submit(client)).execution_id)
+    assert spans[0].attributes["error.type"] == view.attempts[0].error_type == "CardDeclined"

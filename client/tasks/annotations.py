@@ -1,0 +1,136 @@
+"""Evaluates the annotations of a task, and takes them apart."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import inspect
+import sys
+from collections.abc import Callable, Iterator
+from types import SimpleNamespace, UnionType
+from typing import (
+    Annotated,
+    Any,
+    Literal,
+    TypeVar,
+    Union,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
+
+import msgspec
+
+from timeball.client import pydantic_models
+
+
+def signature_of(function: Callable[..., Any]) -> inspect.Signature:
+    """Return a signature, in which a name that is not defined yet is a forward reference."""
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        return inspect.signature(function, annotation_format=Format.FORWARDREF)
+    return inspect.signature(function)
+
+
+def resolve(function: Callable[..., Any], annotation: Any) -> Any:
+    """Evaluate an annotation of `function`; a missing one is `Any`. Raises NameError."""
+    if annotation is inspect.Parameter.empty:
+        return Any
+    function = inspect.unwrap(function)
+    if isinstance(function, functools.partial):
+        return resolve(function.func, annotation)
+    module = inspect.getmodule(function)
+    names = getattr(function, "__globals__", vars(module) if module else {})
+    parameters = {each.__name__: each for each in getattr(function, "__type_params__", ())}
+    holder = SimpleNamespace(__annotations__={"it": annotation})
+    kind = get_type_hints(holder, names, parameters or None, include_extras=True)["it"]
+    return Any if kind is object else kind
+
+
+def is_alias(kind: Any) -> bool:
+    """Return whether `kind` was defined by a `type` statement, or by its backport."""
+    return type(get_origin(kind) or kind).__name__ == "TypeAliasType"
+
+
+def expand(kind: Any) -> Any:
+    """Return what an alias, a `NewType` or a type variable stands for. Raises NameError."""
+    if is_alias(kind):
+        alias = get_origin(kind) or kind
+        return expand(_substitute(alias.__value__, alias.__type_params__, get_args(kind)))
+    if isinstance(kind, TypeVar):
+        return expand(kind.__bound__ or Any)
+    if hasattr(kind, "__supertype__"):
+        return expand(kind.__supertype__)
+    return type(None) if kind is None else kind
+
+
+def members(kind: Any) -> list[Any]:
+    """Return the members of a union, or else the type alone."""
+    kind = expand(kind)
+    if get_origin(kind) in (Union, UnionType):
+        return [member for each in get_args(kind) for member in members(each)]
+    return [kind]
+
+
+def is_typed_dict(cls: Any) -> bool:
+    """Return whether `cls` is a `TypedDict`, of `typing` or of its backport."""
+    return isinstance(cls, type) and hasattr(cls, "__required_keys__")
+
+
+def fields_of(kind: Any) -> dict[str, Any] | None:
+    """Return the field types of a record that msgspec decodes; None for any other type."""
+    cls = get_origin(kind) or kind
+    if not isinstance(cls, type):
+        return None
+    if dataclasses.is_dataclass(cls):
+        names = [field.name for field in dataclasses.fields(cls)]
+    elif issubclass(cls, msgspec.Struct):
+        names = list(cls.__struct_fields__)
+    elif hasattr(cls, "__attrs_attrs__"):
+        names = [attribute.name for attribute in cls.__attrs_attrs__]
+    elif is_typed_dict(cls):
+        names = list(cls.__annotations__)
+    elif issubclass(cls, tuple) and hasattr(cls, "_fields"):
+        names = list(cls._fields)
+    else:
+        return None
+    parameters = getattr(cls, "__parameters__", ())
+    scope = {each.__name__: each for each in getattr(cls, "__type_params__", ())}
+    hints = get_type_hints(cls, localns=scope or None, include_extras=True)
+    return {name: _substitute(hints.get(name, Any), parameters, get_args(kind)) for name in names}
+
+
+def parts(kind: Any, *, of_models: bool = False) -> Iterator[Any]:
+    """Yield a type and every type within it, once each. Raises NameError.
+
+    The fields of Pydantic models are left out, unless `of_models` is set.
+    """
+    found = [kind]
+    for part in found:
+        yield part
+        origin = get_origin(part)
+        inner: Any
+        if (expanded := expand(part)) is not part:
+            inner = [expanded]
+        elif origin is Annotated:
+            inner = get_args(part)[:1]
+        elif of_models and pydantic_models.is_model_class(part):
+            inner = [field.annotation for field in part.model_fields.values()]
+        elif (fields := fields_of(part)) is not None:
+            inner = fields.values()
+        else:
+            inner = () if origin is Literal else get_args(part)
+        for each in inner:
+            if each not in found:
+                found.append(each)
+
+
+def _substitute(kind: Any, parameters: tuple[Any, ...], arguments: tuple[Any, ...]) -> Any:
+    """Replace type variables with the arguments of their generic class or alias."""
+    given = dict(zip(parameters, arguments, strict=False))
+    if isinstance(kind, TypeVar):
+        return given.get(kind, kind)
+    if given and get_origin(kind) and (free := getattr(kind, "__parameters__", ())):
+        return kind[tuple(given.get(each, each) for each in free)]
+    return kind

@@ -1,0 +1,297 @@
+"""Builds the function that converts a value that has travelled to an annotation.
+
+msgspec does that for most annotations, and Pydantic for unions of its models. This module combines
+them for the rest: other unions, `Iterable`, recursive aliases, and Pydantic's constraints.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import abc
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import partial
+from typing import Annotated, Any, Final, NotRequired, Required, get_args, get_origin
+
+import msgspec
+
+from timeball.client import pydantic_models
+from timeball.client.messages.validation import explain, one_of
+from timeball.client.tasks.annotations import (
+    expand,
+    fields_of,
+    is_alias,
+    is_typed_dict,
+    members,
+    parts,
+)
+from timeball.client.tasks.values import can_decode, convert, to_builtins, with_native_types
+
+Decoder = Callable[[Any], Any]
+"""Raises ValueError, which says where the value differs from the annotation."""
+
+LISTS = (list, abc.Iterable, abc.Collection, abc.Sequence, abc.MutableSequence)
+SETS: tuple[Any, ...] = (set, frozenset, abc.Set, abc.MutableSet)
+_COLLECTIONS: dict[Any, type] = {
+    **dict.fromkeys(LISTS, list),
+    **dict.fromkeys(SETS, set),
+    frozenset: frozenset,
+    tuple: tuple,
+}
+MAPPINGS = (dict, abc.Mapping, abc.MutableMapping)
+
+
+def needs_only_msgspec(kind: Any) -> bool:
+    """Return whether msgspec alone decodes and validates a type. Raises NameError."""
+    return _msgspec_decodes(kind) and not any(map(pydantic_models.has_constraints, parts(kind)))
+
+
+class Decoders:
+    """Builds the decoders of one annotation and its parts."""
+
+    def __init__(self) -> None:
+        self.choices: dict[str, type] = {}
+        """The classes in unions whose members may look alike once they have travelled."""
+        self._built: list[tuple[Any, list[Decoder]]] = []
+
+    def build(self, kind: Any) -> Decoder:
+        """Return the decoder of a type. Raises TypeError if it has none, or NameError."""
+        for other, built in self._built:
+            if other is kind:
+                return lambda plain: built[0](plain)
+        built = []
+        self._built.append((kind, built))  # first, because a type may contain itself
+        built.append(self._compose(expand(kind)))
+        return built[0]
+
+    def _compose(self, kind: Any) -> Decoder:
+        if needs_only_msgspec(kind):
+            return partial(_convert, kind)
+        origin, args = get_origin(kind) or kind, get_args(kind)
+        if not _msgspec_decodes(kind) and any(map(pydantic_models.is_model_class, _outer(kind))):
+            with suppress(TypeError):
+                load = pydantic_models.loader(kind)
+                for part in _outer(kind):
+                    self._note_choices(part)
+                return load
+        if origin is Annotated:
+            return self._annotated(kind)
+        if origin in (Required, NotRequired, Final):
+            return self.build(args[0])
+        if len(members(kind)) > 1:
+            return self._union(kind)
+        if (fields := fields_of(kind)) is not None:
+            return self._record(kind, fields)
+        if origin is tuple and args and args[-1] is not ...:
+            return partial(_tuple, [self.build(each) for each in args])
+        if origin in _COLLECTIONS:
+            return partial(_collection, _COLLECTIONS[origin], self.build(args[0] if args else Any))
+        if origin in MAPPINGS and needs_only_msgspec(keys := dict[_bare(args[0]), Any]):  # type: ignore[misc]
+            check = pydantic_models.checker(args[0]) if _bare(args[0]) is not args[0] else None
+            return partial(_mapping, keys, check, self.build(args[1]))
+        raise TypeError(_name(kind))
+
+    def _annotated(self, kind: Any) -> Decoder:
+        base, *metadata = get_args(kind)
+        limits = [each for each in metadata if isinstance(each, msgspec.Meta)]
+        decode = self.build(base)
+        if limits:  # those of a container apply to it, not to its items
+            limited = Annotated[(get_origin(base) or base, *limits)]  # type: ignore[valid-type]
+            msgspec.json.Decoder(limited)
+            decode = partial(_checked_first, partial(_convert, limited), decode)
+        if pydantic_models.has_constraints(kind):
+            decode = partial(_checked_after, pydantic_models.checker(kind), decode)
+        return decode
+
+    def _union(self, kind: Any) -> Decoder:
+        self._note_choices(kind)
+        # A set would accept a list and lose its order.
+        ordered = sorted(members(kind), key=lambda each: (get_origin(each) or each) in SETS)
+        return partial(_choose, [(_name(each), self.build(each)) for each in ordered])
+
+    def _note_choices(self, kind: Any) -> None:
+        """A part that contains a set cannot be converted again: its order is not reproducible."""
+        found = [get_origin(part) or part for part in parts(kind, of_models=True)]
+        if len(members(kind)) > 1 and not any(each in SETS for each in found):
+            self.choices |= {each.__name__: each for each in found if _is_choice(each)}
+
+    def _record(self, kind: Any, fields: dict[str, Any]) -> Decoder:
+        cls = get_origin(kind) or kind
+        if _msgspec_decodes(kind):
+            checks = {n: self.build(f) for n, f in fields.items() if not needs_only_msgspec(f)}
+            return partial(_checked_after, partial(_check_fields, checks), partial(_convert, kind))
+        if issubclass(cls, msgspec.Struct):
+            raise TypeError(f"{cls.__qualname__}, a struct with a field that msgspec cannot decode")
+        return partial(_record, cls, {name: self.build(each) for name, each in fields.items()})
+
+
+# --- the decoders ----------------------------------------------------------------------------
+
+
+def _convert(kind: Any, plain: Any) -> Any:
+    try:
+        return convert(plain, kind)
+    except msgspec.ValidationError as error:
+        raise ValueError(": ".join(filter(None, explain(error, kind, plain)))) from None
+
+
+def _at(place: object, decode: Decoder, plain: Any) -> Any:
+    try:
+        return decode(plain)
+    except ValueError as error:
+        raise ValueError(f"{f'[{place}]' if type(place) is int else place}: {error}") from None
+
+
+def _checked_first(check: Decoder, decode: Decoder, plain: Any) -> Any:
+    check(plain)
+    return decode(plain)
+
+
+def _checked_after(check: Decoder, decode: Decoder, plain: Any) -> Any:
+    check(value := decode(plain))
+    return value
+
+
+def _check_fields(checks: dict[str, Decoder], record: Any) -> None:
+    for name, check in checks.items():
+        value = record.get(name, msgspec.UNSET) if type(record) is dict else getattr(record, name)
+        if value is not msgspec.UNSET:
+            _at(name, check, with_native_types(value))
+
+
+def _collection(make: Decoder, decode: Decoder, plain: Any) -> Any:
+    items = [_at(index, decode, item) for index, item in enumerate(_convert(list, plain))]
+    try:
+        return make(items)
+    except TypeError:
+        raise ValueError("the items of a set must be hashable once decoded") from None
+
+
+def _tuple(decoders: list[Decoder], plain: Any) -> tuple[Any, ...]:
+    if len(items := _convert(list, plain)) != len(decoders):
+        raise ValueError(f"expected {len(decoders)} items, got {len(items)}")
+    return tuple(_at(index, decoders[index], item) for index, item in enumerate(items))
+
+
+def _mapping(keys: Any, check: Decoder | None, decode: Decoder, plain: Any) -> dict[Any, Any]:
+    items = _convert(keys, plain)
+    if check is not None:
+        for key in items:
+            _at(f"key {key!r}", check, key)
+    return {key: _at(key, decode, item) for key, item in items.items()}
+
+
+def _record(cls: Any, decoders: dict[str, Decoder], plain: Any) -> Any:
+    if issubclass(cls, tuple):
+        if len(items := _convert(list, plain)) > len(decoders):
+            raise ValueError(f"expected {len(decoders)} items, got {len(items)}")
+        plain = dict(zip(decoders, items, strict=False))
+    given = _convert(dict[str, Any], plain).items()
+    values = {name: _at(name, decoders[name], item) for name, item in given if name in decoders}
+    if is_typed_dict(cls) and (missing := cls.__required_keys__ - values.keys()):
+        raise ValueError(f"{min(missing)}: required field is missing")
+    fields = dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ()
+    later = {f.name: values.pop(f.name) for f in fields if not f.init and f.name in values}
+    try:
+        record = cls(**values)
+    except TypeError as error:
+        raise ValueError(str(error)) from None
+    for name, value in later.items():
+        object.__setattr__(record, name, value)
+    return record
+
+
+def _choose(decoders: list[tuple[str, Decoder]], plain: Any) -> Any:
+    """Decode as the first member that loses nothing, or else as the first that fits."""
+    fitting, faults = [], []
+    for name, decode in decoders:
+        try:
+            value = decode(plain)
+        except ValueError as error:
+            faults.append(f"as {name}, {error}")
+            continue
+        if _unordered(to_builtins(value)) == _unordered(to_builtins(plain)):
+            return value
+        fitting.append(value)
+    if not fitting:
+        names = one_of(name for name, _ in decoders)
+        raise ValueError(f"expected {names} ({'; '.join(faults)[:300]})")
+    return fitting[0]
+
+
+def _unordered(plain: Any) -> str:
+    """Describe a value without the order of items, which for a set differs between processes."""
+    if isinstance(plain, dict):
+        return "{" + ",".join(sorted(f"{key!r}:{_unordered(plain[key])}" for key in plain)) + "}"
+    if isinstance(plain, list | tuple):
+        return "[" + ",".join(sorted(map(_unordered, plain))) + "]"
+    return repr(plain)
+
+
+# --- what msgspec can decode -----------------------------------------------------------------
+
+
+def _msgspec_decodes(kind: Any) -> bool:
+    if any(is_alias(part) and part in parts(expand(part)) for part in parts(kind)):
+        return False  # it would recurse without end
+    try:
+        msgspec.json.Decoder(kind)
+        return not any(map(_is_unsupported, _msgspec_parts(kind)))
+    except (TypeError, NotImplementedError):
+        return False
+
+
+def _msgspec_parts(kind: Any) -> Iterator[msgspec.inspect.Type]:
+    types = msgspec.inspect
+    seen: set[int] = set()
+    pending: list[Any] = [types.type_info(kind)]
+    for part in pending:
+        if isinstance(part, tuple):
+            pending.extend(part)
+        elif isinstance(part, types.Type | types.Field) and id(part) not in seen:
+            seen.add(id(part))
+            pending.extend(msgspec.structs.astuple(part))
+            if isinstance(part, types.Type):
+                yield part
+
+
+def _is_unsupported(kind: msgspec.inspect.Type) -> bool:
+    """Return whether msgspec accepts a type for which no value could be sent."""
+    types = msgspec.inspect
+    if isinstance(kind, types.CustomType):
+        return not can_decode(kind.cls)
+    composite = (types.CollectionType, types.TupleType, types.NamedTupleType, types.NoneType)
+    composite_key = (*composite, types.StructType, types.DataclassType, types.BoolType)
+    return isinstance(kind, types.RawType | types.ExtType) or (
+        isinstance(kind, types.DictType) and isinstance(kind.key_type, composite_key)
+    )
+
+
+def has_other_keys(kind: Any) -> bool:
+    """Return whether a type contains a dict whose keys are not strings."""
+    keys = [get_args(part)[:1] for part in parts(kind) if get_origin(part) in MAPPINGS]
+    return any(key and expand(key[0]) not in (str, Any) for key in keys)
+
+
+def _outer(kind: Any) -> Iterator[Any]:
+    """Yield a type and those within it, but not the fields of records."""
+    found = [kind]
+    for part in found:
+        yield part
+        inner = [expand(part), *get_args(part)[: 1 if get_origin(part) is Annotated else None]]
+        found.extend(each for each in inner if each not in found)
+
+
+def _is_choice(cls: Any) -> bool:
+    containers = (*_COLLECTIONS, *MAPPINGS, Annotated)
+    return isinstance(cls, type) and cls not in containers and not is_typed_dict(cls)
+
+
+def _bare(kind: Any) -> Any:
+    return get_args(kind)[0] if pydantic_models.has_constraints(kind) else kind
+
+
+def _name(kind: Any) -> str:
+    if get_origin(kind) is Annotated:
+        return _name(get_args(kind)[0])
+    return kind.__qualname__ if isinstance(kind, type) else str(kind).replace("typing.", "")

@@ -1,0 +1,167 @@
+"""Checks a task's result in its worker, and decodes it for whoever reads it.
+
+The rule is that of arguments: the worker decodes its own result and compares it with the original.
+The work is done by then, so a difference does not fail the attempt. It is stored beside the result
+as `ResultTypes`, from which a reader restores the value or raises.
+"""
+
+from __future__ import annotations
+
+import copy
+import functools
+import itertools
+import weakref
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from timeball.client.errors import InvalidRequest
+from timeball.client.messages import MAX_PAYLOAD_BYTES, TYPES_KEY, ResultTypes, split_result
+from timeball.client.tasks.annotations import signature_of
+from timeball.client.tasks.decoders import has_other_keys
+from timeball.client.tasks.value_types import ANY, ValueType
+from timeball.client.tasks.values import Altered, apply_hints, find_hints, pack, with_native_types
+from timeball.client.transport.flow import encode_request
+
+_defined: weakref.WeakValueDictionary[int, ResultType] = weakref.WeakValueDictionary()
+_numbers = itertools.count()
+
+
+class ResultType:
+    """The return type of one task. It is resolved on first use, so any annotation is accepted."""
+
+    def __init__(self, function: Callable[..., Any], task: str, is_checked: bool) -> None:
+        self._function = function
+        self.task = task
+        self.is_checked = is_checked
+        self.simple_types: frozenset[type] = frozenset()
+        """The types of results that need no `encode`; known once one has been encoded."""
+        _defined[next(_numbers)] = self
+
+    @staticmethod
+    def find(task: str, key: str) -> ValueType | None:
+        """Return the type with this `ValueType.key` that a task of this process returns."""
+        for reference in reversed(_defined.valuerefs()):
+            if (each := reference()) is not None and each.task == task:
+                with suppress(TypeError):
+                    if each.type.key == key:
+                        return each.type
+        return None
+
+    @functools.cached_property
+    def type(self) -> ValueType:
+        """The return annotation. Raises TypeError if it cannot be evaluated or sent."""
+        annotation = signature_of(self._function).return_annotation
+        return ValueType.of(self._function, annotation, f"the result of task {self.task!r}")
+
+    def encode(self, result: Any) -> Any:
+        """Return what to store for a return value: itself, unless it needs `ResultTypes`."""
+        if result is None or isinstance(result, msgspec.Raw):
+            return result
+        kind, other_keys = self._prepared
+        try:
+            stored, packed = _pack(result, other_keys)
+            plain = msgspec.msgpack.decode(packed)
+        except Exception:  # noqa: BLE001 (the worker reports why the result cannot be stored)
+            return result
+        if len(packed) > MAX_PAYLOAD_BYTES:
+            return stored
+        types = _describe(result, plain, kind) if self.is_checked else ResultTypes()
+        if types == ResultTypes() and split_result(plain)[1] is None:
+            return stored
+        typed = {TYPES_KEY: types, "value": stored}
+        if types.hints and len(encode_request(typed)) > MAX_PAYLOAD_BYTES:
+            problem = "result: no room to store the types within it; annotate the return type"
+            typed[TYPES_KEY] = ResultTypes(altered=types.altered or problem)
+        return typed
+
+    def __call__(self, stored: Any, types: ResultTypes | None = None) -> Any:
+        """Return the value that the task returned. Raises TypeError if that is not possible."""
+        remedy = "client.execution(...).result has the stored value"
+        if types is None:
+            stored, types = split_result(stored)
+        if types is not None and types.altered:
+            raise TypeError(
+                f"the result of task {self.task!r} was not stored as it was returned "
+                f"({types.altered}); {remedy}"
+            )
+        try:
+            return decode_result(self.type, stored, types)
+        except ValueError as error:
+            raise TypeError(
+                f"the result of task {self.task!r} does not match its return annotation "
+                f"({error}); {remedy}"
+            ) from None
+
+    @functools.cached_property
+    def _prepared(self) -> tuple[ValueType, bool]:
+        """The type to encode by, and whether it has dict keys that must become strings."""
+        try:
+            kind = self.type
+        except TypeError:  # `__call__` reports it
+            kind = ANY
+        self.simple_types = kind.simple_types
+        return kind, has_other_keys(kind.kind)
+
+
+def decode_result(kind: ValueType, stored: Any, types: ResultTypes | None) -> Any:
+    """Convert a stored result and apply its hints. Raises ValueError."""
+    if types is None or not types.hints:
+        return kind.decode(stored)
+    values = {"result": kind.decode(copy.deepcopy(stored))}
+    apply_hints(values, types.hints, {"result": kind.choices})
+    return values["result"]
+
+
+def _pack(result: Any, other_keys: bool) -> tuple[Any, bytes]:
+    """Return a result in a form that can be encoded, and its encoding."""
+    if not other_keys:
+        with suppress(InvalidRequest):
+            return result, encode_request(result)
+    packed = pack(with_native_types(result, str_keys=other_keys))
+    return msgspec.msgpack.decode(packed), packed
+
+
+def _describe(result: Any, plain: Any, kind: ValueType) -> ResultTypes:
+    """Return what a reader needs besides `plain` to get `result`, or why it cannot."""
+    types = _compare(result, plain, kind)
+    if types.altered and (actual := _type_of(result)) is not None:
+        other = _compare(result, plain, actual)
+        if not other.altered:
+            return ResultTypes(other.hints, types.altered, actual.key)
+    return types
+
+
+def _compare(result: Any, plain: Any, kind: ValueType) -> ResultTypes:
+    mismatch = ""
+    try:
+        try:
+            decoded = kind.decode(plain)
+        except ValueError as error:  # a later step may accept what its own annotation does not
+            decoded, mismatch = plain, f"result: {error}"
+        return ResultTypes(find_hints("result", result, decoded, kind.choices) or ())
+    except Altered as altered:
+        return ResultTypes(altered=mismatch or f"{altered.field}: {altered.detail}")
+    except Exception as error:  # noqa: BLE001 (validators and comparisons are the user's code)
+        return ResultTypes(altered=f"result: checking it raised {type(error).__qualname__}")
+
+
+def _type_of(value: Any) -> ValueType | None:
+    """Guess the annotation that a value would have, from its first items."""
+    try:
+        return _value_type(_annotation_of(value))
+    except (TypeError, NameError):
+        return None
+
+
+def _annotation_of(value: Any) -> Any:
+    if type(value) is list and value:
+        return list[_annotation_of(value[0])]  # type: ignore[misc]
+    if type(value) is dict and value:
+        return dict[str, _annotation_of(next(iter(value.values())))]  # type: ignore[misc]
+    return type(value)
+
+
+_value_type = functools.lru_cache(maxsize=256)(ValueType)

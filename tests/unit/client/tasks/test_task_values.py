@@ -1,0 +1,277 @@
+"""One rule for arguments, results and step outputs: a value arrives equal, or an error names it."""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from datetime import date
+from decimal import Decimal
+from pathlib import Path
+from typing import Annotated, Any, NamedTuple, TypedDict
+from uuid import UUID
+
+import msgspec
+import pytest
+from django.utils.safestring import mark_safe
+from pydantic import BaseModel, Field, PositiveInt, PrivateAttr, SecretStr, field_validator
+
+from timeball.client import (
+    Client,
+    InvalidArguments,
+    InvalidRequest,
+    Retry,
+    Worker,
+    Workflow,
+    WorkflowFailed,
+    current_execution,
+    task,
+)
+from timeball.client.testing import VirtualCluster
+
+DAY, ID = date(2030, 1, 2), UUID(int=1)
+
+
+class Login(BaseModel):
+    password: SecretStr
+
+
+class Renamed(BaseModel):
+    id: int = Field(alias="uuid")
+    legacy_id: int = Field(alias="id")
+
+
+class Price(BaseModel):
+    cents: int
+
+    @field_validator("cents")
+    @classmethod
+    def from_units(cls, units):
+        return units * 100
+
+
+class Session(BaseModel):
+    _token: int = PrivateAttr(default_factory=iter(range(100)).__next__)
+
+
+@dataclass
+class Cat:
+    name: str
+
+
+@dataclass
+class Dog:
+    name: str
+
+
+@dataclass
+class Tiger(Cat):
+    stripes: int
+
+
+@dataclass
+class Owner:
+    pet: Cat | Dog
+    age: PositiveInt = 1
+
+
+class Stock(msgspec.Struct):
+    count: PositiveInt
+
+
+class Row(TypedDict):
+    count: PositiveInt
+
+
+class Link(NamedTuple):
+    target: UUID | str
+
+
+def giving(value, annotation=Any, **options):
+    async def give():
+        return value
+
+    give.__annotations__ = {"return": annotation}
+    return task(**options)(give)
+
+
+def taking(annotation, arrived=None):
+    async def take(value):
+        arrived.append(value)
+
+    take.__annotations__ = {"value": annotation}
+    return task(retry=Retry(max_attempts=1))(take)
+
+
+async def result_of(give):
+    async with VirtualCluster() as cluster, Worker(client := cluster.client(), tasks=[give]):
+        return await (await give.submit(client)).result()
+
+
+async def output_of(give, annotation, listed=False):
+    take, output = taking(annotation, arrived := []), give.step().output
+    flow = Workflow(take.step([output, output] if listed else output))
+    async with VirtualCluster() as cluster, Worker(client := cluster.client(), tasks=[give, take]):
+        await (await flow.submit(client)).result()
+    return arrived[0]
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (Any, DAY),
+        (Any, {"total": Decimal("1.10"), "pair": (1, {2})}),
+        (Any, {"$types": {}, "value": 1}),
+        (Renamed, Renamed(uuid=1, id=2)),
+        (str, mark_safe("<b>a</b>")),
+        (dict[str, Any], {"a": [mark_safe("b"), Path("c")]}),
+        (Path, Path("a/b")),
+        (str | Path, Path("a/b")),
+        (UUID | str, ID),
+        (UUID | str, str(ID)),
+        (UUID | str, "slug"),
+        (Iterable[int], [1, 2]),
+        (Iterable[date], (DAY,)),
+        (list[Cat | Dog | Tiger], [Dog("a"), Cat("b"), Tiger("c", 1)]),
+        (Owner, Owner(Dog("a"))),
+        (Link, Link(str(ID))),
+        (Annotated[bytes, Field(max_length=3)], b"\xff\x00\x01"),
+    ],
+    ids=str,
+)
+async def test_a_value_arrives_equal_as_an_argument_a_result_and_an_output(annotation, value):
+    give, take = giving(value, annotation), taking(annotation, arrived := [])
+    async with VirtualCluster() as cluster, Worker(client := cluster.client(), tasks=[give, take]):
+        arrived.append(await (await give.submit(client)).result())
+        await (await take.submit(client, value)).result()
+        await (await Workflow(take.step(give.step().output)).submit(client)).result()
+    assert arrived == [value] * 3
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "says"),
+    [
+        (Login, Login(password="hunter2"), r"result\.password: a secret would arrive masked"),
+        (Price, Price(cents=2), r"result\.cents: this int would arrive as a different int"),
+        (Session, Session(), "private attributes"),
+        (Cat, Tiger("a", 1), "result: this Tiger would arrive as Cat"),
+        (Any, [Cat("a")], r"result\[0\]: this Cat would arrive as dict"),
+        (date, "2030-01-02", "this str would arrive as date"),
+        (Any, [(n,) for n in range(9_000)], "no room to store the types"),
+    ],
+    ids=lambda parameter: str(parameter)[:30],
+)
+async def test_a_result_that_would_change_raises_for_each_reader(annotation, value, says):
+    give = giving(value, annotation)
+    with pytest.raises(TypeError, match=f"task 'give'.*{says}"):
+        await result_of(give)
+    with pytest.raises(WorkflowFailed, match=f"(?s)step 'give'.*{says}") as caught:
+        await output_of(give, annotation)
+    assert "hunter2" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("returned", "value", "wanted"),
+    [
+        (date, DAY, Any),
+        (Decimal, Decimal("1.10"), Decimal | int),
+        (Any, DAY, date),
+        (Any, [Cat("a")], Sequence[Cat]),
+        (Cat, Tiger("a", 1), Tiger | None),
+        (Dog, Dog("a"), Cat | Dog),
+    ],
+)
+async def test_an_output_arrives_equal_under_another_annotation(returned, value, wanted):
+    assert await output_of(giving(value, returned), wanted) == value
+    assert await output_of(giving(value, returned), list[wanted], listed=True) == [value] * 2
+
+
+@pytest.mark.parametrize(("wanted", "expected"), [(tuple[int, int], (1, 1)), (set[int], {1})])
+async def test_the_annotation_chooses_the_container_of_a_list_of_outputs(wanted, expected):
+    assert await output_of(giving(1, int), wanted, listed=True) == expected
+
+
+@pytest.mark.parametrize(
+    ("returned", "value", "wanted", "says"),
+    [
+        (Tiger, Tiger("a", 1), Cat, "this Tiger would arrive as Cat"),
+        (Cat, Cat("a"), Any, "this Cat would arrive as dict"),
+        (str, "YWJj", bytes, "this str would arrive as bytes"),
+        (int, -1, PositiveInt, "greater than 0"),
+    ],
+)
+async def test_an_output_is_checked_like_any_argument(returned, value, wanted, says):
+    with pytest.raises(WorkflowFailed, match=rf"take\.value: .*{says}"):
+        await output_of(giving(value, returned), wanted)
+
+
+async def test_outputs_of_added_steps_keep_their_types():
+    give, take = giving(DAY, date), taking(Any, arrived := [])
+
+    @task
+    async def spread():
+        current_execution().add_steps(give.step(), give.step())
+
+    flow = Workflow(take.step(spread.step().outputs_of(give)))
+    tasks = [give, take, spread]
+    async with VirtualCluster() as cluster, Worker(client := cluster.client(), tasks=tasks):
+        await (await flow.submit(client)).result()
+    assert arrived == [[DAY, DAY]]
+
+
+async def test_an_unchecked_result_is_converted_to_the_annotation_of_its_reader():
+    assert await result_of(giving((Cat("a"), DAY), check_result=False)) == [
+        {"name": "a"},
+        "2030-01-02",
+    ]
+    assert await output_of(giving({"name": "a"}, check_result=False), Cat) == Cat("a")
+
+
+@pytest.mark.parametrize(
+    ("annotation", "good", "bad", "says"),
+    [
+        (PositiveInt, 1, -1, "greater than 0"),
+        (Annotated[str, Field(max_length=2)], "ab", "abc", "at most 2 characters"),
+        (list[PositiveInt] | None, [1], [1, 0], r"\[1\]: .*greater than 0"),
+        (dict[PositiveInt, str], {1: "a"}, {0: "a"}, "key 0: .*greater than 0"),
+        (Annotated[list[Stock], Field(min_length=1)], [Stock(1)], [], "at least 1 item"),
+        (Annotated[list[UUID | str], msgspec.Meta(max_length=1)], [ID], [ID, ID], "at most 1"),
+        (Owner, Owner(Cat("a")), Owner(Cat("a"), 0), "age: .*greater than 0"),
+        (Stock, Stock(1), Stock(0), "count: .*greater than 0"),
+        (Row, {"count": 1}, {"count": 0}, "count: .*greater than 0"),
+        (UUID | str, "a", 1, "expected UUID or str"),
+        (str, "a", Path("a"), "expected a string"),
+    ],
+    ids=lambda parameter: str(parameter)[:30],
+)
+def test_a_constraint_is_checked_at_the_submit(annotation, good, bad, says):
+    take = taking(annotation)
+    call = take.envelope(good)
+    assert take.arguments(call.args, call.types) == {"value": good}
+    with pytest.raises(InvalidRequest, match=rf"take\.value: .*{says}"):
+        take.envelope(bad)
+
+
+def test_a_worker_checks_constraints_too():
+    with pytest.raises(InvalidArguments, match=r"take\.value: .*greater than 0"):
+        taking(PositiveInt).arguments({"value": -1})
+
+
+async def test_the_stored_result_is_plain_for_other_readers():
+    give = giving((DAY, 1))
+    async with VirtualCluster() as cluster, Worker(client := cluster.client(), tasks=[give]):
+        run = await Workflow(give.step()).submit(client)
+        assert await run.result() == (DAY, 1)
+        step = (await client.workflow(run.workflow_id)).steps["give"]
+        execution = await client.execution(step.execution_id)
+    assert step.result == execution.result == ["2030-01-02", 1]
+
+
+async def test_a_result_is_restored_from_a_node_that_returns_it_as_it_was_reported(kit):
+    reported = {"$types": {"hints": [["date", "result"]]}, "value": "2030-01-02"}
+    step = {"workflow_id": "wf-1", "name": "take"}
+    step["parents"] = [{"step": "give", "state": "succeeded", "result": reported}]
+    take = taking(Any, arrived := [])
+    payload = {"task": "take", "args": {"$inputs": {"value": 0}}}
+    async with kit.peers(1) as [peer], Client(peer.url) as client:
+        peer.then("/v1/claims", kit.granted(kit.delivery(1, payload=payload, step=step)))
+        async with Worker(client, tasks=[take]):
+            await peer.until(lambda: peer.to("/v1/executions/complete"))
+    assert arrived == [DAY]
