@@ -14,6 +14,7 @@ import random
 import secrets
 import signal
 import socket
+import ssl
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -23,7 +24,6 @@ import aiohttp
 import msgspec
 
 from timeball.client.messages import ClusterView
-from timeball.client.transport.tls import verifying_context
 from timeball.cluster.config import ConfigError, Settings, load_settings
 from timeball.cluster.log_time import MAX_AHEAD_MS
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
@@ -189,7 +189,7 @@ class LocalCluster:
 
     def session(self, timeout_s: float = 30.0) -> aiohttp.ClientSession:
         """Return a new HTTP session with the CA and the admin key. The caller closes it."""
-        trust = self.ca_file is None or verifying_context(self.ca_file)
+        trust = self.ca_file is None or ssl.create_default_context(cafile=self.ca_file)
         key = self.api_key
         return aiohttp.ClientSession(
             headers={} if key is None else {"Authorization": f"Bearer {key}"},
