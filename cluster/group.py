@@ -12,6 +12,7 @@ import asyncio
 import logging
 import random
 from collections.abc import Callable
+from functools import partial
 
 from timeball.cluster.api import openapi
 from timeball.cluster.api.completion_waiters import CompletionWaiters
@@ -24,6 +25,7 @@ from timeball.cluster.archive.service import ArchiveService
 from timeball.cluster.config import Settings
 from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.dispatch.dispatcher import Dispatcher
+from timeball.cluster.dispatch.urgency import may_wait
 from timeball.cluster.event_log import EventLog
 from timeball.cluster.log_time import LogTime
 from timeball.cluster.monitoring import build_info
@@ -128,6 +130,7 @@ class RaftGroup(Observer):
             clock=clock,
             objection=self._check_proposal,
             clock_settling=guarded_clock.settling,
+            may_wait=partial(may_wait, self.state),
         )
         self.upgrader = FeatureLevelUpgrader(self.state, self.consensus, self.commit.propose)
         self.log_time = LogTime(

@@ -4,6 +4,7 @@ An idle node writes an entry at the end of the loop iteration in which an operat
 load, entries are spaced apart and few are in flight, so operations accumulate and entries grow. The
 spacing is shorter after a small entry (there is little to collect) and after a full one (the next
 is full too). A client that submits one job at a time gains nothing from spacing and skips it.
+Operations that are not urgent keep a longer spacing, so they usually join the entry of another.
 *Sources* are polled at the moment an entry is assembled, so that they match waiting claims to ready
 executions against the latest state.
 
@@ -61,6 +62,9 @@ _MIN_SPACING_SHARE = 0.4
 """The share of `spacing_s` that follows an almost empty or a full entry."""
 _BUSY_ITEMS = 30
 """An entry with at least this many items is followed by the whole spacing."""
+_PATIENT_FACTOR = 4
+_MAX_PATIENCE_S = 0.03
+"""Operations that may wait keep this multiple of `spacing_s`, up to this time."""
 
 _LOAD_SHARE = 0.2
 """Weight of the latest entry in the moving average `GroupCommit.load`."""
@@ -89,6 +93,7 @@ class GroupCommit(Observer):
         clock: Returns monotonic time in seconds.
         objection: Returns the error for an operation that must not be proposed, or None.
         clock_settling: Returns True while the time is in doubt. No entry is written then.
+        may_wait: Returns True for an operation that is not urgent.
     """
 
     def __init__(
@@ -102,6 +107,7 @@ class GroupCommit(Observer):
         clock: Callable[[], float],
         objection: Objection = lambda _op: None,
         clock_settling: Callable[[], bool] = lambda: False,
+        may_wait: Callable[[Any], bool] = lambda _op: False,
     ) -> None:
         settings.validate()
         self._replica = replica
@@ -112,6 +118,7 @@ class GroupCommit(Observer):
         self._clock = clock
         self._objection = objection
         self._clock_settling = clock_settling
+        self._may_wait = may_wait
         self._sources: list[Source] = []
         self._new_work = ProposalQueue()
         self._in_progress_work = ProposalQueue()
@@ -132,6 +139,10 @@ class GroupCommit(Observer):
         self._woken = False
         self._flush_at: asyncio.Handle | None = None
         self._not_before = float("-inf")
+        self._urgent = False
+        """Whether a source, or an operation that may not wait, needs the next entry."""
+        self._patient_until = float("-inf")
+        """The earliest time of the next entry unless it is urgent."""
         self._single_submit = False
         """Whether new work last came as a single item, and entries have been small since."""
         self._deadline_timer: asyncio.TimerHandle | None = None
@@ -180,6 +191,7 @@ class GroupCommit(Observer):
     def wake(self) -> None:
         """Assemble an entry soon, because a source has operations."""
         self._woken = True
+        self._hurry()
         self._schedule()
 
     def propose(
@@ -244,6 +256,8 @@ class GroupCommit(Observer):
                 Proposal(queued, slots, size, waiter, deadline, is_new_work)
             )
             self._watch_deadlines()
+            if not (self._urgent or self._may_wait(op)):
+                self._hurry()
             if (
                 is_new_work
                 and self._single_submit
@@ -268,6 +282,15 @@ class GroupCommit(Observer):
         """Write the next entry at once: its submitter sends nothing more until it has a result."""
         self._single_submit = False
         self._not_before = float("-inf")
+        self._cancel_flush()
+
+    def _hurry(self) -> None:
+        """Make the next entry urgent, so that it keeps only the normal spacing."""
+        if not self._urgent:
+            self._urgent = True
+            self._cancel_flush()
+
+    def _cancel_flush(self) -> None:
         if self._flush_at is not None:
             self._flush_at.cancel()
             self._flush_at = None
@@ -281,7 +304,8 @@ class GroupCommit(Observer):
         if len(self._in_flight) >= self._settings.max_in_flight:
             return  # `on_applied` schedules again
         loop = asyncio.get_running_loop()
-        wait = self._not_before - self._clock()
+        at = self._not_before if self._urgent else max(self._not_before, self._patient_until)
+        wait = at - self._clock()
         if wait <= 0:
             self._flush_at = loop.call_soon(self._flush)
         else:
@@ -306,6 +330,7 @@ class GroupCommit(Observer):
             self._not_before = self._clock() + _FAULT_PAUSE_S  # do not spin on a persistent error
             raise
         finally:
+            self._urgent = self._woken or self.pending > 0
             self._schedule()
 
     def _gather(self) -> list[Proposal]:
@@ -438,7 +463,10 @@ class GroupCommit(Observer):
         written = WrittenEntry(index, term, proposals, slots, len(self._new_work) > 0)
         self._in_flight.append(written)
         self._in_flight_slots += slots
-        self._not_before = self._clock() + self._spacing_s(written.weight)
+        now = self._clock()
+        self._not_before = now + self._spacing_s(written.weight)
+        patience_s = min(_PATIENT_FACTOR * self._settings.spacing_s, _MAX_PATIENCE_S)
+        self._patient_until = now + patience_s
         single = slots == 1 if slots else self._single_submit
         self._single_submit = single and written.weight < _BUSY_ITEMS
         self.load += (min(1.0, written.weight / self._sizer.slots) - self.load) * _LOAD_SHARE
@@ -492,9 +520,7 @@ class GroupCommit(Observer):
         self._fail_all("the node has halted")
 
     def _fail_all(self, reason: str) -> None:
-        if self._flush_at is not None:
-            self._flush_at.cancel()
-            self._flush_at = None
+        self._cancel_flush()
         for written in self._in_flight:
             self._fail(written.proposals, OutcomeUnknown(reason))
         self._in_flight.clear()

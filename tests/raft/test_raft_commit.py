@@ -80,6 +80,7 @@ class Bench:
             CommitSettings(**settings),
             last_log_time=lambda: self.state_log_time,
             clock=lambda: self.loop.time() + self.stood_s,
+            may_wait=lambda op: op == "patient",
         )
         self.replica.observer.on_leadership(3)
 
@@ -169,6 +170,39 @@ async def test_an_entry_keeps_its_distance_by_what_the_one_before_held(items, sp
         bench.replica.commit()
         await asyncio.sleep(0.01)
     assert bench.entries() == [["busy"], ["next"]] * 5
+
+
+@virtual
+@pytest.mark.parametrize(("spacing_s", "gap_s"), [(0.005, 0.02), (0.02, 0.03), (0.0, 0.001)])
+async def test_operations_that_may_wait_keep_a_longer_spacing(spacing_s, gap_s):
+    bench = Bench(spacing_s=spacing_s)
+    for _ in range(100):
+        bench.commit.propose("patient")
+        await asyncio.sleep(0.001)
+        while bench.replica.applied < len(bench.replica.log):
+            bench.replica.commit()
+    times = bench.replica.times
+    assert times[0] == 0, "an idle node writes at once"
+    assert [b - a for a, b in pairwise(times)] == pytest.approx([gap_s] * (len(times) - 1))
+    assert times[-1] >= 0.099 - gap_s - 1e-6
+
+
+@virtual
+@pytest.mark.parametrize("cause", ["operation", "source"])
+async def test_operations_that_may_wait_join_an_urgent_entry(cause):
+    bench = Bench()
+    bench.commit.propose("first")
+    await asyncio.sleep(0.005)
+    bench.commit.propose("patient")
+    await asyncio.sleep(0.005)
+    assert bench.entries() == [["first"]]
+    if cause == "source":
+        bench.commit.add_source(lambda *_: [("urgent", 1, bench.loop.create_future())])
+        bench.commit.wake()
+    else:
+        bench.commit.propose("urgent")
+    await turn()
+    assert bench.entries() == [["first"], ["patient", "urgent"]]
 
 
 @virtual
