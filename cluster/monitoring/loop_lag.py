@@ -12,6 +12,11 @@ from typing import Any, Protocol
 
 PERIOD_S = 0.01
 """The timer's period. Every longer stall is detected, and measured to within one period."""
+CALM_PERIOD_S = 0.05
+"""The period while there is no stall. A timer's wakeups are much of an idle node's CPU time."""
+STALL_S = 0.005
+CALM_AFTER_S = 1.0
+"""The loop is calm once the timer has not been `STALL_S` late for this long."""
 WINDOW_S = 60
 
 
@@ -29,11 +34,12 @@ class LoopLagMonitor:
     def __init__(self) -> None:
         self._loop: Loop | None = None
         self._due_s = 0.0
+        self._calm_from_s = 0.0
         self._timer: Any = None
         self._worst: deque[tuple[int, float]] = deque()
         """(second, longest stall in it), oldest first; seconds without a stall are left out."""
         self.observe_ms: list[Callable[[float], None]] = []
-        """Called every `PERIOD_S` with the timer's lag in milliseconds."""
+        """Called once per period with the timer's lag in milliseconds."""
 
     def start(self, loop: Loop) -> None:
         """Start monitoring a running loop."""
@@ -53,14 +59,18 @@ class LoopLagMonitor:
         return max((stall_s for _, stall_s in self._worst), default=0.0)
 
     def _wait(self, loop: Loop) -> None:
-        self._due_s = loop.time() + PERIOD_S
-        self._timer = loop.call_later(PERIOD_S, self._on_timer)
+        now_s = loop.time()
+        period_s = PERIOD_S if now_s < self._calm_from_s else CALM_PERIOD_S
+        self._due_s = now_s + period_s
+        self._timer = loop.call_later(period_s, self._on_timer)
 
     def _on_timer(self) -> None:
         loop = self._loop
         assert loop is not None
         now_s = loop.time()
         late_s, second = now_s - self._due_s, int(now_s)
+        if late_s >= STALL_S:
+            self._calm_from_s = now_s + CALM_AFTER_S
         for observe_ms in self.observe_ms:
             observe_ms(max(0.0, late_s) * 1000)
         if self._worst and self._worst[-1][0] == second:

@@ -22,7 +22,10 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     """Peers of another cluster are refused, and so is another cluster's data directory."""
 
     tick_s: float = 0.02
-    """How often election timeouts, heartbeats and the quorum are checked."""
+    """How often election timeouts, heartbeats and the quorum are checked.
+
+    While all is well, a node sleeps for up to `heartbeat_s` instead.
+    """
 
     heartbeat_s: float = 0.06
     election_min_s: float = 0.4

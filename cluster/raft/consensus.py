@@ -146,7 +146,7 @@ class Consensus:
         engine.tick()
         if engine.halted is None:
             loop = asyncio.get_running_loop()
-            self._ticker = loop.call_later(self._settings.tick_s, self._tick)
+            self._ticker = loop.call_later(engine.next_tick_s(), self._tick)
 
     async def stop(self) -> None:
         """Try to hand over leadership, then leave the cluster. Safe to call twice."""

@@ -551,6 +551,37 @@ async def test_a_commit_is_told_by_the_next_entry_or_soon_by_itself():
 
 
 @virtual
+async def test_a_commit_notice_gets_no_reply():
+    cluster = await Cluster().start()
+    await cluster.settled(await cluster.propose(b"first"))
+    await asyncio.sleep(0.1)
+    cluster.wire.sent.clear()
+    index = cluster.leader.consensus.append(b"x")
+    await asyncio.sleep(3 * cluster.settings.commit_notice_s)
+    assert all(m.consensus.applied_index == index for m in cluster.members.values())
+    kinds = [type(message) for _, _, message in cluster.wire.sent]
+    assert (kinds.count(Append), kinds.count(AppendReply)) == (4, 2)
+
+
+@virtual
+async def test_a_healthy_node_ticks_once_per_heartbeat(monkeypatch):
+    cluster = await Cluster().start()
+    await cluster.settled(await cluster.propose(b"first"))
+    await asyncio.sleep(0.5)
+    ticks = []
+    for name, member in cluster.members.items():
+        monkeypatch.setattr(member.engine, "_on_tick", _noting(ticks, name, member.engine._on_tick))
+    cluster.wire.sent.clear()
+    await asyncio.sleep(20 * cluster.settings.heartbeat_s)
+    assert all(19 <= ticks.count(name) <= 21 for name in cluster.members)
+    assert sum(isinstance(message, Append) for _, _, message in cluster.wire.sent) >= 2 * 19
+
+
+def _noting(calls, name, function):
+    return lambda: (calls.append(name), function())
+
+
+@virtual
 async def test_what_is_put_together_once_still_tells_each_what_is_the_latest():
     puppet = await Puppet.start()
     term = await puppet.lead()

@@ -143,6 +143,18 @@ def test_a_late_check_is_excused_once_until_the_next_reset():
     assert timer.due(20.0 + 3 * settings.tick_s)
 
 
+def test_a_rest_ends_before_any_deadline_and_does_not_use_up_the_excuse():
+    settings = RaftSettings()
+    timer, rest_s = ElectionTimer(settings, random.Random(1)), settings.heartbeat_s
+    timer.reset(0.0)
+    assert not timer.rest(timer.deadline - rest_s, rest_s)
+    assert not timer.rest(0.0, settings.broken_link_min_s + 0.001)
+    assert not timer.due(0.0)
+    assert timer.rest(0.0, rest_s)
+    assert not timer.due(rest_s + 0.005)
+    assert not timer.due(5.0), "this stall is the first"
+
+
 def test_a_success_never_moves_next_back():
     progress = FollowerProgress(5, 0.0, SendWindow(100, 100))
     progress.accepted(4)
@@ -258,7 +270,10 @@ def test_message_tags_and_fields_do_not_change():
         2: ("PreVoteReply", ("term", "asked_term", "granted")),
         3: ("VoteRequest", ("term", "last_index", "last_term", "transfer")),
         4: ("VoteReply", ("term", "granted")),
-        5: ("Append", ("term", "prev_index", "prev_term", "commit_index", "entries", "round")),
+        5: (
+            "Append",
+            ("term", "prev_index", "prev_term", "commit_index", "entries", "round", "notice"),
+        ),
         6: (
             "AppendReply",
             (

@@ -61,7 +61,13 @@ class DiskMonitor:
         self.space.write_failed()
         if before != "full":
             _logger.error("node %s: %s", self._engine.name, error)
+            self._engine.call_later(self._engine.settings.tick_s, self._tick_if_leading)
         self._log_change(before)
+
+    def _tick_if_leading(self) -> None:
+        """Step down without waiting for the next regular tick, which may be a heartbeat away."""
+        if self._engine.leadership is not None:
+            self._engine.tick()
 
     def _probe(self) -> None:
         """Try a write. After a failed write, only a successful one ends the `full` state."""

@@ -85,6 +85,14 @@ class ElectionTimer:
         """Return whether a leader was heard within the minimum election timeout."""
         return now - self._last_contact < self._settings.election_min_s
 
+    def rest(self, now: float, rest_s: float) -> bool:
+        """Return whether the next check may wait for `rest_s`. It then does not count as late."""
+        settings = self._settings
+        if now + rest_s + settings.tick_s >= self.deadline or rest_s > settings.broken_link_min_s:
+            return False
+        self._last_check = now + rest_s - settings.tick_s
+        return True
+
     def due(self, now: float) -> bool:
         """Return whether to start an election now.
 

@@ -38,6 +38,9 @@ from timeball.cluster.raft.transport.messages import Aside, Message
 
 _logger = logging.getLogger(__name__)
 
+_TIMER_SLACK_S = 0.001
+"""An event loop's timer may fire this much early."""
+
 
 class _FailStopGuard:
     """Halts the node on any exception, because a half-finished state change is unsafe.
@@ -223,6 +226,17 @@ class Engine(PySyncObjAdapter):
                 self._candidacy.tick(now)
             self.read_waiters.tick(now)
             self.journal_sync.tick(now)
+
+    def next_tick_s(self) -> float:
+        """Return the time until the next tick: `tick_s`, or up to a heartbeat while all is well."""
+        now, settings = self.clock(), self.settings
+        if self.leader is None or self.space.low or not (self.clocks.fit and self.membership.votes):
+            return settings.tick_s
+        if self.leadership is not None:
+            rest_s = min(self.leadership.rest_until(now) - now, settings.heartbeat_s)
+            return max(rest_s + _TIMER_SLACK_S, settings.tick_s)
+        resting = self.timer.rest(now, settings.heartbeat_s)
+        return settings.heartbeat_s if resting else settings.tick_s
 
     def _on_message(self, peer: str, message: Message) -> None:
         if self.halted is not None:

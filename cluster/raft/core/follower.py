@@ -92,7 +92,8 @@ class Follower:
             return
         self._take(message)
         matched = message.prev_index + len(message.entries)
-        self._acknowledge(peer, matched, message.round)
+        if not message.notice:
+            self._acknowledge(peer, matched, message.round)
         engine.commit(min(message.commit_index, matched))
 
     def _refusal(self, message: Append) -> AppendReply | None:

@@ -143,7 +143,7 @@ class LeaderSyncPolicy:
     def written(self, size: int, *, followers_suffice: bool) -> None:
         """Record an appended entry. `followers_suffice`: the followers alone form a majority."""
         now, settings = self._engine.clock(), self._engine.settings
-        busy = now - self._written_at < settings.tick_s
+        busy = now - self._written_at < 2 * settings.tick_s
         self._written_at = now
         self._unsynced_bytes += size
         if not (busy and followers_suffice) or self._unsynced_bytes >= settings.sync_every_bytes:
@@ -153,6 +153,11 @@ class LeaderSyncPolicy:
         """Sync at least every `sync_every_s`."""
         if now - self._synced_at >= self._engine.settings.sync_every_s:
             self.catch_up()
+
+    def due_at(self) -> float:
+        """Return when `tick` must sync the entries appended so far."""
+        unsynced = self._engine.storage.unsynced
+        return self._synced_at + self._engine.settings.sync_every_s if unsynced else float("inf")
 
     def counted(self, *, decisive: bool) -> None:
         """Record a commit count. `decisive`: the leader's own copy would commit more."""

@@ -169,13 +169,13 @@ class Leadership:
             return False
         return progress.next - 1 < self._engine.log.base_index
 
-    def _send_empty(self, peer: str, progress: FollowerProgress) -> None:
+    def _send_empty(self, peer: str, progress: FollowerProgress, *, notice: bool = False) -> None:
         engine = self._engine
         prev = progress.next - 1
-        engine.send(peer, self._append_message(prev, []))
+        engine.send(peer, self._append_message(prev, [], notice=notice))
         progress.sent(prev, 0, engine.commit_index, engine.clock())
 
-    def _append_message(self, prev: int, entries: list[Entry]) -> Append:
+    def _append_message(self, prev: int, entries: list[Entry], *, notice: bool = False) -> Append:
         engine = self._engine
         prev_term = engine.log.term_at(prev) if prev else 0  # all logs agree at index 0
         assert prev_term is not None
@@ -186,6 +186,7 @@ class Leadership:
             engine.commit_index,
             [(entry.term, entry.data) for entry in entries],
             self.read_index.number,
+            notice,
         )
 
     def _heartbeat(self, peer: str, progress: FollowerProgress, now: float) -> None:
@@ -214,6 +215,16 @@ class Leadership:
         for peer, progress in self._progress.items():
             if now - progress.sent_at >= settings.heartbeat_s:
                 self._beat(peer, progress, now)
+
+    def rest_until(self, now: float) -> float:
+        """Return when a heartbeat or a sync is due; `now` unless every follower is responsive."""
+        engine, heartbeat_s = self._engine, self._engine.settings.heartbeat_s
+        until = self._sync_policy.due_at()
+        for peer, progress in self._progress.items():
+            if not engine.connected(peer) or now - progress.last_response > 2 * heartbeat_s:
+                return now
+            until = min(until, progress.sent_at + heartbeat_s)
+        return until
 
     def beat_all(self) -> None:
         """Send a heartbeat to every follower, so that each replies."""
@@ -361,7 +372,8 @@ class Leadership:
                 notified = progress.commit_sent >= index
                 ready = progress.state is REPLICATING and engine.connected(peer)
                 if ready and not notified and not self._lacks_entries_for(progress):
-                    self._send_empty(peer, progress)
+                    # A joining disk's reply is the occasion to admit it.
+                    self._send_empty(peer, progress, notice=progress.votes)
             if engine.commit_index > index:
                 self._expect_notice(engine.commit_index)
 

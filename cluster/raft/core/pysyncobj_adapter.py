@@ -185,7 +185,7 @@ class PySyncObjAdapter(_SyncObj, ABC):
         self._link.send(self._nodes[peer], message)
 
     def tick(self) -> None:
-        """Run the periodic work. Call it every `RaftSettings.tick_s`."""
+        """Run the periodic work. Call it again after `Engine.next_tick_s`."""
         self.doTick()
 
     def close(self) -> None:

@@ -55,6 +55,8 @@ class Append(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """Term and data of each."""
     round: int = 0
     """The leader's latest ReadIndex round; 0 from a release without strong reads."""
+    notice: bool = False
+    """Whether it only announces the commit index, so that accepting it needs no reply."""
 
 
 class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=6):

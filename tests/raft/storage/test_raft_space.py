@@ -44,7 +44,7 @@ def leave(member: Member, free: int) -> None:
 
 async def seen(cluster: Cluster) -> None:
     """Let everybody look at its disk."""
-    await asyncio.sleep(cluster.settings.disk_check_s + cluster.settings.tick_s)
+    await asyncio.sleep(cluster.settings.disk_check_s + cluster.settings.heartbeat_s + 0.002)
 
 
 def test_raft07_the_room_has_marks_to_go_and_higher_ones_to_come_back():
@@ -227,12 +227,12 @@ async def test_raft07_a_leader_that_finds_no_room_does_not_count_itself():
     term = await puppet.lead()
     for peer in "bc":
         puppet.say(peer, AppendReply(term, True, 1))
-    await asyncio.sleep(2 * puppet.cluster.settings.tick_s)  # a busy one would write it later
+    await asyncio.sleep(3 * puppet.cluster.settings.tick_s)  # a busy one would write it later
     puppet.node.disk.capacity = puppet.node.disk.used
     index = puppet.consensus.append(b"x" * 5000)
     await puppet.settle()
     assert puppet.consensus.commit_index == index - 1
-    await asyncio.sleep(puppet.cluster.settings.tick_s)
+    await asyncio.sleep(puppet.cluster.settings.tick_s + 0.001)
     assert puppet.consensus.role == "follower", "at once: it can write nothing more"
     assert not puppet.node.recorder.halts
 

@@ -22,7 +22,7 @@ class Busy:
         puppet = await Puppet.start(names, **settings)
         await puppet.lead()
         busy = cls(puppet)
-        await asyncio.sleep(2 * busy.settings.tick_s)
+        await asyncio.sleep(2.5 * busy.settings.tick_s)
         await busy.write(held_by=names[1:])
         return busy
 
@@ -52,7 +52,7 @@ async def test_followers_that_keep_up_commit_without_a_sync_of_their_leader():
 @virtual
 async def test_a_leader_with_little_to_do_syncs_at_once():
     leader = await Busy.start()
-    await asyncio.sleep(1.5 * leader.settings.tick_s)
+    await asyncio.sleep(2.5 * leader.settings.tick_s)
     assert await leader.write() == leader.durable
 
 

@@ -6,7 +6,13 @@ from collections.abc import Callable
 
 import pytest
 
-from timeball.cluster.monitoring.loop_lag import PERIOD_S, WINDOW_S, LoopLagMonitor
+from timeball.cluster.monitoring.loop_lag import (
+    CALM_AFTER_S,
+    CALM_PERIOD_S,
+    PERIOD_S,
+    WINDOW_S,
+    LoopLagMonitor,
+)
 
 
 class FakeTimer:
@@ -41,7 +47,8 @@ class FakeLoop:
         callback()
 
     def pass_quietly(self, seconds: float) -> None:
-        for _ in range(round(seconds / PERIOD_S)):
+        end_s = self.now_s + seconds - 1e-6
+        while self.now_s < end_s:
             self.turn()
 
 
@@ -77,6 +84,21 @@ def test_what_is_older_than_the_window_is_forgotten(loop: FakeLoop, watch: LoopL
     assert watch.longest_s() == pytest.approx(0.08)
     loop.pass_quietly(3)
     assert watch.longest_s() == pytest.approx(0.02)
+
+
+def test_the_timer_runs_at_full_rate_only_after_a_stall(loop: FakeLoop, watch: LoopLagMonitor):
+    def samples_in(seconds: float) -> int:
+        lags.clear()
+        loop.pass_quietly(seconds)
+        return len(lags)
+
+    lags: list[float] = []
+    watch.observe_ms.append(lags.append)
+    assert samples_in(1) == round(1 / CALM_PERIOD_S)
+    loop.turn(0.006)
+    assert samples_in(0.5) == round(0.5 / PERIOD_S)
+    loop.pass_quietly(CALM_AFTER_S)
+    assert samples_in(1) == round(1 / CALM_PERIOD_S)
 
 
 def test_it_stops(loop: FakeLoop, watch: LoopLagMonitor):
