@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
@@ -25,20 +26,27 @@ def project_backend(alias: str | None) -> TimeballBackend | None:
 
 def tasks_and_cluster(
     alias: str | None, named: Iterable[DjangoTask], queues: Sequence[str]
-) -> tuple[list[Task[..., Any]], ConnectionSettings | None]:
+) -> tuple[list[Task[..., Any]], Callable[[], ConnectionSettings] | None]:
     """Return the tasks that run the `named` Django tasks, or with an `alias` all imported ones.
 
     `using` can send any task to this backend and to any of its queues, so each is served in all of
-    them. Raises `WorkerStartError`.
+    them. Also return a function that reads the backend's cluster. Both raise `WorkerStartError`.
     """
-    try:
-        if (backend := project_backend(alias)) is None:
-            return [], None
-        connection = None if alias else backend.connection()
-    except ImproperlyConfigured as error:
-        raise WorkerStartError(str(error)) from error
+    with _as_start_error():
+        backend = project_backend(alias)
+    if backend is None:
+        return [], None
+    connection = _as_start_error()(backend.connection)
     found = {task.module_path: task for task in named if isinstance(task, base.Task)}
     defined = (imported_tasks() if alias else found).values()
     served = sorted(backend.queues or {*queues, *(task.queue_name for task in defined)})
     tasks = map(as_timeball_task, defined)
     return [task.with_options(queue=queue) for task in tasks for queue in served], connection
+
+
+@contextmanager
+def _as_start_error() -> Iterator[None]:
+    try:
+        yield
+    except ImproperlyConfigured as error:
+        raise WorkerStartError(str(error)) from error

@@ -6,7 +6,7 @@ import importlib
 import logging
 import os
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from types import ModuleType
 from typing import Any, TypeAlias
@@ -44,12 +44,12 @@ class Application:
     shutdown: list[Hook] = field(default_factory=list)
     modules: list[str] = field(default_factory=list)
     django_tasks: list[Any] = field(default_factory=list)
-    connection: ConnectionSettings | None = None
-    """The cluster in the settings of a Django project."""
+    connection: Callable[[], ConnectionSettings] | None = None
+    """Reads the cluster in the settings of a Django project."""
 
     def choose_cluster(self, given: ConnectionSettings) -> ConnectionSettings:
         """Return `given` if it names a cluster, or else the project's."""
-        return self.connection if given.is_default and self.connection else given
+        return self.connection() if given.is_default and self.connection else given
 
     def tasks_of(self, queues: Sequence[str]) -> list[Task[..., Any]]:
         """Return the tasks of these queues, or all tasks if none is given."""

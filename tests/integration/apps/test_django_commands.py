@@ -81,6 +81,24 @@ def test_timeball_worker_sets_the_project_up_and_uses_its_cluster(project, start
         client.cancel(daily["job_id"])
 
 
+def test_call_command_passes_options_on_as_values_or_text(project, start, shared_cluster):
+    (project / "shop/tasks.py").write_text(
+        "from timeball.client import task\n@task(queue='django-options', name='one')\n"
+        "def one() -> int: return 1"
+    )
+    program = (
+        "import django; from django.core.management import call_command; django.setup();"
+        "call_command('timeball_worker', '--tag=gpu', '--lease=2s', concurrency=3, drain_ms=500)"
+    )
+    variables = {"DJANGO_SETTINGS_MODULE": "mysite.settings", "PYTHONPATH": "."}
+    command = start(sys.executable, "-c", program, **variables)
+    with SyncClient(shared_cluster.urls) as client:
+        payload = {"task": "one", "args": {}}
+        job = client.create(queue="django-options", payload=payload, requires=["gpu"])
+        assert client.wait(job.execution_id, wait_ms=30_000).result == 1
+    assert "'django-options', 3 at a time" in command.log.read_text()
+
+
 def test_a_project_that_cannot_be_found_is_reported_with_the_remedy(project, start):
     (project / "manage.py").unlink()
     command = start(*timeball("worker", "shop.tasks"))
