@@ -49,6 +49,7 @@ class TimeballError(Exception):
         retry_after_ms: How long the cluster asks the caller to wait before a retry; 0 if unknown.
         leader: The leader's URL, if the node named it.
         job_id: The conflicting job, if any.
+        replaced_by: The execution that replaces the requested one, if its job was rescheduled.
         outcome: "not_applied" if the request certainly had no effect, "unknown" if it may have.
     """
 
@@ -73,6 +74,7 @@ class TimeballError(Exception):
         self.retry_after_ms = retry_after_ms
         self.leader = leader
         self.job_id = job_id
+        self.replaced_by = ""
         self.http_status = status if status is not None else self.status
 
     def problem(self) -> Problem:
@@ -87,6 +89,7 @@ class TimeballError(Exception):
             retry_after_ms=self.retry_after_ms,
             leader=self.leader,
             job_id=self.job_id,
+            replaced_by=self.replaced_by,
         )
 
 
@@ -354,6 +357,7 @@ def from_problem(problem: Problem) -> TimeballError:
         job_id=problem.job_id,
         status=problem.status,
     )
+    error.replaced_by = problem.replaced_by
     if isinstance(error, EventsGone):
         error.oldest_index = problem.oldest_index
     return error

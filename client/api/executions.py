@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import TypeVar
 
 from timeball.client import messages
 from timeball.client.api.base import read_call, segment, warn_if_incomplete
 from timeball.client.api.dead_letters import DeadLetterCalls
+from timeball.client.errors import NotFound
 from timeball.client.messages import Consistency, SearchState, StatisticsGroup
 from timeball.client.times import Duration, Time, duration_ms
 from timeball.client.transport.flow import pausing
@@ -18,16 +19,31 @@ MAX_WAIT_S = 20
 """Maximum duration of one long poll of `wait`, so that a silent node is eventually replaced."""
 
 
+async def _following(execution_id: str, read: Callable[[str], Awaitable[T]]) -> T:
+    """Read an execution's path, or that of the execution that has replaced it."""
+    while True:
+        try:
+            return await read(f"/v1/executions/{segment(execution_id)}")
+        except NotFound as error:
+            if not error.replaced_by:
+                raise
+            execution_id = error.replaced_by
+
+
 class ExecutionCalls(DeadLetterCalls):
     """The execution methods of `Client`."""
 
     async def execution(
         self, execution_id: str, *, consistency: Consistency = "applied", min_index: int = 0
     ) -> messages.ExecutionView:
-        """Return an execution with its attempts. Raises `NotFound`."""
-        path = f"/v1/executions/{segment(execution_id)}"
+        """Return an execution with its attempts. Raises `NotFound`.
+
+        If a change of its job's schedule has withdrawn it, this returns the one in its place.
+        """
         fresh = self._freshness(consistency, min_index)
-        return await self._get(path, messages.ExecutionView, **fresh)
+        return await _following(
+            execution_id, lambda path: self._get(path, messages.ExecutionView, **fresh)
+        )
 
     async def wait(
         self, execution_id: str, *, wait_ms: Duration = 30_000
@@ -36,12 +52,17 @@ class ExecutionCalls(DeadLetterCalls):
 
         Check `state` for the outcome ("dead" counts as ended) and `result` for the handler's return
         value. This is a long poll that fails over to another node. Any number of waits may be open.
-        Raises `NotFound`.
+        A rescheduled job is followed as in `execution`. Raises `NotFound`.
         """
-        path = f"/v1/executions/{segment(execution_id)}"
-        return await self._long_poll(
-            path, messages.ExecutionView, {}, lambda view: view.state in messages.ENDED, wait_ms
-        )
+        by_ms = self._policy.now_ms() + duration_ms(wait_ms, "wait_ms")
+
+        def poll(path: str) -> Awaitable[messages.ExecutionView]:
+            left_ms = max(by_ms - self._policy.now_ms(), 0)
+            return self._long_poll(
+                path, messages.ExecutionView, {}, lambda view: view.state in messages.ENDED, left_ms
+            )
+
+        return await _following(execution_id, poll)
 
     async def _long_poll(
         self,

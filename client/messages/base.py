@@ -128,3 +128,5 @@ class Problem(Answer, frozen=True, omit_defaults=True, kw_only=True):
     job_id: str = ""
     oldest_index: int | None = None
     """Events after this log index are still retained."""
+    replaced_by: str = ""
+    """The id of the execution that runs in place of one that was withdrawn."""

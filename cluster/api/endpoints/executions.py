@@ -11,7 +11,7 @@ from timeball.client import messages
 from timeball.client.errors import NotFound
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
-from timeball.cluster.api.encoding.ids import decode_execution_id
+from timeball.cluster.api.encoding.ids import decode_execution_id, encode_execution_id
 from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.history.lookups import (
     find_execution,
@@ -19,6 +19,7 @@ from timeball.cluster.api.history.lookups import (
     history_status,
     not_found,
     render_execution,
+    required,
     with_archived,
 )
 from timeball.cluster.api.job_errors import MAY_BE_GONE, no_such_execution
@@ -38,6 +39,7 @@ from timeball.cluster.api.spec import NOT_FOUND, Endpoints, Parameter, Reply
 from timeball.cluster.api.views.executions import EXECUTION_STATES, execution_state
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.state.model.records import Execution, Job
+from timeball.cluster.state.schema.limits import HISTORY_KEPT
 
 endpoints: Final = Endpoints("executions")
 
@@ -215,6 +217,34 @@ async def _find_execution(call: Call) -> Execution:
     except ValueError:
         raise no_such_execution(text) from None
     execution = await find_execution(call, job_id, nominal_ms)
-    if execution is None:
+    if execution is not None:
+        return execution
+    successor = await _find_successor(call, job_id, nominal_ms)
+    if successor is None:
         raise not_found(call, no_such_execution(text))
-    return execution
+    new_id = encode_execution_id(str(job_id), successor.nominal_ms)
+    detail = f"execution {text} was withdrawn when its job was changed: use {new_id}"
+    error = NotFound.at("execution_id", detail)
+    error.replaced_by = new_id
+    raise error
+
+
+async def _find_successor(call: Call, job_id: int, nominal_ms: int) -> Execution | None:
+    """Return what runs in place of a missing execution, if an edit of its job has withdrawn it."""
+    job = await find_job(call, job_id)
+    if job is None or job.version == 1 or _may_have_run(job, nominal_ms):
+        return None
+    if job.recurrence is not None and job.recurrence.live:
+        return job.recurrence.live[min(job.recurrence.live)]
+    if job.timetable_ended:
+        executions, _ = await required(with_archived(call, job, None, 1))
+        return executions[0] if executions else None
+    return None
+
+
+def _may_have_run(job: Job, nominal_ms: int) -> bool:
+    """Whether a recurring job may have had an execution at this time that retention removed."""
+    history = [] if job.recurrence is None else job.recurrence.history
+    if len(history) >= HISTORY_KEPT and nominal_ms < history[0].first_ms:
+        return True
+    return bool([one for one in history if one.first_ms <= nominal_ms <= one.last_ms])
