@@ -6,10 +6,12 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any, Unpack
 
 from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
 
 from timeball.client import messages
 from timeball.client.api.base import BaseClient, segment
 from timeball.client.api.job_keywords import JobKeywords, as_tags, job_fields, shows_keywords
+from timeball.client.errors import InvalidRequest
 from timeball.client.messages import Consistency, Retry, Schedule, Timetable
 from timeball.client.times import Duration, Time, duration_ms, instant
 from timeball.client.transport.flow import Call, Repeat, encode_request
@@ -272,6 +274,16 @@ class TimetableCalls(BaseClient):
 
         Raises `InvalidRequest` or `NotFound`, which name the job, before any job is changed.
         """
+        try:
+            return await self._declare(declaration)
+        except InvalidRequest as error:
+            if error.errors != [messages.FieldError("queues", "unknown field")]:  # release 0.4.0
+                raise
+        return await self._declare(replace(declaration, queues=UNSET))
+
+    async def _declare(
+        self, declaration: messages.ScheduleDeclaration
+    ) -> list[messages.DeclarationResult]:
         path, body = "/v1/schedules/declare", encode_request(declaration)
         call = Call("POST", path, messages.SchedulesDeclared, body, repeat=Repeat.ALWAYS_SAFE)
         return (await self._call(call)).results

@@ -6,9 +6,9 @@ from collections.abc import Iterable
 from typing import Annotated, Literal
 
 import msgspec
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
-from timeball.client.messages.base import MAX_BATCH, Answer, JobName, Problem, Request
+from timeball.client.messages.base import MAX_BATCH, Answer, JobName, NamedQueue, Problem, Request
 from timeball.client.messages.job_updates import FateView, JobPut
 from timeball.client.messages.jobs import JobCreated, JobView
 from timeball.client.messages.options import MAX_TAG
@@ -105,7 +105,8 @@ class DeclaredJob(Request, frozen=True):
 class ScheduleDeclaration(Request, frozen=True):
     """The recurring jobs that a program declares. A worker repeats this request while it runs.
 
-    The program vouches that `modules` declare nothing but `jobs` and the names in `others`.
+    The program vouches that `modules` declare nothing but `jobs` and the names in `others`. That
+    holds for the `queues` that it uses: another program may have modules of the same names.
     `force` applies superseded and ended declarations too. `prune` cancels the jobs that `modules`
     no longer declare. `submit` creates missing jobs and changes none; each result then has `job`.
     """
@@ -117,6 +118,7 @@ class ScheduleDeclaration(Request, frozen=True):
     prune: bool = False
     dry_run: bool = False
     submit: bool = False
+    queues: Annotated[tuple[NamedQueue, ...], Meta(max_length=10 * MAX_BATCH)] | UnsetType = UNSET
 
 
 DeclarationStatus = Literal[

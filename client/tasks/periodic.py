@@ -42,9 +42,14 @@ class PeriodicTasks:
                 jobs[job_name(task)] = _declared_job(task)
         # Every script is `__main__`, so that name identifies no program.
         names = sorted({*modules, *(task.__module__ for task in tasks)} - {"__main__"})
-        defined = {job_name(task) for name in names for task in _periodic_tasks_in(name)}
+        defined = [task for name in names for task in _tasks_in(name)]
+        others = {job_name(task) for task in filter(_is_periodic, defined)} - jobs.keys()
+        queues = {queue for task in (*tasks, *defined) for queue in (task.queue, _queue_of(task))}
         self.request = ScheduleDeclaration(
-            tuple(jobs.values()), tuple(names[:MAX_BATCH]), tuple(sorted(defined - jobs.keys()))
+            tuple(jobs.values()),
+            tuple(names[:MAX_BATCH]),
+            tuple(sorted(others)),
+            queues=tuple(sorted(queues)),
         )
 
     def blame(self, error: TimeballError) -> InvalidSchedule | None:
@@ -69,9 +74,9 @@ def _is_periodic(task: Task[..., Any]) -> bool:
     return isinstance(task.declared_options.get("schedule"), Recurring)
 
 
-def _periodic_tasks_in(module: str) -> list[Task[..., Any]]:
+def _tasks_in(module: str) -> list[Task[..., Any]]:
     values = list(getattr(sys.modules.get(module), "__dict__", {}).values())
-    return [value for value in values if issubclass(type(value), Task) and _is_periodic(value)]
+    return [value for value in values if issubclass(type(value), Task)]
 
 
 def _why_not_declared(task: Task[..., Any]) -> str:

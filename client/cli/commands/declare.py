@@ -16,9 +16,22 @@ from timeball.client.worker.hosting.schedules import located_errors, periodic_ta
 @click.command()
 @click.argument("modules", nargs=-1, required=True, metavar="MODULE...")
 @click.option("--prune", is_flag=True, help="Cancel the jobs that these modules no longer declare.")
+@click.option(
+    "--queue",
+    "queues",
+    multiple=True,
+    help="With --prune: also prune this queue, which no task of the modules uses now. Repeatable.",
+)
 @click.option("--dry-run", is_flag=True, help="Show what would happen, and change nothing.")
 @with_client
-def declare(cli: CliContext, /, modules: tuple[str, ...], prune: bool, dry_run: bool) -> None:
+def declare(
+    cli: CliContext,
+    /,
+    modules: tuple[str, ...],
+    prune: bool,
+    dry_run: bool,
+    queues: tuple[str, ...] = (),
+) -> None:
     """Make the cluster's periodic jobs match the @task(schedule=...) of these modules now.
 
     Workers declare their tasks themselves, but never remove a job, and wait before they return to
@@ -29,7 +42,8 @@ def declare(cli: CliContext, /, modules: tuple[str, ...], prune: bool, dry_run: 
     async def send(client: Client) -> list[DeclarationResult]:
         with located_errors(periodic):
             request = replace(periodic.request, force=True, prune=prune, dry_run=dry_run)
-            return await client.declare_schedules(request)
+            own = (*(request.queues or ()), *queues)
+            return await client.declare_schedules(replace(request, queues=own))
 
     try:
         application = discover(modules, allow_empty=True)

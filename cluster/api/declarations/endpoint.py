@@ -52,7 +52,8 @@ async def declare_schedules(call: Call) -> HandlerResult:
         steps += reconciler.plan_undeclared(module)
     results = [await reconciler.apply(step) for step in steps]
     if body.submit:
-        results = [reconciler.with_job(result) for result in results]
+        for index, declared in enumerate(body.jobs):
+            results[index] = reconciler.with_job(results[index], declared.job.queue)
     return HandlerResult(messages.SchedulesDeclared(results))
 
 

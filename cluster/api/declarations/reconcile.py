@@ -59,6 +59,7 @@ class Reconciler:
         # With a request id, a schedule without future times is reported instead of raised.
         self._parser = JobParser(call.services, request_id="declare")
         self._names = {each.name for each in body.jobs}.union(body.others)
+        self._queues = {each.job.queue for each in body.jobs}.union(body.queues or ())
         self._submitted: dict[str, list[tuple[Job, bool]]] = {}
         roles = None if call.principal is None else call.principal.roles
         self.may_write = roles is None or not roles.isdisjoint(permissions.SUBMIT.roles)
@@ -72,7 +73,8 @@ class Reconciler:
         """Plan one declaration. Raises InvalidRequest or NotFound, with `prefix` before fields."""
         name, force = declared.name, self._body.force
         known, job = self._state.declarations.get(name), self._state.named(name)
-        if any(each and each.queue != declared.job.queue for each in (known, job)):
+        hidden = job is not None and self._call.named_job(name) is None
+        if hidden or any(each and each.queue != declared.job.queue for each in (known, job)):
             return Step(DeclarationResult(name, "refused", detail="another queue uses this name"))
         owner = "" if job is None else messages.owner_of(job.options.tags)
         if owner not in ("", messages.CODE_OWNER):
@@ -160,15 +162,14 @@ class Reconciler:
         # A submit goes on to create its own job. No worker declares one beside it.
         return _leave(name, "refused" if self._body.submit else "submitted", standing_in, detail)
 
-    def with_job(self, result: DeclarationResult) -> DeclarationResult:
-        """Add the job that a submit returns, if it has one."""
-        job = self._state.named(result.name)  # also if another request has just created it
+    def with_job(self, result: DeclarationResult, queue: str) -> DeclarationResult:
+        """Add the job that a submit to `queue` returns, if it has one."""
+        job = self._call.named_job(result.name)  # also if another request has just created it
         if result.status == "submitted":
             job = self._call.job(int(result.job_id))
         elif job is not None and messages.owner_of(job.options.tags) != messages.CODE_OWNER:
             return result
-        visible = self._call.visible
-        if job is None or job.recurrence is None or not (visible is None or visible(job.queue)):
+        if job is None or job.recurrence is None or job.queue != queue:
             return result
         is_new, job_id = result.status == "created", str(job.id)
         nominals = (each.nominal_ms for each in self._state.executions_of(job))
@@ -184,13 +185,21 @@ class Reconciler:
     def plan_undeclared(self, module: str) -> list[Step]:
         """Plan the jobs that a module declared before and does not declare now."""
         steps, visible = [], self._call.visible
-        for known in self._state.declarations.of_module(module):
-            if known.name in self._names or not (visible is None or visible(known.queue)):
+        declarations = self._state.declarations.of_module(module)
+        declarations = [each for each in declarations if visible is None or visible(each.queue)]
+        own = self._own_queues(declarations)
+        for known in declarations:
+            if known.name in self._names:
                 continue
-            job = self._state.named(known.name)
-            if known.fingerprint == REMOVED:
+            job = self._call.named_job(known.name)
+            if job is not None and messages.owner_of(job.options.tags) != messages.CODE_OWNER:
+                job = None
+            if known.queue not in own:
+                if job is not None and self._may_be_left_behind(known, job, own):
+                    steps.append(_leave(known.name, "undeclared", job, _why_not_pruned(known)))
+            elif known.fingerprint == REMOVED:
                 self._confirm(known.name)
-            elif job is not None and messages.owner_of(job.options.tags) == messages.CODE_OWNER:
+            elif job is not None:
                 if self._body.prune:
                     removal = Declaration(known.name, known.queue, module, REMOVED)
                     result = _leave(known.name, "removed", job).result
@@ -199,6 +208,21 @@ class Reconciler:
                     detail = f"{module} no longer declares it, but its job still runs"
                     steps.append(_leave(known.name, "undeclared", job, detail))
         return steps
+
+    def _own_queues(self, of_module: list[Declaration]) -> set[str]:
+        """Return the queues in which a module's name means this program, and not another."""
+        if self._queues:
+            return self._queues
+        # The program has no task left, or its client is from before `queues`.
+        used = {each.queue for each in of_module}
+        return used if len(used) == 1 else set()
+
+    def _may_be_left_behind(self, known: Declaration, job: Job, own: set[str]) -> bool:
+        """Whether to mention a job in a queue that the program does not use, but may have used."""
+        if self._holds.is_held(known.name):
+            return self._body.prune and not own
+        moved = (f"{queue}.{job.options.task}" in self._names for queue in own)
+        return self._body.prune or any(moved)
 
     async def apply(self, step: Step) -> DeclarationResult:
         """Propose a step's operation, and return what happened."""
@@ -238,6 +262,13 @@ def _operation(
 ) -> operations.DeclareJob:
     expected = None if known is None else known.fingerprint
     return operations.DeclareJob(new, put, expected, 0 if job is None else job.id)
+
+
+def _why_not_pruned(known: Declaration) -> str:
+    return (
+        f"no task of this program uses queue {known.queue!r}, so the job may belong to another "
+        f"program with a module {known.module}; if it does not, prune with `--queue {known.queue}`"
+    )
 
 
 def _why_superseded(known: Declaration) -> str:

@@ -31,6 +31,22 @@ RULES = (
         ["test_removal_is_explicit_and_holds_until_the_new_workers_are_gone"],
     ),
     Mutant(
+        "declaration-prunes-other-program",
+        "A program prunes only in its own queues.",
+        f"{RECONCILE}.plan_undeclared",
+        "if known.queue not in own:",
+        "if False:",
+        ["test_applications_with_one_module_name_leave_each_other_alone"],
+    ),
+    Mutant(
+        "declaration-shows-hidden-job",
+        "A declaration reveals nothing about a job that the key may not see.",
+        f"{RECONCILE}.plan",
+        "if hidden or any(",
+        "if any(",
+        ["test_a_declaration_reveals_nothing_about_a_hidden_job_of_its_name"],
+    ),
+    Mutant(
         "declaration-by-work-key",
         "A key that may only work creates no job.",
         f"{RECONCILE}._obstacle",

@@ -7,10 +7,12 @@ from datetime import timedelta
 from types import ModuleType
 
 import pytest
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from timeball.client import Cron, Every, Worker, current_execution, task
-from timeball.client.errors import Conflict, NotFound
+from timeball.client.errors import Conflict, InvalidRequest, NotFound
+from timeball.client.messages import FieldError
 from timeball.client.tasks.periodic import PeriodicTasks, job_name
 from timeball.client.testing import VirtualCluster
 
@@ -314,3 +316,66 @@ async def test_any_task_name_gives_a_distinct_job(cluster):
     names = ["größe", "grüße", "x" * 100, "x" * 101]
     tasks = [task(name=name, schedule=HOURLY)(lambda: None) for name in names]
     assert await declare(cluster, tasks) == [(job_name(each), "created") for each in tasks]
+
+
+def application(queue, *, periodic=True):
+    """The one task of an application's module `tasks`."""
+
+    async def function(): ...
+
+    function.__module__ = "tasks"
+    return [
+        task(name=f"{queue}_task", queue=queue, schedule=HOURLY if periodic else None)(function)
+    ]
+
+
+@pytest.mark.parametrize("periodic", [True, False])
+async def test_applications_with_one_module_name_leave_each_other_alone(cluster, caplog, periodic):
+    shop, crm = application("shop"), application("crm", periodic=periodic)
+    await start(cluster, shop)
+    await start(cluster, crm)
+    await cluster.advance(minutes=3)
+    assert "prune" not in caplog.text
+    results = await declare(cluster, crm, force=True, prune=True)
+    assert results == [("crm.crm_task", "unchanged")] * periodic
+    assert "shop.shop_task" in [view.name for view in await schedules(cluster)]
+
+
+async def test_a_module_without_tasks_prunes_only_if_its_name_is_unambiguous(cluster):
+    empty = {"modules": ("tasks",), "prune": True}
+    await declare(cluster, application("shop"))
+    assert await declare(cluster, [], dry_run=True, **empty) == [("shop.shop_task", "removed")]
+    await declare(cluster, application("crm"))
+    assert {status for _, status in await declare(cluster, [], **empty)} == {"undeclared"}
+    assert await declare(cluster, [], queues=("crm",), **empty) == [("crm.crm_task", "removed")]
+    assert await declare(cluster, [], **empty) == [("shop.shop_task", "undeclared")]
+    assert [view.name for view in await schedules(cluster)] == ["shop.shop_task"]
+
+
+async def test_a_job_left_in_a_former_queue_is_reported_but_not_pruned(cluster, caplog):
+    await declare(cluster, release(HOURLY, queue="old")[:1])
+    moved = release(HOURLY, queue="new")[:1]
+    await start(cluster, moved)
+    await cluster.advance(minutes=3)
+    assert "prune with `--queue old`" in caplog.text
+    assert ("old.report", "undeclared") in await declare(cluster, moved, prune=True)
+    assert ("old.report", "removed") in await declare(cluster, moved, prune=True, queues=("old",))
+
+
+async def test_a_submit_does_not_return_the_job_of_another_queue(cluster):
+    theirs = task(name="c", queue="a.b", schedule=HOURLY)(lambda: None)
+    ours = task(name="b.c", queue="a", schedule=HOURLY)(lambda: None)
+    await declare(cluster, [theirs])
+    assert (await cluster.api.job((await ours.submit(cluster.api)).job_id)).queue == "a"
+
+
+async def test_a_declaration_leaves_out_queues_for_a_node_that_rejects_them(cluster, monkeypatch):
+    send = cluster.api._declare
+
+    async def as_release_0_4(declaration):
+        if declaration.queues is not UNSET:
+            raise InvalidRequest("queues: unknown", errors=[FieldError("queues", "unknown field")])
+        return await send(declaration)
+
+    monkeypatch.setattr(cluster.api, "_declare", as_release_0_4)
+    assert await declare(cluster, release(HOURLY)) == [(NAME, "created")]

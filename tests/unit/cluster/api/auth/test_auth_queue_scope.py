@@ -162,3 +162,20 @@ async def test_the_cluster_status_shows_only_what_the_key_may_read(role, queues,
     assert bool(status["totals"]) == everything
     digest = await nodes.ask(key, "GET", "/v1/cluster?digest=true")
     assert digest.status == (200 if everything else 403)
+
+
+@pytest.mark.parametrize("flags", [{}, {"submit": True}, {"force": True}, {"dry_run": True}])
+@pytest.mark.parametrize("tags", [[], ["managed-by:code"], ["managed-by:secret"]])
+@virtual
+async def test_a_declaration_reveals_nothing_about_a_hidden_job_of_its_name(flags, tags):
+    nodes, keys = await two_tenants()
+    both = await nodes.create_key("both", "admin", queues=["red", "blue"])
+    hidden = {"queue": "red", "schedule": HOURLY, "tags": tags, "steps": {"a": {"queue": "blue"}}}
+    assert (await nodes.ask(both, "PUT", "/v1/jobs/by-name/red.report", hidden)).status == 201
+    job = {"queue": "red", "schedule": HOURLY}
+    declared = {"name": "red.report", "module": "tasks", "fingerprint": "1", "job": job}
+    body = {"jobs": [declared], **flags}
+    reply = await nodes.ask(keys["red"], "POST", "/v1/schedules/declare", body)
+    assert reply.body["results"] == [
+        {"name": "red.report", "status": "refused", "detail": "another queue uses this name"}
+    ]
