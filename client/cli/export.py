@@ -1,4 +1,4 @@
-"""Formats executions for export, one line each: JSON Lines, or CSV for spreadsheets."""
+"""Formats executions for export, one row each: JSON Lines, CSV, or the cells of a workbook."""
 
 from __future__ import annotations
 
@@ -35,8 +35,31 @@ def csv_header() -> bytes:
 
 def csv_row(execution: FoundExecution, *, for_terminal: bool) -> bytes:
     """Render an execution and its last attempt. A terminal gets control characters escaped."""
+    texts = [as_text(printable(text) if for_terminal else text) for text in _texts(execution)]
+    return _csv_line([*_generated(execution), *texts])
+
+
+def cells(execution: FoundExecution) -> list[str | int]:
+    """Return the values of `CSV_COLUMNS`, unchanged."""
+    return [*_generated(execution), *_texts(execution)]
+
+
+def _generated(execution: FoundExecution) -> list[str | int]:
+    return [
+        execution.execution_id,
+        execution.job_id,
+        execution.state,
+        execution.nominal_at,
+        execution.due_at,
+        execution.finished_at or "",
+        execution.attempts_used,
+    ]
+
+
+def _texts(execution: FoundExecution) -> list[str]:
+    """Return the values that users and their programs choose."""
     last = execution.attempts[-1] if execution.attempts else None
-    texts = [
+    return [
         execution.queue,
         execution.task or "",
         execution.job_name or "",
@@ -47,18 +70,6 @@ def csv_row(execution: FoundExecution, *, for_terminal: bool) -> bytes:
         "" if execution.payload is None else compact(execution.payload),
         "" if execution.result is None else compact(execution.result),
     ]
-    return _csv_line(
-        [
-            execution.execution_id,
-            execution.job_id,
-            execution.state,
-            execution.nominal_at,
-            execution.due_at,
-            execution.finished_at or "",
-            execution.attempts_used,
-            *(as_text(printable(text) if for_terminal else text) for text in texts),
-        ]
-    )
 
 
 def as_text(cell: str) -> str:

@@ -15,6 +15,7 @@ from timeball.client.cli import output
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
 from timeball.client.cli.options.duration import DURATION, format_duration
 from timeball.client.cli.options.past_time import FORMS, PAST_TIME, require_order
+from timeball.client.cli.workbook import writing_workbook
 from timeball.client.messages import (
     MAX_BATCH,
     ExecutionView,
@@ -120,29 +121,37 @@ def last_error(execution: ExecutionView) -> str:
 @click.option(
     "--format",
     "form",
-    type=click.Choice(["jsonl", "csv"]),
+    type=click.Choice(["jsonl", "csv", "excel"]),
     default="jsonl",
     show_default=True,
-    help="jsonl: every field, unchanged. csv: a summary for spreadsheets, in UTF-8.",
+    help="jsonl: every field, unchanged. csv: a summary, in UTF-8. "
+    "excel: the same summary as an .xlsx file.",
 )
 @_search_options
 @consistency_options
 @with_client
 def export(cli: CliContext, /, form: str, **filters: Any) -> None:
     """Write all matching executions to standard output, most recently finished first."""
-    if cli.as_json and form == "csv":
-        raise click.UsageError("--json cannot be combined with --format csv")
+    if cli.as_json and form != "jsonl":
+        raise click.UsageError(f"--json cannot be combined with --format {form}")
     require_order(filters["finished_after"], filters["finished_before"])
     stream = sys.stdout.buffer
     for_terminal = stream.isatty()
+    if for_terminal and form == "excel":
+        raise click.UsageError("--format excel writes a binary file: add `> executions.xlsx`")
 
     async def write_all(client: Client) -> None:
-        if form == "csv":
+        found = client.search_executions(page_size=MAX_BATCH, **filters)
+        if form == "excel":
+            with writing_workbook(stream, formats.CSV_COLUMNS) as workbook:
+                async for execution in found:
+                    workbook.add_row(formats.cells(execution))
+        elif form == "csv":
             stream.write(formats.csv_header())
-        async for execution in client.search_executions(page_size=MAX_BATCH, **filters):
-            if form == "csv":
+            async for execution in found:
                 stream.write(formats.csv_row(execution, for_terminal=for_terminal))
-            else:
+        else:
+            async for execution in found:
                 stream.write(formats.json_line(execution))
         stream.flush()
 
