@@ -12,7 +12,7 @@ from aiohttp import web
 from playwright.async_api import expect
 from yarl import URL
 
-from timeball.client import Client, Cron, NewJob, Retry, Worker, current_execution, task
+from timeball.client import Client, Cron, NewJob, Retry, Worker, Workflow, current_execution, task
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -88,6 +88,30 @@ async def test_replay_one_group_of_dead_letters(admin, client):
     await expect(admin.button("Replay load KeyError")).to_have_count(0)
     states = [(await client.execution(each, consistency="strong")).state for each in ids]
     assert states == ["scheduled"] * 3 + ["dead"]
+
+
+async def test_replaying_dead_steps_offers_to_retry_their_workflows(admin, client):
+    @task(queue="shipping", retry=ONCE)
+    def pack(box: int):
+        raise OSError(box)
+
+    await run(client, pack, 0)
+    workflows = [await Workflow(pack.step(1), pack.step(2)).submit(client) for _ in range(2)]
+    async with Worker(client, tasks=[pack]):
+        for workflow in workflows:
+            assert (await client.wait_for_workflow(workflow.workflow_id)).state == "failed"
+    await admin.go("dead?queue=shipping")
+    await admin.shows("5 executions failed for good")
+    await admin.click("Replay all")
+    await admin.click("Replay 5 dead letters")
+    await admin.shows("Replayed 1 dead letter.")
+    await expect(admin.page.get_by_role("dialog")).to_contain_text("which left 4 dead letters")
+    await admin.click("Retry 2 workflows")
+    await admin.shows("Retried 2 workflows.")
+    for workflow in workflows:
+        view = await client.workflow(workflow.workflow_id, consistency="strong")
+        assert (view.state, view.retries) == ("running", 1)
+        await client.cancel_workflow(workflow.workflow_id)
 
 
 async def test_edit_a_schedule_and_ask_why_it_did_not_run(admin, client):

@@ -5,7 +5,7 @@ import { field, filterForm } from "../components/forms.js";
 import { empty, historyNotice, loaded, PageHeader } from "../components/layout.js";
 import { table } from "../components/table.js";
 import { ago } from "../components/values.js";
-import { get, messageOf, send } from "../lib/api.js";
+import { get, messageOf, path, send } from "../lib/api.js";
 import { count, plural } from "../lib/format.js";
 import { html } from "../lib/html.js";
 import { usePoll } from "../lib/polling.js";
@@ -135,8 +135,13 @@ function bulkDialog(verb, selection, total) {
       refused += page.matched - page.moved;
       cursor = page.cursor;
     } while (cursor);
-    const rest = refused ? ` ${count(refused)} could not be: open one to see why.` : "";
-    return `${done} ${plural(moved.value, "dead letter")}.${rest}`;
+    const report = `${done} ${plural(moved.value, "dead letter")}.`;
+    if (!refused) return report;
+    const steps = verb === "Replay" ? await workflowsOfSteps(selection) : [];
+    const others = refused - steps.length;
+    if (others > 0) toast(`${report} ${count(others)} could not be: open one to see why.`, "bad");
+    else if (moved.value) toast(report);
+    if (steps.length) showDialog(retryDialog(steps));
   }
   const scope = Object.entries({
     queue: selection.queue,
@@ -149,6 +154,61 @@ function bulkDialog(verb, selection, total) {
     { title: `${verb} ${amount}?`, confirm: `${verb} ${amount}`, danger: verb === "Purge", submit },
     html`<p>These are all dead letters${scope.length > 0 && ` with ${scope.join(", ")}`}. ${effect}</p>
       <${Progress} moved=${moved} total=${total} />`,
+  );
+}
+
+/**
+ * Returns the workflow's id for each selected dead letter that is a step.
+ * @param {Selection} selection
+ */
+async function workflowsOfSteps(selection) {
+  const ids = [];
+  /** @type {string | null} */
+  let cursor = null;
+  do {
+    /** @type {Api.ExecutionList} */
+    const page = await get("v1/dead", {
+      ...selection,
+      cursor,
+      limit: 1_000,
+      consistency: "strong",
+    });
+    for (const { step, workflow_id } of page.executions) {
+      if (step && workflow_id) ids.push(workflow_id);
+    }
+    cursor = page.cursor;
+  } while (cursor);
+  return ids;
+}
+
+/** @param {string[]} steps The workflow's id for each dead step. */
+function retryDialog(steps) {
+  const ids = [...new Set(steps)];
+  const amount = plural(ids.length, "workflow");
+  const tried = new Store(0);
+  async function submit() {
+    let retried = 0;
+    const problems = [];
+    for (const id of ids) {
+      try {
+        /** @type {Api.WorkflowChanged} */
+        const { status } = await send("POST", path`v1/workflows/${id}/retry`);
+        if (status === "changed") retried += 1;
+        else problems.push(`Workflow ${id} has succeeded.`);
+      } catch (error) {
+        problems.push(messageOf(error));
+      }
+      tried.set(tried.value + 1);
+    }
+    const report = `Retried ${plural(retried, "workflow")}.`;
+    if (!problems.length) return report;
+    toast(`${report} ${count(problems.length)} could not be. ${problems[0]}`, "bad");
+  }
+  return formDialog(
+    { title: `Retry ${amount}?`, confirm: `Retry ${amount}`, submit },
+    html`<p>A step of a workflow cannot be replayed alone, which left ${plural(steps.length, "dead letter")}.
+        ${" "}A retry runs all steps of the workflow that did not succeed.</p>
+      <${Progress} moved=${tried} total=${ids.length} />`,
   );
 }
 

@@ -46,9 +46,9 @@ export function executionControls(execution, job) {
 async function replay(id) {
   /** @type {Api.ReplayAnswers} */
   const { results } = await send("POST", "v1/dead/replay", { execution_ids: [id] });
-  const { status } = results[0];
+  const { status, refusal } = results[0];
   if (status !== "replayed")
-    throw new Error(`Cannot run it again: ${NOT_REPLAYED[status] ?? status}.`);
+    throw new Error(`Cannot run it again: ${refusal || NOT_REPLAYED[status] || status}.`);
   return "It will run again.";
 }
 
