@@ -33,6 +33,7 @@ _PROMETHEUS = Package("debian", "prometheus", "2.42.0")  # conda-forge's build l
 PROGRAMS = {
     "prometheus": (_PROMETHEUS, "usr/bin/prometheus"),
     "promtool": (_PROMETHEUS, "usr/bin/promtool"),
+    "nginx": (Package("debian", "nginx", "1.22.1"), "usr/sbin/nginx"),
     "docker-compose": (Package("conda-forge", "docker-compose", "5.5.1"), "bin/docker-compose"),
     "python3.12": (Package("conda-forge", "python", "3.12.15"), "bin/python3.12"),  # for Django 6
 }
