@@ -35,9 +35,21 @@ def log_format_option(command: Callable[P, None]) -> Callable[P, None]:
 def log_to_stderr(log_format: LogFormat, level: str, node: str | None = None) -> None:
     """Send this process's log records and Python warnings to standard error."""
     handler = logging.StreamHandler()
-    handler.setFormatter(JsonFormatter(node) if log_format == "json" else TextFormatter(node))
+    handler.setFormatter(formatter(log_format, node))
     logging.basicConfig(level=level.upper(), handlers=[handler])
     logging.captureWarnings(True)
+
+
+def formatter(log_format: LogFormat, node: str | None = None) -> logging.Formatter:
+    """Return the formatter of a log format."""
+    return JsonFormatter(node) if log_format == "json" else TextFormatter(node)
+
+
+def enable_own_loggers() -> None:
+    """Undo what `dictConfig` and `fileConfig` do by default to loggers that they do not name."""
+    for name, logger in list(logging.root.manager.loggerDict.items()):
+        if name.partition(".")[0] == "timeball" and isinstance(logger, logging.Logger):
+            logger.disabled = False
 
 
 def printable(text: str) -> str:
@@ -58,7 +70,7 @@ class _Formatter(logging.Formatter):
         return local.isoformat(timespec="milliseconds")
 
     def _traceback(self, record: logging.LogRecord) -> str:
-        return self.formatException(record.exc_info) if record.exc_info else ""
+        return self.formatException(record.exc_info) if record.exc_info else record.exc_text or ""
 
 
 class TextFormatter(_Formatter):

@@ -41,6 +41,13 @@ class AttemptOutput(Tail):
         super().__init__(MAX_ATTEMPT_OUTPUT - len(_CUT.encode()))
         self.of_command = of_command
 
+    def replace(self, old: bytes, new: bytes) -> None:
+        """Append `new`, and remove the last occurrence of `old`, or what is left of it."""
+        old = old[-self._limit :]
+        if old and (start := self._kept.rfind(old)) >= 0:
+            del self._kept[start : start + len(old)]
+        self.add(new)
+
     def text(self) -> str:
         """Return the output, with a marker if its beginning was dropped."""
         kept = self.kept
@@ -53,10 +60,14 @@ class AttemptOutput(Tail):
 class ForwardedOutput(AttemptOutput):
     """Output in a handler's own process. It is passed on at once, so a crash does not lose it."""
 
-    def __init__(self, forward: Callable[[bytes], None]) -> None:
+    def __init__(self, forward: Callable[[bytes, bytes], None]) -> None:
         super().__init__()
         self._forward = forward
 
     def add(self, data: bytes) -> None:
         """Pass the end of the data on."""
-        self._forward(data[-MAX_ATTEMPT_OUTPUT:])
+        self.replace(b"", data)
+
+    def replace(self, old: bytes, new: bytes) -> None:
+        """Pass the end of both on."""
+        self._forward(new[-MAX_ATTEMPT_OUTPUT:], old[-MAX_ATTEMPT_OUTPUT:])

@@ -267,11 +267,11 @@ class ExecutionContext:
         """
         self.set_packed_progress(pack_progress(value))
 
-    def add_output(self, data: bytes) -> None:
+    def add_output(self, data: bytes, replaces: bytes = b"") -> None:
         """Append to the attempt's output, from any thread (the worker does this)."""
         if self.output is None:
             self.output = AttemptOutput()
-        self.output.add(data)
+        self.output.replace(replaces, data)
 
     def set_packed_progress(self, packed: bytes) -> None:
         """Record progress that is already encoded (the worker does this)."""

@@ -1,46 +1,156 @@
-"""Adds each log record to the output of the attempt whose handler wrote it.
+"""Adds what the application's log handlers write to the output of the attempt that logged it.
 
 The attempt is found through a context variable, so concurrent handlers never see each other's
-records. The capture wraps `Logger.callHandlers` instead of adding a handler to the root logger. A
-handler would miss loggers that do not propagate, turn `logging.basicConfig` and the fallback to
-standard error off, and be removed by `dictConfig`. Levels and loggers' filters apply as usual.
+records. Each log handler gets a last filter that sees the records which it is about to emit. A
+record factory adds these filters, so logging may be configured at any time. A log handler of our
+own would see what the others drop or mask, and would turn `logging.basicConfig` off.
+
+A record is stored once. If a formatter changes its message or traceback, that text is stored.
 """
 
 from __future__ import annotations
 
 import contextlib
+import copy
 import functools
 import logging
+import threading
 import time
+from collections.abc import Iterator
+from logging.handlers import MemoryHandler, QueueHandler, QueueListener
+from typing import Any
 
-from timeball.client.handlers.context import CURRENT
+from timeball.client.handlers.context import CURRENT, ExecutionContext
+
+_PLAIN_EMITTERS = ("logging", "logging.handlers", "_pytest.logging", "rich.logging")
+"""Modules whose handlers emit what `format` returns. Any other `emit` might mask part of it."""
 
 _tracebacks = logging.Formatter()
+_stored = threading.local()
+"""`text` is what has been stored of this thread's current record."""
+
+
+class DefaultHandler(logging.Handler):
+    """Marks a handler that Timeball adds where the application has none."""
 
 
 @functools.cache
 def capture_log_records() -> None:
     """Start capturing in this process. Records outside a handler are not affected."""
-    call_handlers = logging.Logger.callHandlers
+    create = logging.getLogRecordFactory()
 
-    @functools.wraps(call_handlers)
-    def call_and_capture(self: logging.Logger, record: logging.LogRecord) -> None:
-        call_handlers(self, record)  # first, because a handler's filter may redact the record
+    def create_and_prepare(*args: Any, **kwargs: Any) -> logging.LogRecord:
+        record = create(*args, **kwargs)
+        if CURRENT.get(None) is not None:
+            _prepare(record)
+        return record
+
+    logging.setLogRecordFactory(create_and_prepare)
+
+
+def log_for(context: ExecutionContext, record: logging.LogRecord) -> None:
+    """Log a record that a handler has created in another process."""
+    logger, previous = logging.getLogger(record.name), CURRENT.set(context)
+    try:
+        if logger.isEnabledFor(record.levelno):
+            _prepare(record)
+            logger.handle(record)
+    finally:
+        CURRENT.reset(previous)
+
+
+def application_handlers(record: logging.LogRecord) -> list[logging.Handler]:
+    """List the application's handlers that a record reaches, unless a filter drops it."""
+    ignored = (DefaultHandler, logging.NullHandler)
+    return [handler for handler in _handlers(record) if not isinstance(handler, ignored)]
+
+
+def has_filters(handler: logging.Handler) -> bool:
+    """Whether the application has given a handler any filter."""
+    return not all(isinstance(one, _Capture) for one in handler.filters)
+
+
+def _handlers(record: logging.LogRecord) -> Iterator[logging.Handler]:
+    known = logging.root.manager.loggerDict.get(record.name)
+    logger: logging.Logger | None = known if isinstance(known, logging.Logger) else logging.root
+    found: list[logging.Handler] = []
+    while logger is not None:
+        found += logger.handlers
+        logger = logger.parent if logger.propagate else None
+    for handler in found or [logging.lastResort]:
+        if handler is not None and record.levelno >= handler.level:
+            yield handler
+
+
+def _prepare(record: logging.LogRecord) -> None:
+    _stored.text = b""
+    if record.name is not None:  # else `makeLogRecord` is about to fill it in
+        for handler in _handlers(record):
+            if not (handler.filters and isinstance(handler.filters[-1], _Capture)):
+                others = [one for one in handler.filters if not isinstance(one, _Capture)]
+                handler.filters = [*others, _Capture(handler)]
+
+
+class _Capture:
+    """The last filter of a handler. It drops nothing."""
+
+    def __init__(self, handler: logging.Handler) -> None:
+        self._handler = handler
+
+    def filter(self, record: logging.LogRecord) -> bool:
         context = CURRENT.get(None)
-        if context is not None and not self.name.startswith("timeball."):
-            # `logging` has already reported a record that cannot be formatted.
+        if context is not None and not record.name.startswith("timeball."):
+            # `logging` reports a record that cannot be formatted.
             with contextlib.suppress(Exception):
-                context.add_output(_format(record).encode("utf-8", "backslashreplace"))
+                if text := self._render(record).encode("utf-8", "backslashreplace"):
+                    earlier, _stored.text = getattr(_stored, "text", b""), text
+                    if text != earlier:
+                        context.add_output(text, earlier)
+        return True
 
-    logging.Logger.callHandlers = call_and_capture  # type: ignore[method-assign]
+    def _render(self, record: logging.LogRecord) -> str:
+        """Return the text to store; "" if it is not known what the application reveals."""
+        parts = [record.getMessage()]
+        if record.exc_info or record.exc_text:
+            parts.append(record.exc_text or _tracebacks.formatException(record.exc_info))  # type: ignore[arg-type]
+        handlers = application_handlers(record)
+        for handler in handlers:
+            for writer in _writers(handler, record):
+                if (
+                    writer.formatter is not None
+                    or type(writer).format is not logging.Handler.format
+                ):
+                    text = writer.format(copy.copy(record))
+                    if not all(part in text for part in parts):
+                        return f"{text}\n"
+        deciding = handlers if isinstance(self._handler, DefaultHandler) else [self._handler]
+        if not all(_emits_plainly(handler, record) for handler in deciding):
+            return ""
+        at = f"{_second(int(record.created))}.{int(record.msecs):03}Z"
+        return f"{at} {record.levelname} {record.name}: " + "\n".join(parts) + "\n"
 
 
-def _format(record: logging.LogRecord) -> str:
-    text = record.getMessage()
-    if record.exc_info:
-        text = f"{text}\n{record.exc_text or _tracebacks.formatException(record.exc_info)}"
-    at = f"{_second(int(record.created))}.{int(record.msecs):03}Z"
-    return f"{at} {record.levelname} {record.name}: {text}\n"
+def _writers(handler: logging.Handler, record: logging.LogRecord) -> list[logging.Handler]:
+    """Return a handler and those that it passes a record on to."""
+    targets: list[logging.Handler] = []
+    if isinstance(handler, MemoryHandler) and handler.target is not None:
+        targets = [handler.target]
+    elif isinstance(handler, QueueHandler):
+        for thread in threading.enumerate():
+            listener = getattr(getattr(thread, "_target", None), "__self__", None)
+            if isinstance(listener, QueueListener) and listener.queue is handler.queue:
+                level = record.levelno if listener.respect_handler_level else logging.CRITICAL
+                targets += [one for one in listener.handlers if one.level <= level]
+    return [handler, *(writer for target in targets for writer in _writers(target, record))]
+
+
+def _emits_plainly(handler: logging.Handler, record: logging.LogRecord) -> bool:
+    *before, last = writers = _writers(handler, record)
+    return (
+        not isinstance(last, logging.NullHandler | MemoryHandler | QueueHandler)
+        and not (before and any(map(has_filters, writers[1:])))  # these run later
+        and all(type(writer).emit.__module__ in _PLAIN_EMITTERS for writer in writers)
+    )
 
 
 @functools.lru_cache(maxsize=1)

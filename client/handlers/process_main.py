@@ -6,7 +6,9 @@ It exchanges pickles with its worker over one pipe:
                      Interrupt    the lease is lost, the job is cancelled, or the worker stops
                      ClientReply  the outcome of a `ClientCall`
     child → worker   Progress     the handler's latest progress
-                     Logged       a log record of the handler
+                     Logged       what a log handler in this process has written
+                     Record       a log record that no log handler in this process takes
+                     Stack        where the handler was when its lease was lost
                      ClientCall   a call of `context.sync_client`
                      Finished     the outcome
 
@@ -24,6 +26,7 @@ import pickle
 import signal
 import sys
 import threading
+from collections.abc import Callable
 from functools import partial
 from multiprocessing.connection import Connection
 from queue import SimpleQueue
@@ -37,9 +40,14 @@ from timeball.client.handlers import process_tree
 from timeball.client.handlers.attempt_output import ForwardedOutput
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext, WorkerAccess
 from timeball.client.handlers.executors import call_plain
-from timeball.client.handlers.log_capture import capture_log_records
+from timeball.client.handlers.log_capture import (
+    DefaultHandler,
+    application_handlers,
+    capture_log_records,
+)
 from timeball.client.handlers.outcomes import Failed, encode_result, failed
 from timeball.client.handlers.process_client import ChildCalls, ClientCall, ClientReply
+from timeball.client.handlers.timeouts import stack_of
 from timeball.client.messages import Delivery
 from timeball.client.workflows.follow_ups import EncodedFollowUps
 
@@ -81,6 +89,29 @@ class Logged(NamedTuple):
 
     token: int
     text: bytes
+    replaces: bytes
+
+
+class Record(NamedTuple):
+    """The attributes of a log record, and its pickled message and arguments if they allow it."""
+
+    token: int
+    fields: dict[str, object]
+    unformatted: bytes
+
+    def restore(self) -> logging.LogRecord:
+        """Rebuild the record. A filter may need its arguments to mask them."""
+        record = logging.makeLogRecord(self.fields)
+        with contextlib.suppress(Exception):
+            record.msg, record.args = pickle.loads(self.unformatted)
+        return record
+
+
+class Stack(NamedTuple):
+    """The stack of the handler of `token`."""
+
+    token: int
+    text: str
 
 
 class Finished(NamedTuple):
@@ -111,6 +142,31 @@ def serve(pipe: Connection) -> None:
     _Child(pipe).work()
 
 
+class _Relay(DefaultHandler):
+    """Passes records to the worker, whose log handlers decide what is written and stored."""
+
+    def __init__(self, send: Callable[[dict[str, object], bytes], bool]) -> None:
+        super().__init__()
+        self._send = send
+
+    def handle(self, record: logging.LogRecord) -> bool:
+        if application_handlers(record):
+            return False
+        try:
+            logging.Formatter().format(record)  # sets `message` and `exc_text`
+        except Exception:  # noqa: BLE001 (as any handler does)
+            self.handleError(record)
+            return False
+        plain = {k: v for k, v in vars(record).items() if type(v) in (str, int, float, bool)}
+        unformatted = b""
+        with contextlib.suppress(Exception):
+            unformatted = pickle.dumps((record.msg, record.args))
+        sent = self._send({**plain, "msg": record.message}, unformatted)
+        if not sent and (fallback := logging.lastResort) and record.levelno >= fallback.level:
+            fallback.handle(record)
+        return True
+
+
 class _Child:
     def __init__(self, pipe: Connection) -> None:
         self._pipe = pipe
@@ -127,11 +183,13 @@ class _Child:
     def work(self) -> None:
         while True:
             run, context = self._runs.get()
-            if not logging.root.handlers:  # else the program has configured logging here too
-                logging.root.setLevel(run.log_level)
             outcome: bytes | Failed | None
             try:
-                outcome = bytes(encode_result(call_plain(pickle.loads(run.function), context)))
+                function = pickle.loads(run.function)
+                if not logging.root.handlers:  # else the program has configured logging here too
+                    logging.root.setLevel(run.log_level)
+                    logging.root.addHandler(_Relay(self._send_record))
+                outcome = bytes(encode_result(call_plain(function, context)))
             except BaseException as error:
                 if os.getpid() != self._pid:  # a child that the handler forked is exiting
                     raise
@@ -144,13 +202,19 @@ class _Child:
             follow_ups = context.follow_ups.encoded if context.follow_ups else None
             self._send(Finished(outcome, process_tree.has_children(), follow_ups))
 
-    def _send(self, message: Finished | Progress | Logged | ClientCall) -> None:
+    def _send(self, message: Finished | Progress | Logged | Record | Stack | ClientCall) -> None:
         with contextlib.suppress(OSError), self._send_lock:  # `_listen` handles a dead worker
             self._pipe.send(message)
 
-    def _send_logged(self, token: int, text: bytes) -> None:
+    def _send_logged(self, token: int, text: bytes, replaces: bytes) -> None:
         if os.getpid() == self._pid:  # a child that the handler forked has no pipe
-            self._send(Logged(token, text))
+            self._send(Logged(token, text, replaces))
+
+    def _send_record(self, fields: dict[str, object], unformatted: bytes) -> bool:
+        if (context := self._context) is None or os.getpid() != self._pid:
+            return False
+        self._send(Record(context.token, fields, unformatted))
+        return True
 
     def _listen(self) -> None:
         while True:
@@ -182,6 +246,7 @@ class _Child:
         if context is None or context.token != message.token:
             return
         if message.lost:
+            self._send(Stack(context.token, stack_of(context)))
             context.lose(message.lost)
         elif message.cancelled:
             context.cancel()

@@ -23,19 +23,27 @@ from multiprocessing.connection import Connection
 import msgspec
 
 from timeball.client.api.proxy import ProxyTarget
-from timeball.client.handlers import process_tree
+from timeball.client.handlers import process_spawn, process_tree
 from timeball.client.handlers.context import ExecutionContext, WorkerAccess, post
 from timeball.client.handlers.executors import Handler
+from timeball.client.handlers.log_capture import log_for
 from timeball.client.handlers.outcomes import Failed, RemoteError
 from timeball.client.handlers.process_client import ClientCall, ClientReply, WorkerCalls
-from timeball.client.handlers.process_main import Finished, Interrupt, Logged, Run, serve
+from timeball.client.handlers.process_main import (
+    Finished,
+    Interrupt,
+    Logged,
+    Record,
+    Run,
+    Stack,
+    serve,
+)
 from timeball.client.handlers.process_scope import scoped
+from timeball.client.handlers.timeouts import AttemptTimedOut
 from timeball.client.workflows.follow_ups import FollowUps
 
 END_GRACE_MS = 750
 """How long an interrupted handler may take to end; less than a stopping worker waits."""
-
-_spawn = multiprocessing.get_context("spawn")  # forking a program with threads is unsafe
 
 
 class ProcessDied(Exception):
@@ -127,9 +135,9 @@ class _Process:
     """One process and the pipe to it."""
 
     def __init__(self, name: str) -> None:
-        ours, theirs = _spawn.Pipe()
+        ours, theirs = multiprocessing.Pipe()
         self._pipe: Connection = ours
-        self._process = _spawn.Process(target=serve, args=(theirs,), name=name, daemon=True)
+        self._process = process_spawn.Process(target=serve, args=(theirs,), name=name, daemon=True)
         self._lock = threading.Lock()
         self._killed = False
         try:
@@ -161,7 +169,12 @@ class _Process:
                     elif message.token != context.token:
                         continue  # of an earlier handler
                     elif isinstance(message, Logged):
-                        context.add_output(message.text)
+                        context.add_output(message.text, message.replaces)
+                    elif isinstance(message, Record):
+                        log_for(context, message.restore())
+                    elif isinstance(message, Stack):
+                        if isinstance(context.error, AttemptTimedOut):
+                            context.error.stack = message.text
                     else:
                         context.set_packed_progress(message.packed)
         except (EOFError, OSError) as error:

@@ -13,9 +13,10 @@ import signal
 import subprocess
 import sys
 from collections import defaultdict
+from collections.abc import Collection
 from pathlib import Path
 
-_PR_SET_CHILD_SUBREAPER = 36
+_PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER, _PR_GET_CHILD_SUBREAPER = 1, 36, 37
 _MAX_PASSES = 10
 """A process may fork while it is being killed, so the search is repeated."""
 
@@ -25,8 +26,23 @@ def become_root() -> None:
     if hasattr(os, "setsid"):
         os.setsid()
     if sys.platform == "linux":
-        arguments = map(ctypes.c_ulong, (1, 0, 0, 0))
-        ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, *arguments)
+        _prctl(_PR_SET_CHILD_SUBREAPER, 1)
+
+
+def adopts_orphans() -> bool:
+    """Whether orphaned descendants become children of this process. Linux only."""
+    flag = ctypes.c_int()
+    _prctl(_PR_GET_CHILD_SUBREAPER, ctypes.addressof(flag))
+    return os.getpid() == 1 or bool(flag.value)
+
+
+def end_with_parent() -> None:
+    """Have this process killed when its parent ends. Linux only."""
+    _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+
+
+def _prctl(option: int, argument: int) -> None:
+    ctypes.CDLL(None).prctl(option, *map(ctypes.c_ulong, (argument, 0, 0, 0)))
 
 
 def has_children() -> bool:
@@ -45,7 +61,7 @@ def terminate_descendants(root: int) -> None:
     if hasattr(os, "killpg"):
         with contextlib.suppress(OSError):
             os.killpg(root, signal.SIGTERM)  # the root itself ignores it
-        for pid in _descendants(root):
+        for pid in descendants(root):
             with contextlib.suppress(OSError):
                 if os.getpgid(pid) != root:
                     os.kill(pid, signal.SIGTERM)
@@ -58,19 +74,25 @@ def kill(root: int) -> None:
             command = ["taskkill", "/F", "/T", "/PID", str(root)]
             subprocess.run(command, capture_output=True, check=False)
         return
+    kill_descendants(root)
+    with contextlib.suppress(OSError):
+        os.killpg(root, signal.SIGKILL)
+
+
+def kill_descendants(root: int, spared: Collection[int] = ()) -> set[int]:
+    """Kill the processes that `root` started, except `spared` and theirs. Return their ids."""
     killed: set[int] = set()
     for _ in range(_MAX_PASSES):
-        if not (found := _descendants(root) - killed):
+        if not (found := descendants(root, spared) - killed):
             break
         for pid in found:
             with contextlib.suppress(OSError):
                 os.kill(pid, signal.SIGKILL)
         killed |= found
-    with contextlib.suppress(OSError):
-        os.killpg(root, signal.SIGKILL)
+    return killed
 
 
-def _descendants(root: int) -> set[int]:
+def descendants(root: int, spared: Collection[int] = ()) -> set[int]:
     """List the members of the session of `root` and their descendants; none without /proc."""
     children: dict[int, list[int]] = defaultdict(list)
     pending = [root]
@@ -80,8 +102,13 @@ def _descendants(root: int) -> set[int]:
             children[int(parent)].append(int(path.name))
             if int(session) == root:
                 pending.append(int(path.name))
+    left_out = _trees(list(spared), children)
+    return _trees(pending, children) - left_out - {root}
+
+
+def _trees(pending: list[int], children: dict[int, list[int]]) -> set[int]:
     found: set[int] = set()
     while pending:
         found.add(pid := pending.pop())
         pending += children.pop(pid, ())
-    return found - {root}
+    return found

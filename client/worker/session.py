@@ -16,6 +16,7 @@ from timeball.client.handlers.attempt_output import KeepLogs
 from timeball.client.handlers.context import ExecutionContext, Signal, WorkerAccess
 from timeball.client.handlers.exits import contain_exits
 from timeball.client.handlers.log_capture import capture_log_records
+from timeball.client.logs import enable_own_loggers
 from timeball.client.messages import Instruction, ServedQueue
 from timeball.client.middleware import HandlerMiddleware
 from timeball.client.worker.admission import Admission
@@ -118,6 +119,7 @@ class Session:
         self._admission = Admission(
             keeper, reporter, interruptions, self._describe, options.isolate_crashes
         )
+        enable_own_loggers()
         if options.keep_logs != "none":
             capture_log_records()
         target = ProxyTarget(client)
@@ -166,6 +168,10 @@ class Session:
         self._stop_by_ms = min(self._stop_by_ms, self._keeper.now_ms() + grace_ms)
         self._changed.set()
 
+    def grace_left_ms(self) -> int:
+        """Return how long the handlers of a stopping worker may still run; from any thread."""
+        return self._stop_by_ms - self._keeper.now_ms()
+
     def signalled(self) -> None:
         """Handle SIGTERM or SIGINT. A second signal ends the grace period."""
         self.request_stop(0 if self.stopping else self.grace_ms)
@@ -174,6 +180,10 @@ class Session:
         """List the leases whose handlers have not ended; from any thread."""
         in_slots = [lease for one in self._fetchers.values() for lease in list(one.runner.running)]
         return list({*in_slots, *self.interruptions.running()})
+
+    def held(self) -> list[Lease]:
+        """List the leases that are running, waiting or not yet reported; from any thread."""
+        return list({*self.running(), *list(self._keeper.leases.values())})
 
     def limit_running(self, limit_ms: int) -> None:
         """Let the running attempts that have no timeout continue for at most this long."""
@@ -210,6 +220,7 @@ class Session:
         self.request_stop(self.grace_ms)
 
     def _describe(self, lease: Lease) -> str:
+        log.disabled = False  # a task may have called `dictConfig`, and this is about to be logged
         delivery = lease.delivery
         return (
             f"{self._queues[lease.queue].handler_name(lease.context)} (execution "

@@ -33,6 +33,7 @@ from timeball.client.runners.job_command import JobCommandRunner
 from timeball.client.runners.webhook import parse_url
 from timeball.client.worker import Worker, WorkerStartError, run_worker
 from timeball.client.worker.hosting.discovery import Source
+from timeball.client.worker.hosting.init import reap_orphans
 
 _log = logging.getLogger("timeball.cli")
 
@@ -117,7 +118,9 @@ class WorkerOptions(NamedTuple):
     "--kill-grace",
     "grace_ms",
     type=DURATION,
-    help="With --exec: time between SIGTERM and SIGKILL when a command is stopped. [default: 5s]",
+    help="With --exec: time between SIGTERM and SIGKILL when a command is stopped. With modules: "
+    "how long a task may run on after its timeout or cancellation, before its process is "
+    "replaced. [default: 5s]",
 )
 @click.option(
     "--pass-api-key",
@@ -238,6 +241,7 @@ def start_worker(
     else:
         assert target is not None
         runner = _webhook_runner(target, most, **options)
+    reap_orphans()
     try:
         asyncio.run(_work(settings, runner))
     except TimeballError as error:
@@ -258,6 +262,8 @@ def _job_command_runner(
 def _run_tasks(
     tasks: Sequence[Source], quiet: bool, options: dict[str, Any], **shared: Any
 ) -> None:
+    if (grace_ms := options.pop("grace_ms")) is not None:
+        shared["kill_grace_ms"] = grace_ms
     _reject_options(options, "requires --exec or --http", *sorted(options.keys() - TASK_OPTIONS))
     try:
         run_worker(
@@ -266,6 +272,9 @@ def _run_tasks(
             processes=options["processes"] or 1,
             max_jobs=options["max_jobs"],
             max_memory_bytes=options["max_memory_bytes"],
+            recycle_drain_ms=options["recycle_drain_ms"],
+            hold_timeouts=not options["no_hold_timeouts"],
+            isolate_crashes=not options["no_isolate_crashes"],
             reload=bool(options["reload"]),
             middleware=options["middleware"],
             log_level=options["log_level"] or ("warning" if quiet else "info"),
@@ -293,6 +302,7 @@ async def _work(settings: WorkerOptions, runner: CommandRunner | WebhookRunner) 
             lease_ms=settings.lease_ms,
             name=settings.name,
             tags=settings.tags,
+            isolate_crashes=False,  # a command or a request cannot crash the worker
         ).run(grace_ms=settings.drain_ms)
 
 

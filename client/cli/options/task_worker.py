@@ -8,6 +8,8 @@ from typing import Any
 
 import click
 
+from timeball.client.cli.options.duration import DURATION
+
 MAX_CONCURRENCY = 10_000
 ALL_QUEUES = "*"
 
@@ -62,6 +64,25 @@ _OPTIONS = {
         type=Size(),
         help="With modules: replace a process that uses more memory than this after a job, such "
         "as 512MB.",
+    ),
+    "recycle_drain_ms": click.option(
+        "--recycle-drain",
+        "recycle_drain_ms",
+        type=DURATION,
+        help="With modules: the timeout that jobs without one get when their process has reached "
+        "--max-jobs or --max-memory. [default: 20 times --drain, at least 10s]",
+    ),
+    "no_hold_timeouts": click.option(
+        "--no-hold-timeouts",
+        is_flag=True,
+        default=None,
+        help="With modules: retry a job at its timeout, even if a thread is still running it.",
+    ),
+    "no_isolate_crashes": click.option(
+        "--no-isolate-crashes",
+        is_flag=True,
+        default=None,
+        help="With modules: do not run jobs whose workers have died apart from each other.",
     ),
     "reload": click.option(
         "--reload",

@@ -9,7 +9,8 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from timeball.client.logs import LogFormat, log_to_stderr
+from timeball.client.handlers.log_capture import DefaultHandler, application_handlers, has_filters
+from timeball.client.logs import LogFormat, enable_own_loggers, formatter
 from timeball.client.tasks import Task
 from timeball.client.worker.hosting.locations import innermost, location_of_error
 
@@ -19,13 +20,45 @@ _TRACEBACK = "\nTraceback (most recent call last):"
 _FRAME = re.compile(r'^  File "(.+)", line (\d+)', re.MULTILINE)
 
 
+class _Console(DefaultHandler, logging.StreamHandler):  # type: ignore[type-arg]
+    """Writes to standard error what no stream or file of the application gets."""
+
+    def filter(self, record: logging.LogRecord) -> Any:
+        streams = [x for x in application_handlers(record) if isinstance(x, logging.StreamHandler)]
+        return all(map(has_filters, streams)) and super().filter(record)
+
+
 def configure_logging(log_format: LogFormat, level: str, tracebacks: bool) -> None:
-    """Log to standard error, unless the program has configured logging itself."""
-    log_to_stderr(log_format, level)
+    """Log to standard error, unless the program has configured logging itself.
+
+    Until `settle_logging`, the root logger has no handler, so `logging.basicConfig` still works.
+    """
+    if not logging.root.handlers:
+        logging.root.setLevel(level.upper())
+        logging.lastResort = console = _Console()
+        console.setFormatter(formatter(log_format))
     if log_format == "text" and not tracebacks:
         log.addFilter(_without_traceback)
     if isinstance(sys.stdout, io.TextIOWrapper):  # a task's `print` should show through a pipe
         sys.stdout.reconfigure(line_buffering=True)
+
+
+def settle_logging() -> None:
+    """Fill in what the application has not configured, now that it has started."""
+    enable_own_loggers()
+    if isinstance(console := logging.lastResort, _Console):
+        logging.captureWarnings(True)
+        for handler in logging.root.handlers:
+            if _is_unconfigured(handler):
+                handler.setFormatter(console.formatter)
+        if not logging.root.handlers:
+            logging.root.addHandler(console)
+
+
+def _is_unconfigured(handler: logging.Handler) -> bool:
+    """Whether it has the format of `basicConfig()`, which even `logging.info` calls."""
+    used = handler.formatter
+    return type(used) is logging.Formatter and used._fmt == logging.BASIC_FORMAT
 
 
 def log_banner(
@@ -34,6 +67,7 @@ def log_banner(
     """Log the cluster, and each queue with its tasks."""
     from importlib.metadata import version  # slow to import
 
+    enable_own_loggers()
     log.info("timeball %s, cluster %s", version("timeball"), ", ".join(urls))
     for queue, slots in sorted(concurrency.items()):
         names = sorted(task.name for task in tasks if task.queue == queue)

@@ -1,11 +1,11 @@
 """The socket between a supervisor and one of its worker processes.
 
-    process → supervisor   one `Status` per line
+    process → supervisor   one `Status` per line, and an empty line as a sign of life
     supervisor → process   any byte: end the grace period now
                            end of file: the supervisor has died, so drain and exit
 
-The supervisor asks for a graceful stop with SIGTERM. A terminal or a service manager signals the
-whole group, so a supervised process treats a second signal like the first.
+The supervisor asks for a graceful stop with SIGTERM. A service manager may signal every process,
+so a supervised process treats a second signal like the first.
 """
 
 from __future__ import annotations
@@ -21,6 +21,8 @@ from typing import Literal
 
 import msgspec
 
+from timeball.client.worker.hosting.exits import Abandoned
+
 LINK_VARIABLE = "_TIMEBALL_SUPERVISOR"
 """Marks a supervised process: `descriptor,slot,generation`."""
 EXIT_S = 20.0
@@ -31,13 +33,15 @@ class Status(msgspec.Struct, frozen=True):
     """What a process tells its supervisor.
 
     "failed" means that it could not start, "refused" that the cluster rejects it, and "terminated"
-    that the cluster instructed it to exit.
+    that the cluster instructed it to exit. "retiring" asks for a replacement while it finishes its
+    jobs, and "leaving" names the handlers that end only when it does.
     """
 
-    state: Literal["ready", "failed", "refused", "terminated"]
+    state: Literal["ready", "failed", "refused", "terminated", "retiring", "leaving"]
     error: str = ""
     directories: list[str] = []
     """Where its source files are."""
+    abandoned: Abandoned | None = None
 
 
 class SupervisorLink:
@@ -49,6 +53,7 @@ class SupervisorLink:
         """Called in another thread."""
         self._socket = socket.socket(fileno=descriptor)
         self._socket.set_inheritable(False)
+        self._lock = threading.Lock()
         threading.Thread(target=self._listen, args=(drain_ms,), daemon=True).start()
 
     @classmethod
@@ -57,10 +62,10 @@ class SupervisorLink:
         description = os.environ.pop(LINK_VARIABLE, None)
         return None if description is None else cls(description, drain_ms)
 
-    def send(self, status: Status) -> None:
-        """Notify the supervisor, if it is alive."""
-        with contextlib.suppress(OSError):
-            self._socket.sendall(msgspec.json.encode(status) + b"\n")
+    def send(self, status: Status | None) -> None:
+        """Notify the supervisor, if it is alive; from any thread. None is a sign of life."""
+        with contextlib.suppress(OSError), self._lock:
+            self._socket.sendall((b"" if status is None else msgspec.json.encode(status)) + b"\n")
 
     def _listen(self, drain_ms: int) -> None:
         with contextlib.suppress(OSError):

@@ -1,17 +1,36 @@
-"""The life of one worker process: start-up hooks, work, drain, shutdown hooks."""
+"""The life of one worker process: start-up hooks, work, drain, shutdown hooks.
+
+Each way out has a deadline, which a thread enforces even if the event loop is blocked:
+
+    a signal, or the cluster stops it     the drain time, and `EXIT_S` for reports and hooks
+    it is recycled, or a handler is stuck the timeouts of its jobs; one without gets `Limits`' own
+    the shutdown hooks                    the drain time or `EXIT_S`, whichever is longer
+    threads that are left after them      the drain time, but 2 s to `EXIT_S`
+"""
 
 from __future__ import annotations
 
 import asyncio
+import atexit
+import contextlib
 import logging
+import math
+import multiprocessing
+import os
+import sys
+import threading
+import time
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple, NoReturn, cast
 
+from timeball.client.handlers import process_tree
 from timeball.client.handlers.context import post
 from timeball.client.worker.hosting.discovery import WorkerStartError
+from timeball.client.worker.hosting.exits import Abandoned, ExitDeadline
 from timeball.client.worker.hosting.hooks import Hook, call_hook
-from timeball.client.worker.hosting.link import Status, SupervisorLink
+from timeball.client.worker.hosting.link import EXIT_S, Status, SupervisorLink
 from timeball.client.worker.hosting.locations import summary
+from timeball.client.worker.hosting.supervisor import Supervisor
 from timeball.client.worker.session import Session
 from timeball.client.worker.signals import on_stop_signal
 from timeball.client.worker.worker import Worker
@@ -19,7 +38,20 @@ from timeball.client.worker.worker import Worker
 log = logging.getLogger("timeball.worker")
 
 _UNLIMITED_MS = 365 * 86_400_000
-"""The grace period of recycling, which interrupts no job."""
+"""The grace period of recycling, which interrupts no job: each ends by its timeout."""
+_STUCK_DRAIN_MS = 86_400_000
+"""The least time that a job without a timeout gets when another job is stuck."""
+_STOP_S = EXIT_S - 2
+"""A process ends itself, and so can name its jobs, before its supervisor would kill it."""
+_MIN_THREADS_S = 2.0
+
+
+class Limits(NamedTuple):
+    """The time limits of a process; see `run_worker`."""
+
+    drain_ms: int
+    recycle_drain_ms: int
+    kill_grace_ms: int | None
 
 
 class HostedWorker(Worker):
@@ -37,15 +69,31 @@ class HostedWorker(Worker):
 
 
 class WorkerProcess:
-    """Runs one worker between its hooks, until a signal, a limit or the cluster stops it."""
+    """Runs one worker between its hooks, until a signal, a limit or the cluster stops it.
 
-    def __init__(self, link: SupervisorLink | None, drain_ms: int) -> None:
-        self._link = link
-        self._drain_ms = drain_ms
+    `parent` is the link to its supervisor, or else the supervisor that it can become. Call `close`
+    at the end.
+    """
+
+    def __init__(self, parent: SupervisorLink | Supervisor, limits: Limits) -> None:
+        self._link = parent if isinstance(parent, SupervisorLink) else None
+        self._supervisor = parent if isinstance(parent, Supervisor) else None
+        self._supervising: asyncio.Task[None] | None = None
+        self._limits = limits
+        self._drain_ms = limits.drain_ms
+        self._threads_s = min(max(limits.drain_ms / 1_000, _MIN_THREADS_S), EXIT_S)
+        self._older_threads = set(threading.enumerate())
+        self._worker: HostedWorker | None = None
+        self._abandoned: Abandoned | None = None
+        self._signals = 0
+        """Counted by the signal handler itself."""
+        self._retire_s = math.inf
+        self._exit_code = 1
         self._session: Session | None = None
         self._starting: asyncio.Future[Any] | None = None
         self._signalled = False
         self._recycled = False
+        self._deadline = ExitDeadline(self._tick, self._exit)
 
     async def run(
         self,
@@ -58,24 +106,131 @@ class WorkerProcess:
         loop = asyncio.get_running_loop()
         if self._link is not None:
             self._link.on_hurry = lambda: post(loop, self._stop, 0)
-        with on_stop_signal(self._on_signal):
+        with on_stop_signal(self._on_signal, self._count_signal):
             try:
                 await self._start_up(startup)
                 if not self._signalled:
-                    self._session = worker.begin(self._drain_ms)
+                    self._worker, self._session = worker, worker.begin(self._drain_ms)
+                    self._watch_for_stuck_handlers(self._session)
                     ready()
                     await self._session.task
                     if self._link is not None and not (self._signalled or self._recycled):
                         self._link.send(Status("terminated"))
+                self._exit_code = 0
             finally:
+                self._deadline.within(max(self._drain_ms / 1_000, EXIT_S))
+                self._abandon()
                 await _shut_down(shutdown)
+                await self._finish_supervising()
+                self._deadline.within(self._threads_s)
+
+    def close(self) -> None:
+        """Limit how long the interpreter may take to exit, if the tasks have left threads."""
+        if self._link is not None:
+            self._deadline.within(self._threads_s)
+            return
+        self._deadline.suspend()  # the program may go on after `run_worker`
+        started = set(threading.enumerate()) - self._older_threads
+        if self._abandoned is None and all(thread.daemon for thread in started):
+            self._deadline.close()
+        else:
+            # Unlike `atexit`, this runs before the interpreter waits for its threads.
+            threading._register_atexit(self._deadline.within, self._threads_s)  # type: ignore[attr-defined]
+            atexit.register(self._report_abandoned)
 
     def recycle(self, reason: str) -> None:
         """Stop claiming, and exit when the running jobs have ended."""
         assert self._session is not None
         log.info("recycling this process: %s", reason)
+        self._session.limit_running(self._limits.recycle_drain_ms)
         self._recycled = True
+        self._retire_s = min(self._retire_s, time.monotonic() + self._drain_ms / 1_000)
         self._session.request_stop(_UNLIMITED_MS)
+
+    def _watch_for_stuck_handlers(self, session: Session) -> None:
+        can_restart = os.name == "posix" and sys.argv[0] not in ("", "-")
+        if self._limits.kill_grace_ms is not None and can_restart:
+            session.interruptions.grace_ms = self._limits.kill_grace_ms
+            session.interruptions.on_stuck = self._replace
+
+    def _replace(self, blocks_loop: bool) -> None:
+        """Start another process, and end this one when its other jobs have ended."""
+        assert self._session is not None
+        if blocks_loop:  # no other job can end
+            self._exit_code = 0
+            self._exit()
+        self._retire_s = 0.0
+        if not self._session.stopping:
+            self._recycled = True
+            self._session.limit_running(max(self._limits.recycle_drain_ms, _STUCK_DRAIN_MS))
+            self._session.request_stop(_UNLIMITED_MS)
+            if self._supervisor is not None:
+                self._supervisor.take_over()
+                self._supervising = asyncio.create_task(self._supervisor.run())
+
+    async def _finish_supervising(self) -> None:
+        if self._supervising is not None:
+            if not (self._signals or self._supervising.done()):
+                self._exit()
+            await self._supervising
+
+    def _tick(self) -> None:
+        """Called regularly in the deadline's thread."""
+        session = self._session
+        if session is not None and session.stopping and not session.task.done():
+            self._deadline.within(session.grace_left_ms() / 1_000 + _STOP_S)
+        if self._link is not None:
+            retires = self._recycled and time.monotonic() >= self._retire_s
+            self._link.send(Status("retiring") if retires else None)
+
+    def _count_signal(self) -> None:
+        self._signals += 1
+        hurried = self._link is None and self._signals > 1
+        self._deadline.within(_STOP_S + (0 if hurried else self._drain_ms / 1_000))
+
+    def _abandon(self) -> None:
+        """Note the handlers that still run, and the other leases of a worker that is cut off."""
+        if self._session is None or self._worker is None:
+            return
+        if leases := self._session.running() if self._session.task.done() else self._session.held():
+            self._abandoned = Abandoned.of(leases, self._worker.client.connection_settings)
+            if self._link is not None:
+                self._link.send(Status("leaving", abandoned=self._abandoned))
+
+    def _report_abandoned(self) -> None:
+        """Without a supervisor, report them at the last moment."""
+        if self._abandoned is not None and self._supervisor is not None:
+            self._supervisor.kill_strays()
+            self._abandoned.report()
+
+    def _exit(self) -> NoReturn:
+        """End this process now, or turn it into the supervisor of its replacement."""
+        try:
+            session, supervisor = self._session, self._supervisor
+            working = session is not None and not session.task.done()
+            if working:
+                self._abandon()
+                for child in multiprocessing.active_children():
+                    process_tree.kill(cast(int, child.pid))
+            for stream in (sys.stdout, sys.stderr):
+                with contextlib.suppress(AttributeError, OSError, ValueError):
+                    stream.flush()
+            if supervisor is not None and self._worker is not None and self._is_replaced(working):
+                none = Abandoned.of((), self._worker.client.connection_settings)
+                supervisor.hand_over(self._abandoned or none)
+            self._report_abandoned()
+        except Exception:
+            log.exception("the process could not end in good order")
+            self._exit_code = 1
+        finally:
+            os._exit(self._exit_code)
+
+    def _is_replaced(self, working: bool) -> bool:
+        if self._signals or self._session is None:
+            return False
+        if self._supervising is not None:
+            return not self._supervising.done()
+        return working and not self._session.stopping
 
     async def _start_up(self, hooks: Sequence[Hook]) -> None:
         # The hooks run in this task, so that the handlers inherit their context variables.

@@ -17,7 +17,7 @@ from timeball.client.logs import LogFormat
 from timeball.client.middleware import HandlerMiddleware
 from timeball.client.tasks import Task
 from timeball.client.times import Duration, duration_ms
-from timeball.client.worker.hosting.console import configure_logging, log_banner
+from timeball.client.worker.hosting.console import configure_logging, log_banner, settle_logging
 from timeball.client.worker.hosting.discovery import (
     Source,
     WorkerStartError,
@@ -25,15 +25,20 @@ from timeball.client.worker.hosting.discovery import (
     import_object,
 )
 from timeball.client.worker.hosting.hooks import Hook
+from timeball.client.worker.hosting.init import reap_orphans
 from timeball.client.worker.hosting.link import Status, SupervisorLink
-from timeball.client.worker.hosting.process import HostedWorker, WorkerProcess
+from timeball.client.worker.hosting.process import HostedWorker, Limits, WorkerProcess
 from timeball.client.worker.hosting.recycling import Recycler
 from timeball.client.worker.hosting.schedules import check_schedules, periodic_tasks
 from timeball.client.worker.hosting.source_files import source_directories
 from timeball.client.worker.hosting.supervisor import Supervisor
+from timeball.client.worker.interruptions import KILL_GRACE_MS
 from timeball.client.worker.worker import CONCURRENCY
 
 log = logging.getLogger("timeball.worker")
+
+RECYCLE_DRAINS, MIN_RECYCLE_DRAIN_MS = 20, 10_000
+"""The default of `recycle_drain_ms`, in multiples of `drain_ms`, and its least value."""
 
 
 def run_worker(
@@ -53,6 +58,10 @@ def run_worker(
     tags: Sequence[str] = (),
     lease_ms: Duration = 10_000,
     drain_ms: Duration = 30_000,
+    recycle_drain_ms: Duration | None = None,
+    kill_grace_ms: Duration | None = KILL_GRACE_MS,
+    hold_timeouts: bool = True,
+    isolate_crashes: bool = True,
     log_format: LogFormat = "text",
     log_level: str = "info",
     tracebacks: bool = False,
@@ -65,7 +74,8 @@ def run_worker(
     """Run tasks until SIGTERM or SIGINT, as `timeball worker` does. Call it in the main thread.
 
     With `processes`, `max_jobs`, `max_memory_bytes` or `reload`, this process becomes a supervisor.
-    Each worker process runs the program's command line again, and must reach this same call.
+    So does a process with a stuck task. Each worker process runs the program's command line again,
+    and must reach this same call.
 
     Args:
         tasks: Tasks, and names of modules whose tasks and hooks are used.
@@ -81,6 +91,11 @@ def run_worker(
         middleware: As for `Worker`. An item may also be a reference such as "myapp.tasks:timed".
         name: The worker's name. With several processes, each appends its number.
         drain_ms: How long running jobs may continue after a signal.
+        recycle_drain_ms: The timeout that jobs without one get when their process has reached a
+            limit. Default: 20 times `drain_ms`, at least 10 s.
+        kill_grace_ms: How long a task may run on after its timeout, its cancellation or the loss
+            of its lease. Then it is stuck, and its process is replaced. None: never.
+        hold_timeouts, isolate_crashes: As for `Worker`.
         log_format, log_level: Used unless the program has configured logging itself.
         tracebacks: Log the traceback of each failure in text logs, not only one line.
         prefetch, tags, lease_ms, keep_logs, urls, api_key, api_key_file, ca_file: As for `Worker`.
@@ -92,19 +107,29 @@ def run_worker(
     """
     _check(tasks, queues, processes=processes, max_jobs=max_jobs, max_memory_bytes=max_memory_bytes)
     drain_ms = duration_ms(drain_ms, "drain_ms")
+    if recycle_drain_ms is None:
+        recycle_drain_ms = max(RECYCLE_DRAINS * drain_ms, MIN_RECYCLE_DRAIN_MS)
+    limits = Limits(
+        drain_ms,
+        duration_ms(recycle_drain_ms, "recycle_drain_ms"),
+        None if kill_grace_ms is None else duration_ms(kill_grace_ms, "kill_grace_ms"),
+    )
     connection = resolve(urls, api_key, api_key_file, ca_file)
     configure_logging(log_format, log_level, tracebacks)
     recycles = max_jobs is not None or max_memory_bytes is not None
+    reap_orphans()
     link = SupervisorLink.inherited(drain_ms)
-    if link is None and (processes > 1 or recycles or reload):
+    parent = link or Supervisor(processes, drain_ms, duration_ms(lease_ms, "lease_ms"), reload)
+    if isinstance(parent, Supervisor) and (processes > 1 or recycles or reload or parent.resumes):
         if os.name != "posix":
             raise WorkerStartError("several processes, recycling and reloading need Linux or macOS")
-        asyncio.run(Supervisor(processes, drain_ms, reload).run())
+        settle_logging()
+        asyncio.run(parent.run())
         return
     if link is not None and name is not None and processes > 1:
         name = f"{name}-{link.slot}"
     first = link is None or link.generation == 0
-    process = WorkerProcess(link, drain_ms)
+    process = WorkerProcess(parent, limits)
 
     async def work() -> None:
         async with Client(connection) as client:
@@ -116,6 +141,8 @@ def run_worker(
                     name=name,
                     tags=tags,
                     keep_logs=keep_logs,
+                    hold_timeouts=hold_timeouts,
+                    isolate_crashes=isolate_crashes,
                 ).serve_tasks(served, concurrency=slots, prefetch=prefetch)
             except (TypeError, ValueError) as error:
                 raise WorkerStartError(str(error)) from error
@@ -123,6 +150,7 @@ def run_worker(
             await check_schedules(connection, periodic)
 
             def ready() -> None:
+                settle_logging()
                 log.info("worker %s is ready (process %d)", worker.name, os.getpid())
                 if link is not None:
                     link.send(Status("ready", directories=source_directories() if reload else []))
@@ -143,6 +171,7 @@ def run_worker(
             log_banner(connection.urls, served, slots)
         asyncio.run(work())
     except (WorkerStartError, TimeballError) as error:
+        settle_logging()
         if tracebacks and error.__cause__ is not None:
             log.error("the worker cannot continue", exc_info=error.__cause__)
         if link is None:
@@ -150,6 +179,8 @@ def run_worker(
         state: Any = "failed" if isinstance(error, WorkerStartError) else "refused"
         link.send(Status(state, str(error), source_directories(error.__cause__)))
         sys.exit(1)  # the supervisor reports it, once
+    finally:
+        process.close()
     if link is not None:
         sys.exit(0)  # what follows this call in the program is for the supervisor
 

@@ -10,6 +10,10 @@ connection or thread with another. The first one starts alone: broken code is re
     failed to start, with `reload`          a new one when a file changes
     refused by the cluster                  the supervisor stops the others and fails
     instructed to terminate                 none; the supervisor exits after the last
+
+A process that retires is replaced while it finishes its jobs. When a process has ended, the
+supervisor reports the jobs that it abandoned. A worker that had no supervisor and must be replaced
+runs one itself, and then ends its stuck threads with `hand_over`.
 """
 
 from __future__ import annotations
@@ -24,10 +28,13 @@ import subprocess
 import sys
 import time
 from dataclasses import dataclass
+from typing import NoReturn
 
 import msgspec
 
+from timeball.client.handlers import process_tree
 from timeball.client.worker.hosting.discovery import WorkerStartError
+from timeball.client.worker.hosting.exits import Abandoned
 from timeball.client.worker.hosting.link import EXIT_S, LINK_VARIABLE, Status
 from timeball.client.worker.hosting.source_files import SourceWatcher, source_directories
 from timeball.client.worker.signals import on_stop_signal
@@ -40,45 +47,70 @@ FIRST_DELAY_S = 0.5
 MAX_DELAY_S = 30.0
 STABLE_S = 10.0
 """A process that has worked for this long resets its slot's restart delay."""
+SILENCE_S = 30.0
+"""A process is killed if none of its threads has run for a lease duration plus this time."""
+MAX_RETIRING = 4
+"""Per slot. Beyond that, a replacement waits until one of them has ended."""
+_HANDOVER_VARIABLE = "_TIMEBALL_HANDOVER"
+
+
+class _Handover(msgspec.Struct):
+    """What a supervisor keeps across `exec`."""
+
+    processes: list[tuple[int, int, bool, Status | None]]
+    """The id and the socket of each, whether it is retiring, and its last status."""
+    spared: set[int]
+    abandoned: Abandoned
+
+
+class _Inherited:
+    """A child that was started before `exec`, with the methods of `subprocess.Popen`."""
+
+    def __init__(self, pid: int) -> None:
+        self.pid = pid
+
+    def poll(self) -> int | None:
+        ended, status = os.waitpid(self.pid, os.WNOHANG)
+        return os.waitstatus_to_exitcode(status) if ended else None
+
+    def send_signal(self, number: int) -> None:
+        os.kill(self.pid, number)
 
 
 class _Process:
     """One worker process, and what it has reported."""
 
-    def __init__(self, slot: int, generation: int, reload: bool) -> None:
+    def __init__(self, popen: subprocess.Popen[bytes] | _Inherited, link: socket.socket) -> None:
+        self.popen = popen
+        self.link = link
+        self.retiring = False
+        self.abandoned: Abandoned | None = None
+        self.silent_polls = 0
+        """Counted rather than timed, because the supervisor may have been suspended too."""
         self.started_ns = time.time_ns()
         self.ready_s: float | None = None
         self.last: Status | None = None
         self.kill_s: float | None = None
         """When it is killed; set once it has been asked to stop."""
         self._unread = b""
-        self._socket, theirs = socket.socketpair()
-        self._socket.setblocking(False)
-        environment = {**os.environ, LINK_VARIABLE: f"{theirs.fileno()},{slot},{generation}"}
-        if reload:  # cached bytecode hides an edit of the same size within the same second
-            environment["PYTHONDONTWRITEBYTECODE"] = "1"
-        with theirs:
-            self.popen = subprocess.Popen(
-                [sys.executable, *sys.orig_argv[1:]], env=environment, pass_fds=[theirs.fileno()]
-            )
+        link.setblocking(False)
 
     def receive(self) -> list[Status]:
+        self.silent_polls += 1
         with contextlib.suppress(OSError):
-            while data := self._socket.recv(65_536):
+            while data := self.link.recv(65_536):
                 self._unread += data
+                self.silent_polls = 0
         *lines, self._unread = self._unread.split(b"\n")
-        return [msgspec.json.decode(line, type=Status) for line in lines]
+        return [msgspec.json.decode(line, type=Status) for line in lines if line]
 
     def stop(self, grace_s: float) -> None:
         if self.kill_s is None:
-            self.popen.terminate()
+            self.popen.send_signal(signal.SIGTERM)
         if not grace_s:
             with contextlib.suppress(OSError):
-                self._socket.send(b"!")
+                self.link.send(b"!")
         self.kill_s = min(self.kill_s or float("inf"), time.monotonic() + grace_s + EXIT_S)
-
-    def close(self) -> None:
-        self._socket.close()
 
 
 @dataclass
@@ -93,7 +125,19 @@ class _Slot:
 class Supervisor:
     """See the module's description."""
 
-    def __init__(self, processes: int, drain_ms: int, reload: bool) -> None:
+    def __init__(self, processes: int, drain_ms: int, lease_ms: int, reload: bool) -> None:
+        handover = os.environ.pop(_HANDOVER_VARIABLE, None)
+        self.resumes = handover is not None
+        """Whether this process was a worker, and has handed over to itself."""
+        self._command = [sys.executable, *sys.orig_argv[1:]]
+        self._environment, self._directory = dict(os.environ), os.getcwd()
+        if reload:  # cached bytecode hides an edit of the same size within the same second
+            self._environment["PYTHONDONTWRITEBYTECODE"] = "1"
+        self._spared = process_tree.descendants(os.getpid())
+        """Processes that are older than the worker."""
+        self._retiring: list[_Process] = []
+        self._reports: list[Abandoned] = []
+        self._silence_s = lease_ms / 1_000 + SILENCE_S
         self._slots = [_Slot(number) for number in range(1, processes + 1)]
         self._drain_s = drain_ms / 1_000
         self._watcher = SourceWatcher() if reload else None
@@ -103,17 +147,63 @@ class Supervisor:
         self._code_works = False
         self._stopping = False
         self._error: str | None = None
+        if handover is not None:
+            self._resume(int(handover))
+
+    def take_over(self) -> None:
+        """Prepare to replace this process, whose code has worked."""
+        self._code_works, self._generation = True, max(self._generation, 1)
+
+    def hand_over(self, abandoned: Abandoned) -> NoReturn:
+        """Run the program again in this process, as this supervisor; from any thread."""
+        self._stopping = True  # start no other process
+        processes = [(x.popen.pid, x.link.fileno(), x.retiring, x.last) for x in self._processes()]
+        ours, theirs = socket.socketpair()  # not the environment, since it contains the API key
+        ours.setblocking(False)
+        ours.sendall(msgspec.msgpack.encode(_Handover(processes, self._spared, abandoned)))
+        for descriptor in (theirs.fileno(), *(process[1] for process in processes)):
+            os.set_inheritable(descriptor, True)
+        os.chdir(self._directory)
+        environment = {**self._environment, _HANDOVER_VARIABLE: str(theirs.fileno())}
+        os.execve(self._command[0], self._command, environment)
+
+    def kill_strays(self) -> set[int]:
+        """Kill what the handlers of this process have started, and return the process ids."""
+        workers = [process.popen.pid for process in self._processes()]
+        return process_tree.kill_descendants(os.getpid(), [*self._spared, *workers])
+
+    def _resume(self, descriptor: int) -> None:
+        with open(descriptor, "rb") as file:
+            handover = msgspec.msgpack.decode(file.read(), type=_Handover)
+        self.take_over()
+        self._spared = handover.spared
+        for pid, link, retiring, last in handover.processes:
+            os.set_inheritable(link, False)
+            process = _Process(_Inherited(pid), socket.socket(fileno=link))
+            process.retiring, process.last = retiring, last
+            if retiring:
+                self._retiring.append(process)
+            else:
+                self._slots[0].process = process
+        for pid in self.kill_strays():
+            with contextlib.suppress(ChildProcessError):
+                os.waitpid(pid, 0)
+        self._reports.append(handover.abandoned)
 
     async def run(self) -> None:
         """Supervise until stopped. Raises `WorkerStartError` if the workers cannot work."""
         if self._watcher is not None:
             self._watcher.watch(source_directories(), time.time_ns())
         with on_stop_signal(self._signalled):
-            while self._slots:
-                self._check_sources()
-                for slot in list(self._slots):
-                    self._tend(slot)
-                await asyncio.sleep(POLL_S)
+            async with asyncio.TaskGroup() as reporting:
+                while self._slots or self._retiring:
+                    self._check_sources()
+                    for slot in list(self._slots):
+                        self._tend(slot)
+                    self._retiring = [one for one in self._retiring if self._poll(one) is None]
+                    while self._reports:
+                        reporting.create_task(asyncio.to_thread(self._reports.pop().report))
+                    await asyncio.sleep(POLL_S)
         if self._error is not None:
             raise WorkerStartError(self._error)
 
@@ -128,9 +218,11 @@ class Supervisor:
         self._stop_processes(self._drain_s)
 
     def _stop_processes(self, grace_s: float) -> None:
-        for slot in self._slots:
-            if slot.process is not None:
-                slot.process.stop(grace_s)
+        for process in self._processes():
+            process.stop(grace_s)
+
+    def _processes(self) -> list[_Process]:
+        return [*self._retiring, *(slot.process for slot in self._slots if slot.process)]
 
     def _check_sources(self) -> None:
         if self._watcher is None or self._stopping or time.monotonic() < self._watch_s:
@@ -146,29 +238,66 @@ class Supervisor:
     def _tend(self, slot: _Slot) -> None:
         process, now_s = slot.process, time.monotonic()
         if process is not None:
-            code = process.popen.poll()  # first, so that its last status is not missed
-            for status in process.receive():
-                self._note(process, status)
-            if code is not None:
-                process.close()
+            if (code := self._poll(process)) is not None:
                 slot.process = None
                 self._ended(slot, process, code)
-            elif process.kill_s is not None and now_s >= process.kill_s:
-                log.error("process %d did not stop in time: killing it", process.popen.pid)
-                process.popen.kill()
-                process.kill_s = float("inf")
+            elif process.retiring and len(self._retiring) < MAX_RETIRING * len(self._slots):
+                self._retiring.append(process)
+                slot.process, slot.delay_s = None, 0.0
         elif self._stopping:
             self._slots.remove(slot)
         elif now_s >= slot.start_s and (self._code_works or slot is self._slots[0]):
             try:
-                slot.process = _Process(slot.number, self._generation, self._watcher is not None)
+                slot.process = self._start(slot)
             except OSError as error:
                 self._retry(slot, f"cannot start a worker process: {error}")
             else:
                 self._generation += 1
 
+    def _start(self, slot: _Slot) -> _Process:
+        ours, theirs = socket.socketpair()
+        link = f"{theirs.fileno()},{slot.number},{self._generation}"
+        with theirs:
+            popen = subprocess.Popen(
+                self._command,
+                env={**self._environment, LINK_VARIABLE: link},
+                cwd=self._directory,
+                pass_fds=[theirs.fileno()],
+                start_new_session=True,  # so that Ctrl-C does not reach the subprocesses of tasks
+            )
+        return _Process(popen, ours)
+
+    def _poll(self, process: _Process) -> int | None:
+        """Read a process's statuses and enforce its deadlines. Return its exit code if it ended."""
+        code = process.popen.poll()  # first, so that its last status is not missed
+        pid = process.popen.pid
+        for status in process.receive():
+            self._note(process, status)
+        if code is not None:
+            process.link.close()
+            if code or process.abandoned is not None:
+                process_tree.kill(pid)
+            if process.abandoned is not None:
+                self._reports.append(process.abandoned)
+            if code and process in self._retiring:
+                log.error("worker process %d %s", pid, _exit(code))
+        elif process.kill_s is not None and time.monotonic() >= process.kill_s:
+            log.error("process %d did not stop in time: killing it", pid)
+            process.popen.send_signal(signal.SIGKILL)
+            process.kill_s = float("inf")
+        elif process.last is not None and process.silent_polls * POLL_S >= self._silence_s:
+            log.error("process %d has not responded for %g s: killing it", pid, self._silence_s)
+            process.popen.send_signal(signal.SIGKILL)
+            process.silent_polls = 0
+        return code
+
     def _note(self, process: _Process, status: Status) -> None:
-        process.last = status
+        if status.state == "retiring":
+            process.retiring = True
+        elif status.state == "leaving":
+            process.abandoned = status.abandoned
+        else:
+            process.last = status
         if status.state == "ready":
             process.ready_s = time.monotonic()
             self._code_works |= process.kill_s is None

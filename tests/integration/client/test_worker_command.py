@@ -6,14 +6,13 @@ import os
 import re
 import signal
 import socket
-import sys
 import time
 from collections import Counter
 
 import pytest
 import pytest_asyncio
 
-from timeball.client import Client, Retry
+from support.worker_programs import open_project
 from timeball.cluster.dev.local_cluster import free_ports
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -44,78 +43,11 @@ def work(until: str = "", grow: int = 0):
 """
 
 
-class Program:
-    """A `timeball` command in its own process group, and its output so far."""
-
-    def __init__(self, process):
-        self.process = process
-        self.output = ""
-
-    async def expect(self, pattern, count=1):
-        async with asyncio.timeout(60):
-            while len(found := re.findall(pattern, self.output)) < count:
-                line = await self.process.stdout.readline()
-                assert line, self.output
-                self.output += line.decode()
-        return found
-
-    async def ready(self, count=1):
-        return [int(pid) for pid in await self.expect(r"is ready \(process (\d+)\)", count)]
-
-    async def exit_code(self):
-        """Wait until the program and every process that shares its output have exited."""
-        async with asyncio.timeout(60):
-            self.output += (await self.process.stdout.read()).decode()
-            return await self.process.wait()
-
-
-class Project:
-    def __init__(self, directory, client, urls):
-        self.directory, self.client, self.urls = directory, client, urls
-        self.queue = directory.name
-        self.programs = []
-        self.write(TASKS)
-
-    def write(self, text):
-        (self.directory / "tasks.py").write_text(text.replace("{queue}", self.queue))
-
-    async def run(self, arguments):
-        process = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-P", "-m", "timeball.client.cli", *arguments.split()),
-            cwd=self.directory,
-            env={**os.environ, "TIMEBALL_URLS": ",".join(self.urls)},
-            stdin=asyncio.subprocess.DEVNULL,
-            stdout=asyncio.subprocess.PIPE,
-            stderr=asyncio.subprocess.STDOUT,
-            start_new_session=True,
-        )
-        self.programs.append(Program(process))
-        return self.programs[-1]
-
-    async def submit(self, **args):
-        payload = {"task": "work", "args": args}
-        job = await self.client.create(queue=self.queue, payload=payload, retry=Retry(1))
-        return job.execution_id
-
-    async def result(self, execution_id):
-        """The job has one attempt, so this fails if an attempt was lost."""
-        execution = await self.client.wait(execution_id, wait_ms=60_000)
-        assert execution.state == "succeeded", execution
-        return execution.result
-
-
 @pytest_asyncio.fixture(loop_scope="session")
 async def project(tmp_path, shared_cluster):
-    async with Client(shared_cluster.urls) as client:
-        project = Project(tmp_path, client, shared_cluster.urls)
+    async with open_project(tmp_path, shared_cluster.urls) as project:
+        project.write(TASKS)
         yield project
-        for program in project.programs:
-            with contextlib.suppress(ProcessLookupError, TimeoutError):
-                program.process.terminate()
-                await asyncio.wait_for(program.process.wait(), 10)
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(program.process.pid, signal.SIGKILL)
-            await program.exit_code()
 
 
 def dev_port():

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import logging
+import logging.handlers
+import queue
 import threading
 
 import msgspec
@@ -83,7 +86,7 @@ async def test_keep_logs_selects_the_attempts(cluster, keep_logs, kept):
 
 async def test_records_are_bounded_and_cannot_break_the_report(cluster, monkeypatch):
     monkeypatch.setattr(log, "propagate", False)
-    monkeypatch.setattr(log, "handlers", [logging.NullHandler()])
+    monkeypatch.setattr(log, "handlers", [logging.StreamHandler(io.StringIO())])
 
     async def handler(context):
         for _ in range(100):
@@ -97,6 +100,57 @@ async def test_records_are_bounded_and_cannot_break_the_report(cluster, monkeypa
     assert MAX_ATTEMPT_OUTPUT - 2 <= len(attempt.output.encode()) <= MAX_ATTEMPT_OUTPUT
     assert attempt.output.startswith("[…] é")
     assert attempt.output.endswith("INFO app: lone \\udc80\nKeyError: 'k'\n")
+
+
+class MaskingFormatter(logging.Formatter):
+    def format(self, record):
+        return super().format(record).replace("sk-123", "***")
+
+
+class MaskingHandler(logging.StreamHandler):
+    def emit(self, record):
+        self.stream.write(self.format(record).replace("sk-123", "***"))
+
+
+def mask(record):
+    record.args = tuple("***" for _ in record.args)
+    return True
+
+
+@pytest.mark.parametrize(
+    ("masks", "run_in"),
+    [
+        ("formatter", "thread"),
+        ("second handler's filter", "thread"),
+        ("behind a queue", "thread"),
+        ("emit", "thread"),
+        pytest.param("second handler's filter", "process", marks=pytest.mark.slow),
+    ],
+)
+async def test_stored_logs_reveal_no_more_than_the_log_handlers(
+    cluster, monkeypatch, request, masks, run_in
+):
+    handler = (MaskingHandler if masks == "emit" else logging.StreamHandler)(io.StringIO())
+    handlers = [handler]
+    if masks == "second handler's filter":
+        handler.addFilter(mask)
+        handlers.insert(0, logging.StreamHandler(io.StringIO()))
+    elif masks != "emit":
+        handler.setFormatter(MaskingFormatter())
+    if masks == "behind a queue":
+        handlers = [logging.handlers.QueueHandler(queue.SimpleQueue())]
+        listener = logging.handlers.QueueListener(handlers[0].queue, handler)
+        listener.start()
+        request.addfinalizer(listener.stop)
+    for one in handlers:
+        one.setLevel(logging.WARNING)
+    monkeypatch.setattr(log, "propagate", False)
+    monkeypatch.setattr(log, "handlers", handlers)
+    (attempt,) = await run(cluster.client(), log_and_end, [("sk-123", "fail")], run_in=run_in)
+    assert "sk-123" not in attempt.output
+    assert "began" not in attempt.output, "no handler emits INFO"
+    assert attempt.output.count("*** is about to") == (masks != "emit")
+    assert not hasattr(logging.Logger.callHandlers, "__wrapped__")
 
 
 @pytest.mark.parametrize(
