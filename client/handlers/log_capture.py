@@ -73,7 +73,7 @@ def has_filters(handler: logging.Handler) -> bool:
 def _handlers(record: logging.LogRecord) -> Iterator[logging.Handler]:
     known = logging.root.manager.loggerDict.get(record.name)
     logger: logging.Logger | None = known if isinstance(known, logging.Logger) else logging.root
-    found: list[logging.Handler] = []
+    found: list[logging.Handler | None] = []
     while logger is not None:
         found += logger.handlers
         logger = logger.parent if logger.propagate else None

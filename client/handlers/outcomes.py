@@ -10,6 +10,7 @@ from typing import NamedTuple
 import msgspec
 
 from timeball.client.errors import InvalidRequest
+from timeball.client.handlers.backtraces import fit
 from timeball.client.handlers.context import NonRetryable, RetryLater
 from timeball.client.handlers.exits import HandlerExited
 from timeball.client.messages import (
@@ -128,7 +129,7 @@ def _from_user_code(first: TracebackType) -> TracebackType:
 
 
 def backtrace_of(error: BaseException) -> str:
-    """Render the traceback of an exception and its causes; only the end, if it is too long.
+    """Render the traceback of an exception and its causes, shortened if it is too long.
 
     Never raises. Returns valid UTF-8, or "" for an exception that was not raised.
     """
@@ -136,12 +137,10 @@ def backtrace_of(error: BaseException) -> str:
         return ""
     try:
         frames = _from_user_code(error.__traceback__)
-        text = "".join(traceback.format_exception(type(error), error, frames, limit=-MAX_FRAMES))
+        parts = traceback.format_exception(type(error), error, frames, limit=-MAX_FRAMES)
+        text = fit(parts, MAX_BACKTRACE)
     except Exception as broken:  # noqa: BLE001 (what a user's exception does when it is rendered)
         text = f"no backtrace: {type(broken).__name__} while it was rendered"
-    mark = "[…] "
-    if len(text) > MAX_BACKTRACE:
-        text = mark + text[len(mark) - MAX_BACKTRACE :]
     return text.encode("utf-8", "replace").decode()
 
 

@@ -12,7 +12,7 @@ from collections import Counter
 import pytest
 import pytest_asyncio
 
-from support.worker_programs import open_project
+from support.tasks.worker_programs import open_project
 from timeball.cluster.dev.local_cluster import free_ports
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")

@@ -11,7 +11,7 @@ from collections import defaultdict
 import pytest
 import pytest_asyncio
 
-from support.worker_programs import open_project
+from support.tasks.worker_programs import open_project
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -154,7 +154,6 @@ async def test_process_tasks_run_beside_files_named_like_standard_modules(projec
     assert await project.result(await project.submit()) == 1
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="it needs a subreaper")
 async def test_a_worker_that_adopts_orphans_reaps_them(project):
     like_process_1 = (
         "import ctypes, os, sys; ctypes.CDLL(None).prctl(36, 1, 0, 0, 0);"

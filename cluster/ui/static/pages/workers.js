@@ -39,8 +39,8 @@ function workerTable(workers) {
     },
     {
       title: "State",
-      cell: ({ instruction }) =>
-        badge(instruction === "terminate" ? "terminating" : (instruction ?? "active")),
+      cell: ({ instruction, stuck }) =>
+        html`${badge(instruction === "terminate" ? "terminating" : (instruction ?? "active"))}${stuck ? badge(`${stuck} stuck`, "bad") : ""}`,
     },
     {
       title: "Queues",

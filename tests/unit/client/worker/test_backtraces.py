@@ -17,11 +17,24 @@ def test_what_was_not_raised_has_none():
     assert backtrace_of(ValueError("new")) == ""
 
 
-def test_a_long_one_is_cut_at_its_beginning_with_a_mark():
+def test_a_long_message_is_shortened_and_the_frames_stay():
     text = backtrace_of(raised(ValueError("x" * 20_000 + " the end")))
     assert len(text) == MAX_BACKTRACE
-    assert text.startswith("[…] xxx")
+    assert f'File "{__file__}", line' in text
+    assert "ValueError: xxx" in text
+    assert "x […] x" in text
     assert text.endswith("the end\n")
+
+
+def test_long_causes_notes_and_members_of_a_group_keep_their_frames():
+    member = raised(KeyError("k"))
+    member.add_note("note\n" * 5_000)
+    group = ExceptionGroup("g" * 9_000, [member, raised(OSError("line\n" * 5_000))])
+    group.__cause__ = raised(ValueError("x" * 9_000))
+    text = backtrace_of(raised(group))
+    assert len(text) <= MAX_BACKTRACE
+    assert text.count("in raised") == 4
+    assert all(f"{name}: " in text for name in ("KeyError", "OSError", "ValueError"))
 
 
 def test_of_a_deep_recursion_the_innermost_calls_are_told():
