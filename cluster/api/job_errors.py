@@ -68,7 +68,7 @@ def create_error(
     key = f"{prefix}idempotency_key"
     match rejected.status:
         case CreateStatus.KEY_REUSED:
-            return KeyReused.at(key, "already used for a different job: use a new key")
+            return _reused(key, "a different job", "key", rejected.holder)
         case CreateStatus.REJECTED:
             detail = f"already used for job {rejected.job}"
             errors = [FieldError(field=key, detail=detail)]
@@ -151,9 +151,17 @@ def too_many_requirements(prefix: str) -> Overloaded:
     return error
 
 
-def request_id_reused() -> InvalidRequest:
-    """Return the error for a request id that belongs to a different create or trigger."""
-    return KeyReused.at("request_id", "already used for a different request: use a new id")
+def request_id_reused(first_job: int = 0) -> InvalidRequest:
+    """Return the error for a request id that belongs to a different create, trigger or claim."""
+    return _reused("request_id", "a different request", "id", first_job)
+
+
+def _reused(field: str, what: str, kind: str, job: int) -> InvalidRequest:
+    """The caller may see the job: a limited API key has its own request ids and keys."""
+    named = f" (job {job})" if job else ""
+    error = KeyReused.at(field, f"already used for {what}{named}: use a new {kind}")
+    error.job_id = str(job or "")
+    return error
 
 
 def not_recurring(request: Request) -> TimeballError:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import functools
 import hashlib
 import re
+import zlib
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
@@ -50,10 +51,11 @@ _FORMATS: dict[str, Format] = {
     "application/vnd.msgpack": "msgpack",
     "application/problem+msgpack": "msgpack",
 }
+_crc32: Final = zlib.crc32
 _ANY = ("*/*", "application/*")
 
 _msgpack: Final = msgspec.msgpack.Encoder()
-_canonical = msgspec.msgpack.Encoder(order="deterministic")
+_canonical: Final = msgspec.msgpack.Encoder(order="deterministic")
 
 
 def _convert(value: StoredValue) -> Any:
@@ -187,3 +189,11 @@ def _can_name_queue(name: str) -> bool:
 def fingerprint(*fields: Any) -> bytes:
     """Hash a request's content, independently of its format and of the order of map keys."""
     return hashlib.blake2b(_canonical.encode(fields), digest_size=8).digest()
+
+
+def extend_checksum(checksum: int, part: Any) -> int:
+    """Add a part of a request to its checksum: like `fingerprint`, but faster, and never 0.
+
+    Every create pays for this, and it only has to notice a request id that is reused by mistake.
+    """
+    return _crc32(_canonical.encode(part), checksum) or 1

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import math
 import operator
 import types
 from typing import Any, Union, get_args, get_origin
@@ -34,18 +35,21 @@ class LargeBodyDecoder:
 
     def __init__(self, kind: type[Any], form: Format) -> None:
         self._form = form
-        self._items = 0
+        self._items_left = math.inf
+        """Finite only while decoding: copying a message calls its `__post_init__` too."""
         decoder: Any = msgspec.json.Decoder if form == "json" else msgspec.msgpack.Decoder
         self._decode = decoder(self._skipping_values(kind)).decode
 
     def decode(self, body: bytes) -> Any:
         """Decode a body. Raises TooLarge, or the errors of msgspec."""
-        self._items = 0
+        self._items_left = MAX_ITEMS
         try:
             return self._decode(body)
         except _TooManyItems:
             detail = f"more than {MAX_ITEMS:,} jobs and steps; split them into several requests"
             raise TooLarge.at("body", detail) from None
+        finally:
+            self._items_left = math.inf
 
     def _skipping_values(self, kind: Any) -> Any:
         """Return `kind`, with a subclass in place of each struct that holds a value."""
@@ -80,8 +84,8 @@ class LargeBodyDecoder:
         """Return the methods of a struct whose value is in the field `name`."""
 
         def wrap_value(message: msgspec.Struct) -> None:
-            self._items += 1
-            if self._items > MAX_ITEMS:
+            self._items_left -= 1
+            if self._items_left < 0:
                 raise _TooManyItems
             raw = getattr(message, name)
             if type(raw) is msgspec.Raw:

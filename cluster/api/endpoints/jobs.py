@@ -74,6 +74,7 @@ MAX_OPERATION_BYTES: Final = 256 * 1024
 _JobCreated: Final = messages.JobCreated
 _PREFIXES: Final = tuple(f"jobs[{place}]." for place in range(messages.MAX_BATCH))
 _CREATED: Final = CreateStatus.CREATED
+_REQUEST_REUSED: Final = CreateStatus.REQUEST_REUSED
 _JOBS_PER_CLOCK_CHECK: Final = 16
 """Cheap jobs that are parsed, or rendered, between two checks of the time slice."""
 _EXISTING: Final = frozenset({CreateStatus.CREATED, CreateStatus.DUPLICATE})
@@ -97,8 +98,11 @@ class _PendingCreate(Deferred):
 
     __slots__ = ("_over", "_recurs", "_services", "_warnings")
 
-    def __init__(self, services: Services, request_id: str, parsed: ParsedJob) -> None:
-        super().__init__(services.propose(operations.CreateJobs(request_id, [parsed.job])))
+    def __init__(
+        self, services: Services, request_id: str, parsed: ParsedJob, checksum: int
+    ) -> None:
+        operation = operations.CreateJobs(request_id, [parsed.job], checksum)
+        super().__init__(services.propose(operation))
         self._services = services
         self._recurs = parsed.recurs
         self._over = parsed.over
@@ -146,8 +150,9 @@ def create_job(call: Call) -> Deferred:
         )
     if call.scope is not None:
         body = call.scope.confine(body, "", key)
-    parsed = JobParser(services, request_id, key).build(body, "")
-    return _PendingCreate(services, request_id, parsed)
+    parser = JobParser(services, request_id, key, checksummed=True)
+    parsed = parser.build(body, "")
+    return _PendingCreate(services, request_id, parsed, parser.checksum)
 
 
 @endpoints.declare(
@@ -181,7 +186,7 @@ async def _propose_batch(call: Call) -> _PendingBatch:
     services = call.services
     body: messages.NewJobs = call.body()
     request_id = call.scoped(parse_request_id(call.request, body.request_id))
-    parser = JobParser(services, request_id)
+    parser = JobParser(services, request_id, checksummed=True)
     time_slice = services.time_slice
     batch = _PendingBatch()
     jobs: list[ParsedJob] = []
@@ -201,7 +206,8 @@ async def _propose_batch(call: Call) -> _PendingBatch:
         if check_clock and time_slice.clock() >= time_slice.ends_s:
             await time_slice.yield_now()
     for number, part in enumerate(_split(jobs)):
-        operation = operations.CreateJobs(_part_id(request_id, number), part)
+        part_id, first_part = _part_id(request_id, number), request_id if number else ""
+        operation = operations.CreateJobs(part_id, part, parser.checksum, first_part)
         batch.proposed.append(services.propose(operation))
         batch.sizes.append(len(part))
     return batch
@@ -258,9 +264,10 @@ def _render_created(
 
 
 def _results_of(result: JobsCreated, expected: int) -> Sequence[Created]:
-    if len(result.jobs) != expected:
-        raise request_id_reused()
-    return result.jobs
+    jobs = result.jobs
+    if len(jobs) != expected or jobs[0].status is _REQUEST_REUSED:
+        raise request_id_reused(jobs[0].holder if jobs else 0)
+    return jobs
 
 
 def _part_id(request_id: str, number: int) -> str:

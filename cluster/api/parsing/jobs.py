@@ -7,13 +7,13 @@ from __future__ import annotations
 import functools
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 from mypy_extensions import mypyc_attr
 
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages.warnings import EPOCH_SECONDS, warnings_for
-from timeball.cluster.api.encoding.codec import fingerprint
+from timeball.cluster.api.encoding.codec import extend_checksum, fingerprint
 from timeball.cluster.api.encoding.ids import decode_job_id
 from timeball.cluster.api.encoding.payloads import decode_value, pack_value
 from timeball.cluster.api.job_errors import no_such_job
@@ -24,6 +24,7 @@ from timeball.cluster.api.services import Services
 from timeball.cluster.http.messages import Request
 from timeball.cluster.state.schema import definitions, operations
 from timeball.cluster.state.schema.defaults import DEFAULT_KEY_RULE, DEFAULT_POLICY, NO_OPTIONS
+from timeball.cluster.state.schema.feature_levels import FIFTH_LEVEL
 
 # Module constants: an attribute of another module would be looked up on each use.
 _NewJob: Final = operations.NewJob
@@ -87,10 +88,16 @@ class ParsedJob:
 class JobParser:
     """Parses the jobs of one request.
 
-    `request_id` and `key` are the request's own id and idempotency key.
+    `request_id` and `key` are the request's own id and idempotency key. With `checksummed`,
+    `checksum` identifies the jobs so far, if the cluster can compare it with a repeat's.
     """
 
-    def __init__(self, services: Services, request_id: str = "", key: str = "") -> None:
+    def __init__(
+        self, services: Services, request_id: str = "", key: str = "", checksummed: bool = False
+    ) -> None:
+        self.checksum = 0
+        if checksummed and request_id and services.state.level >= FIFTH_LEVEL:
+            self.checksum = extend_checksum(1, key) if key else 1
         self._services: Final = services
         self._key: Final = key
         self._repeatable: Final = bool(request_id)
@@ -111,7 +118,7 @@ class JobParser:
         fields: _Fields = all_fields[:_FIRST_OPTION]
         (
             queue,
-            value,
+            sent,
             schedule,
             priority,
             partition_key,
@@ -137,12 +144,17 @@ class JobParser:
         if not (self._repeatable or key):  # otherwise it may be a retry, which the log decides
             plan.settled()
         policy = parse_retry_policy(retry, prefix)
-        value = decode_value(value, "payload", prefix)
+        value = decode_value(sent, "payload", prefix)
         called = called_task(value)
         options = None
         if expires_at is not None or _has_options(all_fields):
             options = self._parse_options(spec, plan, called, prefix)
         payload = pack_value(value, "payload", prefix)
+        if self.checksum:
+            # The headers of a task's call, such as its trace context, differ between attempts.
+            meant = {**value, "headers": None} if called and "headers" in value else value
+            whole = spec if meant is sent else replace(spec, payload=meant)
+            self.checksum = extend_checksum(self.checksum, whole)
         request_hash = b""
         if key:
             given = () if options is None else (options.stored(),)

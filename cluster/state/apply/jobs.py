@@ -51,7 +51,6 @@ _FULL: Final = Created(CreateStatus.FULL, 0, 0)
 _DRAINING: Final = Created(CreateStatus.DRAINING, 0, 0)
 _TOO_MANY: Final = Created(CreateStatus.TOO_MANY_REQUIREMENTS, 0, 0)
 _KEYS_FULL: Final = Created(CreateStatus.KEYS_FULL, 0, 0)
-_KEY_REUSED: Final = Created(CreateStatus.KEY_REUSED, 0, 0)
 _Fields: TypeAlias = tuple[
     str,
     bytes,
@@ -83,7 +82,13 @@ def create_jobs(store: Store, operation: CreateJobs) -> JobsCreated:
     if len(request_id) > limits.MAX_KEY_CHARS:
         return JobsCreated([_INVALID] * len(operation.jobs))
     window_ms = store.settings.request_memory_ms
-    known = store.requests.find(request_id, store.log_time_ms, window_ms)
+    known = first = store.requests.find(request_id, store.log_time_ms, window_ms)
+    checksum = operation.checksum
+    if known is None and checksum and operation.first_part:
+        first = store.requests.find(operation.first_part, store.log_time_ms, window_ms)
+    if first is not None and checksum and (first.of_trigger or first.checksum not in (0, checksum)):
+        jobs = [created.job for created in first.answer() if created.job]
+        return JobsCreated([Created(CreateStatus.REQUEST_REUSED, 0, 0, jobs[0] if jobs else 0)])
     if known is not None:
         if known.of_trigger:
             return JobsCreated([], repeated=True)
@@ -92,7 +97,8 @@ def create_jobs(store: Store, operation: CreateJobs) -> JobsCreated:
         return JobsCreated(first_answer, repeated=True)
     answer = [create(store, new) for new in operation.jobs]
     if any(created.status in _REMEMBERED for created in answer):
-        store.requests.add(RememberedRequest(request_id, store.log_time_ms, answer))
+        record = RememberedRequest(request_id, store.log_time_ms, answer, False, checksum)
+        store.requests.add(record)
     return JobsCreated(answer)
 
 
@@ -180,7 +186,7 @@ def _may_require(store: Store, queue: str, requires: tuple[str, ...]) -> bool:
 def _known(store: Store, new: NewJob, rule: KeyRule, known: IdempotencyKey) -> Created:
     """Return the result of a create whose idempotency key is already held."""
     if known.fingerprint != short_fingerprint(new.fingerprint):
-        return _KEY_REUSED
+        return Created(CreateStatus.KEY_REUSED, 0, 0, known.job)
     if rule.reject:
         store.counters.rejected += 1
         status = CreateStatus.REJECTED

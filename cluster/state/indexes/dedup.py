@@ -61,10 +61,15 @@ class Remembered:
 class RememberedRequest(Remembered):
     """The request id and result of a `CreateJobs` or `TriggerJob`."""
 
-    __slots__ = ("of_trigger",)
+    __slots__ = ("checksum", "of_trigger")
 
     def __init__(
-        self, key: str, since_ms: int, answer: list[Created], of_trigger: bool = False
+        self,
+        key: str,
+        since_ms: int,
+        answer: list[Created],
+        of_trigger: bool = False,
+        checksum: int = 0,
     ) -> None:
         numbers = BytesWriter()
         for created in answer:
@@ -74,6 +79,7 @@ class RememberedRequest(Remembered):
             write_i64_le(numbers, created.nominal_ms)
         super().__init__(key, since_ms, numbers.getvalue())
         self.of_trigger = of_trigger
+        self.checksum = checksum
 
     def answer(self) -> list[Created]:
         """Return the original result for each job."""

@@ -35,15 +35,19 @@ class CreateStatus(enum.IntEnum):
     OVER_PENDING_SHARE = 11
     OVER_MEMORY_SHARE = 12
     """These four are as in `ChangeStatus`."""
+    REQUEST_REUSED = 13
+    """The request id is known with another checksum. This is the operation's only result."""
 
 
 @mypyc_attr(acyclic=True)
 class Created:
     """The result for one job: status, job id and first nominal time (0 if none)."""
 
-    __slots__ = ("job", "nominal_ms", "status")
+    __slots__ = ("holder", "job", "nominal_ms", "status")
 
-    def __init__(self, status: CreateStatus, job: int, nominal_ms: int) -> None:
+    def __init__(self, status: CreateStatus, job: int, nominal_ms: int, holder: int = 0) -> None:
+        self.holder: Final = holder
+        """The first job of a key or request id that was reused. Only error messages need it."""
         self.status: Final = status
         self.job: Final = job
         self.nominal_ms: Final = nominal_ms

@@ -51,8 +51,8 @@ increases strictly with the log, and stays below 2**53 (safe in JSON) for two tr
 class CreateJobs(Operation, frozen=True, tag=1):
     """Create jobs. Result: `JobsCreated`.
 
-    A repeat with the same non-empty `request_id` changes nothing and returns the first result, for
-    `request_memory_ms`.
+    For `request_memory_ms`, a repeat of a non-empty `request_id` changes nothing. It returns the
+    first result, unless its `checksum` (level 5; 0: none) shows that it is another request.
     """
 
     ITEMS = "jobs"
@@ -60,10 +60,13 @@ class CreateJobs(Operation, frozen=True, tag=1):
 
     request_id: str
     jobs: Sequence[NewJob]
+    checksum: int = 0
+    first_part: str = ""  # with `checksum`: the batch's request id, if this is a later part of it
 
     def required_level(self) -> int:
-        """Return the highest level that one of the jobs needs."""
-        return max((job.required_level() for job in self.jobs), default=self.LEVEL)
+        """Return the highest level that the checksum or one of the jobs needs."""
+        level = FIFTH_LEVEL if self.checksum else self.LEVEL
+        return max(level, max((job.required_level() for job in self.jobs), default=level))
 
 
 class CancelJobs(AdminOperation, frozen=True, tag=2):

@@ -230,6 +230,7 @@ class RequestRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     since_ms: int
     answer: list[CreatedRecord]
     of_trigger: bool = False
+    checksum: int = 0
 
 
 class ClaimRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):

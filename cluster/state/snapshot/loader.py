@@ -340,7 +340,9 @@ class SnapshotLoader(JobLoader):
 def _request(record: RequestRecord) -> RememberedRequest:
     answer = [Created(one.status, one.job, one.nominal_ms) for one in record.answer]
     try:
-        return RememberedRequest(record.key, record.since_ms, answer, record.of_trigger)
+        return RememberedRequest(
+            record.key, record.since_ms, answer, record.of_trigger, record.checksum
+        )
     except ValueError:
         refuse(f"the stored result of request {record.key!r} is invalid")
 

@@ -275,7 +275,11 @@ class Recorder:
         match rng.randrange(34):
             case 0 | 1 | 2 | 3 | 4:
                 jobs = [self.job() for _ in range(rng.randint(0, 4))]
-                return CreateJobs(rng.choice(["", f"r{rng.randrange(200)}"]), jobs)
+                request_id = rng.choice(["", f"r{rng.randrange(200)}"])
+                if self.machine.level < FIFTH_LEVEL:
+                    return CreateJobs(request_id, jobs)
+                first_part = rng.choice(["", f"r{rng.randrange(200)}"])
+                return CreateJobs(request_id, jobs, rng.randrange(3), first_part)
             case 5 | 6 | 7 | 8 | 9:
                 due = self.some(upto(self.machine.pending, self.now_ms), 4)
                 named = [(one.job.id, one.nominal_ms) for one in due]

@@ -8,6 +8,14 @@ KEYS = "cluster/state/indexes/idempotency_keys.py"
 
 RULES = (
     Mutant(
+        "request-id-for-other-jobs",
+        "A request id that is reused for other jobs is refused, not answered with the first.",
+        "cluster/state/apply/jobs.py::create_jobs",
+        "first.checksum not in (0, checksum)",
+        "False",
+        ["test_a_request_id_with_another_job_is_refused_and_names_the_first"],
+    ),
+    Mutant(
         "window-ends-a-held-key",
         "A key that holds until its job has ended has no window.",
         f"{KEYS}::IdempotencyKey.holds",

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
+from timeball.cluster.state.schema.operations import RaiseLevel
+
 BATCH = {"jobs": [{}]}
 BAD = ["", "x" * 65, "a\x7fb", "\udc80"]
 
@@ -32,3 +35,76 @@ async def test_of_two_request_ids_that_of_the_body_counts(desk) -> None:
     assert first.body["results"][0]["job_id"] == again.body["results"][0]["job_id"]
     other = await desk.ask("POST", "/v1/jobs/batch", BATCH, timeball_request_id="outer")
     assert other.body["results"][0]["job_id"] != first.body["results"][0]["job_id"]
+
+
+@pytest.fixture
+def latest(desk):
+    desk.log.apply(RaiseLevel(1, SUPPORTED_LEVEL))
+
+
+JOB = {"queue": "a", "payload": {"x": 1, "y": 2}}
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        {"queue": "b"},
+        {"payload": {"x": 1, "y": 3}},
+        {"payload": {"x": 1, "y": 2, "headers": {}}},
+        {"priority": 9},
+        {"tags": ["t"]},
+        {"schedule": {"type": "after", "delay_ms": 1}},
+        {"idempotency_key": "k"},
+    ],
+)
+@pytest.mark.usefixtures("latest")
+async def test_a_request_id_with_another_job_is_refused_and_names_the_first(desk, other) -> None:
+    first = await desk.ask("POST", "/v1/jobs", JOB, timeball_request_id="r")
+    for target, body in (("/v1/jobs", JOB | other), ("/v1/jobs/batch", {"jobs": [JOB | other]})):
+        reply = await desk.ask("POST", target, body, timeball_request_id="r")
+        assert reply.status == 422
+        assert (reply.field, reply.body["job_id"]) == ("request_id", first.body["job_id"])
+    assert desk.log.machine.counters.created == 1
+
+
+@pytest.mark.usefixtures("latest")
+async def test_a_repeat_may_differ_in_format_key_order_trace_context_and_time(desk) -> None:
+    schedule = {"type": "every", "interval_ms": 1_000}
+    job = {"payload": {"task": "t", "args": {"x": 1, "y": 2}, "headers": {"traceparent": "1"}}}
+    same = {"payload": {"headers": {"traceparent": "2"}, "args": {"y": 2, "x": 1}, "task": "t"}}
+    header = {"timeball_request_id": "r"}
+    first = await desk.ask("POST", "/v1/jobs", job | {"schedule": schedule}, **header)
+    desk.pass_ms(5_500)
+    again = await desk.ask(
+        "POST", "/v1/jobs", same | {"schedule": schedule}, form="msgpack", **header
+    )
+    assert (again.status, again.body["job_id"]) == (200, first.body["job_id"])
+
+
+@pytest.mark.usefixtures("latest")
+async def test_no_part_of_a_batch_with_a_reused_request_id_is_created(desk) -> None:
+    await desk.ask("POST", "/v1/jobs/batch", BATCH, timeball_request_id="r")
+    several_parts = {"jobs": [{"payload": "x" * 60_000}] * 10}
+    reply = await desk.ask("POST", "/v1/jobs/batch", several_parts, timeball_request_id="r")
+    assert reply.status == 422
+    assert desk.log.machine.counters.created == 1
+
+
+@pytest.mark.usefixtures("latest")
+async def test_a_reused_idempotency_key_names_the_first_job(desk) -> None:
+    first = await desk.ask("POST", "/v1/jobs", JOB, idempotency_key="k")
+    reply = await desk.ask("POST", "/v1/jobs", {}, idempotency_key="k")
+    assert (reply.status, reply.body.get("job_id")) == (422, first.body["job_id"])
+
+
+@pytest.mark.usefixtures("latest")
+async def test_the_checksum_of_a_request_is_the_same_in_every_release(desk) -> None:
+    """If it changed, a repeat that reaches an upgraded leader would be refused."""
+    job = JOB | {
+        "schedule": {"type": "cron", "expression": "0 3 * * *"},
+        "retry": {"max_attempts": 2},
+        "idempotency": {"scope": "queue"},
+        "tags": ["t"],
+    }
+    await desk.ask("POST", "/v1/jobs", job, timeball_request_id="r", idempotency_key="k")
+    assert desk.proposed[0].checksum == 1116598109
