@@ -70,6 +70,20 @@ async def submit_declared(
     return await chain(client._middleware, last)(job)
 
 
+def with_periodic_warning(task: str, is_declared: bool, created: Any) -> Any:
+    """Tell the caller of a periodic task's `submit`, who may expect one run now, what happened."""
+    if isinstance(created, list):
+        return [with_periodic_warning(task, is_declared, each) for each in created]
+    if not isinstance(created, JobCreated) or created.problem is not None:
+        return created
+    what = "its recurring job" if is_declared else "a recurring job of its own"
+    warning = (
+        f"task {task!r} is periodic, so this is {what}, and nothing runs now: to run it once, use "
+        f"{task}.with_options(schedule=None).submit(client, ...)"
+    )
+    return replace(created, warnings=[*created.warnings, warning])
+
+
 def _definition(payload: object, given: Mapping[str, Any]) -> JobPut:
     options = {name: value for name, value in given.items() if value is not None}
     for name in options.keys() & {"timeout_ms", "expires_after_ms"}:

@@ -20,7 +20,12 @@ from timeball.client.handlers.executors import (
 )
 from timeball.client.messages import DeclaredJob, NewJob, NewStep, Recurring
 from timeball.client.tasks.arguments import Parameters, TypeHint
-from timeball.client.tasks.declared_job import DECLARABLE, declared_job, submit_declared
+from timeball.client.tasks.declared_job import (
+    DECLARABLE,
+    declared_job,
+    submit_declared,
+    with_periodic_warning,
+)
 from timeball.client.tasks.envelope import Envelope, envelope_of
 from timeball.client.tasks.result_type import ResultType
 from timeball.client.tasks.results import (
@@ -155,6 +160,7 @@ class Task(Generic[P, R]):
 
         Returns a `JobCreated` with a `result` method, which waits for the function's return value.
         A periodic task has one job: without arguments, this returns it, or creates it if need be.
+        Its `warnings` then say how to run the task once.
 
         Raises:
             TypeError: The arguments do not match the function's signature.
@@ -169,7 +175,8 @@ class Task(Generic[P, R]):
             )
         payload = self.envelope(*args, **kwargs)
         if "schedule" in self.declared_options and (declared := self._declaration(payload)):
-            return self._bound(client, partial(self._submit_declared, client, declared, payload))
+            create = partial(self._submit_declared, client, declared, payload)
+            return self._bound(client, create, is_declared=True)
         return self._bound(client, partial(client.create, payload=payload, **self.options))
 
     @overload
@@ -303,7 +310,13 @@ class Task(Generic[P, R]):
         """Decode an envelope's `args` and `types` for the function. Raises `InvalidArguments`."""
         return self._parameters.decode(args, types)
 
-    def _bound(self, client: Client | SyncClient, create: Callable[[], Any]) -> Any:
+    def _bound(
+        self, client: Client | SyncClient, create: Callable[[], Any], is_declared: bool = False
+    ) -> Any:
+        schedule = self.options.get("schedule")
+        if isinstance(schedule, Recurring) and schedule is self.declared_options.get("schedule"):
+            warn = partial(with_periodic_warning, self.name, is_declared)
+            create = partial(then, client, create, warn)
         return then(client, create, partial(bind, client, partial(self.result, client)))
 
     def _declaration(self, call: Envelope) -> DeclaredJob | None:

@@ -379,3 +379,19 @@ async def test_a_declaration_leaves_out_queues_for_a_node_that_rejects_them(clus
 
     monkeypatch.setattr(cluster.api, "_declare", as_release_0_4)
     assert await declare(cluster, release(HOURLY)) == [(NAME, "created")]
+
+
+async def test_a_submit_warns_that_nothing_runs_now_and_names_what_does(cluster):
+    @task(schedule=DAILY)
+    async def sync(full: bool = False) -> bool:
+        return full
+
+    await start(cluster, [sync])
+    (own,) = (await sync.submit(cluster.api)).warnings
+    (added,) = (await sync.submit(cluster.api, full=True)).warnings
+    assert (await sync.submit_many(cluster.api, [{"full": True}]))[0].warnings == [added]
+    assert ("its recurring job" in own, "a recurring job of its own" in added) == (True, True)
+    assert all("sync.with_options(schedule=None).submit(client" in each for each in (own, added))
+    once = await sync.with_options(schedule=None).submit(cluster.api, full=True)
+    assert (once.warnings, await once.result(wait_ms=1_000)) == ([], True)
+    assert (await sync.with_options(schedule=HOURLY).submit(cluster.api)).warnings == []
