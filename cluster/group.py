@@ -16,6 +16,7 @@ from functools import partial
 
 from timeball.cluster.api import openapi
 from timeball.cluster.api.completion_waiters import CompletionWaiters
+from timeball.cluster.api.consistency import CatchUp
 from timeball.cluster.api.proposals import Proposals
 from timeball.cluster.api.services import Services
 from timeball.cluster.archive.commands import Limits
@@ -152,11 +153,14 @@ class RaftGroup(Observer):
         self.consensus.observe_fsync.append(metrics.journal_sync_s.observe)
         # Observes after the group commit does, so that it can propose when it becomes the leader.
         self.consensus.add_observer(self)
+        catch_up = CatchUp(self.consensus)
+        self.consensus.add_observer(catch_up)
         self.services = Services(
             settings=settings,
             me=settings.node(name),
             state=self.state,
             replica=self.consensus,
+            catch_up=catch_up,
             history=self.event_log,
             completion_waiters=self.completion_waiters,
             dispatcher=self.dispatcher,

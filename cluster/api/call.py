@@ -90,6 +90,8 @@ class Call:
     async def wait_until_fresh(self) -> None:
         """Wait as `min_index` and `consistency` require. Read the state before the next await."""
         await wait_until_fresh(self.query, self.services.replica)
+        if self.query.get("consistency") != "strong":
+            await self.services.wait_until_caught_up()
 
     # --- confinement to the key's queues -----------------------------------------------------
 

@@ -2,14 +2,50 @@
 
 from __future__ import annotations
 
-from timeball.client.errors import InvalidRequest, NotFound
+from timeball.client.errors import InvalidRequest, NotFound, Unavailable
 from timeball.client.messages import MAX_INDEX
 from timeball.cluster.api.handler import Deferred, Handler, HandlerResult
+from timeball.cluster.api.problems import ELECTION_MS
 from timeball.cluster.api.query import parse_choice
 from timeball.cluster.http.messages import Request, Response
+from timeball.cluster.raft.errors import NotCaughtUp, NotConfirmed
 from timeball.cluster.raft.interface import Replica
+from timeball.cluster.raft.observer import Applied, Observer
 
 CONSISTENCIES = ("applied", "strong")
+
+
+class CatchUp(Observer):
+    """Keeps a node that has just started from serving a state older than it has served before.
+
+    It starts from its snapshot, and learns only from a leader how much of its log is committed.
+    """
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self._index: int | None = None
+        """An index that covers everything committed before the start, once one is known."""
+
+    def on_applied(self, index: int, term: int, entry: bytes, applied: Applied) -> None:  # noqa: ARG002
+        """A leader knows all that was committed once it has committed an entry of its own term."""
+        if self._index is None and term == self._replica.term:
+            self._index = self._replica.known_commit_index
+
+    async def wait(self) -> None:
+        """Wait briefly unless the node has caught up. Raises Unavailable."""
+        replica = self._replica
+        if self._index is not None and replica.applied_index >= self._index:
+            return
+        try:
+            await replica.read(self._index or 0, strong=self._index is None)
+        except (NotConfirmed, NotCaughtUp) as error:
+            cause = error.reason if isinstance(error, NotConfirmed) else str(error)
+            raise Unavailable(
+                f"this node has not caught up since it started ({replica.obstacle or cause}): "
+                "retry, and check that a majority of the nodes is running",
+                retry_after_ms=ELECTION_MS,
+            ) from error
+        self._index = replica.applied_index
 
 
 async def wait_until_fresh(query: dict[str, str], replica: Replica) -> None:

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from timeball.client.errors import NotFound, OutcomeUnknown
 from timeball.cluster.api.completion_waiters import CompletionWaiters
+from timeball.cluster.api.consistency import CatchUp
 from timeball.cluster.api.declarations.holds import Holds
 from timeball.cluster.api.encoding.codec import check_queue_name
 from timeball.cluster.archive.interface import Archive
@@ -62,6 +63,7 @@ class Services:
     """Built before the node serves, because building it would stall the event loop."""
     ask_node: Callable[[str, Request], Awaitable[Response]] | None = None
     """Sends a read to the node at a base URL. Raises Unavailable if there is no response."""
+    catch_up: CatchUp | None = None
     version: str = ""
     core: str = ""
     """The node's release, and whether its hot paths are compiled."""
@@ -84,6 +86,11 @@ class Services:
     def now_ms(self) -> int:
         """Return the current time, but never less than log time, even if the clock steps back."""
         return max(self.wall_clock_ms(), self.state.log_time_ms)
+
+    async def wait_until_caught_up(self) -> None:
+        """Wait until the state is no older than before a restart. Raises Unavailable."""
+        if self.catch_up is not None:
+            await self.catch_up.wait()
 
     async def confirm_current(self) -> None:
         """Wait until the state includes every acknowledged write; raises like a strong read."""

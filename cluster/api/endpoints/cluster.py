@@ -16,6 +16,7 @@ from timeball.client.errors import Conflict, NotFound, Unavailable
 from timeball.cluster.api.audit import record_action
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
+from timeball.cluster.api.consistency import wait_until_fresh
 from timeball.cluster.api.encoding.timestamps import render_optional
 from timeball.cluster.api.handler import AUTHORIZATION, HandlerResult
 from timeball.cluster.api.problems import RETRY_MS
@@ -60,7 +61,7 @@ async def get_cluster(call: Call) -> HandlerResult:
     with_digest = parse_choice(call.query, "digest", ("true", "false")) == "true"
     if with_digest and call.principal is not None:
         call.principal.require(permissions.READ_CLUSTER)
-    await call.wait_until_fresh()
+    await wait_until_fresh(call.query, services.replica)  # a starting node shows its status too
     if not with_digest:
         return HandlerResult(_cluster_view(call))
     async with services.digest_lock:

@@ -16,7 +16,7 @@ from typing import Annotated, Literal
 from msgspec import Meta
 
 from timeball.client import messages
-from timeball.client.errors import EventsGone, NotAcceptable, Overloaded, TimeballError
+from timeball.client.errors import EventsGone, NotAcceptable, Overloaded, TimeballError, Unavailable
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.auth.open_requests import CHECK_INTERVAL_S
 from timeball.cluster.api.call import Call
@@ -117,7 +117,7 @@ async def follow_events(call: Call) -> Response:
     request.long_poll = follow
     try:
         return _open(call, await _start_position(call), wanted, follow)
-    except (Overloaded, NotCaughtUp, TooManyReads) as error:
+    except (Overloaded, Unavailable, NotCaughtUp, TooManyReads) as error:
         if not follow or _accepted_ranges(request) != {EVENT_STREAM}:
             raise
         return _reconnect_later(call, as_timeball_error(error))
@@ -149,6 +149,8 @@ async def _start_position(call: Call) -> Position:
     # A browser repeats its first URL when it reconnects, and sends its position in the header.
     last = call.request.headers.get(LAST_EVENT_ID, "")
     text = last or call.query.get("after")
+    if text in (None, "oldest"):  # or the stream would end early, or repeat old events as new
+        await call.services.wait_until_caught_up()
     if text is None:
         return behind(event_log.index)
     position = parse_position(text, LAST_EVENT_ID if last else "after")

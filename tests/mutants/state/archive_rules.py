@@ -139,6 +139,14 @@ RULES = (
         ["test_a_node_defers_to_its_peers_and_copies_evicted_records_back"],
     ),
     Mutant(
+        "restarted-node-serves-its-snapshot",
+        "A node serves no read before it has applied what it had applied before its restart.",
+        "cluster/api/call.py::Call.wait_until_fresh",
+        "await self.services.wait_until_caught_up()",
+        "pass",
+        ["test_a_restarted_node_serves_no_reads_until_it_has_caught_up"],
+    ),
+    Mutant(
         "wrong-clock-erases-the-archive",
         "Records age at a bounded rate when the clock jumps ahead.",
         f"{SERVICE}._expiry_time",
