@@ -185,7 +185,7 @@ class Membership:
 
     def _log_obstacle(self, now: float) -> None:
         """Log an obstacle once, after it has lasted longer than a normal start."""
-        obstacle = self.obstacle()
+        obstacle = None if self.votes and self._engine.leader is not None else self.obstacle()
         if obstacle != self._obstacle:
             self._obstacle, self._obstacle_since, self._obstacle_logged = obstacle, now, False
         lasts = now - self._obstacle_since >= self._engine.settings.leader_fallback_s

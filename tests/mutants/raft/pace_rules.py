@@ -8,6 +8,7 @@ SNAPSHOT = "cluster/raft/core/snapshotter.py::Snapshotter._sync_journal_to"
 TIMERS = "cluster/runtime/aligned_timers.py::AlignedTimers"
 KEEP_UP = "test_followers_that_keep_up_commit_without_a_sync_of_their_leader"
 STANDS_IN = "test_a_leader_stands_in_for_a_follower_until_that_has_caught_up"
+REST = "test_a_rest_ends_before_any_deadline_and_does_not_use_up_the_excuse"
 
 RULES = (
     Mutant(
@@ -89,6 +90,22 @@ RULES = (
         "raise DiskFull",
         "DiskFull",
         ["test_there_is_no_snapshot_of_what_the_journal_has_no_room_for"],
+    ),
+    Mutant(
+        "rest-uses-up-the-excuse",
+        "A follower's planned rest does not count as a stall.",
+        "cluster/raft/core/election.py::ElectionTimer.rest",
+        "now + rest_s - settings.tick_s",
+        "now",
+        [REST],
+    ),
+    Mutant(
+        "rest-passes-the-deadline",
+        "A follower does not rest past its election timeout.",
+        "cluster/raft/core/election.py::ElectionTimer.rest",
+        "now + rest_s + settings.tick_s >= self.deadline",
+        "False",
+        [REST],
     ),
     Mutant(
         "timers-stay-out-of-step",
