@@ -341,7 +341,7 @@ class SnapshotWriter(ChangeListener):
             answer = [
                 CreatedRecord(one.status, one.job, one.nominal_ms) for one in request.answer()
             ]
-            fields = (request.key, request.since_ms, answer, request.of_trigger)
+            fields: tuple[Any, ...] = (request.key, request.since_ms, answer, request.of_trigger)
             yield REQUESTS, _encode((*fields, request.checksum) if request.checksum else fields)
         for claim in self._claims:
             yield CLAIMS, _encode((claim.key, claim.since_ms, claim.numbers()))
