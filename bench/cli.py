@@ -16,7 +16,7 @@ from timeball.bench.archive.commands import archive
 from timeball.bench.chaos.commands import chaos
 from timeball.bench.demo.report import render
 from timeball.bench.demo.run import Outcome, run_demo
-from timeball.bench.growth.commands import growth
+from timeball.bench.growth.commands import capacity, growth
 from timeball.bench.hangups.commands import hangups
 from timeball.bench.harness.console import leaf_exceptions, progress_printer, until_signalled
 from timeball.bench.harness.polling import WaitTimedOut
@@ -32,6 +32,7 @@ from timeball.cluster.dev.local_cluster import NodeFailed
 __all__ = ["bench", "demo"]
 
 bench.add_command(archive)
+bench.add_command(capacity)
 bench.add_command(chaos)
 bench.add_command(growth)
 bench.add_command(hangups)

@@ -33,6 +33,7 @@ from timeball.cluster.raft.storage.metadata import MAX_INCARNATION, cluster_id
 from timeball.cluster.raft.storage.recovery import recover_from_survivor
 from timeball.cluster.runtime import timerfd as alarm
 from timeball.cluster.runtime.aligned_timers import AlignedTimers
+from timeball.cluster.runtime.memory_limits import MIB, plan_memory
 from timeball.cluster.runtime.timers import LoopTimers, Timers, wall_clock_ms
 from timeball.cluster.state.machine import StateMachine
 
@@ -119,6 +120,11 @@ async def _serve(settings: Settings, name: str) -> int:
 
 
 async def _run_node(settings: Settings, name: str, timers: Timers) -> int:
+    memory = plan_memory(settings.process.memory_mib, settings.nodes_on_host_of(name))
+    _log.info(
+        "node %s has %d MiB of memory (%s), enough for a state of %d MiB",
+        *(name, memory.total // MIB, memory.source, memory.state // MIB),
+    )
     node = Node(
         settings,
         name,
@@ -126,6 +132,7 @@ async def _run_node(settings: Settings, name: str, timers: Timers) -> int:
         clock=time.monotonic,
         rng=random.SystemRandom(),
         timers=timers,
+        memory=memory,
     )
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):

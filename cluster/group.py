@@ -23,6 +23,7 @@ from timeball.cluster.archive.commands import Limits
 from timeball.cluster.archive.interface import Archive
 from timeball.cluster.archive.links import Location
 from timeball.cluster.archive.service import ArchiveService
+from timeball.cluster.budget import BudgetKeeper
 from timeball.cluster.config import Settings
 from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.dispatch.dispatcher import Dispatcher
@@ -42,6 +43,7 @@ from timeball.cluster.raft.observer import Applied, Observer
 from timeball.cluster.raft.storage.filesystem import Disk
 from timeball.cluster.raft.transport.interface import Network
 from timeball.cluster.raft.transport.tls import PeerTls
+from timeball.cluster.runtime.memory_limits import UNLIMITED, MemoryPlan
 from timeball.cluster.runtime.timers import Timers
 from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.schema import operations
@@ -76,6 +78,7 @@ class RaftGroup(Observer):
         timers: Timers | None,
         tls: PeerTls | None,
         archive: Location | None,
+        memory: MemoryPlan | None,
     ) -> None:
         """`halted` is called if consensus stops itself. See `Node` for the other arguments."""
         self._settings = settings
@@ -87,6 +90,7 @@ class RaftGroup(Observer):
         self.serving = False
         """Whether this node is the leader and its dispatcher is running."""
         self.state = StateMachine()
+        self._memory = memory = memory or UNLIMITED
         self.consensus: Member
         if member is not None:
             self.consensus = member(self.state)
@@ -105,15 +109,15 @@ class RaftGroup(Observer):
                 clock=clock,
                 rng=rng,
                 level=self.state.supported_level,
+                state_capacity=memory.state,
                 network=network,
                 disk=disk,
                 clocks=Clocks(guarded_clock, self._latest_log_time_ms),
                 tls=tls,
             )
         # Observes before the group commit does: a caller that gets a result may read its events.
-        self.event_log = EventLog(
-            self.state, settings.process.event_history, settings.process.event_history_bytes
-        )
+        event_bytes = min(settings.process.event_history_bytes, memory.events)
+        self.event_log = EventLog(self.state, settings.process.event_history, event_bytes)
         self.consensus.add_observer(self.event_log)
         self.completion_waiters = CompletionWaiters()
         self.consensus.add_observer(self.completion_waiters)
@@ -126,6 +130,7 @@ class RaftGroup(Observer):
             CommitSettings(
                 spacing_s=settings.process.commit_spacing_ms / 1000,
                 entry_weight=settings.process.commit_entry_items,
+                max_pending_bytes=memory.proposals,
             ),
             last_log_time=lambda: self.state.log_time_ms,
             clock=clock,
@@ -134,6 +139,9 @@ class RaftGroup(Observer):
             may_wait=partial(may_wait, self.state),
         )
         self.upgrader = FeatureLevelUpgrader(self.state, self.consensus, self.commit.propose)
+        self._budget = BudgetKeeper(
+            self.state, self.consensus, self.commit.propose, settings.limits, name, memory.state
+        )
         self.log_time = LogTime(
             self.state,
             guarded_clock,
@@ -191,6 +199,7 @@ class RaftGroup(Observer):
         archive = ArchiveService(
             self.state, replica, raft, location, limits, clock=clock, wall_clock_ms=now_ms
         )
+        archive.feed.max_bytes = min(archive.feed.max_bytes, self._memory.archive_feed)
         if raft is not None:
             raft.before_snapshot = archive.try_to_catch_up
         return archive
@@ -292,6 +301,7 @@ class RaftGroup(Observer):
 
     def _serve(self, term: int) -> None:
         if self.consensus.leading_term == term:
+            self._budget.start()  # its proposal precedes those of any request
             self.serving = True
             self.dispatcher.start(term)
 
@@ -299,6 +309,7 @@ class RaftGroup(Observer):
         self.serving = False
         self.dispatcher.stop()
         self.upgrader.stop()
+        self._budget.stop()
 
     def _check_proposal(self, operation: operations.Operation) -> ConsensusError | None:
         if self.log_time.refuses(operation):

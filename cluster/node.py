@@ -41,6 +41,7 @@ from timeball.cluster.raft.interface import Member
 from timeball.cluster.raft.storage.filesystem import Disk
 from timeball.cluster.raft.transport.interface import Network
 from timeball.cluster.runtime.memory import configure_gc
+from timeball.cluster.runtime.memory_limits import MemoryPlan
 from timeball.cluster.runtime.timers import Timers
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.tls import NodeTls
@@ -78,12 +79,14 @@ class Node:
         dispatch: DispatchSettings = DISPATCH,
         timers: Timers | None = None,
         archive: Location | None = None,
+        memory: MemoryPlan | None = None,
     ) -> None:
         """Build every part. Nothing is opened before `start`. Raises ConfigError.
 
         By default the node uses TCP, the real disk, the default Raft settings and the event loop's
         timers. `member` builds a replacement for the consensus module. A node with `disk` or
-        `member` has an archive only if `archive` is given.
+        `member` has an archive only if `archive` is given. Without `memory`, the node puts no limit
+        on the size of the state.
         """
         self.settings = settings
         self.me = settings.node(name)
@@ -122,6 +125,7 @@ class Node:
             timers=timers,
             tls=self.tls,
             archive=archive,
+            memory=memory,
         )
         if group.archive is not None:
             self.metrics.registry.register(ArchiveMetrics(group.archive))

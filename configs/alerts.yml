@@ -53,6 +53,14 @@ groups:
         annotations:
           summary: "Node {{ $labels.instance }} has too little disk space to be the leader."
           description: "Free or add space now. If this affects all nodes, the cluster accepts no writes."
+      - alert: TimeballMemoryBudgetLow
+        expr: max by (job) (timeball_state_budget_used_ratio) >= 0.6
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The state of {{ $labels.job }} takes over 60 % of its memory budget."
+          description: "New work will soon get 429. Add workers, cancel jobs, or give the nodes more memory."
       - alert: TimeballSnapshotsFailing
         expr: increase(timeball_raft_snapshot_failures_total[15m]) > 0
         labels:

@@ -1,4 +1,4 @@
-"""The command `timeball bench growth`."""
+"""The commands `timeball bench growth` and `timeball bench capacity`."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
+from timeball.bench.growth.byte_loads import BYTE_DIMENSIONS
+from timeball.bench.growth.capacity import Filled, fill
 from timeball.bench.growth.dimensions import DIMENSIONS
 from timeball.bench.growth.session import WorkloadFailed
 from timeball.bench.growth.trial import FACTOR, Growth, measure
@@ -24,25 +26,26 @@ from timeball.cluster.runtime.open_files import raise_open_files_limit
     "--dimension",
     "-d",
     "dimensions",
-    type=click.Choice(list(DIMENSIONS)),
+    type=click.Choice([*DIMENSIONS, *BYTE_DIMENSIONS]),
     multiple=True,
     help="Measure only this; may be repeated. Default: all.",
 )
 @click.option(
     "--count",
     type=click.IntRange(min=FACTOR),
-    help="The larger of the two counts. Default: 5,000 to 50,000, by dimension.",
+    help="The larger of the two counts, or sizes in bytes. Default: 5,000 to 65,000, by dimension.",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print the report as one JSON object.")
 def growth(dimensions: Sequence[str], count: int | None, as_json: bool) -> None:
-    """Multiply queues, keys, workers and more by ten; print CPU time, memory and loop stalls.
+    """Multiply queues, workers, payload sizes and more by ten; print CPU time, memory and stalls.
 
     Each count runs on a new cluster of three nodes. Exits with 1 if ten times as many cost more
-    than 15 times as much, a leader was elected, or a create failed meanwhile.
+    than 15 times as much (ten times the bytes: 12 times), a leader was elected, or a create failed
+    meanwhile.
     """
     raise_open_files_limit()
     with progress_printer() as tell:
-        measuring = _measure_all(dimensions or list(DIMENSIONS), count, tell)
+        measuring = _measure_all(dimensions or [*DIMENSIONS, *BYTE_DIMENSIONS], count, tell)
         results = run_or_exit(measuring, (WorkloadFailed, NodeFailed, TimeoutError), tell)
     violations = [line for result in results for line in result.violations]
     if as_json:
@@ -64,7 +67,11 @@ async def _measure_all(
 ) -> list[Growth]:
     results = []
     for name in dimensions:
-        large = count or DIMENSIONS[name].default_count
+        if name in BYTE_DIMENSIONS:
+            max_size = BYTE_DIMENSIONS[name].max_size
+            large = min(count or max_size, max_size)
+        else:
+            large = count or DIMENSIONS[name].default_count
         small = large // FACTOR
         tell(f"{name}: {small:,} and {large:,}")
         results.append(Growth(name, await measure(name, small), await measure(name, large)))
@@ -89,4 +96,57 @@ def _render(results: Sequence[Growth]) -> None:
             str(small.elections + large.elections),
             f"{creates - small.failed_creates - large.failed_creates}/{creates}",
         )
+    Console(width=None if sys.stdout.isatty() else 130).print(table)
+
+
+@click.command()
+@click.option(
+    "--dimension",
+    "-d",
+    "dimensions",
+    type=click.Choice(list(BYTE_DIMENSIONS)),
+    multiple=True,
+    help="Fill the nodes only with this; may be repeated. Default: each in turn.",
+)
+@click.option(
+    "--memory-mib",
+    type=click.IntRange(min=256),
+    default=512,
+    show_default=True,
+    help="The address space of each node.",
+)
+@click.option("--json", "as_json", is_flag=True, help="Print the report as one JSON object.")
+def capacity(dimensions: Sequence[str], memory_mib: int, as_json: bool) -> None:
+    """Fill three nodes with little memory until they refuse; kill, restart and drain them.
+
+    Exits with 1 if a node died, a leader was elected while they were filled, or anything
+    acknowledged was lost.
+    """
+
+    async def fill_each(tell: Callable[[str], None]) -> list[Filled]:
+        results = []
+        for name in dimensions or BYTE_DIMENSIONS:
+            tell(f"{name}: filling three nodes of {memory_mib} MiB")
+            results.append(await fill(name, memory_mib))
+        return results
+
+    with progress_printer() as tell:
+        results = run_or_exit(fill_each(tell), (WorkloadFailed, NodeFailed, TimeoutError), tell)
+    violations = [line for result in results for line in result.violations]
+    if as_json:
+        click.echo(msgspec.json.encode({"dimensions": results, "violations": violations}))
+    else:
+        _render_filled(results)
+        for line in violations:
+            click.echo(f"FAILED: {line}", err=True)
+    sys.exit(1 if violations else 0)
+
+
+def _render_filled(results: Sequence[Filled]) -> None:
+    table = Table("dimension", box=box.ROUNDED)
+    for title in ("budget MiB", "refused at MiB", "peak MiB", "elections", "acknowledged", "lost"):
+        table.add_column(title, justify="right")
+    for one in results:
+        figures = (one.budget_mib, one.state_mib, one.peak_mib, one.elections, one.acknowledged)
+        table.add_row(one.dimension, *[f"{figure:,}" for figure in (*figures, one.lost)])
     Console(width=None if sys.stdout.isatty() else 130).print(table)

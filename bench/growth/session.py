@@ -27,11 +27,15 @@ class WorkloadFailed(Exception):
     """The cluster refused a request, or returned less work than was submitted."""
 
 
+class Refused(WorkloadFailed):
+    """The cluster has no room for new work."""
+
+
 class Session:
     """One workload's access to the leader."""
 
     def __init__(self, send: Send, now_ms: Callable[[], int]) -> None:
-        self._send = send
+        self.send = send
         self.now_ms = now_ms
         self.late = False
         """Whether jobs that were to come due together were still being created by then."""
@@ -40,9 +44,11 @@ class Session:
         """Return the decoded response. Retry on backpressure, and fail on any other error."""
         encoded = b"" if body is None else msgspec.json.encode(body)
         while True:
-            status, response = await self._send(method, path, encoded)
+            status, response = await self.send(method, path, encoded)
             if status < 300:
                 return response if path == "/metrics" else msgspec.json.decode(response)
+            if status == 429:
+                raise Refused(msgspec.json.decode(response)["detail"])
             if status != 503 or b"overloaded" not in response:
                 raise WorkloadFailed(f"{method} {path}: {status} {response[:300].decode()}")
             await asyncio.sleep(_POLL_S)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import tempfile
 import time
 from pathlib import Path
@@ -11,6 +12,7 @@ from typing import Final
 import aiohttp
 import msgspec
 
+from timeball.bench.growth.byte_loads import BYTE_DIMENSIONS
 from timeball.bench.growth.dimensions import DIMENSIONS
 from timeball.bench.growth.session import Send, Session, WorkloadFailed
 from timeball.bench.harness.probes import LONGEST_STALL, Usage, read_usage, scrape
@@ -19,7 +21,11 @@ from timeball.cluster.dev.local_cluster import LocalCluster, NodeFailed
 FACTOR: Final = 10
 MAX_RATIO: Final = 15.0
 """Maximum growth in cost when the count grows by `FACTOR`."""
+MAX_BYTE_RATIO: Final = 12.0
+"""The same when a size does."""
 _LIMIT_S: Final = 300.0
+_LARGE_BODY: Final = 2**20
+"""aiohttp warns about more than this as plain bytes."""
 _PROBE_S: Final = 0.05
 _PROBE_JOB: Final = {"queue": "probe", "schedule": {"type": "after", "delay_ms": 3_600_000}}
 _CPU_STEP_S, _MEMORY_STEP_MB = 0.01, 0.1
@@ -30,6 +36,7 @@ class Run(msgspec.Struct, frozen=True):
     """The cost of one workload."""
 
     count: int
+    """For a dimension in bytes, the size of each value."""
     cpu_s: float
     """Total CPU time of the three nodes."""
     memory_mb: float
@@ -67,9 +74,8 @@ class Growth(msgspec.Struct, frozen=True):
     def violations(self) -> list[str]:
         """Return one line for each violation."""
         ratios = {"CPU time": self.cpu_ratio, "memory": self.memory_ratio}
-        found = [
-            f"{name} grew {ratio} times" for name, ratio in ratios.items() if ratio > MAX_RATIO
-        ]
+        limit = MAX_BYTE_RATIO if self.dimension in BYTE_DIMENSIONS else MAX_RATIO
+        found = [f"{name} grew {ratio} times" for name, ratio in ratios.items() if ratio > limit]
         for run in (self.small, self.large):
             if run.elections:
                 found.append(f"{run.elections} elections at {run.count:,}")
@@ -133,30 +139,36 @@ async def measure(dimension: str, count: int) -> Run:
                 raise WorkloadFailed(f"{dimension} did not end in {_LIMIT_S:g} s") from error
 
 
-async def _measure(
-    cluster: LocalCluster, http: aiohttp.ClientSession, dimension: str, count: int
-) -> Run:
-    leader = cluster.url(await cluster.leader())
+def session_with(http: aiohttp.ClientSession, leader: str) -> Session:
+    """Return a session with the node at this URL."""
 
     async def send(method: str, path: str, body: bytes) -> tuple[int, bytes]:
         headers = {"Content-Type": "application/json"}
+        data = io.BytesIO(body) if len(body) > _LARGE_BODY else body
         try:
-            async with http.request(method, leader + path, data=body, headers=headers) as response:
+            async with http.request(method, leader + path, data=data, headers=headers) as response:
                 return response.status, await response.read()
         except aiohttp.ClientError as error:
             raise WorkloadFailed(f"{method} {path} got no response: {error}") from error
 
+    return Session(send, lambda: time.time_ns() // 1_000_000)
+
+
+async def _measure(
+    cluster: LocalCluster, http: aiohttp.ClientSession, dimension: str, count: int
+) -> Run:
     async def highest(metric: str) -> float:
         return max([(await scrape(http, url)).get(metric, 0.0) for url in cluster.urls])
 
-    session, probe = Session(send, lambda: time.time_ns() // 1_000_000), _Probe(cluster, send)
+    session = session_with(http, cluster.url(await cluster.leader()))
+    probe = _Probe(cluster, session.send)
     term = await highest("timeball_raft_term")
     await _fill_free_memory(session)
     await cluster.caught_up()
     before = probe.usage()
     async with asyncio.TaskGroup() as tasks:
         probing = tasks.create_task(probe.run())
-        await DIMENSIONS[dimension].workload(session, count)
+        await (DIMENSIONS.get(dimension) or BYTE_DIMENSIONS[dimension]).workload(session, count)
         probing.cancel()
     await cluster.caught_up()
     after = probe.usage()

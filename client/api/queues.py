@@ -60,6 +60,8 @@ class QueueCalls(BaseClient):
         rate_limit: RateLimit | UnsetType | None = UNSET,
         archive_keep_ms: messages.Duration | UnsetType | None = UNSET,
         archive_max_bytes: int | UnsetType | None = UNSET,
+        max_pending: int | UnsetType | None = UNSET,
+        max_bytes: int | UnsetType | None = UNSET,
         if_version: int | None = None,
     ) -> messages.QueueDetails:
         """Change the given settings of a queue. None removes a limit.
@@ -74,6 +76,9 @@ class QueueCalls(BaseClient):
             rate_limit: The maximum delivery rate.
             archive_keep_ms: How long its finished executions are archived; None for the default.
             archive_max_bytes: The most space that they may take in each node's archive.
+            max_pending: Its quota of scheduled executions and workflow steps; None for the default,
+                which is a share of the cluster's limit.
+            max_bytes: Its quota of memory for unfinished work; None for the default share.
             if_version: Apply only if the settings are at this version (0 for the defaults).
 
         Raises:
@@ -91,6 +96,8 @@ class QueueCalls(BaseClient):
             rate_limit=rate_limit,
             archive_keep_ms=archive_keep_ms,  # type: ignore[arg-type]  # converted when encoded
             archive_max_bytes=archive_max_bytes,
+            max_pending=max_pending,
+            max_bytes=max_bytes,
         )
         return await self._configure("PATCH", name, "", encode_request(update), if_version)
 

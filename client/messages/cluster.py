@@ -109,6 +109,12 @@ class ClusterView(Answer, frozen=True, kw_only=True):
     """A node that is low on space does not lead. A full disk stops its journal."""
     archive: ArchiveView | None = None
     """The responding node's archive."""
+    state_bytes: int | None = None
+    """The size of the replicated state in memory."""
+    state_budget_bytes: int | None = None
+    """Its budget, if it has one."""
+    memory_warning: str | None = None
+    """Says that the state is close to its budget."""
 
 
 class NodeStatus(Answer, frozen=True, kw_only=True):

@@ -15,6 +15,7 @@ HeldBackBy = Literal["paused", "max_concurrency", "rate_limit", "max_concurrency
 Concurrency = Annotated[int, Meta(ge=1, le=1_000_000)]
 ArchiveAge = Annotated[int, Meta(ge=1_000, le=3_660 * 86_400_000)]
 ArchiveSize = Annotated[int, Meta(ge=65_536, le=10**12)]
+Quota = Annotated[int, Meta(ge=1, le=10**12)]
 
 
 class RateLimit(Request, frozen=True, kw_only=True):
@@ -45,6 +46,10 @@ class QueueSettings(Request, frozen=True, kw_only=True, omit_defaults=True):
     """How long its finished executions are archived. Default: each node's `archive.keep_ms`."""
     archive_max_bytes: ArchiveSize | None = None
     """The most space that they may take in each node's archive."""
+    max_pending: Quota | None = None
+    """The most scheduled executions and workflow steps. Default: a share of the cluster's limit."""
+    max_bytes: Quota | None = None
+    """The most memory that its unfinished work may take. Default: a share of the budget."""
 
 
 class QueueUpdate(Request, frozen=True, kw_only=True):
@@ -56,6 +61,8 @@ class QueueUpdate(Request, frozen=True, kw_only=True):
     rate_limit: RateLimit | UnsetType | None = UNSET
     archive_keep_ms: ArchiveAge | UnsetType | None = UNSET
     archive_max_bytes: ArchiveSize | UnsetType | None = UNSET
+    max_pending: Quota | UnsetType | None = UNSET
+    max_bytes: Quota | UnsetType | None = UNSET
 
 
 class QueueStateRequest(Request, frozen=True):
@@ -89,6 +96,10 @@ class QueueDetails(Answer, frozen=True, kw_only=True):
     archive_max_bytes: int | None = None
     waiting_for_worker: dict[str, int] | None = None
     """Ready executions by task, for up to 100 tasks that no current worker of the queue has."""
+    max_pending: int | None = None
+    max_bytes: int | None = None
+    used_bytes: int | None = None
+    """The memory that its unfinished work takes, which `max_bytes` limits."""
 
 
 class QueueList(Answer, frozen=True):

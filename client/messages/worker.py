@@ -248,7 +248,7 @@ class Report(Answer, frozen=True, omit_defaults=True):
     place: int | None = None
     """The report's zero-based position in the batch. Set only in a minimal response."""
     refusal: str = ""
-    """Set with `stale` if a completion's follow-ups were refused, which has failed its attempt."""
+    """Set with `stale` if a completion's follow-ups or result were refused, failing its attempt."""
 
 
 class Reports(Answer, frozen=True):

@@ -53,6 +53,7 @@ class Feed(Observer):
         self._due = due
         self._chunks: deque[_Chunk] = deque()
         self.bytes = 0
+        self.max_bytes = MAX_BUFFER_BYTES
         self._allowance = 0
         """The size of the largest entry that ended a workflow, until the buffer has drained.
 
@@ -98,7 +99,7 @@ class Feed(Observer):
         state = self._state
         time_ms, counters = state.log_time_ms, state.counters
         removed = counters.replayed + counters.purged
-        if self.bytes <= MAX_BUFFER_BYTES // 2:
+        if self.bytes <= self.max_bytes // 2:
             self._allowance = 0
         if index > self.stored_index:
             capture, purged = Capture(index, time_ms, state.keys, state.workflows), _NOTHING_PURGED
@@ -128,7 +129,7 @@ class Feed(Observer):
         self.index, self._time_ms, self._removed = index, time_ms, removed
         for queue in applied.queues:
             self._read_limits(queue)
-        if self.bytes > MAX_BUFFER_BYTES + self._allowance:
+        if self.bytes > self.max_bytes + self._allowance:
             _log.error("the archive is too far behind: skipping the entries up to %d", index)
             self.overflows += 1
             self._chunks.clear()

@@ -40,11 +40,14 @@ class Limits(Table, frozen=True):
     request_memory_ms: Annotated[int, Meta(ge=1_000, le=86_400_000)] = 600_000
     request_memory: Annotated[int, Meta(ge=1, le=10_000_000)] = 200_000
     max_pending: Annotated[int, Meta(ge=1, le=100_000_000)] = 2_000_000
+    max_state_bytes: Annotated[int, Meta(ge=0, le=10**12)] = 0
+    queue_share_pct: Annotated[int, Meta(ge=1, le=100)] = 90
     catch_up_per_s: Annotated[int, Meta(ge=0, le=1_000_000)] = 200
 
     def for_state(self) -> ClusterSettings:
-        """Return these limits as they are written to the log."""
-        return ClusterSettings(**{name: getattr(self, name) for name in self.__struct_fields__})
+        """Return these limits as a new leader writes them to the log. The budget is separate."""
+        names = ClusterSettings.__struct_fields__
+        return ClusterSettings(**{name: getattr(self, name) for name in names})
 
 
 class Process(Table, frozen=True):
@@ -55,6 +58,7 @@ class Process(Table, frozen=True):
     commit_spacing_ms: Annotated[int, Meta(ge=0, le=1_000)] = 7
     commit_entry_items: Annotated[int, Meta(ge=250, le=4_096)] = 1_000
     min_free_mib: Annotated[int, Meta(ge=1, le=1_000_000)] = 256
+    memory_mib: Annotated[int, Meta(ge=0, le=1_000_000)] = 0
     connections_per_peer: Annotated[int, Meta(ge=1, le=10_000)] = 4_000
     event_streams: Annotated[int, Meta(ge=0, le=10_000)] = 64
     event_history: Annotated[int, Meta(ge=0, le=100_000_000)] = 100_000

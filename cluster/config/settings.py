@@ -83,6 +83,14 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
             " create jobs; add [auth] to the configuration, or listen on loopback"
         )
 
+    def nodes_on_host_of(self, name: str) -> int:
+        """Return how many members have the same host as this one, including itself."""
+        own = self.node(name).raft
+        addresses = [node.raft for node in self.nodes]
+        return sum(
+            one.host == own.host or (one.is_loopback and own.is_loopback) for one in addresses
+        )
+
     def data_dir(self, node: str) -> Path:
         """Return a node's data directory."""
         return self.path.parent / self.process.data_dir.replace("{node}", node)

@@ -136,6 +136,8 @@ class LocalCluster:
         """
         self._server_options = ("--check-host",) if check_host else ()
         self.config = config
+        self.launcher: Sequence[str] = ()
+        """A command that each node is started through, such as one that sets a limit."""
         self.settings: Settings = load_settings(config)
         self._processes: dict[str, asyncio.subprocess.Process] = {}
         self._session: aiohttp.ClientSession | None = None
@@ -265,6 +267,7 @@ class LocalCluster:
         assert not self.running(name), f"node {name} runs already"
         with self.log_path(name).open("ab") as log:
             self._processes[name] = await asyncio.create_subprocess_exec(
+                *self.launcher,
                 *(sys.executable, "-P", "-m", "timeball.cluster.cli", "server"),
                 *("--config", str(self.config_of(name)), "--node", name, *self._server_options),
                 stdin=asyncio.subprocess.DEVNULL,

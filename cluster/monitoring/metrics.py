@@ -23,6 +23,7 @@ from timeball.cluster.event_log import EventLog
 from timeball.cluster.monitoring import build_info
 from timeball.cluster.monitoring.histogram import BatchHistogram
 from timeball.cluster.monitoring.loop_lag import LoopLagMonitor
+from timeball.cluster.monitoring.memory_metrics import memory_metrics
 from timeball.cluster.monitoring.queue_activity import QueueActivity
 from timeball.cluster.monitoring.queue_metrics import QueueMetrics
 from timeball.cluster.monitoring.task_activity import TaskActivity
@@ -460,6 +461,7 @@ class _NodeCollector(Collector):
             value=float(state.parked_timetables),
         )
         yield from workflow_metrics(state.workflows)
+        yield from memory_metrics(state.memory)
         zone_data = GaugeMetricFamily(
             "timeball_zone_data_info",
             "Always 1. The label is the version of this node's time zone data.",

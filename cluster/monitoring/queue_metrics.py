@@ -28,6 +28,7 @@ _REPLICATED: Final = {
     "scheduled_executions": "Executions waiting for their due time or a worker",
     "leased_executions": "Executions currently leased to workers",
     "dead_executions": "Dead letters",
+    "queue_bytes": "Size of the queue's unfinished jobs, schedules and running workflow steps",
     "paused_queue": "1 while the queue is paused",
 }
 _LEADER_ONLY: Final = {
@@ -81,6 +82,7 @@ class QueueMetrics(Collector):
         depths["scheduled_executions"][label] += counts.scheduled
         depths["leased_executions"][label] += counts.leased
         depths["dead_executions"][label] += counts.dead
+        depths["queue_bytes"][label] += self._state.memory.of_queue(name, counts).size
         depths["paused_queue"][label] += paused
         if self._dispatcher is not None:
             depths["ready_executions"][label] += self._dispatcher.ready_depth(name)

@@ -34,6 +34,7 @@ class Consensus:
         secret: The shared secret that peers authenticate with.
         clock: Returns monotonic time in seconds.
         level: The highest feature level that this node supports.
+        state_capacity: The bytes of state that this node can hold; 0 if unknown.
         network: Replaces TCP, for simulation.
         disk: Replaces the real file system, for simulation.
         clocks: Enables the comparison of wall clocks between members.
@@ -52,6 +53,7 @@ class Consensus:
         clock: Callable[[], float],
         rng: random.Random,
         level: int = 1,
+        state_capacity: int = 0,
         network: Network | None = None,
         disk: Disk | None = None,
         clocks: Clocks | None = None,
@@ -67,6 +69,7 @@ class Consensus:
         self._clock = clock
         self._rng = rng
         self._level = level
+        self._state_capacity = state_capacity
         self._clocks = clocks
         self._cluster_id = cluster_id(settings.cluster, members)
         self._network = network or TcpNetwork(
@@ -132,7 +135,7 @@ class Consensus:
         )
         self._engine.fsync_observers = self.observe_fsync
         self._engine.on_aside, self._engine.before_snapshot = self.on_aside, self.before_snapshot
-        self._engine.level = self._level
+        self._engine.level, self._engine.state_capacity = self._level, self._state_capacity
         try:
             await self._network.start(self._engine.receiver)
         except BaseException:
@@ -300,9 +303,10 @@ class Consensus:
                 level = progress.level if engine.connected(peer) else None
             standing, incarnation = engine.membership.of(peer)
             connected, skew = engine.connected(peer), engine.clocks.skew_ms(peer)
+            reported = (level, skew, engine.membership.state_capacity(peer))
             statuses.append(
                 PeerStatus(
-                    peer, connected, match_index, age, standing, incarnation, share, level, skew
+                    peer, connected, match_index, age, standing, incarnation, share, *reported
                 )
             )
         return statuses

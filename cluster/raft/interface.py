@@ -102,6 +102,8 @@ class PeerStatus(msgspec.Struct, frozen=True):
     """The feature level that it supports, if it has reported one to this leader."""
     clock_skew_ms: int | None = None
     """How far its wall clock is ahead of this node's time; None if that is not measured."""
+    state_capacity: int = 0
+    """The bytes of state that its memory can hold; 0 if unknown."""
 
 
 class Replica(Protocol):

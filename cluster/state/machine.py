@@ -35,6 +35,7 @@ from timeball.cluster.state.apply import (
 from timeball.cluster.state.apply.declarations import declare_job
 from timeball.cluster.state.apply.retention import trim
 from timeball.cluster.state.apply.workflows import agenda, follow_ups, graphs, lifecycle, scheduled
+from timeball.cluster.state.entry_checks import check_level, check_limits
 from timeball.cluster.state.indexes.declarations import Declarations
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey, IdempotencyKeys
 from timeball.cluster.state.indexes.memory import MemoryAccount
@@ -51,12 +52,12 @@ from timeball.cluster.state.model.records import (
     JobState,
     QueueCounts,
 )
+from timeball.cluster.state.model.sizes import Usage
 from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.schema import limits
 from timeball.cluster.state.schema.api_keys import ApiKey
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 from timeball.cluster.state.schema.operations import (
-    NUMBERED_PER_ENTRY,
     AdvanceTimetables,
     Audited,
     BackfillJob,
@@ -100,7 +101,7 @@ from timeball.cluster.state.schema.operations import (
     UploadGraph,
     decode_entry,
 )
-from timeball.cluster.state.schema.results import Recorded
+from timeball.cluster.state.schema.results import ChangeStatus, Recorded
 from timeball.cluster.state.schema.settings import ClusterSettings
 from timeball.cluster.state.schema.workflows import WorkflowResult
 from timeball.cluster.state.snapshot import loader, writer
@@ -242,7 +243,7 @@ class StateMachine:
 
     def _apply(self, index: int, entry: Entry) -> ApplyResult:
         store = self._store
-        self.halted = _check_limits(index, entry) or _check_level(
+        self.halted = check_limits(index, entry) or check_level(
             index, entry, store.level, self.supported_level
         )
         if self.halted is not None:
@@ -358,6 +359,10 @@ class StateMachine:
     def memory(self) -> MemoryAccount:
         """The size of the state, and its budget."""
         return self._store.memory
+
+    def refusal_of(self, demand: dict[str, Usage]) -> ChangeStatus | None:
+        """Return why the budget or a quota would refuse this new work, given by queue."""
+        return budget.refusal_of_all(self._store, demand)
 
     def keyed_workflow(self, scope: str, key: str, fingerprint: bytes) -> WorkflowResult | None:
         """Return the result of creating a workflow with this idempotency key, if it is held."""
@@ -549,47 +554,3 @@ class Loading:
         Iterate over the result to free the previous state in small steps.
         """
         return loader.dismantle(self._replace_store(self._loader.store()))
-
-
-def _check_level(index: int, entry: Entry, level: int, supported: int) -> str | None:
-    """Return why an entry cannot be applied at this feature level or by this release, if so.
-
-    An operation above the cluster's level is a bug in its proposer. Newer releases could apply it
-    and older ones could not, so all of them halt.
-    """
-    for operation in entry.operations:
-        # At the highest level every operation that could be decoded is allowed.
-        needed = level if level >= SUPPORTED_LEVEL else operation.required_level()
-        if needed > level:
-            return (
-                f"entry {index}: {type(operation).__name__} needs feature level {needed}; the"
-                f" cluster is at level {level}, and this release supports level {supported}"
-            )
-        if (
-            isinstance(operation, RaiseLevel)
-            and operation.current == level
-            and operation.level > supported
-        ):
-            return (
-                f"entry {index} raises the cluster to feature level {operation.level}; this"
-                f" release supports level {supported}: upgrade this node"
-            )
-    return None
-
-
-def _check_limits(index: int, entry: Entry) -> str | None:
-    """Return why an entry of known operations cannot be applied, if so."""
-    if entry.log_time_ms > limits.MAX_TIME_MS:
-        return f"entry {index}: log time {entry.log_time_ms} is beyond the year 9999"
-    created = claimed = 0
-    for operation in entry.operations:
-        if isinstance(operation, CreateJobs):
-            created += len(operation.jobs)
-        elif isinstance(operation, Claim):
-            claimed += len(operation.executions)
-    if max(created, claimed) > NUMBERED_PER_ENTRY:
-        return (
-            f"entry {index} creates {created} jobs and {claimed} leases;"
-            f" the limit is {NUMBERED_PER_ENTRY} of each per entry"
-        )
-    return None

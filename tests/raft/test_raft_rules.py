@@ -302,6 +302,7 @@ def test_message_tags_and_fields_do_not_change():
                 "founders",
                 "answers_clock_probes",
                 "accepts_asides",
+                "state_capacity",
             ),
         ),
         13: ("Admission", ("term", "incarnation", "index", "founders")),

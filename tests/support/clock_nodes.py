@@ -26,6 +26,8 @@ class Nodes(Cluster):
         self.skews = dict.fromkeys(names, 0) | skews
         self.older = set()
         """Members that, like release 0.1.0, know no clock probes and no feature level 2."""
+        self.memory = {}
+        """The `MemoryPlan` of each member that has one."""
         self.nodes = {}
         self._config = "name = 'clocks'\nsecret = '0123456789abcdef'\n" + "".join(
             f"[[nodes]]\nname = '{name}'\nraft = 'h:{port}'\nhttp = 'h:{port + 10}'\n"
@@ -47,6 +49,7 @@ class Nodes(Cluster):
                 rng=random.Random(self.rng.random()),
                 network=member.endpoint,
                 disk=member.disk,
+                memory=self.memory.get(name),
             )
             if name in self.older:
                 node.group.consensus._clocks, node.group.consensus._level = None, 1

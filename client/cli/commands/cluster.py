@@ -135,6 +135,13 @@ def _archive_text(archive: ArchiveView) -> str:
     return ", ".join(parts) + (f"; {archive.detail}" if archive.detail else "")
 
 
+def _memory_text(view: ClusterView) -> str | None:
+    if view.state_bytes is None or view.state_budget_bytes is None:
+        return view.memory_warning
+    text = f"{view.state_bytes / 2**20:,.0f} of {view.state_budget_bytes / 2**20:,.0f} MiB"
+    return f"{text}; {view.memory_warning}" if view.memory_warning else text
+
+
 def _text(view: ClusterView, counts: dict[str, QueueDetails]) -> str:
     core = f", {view.core} core" if view.core else ""
     head = output.key_values(
@@ -149,6 +156,7 @@ def _text(view: ClusterView, counts: dict[str, QueueDetails]) -> str:
             ("state digest", None if view.state_digest is UNSET else view.state_digest),
             ("totals", view.totals),
             ("archive", view.archive and _archive_text(view.archive)),
+            ("memory", _memory_text(view)),
             ("attention", view.obstacle),
             ("clocks", view.clock_warning),
             ("warning", view.security_warning),

@@ -172,6 +172,16 @@ def resume(cli: CliContext, name: str, if_version: int | None) -> None:
     "the number in --rate.",
 )
 @click.option(
+    "--max-pending",
+    type=OrNone(click.IntRange(1, 10**12)),
+    help="Quota of waiting executions. Default: a share of the cluster's limit.",
+)
+@click.option(
+    "--max-size",
+    type=OrNone(Size()),
+    help="Quota of memory for unfinished jobs, such as 200MB. Default: a share of the budget.",
+)
+@click.option(
     "--archive-keep",
     type=OrNone(DURATION),
     help="How long finished executions are archived, such as 30d. Default: the nodes' setting.",
@@ -190,21 +200,23 @@ def set_limits(
     max_concurrency_per_key: int | None,
     rate: RateLimit | None,
     burst: int | None,
+    max_pending: int | None,
+    max_size: int | None,
     archive_keep: int | None,
     archive_max_size: int | None,
     if_version: int | None,
 ) -> None:
-    """Set a queue's concurrency, rate and archive limits.
+    """Set a queue's concurrency, rate and archive limits, and its quotas.
 
     The value "none" removes a limit. Omitted limits are unchanged.
     """
     if burst is not None and (rate is None or rate is _NO_RATE):
         raise click.UsageError("--burst requires a --rate other than 'none'")
     limits = (max_concurrency, max_concurrency_per_key, rate, archive_keep, archive_max_size)
-    if all(given is None for given in limits):
+    if all(given is None for given in (*limits, max_pending, max_size)):
         raise click.UsageError(
             "nothing to set: specify --max-concurrency, --max-concurrency-per-key, --rate, "
-            "--archive-keep or --archive-max-size"
+            "--max-pending, --max-size, --archive-keep or --archive-max-size"
         )
     limit: RateLimit | UnsetType | None = UNSET
     if rate is not None:
@@ -219,6 +231,8 @@ def set_limits(
             rate_limit=limit,
             archive_keep_ms=_bound(archive_keep),
             archive_max_bytes=_bound(archive_max_size),
+            max_pending=_bound(max_pending),
+            max_bytes=_bound(max_size),
             if_version=if_version,
         )
     )
@@ -247,6 +261,8 @@ def _format_details(view: QueueDetails) -> str:
             ("max concurrency", view.max_concurrency),
             ("max concurrency per key", view.max_concurrency_per_key),
             ("rate limit", _rate(view.rate_limit)),
+            ("max pending", view.max_pending),
+            ("max bytes", view.max_bytes),
             ("archive keep", view.archive_keep_ms and format_duration(view.archive_keep_ms)),
             ("archive max bytes", view.archive_max_bytes),
             ("version", view.version),
@@ -254,6 +270,7 @@ def _format_details(view: QueueDetails) -> str:
             ("ready", view.ready),
             ("leased", view.leased),
             ("dead", view.dead),
+            ("used bytes", view.used_bytes),
             ("waiting claims", view.waiting_claims),
             ("held back by", ", ".join(view.held_back_by or ()) or None),
             ("waiting for a worker", _unserved(view)),

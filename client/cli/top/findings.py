@@ -26,6 +26,8 @@ def findings(overview: Overview) -> list[Finding]:
     found = [Finding("red", problem) for problem in problems(view)]
     if view.disk_state in ("low", "full"):
         found.append(Finding("red", f"the disk of node {view.node} is {view.disk_state}"))
+    if view.memory_warning:
+        found.append(Finding("yellow", view.memory_warning))
     if view.security_warning:
         found.append(Finding("yellow", view.security_warning))
     for queue in overview.queues or ():

@@ -28,6 +28,7 @@ from timeball.cluster.http.messages import Request
 from timeball.cluster.log_time import ClocksDisagree
 from timeball.cluster.raft.core.election import quorum
 from timeball.cluster.raft.interface import PeerStatus, Replica
+from timeball.cluster.state.indexes.memory import NEW_WORK_PCT, WARNING_PCT, MemoryAccount
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.snapshot.writer import new_digest
 
@@ -88,6 +89,7 @@ async def _state_digest(state: StateMachine) -> str:
 def _cluster_view(call: Call, *, with_queues: bool = True) -> messages.ClusterView:
     services = call.services
     replica, state = services.replica, services.state
+    whole = _may(call, permissions.READ_CLUSTER)
     return messages.ClusterView(
         cluster=services.settings.name,
         node=services.me.name,
@@ -103,7 +105,7 @@ def _cluster_view(call: Call, *, with_queues: bool = True) -> messages.ClusterVi
         feature_level=state.level,
         nodes=_node_views(services),
         queues=_queue_views(call) if with_queues and _may(call, permissions.READ) else [],
-        totals=asdict(state.counters) if _may(call, permissions.READ_CLUSTER) else {},
+        totals=asdict(state.counters) if whole else {},
         obstacle=replica.obstacle or services.log_time.problem,
         log_time_ahead_ms=services.log_time.ahead_ms,
         clock_warning=services.log_time.warning(services.me.name),
@@ -111,6 +113,20 @@ def _cluster_view(call: Call, *, with_queues: bool = True) -> messages.ClusterVi
         disk_free_bytes=replica.free_bytes,
         disk_state=replica.room,
         archive=_archive_view(call),
+        state_bytes=state.memory.used if whole else None,
+        state_budget_bytes=(state.memory.budget.max_bytes or None) if whole else None,
+        memory_warning=_memory_warning(state.memory),
+    )
+
+
+def _memory_warning(memory: MemoryAccount) -> str | None:
+    used_pct = memory.used * 100 // memory.limit
+    if used_pct < WARNING_PCT:
+        return None
+    node = f" (node {memory.budget.node} has the least)" if memory.budget.node else ""
+    return (
+        f"the state takes {used_pct} % of its memory budget, and new work gets 429 from"
+        f" {NEW_WORK_PCT} % at the latest: add workers, cancel jobs, or add memory{node}"
     )
 
 

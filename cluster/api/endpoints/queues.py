@@ -34,7 +34,7 @@ from timeball.cluster.api.spec import (
     Reply,
 )
 from timeball.cluster.state.model.records import QueueCounts
-from timeball.cluster.state.schema.feature_levels import FOURTH_LEVEL
+from timeball.cluster.state.schema.feature_levels import FIFTH_LEVEL, FOURTH_LEVEL
 from timeball.cluster.state.schema.operations import ConfigureQueue
 from timeball.cluster.state.schema.results import ChangeStatus, QueueConfigured
 from timeball.cluster.state.schema.settings import (
@@ -133,6 +133,7 @@ async def get_queue(call: Call) -> HandlerResult:
 async def put_queue(call: Call) -> HandlerResult:
     body: messages.QueueSettings = call.body()
     omitted = 0 if call.services.state.level >= FOURTH_LEVEL else -1
+    no_quota = 0 if call.services.state.level >= FIFTH_LEVEL else -1
     change = QueueChange(
         body.state,
         body.max_concurrency or 0,
@@ -140,6 +141,8 @@ async def put_queue(call: Call) -> HandlerResult:
         _parse_rate(body.rate_limit),
         body.archive_keep_ms or omitted,
         body.archive_max_bytes or omitted,
+        body.max_pending or no_quota,
+        body.max_bytes or no_quota,
     )
     return await _configure(call, change)
 
@@ -163,6 +166,8 @@ async def update_queue(call: Call) -> HandlerResult:
         None if body.rate_limit is unset else _parse_rate(body.rate_limit),
         -1 if body.archive_keep_ms is unset else body.archive_keep_ms or 0,
         -1 if body.archive_max_bytes is unset else body.archive_max_bytes or 0,
+        -1 if body.max_pending is unset else body.max_pending or 0,
+        -1 if body.max_bytes is unset else body.max_bytes or 0,
     )
     return await _configure(call, change)
 
@@ -252,6 +257,9 @@ def _view(
         rate_limit=None if rate is None else messages.RateLimit(**msgspec.structs.asdict(rate)),
         archive_keep_ms=settings.archive_keep_ms or None,
         archive_max_bytes=settings.archive_max_bytes or None,
+        max_pending=settings.max_pending or None,
+        max_bytes=settings.max_bytes or None,
+        used_bytes=services.state.memory.of_queue(name, counts).size,
         version=version,
         scheduled=counts.scheduled,
         leased=counts.leased,

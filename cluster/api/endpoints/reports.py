@@ -36,6 +36,7 @@ from timeball.cluster.api.workflows.follow_ups import Refused, complete_with_fol
 from timeball.cluster.api.workflows.repeated_names import repeated_name_errors
 from timeball.cluster.http.messages import Request
 from timeball.cluster.runtime.promise import Promise
+from timeball.cluster.state.apply.leases import NO_ROOM_FOR_RESULT
 from timeball.cluster.state.schema import operations
 from timeball.cluster.state.schema.feature_levels import FIFTH_LEVEL, FOURTH_LEVEL
 from timeball.cluster.state.schema.results import ItemResult
@@ -54,6 +55,7 @@ _Failure: Final = operations.Failure
 _Report: Final = messages.Report
 _ACCEPTED: Final = ItemResult.ACCEPTED
 _UNKNOWN: Final = ItemResult.UNKNOWN
+_RESULT_REFUSED: Final = ItemResult.RESULT_REFUSED
 _VERDICTS: Final[dict[ItemResult, tuple[messages.ReportVerdict, int]]] = {
     ItemResult.ACCEPTED: ("accepted", 200),
     ItemResult.DUPLICATE: ("duplicate", 200),
@@ -378,6 +380,8 @@ def render_report(
     """Render a verdict, with the HTTP status that the single form would respond with."""
     if isinstance(verdict, Refused):
         return _Report(execution_id[:MAX_ID_SHOWN], "stale", 409, place, verdict.detail)
+    if verdict is _RESULT_REFUSED:
+        return _Report(execution_id[:MAX_ID_SHOWN], "stale", 409, place, NO_ROOM_FOR_RESULT)
     name, status = _VERDICTS[verdict]
     return _Report(execution_id[:MAX_ID_SHOWN], name, status, place)
 
@@ -398,7 +402,8 @@ def _single_result(result: messages.Report | messages.Heartbeat) -> HandlerResul
     """Return a positive verdict as the response, and raise a negative one as an error."""
     verdict, execution_id = result.verdict, result.execution_id
     if isinstance(result, messages.Report) and result.refusal:
-        raise Conflict(f"the attempt failed, because its follow-ups were refused: {result.refusal}")
+        what = "result was" if result.refusal == NO_ROOM_FOR_RESULT else "follow-ups were"
+        raise Conflict(f"the attempt failed, because its {what} refused: {result.refusal}")
     if verdict in ("stale", "lost"):
         raise LeaseLost(f"the lease of {execution_id} under this token was lost: stop the work")
     if verdict == "finished":

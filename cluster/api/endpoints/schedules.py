@@ -16,7 +16,12 @@ from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.endpoints.job_updates import require_own_name
 from timeball.cluster.api.handler import HandlerResult
-from timeball.cluster.api.job_errors import change_error, no_capacity, too_many_requirements
+from timeball.cluster.api.job_errors import (
+    change_error,
+    no_capacity,
+    no_room,
+    too_many_requirements,
+)
 from timeball.cluster.api.pagination import MAX_PAGE_BYTES, invalid_cursor, parse_limit
 from timeball.cluster.api.parameters import CURSOR, LIMIT, QUEUE, TAG
 from timeball.cluster.api.parsing.job_changes import changed_fields
@@ -34,6 +39,7 @@ from timeball.cluster.api.views.timetable_history import history_views
 from timeball.cluster.api.workflows.scheduled import parse_put, parse_steps
 from timeball.cluster.state.indexes.recurring_jobs import listing_key
 from timeball.cluster.state.model.records import Job, QueueCounts
+from timeball.cluster.state.model.sizes import Usage, add_usage, new_job_bytes
 from timeball.cluster.state.queries import MAX_SCANNED, is_visible
 from timeball.cluster.state.schema import limits, operations
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
@@ -185,6 +191,7 @@ class _Checker:
         self._queues: dict[str, QueueCounts] = {}
         """The required tag sets of each queue, as they would be after the puts so far."""
         self._new_queues = 0
+        self._demand: dict[str, Usage] = {}
 
     async def check(self, named: messages.NamedJob) -> messages.CheckedJob:
         job = None
@@ -245,6 +252,11 @@ class _Checker:
                 not counts.jobs and queues > limits.max_queues(state.level)
             ):
                 raise no_capacity(state)
+            size = new_job_bytes(new)
+            add_usage(self._demand, new.queue, 1, size)
+            if (refusal := state.refusal_of(self._demand)) is not None:
+                add_usage(self._demand, new.queue, -1, -size)
+                raise no_room(refusal)
             self._created += 1
         requires = (new.options or NO_OPTIONS).requires
         if not counts.can_add_requirements(requires, state.level):

@@ -83,6 +83,11 @@ class Membership:
         seen = self._seen.get(peer)
         return None if seen is None else seen.accepts_asides
 
+    def state_capacity(self, peer: str) -> int:
+        """Return the bytes of state that a connected peer can hold; 0 if unknown."""
+        seen = self._seen.get(peer)
+        return 0 if seen is None else seen.state_capacity
+
     def obstacle(self) -> str | None:
         """Explain why no leader can be elected or this node cannot vote; None if all is well."""
         members, standing = self._engine.members, self._storage.metadata.standing
@@ -159,7 +164,7 @@ class Membership:
 
     def _introduce(self, *peers: str) -> None:
         engine, own = self._engine, self._storage.metadata
-        accepts = (engine.clocks.enabled, engine.on_aside is not None)
+        accepts = (engine.clocks.enabled, engine.on_aside is not None, engine.state_capacity)
         word = Introduction(engine.term, own.incarnation, own.standing, self._founders(), *accepts)
         for peer in peers:
             if engine.connected(peer):

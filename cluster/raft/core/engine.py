@@ -97,6 +97,8 @@ class Engine(PySyncObjAdapter):
         self.clock = clock
         self.stats = stats
         self.halted: str | None = None
+        self.state_capacity = 0
+        """The bytes of state that this node can hold; 0 if unknown. It is reported to all peers."""
         self.level = 1
         """The highest feature level that this node supports. It is reported to the leader."""
         self.leadership: Leadership | None = None

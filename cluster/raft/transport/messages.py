@@ -140,6 +140,8 @@ class Introduction(msgspec.Struct, frozen=True, array_like=True, tag=12):
     answers_clock_probes: bool = False
     """False from release 0.1.0, which closes the connection on a message that it does not know."""
     accepts_asides: bool = False
+    state_capacity: int = 0
+    """The bytes of state that the sender's memory can hold; 0 if unknown."""
 
 
 class Admission(msgspec.Struct, frozen=True, array_like=True, tag=13):

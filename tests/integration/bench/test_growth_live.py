@@ -7,6 +7,7 @@ import sys
 
 import aiohttp
 
+from timeball.bench.growth.capacity import fill
 from timeball.bench.harness.probes import scrape
 from timeball.client import Client
 from timeball.cluster.dev.local_cluster import LocalCluster
@@ -59,3 +60,10 @@ async def test_totals_never_fall_across_restarts_and_a_new_disk(tmp_path):
         shutil.rmtree(cluster.settings.data_dir("c"))
         await cluster.start_node("c")
         assert await first_total("c") == 20
+
+
+async def test_nodes_filled_with_step_results_are_killed_restarted_and_drained():
+    filled = await fill("workflow-results", memory_mib=320)
+    assert (filled.lost, "memory budget" in filled.refusal) == (0, True)
+    assert filled.acknowledged > 50
+    assert filled.budget_mib / 2 < filled.state_mib <= filled.budget_mib

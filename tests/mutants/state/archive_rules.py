@@ -46,7 +46,7 @@ RULES = (
         "archive-buffer-is-unbounded",
         "A slow archive takes a bounded amount of the node's memory.",
         f"{FEED}._capture",
-        "if self.bytes > MAX_BUFFER_BYTES + self._allowance:",
+        "if self.bytes > self.max_bytes + self._allowance:",
         "if False:",
         ["test_an_overflowing_buffer_becomes_a_gap_that_a_peer_fills"],
     ),

@@ -5,7 +5,57 @@ from mutants.mutant import Mutant
 OFFERS = "cluster/dispatch/claims/offers.py::OfferIndex"
 PLAIN_LISTS = "test_claims_and_work_meet_as_two_plain_lists_would"
 
+BUDGET = "cluster/state/apply/budget.py"
+
 RULES = (
+    Mutant(
+        "new-work-beyond-the-budget",
+        "New work is refused when the memory budget has no room for it.",
+        f"{BUDGET}::refusal_of_all",
+        "more.size and free_bytes < 0",
+        "False",
+        ["test_a_full_queue_leaves_memory_for_the_next_until_the_budget_is_used"],
+    ),
+    Mutant(
+        "one-queue-takes-all-memory",
+        "A queue without a quota leaves room for the others.",
+        f"{BUDGET}::_exceeds_share",
+        "* share_pct",
+        "* 100",
+        ["test_a_full_queue_leaves_memory_for_the_next_until_the_budget_is_used"],
+    ),
+    Mutant(
+        "errors-beyond-the-budget",
+        "A job that waits for a retry gives up its error details when memory is short.",
+        "cluster/state/apply/leases.py::_retry_or_die",
+        "shed_details(store, execution)",
+        "pass",
+        ["test_errors_of_retried_jobs_are_shortened_when_memory_is_short"],
+    ),
+    Mutant(
+        "step-results-beyond-the-budget",
+        "The results that running workflows keep stay within the memory budget.",
+        "cluster/state/apply/leases.py::result_fits",
+        "store.memory.fits(len(result))",
+        "True",
+        ["test_a_step_result_beyond_the_budget_fails_its_attempt"],
+    ),
+    Mutant(
+        "finished-work-keeps-new-work-out",
+        "Retention makes room when the state takes over half of its budget.",
+        "cluster/state/apply/retention.py::trim",
+        "store.memory.used > store.memory.retention_limit",
+        "False",
+        ["test_dead_letters_and_keys_make_room_for_new_work"],
+    ),
+    Mutant(
+        "budget-forgets-an-absent-node",
+        "The smallest node decides the budget while it is down.",
+        "cluster/budget.py::BudgetKeeper._wanted",
+        "peer.name == current.node",
+        "False",
+        ["test_the_smallest_node_decides_the_budget_even_while_it_is_down"],
+    ),
     Mutant(
         "limits-rise-before-the-level",
         "A limit stays what older nodes enforce until the feature level is raised.",

@@ -27,7 +27,7 @@ RULES = (
     Mutant(
         "applies-above-the-level",
         "An operation above the level of the state stops every node, also one that knows it.",
-        f"{MACHINE}::_check_level",
+        "cluster/state/entry_checks.py::check_level",
         "if needed > level:",
         "if needed > supported:",
         ["test_oper_03_an_operation_above_the_level_stops_old_and_new_releases_alike"],
@@ -35,7 +35,7 @@ RULES = (
     Mutant(
         "old-release-goes-on-after-a-raise",
         "A node stops at the raise to a level that its release does not support.",
-        f"{MACHINE}::_check_level",
+        "cluster/state/entry_checks.py::check_level",
         "and operation.level > supported",
         "and operation.level < 0",
         ["test_oper_03_a_raise_beyond_its_release_stops_the_node_and_names_both_levels"],

@@ -160,7 +160,7 @@ GRANTS = (
     Mutant(
         "entry-numbers-too-many",
         "An entry numbers no more items of a kind than it has numbers for.",
-        f"{MACHINE}::_check_limits",
+        "cluster/state/entry_checks.py::check_limits",
         "if max(created, claimed) > NUMBERED_PER_ENTRY:",
         "if False:",
         ["test_an_entry_numbers_a_bounded_number_of_each_kind"],

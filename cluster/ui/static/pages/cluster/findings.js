@@ -58,6 +58,7 @@ export function nodeFindings({ nodes }) {
       add("warning", `Node ${name} is behind`, `It lacks ${count(lag)} log entries.`);
     if (view.archive?.state === "degraded")
       add("warning", `The archive of node ${name} is degraded`, view.archive.detail ?? "");
+    if (view.memory_warning) add("warning", "The cluster is low on memory", view.memory_warning);
     if (view.clock_warning) add("warning", "The clocks disagree", view.clock_warning);
     if (view.security_warning) add("warning", "No API key is required", view.security_warning);
   }

@@ -4,7 +4,7 @@ import { empty, facts, loaded, notice, PageHeader } from "../../components/layou
 import { rangePicker, StatisticsCharts } from "../../components/statistics.js";
 import { pager, table } from "../../components/table.js";
 import { badge, link, tally } from "../../components/values.js";
-import { count, duration } from "../../lib/format.js";
+import { bytes, count, duration } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
 import { href } from "../../lib/router.js";
@@ -30,6 +30,8 @@ function limitsText(queue) {
     queue.max_concurrency && `${count(queue.max_concurrency)} at once`,
     queue.max_concurrency_per_key && `${count(queue.max_concurrency_per_key)} per key`,
     queue.rate_limit && rateText(queue.rate_limit),
+    queue.max_pending && `${count(queue.max_pending)} pending`,
+    queue.max_bytes && `${bytes(queue.max_bytes)} in memory`,
   ]
     .filter(Boolean)
     .join(", ");

@@ -11,6 +11,7 @@ export const STRIP_LENGTH = 20;
 const REASONS = {
   overlap: "Overlap: an earlier run was still active.",
   superseded: "A later run replaced it while it waited.",
+  queue_full: "Its queue was full, and earlier runs were still waiting.",
   paused: "The schedule was paused.",
   expired: "It expired before a worker could start it.",
 };

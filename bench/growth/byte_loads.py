@@ -1,0 +1,168 @@
+"""The things that users can make large, each with a workload that stores `ITEMS` of them."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from timeball.bench.growth.session import QUEUE, Json, Refused, Session, WorkloadFailed
+from timeball.client.messages import MAX_ERROR_MESSAGE
+
+ITEMS: Final = 50
+"""Jobs in one round. With the largest values they fit one request."""
+ROUNDS: Final = 20
+_FAILURES: Final = 4
+_CLAIM: Final = 500
+_PATIENCE_MS: Final = 10_000
+_OBJECT_BYTES: Final = len('{"id":1000,"v":"abcdefg"},')
+
+
+class ByteLoad:
+    """Stores values of `size` bytes, and remembers what the cluster has acknowledged."""
+
+    def __init__(self, session: Session, size: int) -> None:
+        self.session = session
+        self.size = size
+        self.acknowledged = 0
+        self._waiting: dict[str, dict[int, Any]] = {}
+        """The data of each job that has yet to be completed, by queue and number."""
+        self._results: dict[str, Any] = {}
+        """One result of each round, by execution id."""
+        self._numbered = 0
+
+    async def payloads(self) -> None:
+        """Jobs with a long string, for which there is no worker."""
+        await self._create(self._new_queue(), "p" * self.size)
+
+    async def claim_size(self) -> None:
+        """Jobs with many small objects, in one queue, so that a claim asks for hundreds."""
+        count = self.size // _OBJECT_BYTES
+        await self._create(QUEUE, [{"id": 1000 + at, "v": "abcdefg"} for at in range(count)])
+
+    async def results(self) -> None:
+        """Jobs that succeed with a long string."""
+        queue = self._new_queue()
+        await self._create(queue, None)
+        await self._succeed(queue, await self._claim_round(queue), "r" * self.size)
+
+    async def errors(self) -> None:
+        """Jobs that fail several times with a long message and backtrace, and wait for a retry."""
+        message = "m" * min(self.size // 5, MAX_ERROR_MESSAGE)
+        await self._fail_often(message=message, backtrace="b" * (self.size - len(message)))
+
+    async def output(self) -> None:
+        """Jobs that fail several times with long output, and wait for a retry."""
+        await self._fail_often(output="o" * self.size)
+
+    async def workflow_results(self) -> None:
+        """A workflow whose steps succeed with a long string, and whose last step waits."""
+        queue = self._new_queue()
+        steps = {f"s{at}": self._job(queue, None) for at in range(ITEMS)}
+        steps["last"] = {**self._job(f"{queue}-last", None), "after": list(steps)}
+        await self.session.request("POST", "/v1/workflows", {"steps": steps})
+        for step in steps.values():
+            self._acknowledge(step)
+        await self._succeed(queue, await self._claim_round(queue), "w" * self.size)
+
+    async def drain(self) -> int:
+        """Complete everything. Return how many acknowledged jobs and results are lost or wrong."""
+        lost = 0
+        for execution_id, result in self._results.items():
+            stored = await self.session.request("GET", f"/v1/executions/{execution_id}")
+            lost += stored["result"] != result
+        for queue, waiting in self._waiting.items():
+            while waiting and (held := await self._claim(queue, _CLAIM)):
+                for one in held:
+                    lost += waiting.get(one["payload"]["n"], ...) != one["payload"]["data"]
+                await self._succeed(queue, held, None)
+            lost += len(waiting)
+        return lost
+
+    def _new_queue(self) -> str:
+        return f"{QUEUE}-{self._numbered}"
+
+    def _job(self, queue: str, data: Any) -> Json:
+        self._numbered += 1
+        return {"queue": queue, "payload": {"n": self._numbered, "data": data}}
+
+    def _acknowledge(self, job: Json) -> None:
+        self._waiting.setdefault(job["queue"], {})[job["payload"]["n"]] = job["payload"]["data"]
+        self.acknowledged += 1
+
+    async def _create(self, queue: str, data: Any) -> None:
+        jobs = [self._job(queue, data) for _ in range(ITEMS)]
+        created = await self.session.request("POST", "/v1/jobs/batch", {"jobs": jobs})
+        refusal = ""
+        for job, result in zip(jobs, created["results"], strict=True):
+            if result["status"] == "created":
+                self._acknowledge(job)
+            else:
+                refusal = result["problem"]["detail"]
+        if refusal:
+            raise Refused(refusal)
+
+    async def _claim(self, queue: str, count: int) -> list[Json]:
+        body = {"queue": queue, "worker": "w", "max_executions": count, "wait_ms": _PATIENCE_MS}
+        held: list[Json] = (await self.session.request("POST", "/v1/claims", body))["executions"]
+        return held
+
+    async def _claim_round(self, queue: str) -> list[Json]:
+        held: list[Json] = []
+        while len(held) < ITEMS:
+            held += await self.session.claim(queue=queue, max_executions=ITEMS)
+        return held
+
+    async def _report(self, verb: str, held: Sequence[Json], **fields: Any) -> list[Json]:
+        """Return the deliveries whose report was accepted."""
+        items = [{"execution_id": o["execution_id"], "token": o["token"], **fields} for o in held]
+        reports = await self.session.request("POST", f"/v1/executions/{verb}", {"items": items})
+        verdicts = [report["verdict"] for report in reports["results"]]
+        return [one for one, verdict in zip(held, verdicts, strict=True) if verdict == "accepted"]
+
+    async def _succeed(self, queue: str, held: Sequence[Json], result: str | None) -> None:
+        accepted = await self._report("complete", held, result=result)
+        for one in accepted:
+            self._waiting[queue].pop(one["payload"]["n"], None)
+        if accepted and result is not None:
+            self._results[accepted[0]["execution_id"]] = result
+
+    async def _fail_often(self, **fields: str) -> None:
+        queue = self._new_queue()
+        await self._create(queue, None)
+        for _ in range(_FAILURES):
+            held = await self._claim_round(queue)
+            await self._report("fail", held, error_type="Error", retry_after_ms=0, **fields)
+
+
+class ByteDimension(NamedTuple):
+    """One round of a workload, and the largest size of its values."""
+
+    one_round: Callable[[ByteLoad], Awaitable[None]]
+    max_size: int
+
+    @property
+    def workload(self) -> Callable[[Session, int], Awaitable[None]]:
+        """The workload of `timeball bench growth`, which takes a size."""
+        return partial(_store_and_drain, self.one_round)
+
+
+async def _store_and_drain(
+    one_round: Callable[[ByteLoad], Awaitable[None]], session: Session, size: int
+) -> None:
+    load = ByteLoad(session, size)
+    for _ in range(ROUNDS):
+        await one_round(load)
+    await session.observe()
+    if lost := await load.drain():
+        raise WorkloadFailed(f"{lost} acknowledged jobs or results were lost")
+
+
+BYTE_DIMENSIONS: Final = {
+    "payloads": ByteDimension(ByteLoad.payloads, 65_000),
+    "results": ByteDimension(ByteLoad.results, 65_000),
+    "errors": ByteDimension(ByteLoad.errors, 10_000),
+    "output": ByteDimension(ByteLoad.output, 8_000),
+    "workflow-results": ByteDimension(ByteLoad.workflow_results, 65_000),
+    "claim-size": ByteDimension(ByteLoad.claim_size, 65_000),
+}

@@ -1,0 +1,126 @@
+"""Fills nodes whose memory is capped until they refuse, then kills, restarts and drains them."""
+
+from __future__ import annotations
+
+import asyncio
+import tempfile
+from pathlib import Path
+from typing import Final
+
+import aiohttp
+import msgspec
+
+from timeball.bench.growth.byte_loads import BYTE_DIMENSIONS, ITEMS, ByteLoad
+from timeball.bench.growth.session import Refused, WorkloadFailed
+from timeball.bench.growth.trial import session_with
+from timeball.bench.harness.probes import scrape
+from timeball.cluster.dev.local_cluster import LocalCluster, NodeFailed
+
+_LIMIT_S: Final = 300.0
+_RESTART_S: Final = 60.0
+_POLL_S: Final = 0.25
+_MIB: Final = 2**20
+
+
+class Filled(msgspec.Struct, frozen=True):
+    """The outcome for one dimension."""
+
+    dimension: str
+    budget_mib: float
+    state_mib: float
+    """The size of the state when new work was refused."""
+    refusal: str
+    acknowledged: int
+    lost: int
+    peak_mib: float
+    """The highest resident memory of any node, before or after the restart."""
+    elections: int
+    """While the nodes were filled, and wrote their snapshots."""
+
+    @property
+    def violations(self) -> list[str]:
+        """Return one line for each violation."""
+        found = [f"{self.lost} acknowledged jobs or results were lost"] if self.lost else []
+        if "memory budget" not in self.refusal:
+            found.append(f"the refusal does not name the memory budget: {self.refusal}")
+        if self.elections:
+            found.append(f"{self.elections} elections")
+        return [f"{self.dimension}: {line}" for line in found]
+
+
+async def fill(dimension: str, memory_mib: int) -> Filled:
+    """Run one dimension on three nodes with this much address space each.
+
+    Raises WorkloadFailed or NodeFailed.
+    """
+    with tempfile.TemporaryDirectory(prefix="timeball-capacity-") as folder:
+        cluster = LocalCluster.in_directory(Path(folder))
+        cluster.launcher = ("sh", "-c", f'ulimit -v {memory_mib * 1024} && exec "$@"', "sh")
+        async with cluster, aiohttp.ClientSession() as http:
+            try:
+                async with asyncio.timeout(_LIMIT_S):
+                    return await _fill(cluster, http, dimension, memory_mib * _MIB)
+            except (TimeoutError, WorkloadFailed) as error:
+                _peak_mib(cluster)  # a node that has died explains more
+                raise WorkloadFailed(f"{dimension}: {error or 'timed out'}") from error
+
+
+async def _fill(
+    cluster: LocalCluster, http: aiohttp.ClientSession, dimension: str, memory_bytes: int
+) -> Filled:
+    one_round, size = BYTE_DIMENSIONS[dimension]
+    leader = await cluster.leader()
+    load = ByteLoad(session_with(http, cluster.url(leader)), size)
+    before = await load.session.request("GET", "/v1/cluster?consistency=strong")
+    try:
+        # Retention removes results, so they alone are never refused. Payloads then fill the rest.
+        for _ in range(memory_bytes // (ITEMS * size)):
+            await one_round(load)
+        size = load.size = BYTE_DIMENSIONS["payloads"].max_size
+        for _ in range(memory_bytes // (ITEMS * size)):
+            await load.payloads()
+        refusal = "there was none"
+    except Refused as error:
+        refusal = str(error)
+    await cluster.caught_up()
+    await asyncio.gather(*(_snapshot(http, url) for url in cluster.urls))
+    full = await load.session.request("GET", "/v1/cluster")
+    peak_mib = _peak_mib(cluster)
+    for name in cluster.names:
+        await cluster.kill(name)
+    for name in cluster.names:
+        await cluster.start_node(name)
+    await cluster.wait_ready(timeout_s=_RESTART_S)
+    load.session = session_with(http, cluster.url(await cluster.leader()))
+    lost = await load.drain()
+    await load.payloads()  # there is room again
+    await cluster.caught_up()
+    return Filled(
+        dimension=dimension,
+        budget_mib=round((full["state_budget_bytes"] or 0) / _MIB, 1),
+        state_mib=round(full["state_bytes"] / _MIB, 1),
+        refusal=refusal,
+        acknowledged=load.acknowledged - ITEMS,
+        lost=lost,
+        peak_mib=max(peak_mib, _peak_mib(cluster)),
+        elections=full["term"] - before["term"],
+    )
+
+
+async def _snapshot(http: aiohttp.ClientSession, url: str) -> None:
+    """Wait until a node has a snapshot of everything that it has applied."""
+    applied = (await scrape(http, url))["timeball_raft_applied_index"]
+    while (await scrape(http, url)).get("timeball_raft_snapshot_index", 0) < applied:
+        async with http.post(f"{url}/v1/cluster/snapshot"):  # 409 while one is in progress
+            await asyncio.sleep(_POLL_S)
+
+
+def _peak_mib(cluster: LocalCluster) -> float:
+    """Return the highest resident memory that a node has had. Raises NodeFailed."""
+    peak_kib = 0
+    for name in cluster.names:
+        if not cluster.running(name):
+            raise NodeFailed(name, None, cluster.log_end(name))
+        status = Path(f"/proc/{cluster.pid(name)}/status").read_text("utf-8")
+        peak_kib = max(peak_kib, int(status.partition("VmHWM:")[2].split()[0]))
+    return round(peak_kib / 1024, 1)

@@ -1,0 +1,85 @@
+"""Keeps the replicated memory budget at what the smallest node can hold (decision 0037)."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+
+from timeball.cluster.config.schema import Limits
+from timeball.cluster.raft.interface import Replica
+from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.schema.budget import Budget, SetBudget
+from timeball.cluster.state.schema.feature_levels import FIFTH_LEVEL
+from timeball.cluster.state.schema.operations import Operation
+
+_log = logging.getLogger(__name__)
+
+CHECK_INTERVAL_S = 1.0
+
+
+class BudgetKeeper:
+    """Proposes a new budget, while this node is the leader, whenever the right one changes."""
+
+    def __init__(
+        self,
+        state: StateMachine,
+        replica: Replica,
+        propose: Callable[[Operation], asyncio.Future[object]],
+        limits: Limits,
+        name: str,
+        own_bytes: int,
+    ) -> None:
+        """`own_bytes` is the largest state that this node can hold; 0 if that is unknown."""
+        self._state = state
+        self._replica = replica
+        self._propose = propose
+        self._limits = limits
+        self._reported = {name: own_bytes} if own_bytes else {}
+        self._timer: asyncio.TimerHandle | None = None
+        self._proposed: asyncio.Future[object] | None = None
+
+    def start(self) -> None:
+        """Check now, and from time to time until `stop`."""
+        self.stop()
+        self._check()
+
+    def stop(self) -> None:
+        """Stop checking, because this node is no longer the leader."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = self._proposed = None
+
+    def _check(self) -> None:
+        wanted = self._wanted()
+        differs = wanted != self._state.memory.budget
+        if differs or self._reported:
+            self._timer = asyncio.get_running_loop().call_later(CHECK_INTERVAL_S, self._check)
+        if differs and self._proposed is None and self._state.level >= FIFTH_LEVEL:
+            self._proposed = self._propose(SetBudget(wanted))
+            self._proposed.add_done_callback(self._done)
+
+    def _wanted(self) -> Budget:
+        limits, current = self._limits, self._state.memory.budget
+        if limits.max_state_bytes:
+            return Budget(limits.max_state_bytes, limits.queue_share_pct)
+        for peer in self._replica.peers():
+            if peer.state_capacity:
+                self._reported[peer.name] = peer.state_capacity
+            elif peer.name == current.node:  # it is away, and has to fit when it returns
+                self._reported.setdefault(peer.name, current.max_bytes)
+        sizes = [(size, name) for name, size in self._reported.items()]
+        max_bytes, node = min(sizes, default=(0, ""))
+        return Budget(max_bytes, limits.queue_share_pct, node)
+
+    def _done(self, result: asyncio.Future[object]) -> None:
+        error = result.exception()
+        if self._proposed is not result:
+            return
+        self._proposed = None
+        budget = self._state.memory.budget
+        if error is not None:
+            _log.warning("could not set the memory budget, retrying: %s", error)
+        elif budget.max_bytes:
+            origin = f"the memory of node {budget.node}" if budget.node else "max_state_bytes"
+            _log.info("the memory budget is %d MiB, from %s", budget.max_bytes // 2**20, origin)

@@ -1,0 +1,111 @@
+"""How much memory a node may use, and how it divides that between its state and its buffers."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import resource
+from collections.abc import Iterator
+from pathlib import Path, PurePosixPath
+from typing import Final, NamedTuple, Self
+
+MIB: Final = 1024 * 1024
+_BASE_BYTES: Final = 128 * MIB
+"""The interpreter, the archive's process, connections, and the newest entries of the log."""
+_MIN_USABLE_BYTES: Final = 48 * MIB
+_STATE_PCT: Final = 40
+"""A node holds two states while it installs a snapshot, and the allocator needs some slack."""
+_THREAD_BYTES: Final = 48 * MIB
+"""Address space for the stacks of the threads that a node starts later."""
+_M_ARENA_MAX: Final = -8
+
+
+class MemoryPlan(NamedTuple):
+    """The bytes that a node gives to each part that users can fill."""
+
+    total: int
+    source: str
+    """The limit that `total` comes from."""
+    state: int
+    archive_feed: int
+    proposals: int
+    events: int
+
+    @classmethod
+    def of(cls, total: int, source: str) -> Self:
+        """Divide a node's memory."""
+        usable = max(total - _BASE_BYTES, _MIN_USABLE_BYTES)
+        feed = min(usable // 6, 128 * MIB)
+        proposals = min(max(usable // 16, 8 * MIB), 64 * MIB)
+        events = usable // 32
+        state = (usable - feed - proposals - events) * _STATE_PCT // 100
+        return cls(total, source, state // MIB * MIB, feed, proposals, events)
+
+
+UNLIMITED: Final = MemoryPlan.of(2**50, "")._replace(state=0)
+"""For a node that does not have a process to itself."""
+
+
+def plan_memory(configured_mib: int, nodes_on_host: int, root: Path = Path("/")) -> MemoryPlan:
+    """Plan for the configured memory or, if that is 0, for the lowest limit of this process.
+
+    The nodes on one host share its physical memory. `root` is where `/proc` and `/sys` are.
+    """
+    limits = [*_process_limits(root)]
+    if limits:
+        _use_one_arena()
+    if configured_mib:
+        return MemoryPlan.of(configured_mib * MIB, "process.memory_mib")
+    physical = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    limits.append((physical // nodes_on_host, "physical memory"))
+    limits += [(limit, "cgroup limit") for limit in _cgroup_limits(root)]
+    return MemoryPlan.of(*min(limits))
+
+
+def _process_limits(root: Path) -> Iterator[tuple[int, str]]:
+    """Yield the resource limits, less the address space that is mapped but holds no data."""
+    status = {
+        line.partition(":")[0]: line.split()[1:] for line in _lines(root / "proc/self/status")
+    }
+    kib = {name: int(words[0]) for name, words in status.items() if name.startswith("Vm")}
+    for kind, field, source in (
+        (resource.RLIMIT_AS, "VmSize", "address space limit"),
+        (resource.RLIMIT_DATA, "VmData", "data size limit"),
+    ):
+        limit = resource.getrlimit(kind)[0]
+        if limit != resource.RLIM_INFINITY:
+            unused = max(kib.get(field, 0) - kib.get("VmRSS", 0), 0) * 1024
+            yield max(limit - unused - _THREAD_BYTES, 0), source
+
+
+def _use_one_arena() -> None:
+    """Keep glibc from reserving 64 MiB of address space for each thread."""
+    with contextlib.suppress(AttributeError, OSError):
+        ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 1)
+
+
+def _cgroup_limits(root: Path) -> Iterator[int]:
+    """Yield the limits of this process's cgroup and of its ancestors, in version 2 or 1.
+
+    A container may see its own cgroup as the root, whatever path `/proc` gives.
+    """
+    for line in _lines(root / "proc/self/cgroup"):
+        _, controllers, path = line.split(":", 2)
+        if not controllers:
+            mount, names = "sys/fs/cgroup", ["memory.max", "memory.high"]
+        elif "memory" in controllers.split(","):
+            mount, names = "sys/fs/cgroup/memory", ["memory.limit_in_bytes"]
+        else:
+            continue
+        group = PurePosixPath(path.lstrip("/"))
+        for directory in (group, *group.parents):
+            for name in names:
+                yield from map(int, filter(str.isdecimal, _lines(root / mount / directory / name)))
+
+
+def _lines(path: Path) -> list[str]:
+    try:
+        return path.read_text("utf-8", "replace").splitlines()
+    except OSError:
+        return []

@@ -1,0 +1,61 @@
+"""A node finds out how much memory it has, and the smallest node decides the budget."""
+
+import asyncio
+
+import pytest
+
+from support.clock_nodes import Nodes
+from support.raft_harness import virtual
+from timeball.cluster.runtime.memory_limits import MIB, MemoryPlan, plan_memory
+
+LIMIT = str(300 * MIB)
+
+
+@pytest.mark.parametrize(
+    ("cgroups", "files"),
+    [
+        ("0::/a/b", {"a/b/memory.max": "max", "a/memory.max": LIMIT}),
+        ("0::/", {"memory.max": str(600 * MIB), "memory.high": LIMIT}),
+        ("4:memory:/a\n0::/", {"memory/a/memory.limit_in_bytes": LIMIT}),
+        ("3:cpu:/x\n4:blkio,memory:/docker/1", {"memory/memory.limit_in_bytes": LIMIT}),
+    ],
+    ids=["v2 parent", "v2 high", "v1", "v1 in a container"],
+)
+def test_the_lowest_cgroup_limit_is_found(tmp_path, cgroups, files):
+    files = {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
+    for name, text in {"proc/self/cgroup": cgroups, **files}.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text + "\n")
+    assert plan_memory(0, 1, tmp_path)[:2] == (300 * MIB, "cgroup limit")
+    assert plan_memory(700, 1, tmp_path)[:2] == (700 * MIB, "process.memory_mib")
+
+
+def test_the_nodes_of_a_host_share_its_physical_memory(tmp_path):
+    few, many = plan_memory(0, 100, tmp_path), plan_memory(0, 300, tmp_path)
+    assert (many.total, many.source) == (few.total // 3, "physical memory")
+
+
+@pytest.mark.parametrize("mib", [256, 512, 4_096, 65_536])
+def test_two_states_and_the_buffers_fit(mib):
+    plan = MemoryPlan.of(mib * MIB, "")
+    assert 2 * plan.state + plan.archive_feed + plan.proposals + plan.events < (mib - 128) * MIB
+
+
+@virtual
+async def test_the_smallest_node_decides_the_budget_even_while_it_is_down():
+    async def budget():
+        await asyncio.sleep(5)
+        return (await cluster.serving()).group.state.memory.budget.max_bytes // MIB
+
+    cluster = Nodes()
+    cluster.memory = {name: MemoryPlan.of(1_024 * MIB, "") for name in "ab"}
+    cluster.memory["c"] = MemoryPlan.of(512 * MIB, "")
+    await cluster.start()
+    assert await budget() == 113
+    for name in "abc":
+        cluster.kill(name)
+    await cluster.start("a", "b")
+    assert await budget() == 113
+    cluster.memory["c"] = MemoryPlan.of(4_096 * MIB, "")
+    await cluster.start("c")
+    assert await budget() == 273
