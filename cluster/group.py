@@ -43,7 +43,7 @@ from timeball.cluster.raft.observer import Applied, Observer
 from timeball.cluster.raft.storage.filesystem import Disk
 from timeball.cluster.raft.transport.interface import Network
 from timeball.cluster.raft.transport.tls import PeerTls
-from timeball.cluster.runtime.memory_limits import UNLIMITED, MemoryPlan
+from timeball.cluster.runtime.memory_limits import MemoryPlan
 from timeball.cluster.runtime.timers import Timers
 from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.schema import operations
@@ -78,7 +78,7 @@ class RaftGroup(Observer):
         timers: Timers | None,
         tls: PeerTls | None,
         archive: Location | None,
-        memory: MemoryPlan | None,
+        memory: MemoryPlan,
     ) -> None:
         """`halted` is called if consensus stops itself. See `Node` for the other arguments."""
         self._settings = settings
@@ -90,7 +90,7 @@ class RaftGroup(Observer):
         self.serving = False
         """Whether this node is the leader and its dispatcher is running."""
         self.state = StateMachine()
-        self._memory = memory = memory or UNLIMITED
+        self._memory = memory
         self.consensus: Member
         if member is not None:
             self.consensus = member(self.state)

@@ -41,7 +41,7 @@ from timeball.cluster.raft.interface import Member
 from timeball.cluster.raft.storage.filesystem import Disk
 from timeball.cluster.raft.transport.interface import Network
 from timeball.cluster.runtime.memory import configure_gc
-from timeball.cluster.runtime.memory_limits import MemoryPlan
+from timeball.cluster.runtime.memory_limits import UNLIMITED, MemoryPlan
 from timeball.cluster.runtime.timers import Timers
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.tls import NodeTls
@@ -79,7 +79,7 @@ class Node:
         dispatch: DispatchSettings = DISPATCH,
         timers: Timers | None = None,
         archive: Location | None = None,
-        memory: MemoryPlan | None = None,
+        memory: MemoryPlan = UNLIMITED,
     ) -> None:
         """Build every part. Nothing is opened before `start`. Raises ConfigError.
 
@@ -154,6 +154,7 @@ class Node:
             self.me.http_bind.port,
             wall_clock_ms=self.wall_clock_ms,
             connections_per_peer=settings.process.connections_per_peer,
+            body_bytes=memory.proposals // 2,
             tls=None if tls is None else ServerTls(tls.http_server_context, tls.accepts_plain),
         )
 

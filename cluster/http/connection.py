@@ -48,6 +48,8 @@ SLICE_BYTES: Final = 16_384
 """Bytes parsed at once. Limits how many pipelined requests one loop iteration handles."""
 COALESCE_BYTES: Final = 65_536
 """A body up to this size is joined with its head, so that both may fit in one packet."""
+LARGE_BODY_BYTES: Final = 65_536
+"""A larger body counts toward the server's limit on bodies in memory."""
 
 Stage = Literal["idle", "head", "body", "response"]
 
@@ -63,6 +65,12 @@ class ConnectionOwner:
         raise NotImplementedError
 
     def admit(self, connection: Connection) -> str:
+        raise NotImplementedError
+
+    def hold_body(self, connection: Connection, size: int) -> bool:
+        raise NotImplementedError
+
+    def release_body(self, connection: Connection) -> None:
         raise NotImplementedError
 
     def notify_progress(self) -> None:
@@ -85,6 +93,7 @@ class Connection(Watcher):
         "_drained",
         "_ending",
         "_half_closed",
+        "_holds_body",
         "_keep_alive",
         "_long_poll",
         "_loop",
@@ -119,6 +128,7 @@ class Connection(Watcher):
         self._undelivered: Callable[[], None] | None = None
         self._responded_at = 0.0
         self._reading_paused = False
+        self._holds_body = False
         self._ending = False
         self._half_closed = False
         """The client has stopped sending. It may still be reading, or have disconnected."""
@@ -202,6 +212,14 @@ class Connection(Watcher):
         if self._stage == "idle" and not self._ending:
             self._close()
 
+    def resume_body(self) -> bool:
+        """Continue to read a large body, if that was paused. Returns whether it was."""
+        paused = self._reading_paused and self._parser.in_body and not self._transport.is_closing()
+        if paused:
+            self._reading_paused = False
+            self._transport.resume_reading()
+        return paused
+
     def close_now(self) -> None:
         """Close the connection and cancel the request in flight."""
         self._close()
@@ -248,6 +266,15 @@ class Connection(Watcher):
                 self._start_responding()
                 return
         self._continue_reading()
+        if parser.body_bytes > LARGE_BODY_BYTES and not self._transport.is_closing():
+            self._holds_body = True
+            if not self._server.hold_body(self, parser.body_bytes):
+                self._reading_paused = True
+                self._transport.pause_reading()
+
+    def _release_body(self) -> None:
+        self._holds_body = False
+        self._server.release_body(self)
 
     def _buffer(self, data: bytes) -> None:
         """Buffer pipelined input. Only a large amount pauses reading, as that hides disconnects."""
@@ -282,6 +309,8 @@ class Connection(Watcher):
 
     def _time_out_body(self) -> None:
         late = bad_request("body", f"did not arrive within {BODY_DEADLINE_S:.0f} s")
+        if self._reading_paused:
+            late = HttpError(HTTPStatus.SERVICE_UNAVAILABLE, "too many large requests: retry")
         self.reject(late)
 
     # --- responding --------------------------------------------------------------------------
@@ -317,6 +346,8 @@ class Connection(Watcher):
         pending.watch(self)
         if item.error is None:
             pending.begin()
+            if self._holds_body and item.request.long_poll:
+                self._release_body()  # others must not wait for as long as it does
             if self._half_closed and item.request.long_poll:
                 pending.cancel()
         else:
@@ -437,6 +468,8 @@ class Connection(Watcher):
     def _after_responses(self) -> None:
         """Decide what comes next, now that no parsed request is left."""
         self._server.notify_progress()
+        if self._holds_body:
+            self._release_body()
         if self._lost:
             self._server.forget(self)
         elif self._unparsed and not self._ending:

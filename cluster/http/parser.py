@@ -105,6 +105,11 @@ class RequestParser:
         self._sends_credentials = False
         """Such heads are never cached, and looking for them would cost as much as parsing them."""
 
+    @property
+    def body_bytes(self) -> int:
+        """How much of an incomplete body has arrived."""
+        return len(self._body)
+
     def feed(self, data: bytes) -> None:
         """Parse the next bytes. Never raises: invalid input becomes a rejected request."""
         if self.in_head or self.in_body or self.closed or self._sends_credentials:

@@ -32,6 +32,10 @@ LISTENERS = 16
 """Listeners on the one address. uvloop accepts one connection per listener and loop iteration, so
 with a single one a burst of connections would overflow the backlog of a busy node.
 """
+BODY_BYTES = 32 * 1024 * 1024
+"""The default limit on the large request bodies that are arriving or being handled."""
+_READ_BYTES = 256 * 1024
+"""What the event loop reads from a connection at once."""
 CLOSE_GRACE_S = 0.1
 """How long closing connections may take to flush their write buffers."""
 
@@ -47,6 +51,7 @@ class HttpServer(ConnectionOwner):
         *,
         wall_clock_ms: Callable[[], int] | None = None,
         connections_per_peer: int = CONNECTIONS_PER_PEER,
+        body_bytes: int = BODY_BYTES,
         tls: ServerTls | None = None,
     ) -> None:
         """Without a clock, responses have no Date header (RFC 9110, section 6.6.1)."""
@@ -66,6 +71,9 @@ class HttpServer(ConnectionOwner):
         self._max_connections = MAX_CONNECTIONS
         self._max_per_peer = connections_per_peer
         self._by_peer: Counter[str] = Counter()
+        self._bodies: dict[Connection, int] = {}
+        """The size of each large body so far, oldest first."""
+        self._free_body_bytes = body_bytes
         self._progress: asyncio.Event | None = None
         """Exists while a caller waits for connections to finish."""
         self._date = ""
@@ -144,6 +152,22 @@ class HttpServer(ConnectionOwner):
             return f"too many connections from {connection.peer}"
         return ""
 
+    def hold_body(self, connection: Connection, size: int) -> bool:
+        """Count a large body. Returns whether more of it may be read; the oldest always may."""
+        self._free_body_bytes -= size - self._bodies.get(connection, 0)
+        self._bodies[connection] = size
+        return self._free_body_bytes > 0 or next(iter(self._bodies)) is connection
+
+    def release_body(self, connection: Connection) -> None:
+        """Stop counting a connection's body, and read on as many others as there is room for."""
+        self._free_body_bytes += self._bodies.pop(connection, 0)
+        free_bytes = self._free_body_bytes
+        for other in self._bodies:
+            if other.resume_body():
+                free_bytes -= _READ_BYTES
+            if free_bytes <= 0:
+                return
+
     def notify_progress(self) -> None:
         """Wake the callers that wait for connections to finish."""
         if self._progress is not None:
@@ -154,6 +178,8 @@ class HttpServer(ConnectionOwner):
         """Unregister a closed connection whose last handler has ended."""
         if connection in self._connections:
             del self._connections[connection]
+            if connection in self._bodies:
+                self.release_body(connection)
             self._by_peer[connection.peer] -= 1
             if not self._by_peer[connection.peer]:
                 del self._by_peer[connection.peer]

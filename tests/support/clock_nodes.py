@@ -11,6 +11,7 @@ from timeball.cluster.config import parse_settings
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest
 from timeball.cluster.node import Node
 from timeball.cluster.raft.errors import NotLeader
+from timeball.cluster.runtime.memory_limits import UNLIMITED
 from timeball.cluster.state.schema.operations import CreateJobs, NewJob
 
 EPOCH_MS = 1_764_480_000_000
@@ -49,7 +50,7 @@ class Nodes(Cluster):
                 rng=random.Random(self.rng.random()),
                 network=member.endpoint,
                 disk=member.disk,
-                memory=self.memory.get(name),
+                memory=self.memory.get(name, UNLIMITED),
             )
             if name in self.older:
                 node.group.consensus._clocks, node.group.consensus._level = None, 1

@@ -59,7 +59,7 @@ Task: TypeAlias = tuple[int, int, int, int]
 _EDGE_BYTES: Final = 16
 _LINK_BYTES: Final = 80
 _STEP_BYTES: Final = 200
-_SUBGRAPH_BYTES: Final = 3_000
+_SUBGRAPH_BYTES: Final = 4_500
 ID_PREFIX: Final = "wf-"
 """Begins a workflow's id as text, which is the worker of the occurrence that it runs."""
 

@@ -847,3 +847,27 @@ async def test_a_stream_that_nobody_reads_is_not_written_on_and_given_up(
     await soon(served.desk.undelivered)
     await soon(served.desk.cancelled)
     assert await served.server.wait_idle(LIMIT_S)
+
+
+async def test_large_bodies_take_turns_when_memory_is_short(served: Served) -> None:
+    server, size = served.server, 3_000_000
+    server._free_body_bytes = 1_000_000
+    request = post(b'"' + b"x" * (size - 2) + b'"')
+    (_, first), *others = [await served.connect() for _ in range(6)]
+    first.write(request[:-1])
+    async with asyncio.timeout(LIMIT_S):
+        while sum(server._bodies.values()) < size - 1:  # noqa: ASYNC110
+            await asyncio.sleep(0.001)
+        for _, writer in others:
+            writer.write(request)
+        while len(server._bodies) < 6:  # noqa: ASYNC110
+            await asyncio.sleep(0.001)
+    reader, writer = await served.connect()
+    writer.write(post(b'"small"'))
+    assert (await answer(reader))[0] == 200
+    assert sum(server._bodies.values()) < 2 * size
+    first.close()
+    for reader, _ in others:
+        assert await answer(reader) == (200, b'{"size":3000000}')
+    assert await server.wait_idle(LIMIT_S)
+    assert server._free_body_bytes == 1_000_000
