@@ -68,6 +68,10 @@ def test_the_first_line_says_whether_the_cluster_is_healthy(overview):
     assert render(calm, 80, 24)[2].text == "Nothing needs attention."
     leaderless = replace(overview, cluster=replace(overview.cluster, leader=None))
     assert render(leaderless, 80, 24)[2].text.startswith("! there is no leader")
+    low = replace(
+        calm, cluster=replace(secure, memory_warning="the state takes 61 % of its budget")
+    )
+    assert "the state takes 61 %" in render(low, 80, 24)[2].text
 
 
 async def test_a_part_that_cannot_be_read_is_named(monkeypatch):
