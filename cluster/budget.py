@@ -6,7 +6,6 @@ import asyncio
 import logging
 from collections.abc import Callable
 
-from timeball.cluster.config.schema import Limits
 from timeball.cluster.raft.interface import Replica
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema.budget import Budget, SetBudget
@@ -26,15 +25,18 @@ class BudgetKeeper:
         state: StateMachine,
         replica: Replica,
         propose: Callable[[Operation], asyncio.Future[object]],
-        limits: Limits,
+        configured: Budget,
         name: str,
         own_bytes: int,
     ) -> None:
-        """`own_bytes` is the largest state that this node can hold; 0 if that is unknown."""
+        """`own_bytes` is the largest state that this node can hold; 0 if that is unknown.
+
+        If `configured` has a size, it overrides what the nodes can hold.
+        """
         self._state = state
         self._replica = replica
         self._propose = propose
-        self._limits = limits
+        self._configured = configured
         self._reported = {name: own_bytes} if own_bytes else {}
         self._timer: asyncio.TimerHandle | None = None
         self._proposed: asyncio.Future[object] | None = None
@@ -60,9 +62,9 @@ class BudgetKeeper:
             self._proposed.add_done_callback(self._done)
 
     def _wanted(self) -> Budget:
-        limits, current = self._limits, self._state.memory.budget
-        if limits.max_state_bytes:
-            return Budget(limits.max_state_bytes, limits.queue_share_pct)
+        if self._configured.max_bytes:
+            return self._configured
+        current = self._state.memory.budget
         for peer in self._replica.peers():
             if peer.state_capacity:
                 self._reported[peer.name] = peer.state_capacity
@@ -70,7 +72,7 @@ class BudgetKeeper:
                 self._reported.setdefault(peer.name, current.max_bytes)
         sizes = [(size, name) for name, size in self._reported.items()]
         max_bytes, node = min(sizes, default=(0, ""))
-        return Budget(max_bytes, limits.queue_share_pct, node)
+        return Budget(max_bytes, self._configured.queue_share_pct, node)
 
     def _done(self, result: asyncio.Future[object]) -> None:
         error = result.exception()

@@ -47,6 +47,7 @@ from timeball.cluster.runtime.memory_limits import MemoryPlan
 from timeball.cluster.runtime.timers import Timers
 from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.schema import operations
+from timeball.cluster.state.schema.budget import Budget
 from timeball.cluster.upgrade import FeatureLevelUpgrader, level_check
 
 _log = logging.getLogger(__name__)
@@ -139,8 +140,9 @@ class RaftGroup(Observer):
             may_wait=partial(may_wait, self.state),
         )
         self.upgrader = FeatureLevelUpgrader(self.state, self.consensus, self.commit.propose)
+        configured = Budget(settings.limits.max_state_bytes, settings.limits.queue_share_pct)
         self._budget = BudgetKeeper(
-            self.state, self.consensus, self.commit.propose, settings.limits, name, memory.state
+            self.state, self.consensus, self.commit.propose, configured, name, memory.state
         )
         self.log_time = LogTime(
             self.state,
