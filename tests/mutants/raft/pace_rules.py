@@ -92,6 +92,14 @@ RULES = (
         ["test_there_is_no_snapshot_of_what_the_journal_has_no_room_for"],
     ),
     Mutant(
+        "rest-puts-off-the-sync",
+        "A resting leader wakes up for its periodic sync.",
+        f"{LEADING}.rest_until",
+        "self._sync_policy.due_at()",
+        'float("inf")',
+        ["test_a_resting_leader_syncs_within_a_tick_of_its_interval"],
+    ),
+    Mutant(
         "rest-uses-up-the-excuse",
         "A follower's planned rest does not count as a stall.",
         "cluster/raft/core/election.py::ElectionTimer.rest",

@@ -50,6 +50,21 @@ async def test_followers_that_keep_up_commit_without_a_sync_of_their_leader():
 
 
 @virtual
+async def test_a_resting_leader_syncs_within_a_tick_of_its_interval():
+    cluster = await Cluster(sync_every_s=0.07).start()
+    await cluster.propose(b"first")
+    engine, settings = cluster.leader.engine, cluster.settings
+    written_at, longest_s = {}, 0.0
+    for step in range(400):
+        if step % 3 == 0:
+            written_at[engine.append(b"x")] = cluster.loop.time()
+        await asyncio.sleep(0.001)
+        if oldest_at := written_at.get(engine.storage.durable_index + 1):
+            longest_s = max(longest_s, cluster.loop.time() - oldest_at)
+    assert settings.sync_every_s / 2 < longest_s <= settings.sync_every_s + settings.tick_s + 0.002
+
+
+@virtual
 async def test_a_leader_with_little_to_do_syncs_at_once():
     leader = await Busy.start()
     await asyncio.sleep(2.5 * leader.settings.tick_s)
