@@ -46,7 +46,8 @@ class Hanging:
             await asyncio.sleep(0)
         return job.execution_id
 
-    async def end(self, worker):
+    async def end(self, cluster, worker):
+        cluster._time._patience_s = 60  # so that later handlers take no virtual time
         self.may_end.set()
         while not worker.counts["lost"]:  # noqa: ASYNC110
             await asyncio.sleep(0)
@@ -72,7 +73,7 @@ async def test_a_timed_out_attempt_keeps_its_lease_until_its_thread_ends(
         await cluster.advance(seconds=30)
         started, view = list(hanging.started), await client.execution(hung)
         [listed] = [one async for one in client.workers()]
-        await hanging.end(worker)
+        await hanging.end(cluster, worker)
         assert started == [("hang", 1)]
         [attempt] = view.attempts
         assert (view.state, attempt.error_type) == ("running", "AttemptTimedOut")
@@ -123,7 +124,7 @@ async def test_a_retry_waits_in_its_worker_if_the_cluster_ends_the_lease(cluster
         hung = await hanging.submit(client)
         await cluster.advance(seconds=30)
         started, view = list(hanging.started), await client.execution(hung)
-        await hanging.end(worker)
+        await hanging.end(cluster, worker)
         assert started == [("hang", 1)]
         assert [attempt.outcome for attempt in view.attempts] == ["timed_out", "open"]
         await client.wait(hung)
