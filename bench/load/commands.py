@@ -6,6 +6,7 @@ import asyncio
 import sys
 import tempfile
 from collections.abc import Callable, Coroutine
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -16,7 +17,8 @@ from timeball.bench.harness.console import until_signalled
 from timeball.bench.load import scenarios
 from timeball.bench.load.driver import Observed, RunFailed, Show
 from timeball.bench.load.generator_process import GeneratorFailed
-from timeball.bench.load.plot import PlotUnavailable, plot
+from timeball.bench.load.overload import overload as measure_overload
+from timeball.bench.load.plot import PlotUnavailable, plot, plot_overload
 from timeball.bench.load.progress import progress_display
 from timeball.bench.load.render import failures, render
 from timeball.bench.load.results import Figures
@@ -160,7 +162,30 @@ _SHARED: dict[str, Callable[[Command], Command]] = {
         "--plot",
         "plot_path",
         type=click.Path(dir_okay=False, writable=True, path_type=Path),
-        help="Plot lag over time and the percentile curve to this PNG file.",
+        help="Plot the results to this PNG file.",
+    ),
+    "p99": click.option(
+        "--p99-ms",
+        type=click.FloatRange(min=0.1),
+        default=25.0,
+        show_default=True,
+        help="A rate counts as sustained if its p99 fire lag is at most this many milliseconds.",
+    ),
+    "from": click.option(
+        "--from",
+        "lowest",
+        type=click.FloatRange(min=1, max=1_000_000),
+        default=10_000.0,
+        show_default=True,
+        help="First rate to try, in executions per second.",
+    ),
+    "to": click.option(
+        "--to",
+        "highest",
+        type=click.FloatRange(min=1, max=1_000_000),
+        default=60_000.0,
+        show_default=True,
+        help="Highest rate to try, in executions per second.",
     ),
     "json": click.option(
         "--json",
@@ -170,6 +195,7 @@ _SHARED: dict[str, Callable[[Command], Command]] = {
     ),
 }
 _LOAD = ("rate", "seconds", "warmup", "mode", "workers", "submitters", "batch", "claim", "pending")
+_SEARCH = ("p99", "from", "to", "seconds", "warmup", "workers", "submitters", "batch", "claim")
 _CLIENT = ("client", "concurrency")
 
 
@@ -184,35 +210,26 @@ def fire_lag(json_path: Path | None, plot_path: Path | None, **given: Any) -> No
 
 
 @bench.command()
-@click.option(
-    "--p99-ms",
-    type=click.FloatRange(min=0.1),
-    default=25.0,
-    show_default=True,
-    help="A rate counts as sustained if its p99 fire lag is at most this many milliseconds.",
-)
-@click.option(
-    "--from",
-    "lowest",
-    type=click.FloatRange(min=1, max=1_000_000),
-    default=10_000.0,
-    show_default=True,
-    help="First rate to try, in executions per second.",
-)
-@click.option(
-    "--to",
-    "highest",
-    type=click.FloatRange(min=1, max=1_000_000),
-    default=60_000.0,
-    show_default=True,
-    help="Highest rate to try, in executions per second.",
-)
-@_options("seconds", "warmup", "workers", "submitters", "batch", "claim", *_CLIENT, "urls", "plot")
+@_options(*_SEARCH, *_CLIENT, "urls", "plot")
 def peak(json_path: Path | None, plot_path: Path | None, **given: Any) -> None:
     """Find the highest sustainable rate. Each rate is tried on a new cluster."""
-    if given["lowest"] > given["highest"]:
-        raise click.BadParameter("--from is higher than --to")
     _run_and_plot("Peak", scenarios.peak, given, json_path, plot_path)
+
+
+@bench.command()
+@click.option(
+    "--held",
+    type=click.FloatRange(min=2, max=250_000),
+    help="The highest held rate, if it is known.  [default: search for it, as `peak` does]",
+)
+@_options(*_SEARCH, *_CLIENT, "plot")
+def overload(
+    json_path: Path | None, plot_path: Path | None, held: float | None, **given: Any
+) -> None:
+    """Measure the delivered rate at half, once, twice and four times the highest held rate."""
+    figures = _run(partial(measure_overload, held=held), given)
+    _plot(partial(plot_overload, figures), plot_path)
+    _finish("Overload", figures, json_path)
 
 
 @bench.command()
@@ -288,12 +305,16 @@ def _run_and_plot(
     plot_path: Path | None,
 ) -> None:
     figures, observed = _run(measure, given)
-    if plot_path is not None:
+    _plot(partial(plot, figures, observed), plot_path)
+    _finish(title, figures, json_path)
+
+
+def _plot(draw: Callable[[Path], None], path: Path | None) -> None:
+    if path is not None:
         try:
-            plot(figures, observed, plot_path)
+            draw(path)
         except PlotUnavailable as error:
             click.echo(f"No plot: {error}", err=True)
-    _finish(title, figures, json_path)
 
 
 def _run(
@@ -302,6 +323,8 @@ def _run(
 ) -> T:
     urls = [url.strip() for url in given.pop("urls", "").split(",") if url.strip()]
     options = scenarios.Options(urls=urls, **given)
+    if options.lowest > options.highest:
+        raise click.BadParameter("--from is higher than --to")
     if options.secure and urls:
         raise click.UsageError("--secure starts its own cluster, so it cannot be used with --urls")
     if not options.archive and urls:

@@ -52,6 +52,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     mode: Mode
     """Steady: each batch is sent `ahead_ms` before its first is due. Preloaded: all at once."""
     ahead_ms: int = 250
+    give_up_ms: int = 0
+    """If not 0, a submitter that has fallen behind sends nothing from this long after the start."""
     jobs_per_post: int
     submitters: int = 1
     submitter_connections: int = 64

@@ -1,4 +1,4 @@
-"""Plots a run: lag over time, and the percentile curve."""
+"""Plots results: a run's lag over time and percentile curve, and the rates under overload."""
 
 from __future__ import annotations
 
@@ -23,14 +23,49 @@ class PlotUnavailable(Exception):
     """The plotting library is not installed."""
 
 
-def plot(figures: Figures, observed: Observed, path: Path) -> None:
-    """Draw into a PNG file; raises PlotUnavailable without matplotlib."""
+def _pyplot() -> Any:
     try:
         import matplotlib
     except ImportError as error:
         raise PlotUnavailable("pip install 'timeball[plot]'") from error
     matplotlib.use("Agg")
     from matplotlib import pyplot
+
+    return pyplot
+
+
+def _style(axes: Any) -> None:
+    axes.spines[["top", "right"]].set_visible(False)
+    axes.spines[["left", "bottom"]].set_color(_GREY)
+    axes.tick_params(colors=_INK, labelsize=9)
+    axes.grid(axis="y", alpha=0.35, linewidth=0.7)
+    axes.set_axisbelow(True)
+
+
+def plot_overload(figures: Figures, path: Path) -> None:
+    """Draw delivered against offered rate into a PNG file. Raises PlotUnavailable."""
+    pyplot = _pyplot()
+    figure, axes = pyplot.subplots(figsize=(7, 4.2), layout="constrained")
+    offered, delivered = ([p[name] for p in figures["points"]] for name in ("offered", "delivered"))
+    held = figures["rate_held"]
+    axes.axhline(held, color=_GREY, linestyle=":", label=f"highest held rate, {held:,.0f}")
+    axes.plot([0, *offered], [0, *delivered], "o-", color=_BLUE, label="delivered")
+    axes.set_title(
+        f"Executions delivered a second, {figures['client']} client", fontsize=10, loc="left"
+    )
+    axes.set_xlabel("executions offered a second", fontsize=9)
+    axes.set(xlim=(0, None), ylim=(0, 1.2 * max(held, *delivered)))
+    for axis in (axes.xaxis, axes.yaxis):
+        axis.set_major_formatter("{x:,.0f}")
+    axes.legend(loc="lower right", fontsize=9, frameon=False)
+    _style(axes)
+    figure.savefig(path, dpi=110)
+    pyplot.close(figure)
+
+
+def plot(figures: Figures, observed: Observed, path: Path) -> None:
+    """Draw a run's lags into a PNG file. Raises PlotUnavailable."""
+    pyplot = _pyplot()
     from matplotlib.layout_engine import ConstrainedLayoutEngine
 
     figure, (over_time, curve) = pyplot.subplots(
@@ -41,12 +76,8 @@ def plot(figures: Figures, observed: Observed, path: Path) -> None:
     )
     _draw_over_time(over_time, observed)
     _draw_curve(curve, observed)
-    for axes in (over_time, curve):
-        axes.spines[["top", "right"]].set_visible(False)
-        axes.spines[["left", "bottom"]].set_color(_GREY)
-        axes.tick_params(colors=_INK, labelsize=9)
-        axes.grid(axis="y", alpha=0.35, linewidth=0.7)
-        axes.set_axisbelow(True)
+    _style(over_time)
+    _style(curve)
     lag, machine, settings = figures["fire_lag_ms"], figures["machine"], figures["settings"]
     pending = settings.get("pending")
     figure.text(

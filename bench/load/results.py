@@ -62,6 +62,7 @@ def fire_lag_figures(observed: Observed, driver: Driver) -> Figures:
     first_ms, last_ms = observed.window_ms
     seconds = (last_ms - first_ms) / 1000
     arrived = observed.merged.arrivals.between(first_ms, last_ms)
+    cpu_us = cpu_per_execution(observed, arrived)
     figures: Figures = {
         "client": observed.plan.client,
         "rate_requested": observed.plan.rate,
@@ -77,7 +78,8 @@ def fire_lag_figures(observed: Observed, driver: Driver) -> Figures:
         "unanswered": account.unanswered,
         "fire_lag_ms": lags.summary("p50", "p90", "p99", "p999", "max"),
         **node_figures(observed),
-        "cpu_us_per_execution": cpu_per_execution(observed, arrived),
+        "cpu_us_per_execution": cpu_us,
+        "rate_on_own_core": rates_on_own_core(cpu_us),
         "cores_used": processor_use(observed),
         "rss_mb": rss_by_role(observed),
         "submitters": submitter_figures(observed),
@@ -189,6 +191,12 @@ def cpu_per_execution(observed: Observed, executions: int) -> Figures:
         "worker": each(generators.get("worker")),
         "submitter": each(generators.get("submitter")),
     }
+
+
+def rates_on_own_core(cpu_us: Figures) -> Figures:
+    """Return the rate at which each kind of process would fill a core, at this run's cost."""
+    roles = ("leader", "follower", "worker", "submitter")
+    return {role: round(1e6 / cpu_us[role]) if cpu_us[role] else None for role in roles}
 
 
 def rss_by_role(observed: Observed) -> Figures:

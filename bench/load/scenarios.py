@@ -74,6 +74,8 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     lowest: float = 10_000.0
     highest: float = 60_000.0
     p99_ms: float = 25.0
+    give_up: bool = False
+    """Whether the load ends with the measured window, even if not all jobs were submitted."""
 
     @property
     def jobs_per_post(self) -> int:
@@ -159,6 +161,7 @@ async def observe_fire_lag(driver: Driver, options: Options) -> Observed:
         jobs_per_post=per_post,
         client=options.client,
         concurrency=options.concurrency,
+        give_up_ms=int(1000 * (options.warmup_s + options.seconds)) if options.give_up else 0,
     )
     lead_ms = _preload_ms(total) if preloaded else plan.ahead_ms + 1_000
     return await driver.run(
@@ -189,6 +192,23 @@ async def fire_lag(folder: Path, options: Options, show: Show) -> tuple[Figures,
     return figures, observed
 
 
+async def probe(
+    folder: Path, options: Options, rate: float, show: Show
+) -> tuple[Figures, Observed]:
+    """Try one rate, which may be too high, on a cluster of its own."""
+
+    def show_rate(text: str, share: float) -> None:
+        show(f"{rate:,.0f}/s: {text}", share)
+
+    own = folder / "probe"
+    own.mkdir()
+    try:
+        at_rate = msgspec.structs.replace(options, rate=rate, give_up=True)
+        return await fire_lag(own, at_rate, show_rate)
+    finally:
+        shutil.rmtree(own)  # a journal of millions
+
+
 async def peak(folder: Path, options: Options, show: Show) -> tuple[Figures, Observed]:
     """Find the highest sustained rate. Return its figures, and a line for each rate tried."""
     probes: list[Figures] = []
@@ -197,14 +217,7 @@ async def peak(folder: Path, options: Options, show: Show) -> tuple[Figures, Obs
 
     async def holds(rate: float) -> bool:
         nonlocal kept
-
-        def show_rate(text: str, share: float) -> None:
-            show(f"{rate:,.0f}/s: {text}", share)
-
-        probe = folder / f"probe-{len(probes)}"
-        probe.mkdir()
-        run = await fire_lag(probe, msgspec.structs.replace(options, rate=rate), show_rate)
-        shutil.rmtree(probe)  # a journal of millions
+        run = await probe(folder, options, rate, show)
         why = shortfalls(run[0], options.p99_ms)
         probes.append(probe_figures(run[0], why))
         broken.update({name: run[0][name] for name in MUST_NOT_BE})

@@ -68,6 +68,8 @@ class Submissions(ABC):
                 await asyncio.sleep(max(wait_ns / 1e9, MIN_SLEEP_S))
             await self._wait_for_fewer_than(self._capacity)
             sent_ns = time.time_ns()
+            if plan.give_up_ms and sent_ns // 1_000_000 >= self._start_ms + plan.give_up_ms:
+                break
             if planned_ns:
                 self._lateness_ns.append(sent_ns - planned_ns)
             numbers = plan.numbers(batch)
