@@ -16,8 +16,8 @@ import msgspec
 from msgspec import UNSET
 
 from timeball.client.errors import InvalidRequest
+from timeball.client.messages import After, At, Request
 from timeball.client.messages import Duration as Duration
-from timeball.client.messages import Request
 from timeball.client.messages import Time as Time
 from timeball.client.messages.warnings import (
     EPOCH_SECONDS,
@@ -102,12 +102,13 @@ def normalized(message: T, prefix: str = "") -> T:
     Payloads and results are not touched. Raises `InvalidRequest`, naming the field, and issues a
     `ScheduleWarning` for a cron expression that looks like another dialect.
     """
-    fields = _time_fields.get(type(message))
+    kind = type(message)
+    fields = _time_fields.get(kind)
     if fields is None:
-        fields = _time_fields[type(message)] = _find_time_fields(type(message))
+        fields = _time_fields[kind] = _find_time_fields(kind)
     for name, convert, default in fields:
         value = getattr(message, name)
-        if value is None or (type(value) is int and convert is _duration) or value == default:
+        if value is default or value is None or _is_wire_form(value, convert) or value == default:
             continue
         if isinstance(value, _SEQUENCES):
             converted = [convert(item, f"{prefix}{name}[{at}]") for at, item in enumerate(value)]
@@ -116,6 +117,16 @@ def normalized(message: T, prefix: str = "") -> T:
         if converted is not value:
             message = msgspec.structs.replace(message, **{name: converted})  # type: ignore[type-var]
     return message
+
+
+def _is_wire_form(value: Any, convert: _Convert) -> bool:
+    """Recognise the most common values that need no conversion: whole milliseconds."""
+    kind = type(value)
+    if kind is int:
+        return convert is _duration
+    if kind is At:
+        return type(value.time) is int and value.time not in EPOCH_SECONDS
+    return kind is After and type(value.delay_ms) is int
 
 
 def encode_time(value: object) -> object:

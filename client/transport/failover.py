@@ -34,6 +34,12 @@ MIN_ATTEMPT_MS = 10
 """With less time than this before the deadline no further attempt is made."""
 AVOID_LEADER_MS = 30_000
 """After a leader has failed a direct write, writes go to it through other nodes for this long."""
+MIN_AVOID_MS = 1_000
+"""The same if it was only too slow for a worker's request. This doubles with each repetition."""
+MIN_SILENCE_MS = 250
+"""How long a worker waits for the leader before it asks another node: less than an election."""
+_SILENCE_FACTOR = 4
+"""A slow or distant leader gets this multiple of its usual response time instead."""
 
 
 class FailureKind(enum.Enum):
@@ -93,9 +99,9 @@ class Nodes:
     All calls of a client share it. Every node serves every request, so a client stays with a
     working node and moves on when that node fails or names the leader.
 
-    Submits and other ordinary writes go to `leader` first, which saves the forwarding hop. Claims,
-    heartbeats and reports stay with `preferred`: a follower notices a silent leader within an
-    election timeout, a client only when its attempt times out.
+    Writes go to `leader` first, which saves the forwarding hop. A follower notices a silent leader
+    within an election timeout, a client only when its attempt times out. So long polls stay with
+    `preferred`, and a worker's other requests give the leader only `silence_ms` to respond.
     """
 
     def __init__(self, urls: Sequence[str]) -> None:
@@ -104,15 +110,33 @@ class Nodes:
         self.preferred = self.urls[0]
         self.leader = ""
         self._avoided_until_ms: dict[str, int] = {}
+        self._avoided_for_ms = 0
+        self._response_ms = 0.0
+        """Moving average of the time that a worker's reports take."""
+
+    @property
+    def silence_ms(self) -> int:
+        """How long a worker's request waits for the leader before it tries another node."""
+        return max(MIN_SILENCE_MS, int(_SILENCE_FACTOR * self._response_ms))
+
+    def responded_after(self, took_ms: int) -> None:
+        """Record the response time of a worker's request that did not wait for work."""
+        self._response_ms += (took_ms - self._response_ms) / 4
 
     def forwarded_to(self, leader: str, now_ms: int) -> None:
         """Remember the leader that a node forwarded to, if it is one of ours and has not failed."""
         usable = leader in self.urls and self._avoided_until_ms.get(leader, now_ms) <= now_ms
         self.leader = leader if usable else ""
 
-    def avoid(self, url: str, now_ms: int) -> None:
+    def avoid(self, url: str, now_ms: int, *, briefly: bool = False) -> None:
         """Stop writing directly to a leader that failed; it may be unreachable only from here."""
-        self._avoided_until_ms[url] = now_ms + AVOID_LEADER_MS
+        until_ms = self._avoided_until_ms.get(url, now_ms - AVOID_LEADER_MS)
+        if not briefly:
+            self._avoided_until_ms[url] = now_ms + AVOID_LEADER_MS
+        elif until_ms <= now_ms:
+            again_ms = 2 * self._avoided_for_ms if now_ms - until_ms < MIN_AVOID_MS else 0
+            self._avoided_for_ms = min(max(again_ms, MIN_AVOID_MS), AVOID_LEADER_MS)
+            self._avoided_until_ms[url] = now_ms + self._avoided_for_ms
         if self.leader == url:
             self.leader = ""
 
@@ -147,10 +171,21 @@ class Attempts:
     """The attempts of one call. `deadline_ms` is a reading of the caller's monotonic clock."""
 
     def __init__(
-        self, nodes: Nodes, backoff: Backoff, rng: Random, deadline_ms: int, *, direct: bool = False
+        self,
+        nodes: Nodes,
+        backoff: Backoff,
+        rng: Random,
+        deadline_ms: int,
+        *,
+        direct: bool = False,
+        impatient: bool = False,
     ) -> None:
-        """With `direct`, the first attempt goes to the leader if one is known."""
+        """With `direct`, the first attempt goes to the leader if one is known.
+
+        If it is also `impatient`, that attempt gets only `Nodes.silence_ms`.
+        """
         self._direct = nodes.leader if direct else ""
+        self.impatient = impatient and bool(self._direct)
         self.maybe_applied = False
         self.count = 1
         self.url = self._direct or nodes.preferred
@@ -172,8 +207,9 @@ class Attempts:
         self._retry_afters_ms.append(max(0, retry_after_ms))
         self._nodes.failed(self.url, leader)
         if self._direct and failure is not FailureKind.OVERLOADED:
-            self._nodes.avoid(self._direct, now_ms)
-        self._direct = ""
+            briefly = self.impatient and failure is FailureKind.TIMED_OUT
+            self._nodes.avoid(self._direct, now_ms, briefly=briefly)
+        self._direct, self.impatient = "", False
         if failure is FailureKind.UNTRUSTED and self.url not in self._untrusted:
             self._untrusted += (self.url,)
             if len(self._untrusted) == len(self._nodes.urls):

@@ -31,6 +31,8 @@ _HEADERS = {"Accept": MSGPACK}
 _HEADERS_WITH_BODY = {"Accept": MSGPACK, "Content-Type": MSGPACK}
 _ENVELOPE_BYTES = 4 * 1024
 """Space in a batch's body that is reserved for the fields around its items."""
+DIRECT_WAIT_MS = 200
+"""A claim that waits no longer than this goes to the leader directly; see `Nodes`."""
 _INDEX_DIGITS = len(str(MAX_INDEX))
 
 
@@ -170,8 +172,12 @@ def flow(call: Call[T], policy: Policy, timeout_ms: int, attempt_timeout_ms: int
     deadline_ms = now_ms + call.wait_ms + timeout_ms
     attempt_limit_ms = call.wait_ms + min(attempt_timeout_ms, max(1, timeout_ms // 2))
     lane = Lane.POLLS if call.wait_ms else call.lane
-    direct = call.writes and lane is Lane.CALLS
-    attempts = Attempts(policy.nodes, policy.backoff, policy.rng, deadline_ms, direct=direct)
+    nodes = policy.nodes
+    of_worker = call.lane is Lane.LEASES and call.wait_ms <= DIRECT_WAIT_MS
+    direct = of_worker or (call.writes and lane is Lane.CALLS)
+    attempts = Attempts(
+        nodes, policy.backoff, policy.rng, deadline_ms, direct=direct, impatient=of_worker
+    )
     headers, path = _headers(call), call.path
     if policy.authorization is not None:
         headers["Authorization"] = policy.authorization
@@ -180,6 +186,8 @@ def flow(call: Call[T], policy: Policy, timeout_ms: int, attempt_timeout_ms: int
     while True:
         left_ms, seen_before = max(1, deadline_ms - now_ms), policy.seen.value
         attempt_ms = min(attempt_limit_ms, left_ms)
+        if attempts.impatient:
+            attempt_ms = min(attempt_ms, call.wait_ms + nodes.silence_ms)
         reply = yield Send(
             attempts.url, call.method, path, headers, call.body, attempt_ms, lane, left_ms
         )
@@ -188,6 +196,8 @@ def flow(call: Call[T], policy: Policy, timeout_ms: int, attempt_timeout_ms: int
         if isinstance(reply, Reply):
             _learn(reply, policy, now_ms, seen_before if strong else 0)
             if 200 <= reply.status < 300:
+                if call.lane is Lane.LEASES:
+                    _learn_as_worker(call, reply, attempts.url, policy, now_ms)
                 try:
                     return _accept(reply, attempts, call)
                 except errors.InternalError:
@@ -238,6 +248,15 @@ def _learn(reply: Reply, policy: Policy, now_ms: int, seen_before_strong_read: i
         policy.seen.confirm(index, seen_before_strong_read)
     if reply.leader:
         policy.nodes.forwarded_to(reply.leader, now_ms)
+
+
+def _learn_as_worker(call: Call[Any], reply: Reply, url: str, policy: Policy, sent_ms: int) -> None:
+    """Record the response time, and that a node which did not forward is the leader."""
+    nodes, now_ms = policy.nodes, policy.now_ms()
+    if call.writes and not call.wait_ms:
+        nodes.responded_after(now_ms - sent_ms)
+    if not reply.leader and nodes.leader != url and len(nodes.urls) > 1:
+        nodes.forwarded_to(url, now_ms)
 
 
 def _accept(reply: Reply, attempts: Attempts, call: Call[T]) -> T:

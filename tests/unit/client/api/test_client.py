@@ -425,7 +425,6 @@ def test_a_leader_that_fails_a_direct_write_is_avoided_for_a_while(kit) -> None:
             await asyncio.sleep(31)
             for _ in range(2):
                 await client.create()
-            await client.heartbeat([Hold("7-1", 1)])
-            assert (len(follower.seen), len(leader.seen)) == (5, 2)
+            assert (len(follower.seen), len(leader.seen)) == (4, 2)
 
     kit.run(scenario())
