@@ -147,6 +147,8 @@ class RecordingClient(Client):
         tags: Sequence[str] = (),
         prefetch: bool = False,
         tasks: Sequence[str] = (),
+        share: int = 0,
+        ahead: bool = False,
     ) -> messages.Claimed:
         """Claim, and record every delivery before the worker receives it.
 
@@ -166,6 +168,8 @@ class RecordingClient(Client):
             tags=tags,
             prefetch=prefetch,
             tasks=tasks,
+            share=share,
+            ahead=ahead,
         )
         if request_id is not None:
             self._first_sent_us.pop(request_id, None)
@@ -182,6 +186,7 @@ class RecordingClient(Client):
                     nominal_ms=delivery.nominal_ms,
                     due_ms=delivery.due_ms,
                     claim_sent_us=sent_us,
+                    wait_ms=max(0, delivery.due_ms - claimed.now_ms) if claimed.now_ms else 0,
                 )
             )
         return claimed

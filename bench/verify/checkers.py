@@ -15,7 +15,13 @@ from collections.abc import Callable
 
 import msgspec
 
-from timeball.bench.verify.history import CreateSent, Delivered, JobAcknowledged, ReplayAcknowledged
+from timeball.bench.verify.history import (
+    CreateSent,
+    Delivered,
+    HandlerStarted,
+    JobAcknowledged,
+    ReplayAcknowledged,
+)
 from timeball.bench.verify.nominal_times import nominal_times
 from timeball.bench.verify.run import Creation, Run, instant_ms
 from timeball.client.messages import After, At, Cron, Every
@@ -142,19 +148,21 @@ def _replays_lost(run: Run, case: Case) -> None:
 
 
 def check_early(run: Run) -> Finding:
-    """Nothing is granted or delivered before its due time or the time that was requested."""
+    """Nothing may start, or starts, before its due time or the time that was requested."""
     case = Case("early")
+    started_us = {start.token: start.at_us for start in run.of(HandlerStarted)}
     for delivery in run.of(Delivered):
         case.examined += 1
         floor_ms = max(delivery.due_ms, delivery.nominal_ms)
         creation = run.creations.get(delivery.job_id)
         if creation is not None:
             floor_ms = max(floor_ms, _earliest_ms(creation))
-        if delivery.at_us < floor_ms * 1000:
+        at_us = min(delivery.startable_us, started_us.get(delivery.token, delivery.startable_us))
+        if at_us < floor_ms * 1000:
             case.violated(
                 delivery.execution_id,
-                f"received by {delivery.source} at {delivery.at_us} us,"
-                f" {floor_ms * 1000 - delivery.at_us} us before {floor_ms} ms",
+                f"received by {delivery.source} for a start at {at_us} us,"
+                f" {floor_ms * 1000 - at_us} us before {floor_ms} ms",
             )
     for view in run.final.executions:
         for attempt in view.attempts:

@@ -100,6 +100,13 @@ class Delivered(Event, frozen=True, kw_only=True, tag="delivered"):
     nominal_ms: int
     due_ms: int
     claim_sent_us: int
+    wait_ms: int = 0
+    """How long the response told the worker to wait, if it was delivered ahead."""
+
+    @property
+    def startable_us(self) -> int:
+        """When the worker was allowed to start it."""
+        return self.at_us + self.wait_ms * 1000
 
 
 class HandlerStarted(Event, frozen=True, kw_only=True, tag="handler_started"):

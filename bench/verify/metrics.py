@@ -99,7 +99,7 @@ def measure(run: Run) -> Figures:
 
 def lag_of(deliveries: Sequence[Delivered]) -> Lag:
     """Summarise fire lags; all zero when there is none."""
-    lags = sorted(_ms(d.at_us - d.due_ms * 1000) for d in deliveries)
+    lags = sorted(_ms(d.startable_us - d.due_ms * 1000) for d in deliveries)
     if not lags:
         return Lag(0.0, 0.0, 0.0, 0)
     return Lag(rank(lags, 50), rank(lags, 99), lags[-1], len(lags))

@@ -29,6 +29,8 @@ class LeaseCalls(BaseClient):
         tags: Sequence[str] = (),
         prefetch: bool = False,
         tasks: Sequence[str] = (),
+        share: int = 0,
+        ahead: bool = False,
     ) -> messages.Claimed:
         """Lease due executions. Most programs use `Worker` instead.
 
@@ -46,6 +48,10 @@ class LeaseCalls(BaseClient):
             tags: The worker's tags. A job is delivered only if they include all that it requires.
             prefetch: Request reserved leases, which may wait in a buffer; see `Claimed`.
             tasks: The worker's tasks. Jobs of other tasks are not delivered. Default: any task.
+            share: Beyond this many executions, take only an equal share with the other workers
+                that wait. Default: take all, up to `max_executions`.
+            ahead: With `prefetch`, accept executions up to 100 ms before they are due. The caller
+                must then wait; see `Claimed`.
 
         Raises:
             NotFound: The cluster does not serve `queue`.
@@ -61,12 +67,17 @@ class LeaseCalls(BaseClient):
             tasks=as_tags("tasks", tasks) or msgspec.UNSET,
         )
         body = encode_request(claim)
+        preferences = ["lease=reserved"] if prefetch else []
+        if ahead:
+            preferences.append("delivery=ahead")
+        if share:
+            preferences.append(f"share={share:d}")
         call = Call(
             "POST",
             "/v1/claims",
             messages.Claimed,
             body,
-            prefer="lease=reserved" if prefetch else "",
+            prefer=", ".join(preferences),
             wait_ms=claim.wait_ms,
             lane=Lane.LEASES,
             repeat=Repeat.ALWAYS_SAFE,

@@ -88,6 +88,9 @@ class Claimed(Answer, frozen=True, omit_defaults=True):
     its `start` is accepted. `may_prefetch` means that the queue has no limits that prefetching
     would use up.
 
+    `now_ms` responds to `Prefer: delivery=ahead`. It is the leader's time, and is set if some
+    executions are not due yet. Start each `due_ms - now_ms` after this response has arrived.
+
     `expiries` has a number for each execution, or is empty if all would be 0: how many of its
     attempts in a row have just ended without a report, as they do when their worker dies.
     """
@@ -98,6 +101,7 @@ class Claimed(Answer, frozen=True, omit_defaults=True):
     reserved: bool = False
     may_prefetch: bool = False
     expiries: tuple[int, ...] = ()
+    now_ms: int = 0
 
 
 class Hold(Request, frozen=True):

@@ -1,8 +1,13 @@
 """Claims executions for one queue, and releases those that its worker cannot start soon.
 
 Running, buffered and requested executions together never exceed concurrency plus prefetch. A busy
-queue splits that capacity over several open claims, so that the leader can lease executions ahead
-of their due time and one claim is always waiting. An idle queue has a single open claim.
+queue splits that capacity over several open claims, so that the leader can lease executions before
+their due time and one claim is always waiting. Claims that come back full mean a backlog: they
+become fewer and larger. An idle queue has a single open claim.
+
+Each claim names its *share*: what the slots get through at once. The leader divides anything beyond
+that among the waiting workers. A worker that prefetches also accepts executions ahead of their due
+time; see `upcoming`.
 """
 
 from __future__ import annotations
@@ -19,6 +24,7 @@ from timeball.client.api.client import Client
 from timeball.client.errors import ACCESS_ERRORS, InvalidRequest, NotFound, TimeballError
 from timeball.client.messages import MAX_BATCH, Claimed, Instruction
 from timeball.client.transport.failover import Backoff
+from timeball.client.transport.flow import DIRECT_WAIT_MS
 from timeball.client.worker.admission import Admission
 from timeball.client.worker.heartbeats import LeaseKeeper
 from timeball.client.worker.lease import Lease
@@ -26,6 +32,7 @@ from timeball.client.worker.prefetch import MAX_BUFFER_MS
 from timeball.client.worker.reporter import Reporter
 from timeball.client.worker.runner import HandlerRunner
 from timeball.client.worker.task_filter import TaskFilter
+from timeball.client.worker.upcoming import Upcoming
 
 log = logging.getLogger("timeball.worker")
 
@@ -38,8 +45,12 @@ QUIET_MS = 2_000
 
 _MIN_CLAIM_SIZE = 4
 """Capacity is not split into smaller claims: a request costs more than a short handler."""
-_BUSY_MS = 100
-"""A claim that gets work within this time adds an open claim; a slower one removes one."""
+_FEW_OPEN_CLAIMS = 3
+"""Enough under a backlog, and for a leader that delivers ahead."""
+_SHARE_S = 0.01
+"""A claim's share is what the slots get through in this time."""
+_AHEAD_S = 0.06
+"""About how long before their due time executions are delivered ahead."""
 _CHECK_MS = 10
 """How often a buffer that is not empty is checked."""
 _MAX_OFFER_INTERVAL_MS = 1_000
@@ -72,6 +83,8 @@ class OpenClaim:
     wait_ms: int
     sent_ms: int
     tasks: tuple[str, ...] = ()
+    share: int = 1
+    ahead: bool = False
     withdrawn: bool = False
     """Whether the watchdog has returned its grants, so that they must not run here."""
 
@@ -99,13 +112,17 @@ class Fetcher:
         self._can_reserve = takes_any or "prefetch" in parameters
         if prefetch != 0:
             self.reserve_leases()
+        self._can_share = takes_any or parameters.keys() >= {"share", "ahead"}
         self._names_tasks = bool(tasks) and (takes_any or "tasks" in parameters)
         self._filter = TaskFilter(tasks if self._names_tasks else ())
         self._keeper, self._reporter = environment.keeper, environment.reporter
         self._loop = asyncio.get_running_loop()
         self._variables = contextvars.copy_context()
         self._withdrawals: set[asyncio.Task[None]] = set()
+        self._upcoming = Upcoming(self._pass_on)
         self._max_open = 1
+        self._busy = False
+        """Whether the latest claim got work without a long wait."""
         self._requested = 0
         self._may_prefetch = False
         """Whether the latest response allowed adaptive prefetch."""
@@ -118,7 +135,7 @@ class Fetcher:
 
     def wake(self) -> None:
         """Open more claims if there is capacity, once the current callbacks have run."""
-        if not self._refill_scheduled:
+        if not self._refill_scheduled and len(self.claims) < self._max_open:
             self._refill_scheduled = True
             self._loop.call_soon(self._refill, context=self._variables)
 
@@ -131,8 +148,12 @@ class Fetcher:
     def release_buffer(self) -> None:
         """Release all buffered executions, so that their order is kept."""
         self._cancel_check()
-        for lease in self.runner.take_buffer():
+        for lease in self.take_unstarted():
             self._reporter.release(lease)
+
+    def take_unstarted(self) -> list[Lease]:
+        """Remove and return the leases that wait for a slot or their due time; from any thread."""
+        return self.runner.take_buffer() + self._upcoming.take_all()
 
     def stop(self) -> None:
         """Stop claiming, and release everything that has not started."""
@@ -148,40 +169,51 @@ class Fetcher:
         """Schedule nothing more."""
         self._stopped = True
         self._cancel_check()
+        self._upcoming.close()
 
     # --- claiming ----------------------------------------------------------------------------
 
-    def _capacity(self) -> int:
-        runner, prefetch = self.runner, self._prefetch
+    def _allowed_prefetch(self) -> int:
+        prefetch = self._prefetch
         if prefetch is None and self._may_prefetch:
-            prefetch = runner.estimator.prefetch(self._reporter.commit_latency_s)
-        return runner.concurrency + (prefetch or 0)
+            prefetch = self.runner.estimator.prefetch()
+        return prefetch or 0
 
     def _refill(self) -> None:
         self._refill_scheduled = False
-        runner = self.runner
-        runner.estimator.record_progress(runner.finished, self._keeper.now_ms())
+        runner, estimator, now_ms = self.runner, self.runner.estimator, self._keeper.now_ms()
+        estimator.record_progress(runner.finished, self._reporter.commit_latency_s, now_ms)
+        prefetch = self._allowed_prefetch()
+        adaptive = prefetch > 0 and self._prefetch is None
         wait_ms = self._env.wait_ms
         if self._prefetch and runner.busy == runner.concurrency:
             # Take only what is ready: a waiting claim would compete with idle workers.
             if self._queue_was_empty:
                 return
             wait_ms = 0
+        elif self._busy or adaptive:
+            wait_ms = min(wait_ms, DIRECT_WAIT_MS)  # its size and share are soon out of date too
         if len(self.claims) >= self._max_open or self._stopped or self._withdrawals:
             return
         if not self._reporter.allows_claims:
             self._reporter.call_when_acknowledged(self.wake)
             return
-        capacity = self._capacity()
-        share = min(max(-(-capacity // self._max_open), _MIN_CLAIM_SIZE), MAX_BATCH)
+        capacity = runner.concurrency + prefetch
+        part = min(max(-(-capacity // self._max_open), _MIN_CLAIM_SIZE), MAX_BATCH)
+        free = capacity - runner.busy - len(runner.buffer) - self._requested
+        free -= max(len(self._upcoming) - estimator.started_within(_AHEAD_S), 0)
+        # A power of two, so that the leader sees few different requests.
+        share = max(estimator.started_within(_SHARE_S), 1) if self._busy else 1
+        share = 1 << min(share, MAX_BATCH).bit_length() - 1
+        ahead = adaptive and runner.concurrency > 1  # a single slot runs jobs in order of arrival
         while len(self.claims) < self._max_open:
-            size = min(share, capacity - runner.busy - len(runner.buffer) - self._requested)
-            if size < (share // 2 if self.claims else 1):
+            size = min(part, free)
+            if size < (part // 2 if self.claims or (adaptive and runner.buffer) else 1):
                 return
-            request_id = self._env.client.new_request_id()
-            now_ms = self._keeper.now_ms()
-            claim = OpenClaim(request_id, size, wait_ms, now_ms, self._filter.for_claim(now_ms))
+            request_id, tasks = self._env.client.new_request_id(), self._filter.for_claim(now_ms)
+            claim = OpenClaim(request_id, size, wait_ms, now_ms, tasks, share, ahead)
             self._requested += size
+            free -= size
             self.claims[claim] = asyncio.Task(self._run_claim(claim), loop=self._loop)
 
     async def _run_claim(self, claim: OpenClaim) -> None:
@@ -220,9 +252,11 @@ class Fetcher:
 
     async def _request(self, claim: OpenClaim) -> Claimed:
         env = self._env
-        options = (
-            {**self._claim_options, "tasks": claim.tasks} if claim.tasks else self._claim_options
-        )
+        options = self._claim_options.copy()
+        if claim.tasks:
+            options["tasks"] = claim.tasks
+        if self._can_share:
+            options["share"], options["ahead"] = claim.share, claim.ahead
         try:
             return await env.client.claim(
                 worker=env.worker,
@@ -249,7 +283,7 @@ class Fetcher:
         self._failures = 0
         self._may_prefetch = claimed.may_prefetch
         self._queue_was_empty = not leases and not claim.wait_ms
-        self._adapt_open_claims(len(leases), now_ms - sent_ms)
+        self._adapt_open_claims(claim, claimed, now_ms - sent_ms)
         self._env.claimed(len(leases), claimed.instruction)
         for surplus in leases[claim.size :]:
             self._reporter.release(surplus)
@@ -268,21 +302,33 @@ class Fetcher:
                 self._reporter.release(lease)
         elif leases:
             self._keeper.keep(leases)
-            self.runner.add(self._env.admission.admit(leases, claimed, self))
-            if self.runner.buffer and self._check is None:
-                self._schedule_check(_CHECK_MS)
+            if claimed.now_ms:
+                leases = self._upcoming.hold(leases, claimed)
+            self._pass_on(leases, claimed)
         if claimed.instruction is not None:
             self._max_open = 1
             await asyncio.sleep(QUIET_MS / 1_000)  # it counts as open, which delays the next
 
-    def _adapt_open_claims(self, granted: int, waited_ms: int) -> None:
+    def _pass_on(self, leases: list[Lease], claimed: Claimed) -> None:
+        self.runner.add(self._env.admission.admit(leases, claimed, self))
+        if self.runner.buffer and self._check is None:
+            self._schedule_check(_CHECK_MS)
+
+    def _adapt_open_claims(self, claim: OpenClaim, claimed: Claimed, waited_ms: int) -> None:
+        granted = len(claimed.executions)
+        waited_ms -= int(self._reporter.commit_latency_s * 1_000)
+        self._busy = granted > 0 and waited_ms < DIRECT_WAIT_MS
         # Responses can overtake each other, so a single slot keeps its order with a single claim.
         if not granted or self.runner.concurrency == 1:
             self._max_open = 1
-        elif waited_ms < _BUSY_MS:
-            self._max_open = min(self._max_open + 1, MAX_OPEN_CLAIMS)
-        else:
+        elif not self._busy:
             self._max_open = max(self._max_open - 1, 2)
+        else:
+            limit = MAX_OPEN_CLAIMS
+            if granted >= claim.size or claimed.now_ms:
+                batches = -(-self._allowed_prefetch() // MAX_BATCH) if not claimed.now_ms else 0
+                limit = min(max(_FEW_OPEN_CLAIMS, batches), limit)
+            self._max_open += (self._max_open < limit) - (self._max_open > limit)
 
     # --- not hoarding ------------------------------------------------------------------------
 
@@ -305,7 +351,9 @@ class Fetcher:
         except IndexError:
             return
         waited_ms = now_ms - oldest.arrived_ms
-        draining = len(runner.buffer) <= runner.finished - self._finished_at_check
+        # Releasing takes a round trip too, so a buffer may take as long as its window to drain.
+        checks = max(runner.estimator.window_s * 1_000 / _CHECK_MS, 1)
+        draining = len(runner.buffer) <= (runner.finished - self._finished_at_check) * checks
         # A late timer means that the whole process was paused: give it one more interval.
         paused = now_ms - due_ms > _CHECK_MS and due_ms - oldest.arrived_ms < 2 * MAX_BUFFER_MS
         if waited_ms < MAX_BUFFER_MS or draining or paused:
@@ -329,7 +377,7 @@ class Fetcher:
         for claim, task in list(self.claims.items()):
             task.cancel()
             self._forget(claim)
-        self._max_open = 1
+        self._max_open, self._busy = 1, False
         if tasks:
             withdrawal = asyncio.Task(self._withdraw(tasks, request_ids), loop=self._loop)
             self._withdrawals.add(withdrawal)

@@ -1,9 +1,10 @@
 """Decides how many executions a worker may hold for a queue beyond its free slots.
 
 Slots stay busy if the executions for the next round trip to the cluster are already requested.
-By Little's law that is concurrency × round trip / handler time. The round trip is doubled for
-headroom and capped, so that a full buffer drains before `MAX_BUFFER_MS` is over. The prefetch
-also follows recent throughput: otherwise one idle worker after another would take a whole burst.
+By Little's law that is concurrency × round trip / handler time, and the round trip is doubled for
+headroom. So a slow commit or a distant cluster makes claims larger. The prefetch also follows
+recent throughput: it takes a few round trips of short handlers to build up, and an idle worker has
+none.
 """
 
 from __future__ import annotations
@@ -11,19 +12,20 @@ from __future__ import annotations
 import math
 
 MAX_BUFFER_MS = 30
-"""How long an execution may wait for a slot before the worker releases it."""
-MAX_PREFETCH = 1_000
+"""How long an execution may wait for a slot in a buffer that does not drain."""
+MAX_PREFETCH = 6_000
 
-_MIN_WINDOW_S = 0.010
-_MAX_WINDOW_S = 0.025
+_MIN_WINDOW_S, _MAX_WINDOW_S = 0.010, 0.5
+_SHORT_S = 0.025
+"""Longer handlers get no prefetch, unless the round trip is longer still."""
 _LONG_S = 0.1
 """Longer handlers count as this long, so that one outlier does not disable prefetch for long."""
 _SHORTEST_S = 1e-5
 _MIN_SPAN, _MAX_SPAN = 8, 512
 """Samples in the moving average. It starts short, to learn quickly, and grows, so that one pause of
 the process does not shrink the claims."""
-_RECENT_MS = 25
-"""Time constant with which finished handlers are forgotten."""
+_MIN_RECENT_S = 0.05
+"""Time constant with which finished handlers are forgotten; at least the window."""
 _RECENT_FACTOR = 3
 
 
@@ -31,6 +33,8 @@ class PrefetchEstimator:
     """Tracks how long executions occupy a slot. Until it has seen short ones, it allows none."""
 
     def __init__(self, concurrency: int) -> None:
+        self.window_s = _MIN_WINDOW_S
+        """The time for which the prefetch keeps the slots busy."""
         self._concurrency = concurrency
         self._slot_s = _LONG_S
         self._span: float = _MIN_SPAN
@@ -38,10 +42,11 @@ class PrefetchEstimator:
         self._recent_at_ms = 0
         self._finished = 0
 
-    def record_progress(self, finished: int, now_ms: int) -> None:
-        """Update the recent throughput from the total number of handlers that have ended."""
-        decay = math.exp(min(self._recent_at_ms - now_ms, 0) / _RECENT_MS)
-        self._recent = self._recent * decay + finished - self._finished
+    def record_progress(self, finished: int, round_trip_s: float, now_ms: int) -> None:
+        """Update the window, and the recent throughput from the total of handlers that ended."""
+        self.window_s = min(max(2 * round_trip_s, _MIN_WINDOW_S), _MAX_WINDOW_S)
+        age = (now_ms - self._recent_at_ms) / 1_000 / max(self.window_s, _MIN_RECENT_S)
+        self._recent = self._recent * math.exp(-max(age, 0)) + finished - self._finished
         self._recent_at_ms, self._finished = now_ms, finished
 
     def record(self, slot_s: float) -> None:
@@ -56,12 +61,17 @@ class PrefetchEstimator:
 
     @property
     def handlers_are_short(self) -> bool:
-        return self._slot_s < _MAX_WINDOW_S
+        return self._slot_s < _SHORT_S
 
-    def prefetch(self, commit_latency_s: float) -> int:
-        """Return how many executions to request beyond the concurrency."""
-        window_s = min(max(2 * commit_latency_s, _MIN_WINDOW_S), _MAX_WINDOW_S)
-        if self._slot_s > window_s:
+    def started_within(self, seconds: float) -> int:
+        """Return how many executions the slots get through in this time; 0 for long handlers."""
+        if self._slot_s > _LONG_S / 2:
             return 0
-        drained = self._concurrency * window_s / max(self._slot_s, _SHORTEST_S)
-        return int(min(drained, _RECENT_FACTOR * self._recent, MAX_PREFETCH))
+        return int(self._concurrency * seconds / max(self._slot_s, _SHORTEST_S))
+
+    def prefetch(self) -> int:
+        """Return how many executions to request beyond the concurrency."""
+        if self._slot_s > self.window_s:
+            return 0
+        recent = int(_RECENT_FACTOR * self._recent)
+        return min(self.started_within(self.window_s), recent, MAX_PREFETCH)

@@ -34,7 +34,7 @@ from timeball.client.worker.output_fallback import OutputFallback
 log = logging.getLogger("timeball.worker")
 _refusal = attrgetter("refusal")
 
-MAX_UNACKNOWLEDGED = 2 * MAX_BATCH
+MAX_UNACKNOWLEDGED = 6 * MAX_BATCH
 _REJECTED = (400, 413, 422)
 """Statuses that blame the content of a request. Any other error may pass."""
 
@@ -51,7 +51,10 @@ class FollowUpsRefused(NonRetryable):
 
 
 class ReportQueue(Generic[Item]):
-    """One kind of report, with one request in flight. `settled` gets each acknowledged batch."""
+    """One kind of report. `settled` gets each acknowledged batch.
+
+    One request is in flight, so batches grow with the round trip. Only a full batch goes beside it.
+    """
 
     def __init__(
         self,
@@ -69,33 +72,40 @@ class ReportQueue(Generic[Item]):
         self._leases: list[Lease] = []
         self._items: list[Item] = []
         self._in_flight = 0
-        self._filled = asyncio.Event()
+        self._sendable = asyncio.Event()
 
     def put(self, lease: Lease, item: Item) -> None:
-        if not self._items:
-            self._filled.set()
         self._leases.append(lease)
         self._items.append(item)
+        if len(self._items) == (MAX_BATCH if self._in_flight else 1):
+            self._sendable.set()
 
     def __len__(self) -> int:
         return len(self._items) + self._in_flight
 
     async def run(self) -> None:
         """Send reports until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            while True:
+                await self._sendable.wait()
+                if self._items and len(self._items) < MAX_BATCH and not self._in_flight:
+                    awaited = self._leases[0].delivery.step is not None  # by the step's children
+                    await asyncio.sleep(0 if awaited else self._gather_ms / 1_000)
+                while len(self._items) >= (MAX_BATCH if self._in_flight else 1):
+                    leases, items = self._leases[:MAX_BATCH], self._items[:MAX_BATCH]
+                    del self._leases[:MAX_BATCH], self._items[:MAX_BATCH]
+                    self._in_flight += len(items)
+                    group.create_task(self._deliver_and_measure(leases, items))
+                self._sendable.clear()
+
+    async def _deliver_and_measure(self, leases: list[Lease], items: list[Item]) -> None:
         clock = asyncio.get_running_loop().time
-        while True:
-            await self._filled.wait()
-            if len(self._items) < MAX_BATCH:
-                awaited = self._leases[0].delivery.step is not None  # by the step's children
-                await asyncio.sleep(0 if awaited else self._gather_ms / 1_000)
-            leases, items = self._leases[:MAX_BATCH], self._items[:MAX_BATCH]
-            del self._leases[:MAX_BATCH], self._items[:MAX_BATCH]
-            self._in_flight = len(items)
-            if not self._items:
-                self._filled.clear()
-            sent_s = clock()
-            await self._deliver(leases, items)
-            self.latency_s += (clock() - sent_s - self.latency_s) / 8
+        sent_s = clock()
+        await self._deliver(leases, items)
+        took_s = clock() - sent_s
+        self.latency_s += (took_s - self.latency_s) / 4 if self.latency_s else took_s
+        if self._items:
+            self._sendable.set()
 
     async def _deliver(self, leases: list[Lease], items: list[Item]) -> None:
         """Send a batch until it is acknowledged. Halve a rejected batch to find the bad item."""

@@ -108,7 +108,7 @@ class Watchdog:
                 await asyncio.sleep(INTERVAL_MS / 1_000)
 
     async def _return_unstarted(self, client: Client, withdraw: bool) -> None:
-        buffered = [lease for one in self._fetchers for lease in one.runner.take_buffer()]
+        buffered = [lease for one in self._fetchers for lease in one.take_unstarted()]
         for lease in buffered:
             self._keeper.drop(lease)
             post(self._loop, self._reporter.release, lease)  # retries and counts it

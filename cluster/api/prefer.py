@@ -8,6 +8,7 @@ response that honours a preference has the header `APPLIED`.
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import Final
 
 from timeball.cluster.http.messages import Request
@@ -19,9 +20,7 @@ MINIMAL: Final = "return=minimal"
 
 def preferred_wait_s(prefer: str) -> int:
     """Return the wait that the client requests, at most `MAX_WAIT_S`; 0 if absent or invalid."""
-    text = _preferred(prefer, "wait")
-    sound = text.isascii() and text.isdigit() and len(text) <= 9
-    return min(int(text), MAX_WAIT_S) if sound else 0
+    return min(_number(_preferred(prefer, "wait")), MAX_WAIT_S)
 
 
 def prefers_minimal(request: Request) -> bool:
@@ -30,10 +29,23 @@ def prefers_minimal(request: Request) -> bool:
     return prefer is not None and _preferred(prefer, "return") == "minimal"
 
 
-def prefers_prefetch(request: Request) -> bool:
-    """Whether a worker asks for reserved leases, which it may buffer."""
-    prefer = request.headers.get("prefer")
-    return prefer is not None and _preferred(prefer, "lease") == "reserved"
+class ClaimPreferences:
+    """What a worker asks for in a claim; see `ClaimRequest`."""
+
+    def __init__(self, prefer: str) -> None:
+        self.prefetch: Final = _preferred(prefer, "lease") == "reserved"
+        self.ahead: Final = self.prefetch and _preferred(prefer, "delivery") == "ahead"
+        self.share: Final = _number(_preferred(prefer, "share"))
+
+
+@lru_cache(maxsize=64)
+def claim_preferences(prefer: str) -> ClaimPreferences:
+    """Parse the header of a claim."""
+    return ClaimPreferences(prefer)
+
+
+def _number(text: str) -> int:
+    return int(text) if text.isascii() and text.isdigit() and len(text) <= 9 else 0
 
 
 def _preferred(prefer: str, wanted: str) -> str:

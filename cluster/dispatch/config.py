@@ -43,6 +43,10 @@ class DispatchSettings(msgspec.Struct, frozen=True, kw_only=True):
     """
     lookahead_span_max_ms: int = 5
     """The same on a busy node, where each claim is expensive."""
+    lookahead_batch_ms: int = 20
+    """The same for a claim that accepts executions before they are due. Its worker starts each at
+    its own time, so a wide span costs no lag.
+    """
     no_wait_timeout_ms: int = 100
     """How long a claim with `wait_ms=0` waits for a log entry when there is work."""
     catch_up_grace_ms: int = 10_000

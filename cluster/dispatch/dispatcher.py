@@ -108,6 +108,14 @@ class Dispatcher:
         scheduler.workers.serves(request.worker, request.queue, request.tasks, request.wait_ms)
         return scheduler.claims.claim(request)
 
+    def time_if_ahead(self, leases: list[Lease]) -> int:
+        """Return the current time if one of these leases is not due yet, else 0."""
+        now_ms = max(self._state.log_time_ms, self._wall_clock_ms())
+        for lease in reversed(leases):
+            if lease.execution.due_ms > now_ms:
+                return now_ms
+        return 0
+
     def release_unused(self, leases: Sequence[Lease]) -> None:
         """Release leases whose response could not be delivered."""
         if self._scheduler is not None:

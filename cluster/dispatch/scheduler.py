@@ -189,7 +189,7 @@ class Scheduler(SchedulerHooks):
                 until_ms = now_ms + self.claims.ahead.lookahead_ms()
                 span_ms = self.claims.ahead.span_ms()
                 self._looked_ahead_to_ms = until_ms - span_ms
-                upcoming = self._upcoming(now_ms, until_ms)
+                upcoming = self._upcoming(now_ms, until_ms + 2 * self.claims.ahead.batch_ms())
                 yield from self.claims.bind_ahead(upcoming, now_ms, until_ms, span_ms, room)
 
     def _upcoming(self, now_ms: int, until_ms: int) -> Iterator[list[Execution]]:

@@ -18,7 +18,7 @@ from timeball.cluster.api.endpoints.workers import instruction_of
 from timeball.cluster.api.handler import Deferred, HandlerResult, parse_request_id
 from timeball.cluster.api.parameters import REQUEST_ID_HEADER
 from timeball.cluster.api.parsing.tasks import task_set
-from timeball.cluster.api.prefer import prefers_prefetch
+from timeball.cluster.api.prefer import claim_preferences
 from timeball.cluster.api.problems import cluster_full
 from timeball.cluster.api.services import PARTLY_APPLIED, Services
 from timeball.cluster.api.spec import LIMIT_REACHED, NOT_FOUND, Endpoints, Parameter, Reply
@@ -63,10 +63,17 @@ class _PendingClaim(Deferred):
             reserved = leases[0].execution.latest.reserved
         if self._claim.prefetch:
             may_prefetch = dispatcher.allows_prefetch(self._claim.queue)
+        now_ms = dispatcher.time_if_ahead(leases) if self._claim.ahead else 0
         granted = deliveries(leases, self._format, self._services.state.workflows.steps_by_job)
         return HandlerResult(
             message=_Claimed(
-                self._request_id, granted, instruction, reserved, may_prefetch, expiries(leases)
+                self._request_id,
+                granted,
+                instruction,
+                reserved,
+                may_prefetch,
+                expiries(leases),
+                now_ms,
             ),
             undelivered=(lambda: dispatcher.release_unused(leases)) if leases else None,
         )
@@ -86,7 +93,9 @@ class _PendingClaim(Deferred):
         Parameter(
             "Prefer",
             str,
-            "`lease=reserved`: ask for leases that the worker may buffer before it starts them.",
+            "`lease=reserved`: ask for leases that the worker may buffer before it starts them. "
+            "`delivery=ahead`: with those, accept executions shortly before they are due. "
+            "`share=N`: beyond N executions, take only an equal share with other waiting workers.",
             "header",
         ),
     ),
@@ -104,6 +113,7 @@ def claim_executions(call: Call) -> Deferred:
     call.services.require_queue(body.queue)
     request_id = parse_request_id(request, body.request_id) or uuid.uuid4().hex
     tasks = body.tasks
+    preferences = claim_preferences(request.headers.get("prefer", ""))
     claim = ClaimRequest(
         queue=body.queue,
         worker=body.worker,
@@ -112,7 +122,9 @@ def claim_executions(call: Call) -> Deferred:
         wait_ms=body.wait_ms,
         lease_ms=body.lease_ms,
         offered=frozenset(body.tags) if body.tags else NOTHING,
-        prefetch=prefers_prefetch(request),
+        prefetch=preferences.prefetch,
+        share=preferences.share,
+        ahead=preferences.ahead,
         tasks=task_set(tasks) if isinstance(tasks, tuple) and tasks else None,
     )
     try:

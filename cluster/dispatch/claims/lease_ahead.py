@@ -3,6 +3,10 @@
 The lease is committed by the due time, and the response is held until then. This takes consensus
 off the path from the due time to the worker.
 
+A claim can accept executions *ahead*. It then gets those of a much wider span as soon as the lease
+is committed, and its worker waits for each due time. That takes one request per span instead of one
+per millisecond.
+
 The executions of one due time are bound all together or not at all. If there are more than the
 claims can take, the ready queue decides their order.
 
@@ -70,26 +74,37 @@ def assign_to_claims(
     until_ms: int,
     span_ms: int,
     max_per_claim: int,
+    batch_ms: int = 0,
+    workers: int = 1,
 ) -> list[tuple[Waiter, list[Execution]]]:
     """Divide the executions that are due by `until_ms` among claims.
 
     Executions within `span_ms` go to one claim. A span that extends beyond `until_ms` is left for a
     later entry. Assignment stops before the first due time that the claims cannot take completely,
     or at which a claim would get a task that it does not have.
+
+    A claim that accepts executions ahead takes a span of `batch_ms`. That may begin as much after
+    `until_ms`, so that it usually joins an entry that is written anyway. The first `workers` claims
+    are of different workers, and share their executions.
     """
     given: list[tuple[Waiter, list[Execution]]] = []
     at = 0
     for waiter in waiters:
         if at == len(executions):
             return given
-        most = min(waiter.request.max_executions, max_per_claim)
-        last_ms = executions[at].due_ms + span_ms
-        taken = [one for one in executions[at : at + most] if one.due_ms <= last_ms]
+        request = waiter.request
+        most = min(request.max_executions, max_per_claim)
+        ahead = request.ahead and batch_ms > 0
+        first_ms = executions[at].due_ms
+        if first_ms > (until_ms + batch_ms if ahead else until_ms):
+            break
+        last_ms = first_ms + (batch_ms if ahead else span_ms)
+        end = _end_of_span(executions, at, last_ms if ahead else min(last_ms, until_ms))
+        taken = executions[at : at + min(most, request.share_of(end - at, workers - len(given)))]
         if full := _count_to_fill(taken):
             most, taken = full, taken[:full]
-        if last_ms > until_ms and len(taken) < most:
+        if not ahead and last_ms > until_ms and len(taken) < most:
             return given
-        request = waiter.request
         if request.tasks is not None:
             known = _known_prefix(request, taken)
             if known < len(taken):
@@ -106,6 +121,18 @@ def assign_to_claims(
             if (before := [one for one in taken if one.due_ms < full_ms])
         ]
     return given
+
+
+def _end_of_span(executions: list[Execution], at: int, last_ms: int) -> int:
+    """Return the place, from `at` on, of the first execution that is due after `last_ms`."""
+    end = len(executions)
+    while at < end:
+        middle = (at + end) // 2
+        if executions[middle].due_ms <= last_ms:
+            at = middle + 1
+        else:
+            end = middle
+    return at
 
 
 def _count_to_fill(executions: list[Execution]) -> int:
@@ -244,6 +271,15 @@ class LeaseAhead:
         least, most = self._settings.lookahead_span_ms, self._settings.lookahead_span_max_ms
         return least + round((most - least) * self._busy())
 
+    def batch_ms(self) -> int:
+        """Return the span for claims that accept executions ahead; 0 if none is waiting.
+
+        Executions are then leased up to twice this beyond the lookahead.
+        """
+        if not self._waiters.ahead or not self._settings.lookahead_ms:
+            return 0
+        return min(self._settings.lookahead_batch_ms, (MAX_LOOKAHEAD_MS - self.lookahead_ms()) // 2)
+
     def _busy(self) -> float:
         """Return the load: 0 up to quarter-full entries, 1 from three-quarters full."""
         return min(max(2 * self._commit.load - 0.5, 0.0), 1.0)
@@ -272,15 +308,26 @@ class LeaseAhead:
                 limiter = self._limits.limiter(queue)
                 if limiter is not None:
                     executions = self._limits.ahead(limiter, executions, now_ms)
-                waiters = self._waiters.first_n(queue, 1 if lone else depth - 1)
+                waiters, workers = self._takers(queue, 1 if lone else depth - 1, len(executions))
                 most = self._settings.max_executions_per_claim
-                for waiter, taken in assign_to_claims(waiters, executions, until_ms, span_ms, most):
+                batch_ms = self.batch_ms() if limiter is None else 0
+                for waiter, taken in assign_to_claims(
+                    waiters, executions, until_ms, span_ms, most, batch_ms, workers
+                ):
                     self._scheduler.reserve(taken)
                     if limiter is not None:
                         limiter.bind(taken)
                     if lone:
                         self.lone.bound[queue] = waiter
                     yield waiter, taken, limiter
+
+    def _takers(self, queue: str, claims: int, executions: int) -> tuple[list[Waiter], int]:
+        """Return the claims to use, in order, and how many workers share the executions."""
+        line = list(self._waiters.first_n(queue, min(claims, executions)))
+        if not line or not 0 < line[0].request.share < executions:
+            return line, 1
+        firsts = self._waiters.one_per_worker(queue, executions)
+        return list(dict.fromkeys(firsts + line))[:claims], len(firsts)
 
     def may_bind_lone(self, queue: str) -> bool:
         """Whether the only waiting claim of a queue may be leased ahead.

@@ -6,6 +6,8 @@ executions are unavailable to other claims until the result is known. The claim 
 same call that delivers the result. If no caller is left to receive the response, the leases are
 released at once.
 
+Claims with a `share` divide a burst: each waiting worker gets an equal part before any gets more.
+
 When claims wait and nothing is ready, they are bound to upcoming executions; see `lease_ahead`.
 """
 
@@ -246,6 +248,7 @@ class ClaimMatcher:
         could take more than the remaining room waits for the next entry, unless it is the first.
         """
         left, lookups = room, 0
+        sharing: dict[str, list[Waiter]] = {}  # the next claims of a round, last first
         while self._matched and not self._closed:
             queue = next(iter(self._matched))
             limiter = self._limits.limiter(queue)
@@ -257,10 +260,21 @@ class ClaimMatcher:
             if sets is None or waiter is None or not allowed:
                 del self._matched[queue]
                 continue
+            workers = 1
+            if turns := sharing.get(queue):
+                workers, waiter = len(turns), turns.pop()
             request = waiter.request
             offered, tasks = request.offered, request.tasks
-            most = min(request.max_executions, sets.count(offered, tasks))
-            most = min(most, allowed)
+            count = sets.count(offered, tasks)
+            if not count:
+                continue  # earlier claims of the round took all that it could take
+            if limiter is not None:
+                count = min(count, allowed)
+            if turns is None and 0 < request.share < count:
+                firsts = self._waiters.one_per_worker(queue, count, sets)
+                workers = len(firsts)
+                sharing[queue] = firsts[:0:-1]
+            most = min(request.max_executions, request.share_of(count, workers), allowed)
             lookups += sets.searched
             sets.searched = 0
             if (most > left or lookups > _LOOKUPS_PER_ENTRY) and (left < room or not room):
@@ -360,16 +374,20 @@ class ClaimMatcher:
             _add_lags(by_queue, waiter.request.queue, leases, now_ms)
             self._respond(waiter, leases)
         for queue, lags_ms in by_queue.items():
-            for lag_ms, count in count_by_lag(lags_ms):
-                self._instruments.observe_wheel(lag_ms, count)
-                self._instruments.observe_claim(queue, lag_ms, count)
+            self._observe_ahead(queue, lags_ms)
+
+    def _observe_ahead(self, queue: str, lags_ms: list[int]) -> None:
+        """Record the lags of executions that never entered a ready queue."""
+        for lag_ms, count in count_by_lag(lags_ms):
+            self._instruments.observe_wheel(lag_ms, count)
+            self._instruments.observe_claim(queue, lag_ms, count)
 
     def next_due_ms(self) -> int | None:
         """When to call `deliver_due` next."""
         return self.ahead.held.next_due_ms()
 
     def _deliver(self, waiter: Waiter, leases: list[Lease]) -> None:
-        """Respond to a claim with its leases as soon as all their executions are due."""
+        """Respond with the leases once all their executions are due, unless they may go ahead."""
         # A lease that was already sent once was due then, whatever the clock says now.
         due_ms = 0
         for one in leases:
@@ -383,6 +401,10 @@ class ClaimMatcher:
             self._respond(waiter, leases)
         elif self._closed:
             self._fail(waiter, _undelivered_grant_error())
+        elif waiter.request.ahead and _spans_due_times(leases):
+            leases = self.ahead.still_wanted(leases)
+            self._observe_ahead(waiter.request.queue, _lags_of(leases, now_ms))
+            self._respond(waiter, leases)
         elif self.ahead.hold(waiter, leases, due_ms, now_ms):
             self._yield_to_ready(waiter.request.queue)
 
@@ -513,8 +535,18 @@ def _empty_result() -> Promise[list[Lease]]:
     return nothing
 
 
+def _spans_due_times(leases: list[Lease]) -> bool:
+    """Whether to deliver ahead. A single due time waits here, where timers are more precise."""
+    first = leases[0].execution
+    return first.latest.reserved and first.due_ms != leases[-1].execution.due_ms
+
+
+def _lags_of(leases: list[Lease], now_ms: int) -> list[int]:
+    return [max(now_ms - one.execution.due_ms, 0) for one in leases]
+
+
 def _add_lags(by_queue: dict[str, list[int]], queue: str, leases: list[Lease], now_ms: int) -> None:
-    lags_ms = [now_ms - one.execution.due_ms for one in leases]
+    lags_ms = _lags_of(leases, now_ms)
     earlier = by_queue.get(queue)
     if earlier is None:
         by_queue[queue] = lags_ms

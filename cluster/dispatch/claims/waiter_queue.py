@@ -24,6 +24,8 @@ _NO_GROUPS: Final[dict[object, _Group]] = {}
 
 OFFERS_SCANNED = 16
 """With more different offers than this, a queue's claims are indexed until none waits."""
+_CLAIMS_SCANNED: Final = 1_000
+"""How much of a line is searched for workers to spread a burst over."""
 
 
 class WaiterQueue:
@@ -38,6 +40,8 @@ class WaiterQueue:
         self._earlier = earlier
         self.count = 0
         """The number of waiting claims in all queues."""
+        self.ahead = 0
+        """How many of them accept executions before they are due."""
         self._first_place = self._last_place = 0
 
     @property
@@ -99,6 +103,24 @@ class WaiterQueue:
         """The first `count` claims of a queue, in the order of their turns."""
         return islice(self._in_order(queue), count)
 
+    def one_per_worker(
+        self, queue: str, count: int, ready: ReadySets[Execution] | None = None
+    ) -> list[Waiter]:
+        """Return the first claim of up to `count` workers, in order.
+
+        With `ready`, only claims that can take something from it are considered.
+        """
+        firsts: dict[str, Waiter] = {}
+        for waiter in self.first_n(queue, _CLAIMS_SCANNED):
+            request = waiter.request
+            if request.worker in firsts:
+                continue
+            if ready is None or ready.has(request.offered, request.tasks):
+                firsts[request.worker] = waiter
+                if len(firsts) == count:
+                    break
+        return list(firsts.values())
+
     def _in_order(self, queue: str) -> Iterable[Waiter]:
         if queue in self._indexes:
             return self._indexes[queue].line
@@ -127,6 +149,7 @@ class WaiterQueue:
         self._by_worker.setdefault(request.worker, {})[waiter] = None
         waiter.in_line = True
         self.count += 1
+        self.ahead += int(request.ahead)
         for listener in waiter.listeners:
             self._set_timer(waiter, listener)
 
@@ -150,6 +173,7 @@ class WaiterQueue:
             del self._by_worker[request.worker]
         waiter.in_line = False
         self.count -= 1
+        self.ahead -= int(request.ahead)
         for listener in waiter.listeners:
             self._cancel_timer(listener)
 

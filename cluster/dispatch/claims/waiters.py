@@ -30,6 +30,8 @@ class ClaimRequest:
         offered: frozenset[str] = NOTHING,
         prefetch: bool = False,
         tasks: Tasks = None,
+        share: int = 0,
+        ahead: bool = False,
     ) -> None:
         self.queue: Final = queue
         self.worker: Final = worker
@@ -42,6 +44,11 @@ class ClaimRequest:
         self.prefetch: Final = prefetch
         """Whether the worker may buffer executions, and therefore wants reserved leases."""
         self.tasks: Final = tasks
+        self.share: Final = share
+        """Beyond this many executions, the claim takes only an equal share with other waiting
+        workers. 0: it takes all that it can."""
+        self.ahead: Final = ahead
+        """Whether the worker accepts executions before they are due, and waits for that itself."""
         self.offer: Final[object] = offered if tasks is None else (offered, tasks)
         """Equal for claims that can take the same executions."""
 
@@ -49,6 +56,10 @@ class ClaimRequest:
         """Whether the claim may get a job with this task ("": none)."""
         tasks = self.tasks
         return tasks is None or not task or task in tasks
+
+    def share_of(self, count: int, workers: int) -> int:
+        """Return how many of `count` executions to take, if this many workers wait for them."""
+        return max(self.share, -(-count // workers)) if self.share and workers > 1 else count
 
 
 class Listener(Promise[list[Lease]]):

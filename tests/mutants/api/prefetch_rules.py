@@ -78,7 +78,7 @@ RULES = (
     Mutant(
         "prefetch-without-permission",
         "A worker prefetches by default only if the cluster allows it.",
-        f"{FETCHER}::Fetcher._capacity",
+        f"{FETCHER}::Fetcher._allowed_prefetch",
         "if prefetch is None and self._may_prefetch:",
         "if prefetch is None:",
         ["test_a_cluster_without_reservations_is_never_asked_for_more_than_the_free_slots"],

@@ -1,0 +1,90 @@
+"""Holds executions that were delivered ahead until they are due.
+
+The wait is the leader's due time minus the leader's time in the response, counted on the monotonic
+clock from the response's arrival. So no execution starts early, whatever this machine's wall clock
+says and however long the response took.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import heapq
+import math
+from collections.abc import Callable
+from itertools import count, groupby
+from operator import attrgetter
+
+from timeball.client.messages import Claimed
+from timeball.client.worker.lease import Lease, clock_of
+
+_ROUNDING_S = 1e-6
+_due_ms = attrgetter("delivery.due_ms")
+
+
+class Upcoming:
+    """Calls `due` with leases as they come due, and with the response that brought them."""
+
+    def __init__(self, due: Callable[[list[Lease], Claimed], None]) -> None:
+        self._due = due
+        self._loop = asyncio.get_running_loop()
+        self._clock = clock_of(self._loop)
+        self._groups: list[tuple[float, int, list[Lease], Claimed]] = []
+        """A heap of the leases of each due time. The thread that removes a group owns it."""
+        self._order = count()
+        self._timer: asyncio.TimerHandle | None = None
+
+    def __len__(self) -> int:
+        return sum(len(group[2]) for group in list(self._groups))
+
+    def hold(self, leases: list[Lease], claimed: Claimed) -> list[Lease]:
+        """Keep the leases of a response that are not due yet, and return the others."""
+        now_s = self._clock()
+        ready: list[Lease] = []
+        for due_ms, same_time in groupby(leases, _due_ms):
+            if due_ms <= claimed.now_ms:
+                ready += same_time
+                continue
+            group, due_s = list(same_time), now_s + (due_ms - claimed.now_ms) / 1_000
+            arrived_ms = int(due_s * 1_000)
+            for lease in group:
+                lease.arrived_ms = arrived_ms
+            heapq.heappush(self._groups, (due_s, next(self._order), group, claimed))
+        self._set_timer()
+        return ready
+
+    def take_all(self) -> list[Lease]:
+        """Remove and return all leases, in due order; from any thread."""
+        taken: list[Lease] = []
+        with contextlib.suppress(IndexError):
+            while True:
+                taken += heapq.heappop(self._groups)[2]
+        return taken
+
+    def close(self) -> None:
+        """Forget all leases."""
+        self.take_all()
+        self._set_timer()
+
+    def _set_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        if first := self._groups[:1]:
+            # uvloop rounds to the nearest millisecond, and would spin for less than half of one.
+            wait_ms = math.ceil((first[0][0] - _ROUNDING_S - self._clock()) * 1_000)
+            self._timer = self._loop.call_later(wait_ms / 1_000, self._fire)
+
+    def _fire(self) -> None:
+        self._timer = None
+        groups, now_s = self._groups, self._clock() + _ROUNDING_S
+        while (first := groups[:1]) and first[0][0] <= now_s:
+            try:
+                group = heapq.heappop(groups)
+            except IndexError:
+                break
+            if group is first[0]:
+                self._due(group[2], group[3])
+            else:  # another thread has taken the first
+                heapq.heappush(groups, group)
+        self._set_timer()
