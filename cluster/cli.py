@@ -121,10 +121,6 @@ async def _serve(settings: Settings, name: str) -> int:
 
 async def _run_node(settings: Settings, name: str, timers: Timers) -> int:
     memory = plan_memory(settings.process.memory_mib, settings.nodes_on_host_of(name))
-    _log.info(
-        "node %s has %d MiB of memory (%s), enough for a state of %d MiB",
-        *(name, memory.total // MIB, memory.source, memory.state // MIB),
-    )
     node = Node(
         settings,
         name,
@@ -145,6 +141,10 @@ async def _run_node(settings: Settings, name: str, timers: Timers) -> int:
         raise Stopped(str(error)) from error
     except OSError as error:
         raise _unusable_data_dir(error, settings, name) from error
+    _log.info(
+        "node %s has %d MiB of memory (%s), enough for a state of %d MiB",
+        *(name, memory.total // MIB, memory.source, memory.state // MIB),
+    )
     group = node.group
     monitor = ConnectivityMonitor(group.consensus, time.monotonic)
     monitoring = loop.create_task(monitor.run(lambda: group.stopping or bool(group.halt_reason)))
