@@ -131,6 +131,7 @@ class RaftGroup(Observer):
             CommitSettings(
                 spacing_s=settings.process.commit_spacing_ms / 1000,
                 entry_weight=settings.process.commit_entry_items,
+                catch_up_weight=2 * settings.process.commit_entry_items,
                 max_pending_bytes=memory.proposals,
             ),
             last_log_time=lambda: self.state.log_time_ms,

@@ -28,7 +28,7 @@ from timeball.client.errors import TimeballError
 from timeball.client.messages import NewJob
 from timeball.client.times import Duration, duration_ms
 from timeball.client.transport.failover import Backoff
-from timeball.client.transport.flow import Call, Repeat, encode_request, in_batches
+from timeball.client.transport.flow import Call, Repeat, encode_batches, encode_request
 from timeball.client.transport.scopes import PerLoop
 
 
@@ -190,7 +190,7 @@ class Client(
 
     async def _create_many(self, jobs: Sequence[NewJob]) -> list[messages.JobCreated]:
         results: list[messages.JobCreated] = []
-        for batch in in_batches(jobs):
+        for batch, _ in encode_batches(list(jobs)):
             try:
                 results.extend(await self._create_batch(batch))
             except TimeballError as error:
@@ -202,7 +202,9 @@ class Client(
                 raise
         return results
 
-    async def _create_batch(self, jobs: Sequence[msgspec.Raw]) -> list[messages.JobCreated]:
+    async def _create_batch(
+        self, jobs: Sequence[msgspec.Raw] | msgspec.Raw
+    ) -> list[messages.JobCreated]:
         body = encode_request({"jobs": jobs, "request_id": self.new_request_id()})
         call = Call("POST", "/v1/jobs/batch", messages.JobsCreated, body, repeat=Repeat.ALWAYS_SAFE)
         return (await self._call(call)).results

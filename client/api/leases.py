@@ -10,7 +10,14 @@ from timeball.client import messages
 from timeball.client.api.base import BaseClient
 from timeball.client.api.job_keywords import as_tags
 from timeball.client.times import Duration, duration_ms
-from timeball.client.transport.flow import Call, Lane, Repeat, encode_request, in_batches
+from timeball.client.transport.flow import (
+    Call,
+    Lane,
+    Repeat,
+    encode_batches,
+    encode_request,
+    in_batches,
+)
 
 
 class LeaseCalls(BaseClient):
@@ -150,7 +157,7 @@ class LeaseCalls(BaseClient):
         self, verb: str, items: Sequence[_Held], timeout_ms: Duration | None = None
     ) -> list[messages.Report]:
         results: list[messages.Report] = []
-        for batch in in_batches(items):
+        for batch, count in encode_batches(items):
             body = encode_request({"items": batch})
             path, prefer = f"/v1/executions/{verb}", "return=minimal"
             call = Call(
@@ -163,7 +170,7 @@ class LeaseCalls(BaseClient):
                 repeat=Repeat.ALWAYS_SAFE,
             )
             reported = (await self._call(call, timeout_ms)).results
-            results += _expand_minimal(reported, items[len(results) :][: len(batch)])
+            results += _expand_minimal(reported, items[len(results) : len(results) + count])
         return results
 
 

@@ -121,7 +121,8 @@ class Nodes:
 
     def responded_after(self, took_ms: int) -> None:
         """Record the response time of a worker's request that did not wait for work."""
-        self._response_ms += (took_ms - self._response_ms) / 4
+        span = 2 if took_ms > self._response_ms else 8  # rises quickly, and falls slowly
+        self._response_ms += (took_ms - self._response_ms) / span
 
     def forwarded_to(self, leader: str, now_ms: int) -> None:
         """Remember the leader that a node forwarded to, if it is one of ours and has not failed."""

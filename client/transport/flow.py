@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import enum
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from random import Random
 from typing import Any, Generic, NamedTuple, TypeVar
 from urllib.parse import urlencode
@@ -33,6 +33,7 @@ _ENVELOPE_BYTES = 4 * 1024
 """Space in a batch's body that is reserved for the fields around its items."""
 DIRECT_WAIT_MS = 200
 """A claim that waits no longer than this goes to the leader directly; see `Nodes`."""
+_ENCODING_ERRORS = (TypeError, ValueError, OverflowError, RecursionError)
 _INDEX_DIGITS = len(str(MAX_INDEX))
 
 
@@ -412,11 +413,28 @@ def encode_request(request: object) -> bytes:
     request = normalized(request)
     try:
         return encode(request)
-    except (TypeError, ValueError, OverflowError, RecursionError) as error:
+    except _ENCODING_ERRORS as error:
         field, detail = explain_encoding(request, encode)
         if not field:
             raise errors.InvalidRequest(detail) from error
         raise errors.InvalidRequest.at(field, detail) from error
+
+
+def encode_batches(items: Sequence[object]) -> Iterator[tuple[msgspec.Raw, int]]:
+    """Encode items as arrays within both limits of a request. Yields each with its length.
+
+    This is faster than `in_batches`, because it encodes many items in one call if they fit.
+    """
+    for start in range(0, len(items), MAX_BATCH):
+        part = list(map(normalized, items[start : start + MAX_BATCH]))
+        try:
+            encoded = encode(part)
+        except _ENCODING_ERRORS:
+            encoded = b""  # `in_batches` names the field
+        if 0 < len(encoded) <= MAX_BODY_BYTES - _ENVELOPE_BYTES:
+            yield msgspec.Raw(encoded), len(part)
+        else:
+            yield from ((msgspec.Raw(encode(batch)), len(batch)) for batch in in_batches(part))
 
 
 def in_batches(items: Iterable[object]) -> Iterator[list[msgspec.Raw]]:

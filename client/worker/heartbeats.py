@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable
-from functools import partial
+from types import MethodType
 
 from timeball.client.api.client import Client
 from timeball.client.errors import ACCESS_ERRORS, InvalidRequest, TimeballError
@@ -71,7 +71,7 @@ class LeaseKeeper:
         for lease in leases:
             token = lease.delivery.token
             kept[token] = lease
-            lease.context.tell_progress = partial(on_progress, token)  # no reference cycle
+            lease.context.tell_progress = MethodType(on_progress, token)  # small, and no cycle
             if lease.beat_due_ms < first_ms:
                 first_ms = lease.beat_due_ms
         self._wake_by(first_ms)

@@ -19,6 +19,8 @@ from timeball.client.messages import Claimed
 from timeball.client.worker.lease import Lease, clock_of
 
 _ROUNDING_S = 1e-6
+TICK_MS = 3
+"""The least time between two wake-ups. Waking costs as much as several short handlers."""
 _due_ms = attrgetter("delivery.due_ms")
 
 
@@ -32,6 +34,7 @@ class Upcoming:
         self._groups: list[tuple[float, int, list[Lease], Claimed]] = []
         """A heap of the leases of each due time. The thread that removes a group owns it."""
         self._order = count()
+        self._fired_s = -math.inf
         self._timer: asyncio.TimerHandle | None = None
 
     def __len__(self) -> int:
@@ -71,13 +74,15 @@ class Upcoming:
             self._timer.cancel()
             self._timer = None
         if first := self._groups[:1]:
+            at_s = max(first[0][0], self._fired_s + TICK_MS / 1_000)
             # uvloop rounds to the nearest millisecond, and would spin for less than half of one.
-            wait_ms = math.ceil((first[0][0] - _ROUNDING_S - self._clock()) * 1_000)
+            wait_ms = math.ceil((at_s - _ROUNDING_S - self._clock()) * 1_000)
             self._timer = self._loop.call_later(wait_ms / 1_000, self._fire)
 
     def _fire(self) -> None:
         self._timer = None
-        groups, now_s = self._groups, self._clock() + _ROUNDING_S
+        self._fired_s = self._clock()
+        groups, now_s = self._groups, self._fired_s + _ROUNDING_S
         while (first := groups[:1]) and first[0][0] <= now_s:
             try:
                 group = heapq.heappop(groups)

@@ -10,13 +10,16 @@ from __future__ import annotations
 
 from typing import Final
 
-from timeball.cluster.raft.config import CommitSettings
+from timeball.cluster.raft.config import MAX_ENTRY_WEIGHT, CommitSettings
 
 _RATE_SMOOTHING: Final = 0.3
 """Weight of the latest entry in the moving average of the drain rate."""
 
 _COST_SMOOTHING: Final = 0.2
 """Weight of the latest entry in the moving average of the apply time per slot."""
+
+_CATCH_UP_FACTOR: Final = 5
+"""Bounds the extra slots, so that expensive items do not block the event loop for long."""
 
 
 class DrainRate:
@@ -83,10 +86,18 @@ class EntrySizer:
         self._max_slots: Final = settings.entry_weight
         self._min_slots: Final = min(settings.min_entry_weight, settings.entry_weight)
         self._target_s: Final = float(settings.entry_apply_s)
+        self._catch_up_slots: Final = settings.catch_up_weight
         self._slot_s = 0.0
         """Apply time per slot."""
         self.slots = settings.entry_weight
         """The capacity of the next entry."""
+
+    @property
+    def extra_slots(self) -> int:
+        """The slots beyond the capacity that only work in progress and sources may use."""
+        return min(
+            self._catch_up_slots, _CATCH_UP_FACTOR * self.slots, MAX_ENTRY_WEIGHT - self.slots
+        )
 
     def entry_applied(self, slots: int, apply_s: float) -> None:
         """Record that an entry of `slots` took `apply_s` seconds to apply."""

@@ -208,6 +208,10 @@ class CommitSettings(msgspec.Struct, frozen=True, kw_only=True):
     max_entry_bytes: int = 1024 * 1024
     entry_weight: int = MAX_ENTRY_WEIGHT
     """The maximum number of items in an entry. A heavier operation gets an entry of its own."""
+    catch_up_weight: int = 0
+    """Further items that an entry may hold for work in progress and for sources, never for new
+    work. With these, finishing work outpaces new work on a leader that is short of CPU time.
+    """
     min_entry_weight: int = 250
     """The adaptive entry size never falls below this, unless `entry_weight` is lower."""
     entry_apply_s: float = 0.004
@@ -232,6 +236,6 @@ class CommitSettings(msgspec.Struct, frozen=True, kw_only=True):
     def validate(self) -> None:
         """Check the fields. Raises ValueError."""
         for name in self.__struct_fields__:
-            minimum = 0 if name == "spacing_s" else 1e-9
+            minimum = 0 if name in ("spacing_s", "catch_up_weight") else 1e-9
             _require(getattr(self, name) >= minimum, f"{name} must be > 0")
         _require(self.max_wait_s < self.deadline_s, "max_wait_s must be less than deadline_s")

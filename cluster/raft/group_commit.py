@@ -10,7 +10,8 @@ executions against the latest state.
 
 Proposals wait in two queues: new work (create, put, trigger, backfill) and operations on work in
 progress. Under load the second queue has priority, but a quarter of each entry is reserved for new
-work. This keeps the backlog in front of the log, where it is cheap, instead of in the state of
+work. When an entry is full, work in progress and the sources may add to it, and new work may not.
+This keeps the backlog in front of the log, where it is cheap, instead of in the state of
 every node. Callers check `congested` before they submit new work, so a busy node rejects work that
 it has not started and finishes what it has. Waiting time is measured up to the result, so a
 saturated event loop or a slow disk counts as much as a long queue. `backpressure` predicts the
@@ -337,6 +338,10 @@ class GroupCommit(Observer):
         """Collect the next entry's operations: work in progress, new work, then sources."""
         slots, free_bytes = self._sizer.slots, self._settings.max_entry_bytes
         in_progress_slots, new_slots, new_bytes = self._reserve(slots, free_bytes)
+        extra = self._sizer.extra_slots
+        slots += extra
+        # Completions get up to half of the extra slots before the sources do.
+        in_progress_slots = min(self._in_progress_work.slots, in_progress_slots + extra // 2)
         found: list[Proposal] = []
         if in_progress_slots + new_slots < slots and new_bytes < free_bytes:
             found = self._ask_sources(slots - in_progress_slots - new_slots)
@@ -348,6 +353,7 @@ class GroupCommit(Observer):
             self._in_progress_work, slots - new_slots, free_bytes - new_bytes, alone=alone
         )
         slots -= sum(proposal.slots for proposal in in_progress)
+        slots = max(slots - extra, min(slots, new_slots))
         new, _ = self._take(
             self._new_work, slots, free_bytes + new_bytes, alone=not (found or in_progress)
         )

@@ -826,6 +826,31 @@ async def test_oper_07_in_a_crowd_what_ends_work_goes_first_and_new_work_has_a_p
 
 
 @virtual
+async def test_only_work_in_progress_and_sources_may_exceed_a_full_entry():
+    bench = Bench(entry_weight=100, catch_up_weight=200, max_in_flight=1)
+    claims = ["claim"] * 300
+
+    def source(_log_time_ms, room):
+        for _ in range(min(room, len(claims))):
+            yield claims.pop(), 1, bench.loop.create_future()
+
+    async def following():
+        await asyncio.sleep(1)
+        ops = bench.entries()[-1]
+        bench.replica.commit()
+        return tuple(ops.count(name) for name in ("report", "create", "claim"))
+
+    bench.commit.add_source(source)
+    for _ in range(300):
+        bench.commit.propose("create", is_new_work=True)
+    for _ in range(200):
+        bench.commit.propose("report")
+    assert await following() == (150, 25, 125)
+    assert await following() == (50, 25, 175)
+    assert await following() == (0, 100, 0)
+
+
+@virtual
 async def test_a_heavy_operation_is_not_kept_waiting_by_sources_that_always_have_something():
     bench = Bench(entry_weight=100, max_in_flight=100)
     bench.commit.propose("heavy", weight=150)

@@ -14,8 +14,10 @@ import pytest_asyncio
 
 from timeball.bench.load import scenarios
 from timeball.bench.load.driver import RunFailed
-from timeball.bench.load.plot import plot
+from timeball.bench.load.overload import overload
+from timeball.bench.load.plot import plot, plot_overload
 from timeball.bench.load.render import failures
+from timeball.bench.load.results import MUST_NOT_BE
 from timeball.bench.load.scale import scale
 from timeball.bench.load.scenarios import Options
 from timeball.cluster.dev.local_cluster import LocalCluster
@@ -128,6 +130,17 @@ async def test_the_peak_is_searched_for_and_each_rate_told(
     assert figures["rate_requested"] == (max(held) if held else 100.0)
     assert observed.plan.rate == figures["rate_requested"]
     assert is_empty(tmp_path)  # a probe leaves nothing behind
+
+
+async def test_overload_is_measured_at_multiples_of_the_held_rate_and_plotted(
+    cluster: LocalCluster, tmp_path: Path
+) -> None:
+    figures = await overload(tmp_path, tiny(cluster, workers=1, seconds=0.5), show, held=100.0)
+    assert [point["offered"] for point in figures["points"]] == [50, 100, 200, 400]
+    assert figures["points"][-1]["delivered"] > 0
+    assert [figures[name] for name in MUST_NOT_BE] == [0, 0, 0, 0]
+    plot_overload(figures, tmp_path / "overload.png")
+    assert (tmp_path / "overload.png").read_bytes().startswith(b"\x89PNG")
 
 
 async def test_submit_and_claim(cluster: LocalCluster, tmp_path: Path) -> None:

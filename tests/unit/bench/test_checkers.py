@@ -15,6 +15,7 @@ from timeball.bench.verify.history import (
     CreateSent,
     Delivered,
     FinalAnswers,
+    HandlerStarted,
     JobAcknowledged,
     ReplayAcknowledged,
     ReportAnswered,
@@ -377,6 +378,17 @@ def replayed(story: Story, *, tried_again: bool) -> None:
 class TestEarly:
     def test_received_before_its_due_time(self, story: Story) -> None:
         story.change(12, at_us=(T0 + 1_999) * 1000, claim_sent_us=T0 * 1000)
+        assert broken(story) == {"early"}
+
+    @pytest.mark.parametrize(("wait_ms", "rules"), [(9, {"early"}), (10, set())])
+    def test_a_delivery_ahead_must_say_how_long_to_wait(self, story, wait_ms, rules) -> None:
+        story.change(12, at_us=(T0 + 1_990) * 1000, claim_sent_us=T0 * 1000, wait_ms=wait_ms)
+        assert broken(story) == rules
+
+    def test_a_handler_must_not_start_before_the_wait_is_over(self, story: Story) -> None:
+        story.change(12, at_us=(T0 + 1_990) * 1000, claim_sent_us=T0 * 1000, wait_ms=10)
+        started = HandlerStarted(at_us=(T0 + 1_999) * 1000, source="w", execution_id="", token=12)
+        story.events.append(started)
         assert broken(story) == {"early"}
 
     def test_received_before_the_delay_that_its_creator_asked_for(self, story: Story) -> None:
