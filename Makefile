@@ -34,7 +34,7 @@ PARALLEL := --numprocesses auto --dist worksteal
 SEEDS ?= 200
 FIRST ?= 0
 
-.PHONY: demo wheel core core-0 core-1 test test-fast test-all test-lowest check lint types layers \
+.PHONY: demo wheel core core-0 core-1 test test-fast test-all test-lowest test-newest check lint types layers \
 	format simulate chaos timetables mutants cost screenshot record-release pins programs node_modules clean
 
 demo: $(SERVER) $(EVERYDAY_CORE)
@@ -78,7 +78,21 @@ test-lowest: core-0
 	TIMEBALL_COMPILE=0 build/lowest/bin/python $(INSTALL) --constraint build/lowest/constraints.txt --editable '.[dev]'
 	TIMEBALL_COMPILE=0 build/lowest/bin/python -m pytest $(PARALLEL) -m "not slow"
 
-check: lint types layers test
+# The client's quick tests on the newest supported Python, which micromamba installs.
+# Without micromamba, put python3.14 on PATH or set NEWEST_PYTHON to its path.
+NEWEST := build/newest
+NEWEST_TESTS ?= $(addprefix tests/unit/client/,api tasks worker workflows) tests/unit/cluster/runtime/test_eager_task.py
+test-newest: $(NEWEST)/.installed
+	$(NEWEST)/bin/python -m pytest $(PARALLEL) -m "not slow" $(NEWEST_TESTS)
+
+$(NEWEST)/.installed: pyproject.toml constraints.txt
+	rm -rf $(NEWEST)
+	python="$(or $(NEWEST_PYTHON),$$($(PYTHON) tests/support/programs.py python3.14))" && "$$python" -m venv $(NEWEST)
+	TIMEBALL_COMPILE=0 $(PINNED) $(NEWEST)/bin/python $(INSTALL) --no-compile --editable '.[otel,pydantic,server]' \
+		anyio django hypothesis 'psycopg[binary]' pytest pytest-asyncio pytest-timeout pytest-xdist
+	touch $@
+
+check: lint types layers test-newest test
 
 lint: $(TOOLS) $(NODE_TOOLS)
 	$(BIN)/ruff check .

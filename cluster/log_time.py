@@ -16,6 +16,7 @@ from timeball.cluster.raft.errors import ConsensusError, LevelTooLow, NotLeader
 from timeball.cluster.raft.group_commit import GroupCommit
 from timeball.cluster.raft.guarded_clock import GuardedClock
 from timeball.cluster.raft.interface import Replica
+from timeball.cluster.runtime.eager_task import shielded
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema.feature_levels import SECOND_LEVEL
 from timeball.cluster.state.schema.operations import RewindLogTime
@@ -118,7 +119,7 @@ class LogTime:
             self._suspend()
             self._repair = asyncio.get_running_loop().create_task(self._run(term))
         assert self._repair is not None
-        return await asyncio.shield(self._repair)  # it continues if the client disconnects
+        return await shielded(self._repair)  # it continues if the client disconnects
 
     async def _run(self, term: int) -> int:
         try:

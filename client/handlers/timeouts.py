@@ -67,7 +67,10 @@ def _threads_of(context: ExecutionContext) -> Iterator[tuple[list[FrameType], Fu
             if module in _CALLERS and frame.f_locals.get("context") is context:
                 yield frames[::-1], None
                 break
-            if module == "concurrent.futures.thread" and frame.f_code.co_name == "run":
+            if (
+                module == "concurrent.futures.thread"
+                and frame.f_code.co_qualname == "_WorkItem.run"
+            ):
                 item: Any = frame.f_locals.get("self")
                 if _variables_of(item).get(CURRENT) is context:
                     yield frames[::-1], item.future

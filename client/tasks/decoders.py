@@ -57,7 +57,7 @@ class Decoders:
     def build(self, kind: Any) -> Decoder:
         """Return the decoder of a type. Raises TypeError if it has none, or NameError."""
         for other, built in self._built:
-            if other is kind:
+            if other is kind or (is_alias(kind) and other == kind):
                 return lambda plain: built[0](plain)
         built = []
         self._built.append((kind, built))  # first, because a type may contain itself

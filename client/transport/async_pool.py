@@ -106,7 +106,9 @@ class Pool:
             lookup = self.loop.create_task(found)
             lookup.add_done_callback(_failed)  # retrieves the error if all callers have left
             self._lookups[endpoint] = self.loop.time() + DNS_TTL_S, lookup
-        return await asyncio.shield(lookup)
+        if not lookup.done():
+            await asyncio.wait([lookup])  # unlike `shield`, it logs nothing if all callers leave
+        return lookup.result()
 
 
 def _is_address(host: str) -> bool:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Any, Final, TypeVar
 
 T = TypeVar("T")
@@ -77,11 +78,22 @@ class EagerTask:
 
 
 def shielded(future: asyncio.Future[T]) -> asyncio.Future[T]:
-    """Like `asyncio.shield`, but the loop does not log an exception that nobody retrieves."""
-    future.add_done_callback(_retrieve_exception)
-    return asyncio.shield(future)
+    """Like `asyncio.shield`, but an exception is not logged if the caller was cancelled."""
+    if future.done():
+        return future
+    outer: asyncio.Future[T] = future.get_loop().create_future()
+    future.add_done_callback(partial(_pass_on, outer))
+    return outer
 
 
-def _retrieve_exception(future: asyncio.Future[Any]) -> None:
-    if not future.cancelled():
-        future.exception()
+def _pass_on(outer: asyncio.Future[Any], future: asyncio.Future[Any]) -> None:
+    if future.cancelled():
+        outer.cancel()
+        return
+    error = future.exception()  # so that the loop does not log it
+    if outer.done():
+        return
+    if error is None:
+        outer.set_result(future.result())
+    else:
+        outer.set_exception(error)

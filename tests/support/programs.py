@@ -36,6 +36,7 @@ PROGRAMS = {
     "nginx": (Package("debian", "nginx", "1.22.1"), "usr/sbin/nginx"),
     "docker-compose": (Package("conda-forge", "docker-compose", "5.5.1"), "bin/docker-compose"),
     "python3.12": (Package("conda-forge", "python", "3.12.15"), "bin/python3.12"),  # for Django 6
+    "python3.14": (Package("conda-forge", "python", "3.14.8"), "bin/python3.14"),  # test-newest
 }
 """Each program's package, and its path in the package."""
 
@@ -109,7 +110,7 @@ def _run(*command: str) -> str:
 
 if __name__ == "__main__":
     try:
-        for each in PROGRAMS:
+        for each in sys.argv[1:] or PROGRAMS:
             print(program(each))
     except NotInstallable as error:
         sys.exit(str(error))

@@ -19,6 +19,7 @@ from typing import Protocol
 
 from timeball.cluster.raft.errors import DiskFull, Misconfigured
 from timeball.cluster.raft.storage.io_thread import IoThread, Writer
+from timeball.cluster.runtime.eager_task import shielded
 
 _DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 _UNSUPPORTED = (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL)
@@ -242,7 +243,7 @@ class RealDisk:
     async def run_in_thread(self, work: Callable[[], None]) -> None:
         done = asyncio.get_running_loop().run_in_executor(None, work)
         try:
-            await asyncio.shield(done)
+            await shielded(done)
         except asyncio.CancelledError:
             await asyncio.wait([done])
             raise

@@ -21,7 +21,8 @@ def test_every_field_of_a_request_is_a_keyword():
 def test_help_lists_each_keyword_with_its_default(kind):
     client = kind("http://127.0.0.1:1")
     for method in (client.create, client.put_job):
-        assert "priority: 'int' = 5" in pydoc.render_doc(method, renderer=pydoc.plaintext)
+        text = pydoc.render_doc(method, renderer=pydoc.plaintext)
+        assert "priority: int = 5" in text.replace("'", "")  # quoted before Python 3.14
         assert not {"self", "options"} & set(inspect.signature(method).parameters)
 
 

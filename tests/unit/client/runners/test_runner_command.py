@@ -35,8 +35,8 @@ LONG_MS = 3_600_000
 def system(request, monkeypatch) -> None:
     """Run every test with the Linux-only calls, and without them."""
     if request.param == "portable":
-        monkeypatch.delattr(os, "pidfd_open")
-        monkeypatch.delattr(os, "memfd_create")
+        monkeypatch.delattr(os, "pidfd_open", raising=False)
+        monkeypatch.delattr(os, "memfd_create", raising=False)
 
 
 def context(payload=None, **fields) -> ExecutionContext:

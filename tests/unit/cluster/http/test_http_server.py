@@ -28,7 +28,10 @@ from timeball.cluster.http.messages import Request, Response, Stream, StreamBrok
 from timeball.cluster.http.server import HttpServer
 
 LIMIT_S = 20.0
-pytestmark = pytest.mark.filterwarnings("ignore:Overriding the .event_loop_policy. fixture")
+pytestmark = pytest.mark.filterwarnings(
+    "ignore:Overriding the .event_loop_policy. fixture",
+    "ignore:.*EventLoopPolicy.* is deprecated",  # since Python 3.14
+)
 
 
 class Desk:
@@ -141,11 +144,11 @@ class Served:
         await self.server.stop()
 
 
-@pytest.fixture(params=[asyncio.DefaultEventLoopPolicy, uvloop.EventLoopPolicy])
+@pytest.fixture(params=["asyncio", "uvloop"])
 def event_loop_policy(request: pytest.FixtureRequest) -> asyncio.AbstractEventLoopPolicy:
     """Each test runs on both event loops that a node may run on."""
-    policy: asyncio.AbstractEventLoopPolicy = request.param()
-    return policy
+    on_uvloop = request.param == "uvloop"
+    return uvloop.EventLoopPolicy() if on_uvloop else asyncio.DefaultEventLoopPolicy()
 
 
 @pytest_asyncio.fixture

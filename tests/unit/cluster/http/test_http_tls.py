@@ -24,14 +24,18 @@ from timeball.cluster.http.server import HttpServer
 from timeball.cluster.http.tls import ServerTls
 from timeball.cluster.tls import NodeTls, create_certificates
 
-pytestmark = pytest.mark.filterwarnings("ignore:Overriding the .event_loop_policy. fixture")
+pytestmark = pytest.mark.filterwarnings(
+    "ignore:Overriding the .event_loop_policy. fixture",
+    "ignore:.*EventLoopPolicy.* is deprecated",  # since Python 3.14
+)
 GRANT = b"GET /grant HTTP/1.1\r\n\r\n"
 ECHO = b"POST /echo HTTP/1.1\r\nContent-Length: %d\r\n\r\n%b"
 
 
-@pytest.fixture(params=[asyncio.DefaultEventLoopPolicy, uvloop.EventLoopPolicy])
+@pytest.fixture(params=["asyncio", "uvloop"])
 def event_loop_policy(request):
-    return request.param()
+    on_uvloop = request.param == "uvloop"
+    return uvloop.EventLoopPolicy() if on_uvloop else asyncio.DefaultEventLoopPolicy()
 
 
 @pytest.fixture(autouse=True)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from timeball.cluster.runtime.eager_task import EagerTask
+from timeball.cluster.runtime.eager_task import EagerTask, shielded
 
 
 class Run:
@@ -137,3 +137,15 @@ async def test_an_error_ends_it_and_is_not_swallowed() -> None:
     with pytest.raises(OSError, match="a defect"):
         eager.start()
     assert ended == [1]
+
+
+async def test_a_shielded_future_that_fails_after_its_caller_has_left_is_not_logged() -> None:
+    loop, logged = asyncio.get_running_loop(), []
+    loop.set_exception_handler(lambda _, details: logged.append(details["message"]))
+    inner = loop.create_future()
+    shielded(inner).cancel()
+    await turns(2)
+    inner.set_exception(OSError())  # raises if it was cancelled too
+    await turns(2)
+    del inner
+    assert logged == []

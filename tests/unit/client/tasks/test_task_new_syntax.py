@@ -1,0 +1,136 @@
+"""Annotations that Python 3.12 and later allow. `make test-newest` runs all of these."""
+
+import sys
+import types
+
+import pytest
+from typing_extensions import TypeAliasType
+
+from timeball.client import InvalidRequest, Worker, task
+from timeball.client.testing import VirtualCluster
+
+PETS = """
+from dataclasses import dataclass
+from datetime import date
+from pydantic import BaseModel, PositiveInt
+from timeball.client import task
+
+class Cat(BaseModel):
+    name: str
+
+class Dog(BaseModel):
+    name: str
+
+@dataclass
+class Box[T]:
+    item: T
+
+type Pet = Cat | Dog
+type Json = dict[str, Json] | list[Json] | int | None
+type Tree[T] = list[Tree[T]] | T
+type Counts[K, V] = tuple[V, dict[str, K]]
+type Amount = PositiveInt
+
+@task
+async def pets(value: list[Pet | None]) -> list[Pet | None]:
+    return value
+
+@task
+async def document(value: Json) -> Json:
+    return value
+
+@task
+async def tree(value: Tree[date]) -> Tree[date]:
+    return value
+
+@task
+async def counts(value: Counts[date, Amount]) -> Counts[date, Amount]:
+    return value
+
+@task
+async def first[T](value: list[T]) -> list[T]:
+    return value
+
+@task
+async def bounded[T: Cat](value: T) -> T:
+    return value
+
+@task
+async def boxed(value: Box[Pet]) -> Box[Pet]:
+    return value
+
+DAY = date(2030, 1, 2)
+CALLS = [
+    (pets, [Dog(name="a"), None, Cat(name="b")]),
+    (document, {"a": [1, {"b": None}]}),
+    (tree, [DAY, [[DAY]]]),
+    (counts, (1, {"a": DAY})),
+    (first, [(1, DAY)]),
+    (bounded, Cat(name="a")),
+    (boxed, Box(Dog(name="a"))),
+]
+"""
+
+LATER = """
+from dataclasses import dataclass
+from timeball.client import task
+
+@task
+async def receipts(count: int) -> list[Receipt]:
+    return [Receipt(count)]
+
+@dataclass
+class Receipt:
+    count: int
+"""
+
+
+def needs(*version):
+    return pytest.mark.skipif(sys.version_info < version, reason="`make test-newest` runs it")
+
+
+@pytest.fixture
+def define(monkeypatch):
+    def define(source):
+        module = types.ModuleType("new_syntax")
+        monkeypatch.setitem(sys.modules, module.__name__, module)
+        exec(source, vars(module))
+        return module
+
+    return define
+
+
+async def run(chosen, value):
+    async with VirtualCluster() as cluster, Worker(client := cluster.client(), tasks=[chosen]):
+        return await (await chosen.submit(client, value)).result()
+
+
+@needs(3, 12)
+@pytest.mark.parametrize("header", ["", "from __future__ import annotations"])
+async def test_aliases_and_type_parameters_work(define, header):
+    module = define(header + PETS)
+    for chosen, value in module.CALLS:
+        assert await run(chosen, value) == value
+    with pytest.raises(InvalidRequest, match="greater than 0"):
+        module.counts.envelope((0, {}))
+
+
+@needs(3, 14)
+async def test_a_return_type_may_be_defined_further_down(define):
+    module = define(LATER)
+    assert await run(module.receipts, 2) == [module.Receipt(2)]
+
+
+@needs(3, 14)
+def test_a_parameter_type_that_is_defined_further_down_is_named(define):
+    with pytest.raises(TypeError, match="'count' of task 'receipts': cannot resolve 'Receipt'"):
+        define(LATER.replace("(count: int)", "(count: Receipt)"))
+
+
+async def test_the_backport_of_an_alias_works():
+    async def echo(value):
+        return value
+
+    alias = TypeAliasType("Key", bytes | str)
+    echo.__annotations__ = {"value": alias, "return": alias}
+    assert [await run(task(echo), value) for value in (b"abc", "YWJj")] == [b"abc", "YWJj"]
