@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import traceback
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from types import TracebackType
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -47,6 +47,15 @@ class Failed(NamedTuple):
     retry_after_ms: int | None = None
     non_retryable: bool = False
     backtrace: str = ""
+
+
+class Prepared(NamedTuple):
+    """A task's result that is stored in another form. Middleware sees only the `original`."""
+
+    original: object
+    stored: object
+    prepare: Callable[[Any], object]
+    """Prepares what middleware returns instead."""
 
 
 class RemoteError(Exception):
@@ -109,7 +118,7 @@ def encode_result(result: object) -> msgspec.Raw:
         elif isinstance(result, msgspec.Raw):
             return result
         else:
-            encoded = encode_request(result)
+            encoded = encode_request(result.stored if type(result) is Prepared else result)
     except Exception as error:  # noqa: BLE001 (encoding runs the user's code, such as properties)
         cause = error.__cause__ if isinstance(error, InvalidRequest) else None
         raise ResultNotStored(_message(cause or error)) from None

@@ -18,6 +18,7 @@ from typing import Any
 import msgspec
 
 from timeball.client.errors import InvalidRequest
+from timeball.client.handlers.outcomes import Prepared
 from timeball.client.messages import MAX_PAYLOAD_BYTES, TYPES_KEY, ResultTypes, split_result
 from timeball.client.tasks.annotations import signature_of
 from timeball.client.tasks.decoders import has_other_keys
@@ -57,7 +58,11 @@ class ResultType:
         return ValueType.of(self._function, annotation, f"the result of task {self.task!r}")
 
     def encode(self, result: Any) -> Any:
-        """Return what to store for a return value: itself, unless it needs `ResultTypes`."""
+        """Return a return value itself, or `Prepared` if it is stored in another form."""
+        stored = self._stored(result)
+        return result if stored is result else Prepared(result, stored, self.encode)
+
+    def _stored(self, result: Any) -> Any:
         if result is None or isinstance(result, msgspec.Raw):
             return result
         kind, other_keys = self._prepared

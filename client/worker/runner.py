@@ -30,7 +30,7 @@ from timeball.client.handlers.context import (
 )
 from timeball.client.handlers.executors import HandlerSpec, call_plain
 from timeball.client.handlers.exits import HandlerExited
-from timeball.client.handlers.outcomes import encode_result
+from timeball.client.handlers.outcomes import Prepared, encode_result
 from timeball.client.handlers.process_pool import ProcessPool
 from timeball.client.handlers.thread_pool import Mailbox, ThreadPool
 from timeball.client.middleware import HandlerMiddleware, chain
@@ -257,9 +257,7 @@ class HandlerRunner:
             if chosen is not None and chosen.run_in == "loop":
                 result = await chosen.function(context)
             else:
-                result = await chain(self._middleware, partial(self._call_or_discard, lease))(
-                    context
-                )
+                result = await self._call_through_middleware(lease)
             outcome = None if result is None else encode_result(result)
         except BaseException as error:  # noqa: BLE001 (even SystemExit fails only this attempt)
             outcome = error
@@ -267,14 +265,22 @@ class HandlerRunner:
             self._end(lease)
             self._finish(lease, outcome)
 
-    async def _call_or_discard(self, lease: Lease, context: ExecutionContext) -> object:
-        """Drop the follow-ups of a handler that raises: middleware may call it again."""
-        earlier = context.follow_ups and context.follow_ups.copy()
-        try:
-            return await self._call(lease, context)
-        except BaseException:
-            context.follow_ups = earlier
-            raise
+    async def _call_through_middleware(self, lease: Lease) -> object:
+        prepared: Prepared | None = None
+
+        async def innermost(context: ExecutionContext) -> object:
+            nonlocal prepared
+            earlier = context.follow_ups and context.follow_ups.copy()
+            try:
+                result = await self._call(lease, context)
+            except BaseException:
+                context.follow_ups = earlier  # middleware may call the handler again
+                raise
+            prepared = result if type(result) is Prepared else None
+            return result if prepared is None else prepared.original
+
+        result = await chain(self._middleware, innermost)(lease.context)
+        return result if prepared is None else prepared.prepare(result)
 
     async def _call(self, lease: Lease, context: ExecutionContext) -> object:
         """Route and run a handler: the innermost step of the middleware chain."""

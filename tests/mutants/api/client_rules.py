@@ -138,7 +138,7 @@ RULES = (
     Mutant(
         "failed-call-keeps-follow-ups",
         "A handler that middleware calls again adds its follow-ups once.",
-        "client/worker/runner.py::HandlerRunner._call_or_discard",
+        "client/worker/runner.py::HandlerRunner._call_through_middleware",
         "context.follow_ups = earlier",
         "pass",
         ["test_middleware_that_repeats_a_handler_does_not_repeat_its_follow_ups"],

@@ -275,3 +275,14 @@ async def test_a_result_is_restored_from_a_node_that_returns_it_as_it_was_report
         async with Worker(client, tasks=[take]):
             await peer.until(lambda: peer.to("/v1/executions/complete"))
     assert arrived == [DAY]
+
+
+async def test_middleware_sees_and_may_change_the_value_that_the_task_returned():
+    async def timed(context, call_next):
+        return {**await call_next(context), "took": Decimal(1)}
+
+    give = giving({"day": DAY})
+    async with VirtualCluster() as cluster:
+        job = await give.submit(client := cluster.client())
+        async with Worker(client, tasks=[give], middleware=[timed]):
+            assert await job.result() == {"day": DAY, "took": Decimal(1)}
