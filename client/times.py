@@ -1,6 +1,7 @@
 """Converts Python's time types to their wire forms: timestamps, milliseconds and zone names.
 
-The client does the conversion, so it works with nodes of any release.
+The exception classes of a retry policy become their names in the same pass. The client does the
+conversion, so it works with nodes of any release.
 """
 
 from __future__ import annotations
@@ -162,6 +163,12 @@ def _date(value: Any, _field: str) -> Any:
     return value.isoformat() if isinstance(value, date) else value
 
 
+def _error_name(value: Any, field: str) -> Any:
+    if isinstance(value, type) and not issubclass(value, BaseException):
+        raise InvalidRequest.at(field, f"{value.__qualname__} is not an exception class")
+    return value.__qualname__ if isinstance(value, type) else value
+
+
 def _expression(value: Any, field: str) -> Any:
     if isinstance(value, str) and (hint := quartz_hint(value)):
         warnings.warn(f"{field}: {hint}", ScheduleWarning, stacklevel=caller_level())
@@ -199,6 +206,7 @@ _CONVERTERS: dict[str, _Convert] = {
     "schedule": _schedule,
     "expression": _expression,
     "dates": _date,
+    "non_retryable_errors": _error_name,
     "time_zone": zone_name,
 }
 """By field name. In addition, every field named `..._ms` is a duration, except `started_ms`."""

@@ -213,7 +213,8 @@ class Reporter:
 
     def fail(self, lease: Lease, error: BaseException) -> None:
         """Log and report a failed attempt."""
-        delivery, failure = lease.delivery, failed(error)
+        delivery = lease.delivery
+        failure = failed(error, delivery.non_retryable_errors)
         summary = f"{failure.error_type}: {failure.message}"
         planned = failure.retry_after_ms is not None  # `RetryLater` is not an error
         remote = isinstance(error, RemoteError)
