@@ -232,6 +232,7 @@ class RequestParser:
         assert request is not None, "the headers are parsed before the body"
         request.body = bytes(self._body)
         self._body = b""
+        self._request = None  # or an idle connection would keep the body in memory
         self.closed = not self._keep_alive
         self.parsed.append(ParsedRequest(request, None, self._keep_alive))
 

@@ -874,3 +874,4 @@ async def test_large_bodies_take_turns_when_memory_is_short(served: Served) -> N
         assert await answer(reader) == (200, b'{"size":3000000}')
     assert await server.wait_idle(LIMIT_S)
     assert server._free_body_bytes == 1_000_000
+    assert not any(one._parser._request for one in server._connections), "no body is kept"
