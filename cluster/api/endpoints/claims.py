@@ -16,12 +16,20 @@ from timeball.cluster.api.encoding.ids import encode_execution_id
 from timeball.cluster.api.endpoints.reports import render_report, report_all
 from timeball.cluster.api.endpoints.workers import instruction_of
 from timeball.cluster.api.handler import Deferred, HandlerResult, parse_request_id
+from timeball.cluster.api.job_errors import request_id_reused
 from timeball.cluster.api.parameters import REQUEST_ID_HEADER
 from timeball.cluster.api.parsing.tasks import task_set
 from timeball.cluster.api.prefer import claim_preferences
 from timeball.cluster.api.problems import cluster_full
 from timeball.cluster.api.services import PARTLY_APPLIED, Services
-from timeball.cluster.api.spec import LIMIT_REACHED, NOT_FOUND, Endpoints, Parameter, Reply
+from timeball.cluster.api.spec import (
+    KEY_REUSED,
+    LIMIT_REACHED,
+    NOT_FOUND,
+    Endpoints,
+    Parameter,
+    Reply,
+)
 from timeball.cluster.api.views.executions import deliveries, expiries
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest
 from timeball.cluster.dispatch.errors import TooManyClaims
@@ -60,7 +68,12 @@ class _PendingClaim(Deferred):
         dispatcher = self._services.dispatcher
         reserved = may_prefetch = False
         if leases:
-            reserved = leases[0].execution.latest.reserved
+            first, claim = leases[0], self._claim
+            attempt = first.execution.latest
+            is_others = attempt.token == first.token and attempt.worker != claim.worker
+            if is_others or first.execution.job.queue != claim.queue:
+                raise request_id_reused()  # the leases stay with the claim that got them
+            reserved = attempt.reserved
         if self._claim.prefetch:
             may_prefetch = dispatcher.allows_prefetch(self._claim.queue)
         now_ms = dispatcher.time_if_ahead(leases) if self._claim.ahead else 0
@@ -102,7 +115,7 @@ class _PendingClaim(Deferred):
     replies={
         200: Reply(messages.Claimed, "The leased executions; none if nothing was due in time.")
     },
-    problems=(NOT_FOUND, LIMIT_REACHED),
+    problems=(NOT_FOUND, KEY_REUSED, LIMIT_REACHED),
 )
 def claim_executions(call: Call) -> Deferred:
     """Leases whose response cannot be delivered are released immediately."""

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from timeball.client.errors import KeyReused
+from timeball.client.testing import VirtualCluster
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 from timeball.cluster.state.schema.operations import RaiseLevel
 
@@ -108,3 +110,14 @@ async def test_the_checksum_of_a_request_is_the_same_in_every_release(desk) -> N
     }
     await desk.ask("POST", "/v1/jobs", job, timeball_request_id="r", idempotency_key="k")
     assert desk.proposed[0].checksum == 1116598109
+
+
+@pytest.mark.parametrize("other", [{"queue": "b"}, {"worker": "other"}])
+async def test_a_claim_does_not_get_the_leases_of_another_with_its_request_id(other) -> None:
+    claim = {"queue": "a", "worker": "w", "request_id": "r"}
+    async with VirtualCluster() as cluster, cluster.client() as client:
+        await client.create(queue="a")
+        first = await client.claim(**claim)
+        with pytest.raises(KeyReused):
+            await client.claim(**claim | other)
+        assert (await client.claim(**claim, wait_ms=1)).executions == first.executions != []
