@@ -269,7 +269,8 @@ class Reporter:
             for lease, response in zip(leases, responses, strict=True):
                 if response.refusal:  # the cluster has failed the attempt
                     name = self._describe(lease)
-                    log.error("%s failed: FollowUpsRefused: %s", name, response.refusal)
+                    what = "Result" if lease.context.follow_ups is None else "FollowUps"
+                    log.error("%s failed: %sRefused: %s", name, what, response.refusal)
                 self._settle("failed" if response.refusal else "completed", [lease], [response])
 
     def _settle(self, outcome: str, leases: list[Lease], responses: Responses) -> None:
