@@ -76,6 +76,7 @@ def test_every_part_of_a_job_counts(driver, fields):
 def test_dead_letters_and_keys_make_room_for_new_work(driver):
     for number in range(300):
         created = create(driver, payload=bytes(2_000), idempotency_key=f"{number:0256}")
+        assert created.status is CreateStatus.CREATED
         hold = driver.lease(driver.machine.execution(created.job, created.nominal_ms))
         driver.apply(op.Fail([op.Failure(*hold, "E", non_retryable=True)]))
     assert 0.45 * BUDGET < driver.machine.memory.used <= 0.5 * BUDGET

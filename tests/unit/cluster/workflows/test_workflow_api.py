@@ -11,6 +11,7 @@ from support.auth_nodes import ADMIN, AuthNodes, read_stream
 from support.raft_harness import virtual
 from timeball.cluster.api.views import parents
 from timeball.cluster.state.schema import workflows
+from timeball.cluster.state.schema.budget import Budget, SetBudget
 
 CHAIN = {"b": {"after": ["a"], "queue": "other"}, "a": {"payload": {"x": 1, "y": 2}}}
 
@@ -354,3 +355,22 @@ async def test_below_the_feature_level_the_error_says_to_upgrade():
     await cluster.admin("POST", "/v1/jobs", {})
     report = await cluster.report((await cluster.claim())[0], jobs=[{}])
     assert (report["verdict"], "upgrade every node" in report["refusal"]) == ("stale", True)
+
+
+@virtual
+async def test_a_step_result_without_room_is_refused_with_the_cause():
+    cluster = await Cluster().start()
+    await cluster.create(CHAIN)
+    (delivery,) = await cluster.claim()
+    leader = next(node for node in cluster.nodes.values() if node.group.serving)
+    await leader.group.commit.propose(SetBudget(Budget(50_000)))
+    report = await cluster.report(delivery, result="x" * 60_000)
+    assert (report["verdict"], "memory budget" in report["refusal"]) == ("stale", True)
+    path = f"/v1/executions/{delivery['execution_id']}"
+    execution = await cluster.admin("GET", path)
+    assert (execution["state"], execution["attempts"][0]["error_type"]) == (
+        "retry",
+        "ResultRefused",
+    )
+    single = await cluster.ask(ADMIN, "POST", f"{path}/complete", {"token": delivery["token"]})
+    assert (single.status, "its result was refused" in single.body["detail"]) == (409, True)
