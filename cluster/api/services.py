@@ -29,6 +29,7 @@ from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema.operations import AnyOperation
 
 Propose = Callable[[AnyOperation], Promise[Any]]
+MAX_TURN_WAIT_S: Final = 1.0
 PARTLY_APPLIED: Final = "part of the batch may have been applied: retry the whole request"
 
 
@@ -73,6 +74,8 @@ class Services:
     """Which declarations of jobs in code live workers have confirmed."""
     time_slice: TimeSlice = field(default_factory=TimeSlice)
     """Shared by all requests that parse or render large batches."""
+    batch_turns: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(2))
+    """Batches of jobs that are parsed at a time. With two, a slow one does not hold up the rest."""
     digest_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Allows one state digest at a time: each open snapshot makes every change more expensive."""
     dead_letter_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -102,6 +105,20 @@ class Services:
         Claims and reports never call it, because they are what relieves the congestion.
         """
         if self.congested():
+            raise Overloaded
+
+    async def admit_batch(self) -> None:
+        """Take one of `batch_turns`, which the caller releases. Raises Overloaded.
+
+        A batch counts towards congestion only once it is proposed. Without turns, any number that
+        arrive together would be admitted, and parsing them would delay claims and reports.
+        """
+        self.require_capacity()
+        clock = asyncio.get_running_loop().time
+        arrived_s = clock()
+        await self.batch_turns.acquire()
+        if self.congested() or clock() - arrived_s > MAX_TURN_WAIT_S:
+            self.batch_turns.release()
             raise Overloaded
 
     def require_queue(self, queue: str, prefix: str = "") -> None:

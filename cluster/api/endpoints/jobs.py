@@ -169,9 +169,12 @@ def create_job(call: Call) -> Deferred:
 )
 async def create_jobs(call: Call) -> HandlerResult:
     services = call.services
-    services.require_capacity()
-    await services.time_slice.begin()
-    batch = await _propose_batch(call)
+    await services.admit_batch()
+    try:
+        await services.time_slice.begin()
+        batch = await _propose_batch(call)
+    finally:
+        services.batch_turns.release()
     created: list[Created] = []
     for result, size in zip(await all_results(batch.proposed), batch.sizes, strict=True):
         created += _results_of(result, size)
