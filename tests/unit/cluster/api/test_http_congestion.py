@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 import pytest
@@ -24,3 +25,34 @@ async def test_creates_are_refused_unread_and_told_when_to_come_again(
     assert (answer.status, answer.headers["Retry-After"]) == (503, "1")
     with pytest.raises(InvalidRequest):
         await call_handler(services_with(congested=lambda: False), request)
+
+
+async def test_batches_that_arrive_together_are_checked_again_at_their_turn(services_with):
+    congested = False
+    services = services_with(congested=lambda: congested)
+    for _ in range(2):
+        await services.admit_batch()
+    waiting = [asyncio.create_task(services.admit_batch()) for _ in range(3)]
+    await asyncio.sleep(0)
+    services.batch_turns.release()
+    await waiting[0]
+    assert not waiting[1].done()
+    congested = True
+    services.batch_turns.release()
+    refusals = await asyncio.gather(*waiting[1:], return_exceptions=True)
+    assert [type(refusal) for refusal in refusals] == [Overloaded, Overloaded]
+    assert not services.batch_turns.locked()
+
+
+async def test_a_batch_that_has_waited_too_long_for_its_turn_is_refused(services_with, monkeypatch):
+    services, loop = services_with(congested=lambda: False), asyncio.get_running_loop()
+    now_s = loop.time()
+    monkeypatch.setattr(loop, "time", lambda: now_s)
+    for _ in range(2):
+        await services.admit_batch()
+    waiting = asyncio.create_task(services.admit_batch())
+    await asyncio.sleep(0)
+    now_s += 1.1
+    services.batch_turns.release()
+    with pytest.raises(Overloaded):
+        await waiting
