@@ -81,7 +81,8 @@ test-lowest: core-0
 # The client's quick tests on the newest supported Python, which micromamba installs.
 # Without micromamba, put python3.14 on PATH or set NEWEST_PYTHON to its path.
 NEWEST := build/newest
-NEWEST_TESTS ?= $(addprefix tests/unit/client/,api tasks worker workflows) tests/unit/cluster/runtime/test_eager_task.py \
+NEWEST_TESTS ?= $(addprefix tests/unit/client/,api tasks workflows new_syntax.py worker/test_worker.py \
+	worker/test_worker_isolation.py worker/test_worker_timeouts.py) tests/unit/cluster/runtime/test_eager_task.py \
 	tests/unit/cluster/tls/test_same_trust.py
 test-newest: $(NEWEST)/.installed
 	$(NEWEST)/bin/python -m pytest $(PARALLEL) -m "not slow" $(NEWEST_TESTS)

@@ -12,6 +12,7 @@ import msgspec
 import pytest
 from django.utils.safestring import mark_safe
 from pydantic import BaseModel, Field, PositiveInt, PrivateAttr, SecretStr, field_validator
+from typing_extensions import TypeAliasType
 
 from timeball.client import (
     Client,
@@ -123,6 +124,7 @@ async def output_of(give, annotation, listed=False):
         (str, mark_safe("<b>a</b>")),
         (dict[str, Any], {"a": [mark_safe("b"), Path("c")]}),
         (Path, Path("a/b")),
+        (TypeAliasType("Key", bytes | str), "YWJj"),
         (str | Path, Path("a/b")),
         (UUID | str, ID),
         (UUID | str, str(ID)),

@@ -1,12 +1,11 @@
-"""Annotations that Python 3.12 and later allow. `make test-newest` runs all of these."""
+"""Annotations that need Python 3.12 to 3.14. Only `make test-newest` collects this file."""
 
 import sys
 import types
 
 import pytest
-from typing_extensions import TypeAliasType
 
-from timeball.client import InvalidRequest, Worker, task
+from timeball.client import InvalidRequest, Worker
 from timeball.client.testing import VirtualCluster
 
 PETS = """
@@ -85,10 +84,6 @@ class Receipt:
 """
 
 
-def needs(*version):
-    return pytest.mark.skipif(sys.version_info < version, reason="`make test-newest` runs it")
-
-
 @pytest.fixture
 def define(monkeypatch):
     def define(source):
@@ -105,7 +100,6 @@ async def run(chosen, value):
         return await (await chosen.submit(client, value)).result()
 
 
-@needs(3, 12)
 @pytest.mark.parametrize("header", ["", "from __future__ import annotations"])
 async def test_aliases_and_type_parameters_work(define, header):
     module = define(header + PETS)
@@ -115,22 +109,11 @@ async def test_aliases_and_type_parameters_work(define, header):
         module.counts.envelope((0, {}))
 
 
-@needs(3, 14)
 async def test_a_return_type_may_be_defined_further_down(define):
     module = define(LATER)
     assert await run(module.receipts, 2) == [module.Receipt(2)]
 
 
-@needs(3, 14)
 def test_a_parameter_type_that_is_defined_further_down_is_named(define):
     with pytest.raises(TypeError, match="'count' of task 'receipts': cannot resolve 'Receipt'"):
         define(LATER.replace("(count: int)", "(count: Receipt)"))
-
-
-async def test_the_backport_of_an_alias_works():
-    async def echo(value):
-        return value
-
-    alias = TypeAliasType("Key", bytes | str)
-    echo.__annotations__ = {"value": alias, "return": alias}
-    assert [await run(task(echo), value) for value in (b"abc", "YWJj")] == [b"abc", "YWJj"]
