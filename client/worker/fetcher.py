@@ -351,8 +351,8 @@ class Fetcher:
         except IndexError:
             return
         waited_ms = now_ms - oldest.arrived_ms
-        # Releasing takes a round trip too, so a buffer may take as long as its window to drain.
-        checks = max(runner.estimator.window_s * 1_000 / _CHECK_MS, 1)
+        # A full buffer drains in one window. Moving it would take as long, so it gets two.
+        checks = 2 * runner.estimator.window_s * 1_000 / _CHECK_MS
         draining = len(runner.buffer) <= (runner.finished - self._finished_at_check) * checks
         # A late timer means that the whole process was paused: give it one more interval.
         paused = now_ms - due_ms > _CHECK_MS and due_ms - oldest.arrived_ms < 2 * MAX_BUFFER_MS
