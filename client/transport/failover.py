@@ -38,6 +38,8 @@ MIN_AVOID_MS = 1_000
 """The same if it was only too slow for a worker's request. This doubles with each repetition."""
 MIN_SILENCE_MS = 250
 """How long a worker waits for the leader before it asks another node: less than an election."""
+SKIP_SILENT_MS = 5_000
+"""How long the rotation then leaves out that leader: an attempt there would wait much longer."""
 _SILENCE_FACTOR = 4
 """A slow or distant leader gets this multiple of its usual response time instead."""
 
@@ -111,6 +113,7 @@ class Nodes:
         self.leader = ""
         self._avoided_until_ms: dict[str, int] = {}
         self._avoided_for_ms = 0
+        self._silent, self._silent_until_ms = "", 0
         self._response_ms = 0.0
         """Moving average of the time that a worker's reports take."""
 
@@ -135,6 +138,7 @@ class Nodes:
         if not briefly:
             self._avoided_until_ms[url] = now_ms + AVOID_LEADER_MS
         elif until_ms <= now_ms:
+            self._silent, self._silent_until_ms = url, now_ms + SKIP_SILENT_MS
             again_ms = 2 * self._avoided_for_ms if now_ms - until_ms < MIN_AVOID_MS else 0
             self._avoided_for_ms = min(max(again_ms, MIN_AVOID_MS), AVOID_LEADER_MS)
             self._avoided_until_ms[url] = now_ms + self._avoided_for_ms
@@ -143,7 +147,15 @@ class Nodes:
 
     def after(self, url: str) -> str:
         """Return the node that follows `url` in the rotation."""
-        return self.urls[(self.urls.index(url) + 1) % len(self.urls)]
+        following = self.urls[(self.urls.index(url) + 1) % len(self.urls)]
+        if following == self._silent:
+            return self.urls[(self.urls.index(following) + 1) % len(self.urls)]
+        return following
+
+    def expire(self, now_ms: int) -> None:
+        """Take a leader that was silent back into the rotation, if its time is over."""
+        if self._silent_until_ms <= now_ms:
+            self._silent = ""
 
     def answered(self, url: str) -> None:
         """Prefer a node that has responded."""
@@ -155,7 +167,7 @@ class Nodes:
         Any other leader address (a container name, for example) is ignored: it may not be
         reachable from here, and it must never receive the API key.
         """
-        if leader in self.urls and leader != url:
+        if leader in self.urls and leader not in (url, self._silent):
             self.preferred = leader
         elif self.preferred == url:
             self.preferred = self.after(url)
@@ -206,10 +218,11 @@ class Attempts:
         rule = RULES[failure]
         self.maybe_applied |= rule.maybe_applied
         self._retry_afters_ms.append(max(0, retry_after_ms))
-        self._nodes.failed(self.url, leader)
+        self._nodes.expire(now_ms)
         if self._direct and failure is not FailureKind.OVERLOADED:
             briefly = self.impatient and failure is FailureKind.TIMED_OUT
             self._nodes.avoid(self._direct, now_ms, briefly=briefly)
+        self._nodes.failed(self.url, leader)
         self._direct, self.impatient = "", False
         if failure is FailureKind.UNTRUSTED and self.url not in self._untrusted:
             self._untrusted += (self.url,)

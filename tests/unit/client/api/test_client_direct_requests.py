@@ -10,6 +10,7 @@ import pytest
 from timeball.client import Client, Success
 from timeball.client.transport.failover import (
     AVOID_LEADER_MS,
+    SKIP_SILENT_MS,
     Attempts,
     Backoff,
     FailureKind,
@@ -91,3 +92,18 @@ def test_a_leader_that_stays_silent_is_avoided_for_longer_each_time():
             nodes.forwarded_to("leader", now_ms)
         pauses_ms.append(now_ms - failed_ms)
     assert pauses_ms == [1_000, 2_000, 4_000, 8_000, 16_000, AVOID_LEADER_MS, AVOID_LEADER_MS]
+
+
+@pytest.mark.parametrize("named_leader", ["", "b"])
+def test_retries_leave_out_a_silent_leader_until_an_election_is_long_over(named_leader):
+    nodes = Nodes(["a", "b", "c"])
+    nodes.forwarded_to("b", 0)
+    attempts = Attempts(nodes, Backoff(), Random(1), 10**9, direct=True, impatient=True)
+    attempts.after(FailureKind.TIMED_OUT, 0)
+
+    def tried(now_ms):
+        failure = FailureKind.OUTCOME_UNKNOWN
+        return {attempts.after(failure, now_ms, leader=named_leader).url for _ in range(6)}
+
+    assert tried(1_000) == {"a", "c"}
+    assert "b" in tried(SKIP_SILENT_MS)
