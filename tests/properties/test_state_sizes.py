@@ -147,7 +147,9 @@ def test_an_operation_encoded_ahead_makes_the_same_entry(operation: ops.AnyOpera
 
 @given(OPERATIONS)
 def test_each_item_counts(operation: ops.AnyOperation) -> None:
-    named = "executions" if isinstance(operation, ops.Claim) else operation.__struct_fields__[-1]
+    named = {ops.Claim: "executions", ops.CreateJobs: "jobs"}.get(
+        type(operation), operation.__struct_fields__[-1]
+    )
     items = getattr(operation, named)
     assert operation.item_count() == len(items)
 

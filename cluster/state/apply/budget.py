@@ -36,7 +36,8 @@ def refusal(store: Store, queue: str, jobs: int, size: int) -> ChangeStatus | No
     memory = store.memory
     if (
         (store.backlog + jobs) * 100 <= store.settings.max_pending * memory.share_pct
-        and (memory.used + size) * 100 <= memory.new_work_limit * memory.share_pct
+        # Divided first: compiled code multiplies numbers beyond 2**30 slowly.
+        and memory.used + size <= memory.new_work_limit // 100 * memory.share_pct
         and not (store.configured and queue in store.configured)
     ):
         return None  # even if this queue held everything
