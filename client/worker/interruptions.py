@@ -29,6 +29,7 @@ from timeball.client.worker.lease import Lease
 from timeball.client.worker.reporter import Reporter
 
 log = logging.getLogger("timeball.worker")
+_REPLACING = "replacing this process; the job is retried once the process's other jobs have ended"
 
 KILL_GRACE_MS = 5_000
 """How long an interrupted handler may run on, by default."""
@@ -178,7 +179,7 @@ class Interruptions:
                 "%s is stuck: it is still running %.0f s after it was interrupted; %s",
                 self._describe(lease),
                 (self._keeper.now_ms() - entry.since_ms) / 1_000,
-                ("it keeps its slot" if self.on_stuck is None else "replacing this process")
+                ("it keeps its slot" if self.on_stuck is None else _REPLACING)
                 + f"\n{stack_of(lease.context, lease.task)}".rstrip(),
             )
         if self.on_stuck is not None and (first or blocks_loop):
