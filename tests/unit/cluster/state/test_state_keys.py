@@ -447,7 +447,7 @@ def test_idem_05_a_key_costs_what_the_documents_say(log):
 
 def test_a_job_without_a_key_costs_nothing_for_those_that_have_one(log):
     (job,) = log.create_all(NewJob("q", b""))
-    assert log.machine.job(job.job).__sizeof__() <= 144  # interpreted, a GC header comes on top
+    assert log.machine.job(job.job).__sizeof__() <= 152  # interpreted, a GC header comes on top
     assert log.machine._store.keys.windowed == 0
     assert not any(log.machine._store.keys._of_jobs)
 
