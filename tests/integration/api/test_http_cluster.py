@@ -139,12 +139,25 @@ BAD: list[tuple[str, bytes, dict[str, str], int, str]] = [
 ]
 
 
+@pytest_asyncio.fixture(loop_scope="session")
+async def idle_cluster(tmp_path):
+    """The shared cluster's state changes by itself, as the leases of other tests expire."""
+    async with LocalCluster.in_directory(tmp_path, limits={"max_state_bytes": 10**9}) as cluster:
+
+        async def has_budget():  # the last thing that a new leader writes
+            view = await cluster.view(await cluster.leader())
+            return view is not None and view.state_budget_bytes == 10**9
+
+        await eventually(has_budget)
+        yield cluster
+
+
 async def test_bad_input_is_refused_by_name_and_changes_nothing(
-    shared_cluster: LocalCluster, session: aiohttp.ClientSession
+    idle_cluster: LocalCluster, session: aiohttp.ClientSession
 ) -> None:
-    before = await digests(shared_cluster)
+    before = await digests(idle_cluster)
     assert len(before) == 1
-    leader, others = await roles(shared_cluster)
+    leader, others = await roles(idle_cluster)
     for url in (leader, others[0]):
         for path, body, headers, status, field in BAD:
             async with session.post(url + path, data=io.BytesIO(body), headers=headers) as answer:
@@ -159,7 +172,7 @@ async def test_bad_input_is_refused_by_name_and_changes_nothing(
             assert problem["errors"][0]["field"].startswith(field), (path, body[:80], problem)
             # The next request on the same connection (or a new one, after a 413) is served.
             assert (await call(session, "GET", f"{url}/healthz"))[0] == 200
-    assert await digests(shared_cluster) == before
+    assert await digests(idle_cluster) == before
 
 
 async def test_unknown_forms_and_routes(
