@@ -29,6 +29,8 @@ REMOVE_COMPILED := find client wheel cluster bench -name '*.so' -delete
 
 PYTEST := $(BIN)/python -m pytest
 PARALLEL := --numprocesses auto --dist worksteal
+# Tests of code that is never compiled, which `make test` therefore runs only once.
+SAME_ON_BOTH_CORES := tests/unit/client tests/unit/bench tests/project tests/mutants
 
 # Seeds of the simulator (docs/internals/testing.md): how many, and the first one.
 SEEDS ?= 200
@@ -50,14 +52,14 @@ core: core-1
 
 test:
 ifeq ($(TIMEBALL_COMPILE),)
-	$(MAKE) test-fast TIMEBALL_COMPILE=0
+	$(MAKE) test-fast TIMEBALL_COMPILE=0 IGNORED="$(SAME_ON_BOTH_CORES)"
 	$(MAKE) test-all TIMEBALL_COMPILE=1
 else
 	$(MAKE) test-all
 endif
 
 test-fast: $(TOOLS) $(EVERYDAY_CORE)
-	$(PYTEST) $(PARALLEL) -m "not slow"
+	$(PYTEST) $(PARALLEL) -m "not slow" $(addprefix --ignore=,$(IGNORED))
 
 # CPU-bound tests; then tests in real time, which mostly wait; then those that generate load.
 test-all: $(TOOLS) $(NODE_TOOLS) $(FAST_CORE) programs
