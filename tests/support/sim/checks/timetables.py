@@ -88,6 +88,11 @@ class Timetables:
     def of_origin(self, job_id: str, origin: str) -> list[ExecutionView]:
         return [one for one in self.executions.get(job_id, []) if one.origin == origin]
 
+    def triggered(self, execution_id: str) -> bool:
+        """Whether a trigger made this execution. At a nominal time, it is the occurrence too."""
+        responses = (self.answer(asked) for asked in self.asked if asked.action == "trigger")
+        return any(one is not None and execution_id in one.executions for one in responses)
+
     def backfilled(self, job_id: str, nominal_ms: int) -> bool:
         """Whether a backfill of this time was asked for."""
         return any(
@@ -402,7 +407,9 @@ def judge_jitter(seen: Timetables) -> Iterator[str]:
             yield f"{job_id}: due {sorted(offsets)} ms after the nominal times"
         for view in seen.of_origin(job_id, "timetable"):
             due_ms, nominal_ms = instant_ms(view.due_at), instant_ms(view.nominal_at)
-            if due_ms < nominal_ms + min(offsets) and not seen.backfilled(job_id, nominal_ms):
+            if due_ms < nominal_ms + min(offsets) and not (
+                seen.backfilled(job_id, nominal_ms) or seen.triggered(view.execution_id)
+            ):
                 yield f"{view.execution_id}: due at {view.due_at}, jitter {min(offsets)} ms"
 
 
