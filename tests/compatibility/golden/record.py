@@ -103,7 +103,7 @@ from timeball.wheel import TimeBuckets
 
 HERE = Path(__file__).parent
 EPOCH_MS = 1_764_480_000_000
-RELEASED_LEVEL = 4
+RELEASED_LEVEL = 5
 """The highest feature level that has been released."""
 ENTRIES = 800
 UPGRADE_AT = 100
