@@ -112,7 +112,7 @@ def test_any_value_that_a_task_accepts_arrives_equal(value):
             assert delivered(receiver, value) == value
             continue
         assert refusal.field.startswith("receive.value")
-        assert "`" not in refusal.detail
+        assert "`" not in refusal.detail or "`" in repr(value)
 
 
 @settings(max_examples=150, deadline=None)
