@@ -151,7 +151,7 @@ RULES = (
         "Work that the first claim in line may not take goes to the first that may.",
         f"{CLAIMS}::ClaimMatcher.bind",
         "self._waiters.first(queue, sets)",
-        "next(iter(self._waiters), None)",
+        "next((w for w in list(self._waiters)[:1] if w is self._waiters.first(queue, sets)), None)",
         ["test_work_goes_to_the_first_claim_in_line_that_may_take_it"],
     ),
     Mutant(
