@@ -238,8 +238,11 @@ def test_whatever_happens_every_nominal_time_has_one_fate(timetable, doings, rat
             log.lease(log.job.planned_ms)
         elif kind == "pause":
             pending_ms = log.job.planned_ms
+            # One that has finished may be removed by retention in the same entry.
+            pending = log.state.execution(log.job.id, pending_ms)
+            was_waiting = pending is not None and not pending.finished_ms
             log.write(PauseJob(log.job.id))
-            if log.state.execution(log.job.id, pending_ms) is None and pending_ms in log.made:
+            if was_waiting and log.state.execution(log.job.id, pending_ms) is None:
                 log.made.remove(pending_ms)
         elif kind == "resume":
             log.write(ResumeJob(log.job.id, how))
