@@ -31,7 +31,7 @@ MARKED = {
         "integration/bench/test_chaos.py",
         "integration/bench/test_demo.py",
         "integration/bench/test_hangups.py",
-        "integration/cluster/test_operation.py::test_oper_07",
+        "integration/cluster/test_operation.py::test_overload_rejects",
         "project/test_distribution.py",
     ),
 }

@@ -34,7 +34,7 @@ def places(events: list[Event]) -> list[tuple[int, ...]]:
     return [tuple(map(int, event.id.split("-"))) for event in events]
 
 
-async def test_a_killed_node_leaves_no_gap_and_no_repeat(tmp_path: Path) -> None:
+async def test_event_stream_has_no_gap_or_duplicate_when_a_node_is_killed(tmp_path: Path) -> None:
     cluster = LocalCluster.in_directory(tmp_path)
     async with cluster, Client(cluster.urls) as client:
         leader = await cluster.leader()
@@ -78,7 +78,9 @@ async def test_a_killed_node_leaves_no_gap_and_no_repeat(tmp_path: Path) -> None
             assert (await anext(events)).id == told[-1].id
 
 
-async def test_what_is_not_kept_is_gone_and_limits_hold(tmp_path: Path) -> None:
+async def test_event_stream_reports_trimmed_events_as_gone_and_enforces_its_limits(
+    tmp_path: Path,
+) -> None:
     process = {"event_history": 5, "event_streams": 1}
     cluster = LocalCluster.in_directory(tmp_path, process=process)
     async with cluster, Client(cluster.urls) as client:

@@ -94,7 +94,7 @@ BAD: list[tuple[str, bytes, dict[str, str], int, str]] = [
     ("/v1/jobs", b'{"surprise": 1}', JSON, 400, "surprise"),
     ("/v1/jobs", b'{"queue": ""}', JSON, 400, "queue"),
     ("/v1/jobs", b'{"schedule": {"type": "at", "time": -1}}', JSON, 400, "schedule.time"),
-    *(  # TIMR-01: beyond the horizon, or no instant at all
+    *(  # beyond the horizon, or not a timestamp
         ("/v1/jobs", b'{"schedule": {"type": "at", "time": %s}}' % time, JSON, 400, "schedule.time")
         for time in (
             *(b"%d" % number for number in (2**53, 2**63 - 1, 2**63, 2**64, 10**18, 10**30)),
@@ -152,7 +152,7 @@ async def idle_cluster(tmp_path):
         yield cluster
 
 
-async def test_bad_input_is_refused_by_name_and_changes_nothing(
+async def test_invalid_input_is_rejected_with_the_field_name_and_changes_nothing(
     idle_cluster: LocalCluster, session: aiohttp.ClientSession
 ) -> None:
     before = await digests(idle_cluster)
@@ -175,7 +175,7 @@ async def test_bad_input_is_refused_by_name_and_changes_nothing(
     assert await digests(idle_cluster) == before
 
 
-async def test_unknown_forms_and_routes(
+async def test_unknown_media_types_routes_and_methods_get_problem_responses(
     shared_cluster: LocalCluster, session: aiohttp.ClientSession
 ) -> None:
     url = shared_cluster.urls[0]
@@ -192,7 +192,7 @@ async def test_unknown_forms_and_routes(
             assert msgspec.json.decode(await answer.read())["status"] == status
 
 
-async def test_a_long_body_is_refused_before_it_is_sent(shared_cluster: LocalCluster) -> None:
+async def test_oversized_body_is_rejected_before_it_is_sent(shared_cluster: LocalCluster) -> None:
     node = shared_cluster.settings.nodes[0].http
     for head in (
         f"POST /v1/jobs HTTP/1.1\r\nHost: x\r\nContent-Length: {MAX_BODY_BYTES + 1}\r\n\r\n",
@@ -206,7 +206,7 @@ async def test_a_long_body_is_refused_before_it_is_sent(shared_cluster: LocalClu
         writer.close()
 
 
-async def test_a_body_without_length_is_cut_off(shared_cluster: LocalCluster) -> None:
+async def test_oversized_chunked_body_is_cut_off(shared_cluster: LocalCluster) -> None:
     node = shared_cluster.settings.nodes[0].http
     reader, writer = await asyncio.open_connection(node.host, node.port)
     writer.write(b"POST /v1/jobs HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n")
@@ -224,7 +224,9 @@ async def test_a_body_without_length_is_cut_off(shared_cluster: LocalCluster) ->
     writer.close()
 
 
-async def test_a_body_that_is_expected_is_asked_for(shared_cluster: LocalCluster) -> None:
+async def test_expect_header_gets_100_continue_before_the_body_is_sent(
+    shared_cluster: LocalCluster,
+) -> None:
     node = shared_cluster.settings.nodes[0].http
     reader, writer = await asyncio.open_connection(node.host, node.port)
     body = b'{"queue": "expected", "schedule": {"type": "after", "delay_ms": 3600000}}'
@@ -239,7 +241,7 @@ async def test_a_body_that_is_expected_is_asked_for(shared_cluster: LocalCluster
     writer.close()
 
 
-async def test_a_request_is_forwarded_once(
+async def test_follower_forwards_a_request_but_never_an_already_forwarded_one(
     shared_cluster: LocalCluster, session: aiohttp.ClientSession
 ) -> None:
     leader, others = await roles(shared_cluster)
@@ -275,7 +277,7 @@ async def test_every_node_serves_reads_of_its_own_state(
         await eventually(served)
 
 
-async def test_large_batches_travel_in_parts(
+async def test_large_batch_is_created_in_order_and_listed_in_several_pages(
     shared_cluster: LocalCluster, session: aiohttp.ClientSession
 ) -> None:
     leader, _ = await roles(shared_cluster)
@@ -309,7 +311,7 @@ async def test_large_batches_travel_in_parts(
 
 
 async def test_parallel_creates_with_one_key_make_one_job(shared_cluster: LocalCluster) -> None:
-    """IDEM-01, without a failure; `test_cluster_failures` kills the leader in the middle."""
+    """No node fails here; `test_cluster_failures` kills the leader in the middle."""
     job = {"queue": "one-key", "payload": {"n": 1}, "idempotency_key": "only-one"}
     async with aiohttp.ClientSession() as session:
         answers = await asyncio.gather(
@@ -323,8 +325,8 @@ async def test_parallel_creates_with_one_key_make_one_job(shared_cluster: LocalC
     assert len({answer["job_id"] for _, answer in answers}) == 1
 
 
-async def test_http_01_pollers_that_hang_up_leave_no_lease(shared_cluster: LocalCluster) -> None:
-    """HTTP-01: pollers hang up all the time while jobs come in; no attempt is burnt."""
+async def test_long_polls_that_disconnect_leave_no_lease(shared_cluster: LocalCluster) -> None:
+    """Pollers keep disconnecting while jobs arrive; no attempt is used up."""
     leader, others = await roles(shared_cluster)
     stop = asyncio.Event()
     hung_up = 0
@@ -384,7 +386,7 @@ async def test_http_01_pollers_that_hang_up_leave_no_lease(shared_cluster: Local
             await call(session, "POST", f"{leader}/v1/executions/complete", {"items": items})
 
 
-async def test_a_long_poll_is_answered_when_work_comes(shared_cluster: LocalCluster) -> None:
+async def test_long_poll_returns_when_a_job_arrives(shared_cluster: LocalCluster) -> None:
     leader, others = await roles(shared_cluster)
     async with aiohttp.ClientSession() as session:
         # A queue can be looked at from its first job on.
@@ -406,7 +408,7 @@ async def test_a_long_poll_is_answered_when_work_comes(shared_cluster: LocalClus
             assert [each["payload"] for each in claimed["executions"]] == [url]
 
 
-async def test_metrics_name_what_happened(
+async def test_metrics_endpoint_serves_every_documented_metric(
     shared_cluster: LocalCluster, session: aiohttp.ClientSession
 ) -> None:
     leader, _ = await roles(shared_cluster)
@@ -443,7 +445,7 @@ async def test_metrics_name_what_happened(
         assert name in served, f"the documents name a metric that is not served: {name}"
 
 
-async def test_each_node_takes_a_snapshot_when_it_is_asked(
+async def test_each_node_takes_a_snapshot_on_request(
     shared_cluster: LocalCluster, session: aiohttp.ClientSession
 ) -> None:
     for name in shared_cluster.names:
@@ -463,7 +465,7 @@ async def test_each_node_takes_a_snapshot_when_it_is_asked(
         await eventually(durable)
 
 
-async def test_labels_of_metrics_are_bounded(
+async def test_metric_label_values_are_bounded(
     shared_cluster: LocalCluster, session: aiohttp.ClientSession
 ) -> None:
     leader, _ = await roles(shared_cluster)

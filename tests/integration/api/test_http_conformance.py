@@ -76,7 +76,7 @@ async def connect(request, shared_cluster):
         wire.writer.close()
 
 
-async def test_lines_of_one_header_form_a_list(connect):
+async def test_repeated_header_lines_are_combined_into_a_list(connect):
     wire = await connect()
     job = (await wire.create()).body["job_id"]
     patch = f"PATCH /v1/jobs/{job}"
@@ -101,7 +101,7 @@ async def test_a_quoted_idempotency_key_is_the_same_as_a_bare_one(connect):
     assert (await wire.create('Idempotency-Key: ""')).status == 400
 
 
-async def test_an_absolute_target_is_routed(connect):
+async def test_request_target_in_absolute_form_is_routed(connect):
     wire = await connect()
     reply = await wire.ask(f"POST {wire.url}/v1/jobs", body={"queue": wire.queue})
     assert reply.status == 201
@@ -129,7 +129,7 @@ async def test_a_claim_followed_by_a_half_close_is_refused_and_leaves_no_lease(c
     assert execution["attempt"] == 1
 
 
-async def test_an_offer_of_h2c_leaves_the_connection_open(connect):
+async def test_h2c_upgrade_offer_leaves_the_connection_open(connect):
     wire = await connect()
     offer = ("Connection: Upgrade, HTTP2-Settings", "Upgrade: h2c", "HTTP2-Settings: AAEAAEAA")
     for _ in range(3):
@@ -158,7 +158,7 @@ async def test_etags_differ_with_the_representation_and_each_matches_its_version
         assert "Accept" in reply.headers["Vary"].split(", ")
 
 
-async def test_an_event_source_resumes_after_a_time_without_a_quorum(tmp_path: Path):
+async def test_event_source_resumes_after_a_quorum_outage(tmp_path: Path):
     async with LocalCluster.in_directory(tmp_path) as cluster, aiohttp.ClientSession() as session:
         url = cluster.url("a")
 

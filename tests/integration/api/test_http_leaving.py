@@ -34,7 +34,7 @@ async def post(url: str, body: object) -> tuple[int, Any]:
         return answer.status, await answer.json(content_type=None)
 
 
-async def test_http_02_what_a_client_that_leaves_has_asked_for_is_done_whole_or_not_at_all(
+async def test_request_of_a_disconnecting_client_is_applied_fully_or_not_at_all(
     tmp_path: Path,
 ) -> None:
     """Creates, claims and completions in batches of three, whose clients leave at any moment."""
@@ -89,7 +89,7 @@ async def test_http_02_what_a_client_that_leaves_has_asked_for_is_done_whole_or_
             assert "Traceback" not in log
 
 
-async def test_http_09_without_a_leader_every_call_ends_in_time_and_after_few_requests(
+async def test_calls_without_a_leader_fail_by_their_deadline_after_few_retries(
     tmp_path: Path,
 ) -> None:
     """500 clients against one node of three, which knows no leader for ten seconds."""

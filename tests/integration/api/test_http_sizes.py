@@ -60,7 +60,7 @@ async def terms(cluster: LocalCluster) -> set[int]:
 
 
 @pytest.mark.parametrize("length", [True, False], ids=["length", "chunks"])
-async def test_http07_payloads_at_their_limit(
+async def test_payload_is_accepted_at_the_size_limit_and_rejected_above_it(
     shared_cluster: LocalCluster, session: aiohttp.ClientSession, length: bool
 ) -> None:
     before = await terms(shared_cluster)
@@ -82,7 +82,7 @@ async def test_http07_payloads_at_their_limit(
     assert await terms(shared_cluster) == before, "there was an election"
 
 
-async def test_http07_batches_are_limited_in_bytes(
+async def test_batch_over_the_body_size_limit_is_rejected_with_413(
     shared_cluster: LocalCluster, session: aiohttp.ClientSession
 ) -> None:
     before = await terms(shared_cluster)
@@ -124,7 +124,7 @@ async def speak(cluster: LocalCluster, url: str, *sent: bytes) -> tuple[int, dic
         writer.close()
 
 
-async def test_http07_what_is_announced_as_too_large_is_refused_unread(
+async def test_oversized_content_length_is_rejected_without_reading_the_body(
     shared_cluster: LocalCluster,
 ) -> None:
     for size in (MAX_BODY_BYTES + 1, 64 * MIB, 2**63):
@@ -136,7 +136,7 @@ async def test_http07_what_is_announced_as_too_large_is_refused_unread(
                 assert msgspec.json.decode(body)["errors"][0]["field"] == "body"
 
 
-async def test_http07_what_is_not_announced_is_cut_off_where_it_is_too_large(
+async def test_chunked_body_is_cut_off_with_413_at_the_size_limit(
     shared_cluster: LocalCluster,
 ) -> None:
     chunk = b"10000\r\n" + b"x" * 0x10000 + b"\r\n"
@@ -153,7 +153,7 @@ async def test_http07_what_is_not_announced_is_cut_off_where_it_is_too_large(
     [(lambda size: size - 1, "body"), (lambda size: size + 3, "body")],
     ids=["less", "more"],
 )
-async def test_http07_a_wrong_length_makes_a_wrong_body(
+async def test_content_length_that_does_not_match_the_body_gives_400(
     shared_cluster: LocalCluster, announced: Any, field: str
 ) -> None:
     """Less: the body ends amid its document. More: the next request's bytes belong to it."""
@@ -166,7 +166,7 @@ async def test_http07_a_wrong_length_makes_a_wrong_body(
 
 
 @pytest.mark.parametrize("framing", ["-1", "1e3", "0x10", "1, 2", "99999999999999999999999"])
-async def test_http07_what_is_no_length_is_refused(
+async def test_malformed_content_length_gives_400(
     shared_cluster: LocalCluster, framing: str
 ) -> None:
     raw = head(0).replace(b"Content-Length: 0", f"Content-Length: {framing}".encode())
@@ -175,7 +175,7 @@ async def test_http07_what_is_no_length_is_refused(
     assert msgspec.json.decode(body)["errors"][0]["field"] == "request"
 
 
-async def test_http07_results_have_the_limit_of_payloads_and_errors_are_clipped(
+async def test_results_have_the_payload_size_limit_and_long_errors_are_truncated(
     shared_cluster: LocalCluster, session: aiohttp.ClientSession
 ) -> None:
     url = shared_cluster.urls[0]
@@ -218,7 +218,7 @@ async def terms_and_index(cluster: LocalCluster) -> tuple[int, int]:
     return view.term, view.applied_index
 
 
-async def test_a_claim_of_large_jobs_through_a_follower_is_bounded(
+async def test_claim_response_through_a_follower_is_limited_in_bytes(
     shared_cluster: LocalCluster, session: aiohttp.ClientSession
 ) -> None:
     leader = await shared_cluster.leader()

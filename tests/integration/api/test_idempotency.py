@@ -20,7 +20,9 @@ DELAYS_MS = (0, 3, 7, 12, 20)
 EACH = 8
 
 
-async def test_idem_04_creates_whose_leader_is_killed_make_one_job_each(tmp_path: Path) -> None:
+async def test_idempotent_creates_make_one_job_each_when_the_leader_is_killed(
+    tmp_path: Path,
+) -> None:
     """With a key and without: the library makes a request id for every create."""
     cluster = LocalCluster.in_directory(tmp_path)
     answered: dict[tuple[str, int, int], str] = {}

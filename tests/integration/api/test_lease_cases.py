@@ -70,7 +70,7 @@ async def claim(client: Client, queue: str, **rest: Any) -> Any:
     return claimed.executions[0]
 
 
-async def test_leas_01_all_that_a_zombie_sends_is_refused_and_changes_nothing(
+async def test_requests_with_an_expired_lease_are_rejected_and_change_nothing(
     tmp_path: Path,
 ) -> None:
     """Its lease ran out and another worker holds the execution; tokens rise over a fail-over."""
@@ -105,7 +105,7 @@ async def test_leas_01_all_that_a_zombie_sends_is_refused_and_changes_nothing(
         assert done.verdict == "accepted"
 
 
-async def test_leas_03_a_completion_whose_answer_is_lost_can_be_repeated_anywhere(
+async def test_completion_with_a_lost_response_can_be_retried_on_any_node(
     tmp_path: Path,
 ) -> None:
     """The connection goes after the commit; then another result; then after the trimming."""
@@ -141,7 +141,7 @@ async def test_leas_03_a_completion_whose_answer_is_lost_can_be_repeated_anywher
         assert again.verdict == "unknown", "which a worker counts as done long ago"
 
 
-async def test_leas_05_a_worker_that_is_killed_when_its_claim_is_answered_holds_for_one_lease(
+async def test_job_of_a_worker_killed_after_its_claim_is_redelivered_on_lease_expiry(
     shared_cluster: LocalCluster,
 ) -> None:
     async with Client(shared_cluster.urls) as client:
@@ -165,7 +165,7 @@ async def test_leas_05_a_worker_that_is_killed_when_its_claim_is_answered_holds_
         await client.complete([Success(again.execution_id, again.token)])
 
 
-async def test_leas_05_a_worker_that_ends_with_a_poll_under_way_leaves_nothing_behind(
+async def test_worker_stopped_during_a_long_poll_leaves_no_lease_behind(
     shared_cluster: LocalCluster,
 ) -> None:
     """SIGTERM, and work comes in that very moment: its lease would last ten minutes."""
@@ -207,7 +207,7 @@ async def test_leas_05_a_worker_that_ends_with_a_poll_under_way_leaves_nothing_b
 
 
 @pytest.mark.parametrize("lease_ms", [3_600_001, 10 * 366 * 86_400_000, 499, True, "5000"])
-async def test_leas_11_a_lease_is_bounded_and_told_as_a_length(
+async def test_claim_with_a_lease_duration_out_of_range_is_rejected(
     shared_cluster: LocalCluster, lease_ms: object
 ) -> None:
     body = {"queue": "bounded", "worker": "w", "lease_ms": lease_ms}
@@ -217,7 +217,7 @@ async def test_leas_11_a_lease_is_bounded_and_told_as_a_length(
         assert problem["errors"][0]["field"] == "lease_ms"
 
 
-async def test_leas_11_past_its_timeout_an_attempt_is_lost_however_long_its_lease(
+async def test_attempt_ends_at_its_timeout_even_with_a_longer_lease(
     shared_cluster: LocalCluster,
 ) -> None:
     async with Client(shared_cluster.urls, read_your_writes=True) as client:

@@ -306,7 +306,9 @@ def statuses(fuzzed: Fuzzed, label: str) -> dict[int, int]:
 
 @pytest.mark.timeout(7_200 if LARGE in os.environ else 120)
 @pytest.mark.parametrize(("label", "mode"), RUNS)
-def test_what_is_described_holds(label: str, mode: GenerationMode, fuzzed: Fuzzed) -> None:
+def test_responses_to_fuzzed_requests_match_the_openapi_description(
+    label: str, mode: GenerationMode, fuzzed: Fuzzed
+) -> None:
     @SETTINGS
     @given(case=OPERATIONS[label].as_strategy(generation_mode=mode))
     def ask(case: schemathesis.Case) -> None:
@@ -316,7 +318,7 @@ def test_what_is_described_holds(label: str, mode: GenerationMode, fuzzed: Fuzze
     ask()
 
 
-def test_every_kind_of_request_that_was_made_has_succeeded_too(fuzzed: Fuzzed) -> None:
+def test_every_fuzzed_operation_succeeded_at_least_once(fuzzed: Fuzzed) -> None:
     found = {label: statuses(fuzzed, label) for label in fuzzed.asked_well}
     assert not {label: told for label, told in found.items() if min(told) >= 300}
 
@@ -331,7 +333,9 @@ if LARGE in os.environ:  # to make these requests takes long, even where none is
     @pytest.mark.timeout(7_200)
     @SCHEMA.parametrize()
     @SETTINGS
-    def test_every_boundary_of_every_field(case: schemathesis.Case, renewed: Fuzzed) -> None:
+    def test_responses_to_boundary_values_match_the_openapi_description(
+        case: schemathesis.Case, renewed: Fuzzed
+    ) -> None:
         renewed.judge(case)
 
 

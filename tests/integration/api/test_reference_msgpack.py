@@ -65,7 +65,7 @@ def same(left, right):
     return repr(left) == repr(right)
 
 
-async def test_a_job_is_submitted_run_and_read_back_unchanged(request_to):
+async def test_msgpack_job_is_submitted_run_and_read_back_unchanged(request_to):
     queue = "reference-msgpack"
     status, media_type, created = await request_to(
         "POST", "/v1/jobs", {"queue": queue, "payload": VALUE}
@@ -91,7 +91,7 @@ async def test_a_job_is_submitted_run_and_read_back_unchanged(request_to):
     assert same(as_json, execution | {"result": VALUE | {"binary": binary}})
 
 
-async def test_encodings_that_are_not_the_shortest_are_accepted(request_to):
+async def test_non_minimal_msgpack_encodings_are_accepted(request_to):
     """Other encoders may write any valid form: here map 32, str 16, uint 64 and float 32."""
     fields = {
         "queue": b"\xda\x00\x0ereference-wide",
@@ -104,7 +104,7 @@ async def test_encodings_that_are_not_the_shortest_are_accepted(request_to):
     assert {name: job[name] for name in fields} == msgpack.unpackb(body)
 
 
-async def test_a_timestamp_is_kept_and_shown_as_text_in_json(request_to):
+async def test_msgpack_timestamp_is_preserved_and_shown_as_text_in_json(request_to):
     payload = msgpack.Timestamp(86_400, 5_000)
     created = (await request_to("POST", "/v1/jobs", {"queue": "reference", "payload": payload}))[2]
     path = f"/v1/jobs/{created['job_id']}?consistency=strong"
@@ -122,7 +122,7 @@ async def test_a_timestamp_is_kept_and_shown_as_text_in_json(request_to):
         pytest.param(msgpack.packb({1: 2}), id="integer key"),
     ],
 )
-async def test_a_value_that_json_cannot_carry_is_rejected_with_a_problem(request_to, payload):
+async def test_msgpack_value_without_a_json_equivalent_is_rejected(request_to, payload):
     body = b"\x81" + msgpack.packb("payload") + payload
     status, media_type, problem = await request_to("POST", "/v1/jobs", body)
     assert (status, media_type) == (400, "application/problem+msgpack")

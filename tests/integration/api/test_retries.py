@@ -39,7 +39,7 @@ async def until(condition: Callable[[], Awaitable[bool]]) -> None:
 
 
 @pytest.mark.parametrize("where", ["/v1/jobs", "/v1/jobs/batch"])
-async def test_retr_02_max_attempts_is_an_integer_of_at_least_one(
+async def test_max_attempts_must_be_an_integer_of_at_least_one(
     shared_cluster: LocalCluster, where: str
 ) -> None:
     prefix = "" if where == "/v1/jobs" else "jobs[0]."
@@ -60,7 +60,7 @@ async def test_retr_02_max_attempts_is_an_integer_of_at_least_one(
             assert view.retry.max_attempts == right
 
 
-async def test_retr_03_a_job_that_kills_its_workers_is_dead_after_its_attempts(
+async def test_job_that_kills_its_workers_is_dead_lettered_after_max_attempts(
     tmp_path: Path,
 ) -> None:
     """Three workers whose supervisors start them again; the other jobs go on meanwhile."""
@@ -103,7 +103,7 @@ async def test_retr_03_a_job_that_kills_its_workers_is_dead_after_its_attempts(
         assert deaths == 5
 
 
-async def test_many_dead_letters_are_replayed_and_purged_by_what_they_died_of(
+async def test_many_dead_letters_are_replayed_and_purged_by_failure_reason(
     tmp_path: Path,
 ) -> None:
     failing = True

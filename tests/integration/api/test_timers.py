@@ -26,7 +26,7 @@ async def ask(session: aiohttp.ClientSession, method: str, url: str, body: Any =
         return msgspec.json.decode(raw)
 
 
-async def test_timr_10_cancels_from_three_nodes_around_the_due_instant(
+async def test_job_cancelled_around_its_due_time_is_never_both_cancelled_and_delivered(
     shared_cluster: LocalCluster,
 ) -> None:
     """Each job is cancelled or handed out, and who was told `cancelled` is right."""
@@ -34,7 +34,7 @@ async def test_timr_10_cancels_from_three_nodes_around_the_due_instant(
     urls = shared_cluster.urls
     start_ms = time.time_ns() // 1_000_000 + 1_500
     jobs = [
-        {"queue": "timr-10", "schedule": {"type": "at", "time": start_ms + place}}
+        {"queue": "cancel-race", "schedule": {"type": "at", "time": start_ms + place}}
         for place in range(600)
     ]
     said: dict[str, list[str]] = {}
@@ -42,7 +42,7 @@ async def test_timr_10_cancels_from_three_nodes_around_the_due_instant(
     stop = asyncio.Event()
 
     async def work(session: aiohttp.ClientSession, url: str) -> None:
-        request = {"queue": "timr-10", "worker": "w", "max_executions": 20, "wait_ms": 300}
+        request = {"queue": "cancel-race", "worker": "w", "max_executions": 20, "wait_ms": 300}
         while not stop.is_set():
             answer = await ask(session, "POST", f"{url}/v1/claims", request)
             fired.extend(execution["job_id"] for execution in answer["executions"])

@@ -60,7 +60,7 @@ async def settled(
             await asyncio.sleep(0.02)
 
 
-async def test_RECU_06_a_hundred_puts_from_three_nodes_leave_one_pending_occurrence(
+async def test_concurrent_puts_of_a_timetable_leave_one_pending_occurrence(
     shared_cluster: LocalCluster, session: aiohttp.ClientSession
 ) -> None:
     rng = random.Random(6)
@@ -68,7 +68,7 @@ async def test_RECU_06_a_hundred_puts_from_three_nodes_leave_one_pending_occurre
     async def change(number: int) -> tuple[int, int]:
         await asyncio.sleep(rng.random())
         interval_ms = DAY_MS + number
-        method, path, body = put("recu-06", interval_ms, payload=number)
+        method, path, body = put("concurrent-puts", interval_ms, payload=number)
         status, answer, _ = await ask(session, method, rng.choice(shared_cluster.urls) + path, body)
         assert status in (200, 201), answer
         return answer["version"], number
@@ -78,7 +78,9 @@ async def test_RECU_06_a_hundred_puts_from_three_nodes_leave_one_pending_occurre
     assert sorted(versions) == list(range(1, 101)), "each put is a version of its own"
     last = versions[100]
     _, named, _ = await ask(
-        session, "GET", f"{shared_cluster.urls[0]}/v1/jobs/by-name/recu-06?consistency=strong"
+        session,
+        "GET",
+        f"{shared_cluster.urls[0]}/v1/jobs/by-name/concurrent-puts?consistency=strong",
     )
     for view, executions in await settled(session, shared_cluster, named["job_id"]):
         assert (view["payload"], view["schedule"]["interval_ms"]) == (last, DAY_MS + last)
@@ -91,7 +93,7 @@ async def test_RECU_06_a_hundred_puts_from_three_nodes_leave_one_pending_occurre
         assert (view["timetable"]["fired"], view["timetable"]["skipped"]) == (1, 0)
 
 
-async def test_RECU_06_a_name_is_given_again_within_a_second(
+async def test_timetable_name_can_be_reused_right_after_a_cancel(
     shared_cluster: LocalCluster, session: aiohttp.ClientSession
 ) -> None:
     jobs = []
@@ -115,7 +117,7 @@ async def test_RECU_06_a_name_is_given_again_within_a_second(
         assert [execution["state"] for execution in page["executions"]] == ["cancelled"]
 
 
-async def test_RECU_06_an_occurrence_that_ran_during_an_edit_is_retried_as_it_began(
+async def test_occurrence_running_during_an_edit_is_retried_with_its_original_settings(
     shared_cluster: LocalCluster, session: aiohttp.ClientSession
 ) -> None:
     one, two, three = shared_cluster.urls

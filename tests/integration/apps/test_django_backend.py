@@ -34,7 +34,7 @@ def python_with_django_6(directory):
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("api", ["django_tasks", "django.tasks"])
-def test_the_backend_keeps_the_contract(api, start, database, tmp_path):
+def test_backend_passes_the_django_task_backend_contract(api, start, database, tmp_path):
     python, path = python_with_django_6(tmp_path) if api == "django.tasks" else (sys.executable, [])
     variables = {
         "PYTHONPATH": os.pathsep.join(map(str, [PROJECT, *path])),
@@ -56,7 +56,7 @@ def test_the_backend_keeps_the_contract(api, start, database, tmp_path):
     ("option", "says"),
     [("--queue=nope", "no task uses queue 'nope'"), ("missing.tasks", "no module named")],
 )
-def test_the_command_rejects_bad_input_in_one_line(start, option, says):
+def test_management_command_rejects_bad_input_with_a_one_line_error(start, option, says):
     variables = {"DATABASE": "dbname=none user=none host=/none", "QUEUE": "unused"}
     command = (sys.executable, "-m", "django", "timeball_worker", "--settings=settings", option)
     worker = start(*command, PYTHONPATH=str(PROJECT), **variables)

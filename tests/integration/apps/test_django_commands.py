@@ -68,7 +68,9 @@ def timeball(*arguments):
     return sys.executable, "-c", program, *arguments
 
 
-def test_timeball_worker_sets_the_project_up_and_uses_its_cluster(project, start, shared_cluster):
+def test_worker_command_sets_up_the_django_project_and_uses_its_cluster(
+    project, start, shared_cluster
+):
     declare = start(*timeball("schedule", "declare", "shop.tasks", "--json"), TIMEBALL_URLS="")
     assert declare.wait() == 0
     [daily] = json.loads(declare.log.read_text())
@@ -99,7 +101,7 @@ def test_call_command_passes_options_on_as_values_or_text(project, start, shared
     assert "'django-options', 3 at a time" in command.log.read_text()
 
 
-def test_a_project_that_cannot_be_found_is_reported_with_the_remedy(project, start):
+def test_missing_django_project_is_reported_with_the_remedy(project, start):
     (project / "manage.py").unlink()
     command = start(*timeball("worker", "shop.tasks"))
     assert command.wait() == 1

@@ -43,7 +43,7 @@ def wait_for_port(port, server):
             time.sleep(0.05)
 
 
-def test_fastapi(start):
+def test_fastapi_example_returns_task_results_and_errors(start):
     [port], directory = free_ports(1), EXAMPLES / "fastapi"
     start(BIN / "timeball", "worker", "tasks", cwd=directory)
     wait_for_port(port, start(BIN / "uvicorn", "app:app", f"--port={port}", cwd=directory))
@@ -54,7 +54,7 @@ def test_fastapi(start):
     assert fetch(port, "/orders/nonsense")[0] == 404
 
 
-def test_flask_under_gunicorn_with_preload(start, tmp_path):
+def test_flask_example_works_under_gunicorn_with_preload(start, tmp_path):
     [port], directory = free_ports(1), EXAMPLES / "flask"
     start(BIN / "timeball", "worker", "tasks", cwd=directory)
     options = ("--preload", "--workers=4", "--threads=2", f"--bind=127.0.0.1:{port}")
@@ -70,7 +70,7 @@ def test_flask_under_gunicorn_with_preload(start, tmp_path):
     assert counts == [(200, {"a": 2, str(number): 1}) for number in range(100)]
 
 
-def test_django(start):
+def test_django_example_runs_an_enqueued_task(start):
     [port], directory = free_ports(1), EXAMPLES / "django"
     manage = (sys.executable, directory / "manage.py")
     path = {"PYTHONPATH": str(directory)}  # the tests run with PYTHONSAFEPATH

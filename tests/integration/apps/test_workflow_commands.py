@@ -24,7 +24,9 @@ def run(shared_cluster):
     return run
 
 
-def test_a_workflow_from_create_to_retry_and_cancel(run, shared_cluster, tmp_path):
+def test_workflow_commands_create_inspect_retry_and_cancel_a_workflow(
+    run, shared_cluster, tmp_path
+):
     file = tmp_path / "flow.json"
     file.write_text(json.dumps({"name": "nightly\x1b[2J", "steps": STEPS}), "utf-8-sig")
     created = json.loads(run("create", str(file), "--idempotency-key=cli", "--json"))
@@ -68,5 +70,5 @@ def test_a_workflow_from_create_to_retry_and_cancel(run, shared_cluster, tmp_pat
         ('{"steps": {"a": {"after": ["b"]}, "b": {"after": ["a"]}}}', 1, "cycle"),
     ],
 )
-def test_a_bad_file_gets_a_message_with_the_cause(run, text, code, says):
+def test_invalid_workflow_file_is_reported_with_the_cause(run, text, code, says):
     assert says in run("create", "-", stdin=text, code=code)

@@ -57,7 +57,7 @@ def clean(figures: dict[str, Any]) -> bool:
     return {name: figures[name] for name in NEVER} == dict.fromkeys(NEVER, 0)
 
 
-async def test_failover_as_users_run_it_loses_nothing_and_measures_the_gap() -> None:
+async def test_failover_benchmark_loses_no_job_and_measures_the_outage() -> None:
     command = [
         *(TIMEBALL, "bench", "failover", "--rate", "100", "--seconds", "2.5", "--warmup", "0.5"),
         *("--workers", "1", "--batch", "10", "--kill-leader-every", "1", "--json", "-"),
@@ -86,7 +86,7 @@ async def test_failover_as_users_run_it_loses_nothing_and_measures_the_gap() -> 
     ],
     ids=["unbatched", "preloaded beside pending jobs", "library unbatched", "library preloaded"],
 )
-async def test_fire_lag_in_each_mode(
+async def test_fire_lag_benchmark_completes_without_violations_in_each_mode(
     cluster: LocalCluster, tmp_path: Path, other: dict[str, Any]
 ) -> None:
     figures, observed = await scenarios.fire_lag(tmp_path, tiny(cluster, **other), show)
@@ -115,7 +115,7 @@ async def test_each_node_takes_a_snapshot_in_the_measured_window(
     assert figures["snapshots"]["seconds_max"] > 0
 
 
-async def test_the_peak_is_searched_for_and_each_rate_told(
+async def test_peak_benchmark_searches_for_the_highest_rate_and_prints_each_rate(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
     options = tiny(cluster, lowest=100.0, highest=150.0, p99_ms=60_000.0, workers=1)
@@ -132,7 +132,7 @@ async def test_the_peak_is_searched_for_and_each_rate_told(
     assert is_empty(tmp_path)  # a probe leaves nothing behind
 
 
-async def test_overload_is_measured_at_multiples_of_the_held_rate_and_plotted(
+async def test_overload_benchmark_measures_multiples_of_the_sustained_rate_and_plots_them(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
     figures = await overload(tmp_path, tiny(cluster, workers=1, seconds=0.5), show, held=100.0)
@@ -143,7 +143,9 @@ async def test_overload_is_measured_at_multiples_of_the_held_rate_and_plotted(
     assert (tmp_path / "overload.png").read_bytes().startswith(b"\x89PNG")
 
 
-async def test_submit_and_claim(cluster: LocalCluster, tmp_path: Path) -> None:
+async def test_submit_and_claim_benchmarks_process_every_job(
+    cluster: LocalCluster, tmp_path: Path
+) -> None:
     (tmp_path / "submit").mkdir()
     submitted = await scenarios.submit(tmp_path / "submit", tiny(cluster), show)
     assert (submitted["jobs"], submitted["refused"]) == (300, 0)
@@ -154,7 +156,7 @@ async def test_submit_and_claim(cluster: LocalCluster, tmp_path: Path) -> None:
     assert claimed["leases_per_s"] > 0
 
 
-async def test_a_burst_comes_in_the_order_of_creation(
+async def test_burst_benchmark_delivers_jobs_in_creation_order(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
     figures = await scenarios.burst(tmp_path, tiny(cluster), show)
@@ -164,7 +166,9 @@ async def test_a_burst_comes_in_the_order_of_creation(
     assert 0 <= figures["first_ms"] <= figures["all_in_hands_ms"]
 
 
-async def test_what_a_full_cluster_refuses_is_counted_and_nothing_is_lost(tmp_path: Path) -> None:
+async def test_benchmark_counts_rejections_by_a_full_cluster_and_loses_no_job(
+    tmp_path: Path,
+) -> None:
     full = LocalCluster.in_directory(tmp_path / "nodes", limits={"max_pending": 55})
     async with full as cluster:
         options = tiny(cluster, mode="preloaded", workers=1)
@@ -175,7 +179,9 @@ async def test_what_a_full_cluster_refuses_is_counted_and_nothing_is_lost(tmp_pa
     assert figures["refused"] == 250
 
 
-async def test_scale_weighs_pending_executions_and_restarts(tmp_path: Path) -> None:
+async def test_scale_benchmark_measures_pending_executions_snapshots_and_restarts(
+    tmp_path: Path,
+) -> None:
     options = Options(
         rate=100.0, seconds=1.0, warmup_s=0.5, batch=20, workers=1, pending=2_000, keyed=True
     )
@@ -198,7 +204,9 @@ async def test_scale_weighs_pending_executions_and_restarts(tmp_path: Path) -> N
     assert figures["settings"]["nodes"]["fsync"] is True
 
 
-async def test_what_cannot_be_measured_is_said(cluster: LocalCluster, tmp_path: Path) -> None:
+async def test_benchmarks_reject_options_that_they_cannot_measure(
+    cluster: LocalCluster, tmp_path: Path
+) -> None:
     with pytest.raises(RunFailed, match="external cluster"):
         await scale(tmp_path, tiny(cluster), show)
     with pytest.raises(RunFailed, match="cannot kill nodes"):
@@ -208,7 +216,7 @@ async def test_what_cannot_be_measured_is_said(cluster: LocalCluster, tmp_path: 
 
 
 @pytest.mark.parametrize("client", ["raw", "library"])
-async def test_fire_lag_with_tls_and_api_keys(tmp_path: Path, client: Any) -> None:
+async def test_fire_lag_benchmark_runs_with_tls_and_api_keys(tmp_path: Path, client: Any) -> None:
     options = Options(rate=200.0, seconds=0.5, warmup_s=0.5, workers=1, client=client, secure=True)
     figures, observed = await scenarios.fire_lag(tmp_path, options, show)
     assert clean(figures)

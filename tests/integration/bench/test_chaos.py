@@ -14,7 +14,7 @@ LIMIT_S = 110
 
 
 @pytest.mark.timeout(LIMIT_S + 30)
-def test_a_short_storm_breaks_no_promise(tmp_path: Path) -> None:
+def test_short_chaos_run_finds_no_violation(tmp_path: Path) -> None:
     faults = "kill_leader,isolate_leader,power_off,one_way_link,cut_clients,stop_leader"
     command = [*COMMAND, "--minutes", "0.35", "--seed", "2", "--faults", faults, "--json"]
     done = subprocess.run(
@@ -36,7 +36,7 @@ def test_a_short_storm_breaks_no_promise(tmp_path: Path) -> None:
     assert "seed 2" in done.stderr
 
 
-def test_an_unknown_fault_is_named(tmp_path: Path) -> None:
+def test_chaos_command_rejects_an_unknown_fault_by_name(tmp_path: Path) -> None:
     done = subprocess.run(
         [*COMMAND, "--faults", "meteor"], capture_output=True, text=True, timeout=30
     )
@@ -44,7 +44,7 @@ def test_an_unknown_fault_is_named(tmp_path: Path) -> None:
     assert "unknown fault kind 'meteor'; choose from kill_leader" in done.stderr
 
 
-def test_a_folder_with_files_is_not_written_to(tmp_path: Path) -> None:
+def test_chaos_command_rejects_a_non_empty_output_directory(tmp_path: Path) -> None:
     (tmp_path / "precious").touch()
     done = subprocess.run(
         [*COMMAND, "--keep", str(tmp_path)], capture_output=True, text=True, timeout=30

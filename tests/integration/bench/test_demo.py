@@ -29,7 +29,7 @@ ALWAYS_ZERO = (
 
 
 @pytest.mark.timeout(LIMIT_S + 30)
-def test_the_demo_shows_what_it_must(tmp_path: Path) -> None:
+def test_demo_passes_all_its_checks_and_runs_every_planned_event(tmp_path: Path) -> None:
     done = subprocess.run(
         [*COMMAND, str(tmp_path / "kept")], capture_output=True, text=True, timeout=LIMIT_S
     )
@@ -69,7 +69,7 @@ def test_an_interrupted_demo_leaves_no_process_behind(
     assert not _processes_naming(str(folder))
 
 
-def test_a_folder_with_files_is_left_alone(tmp_path: Path) -> None:
+def test_demo_rejects_a_non_empty_directory_and_leaves_it_unchanged(tmp_path: Path) -> None:
     (tmp_path / "precious").touch()
     done = subprocess.run([*COMMAND, str(tmp_path)], capture_output=True, text=True, timeout=30)
     assert done.returncode == 2

@@ -33,7 +33,7 @@ async def test_three_thousand_queues_come_due_together_while_creates_succeed():
     assert large["memory_mb"] > 0
 
 
-async def test_totals_never_fall_across_restarts_and_a_new_disk(tmp_path):
+async def test_counters_never_decrease_across_restarts_and_a_disk_replacement(tmp_path):
     async def first_total(name):
         """Scrape a node from its start until it exports the total."""
         async with asyncio.timeout(30):
@@ -62,7 +62,7 @@ async def test_totals_never_fall_across_restarts_and_a_new_disk(tmp_path):
         assert await first_total("c") == 20
 
 
-async def test_nodes_filled_with_step_results_are_killed_restarted_and_drained():
+async def test_nodes_filled_with_step_results_restart_after_a_kill_and_drain():
     filled = await fill("workflow-results", memory_mib=320)
     assert (filled.lost, "memory budget" in filled.refusal) == (0, True)
     assert filled.acknowledged > 50

@@ -10,7 +10,7 @@ from pathlib import Path
 TIMEBALL = str(Path(sys.executable).parent / "timeball")
 
 
-async def test_http_01_pollers_that_hang_up_each_second_leave_nothing_behind() -> None:
+async def test_pollers_that_disconnect_every_second_leave_no_leases_or_waiters() -> None:
     process = await asyncio.create_subprocess_exec(
         *(TIMEBALL, "bench", "hangups", "--pollers", "60", "--seconds", "3", "--jobs", "60"),
         stdout=asyncio.subprocess.PIPE,

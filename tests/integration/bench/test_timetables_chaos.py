@@ -14,7 +14,7 @@ LIMIT_S = 130
 
 
 @pytest.mark.timeout(LIMIT_S + 30)
-def test_recu03_each_nominal_time_fires_once_whatever_strikes_the_leader(tmp_path: Path) -> None:
+def test_each_scheduled_time_fires_once_despite_leader_faults(tmp_path: Path) -> None:
     short = ["--minutes", "0.88", "--spacing", "10", "--pause", "6"]  # five marks at least
     few = ["--each-second", "4", "--each-minute", "3"]
     done = subprocess.run(
@@ -38,13 +38,13 @@ def test_recu03_each_nominal_time_fires_once_whatever_strikes_the_leader(tmp_pat
         assert report["examined"][rule] > 0, rule
 
 
-def test_an_unknown_spacing_is_refused() -> None:
+def test_timetable_bench_rejects_an_unknown_spacing() -> None:
     done = subprocess.run([*COMMAND, "--spacing", "7"], capture_output=True, text=True, timeout=30)
     assert done.returncode == 2
     assert "'7' is not one of" in done.stderr
 
 
-def test_a_folder_with_files_is_not_written_to(tmp_path: Path) -> None:
+def test_timetable_bench_rejects_a_non_empty_output_directory(tmp_path: Path) -> None:
     (tmp_path / "precious").touch()
     done = subprocess.run(
         [*COMMAND, "--keep", str(tmp_path)], capture_output=True, text=True, timeout=30

@@ -8,7 +8,7 @@ from timeball.client import Cron, Failure, SyncClient
 from timeball.client.cli import main
 
 
-def test_outcome_runs_and_counts_from_every_node(shared_cluster):
+def test_cli_shows_outcome_runs_and_queue_counts_from_every_node(shared_cluster):
     urls = list(shared_cluster.urls)
     with SyncClient(urls) as client:
         died = client.create(queue="cli-died")

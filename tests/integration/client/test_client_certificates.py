@@ -54,7 +54,9 @@ def write_ca(directory, authority):
     ],
     ids=["no-ca", "other-ca", "expired", "future", "other-host"],
 )
-async def test_a_rejected_certificate_is_explained(tmp_path, trusted, options, message):
+async def test_rejected_certificate_error_gives_the_cause_and_the_remedy(
+    tmp_path, trusted, options, message
+):
     issuer = Authority.create()
     ca_file = write_ca(tmp_path, issuer if trusted == "issuer" else Authority.create())
     settings = {"api_key": "key", "ca_file": "" if trusted == "system" else ca_file}

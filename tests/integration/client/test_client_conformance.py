@@ -125,7 +125,7 @@ def dead_letters(client, queue: str, count: int) -> list[str]:
 @pytest.mark.parametrize(
     ("written", "sent"), [("/a/timeball/", "/a/timeball"), ("/é x", "/%C3%A9%20x")]
 )
-def test_a_path_prefix_is_kept(connect, follower, queue, written, sent) -> None:
+def test_client_keeps_the_path_prefix_of_its_url(connect, follower, queue, written, sent) -> None:
     with Relay(follower, prefix=sent) as relay:
         client = connect(f"HTTP://localhost:{relay.server_port}{written}")
         job = client.create(queue=queue, schedule=LATER)
@@ -163,7 +163,7 @@ FRAMINGS = {
 }
 
 
-def test_every_valid_framing_is_understood_without_a_repeat(connect, relay, queue) -> None:
+def test_client_parses_every_valid_response_framing_without_a_retry(connect, relay, queue) -> None:
     client = connect(relay.url)
     for name, fault in FRAMINGS.items():
         relay.faults.append(fault)
@@ -174,7 +174,7 @@ def test_every_valid_framing_is_understood_without_a_repeat(connect, relay, queu
     assert len(relay.request_ids()) == len(FRAMINGS)
 
 
-def test_large_requests_and_responses(connect, relay, queue) -> None:
+def test_client_handles_large_requests_and_responses(connect, relay, queue) -> None:
     client = connect(relay.url)
     client.create_many([NewJob(queue=queue, payload=b"x" * 60_000, schedule=LATER)] * 30)
     assert [len(job.payload) for job in client.jobs(queue=queue)] == [60_000] * 30
@@ -189,7 +189,7 @@ def test_a_connection_closed_while_idle_does_not_fail_the_next_call(connect, rel
     assert len(job_ids(client, queue)) == 2
 
 
-def test_input_that_cannot_be_sent_is_an_invalid_request(connect, relay) -> None:
+def test_unserializable_input_raises_invalid_request(connect, relay) -> None:
     client = connect(relay.url)
     for call in (
         lambda: client.create(request_id="a\r\nX-Other: b"),
@@ -247,7 +247,9 @@ def test_a_write_that_never_gets_its_response_has_an_unknown_outcome(connect, re
         client.create(queue=queue, schedule=LATER)
 
 
-def test_a_create_that_was_applied_is_not_refused_by_a_later_drain(connect, relay, queue) -> None:
+def test_retry_of_an_applied_create_succeeds_after_the_queue_starts_draining(
+    connect, relay, queue
+) -> None:
     def drain_and_drop(exchange) -> None:
         dropped(exchange)
         with SyncClient(relay.upstream) as other:
@@ -258,7 +260,7 @@ def test_a_create_that_was_applied_is_not_refused_by_a_later_drain(connect, rela
     assert [client.create(queue=queue, schedule=LATER).job_id] == job_ids(client, queue)
 
 
-def test_every_write_is_repeated_under_one_request_id(connect, relay, queue) -> None:
+def test_every_write_is_retried_with_the_same_request_id(connect, relay, queue) -> None:
     client = connect(relay.url)
     job = client.put_job(queue, queue=queue, schedule=NIGHTLY).job_id
     used = set()
@@ -285,7 +287,7 @@ def test_every_write_is_repeated_under_one_request_id(connect, relay, queue) -> 
         used.add(request_id)
 
 
-def test_a_repeated_write_reports_the_outcome_of_its_first_attempt(connect, relay, queue) -> None:
+def test_retried_write_returns_the_outcome_of_its_first_attempt(connect, relay, queue) -> None:
     client = connect(relay.url)
     client.put_job(queue, queue=queue, schedule=NIGHTLY)
     relay.faults.append(dropped)
@@ -301,7 +303,7 @@ def test_a_repeated_write_reports_the_outcome_of_its_first_attempt(connect, rela
     assert len(list(client.dead(queue=queue))) == 20
 
 
-def test_a_repeat_that_the_cluster_does_not_vouch_for_is_an_unknown_outcome(connect, relay, queue):
+def test_retry_that_the_cluster_cannot_deduplicate_has_an_unknown_outcome(connect, relay, queue):
     """The relay makes the cluster behave like the first release, which ignores these ids."""
 
     def as_new_request(exchange) -> None:
@@ -333,7 +335,7 @@ def test_a_claim_and_its_report_survive_lost_responses(connect, relay, queue) ->
     assert (view.state, view.attempts_used) == ("succeeded", 1)
 
 
-def test_a_cut_event_stream_resumes_without_a_gap_or_a_repeat(connect, relay, queue) -> None:
+def test_interrupted_event_stream_resumes_without_a_gap_or_duplicate(connect, relay, queue) -> None:
     client = connect(relay.url)
     client.create_many([NewJob(queue=queue, schedule=LATER)] * 5)
     job_ids(client, queue)
@@ -347,7 +349,7 @@ def test_a_cut_event_stream_resumes_without_a_gap_or_a_repeat(connect, relay, qu
 # --- a proxy's own responses -----------------------------------------------------------------
 
 
-def test_a_proxys_passing_refusals_are_retried(connect, relay, queue) -> None:
+def test_transient_proxy_errors_are_retried(connect, relay, queue) -> None:
     client = connect(relay.url)
     problem = "Content-Type: application/problem+json\r\n"
     relay.faults.extend(own_response(status) for status in (429, 408, 502, 503, 504))
@@ -365,14 +367,14 @@ def test_a_proxys_passing_refusals_are_retried(connect, relay, queue) -> None:
     ],
     ids=["seconds", "date"],
 )
-def test_a_retry_after_beyond_the_deadline_is_overloaded(connect, relay, headers) -> None:
+def test_retry_after_beyond_the_deadline_raises_overloaded(connect, relay, headers) -> None:
     relay.faults.append(own_response(429, headers))
     with pytest.raises(Overloaded) as refused:
         connect(relay.url).create()
     assert (refused.value.retry_after_ms, len(relay.requests)) == (120_000, 1)
 
 
-def test_a_proxys_final_responses_are_our_errors(connect, relay) -> None:
+def test_permanent_proxy_errors_raise_timeball_exceptions(connect, relay) -> None:
     client = connect(relay.url)
     for status, kind in ((301, TimeballError), (403, TimeballError), (413, TooLarge)):
         relay.faults.append(own_response(status, f"Location: {relay.url}/v1/jobs\r\n"))
@@ -384,7 +386,7 @@ def test_a_proxys_final_responses_are_our_errors(connect, relay) -> None:
     assert len(relay.requests) == 4
 
 
-def test_a_node_that_cannot_be_reached_is_skipped_or_named(connect, relay, queue) -> None:
+def test_unreachable_node_is_skipped_or_named_in_the_error(connect, relay, queue) -> None:
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         down = f"http://127.0.0.1:{unused.getsockname()[1]}"
@@ -393,7 +395,7 @@ def test_a_node_that_cannot_be_reached_is_skipped_or_named(connect, relay, queue
             connect(down, backoff=Backoff(0, 0)).create()
 
 
-def test_writes_go_straight_to_the_leader_once_it_is_named(connect, shared_cluster, relay, queue):
+def test_writes_go_straight_to_the_leader_once_it_is_known(connect, shared_cluster, relay, queue):
     client = connect([relay.url, *shared_cluster.urls])
     for _ in range(3):
         job = client.create(queue=queue, schedule=LATER)
@@ -401,7 +403,7 @@ def test_writes_go_straight_to_the_leader_once_it_is_named(connect, shared_clust
     assert [method for method, *_ in relay.requests] == ["POST", "GET"]
 
 
-def test_a_closed_client_says_so(connect, relay) -> None:
+def test_calls_on_a_closed_client_raise(connect, relay) -> None:
     client = connect(relay.url)
     client.cluster()
     client.close()
@@ -422,7 +424,7 @@ def test_a_default_client_reads_its_writes_from_a_follower(connect, follower, qu
         assert client.job(job.job_id).state == "cancelled"
 
 
-def test_a_follower_catches_up_before_it_says_not_found(connect, follower, queue) -> None:
+def test_follower_catches_up_before_it_returns_not_found(connect, follower, queue) -> None:
     writer = connect(follower)
     for number, read in enumerate(
         (
@@ -516,6 +518,6 @@ asyncio.run(main())
 """
 
 
-def test_the_clients_need_nothing_that_windows_lacks(follower, queue) -> None:
+def test_clients_work_without_the_calls_that_windows_lacks(follower, queue) -> None:
     command = [sys.executable, "-c", WITHOUT_UNIX, follower, queue]
     assert subprocess.check_output(command, timeout=100).split() == [b"cancelled"] * 2

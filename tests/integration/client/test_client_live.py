@@ -39,7 +39,7 @@ async def until(client: Client, job_id: str, state: str) -> None:
             await asyncio.sleep(0.02)
 
 
-async def test_jobs_run_fail_die_replay_and_are_cancelled(tmp_path: Path) -> None:
+async def test_jobs_succeed_retry_dead_letter_replay_and_cancel_end_to_end(tmp_path: Path) -> None:
     attempts: Counter[str] = Counter()
     held = asyncio.Event()
 
@@ -82,8 +82,8 @@ async def test_jobs_run_fail_die_replay_and_are_cancelled(tmp_path: Path) -> Non
         assert plain.execution_id in told.stdout
 
 
-async def test_creates_under_way_when_the_leader_dies_make_one_job_each(tmp_path: Path) -> None:
-    """IDEM-04: no idempotency key, only the request ids that the library makes."""
+async def test_creates_in_flight_when_the_leader_dies_make_one_job_each(tmp_path: Path) -> None:
+    """No idempotency key, only the request ids that the library makes."""
     cluster = LocalCluster.in_directory(tmp_path)
     async with cluster, Client(cluster.urls) as client:
         leader = await cluster.leader()
@@ -108,7 +108,7 @@ async def test_creates_under_way_when_the_leader_dies_make_one_job_each(tmp_path
         assert len(job_ids) == 200
 
 
-async def test_a_worker_outlives_its_leader_and_nothing_is_lost(tmp_path: Path) -> None:
+async def test_worker_survives_the_death_of_the_leader_and_loses_no_job(tmp_path: Path) -> None:
     done: set[str] = set()
     wanted: set[str] = set()
     hundred, all_done = asyncio.Event(), asyncio.Event()
@@ -142,7 +142,9 @@ async def test_a_worker_outlives_its_leader_and_nothing_is_lost(tmp_path: Path) 
         assert worker.counts["lost"] == 0
 
 
-async def test_the_life_of_a_timetable(tmp_path: Path) -> None:
+async def test_timetable_is_created_paused_updated_backfilled_and_cancelled_on_any_node(
+    tmp_path: Path,
+) -> None:
     """Submit, explain, pause, resume, update, trigger, backfill, cancel: each on any node."""
     runs: asyncio.Queue[tuple[str, object]] = asyncio.Queue()
 

@@ -97,7 +97,7 @@ async def test_every_node_notices_a_cancelled_claim(cluster, client, loop):
     assert (await client.queue("cancelled")).leased == 0
 
 
-async def test_the_watchdog_of_a_blocked_worker_has_its_key_and_ca(cluster, client):
+async def test_watchdog_of_a_blocked_worker_uses_its_api_key_and_ca(cluster, client):
     async def block(_context):
         time.sleep(4)  # noqa: ASYNC251 - longer than the lease
 
@@ -106,7 +106,7 @@ async def test_the_watchdog_of_a_blocked_worker_has_its_key_and_ca(cluster, clie
 
 
 @pytest.mark.parametrize("source", ["TIMEBALL_API_KEY", "TIMEBALL_API_KEY_FILE"])
-async def test_a_command_does_not_inherit_the_key(cluster, client, source):
+async def test_exec_command_does_not_inherit_the_api_key(cluster, client, source):
     value = str(cluster.config.with_name("admin.key")) if "FILE" in source else cluster.api_key
     command = "env | grep ^TIMEBALL_"
     async with worker_process(cluster, "--queue", source, "--exec", command, **{source: value}):
@@ -125,7 +125,7 @@ async def test_a_command_can_call_the_cluster_with_pass_api_key(cluster, client,
     assert len([job async for job in client.jobs(queue="child")]) == 1
 
 
-async def test_a_webhook_never_gets_the_key(cluster, client):
+async def test_webhook_never_receives_the_api_key(cluster, client):
     async def echo(request):
         return web.json_response(dict(request.headers))
 
@@ -142,7 +142,7 @@ async def test_a_webhook_never_gets_the_key(cluster, client):
     assert cluster.api_key not in headers
 
 
-async def test_a_worker_with_a_wrong_key_says_so_and_exits(cluster):
+async def test_worker_with_a_wrong_api_key_logs_an_error_and_exits(cluster):
     async with worker_process(cluster, "--exec", "true", TIMEBALL_API_KEY=WRONG_KEY) as process:
         log = (await asyncio.wait_for(process.communicate(), 60))[1].decode()
     assert process.returncode == 1

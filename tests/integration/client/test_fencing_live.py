@@ -59,7 +59,7 @@ def store(request, tmp_path: Path) -> Iterator[Store]:
 
 
 @pytest.mark.asyncio(loop_scope="session")
-async def test_a_zombies_late_write_is_refused_by_the_database(
+async def test_database_rejects_a_late_write_from_a_worker_that_lost_its_lease(
     shared_cluster, store, request
 ) -> None:
     """The first worker is paused for longer than its lease, in the middle of its work."""

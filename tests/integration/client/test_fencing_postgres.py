@@ -37,7 +37,7 @@ def write(connection, resource: str, token: int, text: str | None) -> None:
         connection.execute("INSERT INTO notes (text) VALUES (%s)", (text,))
 
 
-def test_an_older_token_is_refused_and_writes_nothing(store) -> None:
+def test_write_with_an_older_fencing_token_is_rejected(store) -> None:
     high = 2**53 - 1
     write(store, "r", 5, "first")
     write(store, "r", 5, "the same holder again")
@@ -48,14 +48,14 @@ def test_an_older_token_is_refused_and_writes_nothing(store) -> None:
     assert notes(store) == ["first", "the same holder again", "the next holder", "another resource"]
 
 
-def test_a_block_that_raises_leaves_neither_write_nor_fence(store) -> None:
+def test_exception_in_a_fenced_block_rolls_back_the_write_and_the_fence(store) -> None:
     with pytest.raises(psycopg.errors.NotNullViolation):
         write(store, "r", 9, None)
     write(store, "r", 5, "an older one may still")
     assert notes(store) == ["an older one may still"]
 
 
-def test_an_effect_is_done_once(store) -> None:
+def test_once_block_applies_its_effect_only_once(store) -> None:
     with pytest.raises(psycopg.errors.NotNullViolation), postgres.once(store, "7-1"):
         store.execute("INSERT INTO notes (text) VALUES (NULL)")
     done = []
@@ -68,7 +68,7 @@ def test_an_effect_is_done_once(store) -> None:
     assert notes(store) == ["paid"]
 
 
-def test_an_older_holder_waits_for_a_newer_one_and_is_refused(store, database) -> None:
+def test_older_token_holder_waits_for_a_newer_one_and_is_rejected(store, database) -> None:
     """Both write at the same moment: whoever waits is judged by what the other has committed."""
     outcome: list[BaseException] = []
 
@@ -96,7 +96,7 @@ def test_an_older_holder_waits_for_a_newer_one_and_is_refused(store, database) -
     assert notes(store) == ["new"]
 
 
-def test_many_who_race_for_an_effect_do_it_once(store, database) -> None:
+def test_concurrent_once_blocks_apply_the_effect_once(store, database) -> None:
     def race() -> None:
         with psycopg.connect(database) as connection, postgres.once(connection, "7-1") as first:
             if first:
@@ -110,7 +110,7 @@ def test_many_who_race_for_an_effect_do_it_once(store, database) -> None:
     assert notes(store) == ["paid"]
 
 
-def test_tables_can_be_created_by_many_at_once(database) -> None:
+def test_fencing_tables_can_be_created_concurrently(database) -> None:
     failures: list[BaseException] = []
 
     def create() -> None:
@@ -128,7 +128,7 @@ def test_tables_can_be_created_by_many_at_once(database) -> None:
     assert not failures
 
 
-def test_autocommit_is_refused_and_hold_works_within_ones_own_transaction(store) -> None:
+def test_fence_rejects_autocommit_but_works_in_an_explicit_transaction(store) -> None:
     store.autocommit = True
     with pytest.raises(ValueError, match="autocommit"):
         write(store, "r", 5, "a")
@@ -141,7 +141,7 @@ def test_autocommit_is_refused_and_hold_works_within_ones_own_transaction(store)
     assert [text for (text,) in store.execute("SELECT text FROM notes")] == ["new", "again"]
 
 
-def test_old_marks_are_forgotten(store) -> None:
+def test_forget_deletes_old_fencing_records(store) -> None:
     write(store, "old", 9, "a")
     with postgres.once(store, "old"):
         pass
@@ -154,7 +154,7 @@ def test_old_marks_are_forgotten(store) -> None:
     write(store, "old", 5, "nobody remembers")
 
 
-async def test_asynchronous_connections(store, database) -> None:
+async def test_fencing_works_on_async_connections(store, database) -> None:
     async with await psycopg.AsyncConnection.connect(database) as connection:
         for token, text in ((9, "new"), (9, "again")):
             async with postgres.fenced_async(connection, "r", token):
@@ -248,7 +248,7 @@ async def test_an_async_block_that_swallows_a_database_error_raises(store, datab
     assert notes(store) == ["kept"]
 
 
-def test_pipeline_mode_gives_the_same_results(store) -> None:
+def test_fencing_gives_the_same_results_in_pipeline_mode(store) -> None:
     with store.pipeline():
         assert [pay(store, "a") for _ in range(8)] == [True] + [False] * 7
         write(store, "r", 9, "new")
@@ -262,7 +262,7 @@ def test_pipeline_mode_gives_the_same_results(store) -> None:
 
 
 @pytest.mark.parametrize("end", ["commit", "rollback", "ROLLBACK"])
-def test_a_block_cannot_separate_the_mark_from_the_effect(store, end) -> None:
+def test_once_block_cannot_commit_its_marker_without_its_effect(store, end) -> None:
     def separate() -> None:
         with postgres.once(store, "a"):
             store.execute(end) if end.isupper() else getattr(store, end)()
@@ -274,7 +274,7 @@ def test_a_block_cannot_separate_the_mark_from_the_effect(store, end) -> None:
     assert notes(store) == ["a"]
 
 
-def test_nested_blocks_commit_together(store) -> None:
+def test_nested_fenced_blocks_commit_together(store) -> None:
     def fail_after_the_inner_block() -> None:
         with postgres.fenced(store, "r", 9):
             assert pay(store, "a")
@@ -290,7 +290,7 @@ def test_nested_blocks_commit_together(store) -> None:
     assert (pay(store, "a"), pay(store, "b")) == (False, True)
 
 
-def test_earlier_writes_of_an_open_transaction_share_the_fate_of_the_block(store) -> None:
+def test_earlier_writes_of_an_open_transaction_commit_or_roll_back_with_the_block(store) -> None:
     store.execute(NOTE, ("kept",))
     write(store, "r", 9, "new")
     store.execute(NOTE, ("dropped",))

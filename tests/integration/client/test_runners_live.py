@@ -62,7 +62,9 @@ async def stop(process: asyncio.subprocess.Process) -> str:
     return told.decode()
 
 
-async def test_a_command_for_each_execution(shared_cluster) -> None:
+async def test_exec_worker_runs_a_command_for_each_attempt_and_stores_its_output(
+    shared_cluster,
+) -> None:
     script = (
         'case "$TIMEBALL_ATTEMPT" in 1) echo not yet >&2; exit 3;; *) read -r p; '
         'echo "$p $TIMEBALL_ATTEMPT";; esac'
@@ -82,7 +84,7 @@ async def test_a_command_for_each_execution(shared_cluster) -> None:
         assert f"{flaky.execution_id}, attempt 2: exit code 0" in told
 
 
-async def test_a_refusal_is_a_dead_letter_and_a_cancelled_job_ends_its_command(
+async def test_exit_code_65_dead_letters_the_job_and_a_cancel_terminates_the_command(
     shared_cluster, tmp_path: Path
 ) -> None:
     script = (
@@ -111,7 +113,7 @@ async def test_a_refusal_is_a_dead_letter_and_a_cancelled_job_ends_its_command(
         await stop(process)
 
 
-async def test_a_stopping_worker_lets_commands_end_and_releases_what_does_not(
+async def test_stopping_worker_waits_for_commands_and_releases_unfinished_jobs(
     shared_cluster, tmp_path: Path
 ) -> None:
     script = (
@@ -140,7 +142,7 @@ async def test_a_stopping_worker_lets_commands_end_and_releases_what_does_not(
         assert view.attempts[-1].outcome == "released", view
 
 
-async def test_a_post_for_each_execution(shared_cluster) -> None:
+async def test_webhook_worker_posts_each_attempt_and_stores_the_response(shared_cluster) -> None:
     seen = []
 
     async def handle(request: web.Request) -> web.Response:
@@ -172,7 +174,9 @@ async def test_a_post_for_each_execution(shared_cluster) -> None:
         await serving.cleanup()
 
 
-async def test_the_guide_runs(shared_cluster, tmp_path: Path) -> None:
+async def test_examples_of_the_command_and_webhook_worker_guide_run(
+    shared_cluster, tmp_path: Path
+) -> None:
     """Its shell blocks, in order; the worker of the guide runs until the job has."""
     blocks = re.findall(r"^```sh\n(.*?)^```$", GUIDE.read_text("utf-8"), re.M | re.S)
     run = [block for block in blocks if "timeball worker" not in block]

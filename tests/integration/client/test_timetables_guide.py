@@ -71,7 +71,7 @@ async def run_shell(source: str, environment: dict[str, str]) -> str:
     return told.decode()
 
 
-async def test_the_guide_runs(tmp_path: Path) -> None:
+async def test_examples_of_the_timetables_guide_run(tmp_path: Path) -> None:
     blocks = re.findall(r"^```(\w+)\n(.*?)^```$", GUIDE.read_text("utf-8"), re.M | re.S)
     assert {kind for kind, _ in blocks} == {"python", "sh", "text"}
     tools = tools_in(tmp_path / "tools")

@@ -59,7 +59,7 @@ def dev_port():
             return base
 
 
-async def test_one_command_runs_a_periodic_task_shows_failures_and_reloads(project):
+async def test_dev_command_runs_a_periodic_task_shows_failures_and_reloads(project):
     five_lines = (
         "from timeball.client import Every, task\n\n"
         "@task(schedule=Every(500))\ndef tick():\n    raise ValueError('first\\nversion')\n"
@@ -90,7 +90,7 @@ async def test_recycling_runs_exactly_n_jobs_per_process_and_loses_no_attempt(pr
     assert list(Counter([await project.result(job) for job in jobs]).values()) == [4, 4, 4]
 
 
-async def test_a_process_that_outgrows_its_memory_is_replaced(project):
+async def test_worker_process_over_its_memory_limit_is_replaced(project):
     worker = await project.run("worker tasks --max-memory 200MB")
     first = await project.result(await project.submit())
     assert await project.result(await project.submit(grow=200 << 20)) == first
@@ -99,7 +99,7 @@ async def test_a_process_that_outgrows_its_memory_is_replaced(project):
 
 
 @pytest.mark.parametrize("options", ["", "--processes 2"])
-async def test_a_signal_to_the_group_drains_and_a_second_one_releases(project, options):
+async def test_first_signal_drains_the_workers_and_a_second_releases_their_jobs(project, options):
     worker = await project.run(f"worker tasks {options}")
     finishes, hangs = await project.submit(until="go"), await project.submit(until="never")
     await worker.expect("working", 2)
@@ -119,7 +119,7 @@ async def test_a_signal_to_the_group_drains_and_a_second_one_releases(project, o
     await project.client.cancel(hangs.split("-")[0])
 
 
-async def test_crashes_back_off_and_orphans_drain(project):
+async def test_crashed_processes_restart_with_backoff_and_orphaned_processes_drain(project):
     worker = await project.run(f"worker tasks --processes 2 --name {project.queue}")
     first, second = await worker.ready(2)
     assert f"worker {project.queue}-2 is ready" in worker.output
@@ -138,7 +138,7 @@ async def test_crashes_back_off_and_orphans_drain(project):
     assert f"down {second}" in worker.output
 
 
-async def test_a_terminated_process_is_not_replaced(project):
+async def test_terminated_worker_process_is_not_replaced(project):
     worker = await project.run(f"worker tasks --max-jobs 9 --name {project.queue}")
     await worker.ready()
     await project.client.terminate_worker(project.queue)

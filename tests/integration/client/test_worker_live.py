@@ -68,7 +68,7 @@ async def test_leases_survive_a_handler_that_blocks_the_loop(shared_cluster, que
     assert "time.sleep(3)" in warning
 
 
-async def test_a_blocked_worker_returns_its_buffer_to_the_queue(shared_cluster, queue):
+async def test_blocked_worker_releases_its_prefetched_jobs(shared_cluster, queue):
     taken_over = threading.Event()
 
     async def block(context):

@@ -15,7 +15,9 @@ COMMAND = r"printf 'first\nFORGED ERROR\n' >&2; exit 1"
 
 
 @pytest.mark.parametrize("log_format", ["text", "json"])
-async def test_every_line_is_a_record_with_a_zoned_time(tmp_path, log_format):
+async def test_every_worker_log_line_is_a_record_with_a_timezone_aware_timestamp(
+    tmp_path, log_format
+):
     async with (
         LocalCluster.in_directory(tmp_path, names=("a",)) as cluster,
         Client(cluster.urls) as client,

@@ -68,7 +68,7 @@ def has_ended(pid):
         return True
 
 
-async def test_the_archive_survives_its_process_a_stall_failing_writes_and_its_node(tmp_path):
+async def test_archive_survives_process_kills_stalls_write_errors_and_a_node_restart(tmp_path):
     async with LocalCluster.in_directory(tmp_path, names=("a",), limits=FORGETFUL) as cluster:
         ids = await run_jobs(cluster, 600)
         await archive_reaches(cluster, "a", "complete", 600)
@@ -105,7 +105,7 @@ async def test_the_archive_survives_its_process_a_stall_failing_writes_and_its_n
         assert "Traceback" not in cluster.log_end("a", 100_000)
 
 
-async def test_a_secure_cluster_refills_an_archive_and_a_backup_carries_it(tmp_path):
+async def test_lost_archive_is_refilled_from_peers_and_included_in_a_backup(tmp_path):
     file = tmp_path / "cluster.backup"
     async with LocalCluster.in_directory(tmp_path / "old", secure=True, limits=FORGETFUL) as old:
         ids = await run_jobs(old, 2_500)

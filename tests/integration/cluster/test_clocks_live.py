@@ -60,7 +60,9 @@ async def claimed(client: Client, queue: str, wait_ms: int) -> list[str]:
     return [delivery.execution_id for delivery in claim.executions]
 
 
-async def test_a_leaders_clock_ten_years_ahead_moves_nothing(tmp_path: Path, set_clock) -> None:
+async def test_leader_clock_ten_years_ahead_does_not_make_jobs_fire_early(
+    tmp_path: Path, set_clock
+) -> None:
     cluster = LocalCluster.in_directory(tmp_path / "cluster")
     async with cluster, Client(cluster.urls) as client:
         await client.create(queue="next-week", schedule=After(WEEK_MS))
@@ -87,7 +89,7 @@ async def test_a_leaders_clock_ten_years_ahead_moves_nothing(tmp_path: Path, set
         assert await claimed(client, "next-week", wait_ms=0) == []
 
 
-async def test_log_time_left_ahead_is_reported_and_one_command_repairs_it(
+async def test_log_time_in_the_future_is_reported_and_fixed_by_repair_time(
     tmp_path: Path, set_clock
 ) -> None:
     cluster = LocalCluster.in_directory(tmp_path / "cluster", names=("a",))

@@ -129,7 +129,7 @@ async def digests_agree(cluster: LocalCluster) -> None:
     [{}, {"idempotency": {"until": "job_ends", "scope": "queue"}}],
     ids=["for a window", "until the job ends"],
 )
-async def test_idem_01_one_key_makes_one_job_while_the_leader_is_killed(
+async def test_one_idempotency_key_makes_one_job_while_the_leader_is_killed(
     cluster: LocalCluster, rule: dict[str, Any]
 ) -> None:
     """200 parallel creates with one key, spread over the nodes; a 503 is asked again."""
@@ -158,7 +158,9 @@ async def test_idem_01_one_key_makes_one_job_while_the_leader_is_killed(
     await digests_agree(cluster)
 
 
-async def test_a_node_that_is_asked_to_end_hands_over_and_exits_0(cluster: LocalCluster) -> None:
+async def test_terminated_leader_transfers_leadership_and_exits_with_code_0(
+    cluster: LocalCluster,
+) -> None:
     leader = await cluster.leader()
     others = [name for name in cluster.names if name != leader]
     async with aiohttp.ClientSession() as session:
@@ -182,7 +184,9 @@ async def test_a_node_that_is_asked_to_end_hands_over_and_exits_0(cluster: Local
     await cluster.restart(leader)
 
 
-async def test_a_node_without_a_majority_is_not_ready_and_refuses(cluster: LocalCluster) -> None:
+async def test_node_without_a_majority_is_not_ready_and_rejects_requests(
+    cluster: LocalCluster,
+) -> None:
     leader = await cluster.leader()
     for name in cluster.names:
         if name != leader:
@@ -218,7 +222,7 @@ async def get(session: aiohttp.ClientSession, url: str) -> tuple[int, int, Any]:
         return answer.status, position, msgspec.msgpack.decode(await answer.read())
 
 
-async def test_raft12_a_leader_whose_followers_are_stopped_reads_and_grants_nothing(
+async def test_leader_without_followers_serves_no_strong_reads_and_grants_no_leases(
     cluster: LocalCluster,
 ) -> None:
     """It believes for a while that it leads: nobody gets more from it than an old state, marked."""
@@ -271,7 +275,7 @@ async def test_raft12_a_leader_whose_followers_are_stopped_reads_and_grants_noth
     await digests_agree(cluster)
 
 
-async def test_a_node_that_was_away_catches_up_before_it_is_ready(cluster: LocalCluster) -> None:
+async def test_restarted_node_catches_up_before_it_is_ready(cluster: LocalCluster) -> None:
     leader = await cluster.leader()
     behind = next(name for name in cluster.names if name != leader)
     await cluster.kill(behind)
@@ -296,7 +300,9 @@ async def test_a_node_that_was_away_catches_up_before_it_is_ready(cluster: Local
     await digests_agree(cluster)
 
 
-async def test_limits_and_closed_queues_are_answered_by_name(tmp_path: Path) -> None:
+async def test_full_and_closed_queues_reject_creates_with_specific_problem_types(
+    tmp_path: Path,
+) -> None:
     limits = {"max_pending": 3}
     one = LocalCluster.in_directory(tmp_path, names=("solo",), queues=["only"], limits=limits)
     async with one, aiohttp.ClientSession() as session:
@@ -346,7 +352,7 @@ def config_in(folder: Path) -> tuple[Path, list[int]]:
     return config, ports
 
 
-async def test_wrong_configurations_end_with_one_line_and_code_2(tmp_path: Path) -> None:
+async def test_invalid_configuration_exits_with_one_line_and_code_2(tmp_path: Path) -> None:
     config, ports = config_in(tmp_path)
     code, output = await run_server(config, "z")
     assert (code, output.count("\n")) == (2, 1)
@@ -379,7 +385,7 @@ async def test_wrong_configurations_end_with_one_line_and_code_2(tmp_path: Path)
         assert "Traceback" not in output
 
 
-async def test_a_node_that_cannot_trust_its_files_says_which_and_ends(
+async def test_node_with_corrupted_files_names_them_and_exits(
     cluster: LocalCluster,
 ) -> None:
     name = await cluster.leader()
@@ -402,7 +408,7 @@ async def test_a_node_that_cannot_trust_its_files_says_which_and_ends(
 
 
 @pytest.mark.parametrize("data_dir", ["taken", "taken/{node}"])
-async def test_a_data_dir_that_is_a_file_is_explained(tmp_path: Path, data_dir: str) -> None:
+async def test_data_dir_that_is_a_file_gives_a_clear_error(tmp_path: Path, data_dir: str) -> None:
     config = tmp_path / "timeball.toml"
     http, raft = free_ports(2)
     write_config(

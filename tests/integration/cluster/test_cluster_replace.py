@@ -132,7 +132,7 @@ async def test_a_node_with_an_empty_disk_joins_under_load_and_nothing_is_lost(
     await load.check(await cluster.leader())
 
 
-async def test_two_empty_disks_of_three_found_no_cluster_and_lose_nothing(
+async def test_two_wiped_nodes_of_three_do_not_bootstrap_a_new_cluster_or_lose_data(
     cluster: LocalCluster,
 ) -> None:
     load = Load(cluster)
@@ -169,7 +169,7 @@ async def test_two_empty_disks_of_three_found_no_cluster_and_lose_nothing(
     await load.check(lost)
 
 
-async def test_a_cluster_goes_on_from_the_one_disk_that_is_left(cluster: LocalCluster) -> None:
+async def test_cluster_is_recovered_from_the_one_remaining_disk(cluster: LocalCluster) -> None:
     load = Load(cluster)
     await load.more()
     await load.end()

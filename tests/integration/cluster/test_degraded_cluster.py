@@ -37,7 +37,7 @@ async def logged(cluster, name, level, start):
             await asyncio.sleep(0.1)
 
 
-async def test_outages_and_their_ends_are_logged_and_reported(tmp_path, monkeypatch):
+async def test_outages_and_recoveries_are_logged_and_reported(tmp_path, monkeypatch):
     monkeypatch.setenv("TIMEBALL_LOG_FORMAT", "json")
     async with LocalCluster.in_directory(tmp_path) as cluster:
         leader = await cluster.leader()

@@ -1,4 +1,4 @@
-"""RAFT-07 with real processes on file systems of a few megabytes, filled up and freed again."""
+"""Real nodes on file systems of a few megabytes, filled up and freed again."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ async def create_until(
     return url, found[1], found[2]
 
 
-async def test_raft07_full_disks_are_told_as_507_and_come_back_by_themselves(
+async def test_full_disks_return_507_and_nodes_recover_when_space_is_freed(
     small_disks: Path,
 ) -> None:
     options = {"names": NAMES, "process": {"min_free_mib": MARK // 1024 // 1024}}
@@ -161,7 +161,7 @@ async def test_raft07_full_disks_are_told_as_507_and_come_back_by_themselves(
             assert await status_of(session, f"{cluster.urls[1]}/v1/jobs/{job}") == 200
 
 
-async def test_raft07_a_disk_that_fills_up_in_mid_write_loses_nothing_acknowledged(
+async def test_disk_that_fills_during_a_write_loses_nothing_acknowledged(
     small_disks: Path,
 ) -> None:
     """Nobody has time to notice: the disk is full between two looks at it."""
@@ -196,7 +196,9 @@ async def test_raft07_a_disk_that_fills_up_in_mid_write_loses_nothing_acknowledg
 
 
 @pytest.mark.parametrize("leave", [MARK, 0], ids=["low", "full"])
-async def test_the_archive_leaves_a_filling_disk_to_the_journal(small_disks: Path, leave) -> None:
+async def test_archive_frees_space_for_the_journal_when_the_disk_fills(
+    small_disks: Path, leave
+) -> None:
     disk = small_disks / "a"
     subprocess.run(["mount", "-o", f"remount,size={4 * SIZE}", disk], check=True)  # noqa: ASYNC221
     options = {"names": ("a",), "process": {"min_free_mib": 4}}

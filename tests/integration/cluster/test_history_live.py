@@ -69,7 +69,7 @@ def export_to_a_reader_that_leaves(url):
         assert (export.stderr.read(), export.wait(60)) == (b"", 0)
 
 
-async def test_the_commands_search_export_count_and_replay_what_has_left_memory(tmp_path):
+async def test_history_commands_search_export_count_and_replay_archived_executions(tmp_path):
     limits = {"keep_finished": 10, "keep_dead": 10}
     async with LocalCluster.in_directory(tmp_path, names=["a"], limits=limits) as cluster:
         await fill(cluster.urls[0])

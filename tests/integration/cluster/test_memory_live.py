@@ -42,7 +42,7 @@ async def test_a_node_with_little_memory_refuses_large_jobs_and_restarts(tmp_pat
         assert 0.6 < view.state_bytes / view.state_budget_bytes < 0.8
 
 
-async def test_a_full_queue_leaves_room_for_others_and_a_quota_limits_it(tmp_path):
+async def test_full_queue_leaves_capacity_for_other_queues_and_obeys_its_quota(tmp_path):
     local = LocalCluster.in_directory(tmp_path, names=["a"], limits={"max_pending": 100})
     async with local as cluster, Client(cluster.urls) as client:
         created, problem = await create_batch(cluster, "loop", 100)

@@ -194,7 +194,7 @@ def log_of(cluster: LocalCluster) -> Iterator[str]:
         yield cluster.log_path(name).read_text("utf-8")
 
 
-async def test_oper_04_nodes_are_restarted_one_by_one_under_load(cluster: LocalCluster) -> None:
+async def test_rolling_restart_under_load_loses_no_job(cluster: LocalCluster) -> None:
     """SIGTERM each, the leader too, waiting for /readyz alone: nothing is lost, exit code 0."""
     async with aiohttp.ClientSession() as session, Load(cluster.urls, session) as load:
         load.start()
@@ -232,7 +232,7 @@ async def _reached(load: Load, count: int) -> bool:
     return len(load.created) >= count
 
 
-async def test_oper_04_all_nodes_end_at_once_in_the_middle_of_commits_and_snapshots(
+async def test_stopping_all_nodes_during_commits_and_snapshots_loses_no_job(
     cluster: LocalCluster,
 ) -> None:
     async with aiohttp.ClientSession() as session, Load(cluster.urls, session) as load:
@@ -268,7 +268,7 @@ BATCH = 124
 """A batch is not divided: two of them and a report fill an entry."""
 
 
-async def test_oper_07_overload_is_refused_early_and_what_ends_work_goes_on(
+async def test_overload_rejects_new_jobs_early_but_accepts_heartbeats_and_completions(
     tmp_path: Path,
 ) -> None:
     """Five times what the node can do, for some seconds, by clients that repeat after 2 s."""
@@ -346,7 +346,7 @@ async def test_oper_07_overload_is_refused_early_and_what_ends_work_goes_on(
 LATER = {"type": "after", "delay_ms": 3_600_000}
 
 
-async def test_leas_09_workers_keep_their_leases_over_a_time_without_a_quorum(
+async def test_workers_keep_their_leases_through_a_quorum_outage(
     cluster: LocalCluster,
 ) -> None:
     """Leases of 4 s, nobody leads for 6 s: all heartbeats that come back find their leases."""
@@ -376,7 +376,7 @@ async def test_leas_09_workers_keep_their_leases_over_a_time_without_a_quorum(
         assert await metric(session, serving, "timeball_expired_total") == 0
 
 
-async def test_oper_03_a_node_that_is_too_old_for_its_data_ends_with_code_4_and_says_why(
+async def test_node_older_than_its_data_exits_with_code_4_and_the_reason(
     tmp_path: Path,
 ) -> None:
     """A newer release has raised the level on this disk; then the old one is started again."""

@@ -84,7 +84,9 @@ NEIGHBOURS = [(None, "accept"), ("accept", "prefer"), ("prefer", "require")]
 
 
 @pytest.mark.parametrize("modes", [*NEIGHBOURS, *(pair[::-1] for pair in NEIGHBOURS)], ids=str)
-async def test_nodes_one_mode_apart_connect_whichever_dials(start, settings, tmp_path, modes):
+async def test_peers_in_adjacent_tls_modes_connect_in_either_direction(
+    start, settings, tmp_path, modes
+):
     first, second = (
         mode and NodeTls(tls_settings(tmp_path, mode=mode, certificates=False), name)
         for name, mode in zip("ab", modes, strict=True)
@@ -128,11 +130,11 @@ async def test_a_peer_with_another_nodes_certificate_is_refused(start, settings,
     await assert_rejected(start, caplog, tls, other, dials, "does not belong to node b")
 
 
-async def test_the_secret_is_refused_once_tls_is_required(start, settings, caplog):
+async def test_shared_secret_is_rejected_once_tls_is_required(start, settings, caplog):
     await assert_rejected(start, caplog, NodeTls(settings, "a"), None, False, "does not use TLS")
 
 
-async def test_a_node_without_tls_says_that_its_peer_uses_it(start, settings, caplog):
+async def test_node_without_tls_reports_that_its_peer_uses_tls(start, settings, caplog):
     await assert_rejected(start, caplog, None, NodeTls(settings, "b"), False, "no [tls] table")
 
 

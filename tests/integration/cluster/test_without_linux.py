@@ -41,7 +41,7 @@ def free_dev_ports():
     return http_ports, [port for port in ports if port not in http_ports][:3]
 
 
-async def test_dev_and_an_exec_worker_run_a_job(tmp_path):
+async def test_dev_and_an_exec_worker_run_a_job_without_linux_only_calls(tmp_path):
     http_ports, raft_ports = free_dev_ports()
     write_config(tmp_path / "timeball.toml", http_ports=http_ports, raft_ports=raft_ports)
     urls = [f"http://127.0.0.1:{port}" for port in http_ports]
@@ -56,7 +56,7 @@ async def test_dev_and_an_exec_worker_run_a_job(tmp_path):
         assert "Traceback" not in (tmp_path / f"{name}.log").read_text("utf-8")
 
 
-def test_the_demo_and_the_bench_describe_the_machine(tmp_path):
+def test_machine_description_works_without_linux_only_calls(tmp_path):
     program = """
 import json, os, pathlib, sys
 import timeball.bench.cli

@@ -103,7 +103,7 @@ assert change(commands.Write(1, 0, 1, 0, now_ms=3 * hour_ms)).executions < 1_000
 """
 
 
-def test_the_archive_needs_no_directory_but_the_volume(network, tmp_path):
+def test_archive_in_a_container_writes_only_to_the_volume(network, tmp_path):
     container = network.add("container")
     (tmp_path / "volume").mkdir()
     container.mount(tmp_path / "volume", "/var/lib/timeball")

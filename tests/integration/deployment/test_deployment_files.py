@@ -61,7 +61,7 @@ def test_the_manifests_let_a_new_cluster_form_and_keep_its_quorum():
         assert selector == nodes["template"]["metadata"]["labels"]
 
 
-def test_the_unit_passes_systemd_analyze_and_restarts_unless_the_node_halted(network):
+def test_systemd_unit_is_valid_and_restarts_unless_the_node_halted(network):
     machine = network.add("a")
     units = machine.root / "etc/systemd/system"
     units.mkdir(parents=True)

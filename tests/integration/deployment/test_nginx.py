@@ -76,7 +76,7 @@ async def session() -> AsyncIterator[aiohttp.ClientSession]:
         yield session
 
 
-async def test_the_largest_body_arrives(proxy, session):
+async def test_nginx_passes_the_largest_allowed_request_body(proxy, session):
     job = b'{"jobs": [{"queue": "nginx", "schedule": {"type": "after", "delay_ms": 3600000}}]}'
 
     async def chunks():
@@ -87,21 +87,21 @@ async def test_the_largest_body_arrives(proxy, session):
             assert reply.status == 200, await reply.text()
 
 
-async def test_the_longest_poll_ends_before_the_proxy_gives_up(proxy, session):
+async def test_longest_poll_ends_before_nginx_times_out(proxy, session):
     claim = {"queue": "nginx-idle", "worker": "w", "wait_ms": 2 * DEFAULT_TIMEOUT_MS}
     async with session.post(f"{proxy}/v1/claims", json=claim) as reply:
         assert reply.status == 200
     assert int(re.search(r"proxy_read_timeout (\d+)s", documented_block())[1]) > MAX_WAIT_S + 10
 
 
-async def test_an_encoded_name_stays_one_path_segment(proxy):
+async def test_nginx_keeps_an_encoded_name_as_one_path_segment(proxy):
     name = "pool/../a b%2F?é"
     async with Client(proxy) as client:
         assert (await client.quiet_worker(name)).name == name
         await client.resume_worker(name)
 
 
-async def test_events_are_not_buffered(proxy, session):
+async def test_nginx_does_not_buffer_the_event_stream(proxy, session):
     async with session.get(f"{proxy}/v1/events?queue=nginx-events") as stream:
         async with Client(proxy) as client:
             await client.create(queue="nginx-events", schedule=After(3_600_000))
@@ -109,6 +109,6 @@ async def test_events_are_not_buffered(proxy, session):
             await stream.content.readuntil(b"execution.created")
 
 
-async def test_the_prefix_leads_to_the_web_ui(proxy, session):
+async def test_nginx_path_prefix_redirects_to_the_web_ui(proxy, session):
     async with session.get(proxy, headers={"Accept": "text/html"}) as page:
         assert (page.status, str(page.url)) == (200, f"{proxy}/ui/")

@@ -103,7 +103,7 @@ def site(network, tmp_path):
 
 
 @pytest.mark.timeout(400)
-def test_the_runbook_works(site):
+def test_every_command_block_of_the_runbook_succeeds(site):
     site.follow("Install")
     assert site.submit("first", "shop-1") == 201
     site.follow("Upgrade or restart")

@@ -58,7 +58,7 @@ async def test_the_crontab_runs_on_a_worker_that_allows_commands(shared_cluster,
     assert (tmp_path / "reminders.txt").read_text().startswith(reminder)
 
 
-async def test_the_node_worker_keeps_its_lease_through_the_death_of_the_leader(tmp_path):
+async def test_nodejs_worker_keeps_its_lease_when_the_leader_dies(tmp_path):
     async with LocalCluster.in_directory(tmp_path) as cluster, Client(cluster.urls) as client:
         leader = await cluster.leader()
         urls = sorted(cluster.urls, key=lambda url: url != cluster.url(leader))

@@ -53,7 +53,7 @@ async def test_an_empty_cluster_shows_how_to_submit_a_job(admin):
     assert await admin.serious_findings() == []
 
 
-async def test_find_a_failed_job_and_read_its_traceback(admin, client):
+async def test_user_can_find_a_failed_job_and_read_its_traceback(admin, client):
     @task(queue="invoices", retry=ONCE)
     def divide(by: int):
         return 100 // by
@@ -73,7 +73,7 @@ async def test_find_a_failed_job_and_read_its_traceback(admin, client):
     await expect(traceback).to_contain_text("ZeroDivisionError")
 
 
-async def test_replay_one_group_of_dead_letters(admin, client):
+async def test_user_can_replay_one_group_of_dead_letters(admin, client):
     @task(queue="imports", retry=ONCE)
     def load(kind: str):
         raise {"key": KeyError, "disk": OSError}[kind]
@@ -114,7 +114,7 @@ async def test_replaying_dead_steps_offers_to_retry_their_workflows(admin, clien
         await client.cancel_workflow(workflow.workflow_id)
 
 
-async def test_edit_a_schedule_and_ask_why_it_did_not_run(admin, client):
+async def test_user_can_edit_a_schedule_and_see_why_it_did_not_run(admin, client):
     job = await client.put_job("nightly", queue="reports", schedule=YEARLY)
     await admin.go("schedules")
     page = admin.page
@@ -134,7 +134,7 @@ async def test_edit_a_schedule_and_ask_why_it_did_not_run(admin, client):
     await admin.shows("The schedule did not exist until")
 
 
-async def test_a_schedule_opens_by_name_and_says_why_a_run_died(admin, client, cluster):
+async def test_schedule_page_opens_by_name_and_shows_why_a_run_failed(admin, client, cluster):
     async def fail(_):
         raise OSError
 
@@ -146,14 +146,14 @@ async def test_a_schedule_opens_by_name_and_says_why_a_run_died(admin, client, c
         await admin.shows("Its last attempt failed.")
 
 
-async def test_an_empty_result_says_what_the_filters_left_out(admin):
+async def test_empty_search_result_explains_what_the_filters_excluded(admin):
     await admin.go("executions?task=unheard-of")
     await admin.shows("Each filter must match the whole value. For those that are waiting")
     await admin.go("dead?task=unheard-of")
     await admin.shows("No dead letters match")
 
 
-async def test_pause_and_resume_a_queue_with_the_keyboard(admin, client):
+async def test_user_can_pause_and_resume_a_queue_with_the_keyboard(admin, client):
     await client.create(queue="mail")
     await admin.go("queues")
     for verb, state in (("Pause", "paused"), ("Resume", "active")):
@@ -162,7 +162,7 @@ async def test_pause_and_resume_a_queue_with_the_keyboard(admin, client):
         assert (await client.queue("mail", consistency="strong")).state == state
 
 
-async def test_cancel_and_retry_a_workflow(admin, cluster):
+async def test_user_can_cancel_and_retry_a_workflow(admin, cluster):
     steps = {"first": {"queue": "flows"}, "second": {"queue": "flows", "after": ["first"]}}
     created = await call(cluster, "POST", "/v1/workflows", {"name": "publish", "steps": steps})
 
@@ -266,7 +266,7 @@ async def marked_up(cluster, client):
         hold.set()
 
 
-async def test_markup_shows_as_text(admin, cluster, marked_up):
+async def test_html_in_job_data_is_shown_as_text(admin, cluster, marked_up):
     described = {
         "queues": [{"queue": "other"}],
         "host": markup("host"),
@@ -281,7 +281,9 @@ async def test_markup_shows_as_text(admin, cluster, marked_up):
 
 
 @pytest.mark.parametrize(("theme", "width"), [("light", 1280), ("dark", 390)])
-async def test_every_page_is_accessible_and_fits(open_tab, cluster, marked_up, theme, width):
+async def test_every_page_is_accessible_and_fits_the_viewport(
+    open_tab, cluster, marked_up, theme, width
+):
     viewport = {"width": width, "height": 800}
     tab = await open_tab(cluster.urls[0], cluster.api_key, color_scheme=theme, viewport=viewport)
     findings = []
@@ -293,7 +295,7 @@ async def test_every_page_is_accessible_and_fits(open_tab, cluster, marked_up, t
     assert findings == []
 
 
-async def test_a_hidden_tab_sends_nothing(admin):
+async def test_hidden_browser_tab_sends_no_requests(admin):
     page = admin.page
     await page.clock.install()
     await admin.go("queues")
@@ -311,7 +313,7 @@ async def test_a_hidden_tab_sends_nothing(admin):
         await page.evaluate(hide, False)
 
 
-async def test_it_works_behind_a_proxy_with_a_path_prefix(open_tab, shared_cluster):
+async def test_web_ui_works_behind_a_proxy_with_a_path_prefix(open_tab, shared_cluster):
     """Like nginx by default, the proxy replaces the Host header and passes redirects on."""
 
     async def forward(request):

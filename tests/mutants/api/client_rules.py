@@ -37,7 +37,7 @@ RULES = (
         "client/api/base.py::BaseClient._call",
         "call = call._replace(request_id=self.new_request_id())",
         "pass",
-        ["test_every_write_is_repeated_under_one_request_id"],
+        ["test_every_write_is_retried_with_the_same_request_id"],
     ),
     Mutant(
         "a-second-page-passes-for-the-first",
@@ -45,7 +45,7 @@ RULES = (
         f"{FLOW}::_accept",
         "not reply.idempotent",
         "False",
-        ["test_a_repeat_that_the_cluster_does_not_vouch_for_is_an_unknown_outcome"],
+        ["test_retry_that_the_cluster_cannot_deduplicate_has_an_unknown_outcome"],
     ),
     Mutant(
         "not-found-from-old-state",
@@ -133,7 +133,7 @@ RULES = (
         "client/runners/command.py::_inherited_environment",
         " if name not in hidden",
         "",
-        ["test_a_command_does_not_inherit_the_key"],
+        ["test_exec_command_does_not_inherit_the_api_key"],
     ),
     Mutant(
         "failed-call-keeps-follow-ups",

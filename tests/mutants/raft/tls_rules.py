@@ -46,7 +46,7 @@ RULES = (
         f"{CONNECTION}._choose_protocol",
         "elif tls is not None and not tls.accepts_plain:",
         "elif False:",
-        ["test_the_secret_is_refused_once_tls_is_required"],
+        ["test_shared_secret_is_rejected_once_tls_is_required"],
     ),
     Mutant(
         "a-shared-host-identifies-a-node",

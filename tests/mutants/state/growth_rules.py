@@ -102,6 +102,6 @@ RULES = (
         "cluster/monitoring/metrics.py::_TotalsCollector.collect",
         "if self._caught_up:",
         "if True:",
-        ["test_totals_never_fall_across_restarts_and_a_new_disk"],
+        ["test_counters_never_decrease_across_restarts_and_a_disk_replacement"],
     ),
 )

@@ -49,11 +49,11 @@ def raises(kind, call, *args):
 
 
 class Contract(unittest.IsolatedAsyncioTestCase):
-    def test_features(self):
+    def test_backend_declares_support_for_all_optional_django_features(self):
         for feature in ("defer", "async_task", "get_result", "priority"):
             assert getattr(api.default_task_backend, f"supports_{feature}") is True
 
-    def test_a_result_from_enqueue_to_success(self):
+    def test_task_result_tracks_the_task_from_enqueue_to_success(self):
         enqueued = []
 
         def receive(sender, task_result, **_):
@@ -86,14 +86,14 @@ class Contract(unittest.IsolatedAsyncioTestCase):
             raises(ValueError, getattr, result, "return_value")
             assert value(tasks.signals_of.enqueue(result.id))[-1][::2] == ["finished", "FAILED"]
 
-    def test_retries_and_the_context(self):
+    def test_task_context_and_signals_reflect_each_retry(self):
         result = until(tasks.third_time.using(backend="retrying").enqueue())
         assert result.return_value == [result.id, "RUNNING", 2, ["django-worker"] * 3]
         assert (result.attempts, len(result.errors), result.backend) == (3, 2, "retrying")
         names = [entry[0] for entry in value(tasks.signals_of.enqueue(result.id))]
         assert names == ["started", "started", "started", "finished"]
 
-    def test_a_time_limit_and_a_cancel(self):
+    def test_timeout_and_cancellation_appear_as_errors_of_the_task_result(self):
         [error] = until(tasks.sleep.using(backend="limited").enqueue(60)).errors
         assert error.exception_class is TimeoutError
         result = tasks.echo.using(run_after=timezone.now() + timedelta(days=1)).enqueue()
@@ -101,21 +101,21 @@ class Contract(unittest.IsolatedAsyncioTestCase):
         client.cancel(client.execution(result.id).job_id)
         assert until(result).errors[0].exception_class.__name__ == "ExecutionCancelled"
 
-    def test_all_that_django_accepts_as_json_arrives(self):
+    def test_every_argument_that_django_accepts_as_json_reaches_the_task(self):
         deep = functools.reduce(lambda inner, _: [inner], range(70), 1)
         sent = [mark_safe("<b>"), 2**70, float("inf"), "\ud800", deep, {"$json": "1"}]
         result = tasks.echo.enqueue(*sent, key={None: Status.READY})
         assert value(result) == [sent, {"key": {"null": "READY"}}]
         assert tasks.echo.get_result(result.id).args == sent
 
-    def test_an_error_has_the_same_type_as_in_any_task(self):
+    def test_django_task_error_type_is_recorded_as_the_exception_class_name(self):
         client = api.default_task_backend.client
         for task, args, kind in ((tasks.fail, (), tasks.OutOfStock), (tasks.sleep, "a", TypeError)):
             result = until(task.enqueue(*args))
             assert result.errors[0].exception_class is kind
             assert client.execution(result.id).attempts[0].error_type == kind.__name__
 
-    def test_values_must_be_json(self):
+    def test_non_json_arguments_and_return_values_raise_type_error(self):
         raises(TypeError, tasks.echo.enqueue, timezone.now())
         result = until(tasks.return_an_object.using(backend="retrying").enqueue())
         assert (result.status, result.attempts) == (Status.FAILED, 1)
@@ -178,13 +178,13 @@ class Contract(unittest.IsolatedAsyncioTestCase):
         assert value(results[1]) == sorted(sent, reverse=True)
         assert tasks.append.get_result(results[5].id).task.priority == 50
 
-    def test_results_that_do_not_exist_or_belong_to_another_task(self):
+    def test_get_result_raises_for_unknown_ids_and_results_of_another_task(self):
         foreign = api.default_task_backend.client.create(queue="nobody").execution_id
         for result_id in ("", "nonsense", "a/b", "1-1", foreign):
             raises(exceptions.TaskResultDoesNotExist, tasks.echo.get_result, result_id)
         raises(exceptions.TaskResultMismatch, tasks.fail.get_result, tasks.echo.enqueue().id)
 
-    async def test_the_async_methods(self):
+    async def test_async_methods_enqueue_refresh_and_get_a_result(self):
         result = await tasks.sleep.aenqueue(0)
         while not result.is_finished:
             await result.arefresh()
@@ -198,7 +198,7 @@ class Contract(unittest.IsolatedAsyncioTestCase):
                 transaction.set_rollback(roll_back)
         assert [value(result) for result in results] == [[[False], {}]]
 
-    def test_a_connection_is_kept_until_it_breaks(self):
+    def test_database_connection_is_reused_across_tasks_until_it_breaks(self):
         first, second = (value(tasks.run_sql.enqueue("select pg_backend_pid()")) for _ in "12")
         assert first == second
         broken = until(tasks.run_sql.enqueue("select pg_terminate_backend(pg_backend_pid())"))
@@ -219,7 +219,7 @@ class Contract(unittest.IsolatedAsyncioTestCase):
         for task in (tasks.state_async, tasks.state) * 2:
             assert value(task.enqueue()) == [False, "en-us", "Asia/Tokyo", None]
 
-    def test_a_plain_hook_uses_the_database(self):
+    def test_sync_startup_hook_can_use_the_database(self):
         assert value(tasks.at_startup.enqueue()) == [7]
 
     def test_a_task_of_another_backend_runs_when_it_is_sent_to_this_one(self):
@@ -229,7 +229,7 @@ class Contract(unittest.IsolatedAsyncioTestCase):
         job = tasks.native_in_process.submit(api.default_task_backend.client)
         assert job.result(wait_ms=60_000) is True
 
-    def test_checks_name_invalid_settings(self):
+    def test_django_system_checks_report_invalid_settings(self):
         assert checks.run_checks() == []
         options = {"URL": "x", "URLS": ["ftp://x"], "RETRY": {"max_attempts": 0}, "TIMEOUT_MS": "1"}
         backend = {"BACKEND": "timeball.client.django.TimeballBackend", "QUEUES": ["a b"]}
