@@ -99,7 +99,7 @@ async def finish_open_work(api, work):
 
 
 @pytest.mark.parametrize("release", facts.releases(), ids=lambda path: path.name)
-async def test_a_released_cluster_opens_with_its_records_and_metrics(
+async def test_data_directories_of_a_release_open_with_their_records_and_metrics_intact(
     release, tmp_path, monkeypatch
 ):
     monkeypatch.setattr("timeball.cluster.node.configure_gc", lambda: None)

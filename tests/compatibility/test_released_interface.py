@@ -11,12 +11,12 @@ from timeball.client import messages
 each_release = pytest.mark.parametrize("release", facts.releases(), ids=lambda path: path.name)
 
 
-def test_a_release_is_recorded():
+def test_at_least_one_release_interface_is_recorded():
     assert "0.1.0" in [path.name for path in facts.releases()]
 
 
 @each_release
-def test_python_names_and_arguments_are_kept(release):
+def test_released_python_names_and_arguments_still_exist(release):
     released = facts.read(release / "python.json")
     names = [name for name in released if "." not in name.partition(":")[2]]
     changes = facts.breaking_changes(released, python_interface.describe(names))
@@ -25,7 +25,7 @@ def test_python_names_and_arguments_are_kept(release):
 
 @each_release
 @pytest.mark.parametrize("part", server_interface.STATIC)
-def test_commands_routes_settings_and_stored_fields_are_kept(release, part):
+def test_released_commands_routes_settings_and_stored_fields_still_exist(release, part):
     released = facts.read(release / f"{part}.json")
     changes = facts.breaking_changes(released, server_interface.STATIC[part]())
     assert not changes, "\n".join(changes)
@@ -65,7 +65,7 @@ async def now_async(a, b=1, *, c=2): ...
         (lambda a=0, b=5, c=2, d=3: None, None),
     ],
 )
-def test_only_incompatible_signatures_are_reported(monkeypatch, replacement, change):
+def test_signature_comparison_reports_only_incompatible_changes(monkeypatch, replacement, change):
     name = "timeball.client:example"
     monkeypatch.setattr("timeball.client.example", released_function, raising=False)
     released = python_interface.describe([name])
@@ -74,7 +74,7 @@ def test_only_incompatible_signatures_are_reported(monkeypatch, replacement, cha
     assert changes == ([f"{name}: {change}"] if change else [])
 
 
-def test_a_removed_name_or_module_is_reported():
+def test_interface_comparison_reports_a_removed_name_or_module():
     released = {"timeball.client:Gone": [], "timeball.client.gone:Client": []}
     changes = facts.breaking_changes(released, python_interface.describe(released))
     assert changes == [f"{name}: removed" for name in released]

@@ -175,7 +175,7 @@ ON_THE_INSTANT = Timetable((Every(100, START),), catch_up="one", catch_up_limit=
 @settings(max_examples=150, deadline=None)
 @given(timetables(), st.floats(0, 1), st.booleans(), st.sampled_from([1, 7, 100]))
 @example(ON_THE_INSTANT, 1.0, False, 1)
-def test_recu_02_an_outage_is_dealt_with_by_the_words_of_the_rule(timetable, share, leased, limit):
+def test_catch_up_after_an_outage_follows_the_catch_up_policy(timetable, share, leased, limit):
     log = Log()
     log.write(Lead("n", ClusterSettings(catch_up_per_s=0)))
     log.create(timetable)
@@ -219,7 +219,7 @@ class Doings:
 
 @settings(max_examples=200, deadline=None)
 @given(timetables(), st.lists(Doings.every, max_size=20), st.sampled_from([0, 5]))
-def test_whatever_happens_every_nominal_time_has_one_fate(timetable, doings, rate):
+def test_every_nominal_time_gets_exactly_one_outcome_under_random_events(timetable, doings, rate):
     log = Log()
     log.write(Lead("n", ClusterSettings(catch_up_per_s=rate)))
     log.create(timetable)

@@ -166,7 +166,9 @@ def there(work: tuple[list[str], Work], tmp_path_factory: pytest.TempPathFactory
     return msgspec.msgpack.decode(done.stdout, type=Came)
 
 
-def test_one_is_compiled_and_the_other_is_not(work, here: Came, there: Came) -> None:
+def test_core_comparison_runs_one_compiled_and_one_interpreted_core(
+    work, here: Came, there: Came
+) -> None:
     modules = work[1].modules
     beside = [name for name in modules if lies_compiled(name)]
     assert beside in ([], modules), "compiled as a whole, or not at all"
@@ -180,13 +182,15 @@ def lies_compiled(name: str) -> bool:
     return any(source.with_name(source.name + suffix).exists() for suffix in EXTENSION_SUFFIXES)
 
 
-def test_both_make_the_same_of_the_same_entries(work, here: Came, there: Came) -> None:
+def test_compiled_and_interpreted_cores_apply_the_same_entries_identically(
+    work, here: Came, there: Came
+) -> None:
     for name, ours, theirs in zip(work[0], here.lives, there.lives, strict=True):
         for place, (one, other) in enumerate(zip(ours, theirs, strict=True)):
             assert one == other, f"{name}, line {place}"
 
 
-def test_some_of_the_entries_halt_and_most_do_not(work, here: Came) -> None:
+def test_only_a_minority_of_the_generated_entries_halt_the_state_machine(work, here: Came) -> None:
     halts = dict(zip(work[0], here.halts, strict=True))
     # At index 2**51 ids are no machine words any more, and answers can not be remembered.
     assert {name for name, number in halts.items() if number} <= {
@@ -196,13 +200,15 @@ def test_some_of_the_entries_halt_and_most_do_not(work, here: Came) -> None:
     assert HOSTILE < sum(halts.values()) < HOSTILE * HOSTILE_ENTRIES / 2
 
 
-def test_both_dispatch_alike(work, here: Came, there: Came) -> None:
+def test_compiled_and_interpreted_cores_dispatch_identically(work, here: Came, there: Came) -> None:
     for seed, ours, theirs in zip(work[1].days, here.days, there.days, strict=True):
         for place, (one, other) in enumerate(zip(ours, theirs, strict=True)):
             assert one == other, f"day {seed}, line {place}"
 
 
-def test_both_count_alike_beyond_a_machine_word(work, here: Came, there: Came) -> None:
+def test_compiled_and_interpreted_cores_compute_alike_beyond_64_bits(
+    work, here: Came, there: Came
+) -> None:
     for seed, ours, theirs in zip(work[1].sums, here.sums, there.sums, strict=True):
         for place, (one, other) in enumerate(zip(ours, theirs, strict=True)):
             assert one == other, f"seed {seed}, line {place}"

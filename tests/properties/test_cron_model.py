@@ -147,7 +147,7 @@ YEARS = 2
 @given(DAYS, MONTHS, WEEKDAYS, st.integers(-700_000, 2_900_000))
 @example("31W", "2,4", "*", 0)
 @example("29,31", "2", "?", 0)
-def test_cron_13_14_16_and_22_the_days_are_those_of_the_model(
+def test_cron_day_matching_agrees_with_a_naive_model(
     day: str, month: str, weekday: str, start: int
 ) -> None:
     epoch = datetime.date(1970, 1, 1)
@@ -182,7 +182,7 @@ def test_cron_13_14_16_and_22_the_days_are_those_of_the_model(
     st.integers(0, 2_000),
     st.booleans(),
 )
-def test_cron_17_the_seconds_are_those_of_the_model(
+def test_cron_second_matching_agrees_with_a_naive_model(
     fields: list[str], start: int, span: int, near: bool
 ) -> None:
     """Seconds, one by one, across midnights and around what matches."""
@@ -214,7 +214,7 @@ def test_cron_17_the_seconds_are_those_of_the_model(
     st.tuples(times(0, 59), times(0, 23), DAYS, st.just("*"), WEEKDAYS).map(list),
     st.integers(0, 60 * 366 * 1440),
 )
-def test_windows_are_the_minutes_of_the_model(fields: list[str], minute: int) -> None:
+def test_cron_window_minutes_agree_with_a_naive_model(fields: list[str], minute: int) -> None:
     """Five fields as a window: minutes, one by one, for two days."""
     minutes = [at * 60 for at in range(minute, minute + 2 * 1440)]
     window = parse_or_none(" ".join(fields), window=True)
@@ -250,7 +250,9 @@ def for_croniter(field: str) -> str:
     ),
     st.integers(0, 20 * 366),
 )
-def test_cron_22_marks_equal_another_crons(marks: tuple[str, str], day: int) -> None:
+def test_cron_last_weekday_and_nth_day_modifiers_agree_with_croniter(
+    marks: tuple[str, str], day: int
+) -> None:
     """One mark alone; not 29W and later, which croniter moves within short months."""
     start = datetime.datetime(2020, 1, 1) + datetime.timedelta(day)
     judge = croniter.croniter(
@@ -270,7 +272,7 @@ def test_cron_22_marks_equal_another_crons(marks: tuple[str, str], day: int) -> 
         " ".join
     )
 )
-def test_any_text_is_an_expression_or_an_error(text: str) -> None:
+def test_arbitrary_text_parses_as_cron_or_raises_a_timetable_error(text: str) -> None:
     try:
         cron = CronExpression(text)
     except TimetableError as error:

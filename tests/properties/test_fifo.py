@@ -13,7 +13,7 @@ counts = st.sampled_from([0, 1, 63, 64, 65, 128]) | st.integers(0, 200)
 
 
 @given(st.lists(st.tuples(counts, counts)))
-def test_many_are_taken_in_order_and_a_reader_keeps_its_moment(steps):
+def test_fifo_take_many_keeps_order_and_does_not_affect_open_iterators(steps):
     fifo, model, numbers = Fifo(), [], count()
     for added, taken in steps:
         for number in islice(numbers, added):

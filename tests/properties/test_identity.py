@@ -20,7 +20,7 @@ TEXTS = st.text(st.sampled_from("0123456789-+_. \u0663\x00"), max_size=40) | st.
 
 
 @given(NUMBERS, NUMBERS)
-def test_what_was_encoded_is_decoded(job, nominal_ms):
+def test_job_and_execution_ids_survive_encoding_and_decoding(job, nominal_ms):
     assert decode_execution_id(encode_execution_id(str(job), nominal_ms)) == (job, nominal_ms)
     assert decode_job_id(str(job)) == job
 
@@ -32,7 +32,7 @@ def test_what_was_encoded_is_decoded(job, nominal_ms):
 @example("-1-2")
 @example("1-2-3")
 @example("\u0661-\u0662")
-def test_nothing_else_names_an_execution_or_a_job(text):
+def test_malformed_job_and_execution_ids_are_rejected(text):
     execution = re.fullmatch(f"{NUMBER}-{NUMBER}", text, re.ASCII)
     if execution:
         assert decode_execution_id(text) == tuple(map(int, execution.groups()))

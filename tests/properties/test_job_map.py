@@ -28,7 +28,7 @@ def job(job_id: int) -> Job:
 
 @settings(max_examples=200)
 @given(ENTRIES, st.data())
-def test_it_holds_what_a_dict_would(entries: list[int], data: st.DataObject) -> None:
+def test_job_map_behaves_like_a_dict(entries: list[int], data: st.DataObject) -> None:
     jobs, model = JobMap(), dict[int, Job]()
     for entry in entries:
         for place in data.draw(PLACES):

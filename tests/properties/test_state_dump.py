@@ -253,7 +253,7 @@ class Life:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_a_dump_holds_the_position_at_which_it_began(seed):
+def test_snapshot_shows_the_state_at_its_start_despite_concurrent_writes(seed):
     life = Life(seed)
     for _ in range(60):
         life.step()
@@ -274,7 +274,7 @@ def test_a_dump_holds_the_position_at_which_it_began(seed):
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_dump_keeps_nothing_that_it_has_read_or_will_not_read(seed):
+def test_snapshot_keeps_no_record_copies_after_it_has_been_read(seed):
     life = Life(seed)
     for _ in range(60):
         life.step()
@@ -286,7 +286,7 @@ def test_a_dump_keeps_nothing_that_it_has_read_or_will_not_read(seed):
     assert life.machine._store.dump is None
 
 
-def test_a_job_that_is_dropped_without_an_execution_is_kept_too():
+def test_snapshot_includes_a_job_without_executions_that_is_deleted_meanwhile():
     life = Life(0)
     life.apply(
         CreateJobs(
@@ -312,7 +312,7 @@ def test_a_job_that_is_dropped_without_an_execution_is_kept_too():
     assert loaded.digest() == digest
 
 
-def test_a_dump_that_is_closed_leaves_room_for_the_next():
+def test_closing_a_snapshot_early_allows_a_new_snapshot():
     life = Life(2)
     for _ in range(20):
         life.step()
@@ -327,7 +327,7 @@ def test_a_dump_that_is_closed_leaves_room_for_the_next():
     assert loaded.digest() == life.machine.digest()
 
 
-def test_large_records_make_short_chunks(monkeypatch):
+def test_snapshot_chunks_with_large_records_are_limited_by_size(monkeypatch):
     monkeypatch.setattr(writer, "BYTES_PER_CHUNK", 1_000)
     monkeypatch.setattr(writer, "RECORDS_PER_CHUNK", 500)
     life = Life(3)
@@ -336,7 +336,7 @@ def test_large_records_make_short_chunks(monkeypatch):
 
 
 @given(st.lists(st.integers(-400, 400)))
-def test_a_fifo_is_a_list_and_is_read_as_it_was(moves):
+def test_fifo_behaves_like_a_list_and_iterators_see_its_earlier_content(moves):
     fifo, plain = Fifo[int](), []
     readers = []
     for number, move in enumerate(moves):

@@ -138,7 +138,7 @@ OPERATIONS = msgspec.inspect.type_info(AnyOperation)
 
 @pytest.mark.parametrize("wrong", [0.0, 0.02])
 @pytest.mark.parametrize("seed", range(4))
-def test_raft_08_hostile_operations_are_refused_or_halt(seed, wrong):
+def test_random_invalid_operations_are_rejected_or_halt_without_raising(seed, wrong):
     rng = random.Random(seed)
     applied = 0
     for _ in range(100):
@@ -152,7 +152,7 @@ def test_raft_08_hostile_operations_are_refused_or_halt(seed, wrong):
 
 
 @given(st.binary(max_size=200))
-def test_raft_08_garbage_bytes_halt_and_change_nothing(garbage):
+def test_garbage_log_entry_halts_the_state_machine_and_changes_nothing(garbage):
     apply_fuzz(garbage)
 
 
@@ -168,24 +168,24 @@ SOUND = encode_entry(
 
 @given(st.integers(0, len(SOUND) - 1), st.integers(0, 255), st.booleans())
 @settings(max_examples=100)
-def test_raft_08_a_damaged_entry_is_applied_whole_or_not_at_all(at, byte, cut):
+def test_corrupted_log_entry_is_applied_completely_or_not_at_all(at, byte, cut):
     apply_fuzz(SOUND[:at] if cut else SOUND[:at] + bytes([byte]) + SOUND[at + 1 :])
 
 
-def test_every_operation_is_fuzzed():
+def test_fuzzer_covers_every_operation_type():
     assert isinstance(OPERATIONS, msgspec.inspect.UnionType)
     assert len(OPERATIONS.types) == len(_RULES)
 
 
 @given(st.lists(st.binary(max_size=60), max_size=5))
-def test_a_garbage_dump_is_refused(chunks):
+def test_garbage_snapshot_is_rejected(chunks):
     with pytest.raises(ValueError, match="invalid snapshot"):
         StateMachine().load(chunks)
 
 
 @given(st.data())
 @settings(max_examples=100)
-def test_a_damaged_dump_is_refused_or_sound(data):
+def test_corrupted_snapshot_is_rejected_or_loads_as_a_consistent_state(data):
     at = data.draw(st.integers(0, len(DUMP) - 1))
     chunk = bytearray(DUMP[at])
     chunk[data.draw(st.integers(0, len(chunk) - 1))] = data.draw(st.integers(0, 255))

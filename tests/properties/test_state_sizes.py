@@ -140,13 +140,15 @@ SINGLE = st.one_of(
 
 
 @given(OPERATIONS | SINGLE)
-def test_an_operation_encoded_ahead_makes_the_same_entry(operation: ops.AnyOperation) -> None:
+def test_pre_encoded_operation_produces_the_same_entry_bytes(operation: ops.AnyOperation) -> None:
     mixed = [operation, ops.encode_operation(operation)]
     assert ops.encode_entry(7, mixed) == ops.encode_entry(7, [operation, operation])
 
 
 @given(OPERATIONS)
-def test_each_item_counts(operation: ops.AnyOperation) -> None:
+def test_item_count_of_a_batch_operation_equals_its_number_of_items(
+    operation: ops.AnyOperation,
+) -> None:
     named = {ops.Claim: "executions", ops.CreateJobs: "jobs"}.get(
         type(operation), operation.__struct_fields__[-1]
     )
@@ -155,5 +157,5 @@ def test_each_item_counts(operation: ops.AnyOperation) -> None:
 
 
 @given(SINGLE)
-def test_an_operation_on_one_thing_counts_as_one(operation: ops.AnyOperation) -> None:
+def test_item_count_of_a_single_item_operation_is_one(operation: ops.AnyOperation) -> None:
     assert operation.item_count() == 1

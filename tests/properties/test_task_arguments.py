@@ -102,7 +102,7 @@ RECEIVERS = [taking(annotation) for annotation in ANNOTATIONS]
 
 @settings(max_examples=150, deadline=None)
 @given(anything)
-def test_any_value_that_a_task_accepts_arrives_equal(value):
+def test_any_accepted_task_argument_arrives_unchanged(value):
     for receiver in RECEIVERS:
         try:
             receiver.envelope(value)
@@ -117,7 +117,7 @@ def test_any_value_that_a_task_accepts_arrives_equal(value):
 
 @settings(max_examples=150, deadline=None)
 @given(standard)
-def test_standard_types_need_no_annotation(value):
+def test_task_arguments_of_standard_types_need_no_annotation(value):
     arrived = delivered(RECEIVERS[0], value)
     assert (arrived, type(arrived)) == (value, type(value))
 
@@ -136,7 +136,7 @@ SIGNATURES = [
 ]
 
 
-def test_accepted_signatures_work_end_to_end():
+def test_supported_task_signatures_work_end_to_end():
     arrived = []
 
     def make(index, annotation):
@@ -172,12 +172,12 @@ def test_accepted_signatures_work_end_to_end():
     ],
     ids=lambda parameter: str(parameter)[:30],
 )
-def test_what_would_not_arrive_as_it_is_is_refused(annotation, value, says):
+def test_task_argument_that_would_arrive_changed_is_rejected(annotation, value, says):
     with pytest.raises(InvalidRequest, match=says):
         taking(annotation).envelope(value)
 
 
-def test_a_time_in_the_repeated_hour_is_not_refused():
+def test_datetime_argument_in_the_repeated_dst_hour_is_accepted():
     second = datetime(2030, 10, 27, 2, 30, fold=1, tzinfo=BERLIN)
     assert delivered(taking(datetime), second).timestamp() == second.timestamp()
 
@@ -185,12 +185,12 @@ def test_a_time_in_the_repeated_hour_is_not_refused():
 @pytest.mark.parametrize(
     "annotation", [range, list[range], dict[tuple[int, int], str], msgspec.Raw, "Undefined"]
 )
-def test_an_annotation_that_cannot_work_is_refused_at_once(annotation):
+def test_unsupported_annotation_is_rejected_when_the_task_is_defined(annotation):
     with pytest.raises(TypeError, match="parameter 'value' of task 'receive'"):
         taking(annotation)
 
 
-def test_generators_and_unknown_options_are_refused_at_once():
+def test_generator_tasks_and_unknown_options_are_rejected_at_definition():
     def numbers(count: int):
         yield count
 
@@ -200,14 +200,14 @@ def test_generators_and_unknown_options_are_refused_at_once():
         taking(int).with_options(timeout=5)
 
 
-def test_partials_and_parameters_named_self_work():
+def test_tasks_can_be_partials_or_have_a_parameter_named_self():
     def add(base: int, self: "Decimal", client: int = 0): ...
 
     partial = task(name="add")(functools.partial(add, 1))
     assert partial.arguments(partial.envelope(self=Decimal(2)).args) == {"self": Decimal(2)}
 
 
-def test_a_type_hint_that_does_not_match_fails_the_attempt():
+def test_argument_that_does_not_match_its_type_hint_fails_the_attempt():
     for hint in (["bytes", "other"], ["Popen", "value"], ["list", "value", "__class__"], []):
         with pytest.raises(InvalidArguments, match="type hint"):
             RECEIVERS[0].arguments({"value": "a"}, [hint])

@@ -162,7 +162,7 @@ def define(name, function, **annotations):
 
 @settings(max_examples=50, derandomize=True, phases=[Phase.generate])
 @given(types, types, st.data())
-def test_a_value_arrives_equal_or_raises(typed, other, data):
+def test_generated_task_values_arrive_unchanged_or_raise(typed, other, data):
     value, arrived = data.draw(typed.values), []
 
     def returning(name, annotation):

@@ -179,7 +179,7 @@ def check(timetable: Timetable, expected_s: list[int], start_ms: int, end_ms: in
 
 
 @pytest.mark.parametrize("part", range(PARTS))
-def test_cron_04_minutes_around_changes_are_those_of_the_walls(part: int) -> None:
+def test_minute_cron_times_around_dst_changes_match_brute_force(part: int) -> None:
     """1,100 triples of expression, zone and start in each part, 4,600 in all by default."""
     chance = random.Random(f"minutes {part}")
     author = Author(chance)
@@ -199,7 +199,7 @@ def test_cron_04_minutes_around_changes_are_those_of_the_walls(part: int) -> Non
 
 
 @pytest.mark.parametrize("part", range(PARTS))
-def test_cron_05_seconds_around_changes_are_those_of_the_walls(part: int) -> None:
+def test_second_cron_times_around_dst_changes_match_brute_force(part: int) -> None:
     chance = random.Random(f"seconds {part}")
     author = Author(chance)
     for zone in chance.sample(ZONES, 6):
@@ -280,7 +280,7 @@ def ranges(days: set[datetime.date]) -> tuple[tuple[int, int], ...]:
 
 @pytest.mark.parametrize("step_s", [MINUTE_S, 1])
 @pytest.mark.parametrize("part", range(PARTS))
-def test_unions_less_exclusions_are_those_of_the_walls(part: int, step_s: int) -> None:
+def test_union_schedules_with_exclusions_match_brute_force(part: int, step_s: int) -> None:
     chance = random.Random(f"unions {part} {step_s}")
     author = Author(chance)
     reach_s = 30 * HOUR_S if step_s > 1 else 4 * HOUR_S
@@ -346,7 +346,7 @@ def no_open_step(text: str) -> bool:
     ),
     st.integers(0, 20 * 366 * 1440),
 )  # fmt: skip
-def test_fires_in_utc_equal_another_crons(fields: tuple[str, ...], minute: int) -> None:
+def test_cron_times_in_utc_agree_with_croniter(fields: tuple[str, ...], minute: int) -> None:
     """croniter judges where no clock changes; it misreads a-a, which is written a here.
 
     In the day of week n/m stops at 6 for croniter and at 7 here, as in cronie.
@@ -375,7 +375,9 @@ def test_fires_in_utc_equal_another_crons(fields: tuple[str, ...], minute: int) 
     st.integers(-(10**6), 4 * 10**12),
     st.integers(0, 10**6),
 )
-def test_every_never_drifts(interval: int, anchor: int, after: int, span: int) -> None:
+def test_interval_schedule_never_drifts_from_its_anchor(
+    interval: int, anchor: int, after: int, span: int
+) -> None:
     timetable = Timetable((Every(interval, anchor),))
     got = first_after(timetable, after)
     assert got is not None
@@ -395,7 +397,7 @@ def test_every_never_drifts(interval: int, anchor: int, after: int, span: int) -
     st.text(max_size=40) | st.text("0123456789*/-, LW#?@", max_size=40),
     st.text(max_size=20) | st.sampled_from(["UTC", "Europe/Berlin"]),
 )
-def test_any_text_is_a_timetable_or_an_error(text: str, zone: str) -> None:
+def test_arbitrary_text_gives_a_valid_timetable_or_a_timetable_error(text: str, zone: str) -> None:
     timetable = Timetable((Cron(text, zone),), exclusions=(Window(text, zone),))
     try:
         validate(timetable)

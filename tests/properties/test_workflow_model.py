@@ -106,7 +106,7 @@ def small_steps(monkeypatch):
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_workflow_states_follow_the_model(seed):
+def test_workflow_states_match_the_reference_model(seed):
     rng = random.Random(seed)
     driver, lines = Driver(keep_finished=rng.choice([1, 99]), keep_dead=1), random_lines(rng, 10)
     driver.create(*lines)
@@ -212,7 +212,7 @@ def check_order(machine):
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_any_interleaving_keeps_the_invariants_and_ends(seed):
+def test_randomly_interleaved_workflow_operations_keep_invariants_and_terminate(seed):
     """Operations arrive while tasks are unfinished and a snapshot is being read."""
     rng = random.Random(seed)
     driver = Driver(keep_finished=3, keep_dead=3, max_pending=40, idempotency_keys_held=2)

@@ -37,7 +37,7 @@ record = _load_record()
 
 
 @pytest.mark.parametrize("journal", JOURNALS, ids=lambda path: path.stem)
-def test_oper_03_a_recorded_journal_is_replayed_to_the_same_state(journal: Path) -> None:
+def test_recorded_journal_replays_to_the_recorded_state(journal: Path) -> None:
     expected = json.loads(journal.with_suffix(".json").read_text("utf-8"))
     entries = record.load(journal)
     assert len(entries) >= 500
@@ -52,11 +52,11 @@ def test_oper_03_a_recorded_journal_is_replayed_to_the_same_state(journal: Path)
     assert record.replay(entries[half:], second) == expected
 
 
-def test_oper_03_every_level_has_its_journal() -> None:
+def test_every_feature_level_has_a_recorded_journal() -> None:
     assert [path.stem for path in JOURNALS] == [f"level-{at + 1}" for at in range(SUPPORTED_LEVEL)]
 
 
-def test_oper_03_the_journals_hold_something_of_everything() -> None:
+def test_recorded_journals_cover_every_operation_schedule_rule_and_outcome() -> None:
     operations: set[type] = set()
     parts: set[type] = set()
     machine = StateMachine()
@@ -84,7 +84,9 @@ def test_oper_03_the_journals_hold_something_of_everything() -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_node_restored_around_a_rewind_of_log_time_ends_like_the_others(seed: int) -> None:
+def test_node_restored_from_a_snapshot_around_a_log_time_rewind_ends_in_the_same_state(
+    seed: int,
+) -> None:
     recorder = record.Recorder(seed)
     recorder.record(record.REWINDS_AT[1] + 100)
     restored = StateMachine()
@@ -97,7 +99,7 @@ def test_a_node_restored_around_a_rewind_of_log_time_ends_like_the_others(seed: 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("journal", JOURNALS[-2:], ids=lambda path: path.stem)
-def test_the_size_of_the_state_always_equals_a_recount(journal: Path) -> None:
+def test_tracked_state_size_always_equals_a_recount(journal: Path) -> None:
     machine = StateMachine()
     for position, (index, entry) in enumerate(record.load(journal)):
         machine.apply(index, entry)

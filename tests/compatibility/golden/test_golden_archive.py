@@ -37,7 +37,7 @@ def search(engine, **wanted):
     return [rebuild.archived(row).execution for row in found.rows]
 
 
-def test_the_current_schema_is_the_recorded_one(tmp_path):
+def test_current_archive_schema_equals_the_recorded_one(tmp_path):
     def schema(db):
         with closing(db):
             return set(db.execute("SELECT sql FROM sqlite_master"))
@@ -47,7 +47,7 @@ def test_the_current_schema_is_the_recorded_one(tmp_path):
     )
 
 
-def test_records_indexes_and_statistics_of_schema_1_are_read(engine):
+def test_schema_1_archive_records_indexes_and_statistics_are_readable(engine):
     (dead,) = search(
         engine,
         **{"queue": "mail", "task": "send", "tag": "é", "worker": "first", "states": (rows.DEAD,)},
@@ -66,6 +66,6 @@ def test_records_indexes_and_statistics_of_schema_1_are_read(engine):
     assert total.duration_ms is not None
 
 
-def test_retention_goes_on_in_schema_1(engine):
+def test_retention_still_deletes_from_a_schema_1_archive(engine):
     assert engine.change(commands.Write(0, 0, 0, 0, now_ms=EPOCH_MS + 9 * DAY_MS)).executions == 3
     assert {one.job.queue for one in search(engine)} == {"mail", "nightly"}

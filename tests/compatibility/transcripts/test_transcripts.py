@@ -163,5 +163,5 @@ async def test_transcript(shared_cluster: LocalCluster, path: Path, form: str, a
             assert not differences, f"{path.name}:{turn.line}: " + "; ".join(differences)
 
 
-def test_there_are_transcripts() -> None:
+def test_transcript_files_are_found() -> None:
     assert len(TRANSCRIPTS) >= 6

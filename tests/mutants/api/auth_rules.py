@@ -11,10 +11,10 @@ ENDPOINTS = "cluster/api/endpoints"
 
 ROLES = ["test_only_a_valid_key_with_the_right_role_gets_through"]
 HIDDEN = ["test_a_key_for_another_queue_learns_and_changes_nothing"]
-COLLISIONS = ["test_request_ids_and_idempotency_keys_do_not_collide"]
-CUT_OFF = ["test_a_cut_off_node_stops_honouring_replicated_keys"]
-OPEN = ["test_open_long_polls_and_streams_end_with_their_key"]
-DELIVERY = ["test_nothing_is_delivered_between_a_revocation_and_the_end_of_a_long_poll"]
+COLLISIONS = ["test_request_ids_and_idempotency_keys_do_not_collide_across_queue_scopes"]
+CUT_OFF = ["test_partitioned_node_stops_accepting_replicated_api_keys"]
+OPEN = ["test_open_long_polls_and_streams_end_when_their_api_key_does"]
+DELIVERY = ["test_long_poll_gets_401_and_no_delivery_after_its_api_key_is_revoked"]
 
 RULES = (
     Mutant(
@@ -31,7 +31,7 @@ RULES = (
         f"{AUTHENTICATOR}._check_when_current",
         "principal.require(permission)",
         "pass",
-        ["test_a_new_key_works_at_once_on_a_node_that_is_behind"],
+        ["test_new_api_key_works_immediately_on_a_lagging_node"],
     ),
     Mutant(
         "auth-revoked-key-works",
@@ -63,7 +63,7 @@ RULES = (
         f"{AUTHENTICATOR}._check_when_current",
         "await self._freshness.confirm()",
         "pass",
-        ["test_a_new_key_works_at_once_on_a_node_that_is_behind"],
+        ["test_new_api_key_works_immediately_on_a_lagging_node"],
     ),
     Mutant(
         "auth-stale-keys-honoured",
@@ -159,7 +159,7 @@ RULES = (
         f"{ENDPOINTS}/job_updates.py::require_own_name",
         'if not name.startswith(f"{queue}."):',
         "if False:",
-        ["test_a_name_does_not_reveal_whether_another_queue_uses_it"],
+        ["test_job_name_does_not_reveal_whether_another_queue_uses_it"],
     ),
     Mutant(
         "auth-long-poll-outlives-key",
@@ -199,6 +199,6 @@ RULES = (
         "cluster/api/forwarding/claim_release.py::Withdrawals._send_batch",
         "if item[0][0] == authorization",
         "",
-        ["test_each_withdrawal_carries_the_key_of_its_claim"],
+        ["test_claim_withdrawal_is_sent_with_the_api_key_of_its_claim"],
     ),
 )

@@ -53,7 +53,7 @@ RULES = (
         "cluster/api/consistency.py::confirming_not_found",
         "await replica.read(0, strong=True)",
         "pass",
-        ["test_a_node_that_cannot_catch_up_does_not_say_not_found"],
+        ["test_node_that_cannot_catch_up_does_not_respond_404"],
     ),
     Mutant(
         "sqlite-writes-after-the-commit",

@@ -9,7 +9,7 @@ RULES = (
         "cluster/config/environment.py::Expander._replacement",
         'not value and reference["default"] is None',
         "False",
-        ["test_a_variable_without_a_usable_value_is_an_error"],
+        ["test_environment_variable_without_a_usable_value_is_an_error"],
     ),
     Mutant(
         "literal-data-directory-is-abandoned",
@@ -17,6 +17,6 @@ RULES = (
         "cluster/config/loader.py::_keep_literal_paths",
         "next(filter(os.path.exists, candidates), None)",
         "None",
-        ["test_a_data_directory_that_an_earlier_release_named_literally_is_kept"],
+        ["test_data_directory_that_an_earlier_release_left_unexpanded_is_still_used"],
     ),
 )

@@ -15,7 +15,7 @@ RULES = (
         f"{APP}::RequestTask.cancel",
         "deferred.promise.abandon()",
         "pass",
-        ["test_http_01_who_leaves_before_its_answer_is_rendered_abandons_the_promise"],
+        ["test_disconnect_before_a_deferred_response_abandons_its_promise"],
     ),
     Mutant(
         "deferred-rendered-for-nobody",
@@ -23,7 +23,7 @@ RULES = (
         f"{APP}::RequestTask.cancel",
         "_drop(rendered)",
         "pass",
-        ["test_a_defect_in_one_answer_leaves_nobody_waiting"],
+        ["test_error_while_rendering_deferred_responses_aborts_their_connections"],
     ),
     Mutant(
         "deferred-given-to-nobody",
@@ -31,7 +31,7 @@ RULES = (
         f"{APP}::RequestTask.abandon",
         "_drop(self._result)",
         "pass",
-        ["test_an_answer_that_a_cancelled_caller_does_not_take_is_undelivered"],
+        ["test_response_to_a_cancelled_caller_is_marked_undelivered"],
     ),
     Mutant(
         "deferred-not-forwarded",
@@ -39,7 +39,7 @@ RULES = (
         f"{APP}::RequestTask.resume",
         "self._run(unfinished)",
         "pass",
-        ["test_what_a_promise_fails_with_is_answered_or_forwarded"],
+        ["test_failed_promise_becomes_an_error_response_or_is_forwarded"],
     ),
     Mutant(
         "sliced-response-keeps-leases",
@@ -47,7 +47,7 @@ RULES = (
         f"{APP}::RequestTask._render_in_slices",
         '_drop(self._response(result, b""))',
         "pass",
-        ["test_a_claim_that_is_abandoned_while_it_is_encoded_releases_its_leases"],
+        ["test_claim_abandoned_during_response_encoding_releases_its_leases"],
     ),
     Mutant(
         "deferred-stranded",
@@ -55,7 +55,7 @@ RULES = (
         "cluster/api/app.py::ApiApplication._finish_settled",
         "task.cancel()",
         "pass",
-        ["test_a_defect_in_one_answer_leaves_nobody_waiting"],
+        ["test_error_while_rendering_deferred_responses_aborts_their_connections"],
     ),
     Mutant(
         "deferred-behind-all-others",
@@ -63,7 +63,7 @@ RULES = (
         "cluster/api/app.py::ApiApplication._finish_settled",
         "size >= RENDER_BATCH_BYTES or ",
         "",
-        ["test_small_answers_are_rendered_together_and_large_ones_go_at_once"],
+        ["test_small_deferred_responses_are_batched_and_large_ones_sent_at_once"],
     ),
     Mutant(
         "half-a-body-behind-a-known-head",
@@ -119,7 +119,7 @@ RULES = (
         "cluster/api/endpoints/jobs.py::_render_batch",
         "if minimal and result.status is _CREATED and not warnings:",
         "if minimal:",
-        ["test_a_minimal_answer_is_given_to_whom_prefers_it"],
+        ["test_prefer_minimal_omits_created_jobs_from_the_batch_response"],
     ),
     Mutant(
         "unasked-queue",
@@ -127,7 +127,7 @@ RULES = (
         "cluster/api/parsing/jobs.py::JobParser.build",
         "if queue != self._queue:",
         "if self._queue is None:",
-        ["test_a_queue_that_nothing_can_be_named_refuses_the_batch_wherever_it_stands"],
+        ["test_invalid_queue_name_at_any_position_rejects_the_whole_batch"],
     ),
     Mutant(
         "headers-that-are-no-text",
@@ -135,7 +135,7 @@ RULES = (
         "cluster/api/forwarding/forwarder.py::_forwarded_headers",
         "if not _is_text(value)",
         "if False",
-        ["test_what_is_no_text_is_not_sent"],
+        ["test_header_that_is_not_valid_text_is_not_forwarded"],
         hangs=True,
     ),
     Mutant(
@@ -144,7 +144,7 @@ RULES = (
         "cluster/http/server.py::HttpServer.admit",
         "if self._by_peer[connection.peer] > self._max_per_peer:",
         "if False:",
-        ["test_http_03_connections_are_bounded_for_each_peer"],
+        ["test_connections_are_limited_per_peer_address"],
     ),
     Mutant(
         "one-connection-a-turn",
@@ -152,7 +152,7 @@ RULES = (
         "cluster/http/server.py::HttpServer.start",
         "range(LISTENERS)",
         "range(1)",
-        ["test_http_03_a_burst_of_connections_is_taken_up_in_few_turns"],
+        ["test_burst_of_connections_is_accepted_in_few_loop_iterations"],
     ),
     Mutant(
         "deposed-leader-is-waited-for",
@@ -160,7 +160,7 @@ RULES = (
         f"{FORWARD}::Forwarder._check_leader",
         "if url != leader and limit.when() is None:",
         "if False:",
-        ["test_the_limit_of_a_request_is_the_leadership_of_who_was_asked"],
+        ["test_forwarding_timeout_fires_only_when_another_node_becomes_leader"],
     ),
     Mutant(
         "expired-limit-is-moved",
@@ -168,7 +168,7 @@ RULES = (
         f"{FORWARD}::Forwarder._check_leader",
         "if url != leader and limit.when() is None:",
         "if url != leader:",
-        ["test_one_that_is_slow_to_give_up_stops_no_other_from_it"],
+        ["test_slow_cancellation_of_one_forwarded_request_does_not_block_others"],
     ),
     Mutant(
         "failed-withdrawal-is-forgotten",
@@ -176,7 +176,7 @@ RULES = (
         f"{WITHDRAWALS}::Withdrawals._send_batch",
         "self._pending = {**kept, **self._pending}",
         "pass",
-        ["test_what_fails_is_tried_again"],
+        ["test_failed_withdrawal_is_retried"],
     ),
     Mutant(
         "repeated-claim-is-withdrawn",
@@ -184,7 +184,7 @@ RULES = (
         f"{FORWARD}::Forwarder._claim",
         'self._withdrawals.forget(request_id, claim.headers.get(AUTHORIZATION, ""))',
         "pass",
-        ["test_a_claim_that_is_repeated_here_is_withdrawn_no_more"],
+        ["test_repeating_a_forwarded_claim_cancels_its_pending_withdrawal"],
     ),
     Mutant(
         "repeat-is-granted-what-ends",
@@ -192,7 +192,7 @@ RULES = (
         "cluster/dispatch/claims/matcher.py::ClaimMatcher._recover_grant",
         "if not lease.ending",
         "if True",
-        ["test_a_repeat_is_not_granted_what_is_on_its_way_back"],
+        ["test_repeated_claim_does_not_get_a_lease_that_is_being_released"],
     ),
     Mutant(
         "refused-withdrawal-is-done",
@@ -200,7 +200,7 @@ RULES = (
         f"{WITHDRAWALS}::Withdrawals._send_batch",
         "if response.status in (200, 401, 403):",
         "if True:",
-        ["test_what_fails_is_tried_again"],
+        ["test_failed_withdrawal_is_retried"],
     ),
     Mutant(
         "leader-is-not-waited-for",
@@ -208,7 +208,7 @@ RULES = (
         f"{FORWARD}::Forwarder._check_leader",
         "if url != leader and limit.when() is None:",
         "if limit.when() is None:",
-        ["test_the_limit_of_a_request_is_the_leadership_of_who_was_asked"],
+        ["test_forwarding_timeout_fires_only_when_another_node_becomes_leader"],
     ),
     Mutant(
         "forwarded-write-goes-with-its-client",
@@ -216,7 +216,7 @@ RULES = (
         f"{FORWARD}::Forwarder.forward",
         "return await shielded(sending)",
         "return await sending",
-        ["test_leas_03_what_has_come_whole_is_passed_on_though_its_client_leaves"],
+        ["test_complete_report_is_forwarded_even_if_its_client_disconnects"],
     ),
     Mutant(
         "write-goes-with-its-client",
@@ -224,7 +224,7 @@ RULES = (
         "cluster/runtime/promise.py::Promise.abandon",
         "self._watcher = None",
         "self._watcher, self._done = None, True",
-        ["test_what_has_come_whole_is_written_though_its_client_leaves"],
+        ["test_abandoned_proposal_is_still_written"],
     ),
     Mutant(
         "forwarded-write-is-called-not-done",
@@ -232,7 +232,7 @@ RULES = (
         f"{FORWARD}::Forwarder._send",
         "if write:",
         "if False:",
-        ["test_an_answer_that_is_lost_leaves_a_write_unknown"],
+        ["test_lost_leader_response_makes_a_write_unknown_and_a_read_unavailable"],
     ),
     Mutant(
         "named-index-is-not-waited-for",
@@ -240,7 +240,7 @@ RULES = (
         f"{FRESHNESS}::wait_until_fresh",
         "if strong or min_index > replica.applied_index:",
         "if strong:",
-        ["test_only_what_is_not_there_yet_is_waited_for"],
+        ["test_read_waits_only_for_strong_consistency_or_an_unapplied_min_index"],
     ),
     Mutant(
         "strong-reads-are-not-confirmed",
@@ -248,6 +248,6 @@ RULES = (
         f"{FRESHNESS}::wait_until_fresh",
         "if strong or min_index",
         "if min_index",
-        ["test_only_what_is_not_there_yet_is_waited_for"],
+        ["test_read_waits_only_for_strong_consistency_or_an_unapplied_min_index"],
     ),
 )

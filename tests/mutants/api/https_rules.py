@@ -13,7 +13,7 @@ RULES = (
         f"{TLS}._receive_plain",
         "if not self._tls.accepts_plain:",
         "if False:",
-        ["test_a_plain_request_to_a_tls_port_is_explained_and_not_handled"],
+        ["test_plain_http_request_to_a_tls_port_gets_400_with_a_hint"],
     ),
     Mutant(
         "endless-tls-handshake",
@@ -21,7 +21,7 @@ RULES = (
         f"{TLS}.data_received",
         "HANDSHAKE_DEADLINE_S",
         "3600",
-        ["test_a_slow_handshake_is_cut_off_and_a_finished_one_is_not"],
+        ["test_slow_tls_handshake_is_cut_off_and_a_finished_one_is_not"],
     ),
     Mutant(
         "response-crosses-close-notify",
@@ -29,7 +29,7 @@ RULES = (
         f"{TLS}._decrypt",
         "preceded or ",
         "",
-        ["test_a_tls_response_that_crosses_the_clients_close_is_undelivered"],
+        ["test_tls_response_racing_with_a_client_close_is_reported_undelivered"],
     ),
     Mutant(
         "close-notify-before-the-response-arrives",
@@ -37,7 +37,7 @@ RULES = (
         f"{TLS}._decrypt",
         " or self._unacknowledged_bytes()",
         "",
-        ["test_close_notify_before_the_whole_response_has_arrived_means_undelivered"],
+        ["test_tls_close_notify_during_a_response_marks_it_undelivered"],
     ),
     Mutant(
         "close-notify-provokes-a-reset",
@@ -45,7 +45,7 @@ RULES = (
         f"{TLS}.close",
         "self._connection.stop_watching()",
         "pass",
-        ["test_a_tls_response_that_was_read_is_never_called_undelivered"],
+        ["test_tls_response_that_was_read_is_never_reported_undelivered"],
     ),
     Mutant(
         "close-notify-follows-a-watched-response",
@@ -53,7 +53,7 @@ RULES = (
         f"{TLS}.write_eof",
         "if not self._watching:",
         "if True:",
-        ["test_a_tls_response_that_was_read_is_never_called_undelivered"],
+        ["test_tls_response_that_was_read_is_never_reported_undelivered"],
     ),
     Mutant(
         "leader-is-not-verified",
@@ -85,7 +85,7 @@ RULES = (
         f"{ORIGINS}::_is_own_page",
         'get("timeball-page-origin") ==',
         'get("origin") ==',
-        ["test_other_pages_are_still_rejected"],
+        ["test_cross_origin_requests_behind_a_proxy_are_still_rejected"],
     ),
     Mutant(
         "rebound-host-name",
@@ -93,6 +93,6 @@ RULES = (
         "cluster/api/app.py::ApiApplication.check_origin",
         " or self._checks_host",
         "",
-        ["test_with_allowed_hosts_a_rebound_name_is_rejected"],
+        ["test_allowed_hosts_rejects_a_dns_rebinding_host_name"],
     ),
 )

@@ -27,6 +27,6 @@ RULES = (
         f"{ACTIVITY}::QueueActivity._admit",
         "len(self._labelled) >= LABELLED_QUEUES",
         "False",
-        ["test_labels_are_bounded_and_nothing_is_left_uncounted"],
+        ["test_queues_beyond_the_label_limit_are_counted_under_one_shared_label"],
     ),
 )

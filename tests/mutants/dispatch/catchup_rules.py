@@ -13,7 +13,7 @@ RULES = (
         f"{CATCHUP}::plan",
         "old_ms = present_ms - grace_ms",
         "old_ms = present_ms",
-        ["test_recu_02_an_election_neither_loses_nor_folds_a_run"],
+        ["test_short_election_neither_loses_nor_coalesces_a_recurring_run"],
     ),
     Mutant(
         "planned-one-escapes-the-rule",
@@ -21,7 +21,7 @@ RULES = (
         f"{CATCHUP}::plan",
         "if pending and at_ms < old_ms:",
         "if False:",
-        ["test_recu_02_what_runs_after_three_hours_and_seven_minutes"],
+        ["test_each_catch_up_policy_runs_the_expected_times_after_a_three_hour_outage"],
     ),
     Mutant(
         "planned-one-goes-out-undecided",
@@ -29,7 +29,7 @@ RULES = (
         f"{DUTY}::Scheduler._is_held_back",
         "if is_undecided(execution, now_ms, self._settings.catch_up_grace_ms):",
         "if False:",
-        ["test_recu_02_the_planned_occurrence_goes_to_nobody_before_the_rule_has_decided"],
+        ["test_overdue_occurrence_is_not_delivered_before_catch_up_has_been_decided"],
     ),
     Mutant(
         "undecided-for-ever",
@@ -37,7 +37,7 @@ RULES = (
         f"{DUTY}::Scheduler.applied",
         "if undecided is not None and undecided.state is _SCHEDULED:",
         "if False:",
-        ["test_an_occurrence_that_waits_for_catch_up_is_not_stuck_when_the_clock_steps_back"],
+        ["test_occurrence_held_for_catch_up_is_released_when_the_clock_steps_back"],
     ),
     Mutant(
         "pauses-are-caught-up",
@@ -45,7 +45,7 @@ RULES = (
         f"{CATCHUP}::plan",
         "if at_ms < recurrence.skip_to_ms:",
         "if False:",
-        ["test_recu_01_a_week_of_pause_is_skipped_and_the_timetable_goes_on"],
+        ["test_week_long_pause_is_counted_as_skipped_and_the_schedule_continues"],
     ),
     Mutant(
         "window-does-not-bound",
@@ -53,7 +53,7 @@ RULES = (
         f"{CATCHUP}::_Step._decide",
         "if keep and timetable.catch_up_window_ms:",
         "if False:",
-        ["test_recu_02_what_runs_after_three_hours_and_seven_minutes"],
+        ["test_each_catch_up_policy_runs_the_expected_times_after_a_three_hour_outage"],
     ),
     Mutant(
         "catches-up-beyond-the-room",
@@ -61,7 +61,7 @@ RULES = (
         f"{CATCHUP}::_Step._make",
         "most = min(self._limit, left, room)",
         "most = min(self._limit, left)",
-        ["test_a_step_makes_no_more_runs_of_the_past_than_there_is_room_for"],
+        ["test_catch_up_step_creates_no_more_runs_than_its_budget_allows"],
     ),
     Mutant(
         "part-of-a-gap-loses-the-rule",
@@ -69,7 +69,7 @@ RULES = (
         f"{CATCHUP}::_Step._decide",
         "min(len(old) - keep, MAX_WALKED)",
         "len(old)",
-        ["test_a_long_gap_of_many_rules_is_dealt_with_in_bounded_steps"],
+        ["test_long_outage_of_a_multi_rule_schedule_is_caught_up_in_bounded_steps"],
     ),
     Mutant(
         "one-fault-stops-all-timetables",
@@ -77,7 +77,7 @@ RULES = (
         f"{PLANNER}::Planner._plan",
         "except Exception as error:",
         "except TimeoutError as error:",
-        ["test_whatever_a_timetable_raises_only_parks_it"],
+        ["test_exception_while_planning_parks_only_that_schedule"],
     ),
     Mutant(
         "parked-timetables-move",
@@ -85,7 +85,7 @@ RULES = (
         f"{CATCHUP}::plan",
         "if recurrence is None or not recurrence.moves:",
         "if recurrence is None:",
-        ["test_only_a_timetable_whose_instant_has_come_moves"],
+        ["test_planner_advances_only_active_schedules_that_are_due"],
     ),
     Mutant(
         "two-at-a-time-are-ready",
@@ -93,7 +93,7 @@ RULES = (
         f"{DUTY}::Scheduler._is_held_back",
         "if waits(execution):",
         "if False:",
-        ["test_recu_08_what_waits_is_not_ready"],
+        ["test_occurrence_blocked_by_overlap_is_not_in_the_ready_queue"],
     ),
     Mutant(
         "edits-shorten-what-runs",
@@ -101,6 +101,6 @@ RULES = (
         "cluster/dispatch/leases/tracker.py::LeaseTracker.hold",
         "timeout_ms = timeout_of(execution)",
         "timeout_ms = execution.job.timeout_ms",
-        ["test_recu_06_a_lease_keeps_the_timeout_that_it_began_with"],
+        ["test_active_lease_keeps_its_timeout_after_a_job_update"],
     ),
 )

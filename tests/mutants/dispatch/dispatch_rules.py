@@ -15,7 +15,7 @@ RULES = (
         f"{DUTY}::Scheduler._place",
         "if due_ms <= now_ms:",
         "if due_ms <= now_ms + 5:",
-        ["test_what_is_nearly_due_is_not_ready"],
+        ["test_job_is_not_ready_until_its_due_time"],
     ),
     Mutant(
         "wheel-runs-ahead",
@@ -23,7 +23,7 @@ RULES = (
         f"{DUTY}::Scheduler._fire",
         "self._wheel.advance(now_ms, self._settings.step)",
         "self._wheel.advance(now_ms + 5, self._settings.step)",
-        ["test_random_due_times_arrive_in_order_and_each_at_its_time"],
+        ["test_jobs_with_random_due_times_are_delivered_in_order_and_on_time"],
     ),
     Mutant(
         "answers-early",
@@ -31,7 +31,7 @@ RULES = (
         f"{CLAIMS}::ClaimMatcher._deliver",
         "if due_ms <= now_ms:",
         "if True:",
-        ["test_a_claim_to_spare_is_leased_ahead_and_answered_when_its_execution_is_due"],
+        ["test_spare_claim_is_leased_ahead_and_answered_at_the_due_time"],
     ),
     Mutant(
         "lone-claim-overtakes",
@@ -39,7 +39,7 @@ RULES = (
         f"{AHEAD}::LeaseAhead.recall_lone",
         "if self._ready.has(queue, waiter.request.offered, waiter.request.tasks):",
         "if False:",
-        ["test_a_lone_claim_gives_way_to_a_job_that_is_due_earlier"],
+        ["test_sole_claim_gives_up_its_early_lease_for_a_job_that_is_due_sooner"],
     ),
     Mutant(
         "follows-the-clock-back",
@@ -47,7 +47,7 @@ RULES = (
         f"{DUTY}::Scheduler.now_ms",
         "max(self._state.log_time_ms, self._wall_clock_ms())",
         "self._wall_clock_ms()",
-        ["test_a_clock_that_steps_back_repeats_and_stalls_nothing_that_was_due"],
+        ["test_clock_step_back_neither_repeats_nor_stalls_due_jobs"],
     ),
     Mutant(
         "no-grace-after-a-change-of-leader",
@@ -57,7 +57,7 @@ RULES = (
         "        deadline_ms = begin_ms + lease_ms\n"
         "        if now_ms is not None:\n"
         "            deadline_ms -= max(now_ms - attempt.claimed_ms, 0)\n",
-        ["test_leas_09_a_new_leader_gives_every_lease_its_full_length_again"],
+        ["test_new_leader_restarts_every_lease_with_its_full_duration"],
     ),
     Mutant(
         "lease-ahead-runs-before-due",
@@ -65,7 +65,7 @@ RULES = (
         f"{LEASES}::LeaseTracker.hold",
         "begin_ms += ahead_ms",
         "pass",
-        ["test_a_lease_granted_ahead_lasts_its_length_from_the_due_time"],
+        ["test_lease_granted_ahead_is_timed_from_the_due_time"],
     ),
     Mutant(
         "heartbeat-outlives-the-timeout",
@@ -73,7 +73,7 @@ RULES = (
         f"{LEASES}::Lease.extend",
         "end if self.limit_ms is None else min(end, self.limit_ms)",
         "end",
-        ["test_leas_11_the_timeout_bounds_an_attempt_whatever_heartbeats_say"],
+        ["test_attempt_times_out_despite_heartbeats"],
     ),
     Mutant(
         "heartbeat-revives-what-is-ending",
@@ -81,7 +81,7 @@ RULES = (
         f"{LEASES}::LeaseTracker.heartbeat",
         "if lease.ending or lease.deadline_ms <= now_ms:",
         "if False:",
-        ["test_an_expiry_that_could_not_be_proposed_is_proposed_again"],
+        ["test_failed_lease_expiry_proposal_is_retried"],
     ),
     Mutant(
         "heartbeat-by-an-old-token",
@@ -89,7 +89,7 @@ RULES = (
         f"{LEASES}::LeaseTracker.heartbeat",
         "if execution.state not in HELD or execution.token != token:",
         "if execution.state not in HELD:",
-        ["test_what_a_heartbeat_says"],
+        ["test_heartbeat_verdict_reflects_the_state_of_the_lease"],
     ),
     Mutant(
         "one-execution-for-two-claims",
@@ -97,7 +97,7 @@ RULES = (
         f"{DUTY}::Scheduler._place",
         "if execution in places and not self._remove(execution):",
         "if False:",
-        ["test_what_a_new_leader_still_loads_is_not_offered_while_a_claim_has_it"],
+        ["test_new_leader_loading_buckets_does_not_offer_a_claimed_execution_twice"],
     ),
     Mutant(
         "cancelled-is-handed-out",
@@ -113,7 +113,7 @@ RULES = (
         f"{CLAIMS}::_Caller.abandon",
         "self._claims.release_undelivered(self._result)",
         "pass",
-        ["test_http_01_a_client_that_goes_away_between_commit_and_answer_gives_it_back"],
+        ["test_disconnect_between_commit_and_response_releases_the_lease"],
     ),
     Mutant(
         "client-gone-before-its-answer",
@@ -121,7 +121,7 @@ RULES = (
         f"{CLAIMS}::ClaimMatcher._respond",
         "if not listeners:",
         "if False:",
-        ["test_http_01_a_client_that_goes_away_while_its_claim_is_proposed_gives_it_back"],
+        ["test_disconnect_while_a_claim_is_being_committed_releases_the_lease"],
     ),
     Mutant(
         "taken-by-one-given-back-by-another",
@@ -129,7 +129,7 @@ RULES = (
         f"{LEASES}::LeaseTracker.release_undelivered",
         "if lease.answers <= 0 and not lease.ending:",
         "if not lease.ending:",
-        ["test_repeats_at_the_same_time_share_one_grant"],
+        ["test_concurrent_claims_with_one_request_id_share_one_lease"],
     ),
     Mutant(
         "repeats-wait-for-the-first",
@@ -137,7 +137,7 @@ RULES = (
         f"{WAITING}::WaiterQueue.listen",
         "if waiter.in_line:",
         "if False:",
-        ["test_a_repeat_waits_no_longer_than_it_says_though_the_first_still_does"],
+        ["test_repeated_claim_with_a_shorter_timeout_returns_before_the_original"],
     ),
     Mutant(
         "waits-for-those-who-went",
@@ -145,7 +145,7 @@ RULES = (
         f"{CLAIMS}::_Caller.abandon",
         "self._claims.leave(self._waiter, self)",
         "pass",
-        ["test_a_claim_waits_no_longer_than_the_last_who_is_left_says"],
+        ["test_shared_claim_ends_at_the_timeout_of_its_last_connected_request"],
     ),
     Mutant(
         "progress-at-any-rate",
@@ -153,7 +153,7 @@ RULES = (
         "cluster/dispatch/leases/progress.py::ProgressReports._write",
         "self._next_ms = self._timers.monotonic_ms() + self._every_ms",
         "pass",
-        ["test_progress_is_written_once_a_second_at_most_and_the_latest_wins"],
+        ["test_progress_is_written_at_most_once_a_second_and_the_latest_wins"],
     ),
     Mutant(
         "returning-progress-is-no-news",
@@ -161,7 +161,7 @@ RULES = (
         "cluster/dispatch/leases/progress.py::ProgressReports._needs_write",
         "execution.latest.progress != progress or name in self._in_flight",
         "execution.latest.progress != progress",
-        ["test_progress_that_returns_while_another_is_on_its_way_is_written"],
+        ["test_progress_that_reverts_while_another_value_is_in_flight_is_written"],
     ),
     Mutant(
         "progress-is-lost-on-the-way",
@@ -169,7 +169,7 @@ RULES = (
         "cluster/dispatch/leases/progress.py::ProgressReports._settled",
         "self._needs_write(name)",
         "self._latest.pop(name, None)",
-        ["test_what_is_told_while_the_log_is_slow_is_not_lost"],
+        ["test_progress_reported_while_the_log_is_stalled_is_not_lost"],
     ),
     Mutant(
         "refused-claims-lose-their-work",
@@ -177,7 +177,7 @@ RULES = (
         f"{CLAIMS}::ClaimMatcher.not_granted",
         "self._requeue(taken)",
         "pass",
-        ["test_an_execution_whose_claim_was_certainly_not_made_is_ready_again"],
+        ["test_execution_is_ready_again_after_its_claim_proposal_is_rejected"],
     ),
     Mutant(
         "lost-expiries-are-forgotten",
@@ -185,7 +185,7 @@ RULES = (
         "cluster/dispatch/outbox.py::Outbox._retry",
         "self.put(item)",
         "pass",
-        ["test_an_expiry_that_could_not_be_proposed_is_proposed_again"],
+        ["test_failed_lease_expiry_proposal_is_retried"],
     ),
     Mutant(
         "old-leader-ends-leases",
@@ -193,6 +193,6 @@ RULES = (
         f"{DUTY}::Scheduler.close",
         "self.leases.close()",
         "pass",
-        ["test_what_an_earlier_leadership_had_still_to_end_gets_the_grace_of_the_next"],
+        ["test_lease_with_an_uncommitted_expiry_gets_a_full_duration_from_the_new_leader"],
     ),
 )

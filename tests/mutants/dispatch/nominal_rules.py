@@ -15,7 +15,7 @@ RULES = (
         f"{CRON_TIMES}::fires_after_gap",
         "missing is not None and missing < period.start_s + period.offset_s",
         "False",
-        ["test_cron_01_times_in_a_gap_fire_once_right_after_it"],
+        ["test_cron_times_in_a_dst_gap_fire_once_right_after_the_gap"],
     ),
     Mutant(
         "fires-in-both-copies",
@@ -23,7 +23,7 @@ RULES = (
         f"{CRON_TIMES}::wall_from",
         "not expression.is_wildcard and repeats(period)",
         "False",
-        ["test_cron_03_a_fixed_time_fires_in_the_first_copy_only"],
+        ["test_fixed_cron_time_in_a_repeated_dst_hour_fires_only_the_first_time"],
     ),
     Mutant(
         "silent-in-the-second-copy",
@@ -31,7 +31,7 @@ RULES = (
         f"{CRON_TIMES}::wall_from",
         "not expression.is_wildcard and repeats(period)",
         "repeats(period)",
-        ["test_cron_05_what_follows_the_clock_fires_in_both_copies"],
+        ["test_wildcard_cron_fires_in_both_copies_of_a_repeated_dst_hour"],
     ),
     Mutant(
         "makes-up-for-a-correction",
@@ -39,7 +39,7 @@ RULES = (
         f"{CRON_TIMES}::skips",
         "<= _MAX_DST_SHIFT_S",
         "<= 30 * 3600",
-        ["test_cron_10_a_day_that_a_zone_leaps_over_is_not_made_up_for"],
+        ["test_cron_does_not_make_up_for_a_day_that_its_time_zone_skipped"],
     ),
     Mutant(
         "next-may-be-past",
@@ -47,7 +47,7 @@ RULES = (
         f"{TIMETABLE}::first_after",
         "if found <= after_ms:",
         "if False:",
-        ["test_cron_04_an_answer_that_is_not_later_is_an_error"],
+        ["test_next_fire_time_that_does_not_advance_raises_an_error"],
     ),
     Mutant(
         "walk-may-stand-still",
@@ -55,7 +55,7 @@ RULES = (
         f"{TIMETABLE}::_times",
         "if at_ms <= latest_ms:",
         "if False:",
-        ["test_cron_04_an_answer_that_is_not_later_is_an_error"],
+        ["test_next_fire_time_that_does_not_advance_raises_an_error"],
     ),
     Mutant(
         "search-looks-on",
@@ -63,7 +63,7 @@ RULES = (
         f"{TIMETABLE}::_times",
         "cost.count > MAX_WALK_COST and found",
         "cost.count > 99 * MAX_WALK_COST and found",
-        ["test_a_walk_of_hostile_exclusions_is_bounded_as_a_whole"],
+        ["test_schedule_walk_with_pathological_exclusions_does_bounded_work"],
     ),
     Mutant(
         "search-looks-through-all-time",
@@ -71,7 +71,7 @@ RULES = (
         f"{TIMETABLE}::_times",
         "at_ms - first_covered_ms > HORIZON_MS",
         "False",
-        ["test_exclusions_that_leave_nothing_end_the_search_in_bounded_looks"],
+        ["test_exclusions_that_cover_everything_end_the_search_with_bounded_work"],
     ),
     Mutant(
         "walks-what-is-excluded",
@@ -79,7 +79,7 @@ RULES = (
         f"{TIMETABLE}::_times",
         "if read_on > _MAX_EXCLUDED_STEPS:",
         "if False:",
-        ["test_what_is_excluded_is_left_in_one_leap"],
+        ["test_long_excluded_period_is_skipped_with_few_lookups"],
     ),
     Mutant(
         "union-names-a-time-twice",
@@ -87,7 +87,7 @@ RULES = (
         f"{TIMETABLE}::_deduplicated",
         "if at_ms != latest:",
         "if True:",
-        ["test_equal_times_of_two_rules_are_one"],
+        ["test_time_produced_by_two_rules_fires_once"],
     ),
     Mutant(
         "start-is-left-out",
@@ -95,7 +95,7 @@ RULES = (
         f"{TIMETABLE}::bounds",
         "timetable.start_ms - 1",
         "timetable.start_ms",
-        ["test_start_and_until_both_count"],
+        ["test_schedule_start_and_until_are_inclusive"],
     ),
     Mutant(
         "dates-by-utc",
@@ -104,8 +104,8 @@ RULES = (
         "wall = instant_s + period.offset_s",
         "wall = instant_s",
         [
-            "test_dates_are_days_of_their_own_calendar",
-            "test_a_day_is_as_long_as_its_clocks_make_it",
+            "test_excluded_dates_use_their_own_time_zone",
+            "test_excluded_date_has_its_true_length_on_a_dst_change",
         ],
     ),
     Mutant(
@@ -114,7 +114,7 @@ RULES = (
         f"{RULES_OF_ONE}::_first_of_every",
         "if after_ms < every.anchor_ms:",
         "if False:",
-        ["test_an_interval_counts_from_its_anchor_to_the_millisecond_for_ever"],
+        ["test_interval_counts_exact_milliseconds_from_its_anchor"],
     ),
     Mutant(
         "leaps-over-what-is-shown-again",
@@ -122,6 +122,6 @@ RULES = (
         f"{ZONES}::OffsetPeriod.until",
         "if self.end_s - instant_s < _MAX_SHIFT_S:",
         "if False:",
-        ["test_until_leaps_to_what_is_far_and_not_beyond"],
+        ["test_offset_period_skips_ahead_without_passing_the_target_local_time"],
     ),
 )

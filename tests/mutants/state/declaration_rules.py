@@ -44,7 +44,7 @@ RULES = (
         f"{RECONCILE}.plan",
         "if hidden or any(",
         "if any(",
-        ["test_a_declaration_reveals_nothing_about_a_hidden_job_of_its_name"],
+        ["test_schedule_declaration_reveals_nothing_about_a_hidden_job_of_the_same_name"],
     ),
     Mutant(
         "declaration-by-work-key",

@@ -16,7 +16,7 @@ RULES = (
         f"{CLAIMS}::ClaimMatcher._is_instructed",
         "return bool(instructions) and request.worker in instructions",
         "return False",
-        ["test_a_worker_that_is_told_gets_nothing_and_does_not_wait"],
+        ["test_instructed_worker_gets_no_work_and_does_not_wait"],
     ),
     Mutant(
         "an-idle-worker-is-not-told",
@@ -24,7 +24,7 @@ RULES = (
         f"{CLAIMS}::ClaimMatcher.dismiss",
         "name in self._state.instructions",
         "False",
-        ["test_a_waiting_claim_of_a_worker_is_answered_at_once_when_it_is_told"],
+        ["test_waiting_claim_returns_empty_at_once_when_its_worker_is_quieted"],
     ),
     Mutant(
         "all-idle-workers-are-told",
@@ -32,7 +32,7 @@ RULES = (
         f"{CLAIMS}::ClaimMatcher.dismiss",
         "self._waiters.of_worker(name)",
         "list(self._waiters)",
-        ["test_a_waiting_claim_of_a_worker_is_answered_at_once_when_it_is_told"],
+        ["test_waiting_claim_returns_empty_at_once_when_its_worker_is_quieted"],
     ),
     Mutant(
         "a-claim-waits-on-unheard",
@@ -40,7 +40,7 @@ RULES = (
         f"{CLAIMS}::ClaimMatcher._try_again",
         "if waiter.listeners and self._is_instructed(waiter.request):",
         "if False:",
-        ["test_a_claim_that_came_to_nothing_does_not_wait_on_once_its_worker_is_told"],
+        ["test_failed_claim_is_not_retried_after_its_worker_is_quieted"],
     ),
     Mutant(
         "a-busy-worker-is-not-told",
@@ -48,7 +48,7 @@ RULES = (
         f"{LEASES}::LeaseTracker.heartbeat",
         "if instructions := self._state.instructions:",
         "if False:",
-        ["test_heartbeats_tell_it_and_leases_go_on"],
+        ["test_heartbeat_carries_the_worker_instruction_and_still_extends_the_lease"],
     ),
     Mutant(
         "instructions-have-no-limit",
@@ -56,7 +56,7 @@ RULES = (
         f"{INSTRUCTIONS}::instruct_worker",
         "len(instructions) >= limits.max_instructions(store.level)",
         "False",
-        ["test_so_many_workers_are_told_something"],
+        ["test_number_of_instructed_workers_is_limited"],
     ),
     Mutant(
         "a-renewed-instruction-is-forgotten-with-the-first",
@@ -64,7 +64,7 @@ RULES = (
         f"{INSTRUCTIONS}::instruct_worker",
         "instructions.pop(name, None)  # the latest comes last",
         "pass",
-        ["test_it_is_forgotten_a_day_after_it_was_last_said"],
+        ["test_worker_instruction_expires_a_day_after_it_was_last_set"],
     ),
     Mutant(
         "instructions-are-kept-for-ever",
@@ -72,7 +72,7 @@ RULES = (
         f"{RETENTION}::trim",
         "if store.instructions:",
         "if False:",
-        ["test_it_is_forgotten_a_day_after_it_was_last_said"],
+        ["test_worker_instruction_expires_a_day_after_it_was_last_set"],
     ),
     Mutant(
         "instructions-are-forgotten-early",
@@ -80,7 +80,7 @@ RULES = (
         f"{RETENTION}::_trim_instructions",
         "if instructions[worker][1] > newest_gone_ms:",
         "if False:",
-        ["test_it_is_forgotten_a_day_after_it_was_last_said"],
+        ["test_worker_instruction_expires_a_day_after_it_was_last_set"],
     ),
     Mutant(
         "a-quiet-worker-asks-on-and-on",

@@ -25,7 +25,7 @@ RETRIES = (
         f"{LEASES}::_dead_reason",
         "execution.attempts_used >= policy.max_attempts",
         "execution.attempts_used > policy.max_attempts",
-        ["test_retr_02_n_attempts_are_n_starts_on_every_path"],
+        ["test_job_starts_exactly_max_attempts_times_however_its_attempts_end"],
     ),
     Mutant(
         "no-use-is-tried-again",
@@ -33,7 +33,7 @@ RETRIES = (
         f"{LEASES}::_dead_reason",
         "if non_retryable:",
         "if False:",
-        ["test_non_retryable_goes_straight_to_dead"],
+        ["test_non_retryable_failure_makes_a_dead_letter_at_once"],
     ),
     Mutant(
         "named-errors-are-tried-again",
@@ -41,7 +41,7 @@ RETRIES = (
         f"{LEASES}::_dead_reason",
         "error is not None and error.error_type in policy.non_retryable_errors",
         "False",
-        ["test_an_error_type_that_the_policy_names_goes_straight_to_dead"],
+        ["test_error_type_listed_as_non_retryable_makes_a_dead_letter_at_once"],
     ),
     Mutant(
         "delays-beyond-the-cap",
@@ -50,8 +50,8 @@ RETRIES = (
         "policy.max_ms, MAX_DURATION_MS)",
         "MAX_DURATION_MS)",
         [
-            "test_grows_exponentially_up_to_the_cap",
-            "test_linear_fixed_and_listed_delays_are_capped_too",
+            "test_retry_delay_grows_exponentially_up_to_the_cap",
+            "test_linear_fixed_and_list_backoff_are_capped_at_the_maximum",
         ],
     ),
     Mutant(
@@ -60,7 +60,7 @@ RETRIES = (
         f"{BACKOFF}::backoff_ms",
         "policy.max_ms, MAX_DURATION_MS)",
         "policy.max_ms)",
-        ["test_no_policy_overflows_at_any_attempt"],
+        ["test_no_backoff_policy_overflows_at_any_attempt"],
     ),
     Mutant(
         "all-return-at-once",
@@ -69,8 +69,8 @@ RETRIES = (
         "if span == 0:",
         "if True:",
         [
-            "test_retr_05_what_failed_within_a_second_returns_spread_out_and_the_log_stays_small",
-            "test_every_policy_has_jitter",
+            "test_retries_after_a_mass_failure_are_spread_out_and_the_log_stays_small",
+            "test_jitter_applies_to_every_backoff_policy",
         ],
     ),
     Mutant(
@@ -79,7 +79,7 @@ RETRIES = (
         f"{BACKOFF}::_plain_ms",
         "min(attempt, len(delays_ms))",
         "min(attempt, len(delays_ms) + 1)",
-        ["test_linear_fixed_and_listed_delays_are_capped_too"],
+        ["test_linear_fixed_and_list_backoff_are_capped_at_the_maximum"],
     ),
     Mutant(
         "list-without-delays",
@@ -87,7 +87,7 @@ RETRIES = (
         "cluster/state/schema/validation.py::is_valid_policy",
         "and (retry.backoff == LIST) is (retry.delays_ms != ())",
         "",
-        ["test_a_job_beyond_the_limits_is_refused_and_the_others_are_made"],
+        ["test_invalid_job_in_a_batch_is_rejected_and_the_others_are_created"],
     ),
     Mutant(
         "contradictions-are-let-through",
@@ -95,7 +95,7 @@ RETRIES = (
         f"{DEFINITIONS}::_policy",
         "if max_ms > retry.max_ms:",
         "if False:",
-        ["test_parts_of_a_retry_policy_that_contradict_each_other_are_refused_by_name"],
+        ["test_contradictory_retry_policy_is_rejected_with_its_field"],
     ),
 )
 
@@ -106,7 +106,7 @@ ERRORS = (
         f"{LEASES}::_error",
         "item.backtrace[-limits.MAX_BACKTRACE_CHARS :]",
         "item.backtrace",
-        ["test_what_an_error_says_is_clipped"],
+        ["test_overlong_error_type_message_and_backtrace_are_truncated"],
     ),
     Mutant(
         "backtraces-do-not-count-in-retention",
@@ -114,7 +114,7 @@ ERRORS = (
         f"{SIZES}::kept_bytes",
         "size += _text_bytes(error.backtrace)",
         "pass",
-        ["test_backtraces_count_for_retention"],
+        ["test_backtraces_count_toward_retained_bytes"],
     ),
     Mutant(
         "backtraces-do-not-count-in-the-queue",
@@ -122,7 +122,7 @@ ERRORS = (
         "cluster/api/proposals.py::Proposals.propose",
         "len(encoded) + ",
         "",
-        ["test_texts_of_failures_count"],
+        ["test_failure_texts_count_toward_the_limit_on_pending_proposal_bytes"],
     ),
     Mutant(
         "backtraces-do-not-count-in-an-operation",
@@ -130,7 +130,7 @@ ERRORS = (
         f"{EXECUTIONS}::_split",
         " + len(item.backtrace)",
         "",
-        ["test_an_operation_of_failures_is_bounded_with_all_their_texts"],
+        ["test_failure_batch_with_long_texts_is_split_to_fit_the_operation_size_limit"],
     ),
 )
 
@@ -142,8 +142,8 @@ DEAD = (
         " or token not in (0, execution.token)",
         "",
         [
-            "test_a_replay_by_token_means_the_death_that_it_came_to_and_no_later_one",
-            "test_a_purge_by_token_spares_what_died_of_something_else_since",
+            "test_replay_with_a_token_does_not_apply_to_a_later_failure",
+            "test_purge_with_a_token_spares_an_execution_that_failed_again_since",
         ],
     ),
     Mutant(
@@ -152,7 +152,7 @@ DEAD = (
         f"{DEADLETTERS}::_dead",
         "execution.state is not ExecutionState.DEAD or ",
         "",
-        ["test_only_the_dead_are_purged", "test_only_the_dead_are_replayed"],
+        ["test_only_dead_executions_can_be_purged", "test_only_dead_executions_can_be_replayed"],
     ),
     Mutant(
         "filters-do-not-filter",
@@ -160,7 +160,7 @@ DEAD = (
         f"{LISTING}::DeadFilter.admits",
         "and (self.reason is None or matches_reason(execution.reason, self.reason))",
         "",
-        ["test_dead_letters_are_chosen_by_what_they_died_of"],
+        ["test_dead_letters_are_filtered_by_reason_and_error"],
     ),
     Mutant(
         "unbounded-look-at-the-dead",
@@ -168,7 +168,7 @@ DEAD = (
         f"{LISTING}::_page",
         " or looked_at == MAX_SCANNED",
         "",
-        ["test_one_look_at_the_dead_is_bounded_whatever_it_looks_for"],
+        ["test_filtered_dead_letter_page_scans_a_bounded_number_of_records"],
     ),
     Mutant(
         "repeats-meet-what-died-since",

@@ -21,7 +21,7 @@ LIMIT = str(300 * MIB)
     ],
     ids=["v2 parent", "v2 high", "v1", "v1 in a container"],
 )
-def test_the_lowest_cgroup_limit_is_found(tmp_path, cgroups, files):
+def test_node_memory_is_taken_from_the_lowest_cgroup_limit(tmp_path, cgroups, files):
     files = {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
     for name, text in {"proc/self/cgroup": cgroups, **files}.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
@@ -36,7 +36,7 @@ def test_the_nodes_of_a_host_share_its_physical_memory(tmp_path):
 
 
 @pytest.mark.parametrize("mib", [256, 512, 4_096, 65_536])
-def test_two_states_and_the_buffers_fit(mib):
+def test_memory_plan_fits_two_states_and_the_buffers(mib):
     plan = MemoryPlan.of(mib * MIB, "")
     assert 2 * plan.state + plan.archive_feed + plan.proposals + plan.events < (mib - 128) * MIB
 

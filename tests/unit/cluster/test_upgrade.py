@@ -62,7 +62,7 @@ def apply(machine: StateMachine, index: int, *ops: Operation) -> Any:
     return machine.apply(index, encode_entry(NOW_MS, ops))  # type: ignore[arg-type]
 
 
-def test_each_operation_has_a_level_a_rule_and_a_number_of_its_own():
+def test_each_operation_has_a_feature_level_a_handler_and_a_unique_tag():
     kinds = set(get_args(AnyOperation))
     assert kinds == set(machine_module._RULES)
     assert all(kind.ITEMS in ("", *kind.__struct_fields__) for kind in kinds)
@@ -99,7 +99,7 @@ def test_oper_03_an_operation_above_the_level_stops_old_and_new_releases_alike(s
     assert machine.digest() == digest, "nothing of the entry is applied"
 
 
-def test_oper_03_an_unknown_operation_stops_the_node_and_is_never_skipped():
+def test_unknown_operation_halts_the_node_and_is_never_skipped():
     machine = StateMachine()
     digest = machine.digest()
     applied = apply(machine, 1, CreateJobs("", [NewJob("q", b"")]), Tally(1))
@@ -140,7 +140,7 @@ def test_oper_03_the_level_is_a_part_of_the_state_and_of_its_dump():
     assert old.halted is None
 
 
-def test_a_dump_from_before_there_were_levels_is_of_the_first():
+def test_snapshot_without_a_feature_level_loads_as_level_1():
     machine = StateMachine()
     apply(machine, 1, CreateJobs("", [NewJob("q", b"")]))
     header, *rest = machine.dump()
@@ -154,7 +154,7 @@ def test_a_dump_from_before_there_were_levels_is_of_the_first():
 
 
 @pytest.mark.usefixtures("next_release")
-def test_oper_03_a_leader_names_what_it_does_not_propose():
+def test_leader_rejects_an_operation_above_the_feature_level_and_names_it():
     machine = StateMachine(2)
     objection = level_check(machine)
     assert objection(CreateJobs("", [])) is None
@@ -172,7 +172,7 @@ def test_oper_03_a_leader_names_what_it_does_not_propose():
     ("own", "peers", "common"),
     [(2, [2, 3], 2), (3, [2, 3], 2), (1, [2, 2], 1), (2, [2, None], None), (2, [], 2)],
 )
-def test_all_members_must_have_told_their_level(own, peers, common):
+def test_common_feature_level_needs_a_report_from_every_member(own, peers, common):
     statuses = [PeerStatus(f"n{at}", True, 1, 0.0, level=level) for at, level in enumerate(peers)]
     replica: Any = SimpleNamespace(peers=lambda: statuses)
     assert common_level(own, replica) == common

@@ -11,7 +11,7 @@ import pytest
 from timeball.wheel import TimeBuckets
 
 
-def test_items_are_grouped_by_due_second() -> None:
+def test_time_buckets_group_items_by_due_second() -> None:
     buckets = TimeBuckets[str]()
     for due_ms, item in [(1000, "a"), (1999, "b"), (2000, "c"), (999, "d"), (-1, "e")]:
         buckets.add(due_ms, item)
@@ -25,7 +25,7 @@ def test_items_are_grouped_by_due_second() -> None:
     assert buckets.first() == -1000
 
 
-def test_the_width_is_an_argument() -> None:
+def test_time_bucket_width_is_configurable() -> None:
     buckets = TimeBuckets[str](width_ms=250)
     assert buckets.width_ms == 250
     assert [buckets.start_of(due_ms) for due_ms in (0, 249, 250, 2**63)] == [0, 0, 250, 2**63 - 58]
@@ -35,7 +35,7 @@ def test_the_width_is_an_argument() -> None:
         TimeBuckets[str](width_ms=0)
 
 
-def test_timr_01_far_and_near_stand_in_order() -> None:
+def test_time_buckets_are_ordered_across_extreme_due_times() -> None:
     buckets = TimeBuckets[int](width_ms=1)
     dues = [2**63, 2**31, 0, 2**53, -5, 10**30]
     for due_ms in dues:
@@ -43,7 +43,7 @@ def test_timr_01_far_and_near_stand_in_order() -> None:
     assert [start for start, _ in buckets.upto(10**31)] == sorted(dues)
 
 
-def test_an_empty_bucket_vanishes() -> None:
+def test_empty_time_bucket_is_removed() -> None:
     buckets = TimeBuckets[str]()
     for due_ms, item in [(1, "a"), (1500, "b"), (1600, "c"), (1700, "d")]:
         buckets.add(due_ms, item)
@@ -55,7 +55,7 @@ def test_an_empty_bucket_vanishes() -> None:
     assert len(buckets) == 0
 
 
-def test_discard_tells_whether_the_item_was_in_the_bucket_of_that_due_time() -> None:
+def test_bucket_discard_returns_whether_the_item_was_in_that_bucket() -> None:
     buckets = TimeBuckets[str]()
     buckets.add(1500, "a")
     assert not buckets.discard(1500, "b")
@@ -71,7 +71,7 @@ def test_discard_tells_whether_the_item_was_in_the_bucket_of_that_due_time() -> 
     assert len(buckets) == 0
 
 
-def test_adding_twice_changes_nothing() -> None:
+def test_adding_an_item_to_a_bucket_twice_changes_nothing() -> None:
     buckets = TimeBuckets[str]()
     for item in ("a", "a", "b", "a", "b"):
         buckets.add(5, item)
@@ -81,7 +81,7 @@ def test_adding_twice_changes_nothing() -> None:
     assert list(buckets.upto(0)) == [(0, ["b"])]
 
 
-def test_upto_reads_starts_up_to_and_with_the_end() -> None:
+def test_bucket_range_read_includes_both_bounds() -> None:
     buckets = TimeBuckets[int]()
     for n in range(5):
         buckets.add(n * 1000 + 500, n)
@@ -93,7 +93,7 @@ def test_upto_reads_starts_up_to_and_with_the_end() -> None:
     assert len(buckets) == 5
 
 
-def test_reading_is_safe_while_buckets_change() -> None:
+def test_iterating_buckets_is_safe_while_they_change() -> None:
     buckets = TimeBuckets[str]()
     for n in range(6):
         buckets.add(n * 1000, f"{n}")
@@ -120,7 +120,7 @@ def test_reading_is_safe_while_buckets_change() -> None:
     assert buckets.items(4000) == ["4"]
 
 
-def test_the_buckets_are_fixed_when_upto_is_called_not_at_the_first_step() -> None:
+def test_bucket_range_is_fixed_when_upto_is_called_not_at_first_iteration() -> None:
     buckets = TimeBuckets[str]()
     buckets.add(0, "a")
     reading = buckets.upto(5000)
@@ -128,7 +128,7 @@ def test_the_buckets_are_fixed_when_upto_is_called_not_at_the_first_step() -> No
     assert list(reading) == [(0, ["a"])]
 
 
-def test_a_bucket_that_comes_back_is_read_once() -> None:
+def test_bucket_that_is_emptied_and_refilled_is_read_once() -> None:
     buckets = TimeBuckets[str]()
     buckets.add(9000, "keep")
     for _ in range(3):
@@ -138,7 +138,7 @@ def test_a_bucket_that_comes_back_is_read_once() -> None:
     assert list(buckets.upto(9000)) == [(1000, ["a"]), (9000, ["keep"])]
 
 
-def test_a_bucket_that_vanished_far_ahead_is_not_read() -> None:
+def test_emptied_distant_bucket_is_not_read() -> None:
     buckets = TimeBuckets[str]()
     for due_ms in (0, 5_000_000, 9_000_000):
         buckets.add(due_ms, "a")
@@ -147,7 +147,7 @@ def test_a_bucket_that_vanished_far_ahead_is_not_read() -> None:
     assert buckets.items(5_000_000) == []
 
 
-def test_add_and_discard_traffic_does_not_grow_memory(
+def test_repeated_bucket_add_and_discard_does_not_grow_memory(
     bytes_grown_by: Callable[[Callable[[int], None]], int],
 ) -> None:
     random = Random(5)
@@ -168,7 +168,9 @@ def test_add_and_discard_traffic_does_not_grow_memory(
 @pytest.mark.parametrize(
     ("spacing_ms", "bytes_an_item"), [(1, 75), (10, 75), (200, 90), (1000, 140)]
 )
-def test_buckets_are_compact(spacing_ms: int, bytes_an_item: int) -> None:
+def test_time_buckets_stay_within_their_memory_budget_per_item(
+    spacing_ms: int, bytes_an_item: int
+) -> None:
     pairs = [(n * spacing_ms, n) for n in range(20_000)]
     tracemalloc.start()
     try:

@@ -25,14 +25,14 @@ def push(
     queue.push(item, partition=partition, priority=priority, due_ms=due_ms, sequence=sequence)
 
 
-def test_an_empty_queue_gives_nothing() -> None:
+def test_empty_ready_queue_returns_nothing() -> None:
     queue = ReadyQueue[str]()
     assert queue.take(10) == []
     assert queue.oldest_due_ms() is None
     assert len(queue) == 0
 
 
-def test_a_take_removes_what_it_gives_and_no_more_than_the_limit() -> None:
+def test_ready_queue_take_removes_at_most_the_limit() -> None:
     queue = ReadyQueue[str]()
     for n in range(5):
         push(queue, f"{n}", sequence=n)
@@ -45,7 +45,7 @@ def test_a_take_removes_what_it_gives_and_no_more_than_the_limit() -> None:
     assert queue.take(9) == []
 
 
-def test_within_a_partition_the_due_time_decides_then_the_sequence_then_arrival() -> None:
+def test_partition_orders_items_by_due_time_then_sequence_then_arrival() -> None:
     queue = ReadyQueue[str]()
     push(queue, "d", due_ms=300, sequence=1)
     push(queue, "c", due_ms=200, sequence=9)
@@ -55,7 +55,7 @@ def test_within_a_partition_the_due_time_decides_then_the_sequence_then_arrival(
     assert queue.take(9) == ["a", "b", "c", "d", "e"]
 
 
-def test_a_higher_priority_goes_first_over_the_whole_queue() -> None:
+def test_higher_priority_goes_first_across_all_partitions() -> None:
     queue = ReadyQueue[str]()
     push(queue, "lowest", partition=0, priority=0, due_ms=1)
     push(queue, "middle", partition=1, priority=5, due_ms=2)
@@ -72,7 +72,7 @@ def test_a_higher_priority_goes_first_over_the_whole_queue() -> None:
     assert queue.take(9) == ["urgent", "lowest"]
 
 
-def test_one_tenants_flood_delays_another_by_one_item() -> None:
+def test_flood_in_one_partition_delays_another_by_one_item() -> None:
     queue = ReadyQueue[str]()
     for n in range(1000):
         push(queue, f"flood {n}", partition=4, due_ms=n, sequence=n)
@@ -83,7 +83,7 @@ def test_one_tenants_flood_delays_another_by_one_item() -> None:
 
 
 @pytest.mark.parametrize("limit", [1, 2, 3, 4])
-def test_the_turn_goes_on_over_successive_takes(limit: int) -> None:
+def test_partition_round_robin_continues_across_takes(limit: int) -> None:
     queue = ReadyQueue[str](partitions=3)
     for n in range(4):
         for partition in range(3):
@@ -94,7 +94,7 @@ def test_the_turn_goes_on_over_successive_takes(limit: int) -> None:
     assert [item[0] for item in taken] == ["0", "1", "2"] * 4
 
 
-def test_each_priority_keeps_its_own_turn() -> None:
+def test_each_priority_has_its_own_round_robin_position() -> None:
     queue = ReadyQueue[str]()
     for partition in range(3):
         for n in range(2):
@@ -105,7 +105,7 @@ def test_each_priority_keeps_its_own_turn() -> None:
     assert queue.take(3) == ["low 01", "low 11", "low 21"]
 
 
-def test_a_discarded_item_leaves_and_may_come_back() -> None:
+def test_discarded_item_leaves_the_ready_queue_and_can_be_pushed_again() -> None:
     queue = ReadyQueue[str]()
     for n in range(4):
         push(queue, f"{n}", partition=n % 2, due_ms=n)
@@ -121,7 +121,7 @@ def test_a_discarded_item_leaves_and_may_come_back() -> None:
     assert not queue.discard("1")
 
 
-def test_a_stale_entry_does_not_use_up_its_partitions_turn() -> None:
+def test_discarded_item_does_not_use_up_the_turn_of_its_partition() -> None:
     queue = ReadyQueue[str]()
     push(queue, "cancelled", partition=0, due_ms=1)
     push(queue, "a", partition=0, due_ms=2)
@@ -130,7 +130,7 @@ def test_a_stale_entry_does_not_use_up_its_partitions_turn() -> None:
     assert queue.take(2) == ["a", "b"]
 
 
-def test_the_oldest_due_time_is_that_of_the_whole_queue() -> None:
+def test_oldest_due_time_covers_all_partitions_and_priorities() -> None:
     queue = ReadyQueue[str]()
     push(queue, "a", partition=3, priority=9, due_ms=50)
     push(queue, "b", partition=1, priority=0, due_ms=-7)
@@ -143,7 +143,7 @@ def test_the_oldest_due_time_is_that_of_the_whole_queue() -> None:
     assert queue.oldest_due_ms() is None
 
 
-def test_timr_09_many_items_of_one_instant_leave_in_sequence() -> None:
+def test_many_items_with_one_due_time_are_taken_in_sequence_order() -> None:
     queue = ReadyQueue[int]()
     for n in range(20_000):
         queue.push(n, partition=3, priority=5, due_ms=1, sequence=n)
@@ -153,7 +153,7 @@ def test_timr_09_many_items_of_one_instant_leave_in_sequence() -> None:
     assert taken == list(range(20_000))
 
 
-def test_push_and_discard_traffic_does_not_grow_memory(
+def test_repeated_ready_queue_push_and_discard_does_not_grow_memory(
     bytes_grown_by: Callable[[Callable[[int], None]], int],
 ) -> None:
     queue = ReadyQueue[int]()
@@ -169,7 +169,7 @@ def test_push_and_discard_traffic_does_not_grow_memory(
     assert len(queue) == 50
 
 
-def test_order_holds_after_most_items_were_discarded() -> None:
+def test_ready_queue_order_holds_after_most_items_are_discarded() -> None:
     random = Random(8)
     queue = ReadyQueue[int]()
     for n in random.sample(range(1000), 1000):
@@ -182,7 +182,7 @@ def test_order_holds_after_most_items_were_discarded() -> None:
     assert queue.take(1000) == sorted(kept)
 
 
-def test_a_push_asserts_its_arguments() -> None:
+def test_ready_queue_asserts_on_invalid_arguments() -> None:
     queue = ReadyQueue[str](partitions=4)
     push(queue, "a", partition=3, priority=PRIORITIES - 1)
     with pytest.raises(AssertionError):
@@ -208,7 +208,7 @@ def test_a_push_asserts_its_arguments() -> None:
     ("key", "partition"),
     [("", 0), ("tenant-1", 15), ("Zürich", 14), (b"tenant-1", 15), (8392704, 6), ("\ud800", 8)],
 )
-def test_the_partition_of_a_key_never_changes(key: str | bytes | int, partition: int) -> None:
+def test_partition_of_a_key_equals_pinned_values(key: str | bytes | int, partition: int) -> None:
     """Written down, because a release that hashed otherwise would reorder running queues."""
     assert partition_of(key, 16) == partition
     assert 0 <= partition_of(key, 7) < 7
@@ -218,19 +218,21 @@ def test_the_partition_of_a_key_never_changes(key: str | bytes | int, partition:
     ("numbers", "partition"),
     [((0, 0), 0), ((1, 0), 9), ((8392704, 1764480000123), 5)],
 )
-def test_the_partition_of_numbers_never_changes(numbers: tuple[int, int], partition: int) -> None:
+def test_partition_of_numbers_equals_pinned_values(
+    numbers: tuple[int, int], partition: int
+) -> None:
     assert partition_of_numbers(*numbers, 16) == partition
     assert 0 <= partition_of_numbers(*numbers, 7) < 7
     assert partition_of_numbers(*numbers, 1) == 0
 
 
-def test_the_hash_is_the_standard_crc_32_with_its_check_value() -> None:
+def test_partition_hash_is_standard_crc_32() -> None:
     assert partition_of("any", 1) == 0
     assert partition_of("123456789", 1 << 32) == 0xCBF43926
     assert partition_of(123456789, 1 << 32) == 0xCBF43926
 
 
-def test_the_partition_of_a_key_does_not_depend_on_the_process() -> None:
+def test_partition_of_a_key_does_not_depend_on_the_hash_seed() -> None:
     script = "from timeball.wheel import partition_of; print(partition_of('tenant-77', 1 << 30))"
     answers = {
         subprocess.run(
@@ -246,7 +248,7 @@ def test_the_partition_of_a_key_does_not_depend_on_the_process() -> None:
 
 
 @pytest.mark.parametrize("keys", [range(10_000), [f"{n * 4096}-{n}" for n in range(10_000)]])
-def test_keys_spread_over_the_partitions(keys: list[int] | list[str]) -> None:
+def test_keys_spread_evenly_over_the_partitions(keys: list[int] | list[str]) -> None:
     counts = Counter(partition_of(key, 16) for key in keys)
     assert len(counts) == 16
     assert max(counts.values()) < 2 * min(counts.values())
@@ -254,7 +256,7 @@ def test_keys_spread_over_the_partitions(keys: list[int] | list[str]) -> None:
 
 @pytest.mark.parametrize("step", [1, 4096])
 @pytest.mark.parametrize("due_step", [0, 1, 1000])
-def test_numbers_spread_over_the_partitions(step: int, due_step: int) -> None:
+def test_job_ids_and_due_times_spread_evenly_over_the_partitions(step: int, due_step: int) -> None:
     start, due_ms = 8_392_704, 1_764_480_000_000
     counts = Counter(
         partition_of_numbers(start + n * step, due_ms + n * due_step, 16) for n in range(10_000)

@@ -23,7 +23,7 @@ def drain(wheel: TimingWheel[str], now_ms: int) -> list[str]:
     return fired
 
 
-def test_a_timer_fires_at_its_due_time_and_once() -> None:
+def test_timer_fires_once_at_its_due_time() -> None:
     wheel = TimingWheel[str](NOW)
     wheel.insert(NOW + 5, "a")
     assert wheel.advance(NOW + 4) == []
@@ -36,7 +36,7 @@ def test_a_timer_fires_at_its_due_time_and_once() -> None:
 @pytest.mark.parametrize(
     "delay_ms", [1, 255, 256, 257, 16_383, 16_384, 1 << 20, (1 << 20) + 1, TOP_SPAN, 400 * DAY]
 )
-def test_no_level_fires_early_or_late(delay_ms: int) -> None:
+def test_timer_on_any_wheel_level_fires_neither_early_nor_late(delay_ms: int) -> None:
     wheel = TimingWheel[str](NOW)
     wheel.insert(NOW + delay_ms, "a")
     assert wheel.advance(NOW + delay_ms - 1) == []
@@ -51,7 +51,7 @@ def test_timers_fire_by_due_time_then_in_order_of_insertion() -> None:
 
 
 @pytest.mark.parametrize("delay_ms", [-5, 0, 1, 255, 256, 20_000, 1 << 20, TOP_SPAN, 400 * DAY])
-def test_what_is_due_at_an_instant_is_told_in_order_wherever_it_stands(delay_ms: int) -> None:
+def test_wheel_lists_the_timers_of_a_due_time_in_order_on_any_level(delay_ms: int) -> None:
     wheel = TimingWheel[str](NOW)
     assert list(wheel.at(NOW + delay_ms)) == []
     wheel.insert(NOW + delay_ms, "a")
@@ -65,7 +65,7 @@ def test_what_is_due_at_an_instant_is_told_in_order_wherever_it_stands(delay_ms:
     assert list(wheel.at(NOW + delay_ms)) == []
 
 
-def test_a_timer_from_an_upper_level_goes_before_a_later_insertion_for_the_same_instant() -> None:
+def test_cascaded_timer_fires_before_a_later_insertion_with_the_same_due_time() -> None:
     wheel = TimingWheel[str](0)
     wheel.insert(20_000, "from level 2")
     wheel.advance(19_990)
@@ -76,7 +76,7 @@ def test_a_timer_from_an_upper_level_goes_before_a_later_insertion_for_the_same_
 @pytest.mark.parametrize(
     "due_ms", [NOW, NOW - 1, NOW - 10 * 365 * DAY, 0, -1, -(NOW + 1), -(2**63)]
 )
-def test_timr_02_present_past_zero_and_negative_due_times_fire_once_at_the_next_advance(
+def test_timer_due_now_or_in_the_past_fires_once_at_the_next_advance(
     due_ms: int,
 ) -> None:
     wheel = TimingWheel[str](NOW)
@@ -91,7 +91,7 @@ def test_timr_02_present_past_zero_and_negative_due_times_fire_once_at_the_next_
 @pytest.mark.parametrize(
     "due_ms", [2**53, 2**63 - 1, 2**63, 2**64, 10**18, 10**30, 253_402_300_799_000]
 )
-def test_timr_01_a_practically_endless_delay_waits_and_costs_no_wake_ups(due_ms: int) -> None:
+def test_extremely_distant_timer_waits_without_causing_wakeups(due_ms: int) -> None:
     wheel = TimingWheel[str](NOW)
     wheel.insert(due_ms, "never")
     wheel.insert(NOW + 7, "soon")
@@ -103,7 +103,7 @@ def test_timr_01_a_practically_endless_delay_waits_and_costs_no_wake_ups(due_ms:
     assert wheel.advance(due_ms) == ["never"]
 
 
-def test_timr_01_time_jumps_over_the_far_future_without_walking_it() -> None:
+def test_wheel_advances_over_a_huge_time_span_without_stepping_through_it() -> None:
     wheel = TimingWheel[str](0)
     dues = [2**31, 2**53, 2**63, 2**90]
     for due_ms in reversed(dues):
@@ -112,7 +112,7 @@ def test_timr_01_time_jumps_over_the_far_future_without_walking_it() -> None:
 
 
 @pytest.mark.parametrize("base", [2**31, 2**53, 2**63])
-def test_carries_through_all_levels_keep_order(base: int) -> None:
+def test_timers_keep_their_order_across_level_boundaries(base: int) -> None:
     wheel = TimingWheel[str](base - 2)
     for offset in (1, -1, 0, 2):
         wheel.insert(base + offset, f"{offset}")
@@ -138,14 +138,14 @@ def test_carries_through_all_levels_keep_order(base: int) -> None:
         (2**63 + 5, 2**63),
     ],
 )
-def test_places_are_those_of_the_worked_example(due_ms: int, expiry: int) -> None:
+def test_wheel_places_timers_as_in_the_documented_example(due_ms: int, expiry: int) -> None:
     """The next expiry shows where a slot starts, and so at which level the timer is."""
     wheel = TimingWheel[str](1000)
     wheel.insert(due_ms, "a")
     assert wheel.next_expiry() == expiry
 
 
-def test_an_idle_node_wakes_at_most_five_times_for_one_timer() -> None:
+def test_single_timer_causes_at_most_five_wakeups() -> None:
     random = Random(1)
     for _ in range(300):
         start = random.randrange(2 ** random.randrange(1, 60))
@@ -161,7 +161,7 @@ def test_an_idle_node_wakes_at_most_five_times_for_one_timer() -> None:
         assert wakes <= 5
 
 
-def test_cancel_answers_whether_the_timer_was_still_to_fire() -> None:
+def test_timer_cancel_returns_whether_the_timer_was_still_pending() -> None:
     wheel = TimingWheel[str](NOW)
     timers = [wheel.insert(NOW + d, "x") for d in (-5, 0, 5, 300, 20_000, 1 << 21, 1 << 40)]
     fired = wheel.insert(NOW + 1, "fired")
@@ -189,7 +189,7 @@ def test_a_past_due_timer_can_be_cancelled_before_the_next_advance() -> None:
     assert wheel.advance(NOW) == ["keep"]
 
 
-def test_a_timer_is_equal_only_to_itself() -> None:
+def test_timers_with_the_same_due_time_and_item_are_cancelled_independently() -> None:
     wheel = TimingWheel[str](NOW)
     first, second = wheel.insert(NOW + 9, "same"), wheel.insert(NOW + 9, "same")
     stranger = Timer(NOW + 9)
@@ -200,7 +200,7 @@ def test_a_timer_is_equal_only_to_itself() -> None:
     assert wheel.advance(NOW + 9) == ["same"]
 
 
-def test_timr_07_a_clock_that_steps_back_fires_nothing_early_and_nothing_twice() -> None:
+def test_clock_step_back_fires_no_timer_early_or_twice() -> None:
     wheel = TimingWheel[str](NOW)
     wheel.insert(NOW + 10, "before")
     later = NOW + 12 * 3_600_000
@@ -220,7 +220,7 @@ def test_timr_07_a_clock_that_steps_back_fires_nothing_early_and_nothing_twice()
     assert wheel.advance(later + 1) == ["after"]
 
 
-def test_timr_07_a_step_back_leaves_the_timers_that_wait_in_place() -> None:
+def test_clock_step_back_leaves_pending_timers_in_place() -> None:
     ahead = ((NOW >> 8) + 40_000) << 8
     wheel = TimingWheel[str](NOW)
     wheel.advance(ahead)
@@ -234,7 +234,7 @@ def test_timr_07_a_step_back_leaves_the_timers_that_wait_in_place() -> None:
     assert wheel.advance(ahead + 60) == ["keep"]
 
 
-def test_timr_07_a_clock_that_jumps_forward_fires_all_in_order() -> None:
+def test_clock_jump_forward_fires_all_timers_in_order() -> None:
     wheel = TimingWheel[str](NOW)
     dues = sorted(NOW + 2**k + j for k in range(45) for j in (0, 1))
     for due_ms in Random(7).sample(dues, len(dues)):
@@ -242,7 +242,7 @@ def test_timr_07_a_clock_that_jumps_forward_fires_all_in_order() -> None:
     assert wheel.advance(NOW + 2**50) == [str(due_ms) for due_ms in dues]
 
 
-def test_the_limit_cuts_and_the_next_call_goes_on_in_order() -> None:
+def test_advance_stops_at_its_limit_and_the_next_call_continues_in_order() -> None:
     wheel = TimingWheel[str](NOW)
     items = [str(n) for n in range(10)]
     for n, item in enumerate(items):
@@ -257,7 +257,7 @@ def test_the_limit_cuts_and_the_next_call_goes_on_in_order() -> None:
     assert wheel.next_expiry() is None
 
 
-def test_what_comes_while_an_instant_is_drained_goes_behind_it() -> None:
+def test_timer_added_while_its_due_time_is_being_drained_fires_last() -> None:
     wheel = TimingWheel[str](NOW)
     timers = [wheel.insert(NOW + 1, f"{n}") for n in range(6)]
     assert wheel.advance(NOW + 1, limit=2) == ["0", "1"]
@@ -271,7 +271,7 @@ def test_what_comes_while_an_instant_is_drained_goes_behind_it() -> None:
     assert wheel.advance(NOW + 1, limit=2) == ["6"]
 
 
-def test_a_drained_instant_that_is_cancelled_away_leaves_the_next_instants_whole() -> None:
+def test_cancelling_the_rest_of_a_partly_drained_due_time_spares_later_timers() -> None:
     wheel = TimingWheel[str](NOW)
     timers = [wheel.insert(NOW + 1, f"{n}") for n in range(6)]
     assert wheel.advance(NOW + 1, limit=2) == ["0", "1"]
@@ -283,7 +283,7 @@ def test_a_drained_instant_that_is_cancelled_away_leaves_the_next_instants_whole
     assert wheel.advance(NOW + 2, limit=3) == ["3", "4"]
 
 
-def test_timr_09_many_timers_on_one_instant_are_drained_in_bounded_steps_in_fifo_order() -> None:
+def test_many_timers_with_one_due_time_fire_in_bounded_steps_in_fifo_order() -> None:
     count, limit = 20_000, 700
     wheel = TimingWheel[int](NOW, moves_limit=limit)
     due_ms = NOW + 3_600_000
@@ -305,7 +305,7 @@ def test_timr_09_many_timers_on_one_instant_are_drained_in_bounded_steps_in_fifo
     assert steps <= 5 * (count // limit + 2)
 
 
-def test_timr_09_many_timers_on_one_instant_move_as_one() -> None:
+def test_timers_with_one_due_time_cascade_as_a_single_move() -> None:
     wheel = TimingWheel[int](NOW, moves_limit=1)
     due_ms = NOW + 3_600_000
     for n in range(1000):
@@ -316,7 +316,7 @@ def test_timr_09_many_timers_on_one_instant_move_as_one() -> None:
 
 
 @pytest.mark.parametrize("ahead_ms", [1 << 12, 1 << 18, 1 << 24, 1 << 40])
-def test_timr_09_a_cascade_in_steps_keeps_order(ahead_ms: int) -> None:
+def test_cascade_in_bounded_steps_keeps_timer_order(ahead_ms: int) -> None:
     wheel = TimingWheel[str](0, moves_limit=2)
     timers = [wheel.insert(ahead_ms + n // 2, f"{n}") for n in range(14)]
     assert wheel.advance(ahead_ms) == []
@@ -337,9 +337,7 @@ def test_timr_09_a_cascade_in_steps_keeps_order(ahead_ms: int) -> None:
 
 @pytest.mark.parametrize("kept", range(7))
 @pytest.mark.parametrize("ahead_ms", [1 << 12, 1 << 18, 1 << 24, 1 << 40])
-def test_timr_09_instants_can_be_cancelled_on_both_sides_of_a_cascade(
-    ahead_ms: int, kept: int
-) -> None:
+def test_timers_can_be_cancelled_in_the_middle_of_a_cascade(ahead_ms: int, kept: int) -> None:
     """Two of seven instants have moved, and five have not; all but one go, whichever it is."""
     wheel = TimingWheel[str](0, moves_limit=2)
     timers = [wheel.insert(ahead_ms + n, f"{n}") for n in range(7)]
@@ -358,7 +356,7 @@ def test_timr_09_instants_can_be_cancelled_on_both_sides_of_a_cascade(
 
 
 @pytest.mark.parametrize("ahead_ms", [1 << 12, 1 << 24, 1 << 40])
-def test_a_slot_that_is_cancelled_away_during_its_cascade_takes_new_timers(ahead_ms: int) -> None:
+def test_slot_emptied_during_its_cascade_accepts_new_timers(ahead_ms: int) -> None:
     wheel = TimingWheel[str](0, moves_limit=2)
     timers = [wheel.insert(ahead_ms + n, f"{n}") for n in range(5)]
     assert wheel.advance(ahead_ms) == []
@@ -371,7 +369,7 @@ def test_a_slot_that_is_cancelled_away_during_its_cascade_takes_new_timers(ahead
     assert drain(wheel, ahead_ms + 2) == ["newer"]
 
 
-def test_an_instant_that_is_drained_in_steps_and_comes_back_is_whole_again() -> None:
+def test_partly_drained_and_cancelled_due_time_accepts_new_timers() -> None:
     wheel = TimingWheel[str](NOW)
     timers = [wheel.insert(NOW + 1, f"old {n}") for n in range(4)]
     assert wheel.advance(NOW + 1, limit=1) == ["old 0"]
@@ -382,7 +380,7 @@ def test_an_instant_that_is_drained_in_steps_and_comes_back_is_whole_again() -> 
     assert wheel.advance(NOW + 1, limit=2) == ["new 2"]
 
 
-def test_timr_06_ten_thousand_reschedules_leave_one_timer() -> None:
+def test_ten_thousand_reschedules_leave_one_timer() -> None:
     random = Random(6)
     wheel = TimingWheel[int](NOW)
     now_ms, live, fires = NOW, wheel.insert(NOW, 0), 0
@@ -399,7 +397,7 @@ def test_timr_06_ten_thousand_reschedules_leave_one_timer() -> None:
     assert wheel.next_expiry() is None
 
 
-def test_timr_06_create_and_cancel_traffic_does_not_grow_memory(
+def test_repeated_timer_insert_and_cancel_does_not_grow_memory(
     bytes_grown_by: Callable[[Callable[[int], None]], int],
 ) -> None:
     random = Random(3)
@@ -418,7 +416,7 @@ def test_timr_06_create_and_cancel_traffic_does_not_grow_memory(
     assert len(wheel) == len(held)
 
 
-def test_the_wheel_lets_go_of_items_that_are_cancelled_or_fired() -> None:
+def test_wheel_drops_references_to_cancelled_and_fired_items() -> None:
     class Item:
         pass
 
@@ -437,11 +435,11 @@ def test_the_wheel_lets_go_of_items_that_are_cancelled_or_fired() -> None:
 
 
 @pytest.mark.parametrize("arguments", [(-1, 1), (0, 0)])
-def test_a_wheel_asserts_its_arguments(arguments: tuple[int, int]) -> None:
+def test_timing_wheel_asserts_on_invalid_constructor_arguments(arguments: tuple[int, int]) -> None:
     with pytest.raises(AssertionError):
         TimingWheel[str](arguments[0], moves_limit=arguments[1])
 
 
-def test_advance_asserts_its_limit() -> None:
+def test_wheel_advance_asserts_on_a_zero_limit() -> None:
     with pytest.raises(AssertionError):
         TimingWheel[str](0).advance(0, limit=0)

@@ -54,7 +54,9 @@ def leader(monkeypatch: pytest.MonkeyPatch) -> Leader:
     return Leader()
 
 
-async def test_what_gathers_while_one_is_under_way_goes_together(leader: Leader) -> None:
+async def test_withdrawals_added_while_one_is_in_flight_are_sent_as_one_batch(
+    leader: Leader,
+) -> None:
     owed = Withdrawals(leader.send)
     leader.let.clear()
     owed.add("first")
@@ -72,7 +74,7 @@ async def test_what_gathers_while_one_is_under_way_goes_together(leader: Leader)
     await owed.stop()
 
 
-async def test_a_batch_is_no_larger_than_the_leader_takes(leader: Leader) -> None:
+async def test_withdrawal_batch_does_not_exceed_the_maximum_batch_size(leader: Leader) -> None:
     owed = Withdrawals(leader.send)
     names = [str(number) for number in range(messages.MAX_BATCH + 1)]
     for name in names:
@@ -84,7 +86,7 @@ async def test_a_batch_is_no_larger_than_the_leader_takes(leader: Leader) -> Non
 @pytest.mark.parametrize(
     "trouble", [Unavailable("no leader is known"), Response(status=503), Response(status=429)]
 )
-async def test_what_fails_is_tried_again(leader: Leader, trouble: Response | Exception) -> None:
+async def test_failed_withdrawal_is_retried(leader: Leader, trouble: Response | Exception) -> None:
     owed = Withdrawals(leader.send)
     leader.answers = [trouble, trouble]
     owed.add("first")
@@ -94,7 +96,9 @@ async def test_what_fails_is_tried_again(leader: Leader, trouble: Response | Exc
     assert leader.asked == [["first"], ["first", "second"], ["first", "second"]]
 
 
-async def test_a_claim_that_is_left_again_meanwhile_is_withdrawn_again(leader: Leader) -> None:
+async def test_claim_abandoned_again_during_its_withdrawal_is_withdrawn_again(
+    leader: Leader,
+) -> None:
     owed = Withdrawals(leader.send)
     leader.let.clear()
     owed.add("again")
@@ -105,7 +109,7 @@ async def test_a_claim_that_is_left_again_meanwhile_is_withdrawn_again(leader: L
     assert leader.asked == [["again"], ["again"]]
 
 
-async def test_a_claim_that_is_waited_for_again_is_withdrawn_no_more(leader: Leader) -> None:
+async def test_pending_withdrawal_is_dropped_when_its_claim_is_repeated(leader: Leader) -> None:
     """Neither what is owed, nor what the leader has been asked for, and may not take."""
     owed = Withdrawals(leader.send)
     leader.let.clear()
@@ -123,7 +127,7 @@ async def test_a_claim_that_is_waited_for_again_is_withdrawn_no_more(leader: Lea
     assert not owed
 
 
-async def test_what_was_tried_for_long_enough_is_left_to_its_lease(
+async def test_withdrawal_is_given_up_with_a_warning_after_the_retry_period(
     leader: Leader, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(withdrawals, "RETRY_FOR_S", 0.0)
@@ -140,7 +144,7 @@ async def test_what_was_tried_for_long_enough_is_left_to_its_lease(
     assert leader.asked[1:] == [["second"]]
 
 
-async def test_what_is_owed_is_bounded(
+async def test_pending_withdrawals_are_limited_in_number(
     leader: Leader, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(withdrawals, "MAX_PENDING", 2)
@@ -153,7 +157,7 @@ async def test_what_is_owed_is_bounded(
     assert "too many abandoned claims" in caplog.text
 
 
-async def test_a_node_that_stops_owes_nothing(leader: Leader) -> None:
+async def test_stopped_node_sends_no_more_withdrawals(leader: Leader) -> None:
     owed = Withdrawals(leader.send)
     leader.let.clear()
     owed.add("first")
@@ -179,7 +183,7 @@ async def leased(desk: Any, *request_ids: str) -> list[str]:
     return held
 
 
-async def test_a_leader_gives_back_a_batch_of_executions_at_a_time(
+async def test_leader_releases_withdrawn_claims_in_bounded_operations(
     desk: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Claims may hold a thousand each, and there may be a thousand of them."""
@@ -194,7 +198,7 @@ async def test_a_leader_gives_back_a_batch_of_executions_at_a_time(
 
 
 @pytest.mark.parametrize(("failing", "problem"), [(1, "overloaded"), (2, "outcome-unknown")])
-async def test_what_fails_after_a_part_was_given_back_leaves_the_outcome_open(
+async def test_withdrawal_that_fails_after_a_partial_release_has_an_unknown_outcome(
     desk: Any, monkeypatch: pytest.MonkeyPatch, failing: int, problem: str
 ) -> None:
     monkeypatch.setattr(messages, "MAX_BATCH", 3)

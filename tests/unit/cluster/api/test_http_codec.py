@@ -93,7 +93,7 @@ def refusal(body: bytes, form: Format) -> InvalidRequest:
         (jobs('{"payload": ' + '{"a":' * 50_000 + "1" + "}" * 50_000 + "}"), "body"),
     ],
 )
-def test_json_refused(body: bytes, field: str) -> None:
+def test_invalid_json_body_is_rejected_with_its_field(body: bytes, field: str) -> None:
     error = refusal(body, "json")
     assert error.status == 400
     assert error.errors[0].field.startswith(field)
@@ -120,14 +120,14 @@ def test_json_refused(body: bytes, field: str) -> None:
         (b"\x81\xa4jobs\x91\x81\xa7payload\xdd\xff\xff\xff\xff", "body"),
     ],
 )
-def test_messagepack_refused(body: bytes, field: str) -> None:
+def test_invalid_msgpack_body_is_rejected_with_its_field(body: bytes, field: str) -> None:
     error = refusal(body, "msgpack")
     assert error.status == 400
     assert error.errors[0].field.startswith(field)
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_a_batch_over_its_limit_is_too_large(form: Format) -> None:
+def test_batch_over_the_item_limit_gets_413(form: Format) -> None:
     body = codec.encode({"jobs": [{}] * (messages.MAX_BATCH + 1)}, form)
     with pytest.raises(TooLarge) as caught:
         DECODER.decode(body, form)
@@ -135,7 +135,7 @@ def test_a_batch_over_its_limit_is_too_large(form: Format) -> None:
     assert caught.value.errors[0].field == "jobs"
 
 
-def test_a_payload_is_measured_as_messagepack() -> None:
+def test_payload_size_limit_is_measured_in_msgpack_bytes() -> None:
     fits = "x" * (messages.MAX_PAYLOAD_BYTES - 3)
     assert len(values.pack_value(fits, "payload")) == messages.MAX_PAYLOAD_BYTES
     with pytest.raises(TooLarge) as caught:
@@ -143,7 +143,7 @@ def test_a_payload_is_measured_as_messagepack() -> None:
     assert caught.value.errors[0].field == "payload"
 
 
-def test_nesting_up_to_the_limit_is_fine() -> None:
+def test_payload_nesting_is_accepted_only_up_to_the_depth_limit() -> None:
     value: Any = 1
     for _ in range(values.MAX_DEPTH):
         value = [value]
@@ -164,7 +164,7 @@ VALUES = st.recursive(
 
 
 @given(VALUES)
-def test_a_payload_means_the_same_in_both_forms(value: Any) -> None:
+def test_payload_is_identical_whether_sent_as_json_or_msgpack(value: Any) -> None:
     as_json = DECODER.decode(codec.encode({"jobs": [{"payload": value}]}, "json"), "json")
     as_pack = DECODER.decode(codec.encode({"jobs": [{"payload": value}]}, "msgpack"), "msgpack")
     packed = values.pack_value(as_json.jobs[0].payload, "payload")
@@ -175,7 +175,7 @@ def test_a_payload_means_the_same_in_both_forms(value: Any) -> None:
 
 
 @given(VALUES)
-def test_a_fingerprint_ignores_the_order_of_keys(value: Any) -> None:
+def test_request_fingerprint_ignores_key_order(value: Any) -> None:
     def turned(item: Any) -> Any:
         if isinstance(item, dict):
             return {key: turned(inner) for key, inner in reversed(item.items())}
@@ -184,7 +184,7 @@ def test_a_fingerprint_ignores_the_order_of_keys(value: Any) -> None:
     assert codec.fingerprint("q", value) == codec.fingerprint("q", turned(value))
 
 
-def test_a_fingerprint_tells_requests_apart() -> None:
+def test_different_requests_have_different_fingerprints() -> None:
     assert len(codec.fingerprint("q", 1)) == 8
     assert codec.fingerprint("q", 1) != codec.fingerprint("q", 2)
     assert codec.fingerprint("q", 1) != codec.fingerprint("q", 1.0)
@@ -192,7 +192,7 @@ def test_a_fingerprint_tells_requests_apart() -> None:
 
 
 @given(st.binary(max_size=200))
-def test_arbitrary_bytes_are_refused_or_decoded(body: bytes) -> None:
+def test_arbitrary_body_bytes_are_decoded_or_rejected_with_a_client_error(body: bytes) -> None:
     for form in FORMS:
         problem = None
         try:
@@ -219,19 +219,21 @@ def test_arbitrary_bytes_are_refused_or_decoded(body: bytes) -> None:
         ("APPLICATION/MSGPACK", "json", "msgpack"),
     ],
 )
-def test_the_answer_takes_the_accepted_form(accept: str, default: Format, form: Format) -> None:
+def test_response_format_follows_the_accept_header(
+    accept: str, default: Format, form: Format
+) -> None:
     assert codec.response_format(accept, default) == form
 
 
 @pytest.mark.parametrize(
     "accept", ["text/html", "application/json;q=0", "application/json;q=x", "application/json;q=7"]
 )
-def test_an_answer_that_nobody_accepts(accept: str) -> None:
+def test_unsupported_accept_header_is_not_acceptable(accept: str) -> None:
     with pytest.raises(NotAcceptable):
         codec.response_format(accept, "json")
 
 
-def test_content_types() -> None:
+def test_body_format_follows_content_type_and_unknown_types_are_rejected() -> None:
     assert codec.body_format("application/json; charset=utf-8") == "json"
     assert codec.body_format("application/x-msgpack") == "msgpack"
     for unknown in ("", "text/plain", "application/x-www-form-urlencoded"):

@@ -15,7 +15,7 @@ from timeball.cluster.raft.errors import Overloaded
 
 
 @pytest.mark.parametrize("path", ["/v1/jobs", "/v1/jobs/batch"])
-async def test_creates_are_refused_unread_and_told_when_to_come_again(
+async def test_congested_node_rejects_creates_unparsed_with_retry_after(
     path: str, services_with: Any
 ) -> None:
     request = Request(method="POST", path=path, body=b"no JSON", body_format="json")
@@ -27,7 +27,7 @@ async def test_creates_are_refused_unread_and_told_when_to_come_again(
         await call_handler(services_with(congested=lambda: False), request)
 
 
-async def test_batches_that_arrive_together_are_checked_again_at_their_turn(services_with):
+async def test_queued_batches_are_rejected_if_the_node_becomes_congested_meanwhile(services_with):
     congested = False
     services = services_with(congested=lambda: congested)
     for _ in range(2):
@@ -44,7 +44,7 @@ async def test_batches_that_arrive_together_are_checked_again_at_their_turn(serv
     assert not services.batch_turns.locked()
 
 
-async def test_a_batch_that_has_waited_too_long_for_its_turn_is_refused(services_with, monkeypatch):
+async def test_batch_that_waited_too_long_for_admission_is_rejected(services_with, monkeypatch):
     services, loop = services_with(congested=lambda: False), asyncio.get_running_loop()
     now_s = loop.time()
     monkeypatch.setattr(loop, "time", lambda: now_s)

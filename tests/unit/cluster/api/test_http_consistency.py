@@ -49,7 +49,7 @@ class Node:
         ({"consistency": "strong", "min_index": "5"}, [(5, True)]),
     ],
 )
-async def test_only_what_is_not_there_yet_is_waited_for(
+async def test_read_waits_only_for_strong_consistency_or_an_unapplied_min_index(
     parameters: dict[str, str], asked: list[tuple[int, bool]]
 ) -> None:
     node: Any = Node()
@@ -67,7 +67,7 @@ async def test_only_what_is_not_there_yet_is_waited_for(
         *(("consistency", text) for text in ("", "STRONG", "weak", "strong ")),
     ],
 )
-async def test_what_is_no_freshness_is_refused_by_name_without_waiting(
+async def test_invalid_consistency_parameter_is_rejected_without_waiting(
     name: str, text: str
 ) -> None:
     node: Any = Node()
@@ -82,7 +82,7 @@ async def test_what_is_no_freshness_is_refused_by_name_without_waiting(
     ("method", "path"),
     [(one.method, re.sub(r"{\w+}", "1", one.path)) for one in ENDPOINTS if one.kind == "read"],
 )
-async def test_every_read_looks_at_the_state_only_once_it_is_fresh(
+async def test_every_read_endpoint_waits_for_freshness_before_it_reads_state(
     method: str, path: str, services_with: Any
 ) -> None:
     node = Node()
@@ -107,7 +107,7 @@ async def test_every_read_looks_at_the_state_only_once_it_is_fresh(
         (consensus.TooManyReads(5), Overloaded),
     ],
 )
-def test_a_read_that_is_not_answered_says_when_to_come_again(
+def test_read_that_cannot_be_made_fresh_gets_503_with_retry_after(
     error: Exception, kind: type[Exception]
 ) -> None:
     public = as_timeball_error(error)

@@ -93,7 +93,7 @@ class Desk:
         return connection
 
 
-async def test_small_answers_are_rendered_together_and_large_ones_go_at_once() -> None:
+async def test_small_deferred_responses_are_batched_and_large_ones_sent_at_once() -> None:
     desk = Desk()
     for message in ("x" * RENDER_BATCH_BYTES, "a", "b"):
         desk.ask()
@@ -104,7 +104,7 @@ async def test_small_answers_are_rendered_together_and_large_ones_go_at_once() -
     assert desk.application.response_counts == {("GET", "/", 200): 3}
 
 
-async def test_what_is_sent_ahead_waits_for_a_deferred_answer() -> None:
+async def test_pipelined_requests_wait_for_a_deferred_response() -> None:
     desk = Desk()
     connection = desk.ask(ASK + b"GET /x HTTP/1.1\r\n\r\n" * 700 + ASK)
     (first,) = desk.promises
@@ -116,7 +116,7 @@ async def test_what_is_sent_ahead_waits_for_a_deferred_answer() -> None:
 
 
 @pytest.mark.parametrize(("error", "status"), [(Overloaded(), "503"), (NotLeader("b"), "202")])
-async def test_what_a_promise_fails_with_is_answered_or_forwarded(
+async def test_failed_promise_becomes_an_error_response_or_is_forwarded(
     error: Exception, status: str
 ) -> None:
     desk = Desk()
@@ -127,7 +127,7 @@ async def test_what_a_promise_fails_with_is_answered_or_forwarded(
 
 
 @pytest.mark.parametrize("settled", [False, True])
-async def test_http_01_who_leaves_before_its_answer_is_rendered_abandons_the_promise(
+async def test_disconnect_before_a_deferred_response_abandons_its_promise(
     settled: bool,
 ) -> None:
     desk = Desk()
@@ -142,7 +142,7 @@ async def test_http_01_who_leaves_before_its_answer_is_rendered_abandons_the_pro
     assert not desk.server._connections
 
 
-async def test_an_answer_that_a_cancelled_caller_does_not_take_is_undelivered() -> None:
+async def test_response_to_a_cancelled_caller_is_marked_undelivered() -> None:
     desk = Desk()
     asking = asyncio.create_task(desk.application.handle(Request("GET", "/")))
     await asyncio.sleep(0)
@@ -153,7 +153,7 @@ async def test_an_answer_that_a_cancelled_caller_does_not_take_is_undelivered() 
     assert desk.story == ["rendered", "undelivered"]
 
 
-async def test_a_defect_in_one_answer_leaves_nobody_waiting() -> None:
+async def test_error_while_rendering_deferred_responses_aborts_their_connections() -> None:
     desk = Desk()
     told: list[Any] = []
     asyncio.get_running_loop().set_exception_handler(lambda _loop, context: told.append(context))
@@ -168,7 +168,7 @@ async def test_a_defect_in_one_answer_leaves_nobody_waiting() -> None:
     assert [type(context["exception"]) for context in told] == [TypeError]
 
 
-def test_an_error_that_many_promises_share_does_not_grow_with_each() -> None:
+def test_traceback_of_an_error_shared_by_many_promises_does_not_grow() -> None:
     error = Overloaded()
     lengths = set()
     for _ in range(3):

@@ -91,7 +91,9 @@ def answered(status: str, body: bytes, *headers: str) -> bytes:
     return "\r\n".join(lines).encode() + body
 
 
-async def test_the_answer_comes_back_as_it_is(leader: Leader, forwarder: Forwarder) -> None:
+async def test_forwarding_returns_the_leader_response_unchanged(
+    leader: Leader, forwarder: Forwarder
+) -> None:
     leader.answer = answered(
         "201 Created", b"\xc0", "Location: /v1/jobs/7", "Content-Type: application/msgpack"
     )
@@ -117,7 +119,9 @@ async def test_a_write_whose_response_is_lost_is_not_sent_again(
     assert len(leader.heads) == 1
 
 
-async def test_what_is_no_text_is_not_sent(leader: Leader, forwarder: Forwarder) -> None:
+async def test_header_that_is_not_valid_text_is_not_forwarded(
+    leader: Leader, forwarder: Forwarder
+) -> None:
     """It could not be: the leader would wait for the rest of a request that never comes."""
     leader.answer = answered("200 OK", b"{}", "Preference-Applied: return=minimal")
     sent = request(prefer="caf\udce9", accept="application/json")
@@ -129,9 +133,7 @@ async def test_what_is_no_text_is_not_sent(leader: Leader, forwarder: Forwarder)
     assert len(leader.heads) == 1
 
 
-async def test_who_asks_for_the_head_is_told_its_length(
-    leader: Leader, forwarder: Forwarder
-) -> None:
+async def test_head_request_is_forwarded_as_get(leader: Leader, forwarder: Forwarder) -> None:
     """The connection leaves out the body, as of an answer of its own node."""
     leader.answer = answered("200 OK", b"{}")
     head = Request(method="HEAD", path="/v1/cluster/nodes/a")
@@ -141,7 +143,9 @@ async def test_who_asks_for_the_head_is_told_its_length(
 
 
 @pytest.mark.parametrize("path", ["/v1/jobs", "/v1/claims"])
-async def test_it_needs_no_task_around_it(leader: Leader, forwarder: Forwarder, path: str) -> None:
+async def test_forwarding_works_outside_an_asyncio_task(
+    leader: Leader, forwarder: Forwarder, path: str
+) -> None:
     async def handle() -> None:
         statuses.append((await forwarder.forward(request(path), write=True)).status)
 
@@ -153,7 +157,7 @@ async def test_it_needs_no_task_around_it(leader: Leader, forwarder: Forwarder, 
     assert statuses == [200]
 
 
-async def test_an_answer_that_is_lost_leaves_a_write_unknown(
+async def test_lost_leader_response_makes_a_write_unknown_and_a_read_unavailable(
     leader: Leader, forwarder: Forwarder
 ) -> None:
     with pytest.raises(OutcomeUnknown):
@@ -163,7 +167,7 @@ async def test_an_answer_that_is_lost_leaves_a_write_unknown(
     assert len(leader.heads) == 2, "a lost write is never sent twice by the node"
 
 
-async def test_http_09_without_a_leader_nothing_is_sent(
+async def test_forwarding_without_a_reachable_leader_fails_as_not_applied(
     leader: Leader, forwarder: Forwarder
 ) -> None:
     for url in (None, ME, f"http://{LOOPBACK}:{free_ports(1)[0]}"):
@@ -175,7 +179,7 @@ async def test_http_09_without_a_leader_nothing_is_sent(
     assert not leader.heads
 
 
-async def test_a_client_that_leaves_is_seen_by_the_leader(
+async def test_client_disconnect_closes_the_forwarded_connection(
     leader: Leader, forwarder: Forwarder
 ) -> None:
     leader.answer = b""
@@ -185,7 +189,7 @@ async def test_a_client_that_leaves_is_seen_by_the_leader(
     await asyncio.wait_for(leader.gone.wait(), LIMIT_S)
 
 
-async def test_leas_03_what_has_come_whole_is_passed_on_though_its_client_leaves(
+async def test_complete_report_is_forwarded_even_if_its_client_disconnects(
     leader: Leader, forwarder: Forwarder
 ) -> None:
     """A worker that reports and is gone in the same turn has reported."""
@@ -218,7 +222,7 @@ async def heads(leader: Leader, count: int) -> None:
 WITHDRAW = b"POST /v1/claims/withdraw HTTP/1.1\r\n"
 
 
-async def test_the_claim_of_a_client_that_leaves_is_withdrawn(
+async def test_forwarded_claim_is_withdrawn_when_its_client_disconnects(
     leader: Leader, forwarder: Forwarder
 ) -> None:
     leader.answer = b""
@@ -232,7 +236,7 @@ async def test_the_claim_of_a_client_that_leaves_is_withdrawn(
     assert body.request_ids == ["a b/c"]
 
 
-async def test_a_withdrawal_survives_a_change_of_leader(
+async def test_claim_withdrawal_survives_a_leader_change(
     leader: Leader, forwarder: Forwarder
 ) -> None:
     leader.answer = b""
@@ -246,7 +250,7 @@ async def test_a_withdrawal_survives_a_change_of_leader(
     assert leader.heads[1].startswith(WITHDRAW)
 
 
-async def test_a_claim_that_is_repeated_here_is_withdrawn_no_more(
+async def test_repeating_a_forwarded_claim_cancels_its_pending_withdrawal(
     leader: Leader, forwarder: Forwarder
 ) -> None:
     """Else what its client has by then would be taken away from it."""
@@ -264,7 +268,7 @@ async def test_a_claim_that_is_repeated_here_is_withdrawn_no_more(
     assert WITHDRAW not in b"".join(leader.heads)
 
 
-async def test_another_claim_changes_nothing_of_what_is_owed(
+async def test_unrelated_claim_does_not_cancel_a_pending_withdrawal(
     leader: Leader, forwarder: Forwarder
 ) -> None:
     leader.answer = answered("200 OK", b"{}")
@@ -277,7 +281,7 @@ async def test_another_claim_changes_nothing_of_what_is_owed(
     assert sum(head.startswith(WITHDRAW) for head in leader.heads) == 1
 
 
-async def test_a_malformed_claim_of_a_client_that_leaves_has_nothing_to_withdraw(
+async def test_malformed_forwarded_claim_is_not_withdrawn_on_disconnect(
     leader: Leader, forwarder: Forwarder, caplog: pytest.LogCaptureFixture
 ) -> None:
     leader.answer = b""
@@ -291,7 +295,7 @@ async def test_a_malformed_claim_of_a_client_that_leaves_has_nothing_to_withdraw
     assert len(leader.heads) == 1
 
 
-async def test_an_answer_to_a_claim_that_is_undelivered_is_withdrawn(
+async def test_forwarded_claim_is_withdrawn_if_its_response_is_undelivered(
     leader: Leader, forwarder: Forwarder
 ) -> None:
     leader.answer = answered("200 OK", b"{}")
@@ -304,7 +308,7 @@ async def test_an_answer_to_a_claim_that_is_undelivered_is_withdrawn(
 
 @pytest.mark.parametrize("next_leader", [None, ME, "http://another"])
 @pytest.mark.parametrize("path", ["/v1/jobs", "/v1/claims"])
-async def test_what_waits_for_a_node_that_leads_no_more_is_given_up(
+async def test_forwarded_requests_fail_when_the_leader_changes(
     leader: Leader, forwarder: Forwarder, path: str, next_leader: str | None
 ) -> None:
     """A leader that is cut off or stopped breaks no connection."""
@@ -322,7 +326,7 @@ async def test_what_waits_for_a_node_that_leads_no_more_is_given_up(
     assert len(leader.heads) == 2, "the client's repeat finds a claim's grants: none is withdrawn"
 
 
-async def test_what_waits_for_the_leader_waits_on_while_it_leads(
+async def test_forwarded_request_keeps_waiting_while_the_leader_is_unchanged(
     leader: Leader, forwarder: Forwarder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(forward, "LEADER_CHECK_S", 0.0)
@@ -338,7 +342,7 @@ async def test_what_waits_for_the_leader_waits_on_while_it_leads(
     assert not forwarder._in_flight
 
 
-async def test_the_limit_of_a_request_is_the_leadership_of_who_was_asked(
+async def test_forwarding_timeout_fires_only_when_another_node_becomes_leader(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def request() -> None:
@@ -358,7 +362,7 @@ async def test_the_limit_of_a_request_is_the_leadership_of_who_was_asked(
     assert outlived == ["http://one"], "given up when another leads, not before"
 
 
-async def test_one_that_is_slow_to_give_up_stops_no_other_from_it(
+async def test_slow_cancellation_of_one_forwarded_request_does_not_block_others(
     leader: Leader, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A limit that has expired cannot be moved again: the look at it must not fail."""
@@ -394,7 +398,7 @@ async def test_one_that_is_slow_to_give_up_stops_no_other_from_it(
     await forwarder.stop()
 
 
-async def test_a_stopping_node_names_no_leader_and_withdraws_where_it_claimed(
+async def test_stopping_node_withdraws_claims_at_the_leader_it_forwarded_them_to(
     leader: Leader, forwarder: Forwarder
 ) -> None:
     leader.answer = b""
@@ -408,7 +412,7 @@ async def test_a_stopping_node_names_no_leader_and_withdraws_where_it_claimed(
     assert leader.heads[1].startswith(WITHDRAW)
 
 
-async def test_what_is_under_way_when_a_node_stops_is_answered(
+async def test_stopping_node_does_not_abort_forwarded_writes_in_flight(
     leader: Leader, forwarder: Forwarder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(forward, "LEADER_CHECK_S", 0.0)
@@ -422,7 +426,9 @@ async def test_what_is_under_way_when_a_node_stops_is_answered(
     creating.cancel()
 
 
-async def test_a_stopping_node_sends_long_polls_away(leader: Leader, forwarder: Forwarder) -> None:
+async def test_stopping_node_ends_forwarded_long_polls_and_rejects_new_ones(
+    leader: Leader, forwarder: Forwarder
+) -> None:
     leader.answer = b""
     claiming = asyncio.ensure_future(forwarder.forward(claim(), write=True))
     await heads(leader, 1)
@@ -434,7 +440,7 @@ async def test_a_stopping_node_sends_long_polls_away(leader: Leader, forwarder: 
 
 
 @pytest.mark.parametrize("serving", [True, False])
-async def test_http_09_a_forwarded_request_is_never_forwarded_again(
+async def test_forwarded_request_is_never_forwarded_again(
     leader: Leader, forwarder: Forwarder, serving: bool
 ) -> None:
     leader.answer = answered("200 OK", b"{}", "Content-Type: application/json")
@@ -468,7 +474,7 @@ async def test_http_09_a_forwarded_request_is_never_forwarded_again(
     ("write", "room", "status"),
     [(True, False, 507), (True, True, 503), (False, False, 503)],
 )
-async def test_raft07_a_write_that_nobody_can_take_names_the_full_disk(
+async def test_write_without_a_leader_reports_a_full_disk_if_the_node_has_one(
     write: bool, room: bool, status: int
 ) -> None:
     async def unreached(_request: Request) -> HandlerResult:
@@ -489,7 +495,7 @@ async def test_raft07_a_write_that_nobody_can_take_names_the_full_disk(
     assert "Retry-After" in response.headers
 
 
-async def test_claims_beyond_the_limit_are_sent_to_the_leader_and_other_requests_pass(
+async def test_forwarded_claims_beyond_the_limit_are_rejected_and_other_requests_pass(
     leader: Leader, forwarder: Forwarder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(forward, "MAX_CLAIMS", 1)

@@ -70,7 +70,7 @@ async def test_a_claim_of_large_jobs_is_bounded_and_loses_none(cluster, form):
     assert [one["payload"] for one in delivered] == ["x" * 60_000] * 25
 
 
-async def test_large_json_responses_take_turns_and_small_ones_do_not_wait(cluster):
+async def test_large_json_responses_are_encoded_in_turn_and_small_ones_do_not_wait(cluster):
     await send(cluster, "POST", "/v1/jobs/batch", {"jobs": [{"payload": OBJECTS[:500]}] * 10})
     targets = ("/v1/jobs", "/v1/jobs", "/v1/queues/default")
     tasks = [asyncio.ensure_future(send(cluster, "GET", target)) for target in targets]
@@ -81,7 +81,7 @@ async def test_large_json_responses_take_turns_and_small_ones_do_not_wait(cluste
     assert [job["payload"] for job in jobs] == [OBJECTS[:500]] * 10
 
 
-async def test_a_claim_that_is_abandoned_while_it_is_encoded_releases_its_leases(cluster):
+async def test_claim_abandoned_during_response_encoding_releases_its_leases(cluster):
     await send(cluster, "POST", "/v1/jobs/batch", {"jobs": [{"payload": "x" * 10_000}] * 50})
     state = cluster._node.group.state
     claim = request_of("POST", "/v1/claims", {"worker": "w", "max_executions": 50})
@@ -96,7 +96,7 @@ async def test_a_claim_that_is_abandoned_while_it_is_encoded_releases_its_leases
     assert not state.leased
 
 
-async def test_a_claim_includes_parents_up_to_a_total_size(cluster):
+async def test_claim_response_includes_parent_results_up_to_a_total_size(cluster):
     steps = {"root": {}} | {f"s{number}": {"after": ["root"]} for number in range(200)}
     await send(cluster, "POST", "/v1/workflows", {"steps": steps})
     async with cluster.client() as client:
@@ -144,7 +144,7 @@ async def test_a_large_batch_is_decoded_one_payload_at_a_time(cluster, form, las
 
 
 @both_formats
-async def test_a_job_means_the_same_in_a_large_body(cluster, form):
+async def test_job_is_parsed_identically_in_a_large_and_a_small_body(cluster, form):
     job = {
         "payload": {"task": "mail", "args": {"to": [1.5, None]}},
         "idempotency_key": "k",
@@ -204,7 +204,7 @@ async def test_a_large_batch_of_results_is_parsed_in_slices(cluster, form):
         assert (await client.claim(worker="w", queue="next")).executions[0].payload == [1]
 
 
-async def test_countless_follow_ups_are_refused_before_they_are_all_decoded(cluster):
+async def test_excess_follow_ups_are_rejected_before_all_are_decoded(cluster):
     body = {"token": 1, "jobs": [{}] * 300_000}
     response = await send(cluster, "POST", "/v1/executions/1-1/complete", body, "msgpack")
     assert response.status == 413

@@ -32,7 +32,7 @@ def fields_of(operation):
         if re.match("/v1/(jobs|sched|queues|exec|claims|dead|workers)", path)
     ],
 )
-async def test_no_route_responds_with_a_decoder_message(desk, method, path):
+async def test_no_route_leaks_a_raw_decoder_error_message(desk, method, path):
     operation = DOCUMENT["paths"][path][method]
     job = await desk.create({"type": "cron", "expression": "@daily"})
     target = re.sub(r"\{\w+\}", job, path)
@@ -72,11 +72,11 @@ async def test_no_route_responds_with_a_decoder_message(desk, method, path):
         (b'{"priority": 1,}', "remove the trailing comma"),
     ],
 )
-async def test_a_refusal_says_what_is_allowed(desk, body, says):
+async def test_validation_error_states_the_allowed_values(desk, body, says):
     assert says in (await desk.ask("POST", "/v1/jobs", body)).body["detail"]
 
 
-async def test_a_conflict_names_its_object(desk):
+async def test_conflict_error_names_the_job_or_queue(desk):
     once = await desk.create()
     ended = await desk.create({"type": "cron", "expression": "@daily"})
     await desk.ask("DELETE", f"/v1/jobs/{ended}")

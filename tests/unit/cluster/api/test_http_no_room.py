@@ -91,7 +91,9 @@ def problem(response: Response) -> Problem:
         ("/v1/executions/release", {"items": [HOLD] * 3}),
     ],
 )
-async def test_a_full_log_refuses(desk: Desk, path: str, body: object, error: Exception) -> None:
+async def test_writes_get_503_with_retry_after_when_the_log_is_overloaded(
+    desk: Desk, path: str, body: object, error: Exception
+) -> None:
     desk.errors = [error]
     response = await desk.post(path, body)
     assert (response.status, response.headers["Retry-After"]) == (503, "1")
@@ -100,13 +102,15 @@ async def test_a_full_log_refuses(desk: Desk, path: str, body: object, error: Ex
     assert problem(response).retry_after_ms > 0
 
 
-async def test_one_claim_too_many_is_refused(desk: Desk) -> None:
+async def test_claim_beyond_the_waiting_limit_gets_429_with_retry_after(desk: Desk) -> None:
     response = await desk.post("/v1/claims", {"worker": "w"})
     assert (response.status, response.headers["Retry-After"]) == (429, "1")
     assert problem(response).outcome == "not_applied"
 
 
-async def test_a_large_batch_that_has_no_room_at_all_is_not_applied(desk: Desk) -> None:
+async def test_split_batch_whose_parts_are_all_rejected_is_reported_as_not_applied(
+    desk: Desk,
+) -> None:
     jobs = {"jobs": [{"payload": "x" * 60_000}] * 8}
     desk.errors = [Overloaded(), Overloaded()]
     response = await desk.post("/v1/jobs/batch", jobs)

@@ -29,7 +29,7 @@ async def get(desk, target: str):
 
 
 @pytest.mark.parametrize("target", MISSING)
-async def test_a_node_that_cannot_catch_up_does_not_say_not_found(desk, target) -> None:
+async def test_node_that_cannot_catch_up_does_not_respond_404(desk, target) -> None:
     async def cut_off(index: int, *, strong: bool) -> None:
         assert strong
         raise NotConfirmed("no leader is known")
@@ -41,7 +41,7 @@ async def test_a_node_that_cannot_catch_up_does_not_say_not_found(desk, target) 
         await get(desk, target)
 
 
-async def test_what_arrives_while_a_node_catches_up_is_found(desk) -> None:
+async def test_read_finds_an_object_that_arrives_while_the_node_catches_up(desk) -> None:
     reads = []
 
     async def catch_up(index: int, *, strong: bool) -> None:

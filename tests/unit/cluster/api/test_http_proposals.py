@@ -36,7 +36,7 @@ class Log:
         self.proposals = Proposals(commit, clock, self.took_ms.append)
 
 
-async def test_a_request_is_told_the_verdict_and_how_long_it_took_is_measured() -> None:
+async def test_proposal_returns_its_result_and_records_its_latency() -> None:
     log = Log()
     await log.consensus.start()
     verdict = await log.proposals.propose(CREATE)
@@ -44,7 +44,7 @@ async def test_a_request_is_told_the_verdict_and_how_long_it_took_is_measured() 
     assert len(log.took_ms) == 1
 
 
-async def test_what_has_come_whole_is_written_though_its_client_leaves() -> None:
+async def test_abandoned_proposal_is_still_written() -> None:
     log = Log()
     await log.consensus.start()
     log.proposals.propose(CREATE).abandon()
@@ -52,7 +52,7 @@ async def test_what_has_come_whole_is_written_though_its_client_leaves() -> None
     assert "mail" in log.state.queues
 
 
-async def test_texts_of_failures_count() -> None:
+async def test_failure_texts_count_toward_the_limit_on_pending_proposal_bytes() -> None:
     """What is proposed in a burst must meet the limit on bytes that wait."""
     log = Log()
     await log.consensus.start()
@@ -63,6 +63,6 @@ async def test_texts_of_failures_count() -> None:
     assert len(await first) == 60
 
 
-async def test_a_request_hears_why_nothing_was_written() -> None:
+async def test_proposal_on_a_non_leader_raises_not_leader() -> None:
     with pytest.raises(NotLeader):
         await Log().proposals.propose(CREATE)

@@ -24,13 +24,13 @@ BAD = ["", "x" * 65, "a\x7fb", "\udc80"]
         ("/v1/claims", {"worker": "w", "request_id": "good"}),
     ],
 )
-async def test_a_bad_header_is_refused_by_its_name(desk, target, body, header) -> None:
+async def test_invalid_request_id_header_is_rejected(desk, target, body, header) -> None:
     reply = await desk.ask("POST", target, body, timeball_request_id=header)
     assert (reply.status, reply.field) == (400, "timeball-request-id")
     assert not desk.proposed
 
 
-async def test_of_two_request_ids_that_of_the_body_counts(desk) -> None:
+async def test_request_id_in_the_body_overrides_the_header(desk) -> None:
     body = BATCH | {"request_id": "inner"}
     first = await desk.ask("POST", "/v1/jobs/batch", body, timeball_request_id="outer")
     again = await desk.ask("POST", "/v1/jobs/batch", body, timeball_request_id="another")
@@ -70,7 +70,7 @@ async def test_a_request_id_with_another_job_is_refused_and_names_the_first(desk
 
 
 @pytest.mark.usefixtures("latest")
-async def test_a_repeat_may_differ_in_format_key_order_trace_context_and_time(desk) -> None:
+async def test_repeated_create_may_differ_in_format_key_order_trace_context_and_time(desk) -> None:
     schedule = {"type": "every", "interval_ms": 1_000}
     job = {"payload": {"task": "t", "args": {"x": 1, "y": 2}, "headers": {"traceparent": "1"}}}
     same = {"payload": {"headers": {"traceparent": "2"}, "args": {"y": 2, "x": 1}, "task": "t"}}
@@ -100,7 +100,7 @@ async def test_a_reused_idempotency_key_names_the_first_job(desk) -> None:
 
 
 @pytest.mark.usefixtures("latest")
-async def test_the_checksum_of_a_request_is_the_same_in_every_release(desk) -> None:
+async def test_request_checksum_is_stable_across_releases(desk) -> None:
     """If it changed, a repeat that reaches an upgraded leader would be refused."""
     job = JOB | {
         "schedule": {"type": "cron", "expression": "0 3 * * *"},
@@ -113,7 +113,7 @@ async def test_the_checksum_of_a_request_is_the_same_in_every_release(desk) -> N
 
 
 @pytest.mark.parametrize("other", [{"queue": "b"}, {"worker": "other"}])
-async def test_a_claim_does_not_get_the_leases_of_another_with_its_request_id(other) -> None:
+async def test_different_claim_with_a_reused_request_id_is_rejected(other) -> None:
     claim = {"queue": "a", "worker": "w", "request_id": "r"}
     async with VirtualCluster() as cluster, cluster.client() as client:
         await client.create(queue="a")

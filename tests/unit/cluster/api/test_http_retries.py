@@ -17,7 +17,7 @@ from timeball.cluster.state.schema.definitions import BACKOFFS, RetryPolicy
 from timeball.cluster.state.schema.operations import Fail, Failure, NewJob, encode_entry
 
 
-def test_a_backtrace_that_is_too_long_is_cut_at_its_beginning_with_a_mark() -> None:
+def test_overlong_backtrace_is_truncated_at_its_start_with_a_marker() -> None:
     assert clip_beginning("short", 10) == "short"
     assert clip_beginning("0123456789", 10) == "0123456789"
     clipped = clip_beginning("outermost … innermost", 14)
@@ -36,7 +36,7 @@ def test_a_backtrace_that_is_too_long_is_cut_at_its_beginning_with_a_mark() -> N
         ({"backoff": "list", "delays_ms": [1, 3_600_001, 2]}, "max_ms"),
     ],
 )
-def test_parts_of_a_retry_policy_that_contradict_each_other_are_refused_by_name(
+def test_contradictory_retry_policy_is_rejected_with_its_field(
     retry: dict[str, Any], field: str
 ) -> None:
     for _ in range(2):  # also when it is remembered
@@ -45,7 +45,7 @@ def test_parts_of_a_retry_policy_that_contradict_each_other_are_refused_by_name(
         assert refused.value.errors[0].field == f"jobs[3].retry.{field}"
 
 
-def test_a_retry_policy_reaches_the_log_whole_and_the_default_as_none() -> None:
+def test_retry_policy_round_trips_and_the_default_is_stored_as_none() -> None:
     assert parse_retry_policy(messages.Retry(), "") is None
     assert parse_retry_policy(messages.Retry(backoff="exponential", initial_ms=1_000), "") is None
     retry = messages.Retry(7, 20, 300, 900, 40, "list", (20, 30), ("KeyError",))
@@ -54,7 +54,7 @@ def test_a_retry_policy_reaches_the_log_whole_and_the_default_as_none() -> None:
     assert render_policy(policy) == retry
 
 
-def test_the_words_of_the_wire_are_those_of_the_state() -> None:
+def test_backoff_and_dead_reason_names_match_between_api_and_state() -> None:
     assert get_args(messages.BackoffName) == BACKOFFS
     assert set(get_args(messages.DeadReason)) == {
         *dead_reasons.REASONS,
@@ -62,7 +62,7 @@ def test_the_words_of_the_wire_are_those_of_the_state() -> None:
     }
 
 
-def test_an_operation_of_failures_is_bounded_with_all_their_texts() -> None:
+def test_failure_batch_with_long_texts_is_split_to_fit_the_operation_size_limit() -> None:
     failure = Failure(1, 1, 1, "é" * 200, "é" * 2_000, backtrace="é" * 8_192)
     parts = _split([failure] * 100)
     assert sum(map(len, parts)) == 100
@@ -71,7 +71,7 @@ def test_an_operation_of_failures_is_bounded_with_all_their_texts() -> None:
         assert len(encode_entry(1, [Fail(part)])) <= MAX_OPERATION_BYTES
 
 
-def test_the_names_of_errors_weigh_in_a_batch_of_jobs() -> None:
+def test_job_size_estimate_includes_its_retry_policy() -> None:
     policy = RetryPolicy(non_retryable_errors=("é" * 200,) * 16, delays_ms=(2**40,) * 50)
     job = NewJob("q", b"", retry=policy)
     assert weight_of(job) >= len(msgspec.msgpack.encode(job))

@@ -58,7 +58,7 @@ ROUTER = Router(
 )
 
 
-def test_literal_paths_win_over_patterns() -> None:
+def test_literal_routes_take_precedence_over_patterns() -> None:
     assert ROUTER.find("POST", "/v1/jobs/batch")[0].pattern == "/v1/jobs/batch"
     with pytest.raises(MethodNotAllowed) as caught:
         ROUTER.find("GET", "/v1/jobs/batch")  # no job is named so
@@ -66,7 +66,7 @@ def test_literal_paths_win_over_patterns() -> None:
     assert ROUTER.find("GET", "/v1/jobs/bat%63h")[1] == {"job_id": "batch"}
 
 
-def test_what_is_there_to_get_is_there_to_head() -> None:
+def test_every_get_route_also_serves_head() -> None:
     for path in ("/v1/jobs", "/v1/jobs/1"):
         assert ROUTER.find("HEAD", path) == ROUTER.find("GET", path)
     with pytest.raises(MethodNotAllowed) as caught:
@@ -74,19 +74,19 @@ def test_what_is_there_to_get_is_there_to_head() -> None:
     assert caught.value.allow == "POST"
 
 
-def test_parts_of_the_path_are_decoded() -> None:
+def test_path_parameters_are_percent_decoded() -> None:
     assert ROUTER.find("GET", "/v1/jobs/a%2Fb%20c")[1] == {"job_id": "a/b c"}
     with pytest.raises(InvalidRequest, match="job_id"):
         ROUTER.find("GET", "/v1/jobs/%ff")
 
 
 @pytest.mark.parametrize("path", ["/", "", "/v1/jobs/", "/v1/jobs/1/2/3", "/v2/jobs", "/" * 5000])
-def test_unknown_paths(path: str) -> None:
+def test_unknown_path_raises_not_found(path: str) -> None:
     with pytest.raises(NotFound):
         ROUTER.find("GET", path)
 
 
-def test_a_wrong_method_is_told_the_right_ones() -> None:
+def test_wrong_method_gets_405_with_the_allowed_methods() -> None:
     with pytest.raises(MethodNotAllowed) as caught:
         ROUTER.find("PUT", "/v1/jobs/1")
     response = problem_response(caught.value, "json")
@@ -95,7 +95,7 @@ def test_a_wrong_method_is_told_the_right_ones() -> None:
     assert b"method PUT is not allowed on this path; allowed: DELETE, GET, HEAD" in response.body
 
 
-def test_queries() -> None:
+def test_query_parser_decodes_known_parameters_and_rejects_malformed_ones() -> None:
     known = ("queue", "limit")
     assert parse_query("", known) == {}
     assert parse_query("queue=a%20b&limit=", known) == {"queue": "a b", "limit": ""}
@@ -113,12 +113,12 @@ def test_queries() -> None:
 
 
 @pytest.mark.parametrize("limit", ["0", "-1", "1001", "1e3", "1.0", "", "true", "٣", "10000000000"])
-def test_limits_out_of_range(limit: str) -> None:
+def test_out_of_range_limit_parameter_is_rejected(limit: str) -> None:
     with pytest.raises(InvalidRequest, match="limit"):
         parse_limit({"limit": limit})
 
 
-def test_parameters_that_name_things() -> None:
+def test_limit_job_queue_and_choice_parameters_are_parsed_and_validated() -> None:
     assert parse_limit({}) == DEFAULT_LIMIT
     assert parse_limit({"limit": "1000"}) == 1000
     assert parse_job_filter({"job": "12"}) == 12
@@ -133,7 +133,7 @@ def test_parameters_that_name_things() -> None:
         parse_choice({"state": "c"}, "state", ("a", "b"))
 
 
-def test_a_page_is_bounded_by_bytes_and_holds_at_least_one() -> None:
+def test_page_is_bounded_by_bytes_and_holds_at_least_one_item() -> None:
     most = MAX_PAGE_BYTES
     assert count_fitting([]) == 0
     assert count_fitting([most + 1, 1]) == 1
@@ -142,7 +142,7 @@ def test_a_page_is_bounded_by_bytes_and_holds_at_least_one() -> None:
 
 
 @given(st.lists(st.integers(0, 2**53), min_size=2, max_size=2))
-def test_a_cursor_leads_back(position: list[int]) -> None:
+def test_cursor_round_trips_and_is_rejected_by_another_list(position: list[int]) -> None:
     text = encode_cursor("dead", tuple(position))
     assert text.isascii()
     assert parse_cursor({"cursor": text}, "dead", 2) == tuple(position)
@@ -151,7 +151,7 @@ def test_a_cursor_leads_back(position: list[int]) -> None:
 
 
 @given(st.text(max_size=120))
-def test_other_texts_are_no_cursors(text: str) -> None:
+def test_malformed_cursor_is_rejected(text: str) -> None:
     with pytest.raises(InvalidRequest, match="cursor"):
         parse_cursor({"cursor": text}, "dead", 2)
 
@@ -170,7 +170,9 @@ def test_other_texts_are_no_cursors(text: str) -> None:
         (InvalidRequest.at("a", "b"), 400, "invalid-request", "not_applied"),
     ],
 )
-def test_errors_become_problems(error: Exception, status: int, code: str, outcome: str) -> None:
+def test_errors_map_to_problem_documents_with_the_right_status(
+    error: Exception, status: int, code: str, outcome: str
+) -> None:
     public = as_timeball_error(error)
     for form, decode in (("json", msgspec.json.decode), ("msgpack", msgspec.msgpack.decode)):
         response = problem_response(public, form)  # type: ignore[arg-type]
@@ -187,7 +189,7 @@ def test_retry_after_is_whole_seconds_rounded_up() -> None:
     assert response.headers["Retry-After"] == "2"
 
 
-def test_a_defect_is_logged_and_tells_the_client_nothing(
+def test_internal_error_is_logged_and_hidden_from_the_client(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     with caplog.at_level(logging.ERROR):
@@ -197,7 +199,7 @@ def test_a_defect_is_logged_and_tells_the_client_nothing(
     assert "RuntimeError: secret" in caplog.text
 
 
-def test_a_page_of_executions_is_bounded_with_its_results_and_errors() -> None:
+def test_execution_page_size_counts_results_and_errors() -> None:
     job = Job(1, "q", b"", 1, RetryPolicy(), 5, "", 0, "", executions={})
     small = Execution(job, 1, 1, 1)
     with_result = Execution(job, 1, 1, 1)

@@ -46,11 +46,13 @@ from timeball.cluster.api.encoding.timestamps import (
         (MAX_INSTANT_MS, MAX_INSTANT_MS),
     ],
 )
-def test_instants_are_read(value: str | int, instant_ms: int) -> None:
+def test_valid_timestamps_are_parsed_to_epoch_milliseconds(
+    value: str | int, instant_ms: int
+) -> None:
     assert parse_timestamp(value, "time") == instant_ms
 
 
-def test_fractions_of_a_millisecond_round_up_so_that_nothing_is_early() -> None:
+def test_timestamp_fractions_of_a_millisecond_round_up() -> None:
     assert parse_timestamp("2026-01-01T00:00:00.000001Z", "time") == 1_767_225_600_001
     assert parse_timestamp("2026-01-01T00:00:00.000999Z", "time") == 1_767_225_600_001
     assert parse_timestamp("2026-01-01T00:00:00.0000000001Z", "time") == 1_767_225_600_001
@@ -113,14 +115,14 @@ def test_fractions_of_a_millisecond_round_up_so_that_nothing_is_early() -> None:
         10**30,
     ],
 )
-def test_timr_01_what_is_no_instant_names_its_field(value: str | int) -> None:
+def test_invalid_timestamp_is_rejected_with_its_field(value: str | int) -> None:
     with pytest.raises(InvalidRequest) as caught:
         parse_timestamp(value, "schedule.time")
     assert caught.value.errors[0].field == "schedule.time"
 
 
 @given(st.integers(0, MAX_INSTANT_MS))
-def test_what_is_written_is_read_back(instant_ms: int) -> None:
+def test_rendered_timestamp_parses_back_to_the_same_value(instant_ms: int) -> None:
     text = render_timestamp(instant_ms)
     assert len(text) == len("2026-01-01T00:00:00.000Z")
     assert parse_timestamp(text, "time") == instant_ms
@@ -130,12 +132,14 @@ def test_what_is_written_is_read_back(instant_ms: int) -> None:
     st.datetimes(datetime(1970, 1, 2), datetime(9999, 12, 30)),
     st.integers(-23 * 60, 23 * 60),
 )
-def test_any_offset_names_the_same_instant(moment: datetime, offset_minutes: int) -> None:
+def test_timestamp_parses_to_the_same_value_in_any_utc_offset(
+    moment: datetime, offset_minutes: int
+) -> None:
     moment = moment.replace(microsecond=0, tzinfo=UTC)
     there = moment.astimezone(timezone(timedelta(minutes=offset_minutes)))
     assert parse_timestamp(there.isoformat(), "time") == parse_timestamp(moment.isoformat(), "time")
 
 
-def test_an_instant_that_has_not_come() -> None:
+def test_unset_timestamp_is_rendered_as_null() -> None:
     assert render_optional(0) is None
     assert render_optional(1) == "1970-01-01T00:00:00.001Z"

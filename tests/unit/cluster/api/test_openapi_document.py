@@ -41,7 +41,7 @@ async def test_an_undeclared_query_parameter_is_rejected(name: str, services_wit
 
 
 @pytest.mark.parametrize("name", [name for name in DESCRIBED if DESCRIBED[name].kind == "read"])
-def test_all_parameters_of_a_read_may_be_given_at_once(name: str) -> None:
+def test_read_endpoint_accepts_all_its_declared_parameters_together(name: str) -> None:
     known = query_names(DESCRIBED[name])
     assert parse_query("&".join(f"{each}=1" for each in known), known).keys() == set(known)
 
@@ -81,7 +81,7 @@ def told(operation: Endpoint) -> set[tuple[int, str]]:
 
 
 @pytest.mark.parametrize("name", sections())
-def test_the_protocol_tells_the_same_replies(name: str) -> None:
+def test_protocol_reference_lists_the_declared_responses(name: str) -> None:
     text = sections()[name]
     rows = re.findall(r"^\| (\d{3}[^|]*) \|", text, re.MULTILINE)
     written = {reply for row in rows for reply in replies(row)}
@@ -91,7 +91,7 @@ def test_the_protocol_tells_the_same_replies(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", sections())
-def test_the_protocol_tells_the_same_parameters(name: str) -> None:
+def test_protocol_reference_lists_the_declared_parameters(name: str) -> None:
     text = sections()[name]
     operation = DESCRIBED[name]
     for parameter in operation.parameters:
@@ -101,7 +101,7 @@ def test_the_protocol_tells_the_same_parameters(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", sorted(DESCRIBED.keys() - sections().keys()))
-def test_what_the_protocol_tells_in_a_row_is_the_same(name: str) -> None:
+def test_protocol_reference_table_rows_match_the_endpoint_declarations(name: str) -> None:
     rows = [row for row in PROTOCOL.splitlines() if row.startswith("|")]
     (row,) = [row for row in rows if f"`{name}`" in row]
     operation = DESCRIBED[name]
@@ -118,7 +118,7 @@ def test_what_the_protocol_tells_in_a_row_is_the_same(name: str) -> None:
     assert all(f" {status}" in row for status in operation.replies)
 
 
-def test_the_protocol_lists_every_problem_with_the_statuses_that_are_described() -> None:
+def test_protocol_reference_lists_every_problem_with_its_declared_statuses() -> None:
     rows = re.findall(r"^\| `([a-z-]+)` \| ([0-9, ]+) \|", PROTOCOL, re.MULTILINE)
     listed = {(code, int(status)) for code, told in rows for status in told.split(",")}
     described = {
@@ -139,7 +139,7 @@ def references(part: Any) -> set[str]:
     return set().union(*map(references, part)) if isinstance(part, list) else set()
 
 
-def test_all_references_lead_somewhere_and_all_components_are_referred_to() -> None:
+def test_openapi_references_resolve_and_every_component_is_used() -> None:
     found = build()
     components = {
         f"#/components/{kind}/{name}"
@@ -150,19 +150,19 @@ def test_all_references_lead_somewhere_and_all_components_are_referred_to() -> N
     assert references(found) == components
 
 
-def test_operations_have_names_of_their_own_and_all_their_path_parameters() -> None:
+def test_openapi_operations_have_unique_ids_and_declare_their_path_parameters() -> None:
     names = [operation.id for operation in DESCRIBED.values()]
     assert len(set(names)) == len(names)
     assert {part for name in DESCRIBED for part in re.findall(r"{(\w+)}", name)} == PATHS.keys()
 
 
-def test_patterns_are_those_of_json_schema() -> None:
+def test_openapi_patterns_use_json_schema_regex_syntax() -> None:
     assert rb"\\A" not in document()
     assert rb"\\Z" not in document()
     assert b'"pattern":"^[A-Za-z0-9][A-Za-z0-9_.-]{0,63}$"' in document()
 
 
-def test_the_command_prints_what_a_node_serves() -> None:
+def test_openapi_command_prints_the_document_that_a_node_serves() -> None:
     printed = CliRunner().invoke(main, ["openapi"])
     assert printed.exit_code == 0
     assert json.loads(printed.output) == json.loads(document())

@@ -77,7 +77,7 @@ async def test_a_request_from_another_origin_is_rejected_before_its_handler(meth
     ],
     ids=ascii,
 )
-async def test_programs_links_and_same_origin_pages_pass_with_or_without_a_proxy(headers):
+async def test_non_browser_link_and_same_origin_requests_pass_with_or_without_a_proxy(headers):
     response = await Api().send("GET", **headers)
     assert response.status == 200
     assert "Access-Control-Allow-Origin" not in response.headers
@@ -92,7 +92,7 @@ async def test_a_configured_origin_can_read_responses_and_errors():
 
 
 @pytest.mark.parametrize("wanted", ["authorization,content-type", "a\tb\udcff"], ids=ascii)
-async def test_a_preflight_needs_no_key_and_runs_no_handler(wanted):
+async def test_cors_preflight_needs_no_api_key_and_runs_no_handler(wanted):
     api = Api(before_handler=lambda *_: pytest.fail("a preflight carries no credentials"))
     response = await api.send(
         "OPTIONS",
@@ -119,7 +119,7 @@ async def test_a_preflight_needs_no_key_and_runs_no_handler(wanted):
         *((host, 403) for host in ("127.0.0.1.rebound.example", "notlocalhost", "[x]")),
     ],
 )
-async def test_with_allowed_hosts_a_rebound_name_is_rejected(host, status):
+async def test_allowed_hosts_rejects_a_dns_rebinding_host_name(host, status):
     response = await Api(hosts=["jobs.example"]).send(
         "GET", host=host, x_forwarded_host="localhost"
     )
@@ -142,7 +142,7 @@ def process(line):
         ("http://[::1]:80", "http://[::1]"),
     ],
 )
-def test_a_configured_origin_is_stored_as_browsers_send_it(written, sent):
+def test_configured_origin_is_normalised_to_the_form_that_browsers_send(written, sent):
     assert process(f'allowed_origins = ["{written}"]').allowed_origins == (sent,)
 
 

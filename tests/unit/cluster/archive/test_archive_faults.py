@@ -34,7 +34,7 @@ async def assert_all_have(cluster, holds, succeeded):
 
 
 @virtual
-async def test_a_restart_resumes_with_no_gap_and_no_duplicate(tmp_path):
+async def test_archive_resumes_after_a_restart_without_gaps_or_duplicates(tmp_path):
     async with ArchiveNodes(tmp_path) as cluster:
         holds = await cluster.run(30)
         await cluster.archive().caught_up()
@@ -65,7 +65,7 @@ async def test_a_write_that_is_repeated_changes_nothing(tmp_path):
 
 
 @virtual
-async def test_a_write_that_is_rejected_costs_only_its_own_entries(tmp_path):
+async def test_rejected_archive_write_loses_only_its_own_entries(tmp_path):
     async with ArchiveNodes(tmp_path, limits="keep_finished = 0") as cluster:
         link, execute = cluster.links["a"], cluster.links["a"].change
         holds = await cluster.run(3)
@@ -133,7 +133,7 @@ async def test_an_overflowing_buffer_becomes_a_gap_that_a_peer_fills(tmp_path, m
 
 
 @virtual
-async def test_a_workflow_that_exceeds_the_buffer_leaves_no_gap(tmp_path, monkeypatch):
+async def test_workflow_larger_than_the_archive_buffer_leaves_no_gap(tmp_path, monkeypatch):
     """Every node would skip its entry, so no peer could fill the gap."""
     monkeypatch.setattr(feed, "MAX_BUFFER_BYTES", 100_000)
     async with ArchiveNodes(tmp_path) as cluster:
@@ -152,7 +152,7 @@ async def test_a_workflow_that_exceeds_the_buffer_leaves_no_gap(tmp_path, monkey
         assert (await cluster.archive().workflow(created.id, with_steps=True)).step_count == 5
 
 
-def test_the_steps_of_a_schedule_count_toward_the_size_of_its_runs():
+def test_scheduled_workflow_steps_count_toward_the_archived_size_of_its_runs():
     """A part is encoded in one step of the event loop, and each run's row holds the steps."""
     driver = Driver()
     packed = encode_steps(steps("a", a={"payload": bytes(60_000)}))
@@ -204,7 +204,7 @@ async def test_statistics_add_up_although_the_peers_have_deleted_records(tmp_pat
 
 
 @virtual
-async def test_a_node_learns_the_purges_and_replays_of_its_absence(tmp_path):
+async def test_returning_node_learns_of_purges_and_replays_that_it_missed(tmp_path):
     async with ArchiveNodes(tmp_path, "abc") as cluster:
         purged, replayed, kept = await cluster.run(3, "Boom")
         absent = await follower_of(cluster)
@@ -306,7 +306,7 @@ async def test_a_damaged_block_is_deleted_and_copied_from_a_peer(tmp_path, names
 
 @pytest.mark.parametrize("offset", [0, 4096, 40_000])
 @virtual
-async def test_a_damaged_file_is_replaced_by_a_peers_copy(tmp_path, offset, caplog):
+async def test_corrupted_archive_file_is_replaced_by_a_copy_from_a_peer(tmp_path, offset, caplog):
     async with ArchiveNodes(tmp_path, "abc") as cluster:
         holds = await cluster.run(300, noise=200)
         await cluster.compact()
@@ -323,7 +323,7 @@ async def test_a_damaged_file_is_replaced_by_a_peers_copy(tmp_path, offset, capl
 
 
 @virtual
-async def test_a_newer_schema_is_left_alone(tmp_path):
+async def test_archive_with_a_newer_schema_is_not_modified(tmp_path):
     async with ArchiveNodes(tmp_path) as cluster:
         await cluster.run()
         cluster.kill("a")

@@ -12,7 +12,7 @@ COUNT = 60_000
 
 
 @pytest.mark.slow
-async def test_cheap_reads_overtake_expensive_ones(tmp_path):
+async def test_cheap_archive_reads_overtake_expensive_ones(tmp_path):
     dead = [
         rows.Row(rows.end_of(0) + job, rows.DEAD, job, 1, 1_000, "q", f"t{job % 20}", reason="r")
         for job in range(1, COUNT + 1)

@@ -30,7 +30,7 @@ async def test_a_nightly_jobs_last_30_runs_survive_a_flood_that_fills_the_size_l
 
 
 @virtual
-async def test_a_flood_of_failures_leaves_room_for_successes(tmp_path):
+async def test_flood_of_failures_does_not_evict_all_successes_from_the_archive(tmp_path):
     async with ArchiveNodes(tmp_path, settings=SMALL) as cluster:
         successes = await cluster.run(50, noise=1_000)
         for _ in range(20):
@@ -42,7 +42,7 @@ async def test_a_flood_of_failures_leaves_room_for_successes(tmp_path):
 
 
 @virtual
-async def test_records_expire_by_age_and_leave_no_index_behind(tmp_path):
+async def test_archived_records_expire_by_age_together_with_their_index_entries(tmp_path):
     async with ArchiveNodes(tmp_path, settings="keep_runs = 0") as cluster:
         await cluster.run(600)
         await cluster.run(3, "Boom")
@@ -65,7 +65,7 @@ async def test_records_expire_by_age_and_leave_no_index_behind(tmp_path):
 
 
 @virtual
-async def test_a_queues_own_age_limit_applies_to_what_is_archived_already(tmp_path):
+async def test_queue_age_limit_applies_to_already_archived_records(tmp_path):
     async with ArchiveNodes(tmp_path) as cluster:
         long, plain = await cluster.run(2, queue="long"), await cluster.run(2)
         await cluster.trigger(await cluster.recurring("short"))
@@ -81,7 +81,7 @@ async def test_a_queues_own_age_limit_applies_to_what_is_archived_already(tmp_pa
 
 
 @virtual
-async def test_a_queues_own_size_limit_protects_the_other_queues(tmp_path):
+async def test_queue_archive_size_limit_protects_other_queues(tmp_path):
     async with ArchiveNodes(tmp_path, settings=SMALL) as cluster:
         quiet = await cluster.run(5)
         await cluster.configure("busy", archive_max_bytes=300_000)
@@ -94,7 +94,7 @@ async def test_a_queues_own_size_limit_protects_the_other_queues(tmp_path):
 
 
 @virtual
-async def test_a_changed_default_age_limit_applies_after_a_restart(tmp_path):
+async def test_changed_default_archive_age_limit_applies_after_a_restart(tmp_path):
     async with ArchiveNodes(tmp_path) as cluster:
         await cluster.run(2)
         await cluster.pass_ms(2 * DAY_MS)

@@ -27,7 +27,7 @@ from timeball.cluster.state.snapshot.writer import execution_fields, job_fields
 DEAD = (int(ExecutionState.DEAD),)
 
 
-def test_the_storage_knows_the_finished_states():
+def test_archive_storage_and_state_machine_agree_on_the_finished_states():
     names = [ExecutionState(state).name for state in rows.FINISHED]
     assert names == ["SUCCEEDED", "DEAD", "CANCELLED", "SKIPPED"]
 
@@ -61,7 +61,7 @@ async def test_records_that_never_stay_in_memory_are_archived(tmp_path):
 
 
 @virtual
-async def test_every_filter_and_combination_agrees_with_a_scan(tmp_path, monkeypatch):
+async def test_every_archive_filter_combination_agrees_with_a_full_scan(tmp_path, monkeypatch):
     monkeypatch.setattr(blocks, "ERA_POSTINGS", 40)
     monkeypatch.setattr(reader, "MAX_DECODED", 2)
     rng, facts = random.Random(1), []
@@ -107,7 +107,7 @@ async def test_every_filter_and_combination_agrees_with_a_scan(tmp_path, monkeyp
 
 
 @virtual
-async def test_a_page_decodes_a_bounded_number_of_blocks(tmp_path, monkeypatch):
+async def test_archive_page_decodes_a_bounded_number_of_blocks(tmp_path, monkeypatch):
     monkeypatch.setattr(reader, "MAX_DECODED", 3)
     async with ArchiveNodes(tmp_path) as cluster:
         rare = await cluster.run(options=Options(tags=("rare",)))
@@ -121,7 +121,7 @@ async def test_a_page_decodes_a_bounded_number_of_blocks(tmp_path, monkeypatch):
 
 
 @virtual
-async def test_large_records_are_stored_in_parts_and_returned_in_short_pages(tmp_path):
+async def test_large_archived_records_are_stored_in_parts_and_returned_in_short_pages(tmp_path):
     async with ArchiveNodes(tmp_path) as cluster:
         holds = [(await cluster.submit(noise=400_000))[0] for _ in range(8)]
         await cluster.finish(holds)
@@ -131,7 +131,7 @@ async def test_large_records_are_stored_in_parts_and_returned_in_short_pages(tmp
 
 
 @virtual
-async def test_single_executions_share_blocks(tmp_path):
+async def test_executions_archived_one_at_a_time_share_blocks(tmp_path):
     async with ArchiveNodes(tmp_path) as cluster:
         holds = []
         for _ in range(150):
@@ -143,7 +143,7 @@ async def test_single_executions_share_blocks(tmp_path):
 
 
 @virtual
-async def test_dead_letters_are_grouped(tmp_path):
+async def test_archived_dead_letters_can_be_counted_by_group(tmp_path):
     async with ArchiveNodes(tmp_path) as cluster:
         await cluster.run(600, "Timeout", options=Options(task="send"))
         await cluster.run(5)
@@ -157,7 +157,7 @@ async def test_dead_letters_are_grouped(tmp_path):
 
 
 @virtual
-async def test_a_replayed_dead_letter_has_one_record_and_adds_up(tmp_path):
+async def test_replayed_dead_letter_has_one_archive_record_and_correct_statistics(tmp_path):
     async with ArchiveNodes(tmp_path) as cluster:
         holds = await cluster.run(2, "Boom")
         assert await cluster.found(states=DEAD) == holds
@@ -173,7 +173,9 @@ async def test_a_replayed_dead_letter_has_one_record_and_adds_up(tmp_path):
 
 @pytest.mark.parametrize("operation", [Replay, PurgeDead])
 @virtual
-async def test_a_death_that_is_undone_in_its_own_entry_leaves_no_record(tmp_path, operation):
+async def test_dead_letter_replayed_or_purged_in_the_same_entry_is_not_archived(
+    tmp_path, operation
+):
     async with ArchiveNodes(tmp_path) as cluster:
         (hold,) = await cluster.submit()
         (token,) = await cluster.apply(Claim("w", "", 10_000, [hold]))
@@ -208,7 +210,7 @@ async def test_a_purge_leaves_no_bytes_in_the_files(tmp_path):
 
 
 @virtual
-async def test_the_runs_of_a_recurring_job_and_its_end_are_kept(tmp_path):
+async def test_archive_keeps_the_runs_and_the_end_of_a_recurring_job(tmp_path):
     async with ArchiveNodes(tmp_path) as cluster:
         job, archive = await cluster.recurring(), cluster.archive()
         runs = [await cluster.trigger(job, error) for error in (None, "Boom", None)]
@@ -224,7 +226,7 @@ async def test_the_runs_of_a_recurring_job_and_its_end_are_kept(tmp_path):
 
 
 @virtual
-async def test_statistics_by_queue_task_and_time(tmp_path):
+async def test_archive_statistics_are_grouped_by_queue_task_and_time(tmp_path):
     async with ArchiveNodes(tmp_path) as cluster:
         await cluster.serving()
         start_ms = cluster.true_ms()
@@ -255,7 +257,7 @@ async def test_statistics_by_queue_task_and_time(tmp_path):
 
 
 @pytest.mark.parametrize("value", [0, 1, 31, 32, 33, 1_000, 65_535, 65_536, 10**10])
-def test_a_percentile_is_within_four_percent(value):
+def test_archive_percentiles_are_accurate_within_four_percent(value):
     histogram = statistics.Histogram()
     histogram.record(value, 999)
     histogram.record(10**12, 1)
@@ -277,7 +279,7 @@ async def test_statistics_track_a_bounded_number_of_series_and_still_add_up(tmp_
 
 
 @virtual
-async def test_a_time_repair_moves_records_and_statistics_to_the_present(tmp_path):
+async def test_time_repair_moves_archived_records_and_statistics_to_the_present(tmp_path):
     async with ArchiveNodes(tmp_path) as cluster:
         holds = await cluster.run(2)
         cluster.set_all(2 * DAY_MS)
@@ -296,7 +298,7 @@ async def test_a_time_repair_moves_records_and_statistics_to_the_present(tmp_pat
 
 
 @virtual
-async def test_an_archive_that_is_off_says_so_and_writes_nothing(tmp_path):
+async def test_disabled_archive_reports_so_and_writes_nothing(tmp_path):
     async with ArchiveNodes(tmp_path, settings="enabled = false") as cluster:
         holds = await cluster.run()
         assert cluster.archive().status().state == "off"

@@ -36,7 +36,7 @@ async def node(*responses):
         yield f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
 
 
-async def test_a_broken_download_starts_again_on_another_node(backup, tmp_path):
+async def test_interrupted_backup_download_restarts_on_another_node(backup, tmp_path):
     file, seen = tmp_path / "backup", []
     async with (
         node(response(backup[:-5], complete=False)) as broken,
@@ -74,7 +74,7 @@ async def test_the_sync_client_replaces_a_backup_on_request(backup, tmp_path):
     assert file.read_bytes() == backup
 
 
-async def test_a_node_of_an_earlier_release_is_named(tmp_path):
+async def test_backup_from_a_node_of_an_earlier_release_fails_with_an_explanation(tmp_path):
     body = b'{"type":"/problems/not-found","title":"Not found","status":404,"detail":"no route"}'
     head = b"HTTP/1.1 404 Not Found\r\nContent-Type: application/problem+json\r\n"
     async with (

@@ -48,7 +48,7 @@ def rewritten(backup, *, extra=None, **header):
     return b"".join([*parts, encoder.end()])
 
 
-def test_a_backup_shows_the_state_at_its_start_whatever_is_applied_meanwhile(log):
+def test_backup_shows_the_state_at_its_start_despite_concurrent_writes(log):
     holds = [log.create() for _ in range(600)]
     before, pieces = log.machine.digest(), pieces_of(log.machine)
     parts = []
@@ -70,7 +70,7 @@ def test_a_backup_ends_when_the_node_installs_another_state(log):
         list(pieces)
 
 
-def test_a_backup_may_arrive_byte_by_byte(backup):
+def test_backup_can_be_received_byte_by_byte(backup):
     decoder = BackupDecoder()
     chunks = [chunk for byte in backup for chunk in decoder.feed(bytes([byte]))]
     assert chunks == BackupDecoder().feed(backup)
@@ -92,7 +92,7 @@ def test_every_changed_byte_of_a_backup_is_refused(backup, bits):
             loaded(bytes(damaged))
 
 
-def test_optional_sections_of_a_later_release_are_skipped(backup):
+def test_unknown_optional_backup_sections_are_skipped(backup):
     assert loaded(rewritten(backup, extra=b"h")).digest() == loaded(backup).digest()
 
 
@@ -141,7 +141,7 @@ def test_restore_can_check_a_file_without_a_configuration(run, backup, tmp_path)
     assert not (tmp_path / "a").exists()
 
 
-def test_restore_warns_of_what_would_keep_jobs_from_running(run, log):
+def test_restore_warns_about_conditions_that_would_keep_jobs_from_running(run, log):
     log.pass_ms(200 * 365 * 86_400_000)
     log.create()
     result = run(backup_of(log.machine), queues=["other"])

@@ -22,7 +22,7 @@ def test_ids_and_tokens_exceed_all_that_the_old_cluster_issues_within_the_gap(lo
     assert min(job, token) > max(old_job, old_token) > INDEX_GAP * NUMBERED_PER_ENTRY
 
 
-def test_a_later_generation_and_a_backup_of_a_restored_cluster_rise_again(log):
+def test_ids_and_tokens_rise_again_with_each_further_restore(log):
     log.create()
     backup = backup_of(log.machine)
     continue_on(log, restored(backup))

@@ -31,7 +31,7 @@ http = "[::1]:7003"
 """
 
 
-def test_a_whole_file_is_read() -> None:
+def test_complete_config_file_is_parsed() -> None:
     settings = parse_settings(HEAD + NODES, PATH)
     assert settings.name == "harbour"
     assert settings.secret == b"0123456789abcdef"
@@ -42,11 +42,11 @@ def test_a_whole_file_is_read() -> None:
     assert settings.data_dir("a") == Path("/etc/data/a")
 
 
-def test_defaults_are_those_of_the_replicated_state() -> None:
+def test_default_config_limits_equal_the_replicated_state_defaults() -> None:
     assert Limits().for_state() == ClusterSettings()
 
 
-def test_the_example_is_valid(tmp_path: Path) -> None:
+def test_example_config_is_valid(tmp_path: Path) -> None:
     config = tmp_path / "three-nodes.toml"
     config.write_text(EXAMPLE.read_text("utf-8"), "utf-8")
     settings = load_settings(config, {"ADMIN_KEY_SHA256": "ab" * 32})
@@ -57,7 +57,7 @@ def test_the_example_is_valid(tmp_path: Path) -> None:
     assert settings.data_dir("b") == Path("/var/lib/timeball/b")
 
 
-def test_the_example_explains_every_setting() -> None:
+def test_example_config_mentions_every_setting() -> None:
     lines = EXAMPLE.read_text("utf-8").splitlines()
     set_or_told = {line.removeprefix("# ").partition(" = ")[0] for line in lines if " = " in line}
     for table in (Limits, Process):
@@ -108,7 +108,7 @@ def test_a_secret_file_is_stripped_and_never_expanded(tmp_path: Path) -> None:
         (NODES.replace("127.0.0.1:7101", "10.0.0.1:7101"), "name", "missing"),
     ],
 )
-def test_a_mistake_names_its_field(text: str, field: str, detail: str) -> None:
+def test_config_error_names_the_file_and_field(text: str, field: str, detail: str) -> None:
     with pytest.raises(ConfigError) as caught:
         parse_settings(text, PATH)
     assert caught.value.field == field
@@ -117,19 +117,21 @@ def test_a_mistake_names_its_field(text: str, field: str, detail: str) -> None:
     assert "\n" not in str(caught.value)
 
 
-def test_an_exposed_node_needs_a_secret() -> None:
+def test_node_on_a_public_address_requires_a_secret() -> None:
     one = 'name = "x"\n[[nodes]]\nname = "a"\nraft = "127.0.0.1:1"\nhttp = "127.0.0.1:2"\n'
     assert parse_settings(one, PATH).secret == b""
     with pytest.raises(ConfigError, match=r"0\.0\.0\.0:2 can be reached from outside"):
         parse_settings(one.replace("127.0.0.1:2", "0.0.0.0:2"), PATH)
 
 
-def test_an_unknown_node_is_told_the_known_ones() -> None:
+def test_unknown_node_name_error_lists_the_configured_nodes() -> None:
     with pytest.raises(ConfigError, match="no node is named 'd'; the nodes are a, b, c"):
         parse_settings(HEAD + NODES, PATH).node("d")
 
 
-def test_unreadable_files_are_named(tmp_path: Path) -> None:
+def test_missing_or_unparsable_config_and_secret_files_are_named_in_the_error(
+    tmp_path: Path,
+) -> None:
     missing = tmp_path / "none.toml"
     with pytest.raises(ConfigError, match=r"none\.toml: cannot be read: no such file"):
         load_settings(missing)
@@ -144,7 +146,7 @@ def test_unreadable_files_are_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_file_is_read_as_editors_save_it(tmp_path, encoding) -> None:
+def test_config_file_may_have_crlf_line_ends_and_a_byte_order_mark(tmp_path, encoding) -> None:
     text = HEAD + NODES + '[process]\nlog_level = "INFO"  # or WARN\n'
     (tmp_path / "t.toml").write_bytes(text.replace("\n", "\r\n").encode(encoding))
     assert load_settings(tmp_path / "t.toml").process.log_level == "info"
@@ -163,7 +165,7 @@ def test_a_file_is_read_as_editors_save_it(tmp_path, encoding) -> None:
         ('name = "x"\nsecret = 22222222\n', "secret: expected a string, got an integer"),
     ],
 )
-def test_a_mistake_is_explained_without_showing_the_secret(text, says) -> None:
+def test_config_error_does_not_reveal_the_secret(text, says) -> None:
     with pytest.raises(ConfigError, match=says) as caught:
         parse_settings(text, PATH)
     assert "hunter2" not in str(caught.value)

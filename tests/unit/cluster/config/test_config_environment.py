@@ -41,14 +41,14 @@ http = "127.0.0.1:7001"
         ("$${S}", "${S}"),
     ],
 )
-def test_references_are_replaced_once_and_stay_text(written, secret):
+def test_environment_references_are_expanded_once_and_stay_strings(written, secret):
     environ = {"S": SECRET, "EMPTY": "", "FROM_FILE": f"{SECRET}\n", "TOML": '"\\\n[limits] ${S}'}
     settings = parse_settings(text(written), PATH, environ)
     assert (settings.secret, settings.warnings) == (secret.encode(), ())
 
 
 @pytest.mark.parametrize("secret", ["pa$$word$", "$2b$12$abcdefgh", "a$S", "a${b", "}${"])
-def test_other_dollar_signs_mean_what_they_did_in_earlier_releases(secret):
+def test_dollar_signs_outside_environment_references_stay_literal(secret):
     settings = parse_settings(text(secret), PATH, {"S": "x"})
     assert (settings.secret, settings.warnings) == (secret.encode(), ())
 
@@ -56,7 +56,7 @@ def test_other_dollar_signs_mean_what_they_did_in_earlier_releases(secret):
 @pytest.mark.parametrize(
     "secret", ["$HUNTER", "${HUNTER", "${ HUNTER }", "${HUNTER:?}", "$(HUNTER)"]
 )
-def test_a_mistyped_reference_is_literal_with_a_warning_that_hides_it(secret):
+def test_mistyped_environment_reference_stays_literal_and_warns_without_quoting_it(secret):
     settings = parse_settings(text(secret), PATH, {"HUNTER": "x"})
     assert settings.secret == secret.encode()
     (warning,) = settings.warnings
@@ -68,12 +68,12 @@ def test_a_mistyped_reference_is_literal_with_a_warning_that_hides_it(secret):
     ("environ", "says"),
     [({}, "not set"), ({"S": " "}, "empty"), ({"S": "\udcff"}, "not UTF-8")],
 )
-def test_a_variable_without_a_usable_value_is_an_error(environ, says):
+def test_environment_variable_without_a_usable_value_is_an_error(environ, says):
     with pytest.raises(ConfigError, match=f"{PATH}: secret: the environment variable S is {says}"):
         parse_settings(text("${S}"), PATH, environ)
 
 
-def test_any_value_can_come_from_the_environment():
+def test_any_config_value_can_come_from_the_environment():
     tables = """
 [process]
 drain_ms = "${DRAIN}"
@@ -90,18 +90,18 @@ data_dir = "${DATA:-/data/{node}}"
 
 
 @pytest.mark.parametrize("value", ["3s", "-1", "9" * 5000])
-def test_an_invalid_value_names_its_key_range_and_variable(value):
+def test_invalid_environment_value_error_names_its_key_range_and_variable(value):
     with pytest.raises(ConfigError, match=r"drain_ms: .* from 0 to 60,?000.*environment: DRAIN"):
         parse_settings(text(tables='[process]\ndrain_ms = "${DRAIN}"'), PATH, {"DRAIN": value})
 
 
-def test_a_reference_without_quotes_is_explained():
+def test_unquoted_environment_reference_gets_an_explanatory_error():
     with pytest.raises(ConfigError, match="put a variable in quotes"):
         parse_settings(text(tables="[process]\ndrain_ms = ${DRAIN}"), PATH, {})
 
 
 @pytest.mark.parametrize("environ", [{"HOME": "/home/x"}, {}])
-def test_a_data_directory_that_an_earlier_release_named_literally_is_kept(tmp_path, environ):
+def test_data_directory_that_an_earlier_release_left_unexpanded_is_still_used(tmp_path, environ):
     document = text(tables='[process]\ndata_dir = "${HOME}/{node}"')
     literal = tmp_path / "${HOME}" / "a"
     assert parse_settings(document, tmp_path / "t.toml", {"HOME": "/x"}).data_dir("a") == Path(
@@ -118,7 +118,7 @@ def test_a_data_directory_that_an_earlier_release_named_literally_is_kept(tmp_pa
     ("written", "address"),
     [("0.0.0.0", "0.0.0.0:7101"), ("[::]", "[::]:7101"), ("[::1]:9", "[::1]:9"), ("h:9", "h:9")],
 )
-def test_a_listen_address_changes_nothing_that_is_advertised(written, address):
+def test_listen_address_does_not_change_advertised_addresses(written, address):
     settings = parse_settings(text(node=f'raft_listen = "{written}"'), PATH)
     node = settings.node("a")
     assert (str(node.raft_bind), str(node.raft)) == (address, "127.0.0.1:7101")
@@ -126,7 +126,7 @@ def test_a_listen_address_changes_nothing_that_is_advertised(written, address):
 
 
 @pytest.mark.parametrize("written", ["7001", ":7001", "::", "", "*", "http://0.0.0.0", "h:0"])
-def test_an_invalid_listen_address_gets_examples(written):
+def test_invalid_listen_address_error_shows_examples(written):
     with pytest.raises(ConfigError, match=r"nodes\[0\]\.http_listen: .* such as 0\.0\.0\.0"):
         parse_settings(text(node=f'http_listen = "{written}"'), PATH)
 
@@ -154,7 +154,7 @@ def check(*arguments, **environ):
     return CliRunner().invoke(main, ["config", "check", *map(str, arguments)], env=environ)
 
 
-def test_check_summarises_a_file_without_its_secret_and_changes_nothing(tmp_path):
+def test_config_check_prints_a_summary_without_the_secret_and_changes_nothing(tmp_path):
     file = tmp_path / "t.toml"
     file.write_text(text("${S}", node='http_listen = "127.0.0.2"'))
     for result in (
@@ -169,7 +169,7 @@ def test_check_summarises_a_file_without_its_secret_and_changes_nothing(tmp_path
     assert list(tmp_path.iterdir()) == [file]
 
 
-def test_check_reports_errors_and_warnings_by_exit_code(tmp_path):
+def test_config_check_reports_errors_and_warnings_by_exit_code(tmp_path):
     file = tmp_path / "t.toml"
     file.write_text(text("$S"))
     assert (check(file).exit_code, check(file, "--strict").exit_code) == (0, 1)

@@ -26,7 +26,7 @@ def taken(task):
     return [(grant.execution.job.id, grant.execution.nominal_ms) for grant in task.result()]
 
 
-async def test_only_a_claim_that_offers_all_that_is_required_gets_it(world) -> None:
+async def test_job_is_delivered_only_to_a_claim_that_offers_all_required_tags(world) -> None:
     (hold,) = await world.create(requiring("gpu", "eu"))
     for offered in ((), ("gpu",), ("eu", "ssd")):
         assert await world.claim(offered=offered) == []
@@ -48,7 +48,7 @@ async def test_work_goes_to_the_first_claim_in_line_that_may_take_it(world) -> N
     assert [len(op.executions) for op in claims_of(world)] == [1, 1, 1]
 
 
-async def test_what_nobody_may_take_holds_up_nothing_and_wakes_nobody(world) -> None:
+async def test_jobs_that_no_worker_can_take_do_not_block_others_or_cause_wakeups(world) -> None:
     tasks = [world.asking(wait_ms=60_000) for _ in range(3)]
     await world.create(*(requiring("gpu") for _ in range(5)))
     before = len(world.commit.entries)
@@ -71,7 +71,7 @@ async def test_what_nobody_may_take_holds_up_nothing_and_wakes_nobody(world) -> 
     assert len(grants) == 5
 
 
-async def test_priority_then_due_time_decide_between_what_may_be_taken(world) -> None:
+async def test_eligible_jobs_are_delivered_by_priority_then_due_time(world) -> None:
     at_ms = world.now_ms + 1_000
     order = [
         requiring("a", priority=9, first_ms=at_ms + 3),
@@ -104,7 +104,7 @@ async def test_ahead_of_its_time_a_queue_is_not_given_away_past_what_requires_so
     assert [taken(task) for task in tasks[:3]] == [[early], [demanding], [late]]
 
 
-async def test_work_is_leased_ahead_although_other_work_waits_that_nobody_may_take(world) -> None:
+async def test_lease_ahead_works_while_jobs_that_no_worker_can_take_are_waiting(world) -> None:
     await world.create(requiring("gpu"))
     tasks = [world.asking() for _ in range(3)]
     at_ms = world.now_ms + 500
@@ -116,7 +116,7 @@ async def test_work_is_leased_ahead_although_other_work_waits_that_nobody_may_ta
     assert taken(tasks[0]) == [hold]
 
 
-async def test_a_change_of_the_requirements_moves_ready_work(world) -> None:
+async def test_changing_required_tags_makes_a_ready_job_available_to_other_claims(world) -> None:
     (hold,) = await world.create(requiring("gpu"))
     task = world.asking(offered=("eu",))
     await world.settle()
@@ -138,7 +138,7 @@ async def test_a_change_that_overtakes_a_bound_claim_leaves_the_work_to_others(w
     assert len(await world.claim(offered=("eu",))) == 1
 
 
-async def test_too_many_different_offers_are_refused(world) -> None:
+async def test_claim_beyond_the_limit_of_distinct_offered_tag_sets_is_rejected(world) -> None:
     await world.lead(2, max_offers=2)
     tasks = [world.asking(offered=tags) for tags in ((), ("a",), ("a",))]
     await world.settle()

@@ -76,7 +76,7 @@ async def leased_ahead(world, *, before_ms=10, **claim):
 # --- what is bound ahead -------------------------------------------------------------------------
 
 
-async def test_a_claim_to_spare_is_leased_ahead_and_answered_when_its_execution_is_due(world):
+async def test_spare_claim_is_leased_ahead_and_answered_at_the_due_time(world):
     (hold,) = await jobs_in(world, 1_000)
     first, second = await asking(world, 2)
     await world.pass_ms(979)
@@ -93,7 +93,7 @@ async def test_a_claim_to_spare_is_leased_ahead_and_answered_when_its_execution_
     assert world.seen.lags == [(0, 1)]
 
 
-async def test_how_late_the_claims_are_that_are_answered_together_is_told_at_once(world):
+async def test_lags_of_claims_answered_together_are_reported_together(world):
     await jobs_in(world, 1_000, 1_010)
     claims = await asking(world, 3, n=1)
     await world.pass_ms(995)
@@ -103,7 +103,7 @@ async def test_how_late_the_claims_are_that_are_answered_together_is_told_at_onc
     assert world.seen.lags == world.seen.claim_lags == [(2, 1), (12, 1)]
 
 
-async def test_the_last_claim_of_a_queue_is_kept_for_what_comes_at_once(world):
+async def test_last_waiting_claim_of_a_queue_is_kept_for_immediate_jobs(world):
     holds = await jobs_in(world, 1_000, 1_010)
     first, second = await asking(world, 2)
     await asking(world, 1, queue="other")
@@ -117,7 +117,7 @@ async def test_the_last_claim_of_a_queue_is_kept_for_what_comes_at_once(world):
     assert names(first.result() + third.result()) == holds
 
 
-async def test_what_is_due_within_the_span_goes_to_one_claim_at_the_last_of_it(world):
+async def test_jobs_due_within_one_span_go_to_one_claim_when_the_last_is_due(world):
     await world.lead(2, lookahead_span_ms=2)
     holds = await jobs_in(world, 15, 17, 18)
     first, second, third = await asking(world, 3, n=10)
@@ -135,7 +135,7 @@ async def test_what_is_due_within_the_span_goes_to_one_claim_at_the_last_of_it(w
 @pytest.mark.parametrize(
     ("load", "spans"), [(0.0, [1, 1, 1]), (0.25, [1, 1, 1]), (0.5, [2, 1]), (0.75, [3])]
 )
-async def test_the_busier_the_log_the_longer_the_span_that_goes_to_one_claim(world, load, spans):
+async def test_lease_ahead_span_grows_with_log_load(world, load, spans):
     await world.lead(2, lookahead_span_ms=1, lookahead_span_max_ms=5)
     world.commit.load = load
     holds = await jobs_in(world, 10, 12, 15)
@@ -164,7 +164,7 @@ async def test_the_busier_the_log_the_longer_the_lead(world, lookahead_ms, load,
     assert names(first.result()) == holds[:1]
 
 
-async def test_of_more_than_the_claims_can_take_nothing_is_leased_before_its_order_is_known(world):
+async def test_jobs_that_exceed_the_waiting_claims_are_not_leased_ahead_of_priority_order(world):
     at_ms = world.wall_ms()
     before = await jobs_in(world, 997)
     rows = [(0, "flood"), (5, "flood"), (5, "flood"), (5, "other"), (9, "flood")]
@@ -185,14 +185,14 @@ async def test_of_more_than_the_claims_can_take_nothing_is_leased_before_its_ord
     assert holds[0] not in got
 
 
-async def test_a_claim_takes_no_part_of_an_instant_that_the_claims_can_not_take_whole(world):
+async def test_jobs_due_together_are_not_leased_ahead_if_claims_can_take_only_some(world):
     holds = await jobs_in(world, 1_000, 1_000, 1_001, 1_001)
     await asking(world, 2, n=3)
     await world.pass_ms(999)
     assert states(world, holds) == [LEASED, LEASED, SCHEDULED, SCHEDULED]
 
 
-async def test_an_instant_waits_until_there_are_claims_for_all_of_it(world):
+async def test_jobs_due_together_are_leased_ahead_once_there_are_claims_for_all(world):
     holds = await jobs_in(world, 1_000, 1_000)
     await asking(world, 2)
     await world.pass_ms(985)
@@ -202,7 +202,7 @@ async def test_an_instant_waits_until_there_are_claims_for_all_of_it(world):
     assert states(world, holds) == [LEASED, LEASED]
 
 
-async def test_an_entry_leases_a_bounded_number_ahead_and_an_instant_whole_or_not(world):
+async def test_entry_leases_a_bounded_number_ahead_and_never_splits_one_due_time(world):
     await world.lead(2, executions_per_entry=3)
     holds = await jobs_in(world, 1_000, 1_000, 1_001, 1_001)
     await asking(world, 10)
@@ -216,7 +216,7 @@ async def test_an_entry_leases_a_bounded_number_ahead_and_an_instant_whole_or_no
     world.commit.commit()
 
 
-async def test_what_is_ready_goes_before_what_comes_due(world):
+async def test_ready_jobs_are_leased_before_upcoming_ones(world):
     await world.lead(2, executions_per_entry=1)
     (coming,) = await jobs_in(world, 15)
     ready = await jobs_in(world, 0, 0, 0)
@@ -227,7 +227,7 @@ async def test_what_is_ready_goes_before_what_comes_due(world):
     assert names(tasks[3].result()) == [coming]
 
 
-async def test_nothing_is_leased_ahead_while_more_is_due_than_one_turn_takes(world):
+async def test_nothing_is_leased_ahead_while_overdue_jobs_are_still_being_fired(world):
     await world.lead(2, step=1)
     overdue = await jobs_in(world, 500, 501, 502, 510)
     await asking(world, 10)
@@ -241,7 +241,7 @@ async def test_nothing_is_leased_ahead_while_more_is_due_than_one_turn_takes(wor
     world.commit.commit()
 
 
-async def test_a_claim_that_comes_before_the_look_ahead_counts(world):
+async def test_claim_that_arrives_before_the_lookahead_window_enables_lease_ahead(world):
     (hold,) = await jobs_in(world, 500)
     await asking(world, 1)
     await world.pass_ms(400)
@@ -250,7 +250,7 @@ async def test_a_claim_that_comes_before_the_look_ahead_counts(world):
     assert states(world, [hold]) == [LEASED]
 
 
-async def test_without_a_lead_nothing_is_leased_ahead_nor_late(world):
+async def test_zero_lookahead_disables_lease_ahead_and_still_delivers_on_time(world):
     await world.lead(2, lookahead_ms=0)
     (hold,) = await jobs_in(world, 1_000)
     first, _ = await asking(world, 2)
@@ -260,7 +260,7 @@ async def test_without_a_lead_nothing_is_leased_ahead_nor_late(world):
     assert names(first.result()) == [hold]
 
 
-def test_no_lead_is_longer_than_the_state_machine_grants():
+def test_lookahead_above_the_state_machine_limit_is_rejected():
     DispatchSettings(lookahead_ms=MAX_LOOKAHEAD_MS).validate()
     with pytest.raises(ValueError, match="lookahead_ms"):
         DispatchSettings(lookahead_ms=MAX_LOOKAHEAD_MS + 1).validate()
@@ -281,7 +281,9 @@ def count_wakes(world):
 
 
 @pytest.mark.parametrize(("claims", "most_wakes"), [(1, 4), (2, 4)])
-async def test_an_idle_leader_wakes_for_a_far_job_at_most_once_a_level(world, claims, most_wakes):
+async def test_idle_leader_wakes_at_most_once_per_wheel_level_for_a_distant_job(
+    world, claims, most_wakes
+):
     await jobs_in(world, 600_000)
     first, *_ = await asking(world, claims, wait_ms=700_000)
     wakes, timers = count_wakes(world)
@@ -291,7 +293,7 @@ async def test_an_idle_leader_wakes_for_a_far_job_at_most_once_a_level(world, cl
     assert 1 <= len(timers) <= 600 + 10
 
 
-async def test_the_log_is_woken_once_for_what_no_claim_is_to_spare_for(world):
+async def test_upcoming_job_without_a_spare_claim_wakes_the_log_only_once(world):
     (hold,) = await jobs_in(world, 1_000)
     await asking(world, 2, queue="other")
     await world.pass_ms(900)
@@ -304,7 +306,7 @@ async def test_the_log_is_woken_once_for_what_no_claim_is_to_spare_for(world):
     assert states(world, [hold]) == [SCHEDULED]
 
 
-async def test_while_reports_flow_leases_ahead_share_their_entries(world):
+async def test_leases_granted_ahead_share_log_entries_with_completions(world):
     holds = await jobs_in(world, *range(1_000, 1_200, 10))
     claims = await asking(world, len(holds) + 1)
     await world.pass_ms(1_003)
@@ -315,7 +317,7 @@ async def test_while_reports_flow_leases_ahead_share_their_entries(world):
     assert world.state.applied_index - first_index == len(holds)
 
 
-async def test_after_a_large_entry_the_whole_lead_is_kept(world):
+async def test_full_lookahead_is_used_after_a_large_entry(world):
     await jobs_in(world, *[0] * 5)
     grants = await world.claim(n=5)
     (hold,) = await jobs_in(world, 25)
@@ -329,7 +331,7 @@ async def test_after_a_large_entry_the_whole_lead_is_kept(world):
 # --- a worker with one claim at a time -----------------------------------------------------------
 
 
-async def test_a_lone_claim_is_leased_ahead_also_when_it_comes_within_the_lead(world):
+async def test_sole_claim_that_arrives_within_the_lookahead_window_is_leased_ahead(world):
     holds = await jobs_in(world, 1_000, 1_008)
     await world.pass_ms(900)
     for hold in holds:
@@ -342,7 +344,7 @@ async def test_a_lone_claim_is_leased_ahead_also_when_it_comes_within_the_lead(w
 
 
 @pytest.mark.parametrize("granted", [True, False])
-async def test_a_lone_claim_gives_way_to_a_job_that_is_due_earlier(world, granted):
+async def test_sole_claim_gives_up_its_early_lease_for_a_job_that_is_due_sooner(world, granted):
     (later,) = await jobs_in(world, 1_000)
     await world.pass_ms(985)
     if granted:
@@ -365,7 +367,7 @@ async def test_a_lone_claim_gives_way_to_a_job_that_is_due_earlier(world, grante
     assert states(world, [again]) == [LEASED]
 
 
-async def test_a_lone_claim_keeps_its_lease_when_a_later_job_comes_due_with_it(world):
+async def test_sole_claim_keeps_its_early_lease_if_a_new_job_is_not_due_sooner(world):
     (hold,) = await jobs_in(world, 10)
     (claim,) = await asking(world, 1)
     await world.pass_ms(5)
@@ -375,7 +377,7 @@ async def test_a_lone_claim_keeps_its_lease_when_a_later_job_comes_due_with_it(w
     assert names(claim.result()) == [hold]
 
 
-async def test_a_lone_claim_is_not_leased_ahead_in_a_queue_with_limits(world):
+async def test_sole_claim_is_not_leased_ahead_in_a_queue_with_limits(world):
     await world.write(ConfigureQueue("q", -1, QueueChange(rate_limit=RateLimit(5, 1_000, 5))))
     (hold,) = await jobs_in(world, 10)
     await asking(world, 1)
@@ -386,7 +388,7 @@ async def test_a_lone_claim_is_not_leased_ahead_in_a_queue_with_limits(world):
 # --- what becomes of the claim meanwhile ---------------------------------------------------------
 
 
-async def test_a_lease_granted_ahead_lasts_its_length_from_the_due_time(world):
+async def test_lease_granted_ahead_is_timed_from_the_due_time(world):
     _, first, _ = await leased_ahead(world, lease_ms=1_000)
     await world.pass_ms(10 + 1_000)
     (grant,) = first.result()
@@ -395,7 +397,7 @@ async def test_a_lease_granted_ahead_lasts_its_length_from_the_due_time(world):
     assert world.seen.expired == 1
 
 
-async def test_a_claim_whose_time_ends_before_the_due_time_still_gets_what_it_was_granted(world):
+async def test_claim_that_times_out_before_the_due_time_still_gets_its_early_lease(world):
     hold, first, second = await leased_ahead(world, wait_ms=995)
     await world.pass_ms(9)
     assert not first.done()
@@ -404,7 +406,7 @@ async def test_a_claim_whose_time_ends_before_the_due_time_still_gets_what_it_wa
     assert names(first.result()) == [hold]
 
 
-async def test_a_repeat_waits_for_the_due_time_with_the_claim_that_it_repeats(world):
+async def test_repeated_claim_waits_for_the_due_time_of_its_early_lease(world):
     (hold,) = await jobs_in(world, 1_000)
     first = world.asking(request_id="r")
     await asking(world, 1)
@@ -420,7 +422,7 @@ async def test_a_repeat_waits_for_the_due_time_with_the_claim_that_it_repeats(wo
     assert world.dispatcher._scheduler.claims._by_request == {}
 
 
-async def test_a_repeat_takes_the_place_of_a_client_that_went_away(world):
+async def test_repeated_claim_takes_over_the_early_lease_of_a_disconnected_client(world):
     (hold,) = await jobs_in(world, 1_000)
     first = world.asking(request_id="r")
     await asking(world, 1)
@@ -432,7 +434,7 @@ async def test_a_repeat_takes_the_place_of_a_client_that_went_away(world):
     assert world.dispatcher.live_leases == 1
 
 
-async def test_a_client_that_goes_away_before_the_due_time_leaves_the_execution_to_the_next(world):
+async def test_early_lease_of_a_disconnected_client_goes_to_the_next_claim(world):
     hold, first, second = await leased_ahead(world)
     await gone(first)
     await world.pass_ms(9)
@@ -460,7 +462,7 @@ async def test_what_is_cancelled_before_it_is_due_goes_to_nobody(world):
     assert at_rest(world)
 
 
-async def test_what_is_taken_back_before_it_is_due_goes_to_the_next_claim(world):
+async def test_early_lease_released_before_the_due_time_goes_to_the_next_claim(world):
     """As by the withdrawal of the claim that a node has forwarded."""
     hold, first, second = await leased_ahead(world)
     (instant,) = world.dispatcher._scheduler.claims.ahead.held._groups.values()
@@ -472,7 +474,7 @@ async def test_what_is_taken_back_before_it_is_due_goes_to_the_next_claim(world)
     assert second.result()[0].token > lease.token
 
 
-async def test_what_could_not_be_proposed_ahead_is_delivered_when_it_is_due(world):
+async def test_job_is_delivered_on_time_when_its_lease_ahead_proposal_fails(world):
     (hold,) = await jobs_in(world, 1_000)
     first, _ = await asking(world, 2)
     world.commit.error = Overloaded()
@@ -483,7 +485,7 @@ async def test_what_could_not_be_proposed_ahead_is_delivered_when_it_is_due(worl
     assert names(first.result()) == [hold]
 
 
-async def test_what_the_log_does_not_ask_for_any_more_stays_where_it_is(world):
+async def test_jobs_that_do_not_fit_in_a_lease_ahead_entry_stay_in_the_wheel(world):
     """An entry is full after the first of two claims."""
     holds = await jobs_in(world, 1_000, 1_005)
     tasks = await asking(world, 3)
@@ -500,7 +502,7 @@ async def test_what_the_log_does_not_ask_for_any_more_stays_where_it_is(world):
     assert names(lease for task in tasks[:2] for lease in task.result()) == holds
 
 
-async def test_a_span_that_is_not_over_is_left_to_a_later_entry(world):
+async def test_span_that_extends_past_the_lookahead_is_left_to_a_later_entry(world):
     """So that what is due within a span goes to one claim, however often entries are written."""
     await world.lead(2, lookahead_span_ms=2)
     holds = await jobs_in(world, 30, 31, 32)
@@ -532,7 +534,7 @@ async def test_a_clock_that_steps_back_leaves_no_claim_waiting_and_uses_no_attem
     assert names(second.result()) == [hold]
 
 
-async def test_what_is_on_its_way_back_is_not_handed_out_early_to_a_repeat(world):
+async def test_early_lease_being_released_is_not_delivered_to_a_repeated_claim(world):
     (hold,) = await jobs_in(world, 1_000)
     first = world.asking(request_id="r")
     await asking(world, 1)
@@ -551,7 +553,7 @@ async def test_what_is_on_its_way_back_is_not_handed_out_early_to_a_repeat(world
 
 
 @pytest.mark.parametrize("behind_ms", [1, 100])
-async def test_a_clock_that_is_little_behind_is_waited_for(world, behind_ms):
+async def test_small_clock_step_back_only_delays_delivery_of_an_early_lease(world, behind_ms):
     """A correction of some milliseconds takes no attempt back."""
     hold, first, _ = await leased_ahead(world)
     world.wall_offset_ms -= behind_ms
@@ -561,7 +563,7 @@ async def test_a_clock_that_is_little_behind_is_waited_for(world, behind_ms):
     assert names(first.result()) == [hold]
 
 
-async def test_a_clock_that_steps_back_and_forth_hands_out_when_it_says_due(world):
+async def test_early_lease_is_delivered_on_time_after_the_clock_steps_back_and_forth(world):
     hold, first, _ = await leased_ahead(world)
     world.wall_offset_ms -= 5
     await world.pass_ms(9)
@@ -584,7 +586,7 @@ async def test_nothing_is_leased_ahead_while_log_time_is_ahead_of_the_clock(worl
     assert states(world, [hold]) == [LEASED]
 
 
-async def test_what_was_handed_out_is_told_again_at_once_though_the_clock_steps_back(world):
+async def test_repeated_claim_gets_its_delivered_lease_at_once_after_a_clock_step_back(world):
     (hold,) = await jobs_in(world, 1_000)
     first = world.asking(request_id="r")
     await asking(world, 1)
@@ -617,7 +619,7 @@ async def test_a_leader_lost_before_the_due_time_leaves_the_answer_to_the_next(w
     assert world.heartbeat(grant).verdict == "extended"
 
 
-async def test_a_verdict_after_the_leadership_is_not_handed_out_early(world):
+async def test_early_lease_committed_after_losing_leadership_is_not_delivered(world):
     (hold,) = await jobs_in(world, 1_000)
     first, _ = await asking(world, 2)
     world.commit.stalled = True
@@ -635,7 +637,7 @@ async def test_a_verdict_after_the_leadership_is_not_handed_out_early(world):
 
 
 @pytest.mark.parametrize("seed", range(5))
-async def test_with_claims_to_spare_each_is_delivered_once_in_order_and_never_early(world, seed):
+async def test_lease_ahead_delivers_each_job_once_in_order_and_never_early(world, seed):
     rng = random.Random(seed)
     span_ms = DispatchSettings().lookahead_span_ms
     wanted: set[tuple[int, int]] = set()

@@ -24,12 +24,12 @@ async def test_large_payloads_are_spread_over_claims_in_order(world, limit):
     assert delivered == [job for job, _ in holds]
 
 
-async def test_small_payloads_still_fill_a_claim(world):
+async def test_small_payloads_fill_a_claim_up_to_its_count_limit(world):
     await world.create(*[NewJob("q", bytes(1_000))] * 1_000)
     assert len(await world.claim(n=1_000)) == 1_000
 
 
-async def test_a_claim_that_is_leased_ahead_is_bounded_too(world):
+async def test_payload_size_limit_also_applies_to_a_claim_leased_ahead(world):
     await world.create(*[NewJob("q", LARGE, first_ms=world.wall_ms() + 1_000)] * 30)
     claims = [world.asking(n=500) for _ in range(3)]
     await world.settle()

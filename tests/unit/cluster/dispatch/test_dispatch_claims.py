@@ -30,7 +30,7 @@ def given_back(world, hold):
     return world.dispatcher.ready_depth("q") == 1
 
 
-async def test_a_claim_that_finds_nothing_answers_when_its_time_is_over(world):
+async def test_claim_without_work_returns_empty_at_its_timeout(world):
     task = world.asking(wait_ms=3_000)
     await world.pass_ms(2_999)
     assert not task.done()
@@ -39,14 +39,14 @@ async def test_a_claim_that_finds_nothing_answers_when_its_time_is_over(world):
     assert world.dispatcher.waiting_claims() == 0
 
 
-async def test_a_claim_that_does_not_wait_answers_at_once(world):
+async def test_claim_with_zero_wait_returns_immediately(world):
     task = world.asking(wait_ms=0)
     await world.settle()
     assert task.result() == []
     assert not claims_of(world)
 
 
-async def test_one_claim_too_many_is_refused(world):
+async def test_claim_beyond_the_waiting_claim_limit_is_rejected(world):
     await world.lead(2, max_waiting_claims=2)
     tasks = [world.asking(), world.asking("other")]
     await world.settle()
@@ -58,7 +58,7 @@ async def test_one_claim_too_many_is_refused(world):
     assert not third.done()
 
 
-async def test_http_01_http_02_a_client_that_goes_away_while_it_waits_leaves_nothing(world):
+async def test_disconnected_waiting_claims_leave_no_state_behind(world):
     """HTTP-01, before there is a job; the count returns to 0 (HTTP-02)."""
     tasks = [world.asking(request_id=f"r{place % 7_000}") for place in range(10_000)]
     await world.settle()
@@ -80,7 +80,7 @@ async def test_http_01_http_02_a_client_that_goes_away_while_it_waits_leaves_not
     assert not claims_of(world)
 
 
-async def test_http_01_a_client_that_goes_away_while_its_claim_is_proposed_gives_it_back(world):
+async def test_disconnect_while_a_claim_is_being_committed_releases_the_lease(world):
     """HTTP-01, at the millisecond in which the claim is proposed."""
     hold = await world.job()
     world.commit.stalled = True
@@ -96,7 +96,7 @@ async def test_http_01_a_client_that_goes_away_while_its_claim_is_proposed_gives
     assert world.seen.released == 1
 
 
-async def test_a_waiting_claim_goes_on_in_the_turn_after_its_entry_is_applied(world):
+async def test_waiting_claim_returns_in_the_loop_iteration_after_its_entry_is_applied(world):
     await world.job()
     world.commit.stalled = True
     task = world.asking()
@@ -107,7 +107,7 @@ async def test_a_waiting_claim_goes_on_in_the_turn_after_its_entry_is_applied(wo
     assert task.done()
 
 
-async def test_http_01_a_client_that_goes_away_between_commit_and_answer_gives_it_back(world):
+async def test_disconnect_between_commit_and_response_releases_the_lease(world):
     """HTTP-01, after the commit, before the handler has gone on."""
     hold = await world.job()
     world.commit.stalled = True
@@ -123,7 +123,7 @@ async def test_http_01_a_client_that_goes_away_between_commit_and_answer_gives_i
     assert given_back(world, hold)
 
 
-async def test_http_01_an_answer_that_cannot_be_written_gives_it_back(world):
+async def test_undelivered_claim_response_releases_the_lease(world):
     """HTTP-01, half way through the body."""
     hold = await world.job()
     grants = await world.claim()
@@ -138,7 +138,7 @@ async def test_http_01_an_answer_that_cannot_be_written_gives_it_back(world):
     assert world.heartbeat(again).verdict == "extended"
 
 
-async def test_http_01_pollers_that_hang_up_each_second_hold_nothing(world):
+async def test_pollers_that_disconnect_every_second_leak_no_leases(world):
     """HTTP-01."""
     done = set()
     for second in range(10):
@@ -171,7 +171,7 @@ async def test_a_repeated_claim_answers_as_the_first(world):
     assert len(claims_of(world)) == 1
 
 
-async def test_a_repeat_is_not_granted_what_is_on_its_way_back(world):
+async def test_repeated_claim_does_not_get_a_lease_that_is_being_released(world):
     hold = await world.job()
     grants = await world.claim(request_id="r")
     world.commit.stalled = True
@@ -185,7 +185,7 @@ async def test_a_repeat_is_not_granted_what_is_on_its_way_back(world):
     assert given_back(world, hold)
 
 
-async def test_repeats_at_the_same_time_share_one_grant(world):
+async def test_concurrent_claims_with_one_request_id_share_one_lease(world):
     await world.create(NewJob("q", b""), NewJob("q", b""))
     world.commit.stalled = True
     first = world.asking(request_id="r")
@@ -209,7 +209,7 @@ async def test_repeats_at_the_same_time_share_one_grant(world):
     assert world.dispatcher.live_leases == 0
 
 
-async def test_when_one_of_two_repeats_goes_away_the_other_gets_the_grant(world):
+async def test_duplicate_claim_gets_the_lease_when_the_original_disconnects(world):
     world.commit.stalled = True
     first, second = (world.asking(request_id="r") for _ in range(2))
     await world.settle()
@@ -221,7 +221,7 @@ async def test_when_one_of_two_repeats_goes_away_the_other_gets_the_grant(world)
     assert world.dispatcher.live_leases == 1
 
 
-async def test_a_repeat_keeps_waiting_for_as_long_as_it_says(world):
+async def test_repeated_claim_waits_for_its_own_longer_timeout(world):
     first = world.asking(request_id="r", wait_ms=1_000)
     await world.pass_ms(900)
     second = world.asking(request_id="r", wait_ms=1_000)
@@ -237,7 +237,7 @@ async def test_a_repeat_keeps_waiting_for_as_long_as_it_says(world):
 
 
 @pytest.mark.parametrize("wait_ms", [0, 1_000])
-async def test_a_repeat_waits_no_longer_than_it_says_though_the_first_still_does(world, wait_ms):
+async def test_repeated_claim_with_a_shorter_timeout_returns_before_the_original(world, wait_ms):
     """As when the node has not heard yet that the first connection went."""
     first = world.asking(request_id="r")
     await world.settle()
@@ -251,7 +251,7 @@ async def test_a_repeat_waits_no_longer_than_it_says_though_the_first_still_does
     assert grant.answers == 1
 
 
-async def test_a_claim_waits_no_longer_than_the_last_who_is_left_says(world):
+async def test_shared_claim_ends_at_the_timeout_of_its_last_connected_request(world):
     first = world.asking(request_id="r")
     again = world.asking(request_id="r", wait_ms=1_000)
     await world.settle()
@@ -266,7 +266,7 @@ async def test_a_claim_waits_no_longer_than_the_last_who_is_left_says(world):
     assert not claims_of(world)
 
 
-async def test_a_grant_belongs_to_those_who_listen_by_then(world):
+async def test_shared_lease_is_released_only_when_all_its_requests_are_undelivered(world):
     short, long, longest = (
         world.asking(request_id="r", wait_ms=wait_ms) for wait_ms in (500, 1_000, 1_500)
     )
@@ -283,7 +283,7 @@ async def test_a_grant_belongs_to_those_who_listen_by_then(world):
     assert given_back(world, hold)
 
 
-async def test_a_repeat_that_does_not_wait_learns_the_verdict_on_what_is_under_way(world):
+async def test_repeated_claim_with_zero_wait_gets_the_result_of_the_claim_in_flight(world):
     hold = await world.job()
     world.commit.stalled = True
     first = world.asking(request_id="r")
@@ -298,7 +298,7 @@ async def test_a_repeat_that_does_not_wait_learns_the_verdict_on_what_is_under_w
     assert [one.execution.job.id for one in again.result()] == [hold[0]]
 
 
-async def test_when_a_claim_was_not_made_only_those_whose_time_is_not_over_wait_on(world):
+async def test_after_a_failed_claim_proposal_only_unexpired_requests_keep_waiting(world):
     await world.job()
     world.commit.stalled = True
     short, long = (world.asking(request_id="r", wait_ms=wait_ms) for wait_ms in (100, 60_000))
@@ -312,7 +312,7 @@ async def test_when_a_claim_was_not_made_only_those_whose_time_is_not_over_wait_
     assert len(long.result()) == 1
 
 
-async def test_repeats_count_towards_the_bound_of_what_waits(world):
+async def test_repeated_claims_count_toward_the_waiting_claim_limit(world):
     await world.lead(2, max_waiting_claims=2)
     first = world.asking(request_id="r")
     second = world.asking(request_id="r")
@@ -325,7 +325,7 @@ async def test_repeats_count_towards_the_bound_of_what_waits(world):
     assert first.result() == third.result() != []
 
 
-async def test_a_claim_that_is_repeated_keeps_its_turn(world):
+async def test_repeated_claim_keeps_its_place_in_line(world):
     first, second = world.asking(request_id="r", wait_ms=1_000), world.asking()
     await world.settle()
     again = world.asking(request_id="r", wait_ms=60_000)
@@ -345,7 +345,7 @@ async def test_two_claims_never_get_the_same_execution(world):
     assert [len(task.result()) for task in tasks] == [3, 2, 0, 0]
 
 
-async def test_what_a_new_leader_still_loads_is_not_offered_while_a_claim_has_it(world):
+async def test_new_leader_loading_buckets_does_not_offer_a_claimed_execution_twice(world):
     """A bucket is read after one of its executions has been bound to a claim."""
     now_ms = world.wall_ms()
     ages = [60_000] * 19 + [0]
@@ -390,7 +390,7 @@ async def test_a_flood_in_one_queue_does_not_hold_up_the_claims_of_another(world
     assert all(task.done() for task in tasks)
 
 
-async def test_an_entry_binds_a_bounded_number_of_executions_and_the_next_goes_on(world):
+async def test_entry_leases_a_bounded_number_of_executions_and_the_next_continues(world):
     await world.lead(2, executions_per_entry=100)
     await world.create(*(NewJob("q", b"", partition_key="p") for _ in range(700)))
     first = len(world.commit.entries)
@@ -407,7 +407,7 @@ async def test_an_entry_binds_a_bounded_number_of_executions_and_the_next_goes_o
 
 
 @pytest.mark.parametrize(("room", "sizes"), [(1, [1]), (70, [70]), (139, [70]), (250, [70] * 3)])
-async def test_claims_take_no_more_than_the_room_that_an_entry_has_left(world, room, sizes):
+async def test_claims_lease_no_more_than_fits_in_the_current_entry(world, room, sizes):
     """What did not fit would be overtaken by what the next entry binds."""
     await world.lead(2)
     await world.create(*(NewJob("q", b"", partition_key="p") for _ in range(300)))
@@ -425,7 +425,7 @@ async def test_claims_take_no_more_than_the_room_that_an_entry_has_left(world, r
     assert tokens == sorted(tokens)
 
 
-async def test_claims_bind_nothing_where_an_entry_has_no_room_for_them(world):
+async def test_claims_lease_nothing_while_the_entry_is_full(world):
     await world.lead(2)
     await world.create(NewJob("q", b""))
     world.commit.room = 0
@@ -437,7 +437,7 @@ async def test_claims_bind_nothing_where_an_entry_has_no_room_for_them(world):
     assert len(task.result()) == 1
 
 
-async def test_an_execution_whose_claim_was_certainly_not_made_is_ready_again(world):
+async def test_execution_is_ready_again_after_its_claim_proposal_is_rejected(world):
     hold = await world.job()
     world.commit.error = Overloaded()
     task = world.asking()
@@ -452,7 +452,7 @@ async def test_an_execution_whose_claim_was_certainly_not_made_is_ready_again(wo
     assert (grant.execution.job.id, grant.execution.nominal_ms) == hold
 
 
-async def test_a_claim_of_unknown_outcome_can_be_asked_for_again(world):
+async def test_claim_with_unknown_outcome_can_be_repeated_to_get_its_lease(world):
     hold = await world.job()
     world.commit.stalled = True
     task = world.asking(request_id="r")
@@ -473,7 +473,7 @@ async def test_a_claim_of_unknown_outcome_can_be_asked_for_again(world):
     assert world.execution(hold).attempts_used == 1
 
 
-async def test_what_a_claim_of_unknown_outcome_got_after_all_is_not_ready_any_more(world):
+async def test_execution_leaves_the_ready_queue_when_a_timed_out_claim_commits(world):
     hold = await world.job()
     world.commit.stalled = True
     task = world.asking()
@@ -490,7 +490,7 @@ async def test_what_a_claim_of_unknown_outcome_got_after_all_is_not_ready_any_mo
     assert world.dispatcher.live_leases == 1
 
 
-async def test_waiting_claims_learn_that_the_leadership_is_lost(world):
+async def test_waiting_claims_fail_when_leadership_is_lost(world):
     task = world.asking()
     await world.settle()
     await world.lose_leadership()
@@ -500,7 +500,7 @@ async def test_waiting_claims_learn_that_the_leadership_is_lost(world):
         await world.claim()
 
 
-async def test_a_bound_claim_learns_that_its_outcome_is_unknown(world):
+async def test_claim_in_flight_at_leadership_loss_fails_with_unknown_outcome(world):
     hold = await world.job()
     world.commit.stalled = True
     task = world.asking(request_id="r")
@@ -516,7 +516,7 @@ async def test_a_bound_claim_learns_that_its_outcome_is_unknown(world):
 
 
 @pytest.mark.parametrize("leads_on", [True, False])
-async def test_the_lags_of_claims_that_one_entry_grants_are_told_together_and_once(world, leads_on):
+async def test_lags_of_claims_granted_by_one_entry_are_reported_together_once(world, leads_on):
     for _ in range(3):
         await world.job()
     await world.pass_ms(4)

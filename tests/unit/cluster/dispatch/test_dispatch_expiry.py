@@ -42,7 +42,7 @@ async def test_what_nobody_claims_is_skipped_at_its_expiry_and_not_before(world)
     assert grant.execution is world.execution(holds[2])
 
 
-async def test_a_claim_in_the_last_millisecond_gets_it_and_a_later_one_does_not(world) -> None:
+async def test_job_can_be_claimed_until_the_last_millisecond_before_its_expiry(world) -> None:
     first, second = [await world.job(options=after(1_000)) for _ in range(2)]
     await world.pass_ms(999)
     (grant,) = await world.claim()
@@ -70,7 +70,7 @@ async def test_a_waiting_claim_gets_what_is_in_time_and_has_no_timer_left(world)
     assert skips(world) == []
 
 
-async def test_a_retry_in_backoff_is_watched_when_it_is_due(world) -> None:
+async def test_job_waiting_for_a_retry_is_skipped_at_its_expiry(world) -> None:
     policy = RetryPolicy(max_attempts=5, initial_ms=1_000, jitter_pct=0)
     hold = await world.job(options=after(1_500), retry=policy)
     (grant,) = await world.claim()
@@ -81,7 +81,7 @@ async def test_a_retry_in_backoff_is_watched_when_it_is_due(world) -> None:
     assert len(world.execution(hold).attempts) == 1
 
 
-async def test_the_next_leader_skips_what_expired_without_one(world) -> None:
+async def test_new_leader_skips_jobs_that_expired_while_there_was_no_leader(world) -> None:
     holds = [await world.job(delay_ms=100, options=after(ms)) for ms in (500, 5_000)]
     await world.lose_leadership()
     await world.pass_ms(2 * SECOND)
@@ -104,7 +104,7 @@ async def test_a_leader_whose_skip_is_not_taken_tries_again(world) -> None:
     assert world.execution(hold).state is SKIPPED
 
 
-async def test_what_is_on_its_way_to_a_claim_is_left_to_its_verdict(world) -> None:
+async def test_job_with_a_claim_in_flight_is_not_skipped_at_its_expiry(world) -> None:
     hold = await world.job(options=after(1_000))
     world.commit.stalled = True
     await world.pass_ms(900)
@@ -120,7 +120,7 @@ async def test_what_is_on_its_way_to_a_claim_is_left_to_its_verdict(world) -> No
     assert skips(world) == []
 
 
-async def test_a_change_of_the_expiry_moves_the_timer(world) -> None:
+async def test_updating_the_expiry_moves_the_expiry_timer(world) -> None:
     longer, shorter = [await world.job(options=after(1_000)) for _ in range(2)]
     await world.write(UpdateJob(longer[0], 0, Change(expires_after_ms=3_000)))
     await world.write(UpdateJob(shorter[0], 0, Change(expires_after_ms=200)))
@@ -132,7 +132,7 @@ async def test_a_change_of_the_expiry_moves_the_timer(world) -> None:
     assert world.execution(longer).state is SKIPPED
 
 
-async def test_a_clock_that_steps_back_skips_nothing_too_early_and_does_not_spin(world) -> None:
+async def test_clock_step_back_neither_expires_a_job_early_nor_causes_a_busy_loop(world) -> None:
     hold = await world.job(options=after(1_000))
     world.commit.stalled = True
     await world.pass_ms(500)
@@ -150,7 +150,7 @@ async def test_a_clock_that_steps_back_skips_nothing_too_early_and_does_not_spin
 
 
 @pytest.mark.parametrize("overlap", ["skip", "buffer_one", "cancel_running", "allow"])
-async def test_an_occurrence_that_is_held_back_expires_all_the_same(world, overlap) -> None:
+async def test_occurrence_blocked_by_overlap_still_expires(world, overlap) -> None:
     first_ms = world.wall_ms() + 60_000
     timetable = Timetable((Every(60_000, first_ms),), overlap=overlap)
     options = after(90_000)
@@ -171,7 +171,7 @@ async def test_an_occurrence_that_is_held_back_expires_all_the_same(world, overl
 
 
 @pytest.mark.parametrize("change", [{"max_concurrency_per_key": 1}, {"state": "paused"}])
-async def test_what_a_queue_holds_back_expires_all_the_same(world, change) -> None:
+async def test_job_blocked_by_queue_limits_still_expires(world, change) -> None:
     options = Options("ann", expires_after_ms=1_000)
     first = await world.job(options=options)
     task = world.asking(lease_ms=60_000)
@@ -189,7 +189,7 @@ async def test_what_a_queue_holds_back_expires_all_the_same(world, change) -> No
     assert not waiting.done()
 
 
-async def test_many_that_expire_at_once_are_skipped_in_bounded_steps(world) -> None:
+async def test_many_jobs_expiring_together_are_skipped_in_bounded_steps(world) -> None:
     await world.lead(2, step=10)
     new = NewJob("q", b"\xc0", options=after(1_000))
     await world.create(*[new] * 95)

@@ -14,7 +14,7 @@ def names(grants):
     return [(grant.execution.job.id, grant.execution.nominal_ms) for grant in grants]
 
 
-async def test_a_job_is_handed_out_at_its_due_time_and_not_a_millisecond_before(world):
+async def test_job_is_delivered_at_its_due_time_and_not_a_millisecond_before(world):
     await world.lead(2, lookahead_ms=0)
     due_ms = world.wall_ms() + 12_345
     hold = await world.job(first_ms=due_ms)
@@ -30,7 +30,7 @@ async def test_a_job_is_handed_out_at_its_due_time_and_not_a_millisecond_before(
     assert grant.attempt == 1
 
 
-async def test_what_is_nearly_due_is_not_ready(world):
+async def test_job_is_not_ready_until_its_due_time(world):
     """Though a lease would be granted: only claims to spare take what is not due."""
     await world.job(delay_ms=5)
     for _ in range(4):
@@ -41,7 +41,7 @@ async def test_what_is_nearly_due_is_not_ready(world):
     assert world.dispatcher.ready_depth("q") == 1
 
 
-async def test_what_is_due_before_the_next_tick_brings_it_forward(world):
+async def test_new_job_with_an_earlier_due_time_moves_the_timer_forward(world):
     late, soon = world.asking("late"), world.asking("soon")
     await world.settle()
     at_ms = world.wall_ms()
@@ -54,7 +54,7 @@ async def test_what_is_due_before_the_next_tick_brings_it_forward(world):
     assert late.done()
 
 
-async def test_random_due_times_arrive_in_order_and_each_at_its_time(world):
+async def test_jobs_with_random_due_times_are_delivered_in_order_and_on_time(world):
     await world.lead(2, lookahead_ms=0)
     rng = random.Random(7)
     start_ms = world.wall_ms()
@@ -77,7 +77,7 @@ async def test_random_due_times_arrive_in_order_and_each_at_its_time(world):
     assert all(lag <= 1 for lag, _ in world.seen.lags)
 
 
-async def test_jobs_of_the_past_are_due_at_once_oldest_first(world):
+async def test_jobs_scheduled_in_the_past_are_delivered_at_once_oldest_first(world):
     """TIMR-02."""
     holds = await world.create(
         *(
@@ -89,7 +89,7 @@ async def test_jobs_of_the_past_are_due_at_once_oldest_first(world):
     assert await world.claim(n=10) == []
 
 
-async def test_far_jobs_stay_in_their_buckets(world):
+async def test_distant_jobs_are_not_loaded_into_the_wheel(world):
     """TIMR-01: nothing derived is kept of what is years away, and nothing fires."""
     await world.job(first_ms=253_402_300_799_999)
     await world.pass_ms(10_000)
@@ -98,7 +98,7 @@ async def test_far_jobs_stay_in_their_buckets(world):
     assert not scheduler._places
 
 
-async def test_higher_priority_first_then_due_order_within_a_partition(world):
+async def test_partition_delivers_by_priority_then_due_time(world):
     at_ms = world.wall_ms()
     rows = [(5, 10), (9, 30), (5, 0), (9, 20), (0, 0)]
     holds = await world.create(
@@ -111,7 +111,7 @@ async def test_higher_priority_first_then_due_order_within_a_partition(world):
     assert names(await world.claim(n=10)) == [holds[i] for i in (3, 1, 2, 0, 4)]
 
 
-async def test_equal_due_times_go_in_order_of_creation_in_bounded_steps(world):
+async def test_jobs_with_equal_due_times_fire_in_creation_order_in_bounded_steps(world):
     """TIMR-09: 10,000 on one instant; each turn moves at most a step, each fires once."""
     at_ms = world.wall_ms() + 5_000
     holds = []
@@ -130,7 +130,7 @@ async def test_equal_due_times_go_in_order_of_creation_in_bounded_steps(world):
         assert sum(len(op.executions) for op in entry if isinstance(op, Claim)) <= 4_096
 
 
-async def test_a_higher_priority_of_the_same_instant_goes_first_though_it_is_fired_last(world):
+async def test_higher_priority_job_of_the_same_due_time_goes_first_even_if_fired_last(world):
     """All that is due is in before a choice is made, in however many steps it is fired."""
     await world.lead(2, step=10)
     at_ms = world.wall_ms() + 5_000
@@ -143,7 +143,7 @@ async def test_a_higher_priority_of_the_same_instant_goes_first_though_it_is_fir
     assert names(task.result()) == high
 
 
-async def test_what_comes_due_while_much_is_fired_holds_up_no_claim(world):
+async def test_continuous_firing_backlog_does_not_starve_claims(world):
     """More comes due than is fired, for as long as it is looked at."""
     await world.lead(2, step=2)
     at_ms = world.wall_ms() + 1_000
@@ -158,7 +158,7 @@ async def test_what_comes_due_while_much_is_fired_holds_up_no_claim(world):
     assert world.dispatcher._scheduler._wheel.next_expiry() <= world.wall_ms()
 
 
-async def test_a_clock_that_steps_back_while_much_is_fired_holds_up_no_claim(world):
+async def test_clock_step_back_during_a_firing_backlog_does_not_block_claims(world):
     await world.lead(2, step=10)
     at_ms = world.wall_ms() + 5_000
     await world.create(*(NewJob("q", b"", first_ms=at_ms) for _ in range(35)))
@@ -180,7 +180,7 @@ async def test_claims_of_a_queue_are_served_first_come_first_served(world):
     assert world.dispatcher.waiting_claims("q") == 1
 
 
-async def test_queues_do_not_mix_and_are_served_in_turn(world):
+async def test_claim_gets_jobs_only_from_its_own_queue(world):
     a, b = world.asking("a"), world.asking("b")
     await world.settle()
     (hold,) = await world.create(NewJob("b", b""))
@@ -203,7 +203,7 @@ async def test_a_retry_waits_for_its_backoff(world):
     assert again.attempt == 2
 
 
-async def test_a_cancelled_job_is_not_handed_out(world):
+async def test_cancelled_job_is_not_delivered(world):
     """TIMR-10, from each place where it may stand."""
     ready = await world.job()
     near = await world.job(delay_ms=1_000)
@@ -216,7 +216,7 @@ async def test_a_cancelled_job_is_not_handed_out(world):
     assert task.result() == []
 
 
-async def test_one_live_timer_for_each_execution_however_often_it_moves(world):
+async def test_repeatedly_retried_execution_has_only_one_timer(world):
     """TIMR-06: fail and retry many times at random; every start is one the model expects."""
     rng = random.Random(3)
     policy = RetryPolicy(max_attempts=1_000, initial_ms=0, jitter_pct=0)
@@ -233,7 +233,7 @@ async def test_one_live_timer_for_each_execution_however_often_it_moves(world):
         assert len(world.dispatcher._scheduler._wheel) <= 1
 
 
-async def test_a_late_failure_moves_the_one_timer_of_a_retry(world):
+async def test_late_failure_report_reschedules_the_pending_retry(world):
     """TIMR-06: expired, waiting for its retry, and then failed by the late holder."""
     hold = await world.job()
     (grant,) = await world.claim()
@@ -249,7 +249,7 @@ async def test_a_late_failure_moves_the_one_timer_of_a_retry(world):
     assert names(task.result()) == [hold]
 
 
-async def test_a_late_failure_takes_a_ready_retry_back(world):
+async def test_late_failure_report_removes_a_due_retry_from_the_ready_queue(world):
     hold = await world.job()
     (grant,) = await world.claim()
     await world.pass_ms(11_500)
@@ -260,7 +260,7 @@ async def test_a_late_failure_takes_a_ready_retry_back(world):
     assert names(await world.claim()) == [hold]
 
 
-async def test_depth_and_age_of_what_is_ready(world):
+async def test_dispatcher_reports_ready_depth_and_oldest_due_time_per_queue(world):
     at_ms = world.wall_ms()
     await world.create(NewJob("q", b"", first_ms=at_ms - 500), NewJob("q", b"", first_ms=at_ms))
     assert world.dispatcher.ready_depth("q") == 2
@@ -269,7 +269,7 @@ async def test_depth_and_age_of_what_is_ready(world):
     assert world.dispatcher.oldest_due_ms("other") is None
 
 
-async def test_an_idle_leader_only_looks_at_its_clocks(world):
+async def test_idle_leader_writes_no_log_entries(world):
     await world.pass_ms(5_000)
     before = len(world.commit.entries)
     await world.pass_ms(60_000)
@@ -279,7 +279,7 @@ async def test_an_idle_leader_only_looks_at_its_clocks(world):
 # --- clocks ------------------------------------------------------------------------------------
 
 
-async def test_a_clock_that_steps_back_repeats_and_stalls_nothing_that_was_due(world):
+async def test_clock_step_back_neither_repeats_nor_stalls_due_jobs(world):
     """TIMR-07."""
     done = await world.job(delay_ms=100)
     await world.pass_ms(200)
@@ -294,7 +294,7 @@ async def test_a_clock_that_steps_back_repeats_and_stalls_nothing_that_was_due(w
     assert await world.claim() == []
 
 
-async def test_a_step_back_between_firing_and_claiming_hands_nothing_out_early(world):
+async def test_clock_step_back_between_firing_and_claiming_delivers_nothing_early(world):
     """The claim is refused by log-time, and the execution is not lost by that."""
     hold = await world.job(delay_ms=1_000)
     await world.pass_ms(1_000)

@@ -9,7 +9,7 @@ def job(queue="q", *, priority=5, **options):
     return NewJob(queue, b"\xc0", priority=priority, options=Options(**options))
 
 
-async def test_queues_that_ran_empty_are_dropped_and_those_with_work_stay(world):
+async def test_empty_ready_queues_are_evicted_and_nonempty_ones_are_kept(world):
     await world.create(*(job(f"q{number}") for number in range(400)))
     claims = [world.asking(f"q{number}") for number in range(1, 400)]
     await world.settle()
@@ -39,7 +39,7 @@ async def test_claims_that_each_satisfy_many_sets_are_spread_over_entries(world)
     assert max(sum(type(op) is Claim for op in entry) for entry in world.commit.entries) < 60
 
 
-async def test_new_settings_release_the_held_back_keys_a_step_at_a_time(world):
+async def test_raising_the_per_key_limit_unblocks_keys_in_bounded_steps(world):
     await world.lead(2, step=10)
     await world.write(ConfigureQueue("q", -1, QueueChange(max_concurrency_per_key=1)))
     keys = [job(concurrency_key=f"k{number}") for number in range(100)]
@@ -57,7 +57,7 @@ async def test_new_settings_release_the_held_back_keys_a_step_at_a_time(world):
     assert len(await world.claim(n=200)) == 100
 
 
-async def test_the_index_finds_another_worker_that_wants_a_leased_execution(world):
+async def test_waiter_index_finds_another_worker_that_could_take_a_leased_execution(world):
     for number in range(20):
         world.asking(worker=f"w{number}", offered=("gpu", f"host-{number}"))
     await world.settle()

@@ -12,7 +12,7 @@ async def tell(world, worker="w", instruction="quiet"):
     await world.write(InstructWorker(worker, instruction))
 
 
-async def test_a_waiting_claim_of_a_worker_is_answered_at_once_when_it_is_told(world):
+async def test_waiting_claim_returns_empty_at_once_when_its_worker_is_quieted(world):
     task, other = world.asking(), world.asking(worker="other")
     await world.settle()
     await tell(world)
@@ -21,7 +21,7 @@ async def test_a_waiting_claim_of_a_worker_is_answered_at_once_when_it_is_told(w
     assert world.dispatcher.waiting_claims() == 1
 
 
-async def test_a_worker_that_is_told_gets_nothing_and_does_not_wait(world):
+async def test_instructed_worker_gets_no_work_and_does_not_wait(world):
     await tell(world, instruction="terminate")
     hold = await world.job()
     task = world.asking()
@@ -32,7 +32,7 @@ async def test_a_worker_that_is_told_gets_nothing_and_does_not_wait(world):
     assert (lease.execution.job.id, lease.execution.nominal_ms) == hold
 
 
-async def test_a_worker_that_is_resumed_gets_work_again(world):
+async def test_resumed_worker_gets_work_again(world):
     await tell(world)
     assert await world.claim() == []
     await tell(world, instruction="")
@@ -43,7 +43,7 @@ async def test_a_worker_that_is_resumed_gets_work_again(world):
     assert len(task.result()) == 1
 
 
-async def test_heartbeats_tell_it_and_leases_go_on(world):
+async def test_heartbeat_carries_the_worker_instruction_and_still_extends_the_lease(world):
     await world.job()
     (lease,) = await world.claim()
     assert world.heartbeat(lease).instruction is None
@@ -61,14 +61,14 @@ async def test_heartbeats_tell_it_and_leases_go_on(world):
     assert (beat.verdict, beat.instruction) == ("cancel_requested", "quiet")
 
 
-async def test_a_repeat_of_a_claim_gets_what_that_was_granted_before(world):
+async def test_repeated_claim_of_a_quieted_worker_still_gets_its_earlier_lease(world):
     await world.job()
     (lease,) = await world.claim(request_id="r")
     await tell(world)
     assert await world.claim(request_id="r") == [lease]
 
 
-async def test_a_claim_on_its_way_into_the_log_gets_its_work_yet(world):
+async def test_claim_in_flight_before_a_quiet_instruction_still_gets_its_work(world):
     await world.job()
     world.commit.stalled = True
     task = world.asking()
@@ -82,7 +82,7 @@ async def test_a_claim_on_its_way_into_the_log_gets_its_work_yet(world):
     assert await world.claim() == []
 
 
-async def test_a_claim_that_came_to_nothing_does_not_wait_on_once_its_worker_is_told(world):
+async def test_failed_claim_is_not_retried_after_its_worker_is_quieted(world):
     hold = await world.job()
     world.commit.stalled = True
     task = world.asking()
@@ -101,7 +101,7 @@ async def test_a_claim_that_came_to_nothing_does_not_wait_on_once_its_worker_is_
     assert world.execution(hold).token == 0
 
 
-async def test_a_new_leader_knows_of_it(world):
+async def test_worker_instruction_survives_a_leader_change(world):
     await tell(world)
     await world.lose_leadership()
     await world.lead(2)

@@ -35,7 +35,7 @@ async def test_a_lease_ends_after_its_length_and_the_attempt_counts(world):
 
 
 @pytest.mark.parametrize("late", ["release", "fail"])
-async def test_a_lease_that_ends_twice_in_one_entry_makes_its_execution_ready_once(world, late):
+async def test_lease_expired_and_reported_in_one_entry_requeues_its_execution_once(world, late):
     """Its holder reports late: the end of the lease is in the same entry, and was before it."""
     grant = await held(world)
     hold = (grant.execution.job.id, grant.execution.nominal_ms, grant.token)
@@ -64,7 +64,7 @@ async def test_heartbeats_extend_a_lease_without_writing_to_the_log(world):
     assert attempts(grant) == [Outcome.LEASE_EXPIRED]
 
 
-async def test_starts_are_reported_once_and_together(world):
+async def test_first_heartbeats_are_written_as_one_batched_start_operation(world):
     await world.create(*(NewJob("q", b"") for _ in range(50)))
     grants = await world.claim(n=50)
     for _ in range(3):
@@ -76,7 +76,7 @@ async def test_starts_are_reported_once_and_together(world):
     assert all(grant.execution.state is ExecutionState.RUNNING for grant in grants)
 
 
-async def test_what_a_heartbeat_says(world):
+async def test_heartbeat_verdict_reflects_the_state_of_the_lease(world):
     grant = await held(world)
     assert world.dispatcher.heartbeat(1, 2, 3).verdict == "unknown"
     job, nominal_ms = grant.execution.job.id, grant.execution.nominal_ms
@@ -91,7 +91,7 @@ async def test_what_a_heartbeat_says(world):
         world.heartbeat(grant)
 
 
-async def test_leas_04_a_heartbeat_after_the_completion_revives_nothing(world):
+async def test_heartbeat_after_completion_does_not_revive_the_lease(world):
     """LEAS-04."""
     grant = await held(world)
     await world.succeed(grant)
@@ -102,7 +102,7 @@ async def test_leas_04_a_heartbeat_after_the_completion_revives_nothing(world):
     assert world.seen.expired == 0
 
 
-async def test_leas_11_the_timeout_bounds_an_attempt_whatever_heartbeats_say(world):
+async def test_attempt_times_out_despite_heartbeats(world):
     """LEAS-11."""
     grant = await held(world, timeout_ms=25_000)
     for _ in range(4):
@@ -116,7 +116,9 @@ async def test_leas_11_the_timeout_bounds_an_attempt_whatever_heartbeats_say(wor
 
 
 @pytest.mark.parametrize("second", [5_000, 60_000])
-async def test_leas_08_a_heartbeat_extends_by_the_length_that_was_granted(world, second):
+async def test_heartbeat_extends_by_the_granted_duration_regardless_of_the_wall_clock(
+    world, second
+):
     """Neither end's clock, nor what it would like, has a say in it."""
     await world.job()
     (grant,) = await world.claim(lease_ms=5_000)
@@ -130,7 +132,7 @@ async def test_leas_08_a_heartbeat_extends_by_the_length_that_was_granted(world,
 
 
 @pytest.mark.parametrize("beat_first", [True, False])
-async def test_leas_04_a_heartbeat_that_crosses_the_completion_starts_nothing(world, beat_first):
+async def test_heartbeat_racing_with_completion_leaves_the_execution_succeeded(world, beat_first):
     """Both are in one turn, in either order."""
     grant = await held(world)
     if beat_first:
@@ -156,7 +158,7 @@ async def test_a_released_or_failed_execution_has_no_lease_timer(world):
         await world.pass_ms(11_000)
 
 
-async def test_an_execution_leased_anew_has_the_new_lease_only(world):
+async def test_timer_of_a_released_lease_does_not_expire_the_next_lease(world):
     """TIMR-06: the timer of the first lease does not end the second."""
     first = await held(world)
     await world.pass_ms(9_000)
@@ -185,7 +187,7 @@ async def test_leases_that_end_together_share_a_timer_until_one_is_extended(worl
     assert len(timers) == 0
 
 
-async def test_a_lease_that_was_extended_by_a_millisecond_ends_a_millisecond_later(world):
+async def test_lease_extension_moves_the_expiry_with_millisecond_precision(world):
     grant = await held(world)
     await world.pass_ms(2)
     world.heartbeat(grant)
@@ -195,7 +197,7 @@ async def test_a_lease_that_was_extended_by_a_millisecond_ends_a_millisecond_lat
     assert attempts(grant) == [Outcome.LEASE_EXPIRED]
 
 
-async def test_many_leases_that_ran_out_are_ended_in_steps(world):
+async def test_many_overdue_leases_are_expired_in_bounded_steps(world):
     await world.lead(2, step=3)
     await world.create(*(NewJob("q", b"") for _ in range(10)))
     for _ in range(10):
@@ -209,7 +211,7 @@ async def test_many_leases_that_ran_out_are_ended_in_steps(world):
     assert max(ended) == 3
 
 
-async def test_expiries_are_batched(world):
+async def test_lease_expiries_are_written_in_batches(world):
     for _ in range(3):
         await world.create(*(NewJob("q", b"") for _ in range(1_000)))
     for _ in range(3):
@@ -222,7 +224,7 @@ async def test_expiries_are_batched(world):
     assert world.dispatcher.live_leases == 0
 
 
-async def test_an_expiry_that_could_not_be_proposed_is_proposed_again(world):
+async def test_failed_lease_expiry_proposal_is_retried(world):
     grant = await held(world)
     await world.pass_ms(9_500)
     world.commit.error = Overloaded()
@@ -235,7 +237,7 @@ async def test_an_expiry_that_could_not_be_proposed_is_proposed_again(world):
     assert attempts(grant) == [Outcome.LEASE_EXPIRED]
 
 
-async def test_a_completion_while_the_expiry_waits_wins(world):
+async def test_completion_wins_over_a_lease_expiry_that_is_not_yet_committed(world):
     grant = await held(world)
     world.commit.error = Overloaded()
     await world.pass_ms(10_050)
@@ -246,7 +248,7 @@ async def test_a_completion_while_the_expiry_waits_wins(world):
 
 
 @pytest.mark.parametrize("step_ms", [-12 * 3_600_000, -1_000, 30_000, 12 * 3_600_000])
-async def test_leas_08_steps_of_the_wall_clock_neither_end_nor_prolong_a_lease(world, step_ms):
+async def test_wall_clock_steps_neither_shorten_nor_prolong_a_lease(world, step_ms):
     """TIMR-07, LEAS-08."""
     grant = await held(world)
     await world.pass_ms(5_000)
@@ -257,7 +259,7 @@ async def test_leas_08_steps_of_the_wall_clock_neither_end_nor_prolong_a_lease(w
     assert attempts(grant) == [Outcome.LEASE_EXPIRED]
 
 
-async def test_leas_09_a_new_leader_gives_every_lease_its_full_length_again(world):
+async def test_new_leader_restarts_every_lease_with_its_full_duration(world):
     """25 s without a leader end none of 2,000 leases; only who does not come back loses one."""
     await world.create(*(NewJob("q", b"") for _ in range(2_000)))
     grants = [*await world.claim(n=1_000), *await world.claim(n=1_000)]
@@ -279,7 +281,7 @@ async def test_leas_09_a_new_leader_gives_every_lease_its_full_length_again(worl
 
 
 @pytest.mark.parametrize("difference_ms", [-3_600_000, -60_000, -30_000, 30_000, 3_600_000])
-async def test_leas_08_a_new_leader_with_another_clock_ends_no_lease_early(world, difference_ms):
+async def test_new_leader_with_a_different_clock_expires_no_lease_early(world, difference_ms):
     """LEAS-08."""
     grant = await held(world, timeout_ms=30_000)
     await world.lose_leadership()
@@ -291,7 +293,7 @@ async def test_leas_08_a_new_leader_with_another_clock_ends_no_lease_early(world
     assert grant.execution.state is not ExecutionState.LEASED
 
 
-async def test_an_attempt_does_not_get_its_whole_timeout_again_from_a_new_leader(world):
+async def test_leader_change_does_not_restart_the_attempt_timeout(world):
     grant = await held(world, timeout_ms=30_000)
     for _ in range(5):
         await world.pass_ms(5_000)
@@ -306,7 +308,7 @@ async def test_an_attempt_does_not_get_its_whole_timeout_again_from_a_new_leader
     assert attempts(grant) == [Outcome.TIMED_OUT]
 
 
-async def test_many_leases_are_taken_over_in_steps(world):
+async def test_new_leader_takes_over_many_leases_in_bounded_steps(world):
     await world.lead(2, step=100)
     await world.create(*(NewJob("q", b"") for _ in range(950)))
     await world.claim(n=950)
@@ -321,7 +323,7 @@ async def test_many_leases_are_taken_over_in_steps(world):
     assert world.dispatcher.live_leases == 950
 
 
-async def test_a_leader_that_stopped_ends_nothing(world):
+async def test_former_leader_expires_no_leases(world):
     grant = await held(world)
     await world.lose_leadership()
     entries = len(world.commit.entries)
@@ -330,7 +332,7 @@ async def test_a_leader_that_stopped_ends_nothing(world):
     assert grant.execution.state is ExecutionState.LEASED
 
 
-async def test_what_an_earlier_leadership_had_still_to_end_gets_the_grace_of_the_next(world):
+async def test_lease_with_an_uncommitted_expiry_gets_a_full_duration_from_the_new_leader(world):
     """The expiry that could not be proposed died with the leadership that wanted it."""
     grant = await held(world)
     world.commit.error = Overloaded()

@@ -91,7 +91,9 @@ def oracle(walls, minutes, hours):
 
 
 @pytest.mark.parametrize("day", WINDOWS)
-async def test_recu_09_five_hundred_schedules_through_the_nights_of_change(world, monkeypatch, day):
+async def test_five_hundred_schedules_fire_correctly_across_daylight_saving_changes(
+    world, monkeypatch, day
+):
     start = datetime.datetime.fromisoformat(f"{day}T00:00+00:00")
     start_ms = int(start.timestamp()) * 1000
     await world.lose_leadership()

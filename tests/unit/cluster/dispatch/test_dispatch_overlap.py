@@ -80,7 +80,9 @@ class Workers:
         ("cancel_running", 1, [0, 1, 3, 4, 6, 7], 3),
     ],
 )
-async def test_recu_08_ninety_seconds_each_minute(world, overlap, most, ran, skipped):
+async def test_overlap_policy_limits_90_second_runs_of_a_minutely_job_across_failovers(
+    world, overlap, most, ran, skipped
+):
     """Ten minutes with a change of leader in the middle of each run."""
     job = await minutely(world, overlap)
     first_ms = job.planned_ms
@@ -97,7 +99,7 @@ async def test_recu_08_ninety_seconds_each_minute(world, overlap, most, ran, ski
 
 
 @pytest.mark.parametrize("end", ["success", "death", "expiry", "cancel"])
-async def test_recu_08_whatever_ends_a_run_lets_the_next_one_go(world, end):
+async def test_buffered_occurrence_is_delivered_however_the_previous_run_ends(world, end):
     job = await minutely(world, "buffer_one", retry=ONCE)
     await world.pass_ms(MINUTE)
     (first,) = await world.claim(lease_ms=200_000 if end != "expiry" else 90_000)
@@ -125,7 +127,7 @@ async def test_recu_08_whatever_ends_a_run_lets_the_next_one_go(world, end):
     assert second.execution.nominal_ms == first.execution.nominal_ms + later_ms
 
 
-async def test_recu_08_a_retry_goes_before_what_came_due_meanwhile(world):
+async def test_retry_runs_before_a_buffered_occurrence(world):
     policy = RetryPolicy(max_attempts=3, initial_ms=90_000, jitter_pct=0)
     await minutely(world, "buffer_one", retry=policy)
     await world.pass_ms(MINUTE)
@@ -143,7 +145,7 @@ async def test_recu_08_a_retry_goes_before_what_came_due_meanwhile(world):
     assert second.execution is not first.execution
 
 
-async def test_recu_08_a_claim_to_spare_is_not_given_the_next_one_ahead(world):
+async def test_buffered_occurrence_is_not_leased_ahead_while_a_run_is_active(world):
     """Leased shortly before it is due would be two at a time."""
     await minutely(world, "buffer_one")
     await world.pass_ms(MINUTE)
@@ -158,7 +160,7 @@ async def test_recu_08_a_claim_to_spare_is_not_given_the_next_one_ahead(world):
     assert sum(task.done() for task in tasks) == 1
 
 
-async def test_recu_08_a_dead_letter_that_is_replayed_takes_its_turn_and_none_is_stuck(world):
+async def test_replayed_dead_letter_and_next_occurrence_run_one_after_another(world):
     job = await minutely(world, "buffer_one", retry=ONCE)
     await world.pass_ms(MINUTE)
     (dead,) = await world.claim()
@@ -175,7 +177,7 @@ async def test_recu_08_a_dead_letter_that_is_replayed_takes_its_turn_and_none_is
     assert seen == [dead.execution.nominal_ms, dead.execution.nominal_ms + MINUTE]
 
 
-async def test_recu_08_what_waits_goes_when_the_rule_is_taken_back(world):
+async def test_removing_the_overlap_policy_releases_a_waiting_execution(world):
     job = await minutely(world, "buffer_one", retry=ONCE)
     await world.pass_ms(MINUTE)
     (dead,) = await world.claim()
@@ -192,7 +194,7 @@ async def test_recu_08_what_waits_goes_when_the_rule_is_taken_back(world):
     assert running.execution.state.name == "LEASED"
 
 
-async def test_backfilled_ones_go_one_after_another_and_none_is_stuck(world):
+async def test_backfilled_runs_are_delivered_one_at_a_time_under_overlap_skip(world):
     job = await minutely(world, "skip")
     past = [world.wall_ms() - n * MINUTE for n in range(20, 0, -1)]
     await world.write(BackfillJob(job.id, job.version, past))
@@ -206,7 +208,7 @@ async def test_backfilled_ones_go_one_after_another_and_none_is_stuck(world):
     assert await world.claim(n=10) == []
 
 
-async def test_a_trigger_runs_at_once_and_does_not_shift_the_timetable(world):
+async def test_triggered_run_is_delivered_at_once_and_does_not_shift_the_schedule(world):
     job = await minutely(world, "allow")
     planned_ms = job.planned_ms
     await world.pass_ms(20 * SECOND)
@@ -220,7 +222,7 @@ async def test_a_trigger_runs_at_once_and_does_not_shift_the_timetable(world):
     assert grant.execution.nominal_ms == planned_ms
 
 
-async def test_a_paused_job_finishes_what_is_due_and_fires_nothing_more(world):
+async def test_paused_job_finishes_due_runs_and_fires_no_new_ones(world):
     job = await minutely(world, "allow")
     await world.pass_ms(MINUTE)
     await world.write(PauseJob(job.id))
@@ -231,7 +233,7 @@ async def test_a_paused_job_finishes_what_is_due_and_fires_nothing_more(world):
     assert len(world.dispatcher._scheduler._wheel) == 0
 
 
-async def test_a_new_priority_counts_for_what_is_ready_already(world):
+async def test_priority_update_applies_to_executions_that_are_already_ready(world):
     jobs = [await minutely(world, "allow", priority=5) for _ in range(3)]
     await world.pass_ms(MINUTE)
     assert world.dispatcher.ready_depth("q") == 3
@@ -241,7 +243,7 @@ async def test_a_new_priority_counts_for_what_is_ready_already(world):
     assert grant.execution.job is jobs[2]
 
 
-async def test_recu_06_a_lease_keeps_the_timeout_that_it_began_with(world):
+async def test_active_lease_keeps_its_timeout_after_a_job_update(world):
     job = await minutely(world, "allow", timeout_ms=20 * SECOND, retry=ONCE)
     await world.pass_ms(MINUTE)
     (grant,) = await world.claim(lease_ms=15 * SECOND)
@@ -254,7 +256,7 @@ async def test_recu_06_a_lease_keeps_the_timeout_that_it_began_with(world):
     assert world.heartbeat(grant).verdict in ("lost", "finished")
 
 
-async def test_an_occurrence_that_waits_for_catch_up_is_not_stuck_when_the_clock_steps_back(
+async def test_occurrence_held_for_catch_up_is_released_when_the_clock_steps_back(
     world, monkeypatch
 ):
     """It was held back by a clock that was ahead; by the right one there is nothing to decide."""
@@ -309,7 +311,7 @@ async def test_the_rule_speaks_though_the_clock_is_set_back_when_a_step_is_plann
     assert occurrence.reason == ("skipped:overlap" if overlap == "skip" else "")
 
 
-async def test_a_backfill_after_the_step_does_not_go_first_though_the_clock_is_set_back(
+async def test_backfill_does_not_overtake_a_due_occurrence_after_a_clock_step_back(
     world, monkeypatch
 ):
     """Else it would be active when the occurrence comes due, which `skip` then leaves out."""
@@ -327,7 +329,7 @@ async def test_a_backfill_after_the_step_does_not_go_first_though_the_clock_is_s
     assert ran == [nominal_ms, past_ms]
 
 
-async def test_recu_08_what_waits_is_not_ready(world):
+async def test_occurrence_blocked_by_overlap_is_not_in_the_ready_queue(world):
     await minutely(world, "buffer_one")
     await world.pass_ms(MINUTE)
     (first,) = await world.claim(lease_ms=200_000)
@@ -340,7 +342,7 @@ async def test_recu_08_what_waits_is_not_ready(world):
 
 
 @pytest.mark.parametrize("end", ["failure", "release", "expiry"])
-async def test_what_is_first_in_line_once_another_is_given_back_goes(world, end):
+async def test_replayed_dead_letter_runs_once_the_active_occurrence_gives_up_its_lease(world, end):
     """A replayed dead letter waits for what is leased, whose next turn comes later than its own."""
     retry = RetryPolicy(max_attempts=2, initial_ms=10 * SECOND, jitter_pct=0)
     job = await minutely(world, "skip", retry=retry)

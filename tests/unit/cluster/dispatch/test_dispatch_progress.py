@@ -25,7 +25,7 @@ def waiting(world):
     return len(world.dispatcher._scheduler.leases.progress)
 
 
-async def test_progress_is_written_once_a_second_at_most_and_the_latest_wins(world):
+async def test_progress_is_written_at_most_once_a_second_and_the_latest_wins(world):
     (grant,) = await held(world)
     for number in range(50):
         assert world.heartbeat(grant, b"%d" % number).verdict == "extended"
@@ -36,7 +36,7 @@ async def test_progress_is_written_once_a_second_at_most_and_the_latest_wins(wor
     assert waiting(world) == 0
 
 
-async def test_what_many_tell_within_a_second_is_one_operation(world):
+async def test_progress_of_many_executions_within_a_second_is_one_operation(world):
     first, *others = await held(world, 200)
     world.heartbeat(first, b"1")
     await world.settle()
@@ -49,7 +49,7 @@ async def test_what_many_tell_within_a_second_is_one_operation(world):
     assert [kept(grant) for grant in others] == [b"%d" % place for place in range(199)]
 
 
-async def test_large_progress_is_cut_into_operations_of_bounded_size(world):
+async def test_large_progress_reports_are_split_into_bounded_operations(world):
     grants = await held(world, 100)
     for place, grant in enumerate(grants):
         world.heartbeat(grant, b"%03d" % place + b"x" * 1_000)
@@ -58,7 +58,7 @@ async def test_large_progress_is_cut_into_operations_of_bounded_size(world):
     assert all(kept(grant) for grant in grants)
 
 
-async def test_progress_that_stands_is_not_written_again(world):
+async def test_unchanged_progress_is_not_written_again(world):
     (grant,) = await held(world)
     for _ in range(20):
         world.heartbeat(grant, b"7")
@@ -69,7 +69,7 @@ async def test_progress_that_stands_is_not_written_again(world):
     assert kept(grant) == b"7"
 
 
-async def test_progress_that_could_not_be_proposed_is_proposed_again_as_it_is_by_then(world):
+async def test_failed_progress_write_is_retried_with_the_latest_value(world):
     (grant,) = await held(world)
     world.heartbeat(grant)
     await world.settle()
@@ -84,7 +84,7 @@ async def test_progress_that_could_not_be_proposed_is_proposed_again_as_it_is_by
     assert waiting(world) == 0
 
 
-async def test_what_is_told_while_the_log_is_slow_is_not_lost(world):
+async def test_progress_reported_while_the_log_is_stalled_is_not_lost(world):
     (grant,) = await held(world)
     world.heartbeat(grant)
     await world.settle()
@@ -100,7 +100,7 @@ async def test_what_is_told_while_the_log_is_slow_is_not_lost(world):
     assert waiting(world) == 0
 
 
-async def test_progress_that_returns_while_another_is_on_its_way_is_written(world):
+async def test_progress_that_reverts_while_another_value_is_in_flight_is_written(world):
     (grant,) = await held(world)
     world.heartbeat(grant, b"a")
     await world.pass_ms(1_000)
@@ -118,7 +118,7 @@ async def test_progress_that_returns_while_another_is_on_its_way_is_written(worl
 
 
 @pytest.mark.parametrize("end", ["succeed", "release", "fail"])
-async def test_progress_of_a_lease_that_has_ended_is_forgotten(world, end):
+async def test_unwritten_progress_is_dropped_when_its_lease_ends(world, end):
     (grant,) = await held(world)
     world.heartbeat(grant, b"1")
     await world.pass_ms(10)
@@ -130,7 +130,7 @@ async def test_progress_of_a_lease_that_has_ended_is_forgotten(world, end):
     assert waiting(world) == 0
 
 
-async def test_who_holds_nothing_tells_nothing(world):
+async def test_progress_with_a_stale_token_is_not_written(world):
     (grant,) = await held(world)
     execution = grant.execution
     lost = world.dispatcher.heartbeat(execution.job.id, execution.nominal_ms, grant.token - 1, b"1")
@@ -139,7 +139,7 @@ async def test_who_holds_nothing_tells_nothing(world):
     assert not written(world)
 
 
-async def test_an_earlier_leadership_writes_no_progress(world):
+async def test_former_leader_writes_no_progress(world):
     (grant,) = await held(world)
     world.heartbeat(grant, b"1")
     await world.pass_ms(10)

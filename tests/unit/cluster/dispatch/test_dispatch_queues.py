@@ -85,7 +85,7 @@ async def test_a_paused_queue_keeps_its_claims_waiting_and_a_resumed_one_answers
     assert got(task) == [hold]
 
 
-async def test_a_claim_that_does_not_wait_is_answered_at_once_by_a_paused_queue(world):
+async def test_claim_with_zero_wait_on_a_paused_queue_returns_empty_at_once(world):
     await configure(world, state="paused")
     await line(world)
     task = world.asking(wait_ms=0)
@@ -142,7 +142,7 @@ async def test_what_is_bound_and_not_committed_counts(world):
         task.cancel()
 
 
-async def test_a_lowered_limit_refuses_what_is_under_way_and_it_comes_later(world):
+async def test_lowered_concurrency_limit_rejects_a_lease_in_flight_and_delivers_it_later(world):
     holds = [await line(world) for _ in range(2)]
     world.commit.stalled = True
     verdict = world.commit.propose(ConfigureQueue("q", -1, QueueChange(max_concurrency=1)))
@@ -196,7 +196,7 @@ async def test_who_finds_its_key_full_stands_aside_for_others_and_comes_back_in_
     assert world.seen.refused == 0
 
 
-async def test_the_first_job_of_a_concurrency_key_is_the_one_that_was_due_first(world):
+async def test_earliest_due_job_of_each_concurrency_key_is_delivered_first(world):
     await configure(world, max_concurrency_per_key=1)
     lanes = [[await world.job(options=Options(key)) for _ in range(8)] for key in "abcd"]
     task = world.asking(n=10)
@@ -238,7 +238,7 @@ async def test_those_that_want_other_workers_are_not_waited_for(world):
     assert [hold_of(one) for one in await world.claim(n=9)] == [plain]
 
 
-async def test_what_comes_to_require_something_else_leaves_its_place(world):
+async def test_blocked_job_whose_required_tags_change_does_not_hold_up_its_key(world):
     await configure(world, max_concurrency_per_key=1)
     holds = [await keyed(world, "a") for _ in range(3)]
     (lease,) = await world.claim(n=9)
@@ -293,7 +293,7 @@ async def test_many_that_stand_aside_are_met_a_bounded_number_at_a_time(world):
     assert depths == []
 
 
-async def test_a_limit_that_is_taken_away_brings_back_a_bounded_number_a_turn(world):
+async def test_removing_the_key_limit_unblocks_jobs_in_bounded_steps(world):
     await world.lead(2, step=20)
     await configure(world, max_concurrency_per_key=1)
     await world.create(*[NewJob("q", b"\xc0", options=Options("a"))] * 90)
@@ -328,7 +328,7 @@ async def test_a_rate_limited_queue_is_looked_at_when_there_is_room_and_not_befo
     assert world.seen.refused == 0
 
 
-async def test_a_new_leader_goes_on_with_the_same_bucket(world):
+async def test_rate_limit_bucket_survives_a_leader_change(world):
     await configure(world, rate_limit=RateLimit(1, 10_000, 2))
     for _ in range(4):
         await line(world)

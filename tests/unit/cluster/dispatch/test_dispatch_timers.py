@@ -42,7 +42,7 @@ async def drain(world, *, n=1_000):
 
 
 @pytest.mark.parametrize("priorities", [[5], [0, 5, 9]])
-async def test_timr_09_a_mass_on_one_instant_fires_in_order_whoever_leads(world, priorities):
+async def test_many_jobs_due_together_fire_once_and_in_order_across_a_failover(world, priorities):
     """TIMR-09: in bounded steps, by (due, sequence) within a priority, each once, though the
     leader is lost half way."""
     rng = random.Random(9)
@@ -86,7 +86,7 @@ async def test_timr_09_a_mass_on_one_instant_fires_in_order_whoever_leads(world,
 # --- cancel against fire -----------------------------------------------------------------------
 
 
-async def test_timr_10_ten_thousand_cancels_around_the_due_instant(world):
+async def test_cancel_racing_with_the_due_time_either_cancels_or_fires_each_job(world):
     """TIMR-10: cancelled or fired, never both, never neither; counts stay sound."""
     rng = random.Random(10)
     start_ms = world.wall_ms() + 1_000
@@ -151,7 +151,7 @@ async def test_timr_10_ten_thousand_cancels_around_the_due_instant(world):
 
 
 @pytest.mark.parametrize("seed", range(20))
-async def test_timr_06_expiry_retry_report_and_cancel_race_for_one_timer(world, seed):
+async def test_racing_expiry_report_and_cancel_leave_at_most_one_timer_per_execution(world, seed):
     """TIMR-06: whatever ends a lease in the very instant in which another thing does, each
     execution has one timer at most, and starts as often as the log has granted it."""
     rng = random.Random(seed)
@@ -252,7 +252,7 @@ async def test_timr_07_the_clock_steps_back_twelve_hours_and_then_a_second(world
     assert runs[0] + 60_000 * (accounted - 1) == runs[-1]
 
 
-async def test_timr_07_a_suspended_machine_fires_what_it_slept_through_and_ends_no_lease(world):
+async def test_machine_resumed_from_suspend_fires_overdue_jobs_and_expires_no_lease(world):
     """The wall clock jumps ahead while the monotonic one stands: all is due in order, at the next
     look at the clocks, and a lease has its length yet."""
     (held_hold,) = await world.create(NewJob("held", b""))
@@ -276,7 +276,7 @@ async def test_timr_07_a_suspended_machine_fires_what_it_slept_through_and_ends_
 # --- the edges of time -------------------------------------------------------------------------
 
 
-async def test_timr_01_the_edges_of_the_numbers_wait_and_cost_no_turns(world):
+async def test_extremely_distant_jobs_neither_fire_early_nor_wake_the_leader(world):
     """TIMR-01: nothing that is far away fires, or wakes the leader more than anything does."""
     edges = [2**31 - 1, 2**31, 2**32, 2**40, 3_162_240_000_000]
     far = await world.create(
@@ -298,7 +298,7 @@ async def test_timr_01_the_edges_of_the_numbers_wait_and_cost_no_turns(world):
     assert [hold_of(grant) for grant in await world.claim(n=10)] == far[:2]
 
 
-async def test_timr_02_zero_and_past_fire_once_at_once_and_leave_the_leader_idle(world):
+async def test_zero_delay_and_past_jobs_fire_once_at_once_and_the_leader_goes_idle(world):
     """TIMR-02."""
     now_ms = world.wall_ms()
     jobs = [NewJob("q", b"", delay_ms=0)] + [
@@ -345,7 +345,7 @@ def sizes(world):
     }
 
 
-async def test_timr_06_a_hundred_thousand_created_and_cancelled_leave_everything_as_it_was(world):
+async def test_mass_create_and_cancel_leaves_no_dispatcher_state_behind(world):
     """Memory returns after the traffic: jobs due now, soon, and in centuries, some with keys."""
     rng = random.Random(6)
     kept = ClusterSettings(keep_finished=100, idempotency_keys=100)

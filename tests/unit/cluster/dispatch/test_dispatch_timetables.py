@@ -79,7 +79,7 @@ async def away(world, ms, wait_ms=0):
     await world.pass_ms(wait_ms)
 
 
-async def test_every_nominal_time_has_one_execution_ahead_of_its_time(world):
+async def test_every_nominal_time_gets_one_execution_created_in_advance(world):
     start_ms = world.wall_ms()
     job = await recurring(world, every(500, start_ms + 100))
     await world.pass_ms(10_000)
@@ -88,7 +88,7 @@ async def test_every_nominal_time_has_one_execution_ahead_of_its_time(world):
     assert job.planned_ms == nominals(world, job)[-1]
 
 
-async def test_occurrences_are_handed_out_at_their_nominal_time(world):
+async def test_occurrences_are_delivered_at_their_nominal_time(world):
     job = await recurring(world, cron("*/15 * * * * *"))
     for _ in range(5):
         nominal_ms = job.planned_ms
@@ -103,7 +103,7 @@ async def test_occurrences_are_handed_out_at_their_nominal_time(world):
 
 @pytest.mark.parametrize("rule", ["one", "all", "none"])
 @pytest.mark.parametrize("gap_ms", [100, 3_000, 9_900])
-async def test_recu_02_an_election_neither_loses_nor_folds_a_run(world, rule, gap_ms):
+async def test_short_election_neither_loses_nor_coalesces_a_recurring_run(world, rule, gap_ms):
     start_ms = world.wall_ms()
     job = await recurring(world, every(SECOND, start_ms, catch_up=rule))
     await world.pass_ms(5_500)
@@ -129,7 +129,7 @@ async def test_recu_03_a_leader_lost_at_the_very_instant_makes_none_twice(world,
     assert due(world, job) == list(range(start_ms + SECOND, world.now_ms + 1, SECOND))
 
 
-async def test_recu_01_a_week_away_is_counted_not_walked_and_the_timetable_goes_on(world):
+async def test_week_long_outage_is_counted_in_few_steps_and_the_schedule_continues(world):
     start_ms = world.wall_ms()
     jobs = [
         await recurring(world, every(SECOND, start_ms)),
@@ -151,7 +151,7 @@ async def test_recu_01_a_week_away_is_counted_not_walked_and_the_timetable_goes_
     assert told(jobs[3]) == (5 + 1, 0, 0, week)
 
 
-async def test_recu_01_a_week_of_pause_is_skipped_and_the_timetable_goes_on(world):
+async def test_week_long_pause_is_counted_as_skipped_and_the_schedule_continues(world):
     start_ms = world.wall_ms()
     jobs = [
         await recurring(world, every(SECOND, start_ms)),
@@ -173,7 +173,7 @@ async def test_recu_01_a_week_of_pause_is_skipped_and_the_timetable_goes_on(worl
         assert job.recurrence.history[-1].reason == "paused"
 
 
-async def test_recu_01_what_fell_into_a_pause_may_be_caught_up(world):
+async def test_resume_with_catch_up_runs_times_missed_during_the_pause(world):
     job = await recurring(world, every(MINUTE, world.wall_ms(), catch_up="one"))
     await world.pass_ms(90_000)
     await world.write(PauseJob(job.id))
@@ -183,7 +183,7 @@ async def test_recu_01_what_fell_into_a_pause_may_be_caught_up(world):
     assert told(job) == (1 + 1 + 1, 59, 0, 0)
 
 
-async def test_recu_01_a_yearly_schedule_becomes_one_of_each_second_at_once(world):
+async def test_yearly_schedule_changed_to_every_second_fires_immediately(world):
     yearly = await recurring(world, cron("0 0 1 1 *"))
     await world.pass_ms(5_000)
     change = Change(timetable=every(SECOND, 0))
@@ -205,7 +205,9 @@ RULES = {
 
 @pytest.mark.parametrize("rule", RULES)
 @pytest.mark.parametrize("period_ms", [SECOND, MINUTE, DAY])
-async def test_recu_02_what_runs_after_three_hours_and_seven_minutes(world, rule, period_ms):
+async def test_each_catch_up_policy_runs_the_expected_times_after_a_three_hour_outage(
+    world, rule, period_ms
+):
     """In exact numbers; an occurrence that was made ahead for the time away is one of them."""
     # The daily one is due in the middle of the outage, the others at its very end too.
     anchor_ms = world.wall_ms() + (HOUR if period_ms == DAY else period_ms)
@@ -240,7 +242,7 @@ async def test_recu_02_what_runs_after_three_hours_and_seven_minutes(world, rule
     assert handed_out == runs
 
 
-async def test_recu_02_the_planned_occurrence_goes_to_nobody_before_the_rule_has_decided(
+async def test_overdue_occurrence_is_not_delivered_before_catch_up_has_been_decided(
     world, monkeypatch
 ):
     """It was made ahead, and the cluster was down; now its timetable waits for the budget."""
@@ -258,7 +260,7 @@ async def test_recu_02_the_planned_occurrence_goes_to_nobody_before_the_rule_has
     assert told(job) == (2, 59, 0, 0)
 
 
-async def test_recu_02_all_creates_each_oldest_first_in_bounded_steps(world):
+async def test_catch_up_all_creates_missed_runs_oldest_first_in_bounded_steps(world):
     start_ms = world.wall_ms()
     job = await recurring(world, every(MINUTE, start_ms, catch_up="all"))
     await away(world, 8 * HOUR, 1_000)
@@ -266,7 +268,7 @@ async def test_recu_02_all_creates_each_oldest_first_in_bounded_steps(world):
     assert max(len(item.nominals) for item in advances(world)) <= 100
 
 
-async def test_recu_02_the_cluster_catches_up_at_a_bounded_rate(world):
+async def test_catch_up_rate_is_limited_across_the_cluster(world):
     """Two hundred timetables with a hundred missed times each, at ten runs a second."""
     anchor_ms = world.wall_ms() + MINUTE
     rule = every(MINUTE, anchor_ms, catch_up="all")
@@ -290,7 +292,7 @@ async def test_recu_02_the_cluster_catches_up_at_a_bounded_rate(world):
         assert told(job)[1:] == (0, 0, 0)
 
 
-async def test_recu_02_who_waits_for_the_budget_does_not_spin(world):
+async def test_schedules_waiting_for_the_catch_up_budget_do_not_busy_loop(world):
     await world.write(Lead("n1", ClusterSettings(catch_up_per_s=1)))
     anchor_ms = world.wall_ms() + MINUTE
     rule = every(MINUTE, anchor_ms)
@@ -313,7 +315,7 @@ async def test_recu_02_who_waits_for_the_budget_does_not_spin(world):
     assert len(planned) <= 300 + 60
 
 
-async def test_the_end_of_a_timetable_ends_the_job(world):
+async def test_recurring_job_completes_after_its_until_time(world):
     start_ms = world.wall_ms()
     job = await recurring(world, every(SECOND, start_ms, until_ms=start_ms + 3 * SECOND))
     await world.pass_ms(10_000)
@@ -326,7 +328,7 @@ async def test_the_end_of_a_timetable_ends_the_job(world):
     assert len(world.dispatcher._scheduler._wheel) == 0
 
 
-async def test_a_cancelled_job_plans_nothing_more(world):
+async def test_cancelled_recurring_job_creates_no_more_occurrences(world):
     job = await recurring(world, every(SECOND, world.wall_ms()))
     await world.pass_ms(3_500)
     await world.cancel_job(job.id)
@@ -338,7 +340,7 @@ async def test_a_cancelled_job_plans_nothing_more(world):
     )
 
 
-async def test_recu_09_a_timetable_that_breaks_its_promise_is_parked_and_the_others_go_on(
+async def test_schedule_whose_next_time_does_not_advance_is_parked_and_others_continue(
     world, monkeypatch, caplog
 ):
     jobs = [await recurring(world, every(SECOND, world.wall_ms() + n + 1)) for n in range(20)]
@@ -366,7 +368,7 @@ async def test_recu_09_a_timetable_that_breaks_its_promise_is_parked_and_the_oth
     assert len(due(world, bad)) == 11
 
 
-async def test_whatever_a_timetable_raises_only_parks_it(world, monkeypatch):
+async def test_exception_while_planning_parks_only_that_schedule(world, monkeypatch):
     good = await recurring(world, every(SECOND, world.wall_ms()))
     bad = await recurring(world, every(SECOND, world.wall_ms()))
     honest = catchup.plan
@@ -383,7 +385,9 @@ async def test_whatever_a_timetable_raises_only_parks_it(world, monkeypatch):
     assert len(await world.claim(n=10)) == 3 + 1
 
 
-async def test_one_that_fails_at_take_over_is_parked_and_its_occurrence_goes_on(world, monkeypatch):
+async def test_schedule_that_fails_at_failover_is_parked_and_its_due_run_is_delivered(
+    world, monkeypatch
+):
     good = await recurring(world, every(MINUTE, world.wall_ms(), catch_up="none"))
     bad = await recurring(world, every(MINUTE, world.wall_ms(), catch_up="none"))
     honest = catchup.plan
@@ -401,7 +405,7 @@ async def test_one_that_fails_at_take_over_is_parked_and_its_occurrence_goes_on(
     assert grant.execution.job is bad
 
 
-async def test_a_step_that_the_state_refuses_parks_the_job_instead_of_looping(world, monkeypatch):
+async def test_rejected_schedule_advance_parks_the_job_instead_of_looping(world, monkeypatch):
     job = await recurring(world, every(SECOND, world.wall_ms()))
     honest = catchup.plan
 
@@ -418,7 +422,7 @@ async def test_a_step_that_the_state_refuses_parks_the_job_instead_of_looping(wo
     assert len(advances(world)) == 1
 
 
-async def test_a_parking_that_could_not_be_proposed_is_proposed_again(world, monkeypatch):
+async def test_failed_proposal_to_park_a_schedule_is_retried(world, monkeypatch):
     job = await recurring(world, every(SECOND, world.wall_ms()))
     monkeypatch.setattr(catchup, "plan", lambda *_, **__: 1 // 0)
     world.commit.error = Overloaded()
@@ -433,7 +437,7 @@ async def test_a_parking_that_could_not_be_proposed_is_proposed_again(world, mon
     assert world.seen.parked == [job.id]
 
 
-async def test_a_budget_that_others_took_is_waited_for(world, monkeypatch):
+async def test_catch_up_rejected_for_lack_of_budget_is_retried_later(world, monkeypatch):
     """The leader thought that there was room; the log says no."""
     job = await recurring(world, every(MINUTE, world.wall_ms(), catch_up="all"))
     await world.write(Lead("n1", ClusterSettings(catch_up_per_s=1)))
@@ -450,7 +454,7 @@ async def test_a_budget_that_others_took_is_waited_for(world, monkeypatch):
 
 
 @pytest.mark.parametrize("what", ["pause", "edit"])
-async def test_a_step_that_comes_too_late_for_a_change_changes_nothing(world, what):
+async def test_schedule_advance_that_commits_after_a_pause_or_edit_is_ignored(world, what):
     start_ms = world.wall_ms()
     job = await recurring(world, every(SECOND, start_ms))
     await world.pass_ms(999)
@@ -467,7 +471,7 @@ async def test_a_step_that_comes_too_late_for_a_change_changes_nothing(world, wh
     assert told(job) == ((0, 0, 0, 0) if what == "pause" else (3, 0, 0, 0))
 
 
-async def test_a_step_that_could_not_be_proposed_is_proposed_again(world):
+async def test_failed_schedule_advance_proposal_is_retried(world):
     start_ms = world.wall_ms()
     job = await recurring(world, every(SECOND, start_ms))
     await world.pass_ms(500)
@@ -479,7 +483,7 @@ async def test_a_step_that_could_not_be_proposed_is_proposed_again(world):
     assert due(world, job) == list(range(start_ms + SECOND, world.now_ms + 1, SECOND))
 
 
-async def test_many_timetables_of_one_instant_move_on_in_batches(world):
+async def test_many_schedules_due_together_are_advanced_in_batches(world):
     at_ms = world.wall_ms() + 500
     for _ in range(3):
         hourly = [every(HOUR, at_ms) for _ in range(500)]
@@ -491,7 +495,7 @@ async def test_many_timetables_of_one_instant_move_on_in_batches(world):
     assert len(steps) <= 20
 
 
-async def test_a_turn_of_the_loop_plans_a_bounded_number_of_timetables(world):
+async def test_one_loop_iteration_plans_a_bounded_number_of_schedules(world):
     await world.lead(2, plans_per_tick=10)
     at_ms = world.wall_ms() + 500
     await world.create(
@@ -502,7 +506,7 @@ async def test_a_turn_of_the_loop_plans_a_bounded_number_of_timetables(world):
     assert [len(op.items) for op in steps] == [10, 10, 10, 5]
 
 
-async def test_a_turn_of_the_loop_plans_few_timetables_that_cost_much(world):
+async def test_expensive_schedules_are_planned_in_smaller_batches(world):
     """Sixteen rules count for sixteen; one that is dear goes alone."""
     await world.lead(2, plans_per_tick=40)
     at_ms = world.wall_ms() + 500
@@ -526,7 +530,7 @@ async def test_a_turn_of_the_loop_plans_few_timetables_that_cost_much(world):
 
 
 @pytest.mark.parametrize("gap_ms", [2 * HOUR, 515 * SECOND])
-async def test_a_long_gap_of_many_rules_is_dealt_with_in_bounded_steps(world, gap_ms):
+async def test_long_outage_of_a_multi_rule_schedule_is_caught_up_in_bounded_steps(world, gap_ms):
     start_ms = world.wall_ms()
     rules_ = tuple(Every(2_000, start_ms + n * 500) for n in range(4))
     jobs = [
@@ -547,7 +551,7 @@ async def test_a_long_gap_of_many_rules_is_dealt_with_in_bounded_steps(world, ga
     assert max(fate.count for item in folded for fate in item.outcomes) <= 1_000
 
 
-async def test_a_gap_whose_times_are_dear_to_find_is_dealt_with_in_bounded_steps(world):
+async def test_long_outage_of_a_schedule_with_many_exclusions_is_caught_up_in_bounded_steps(world):
     """Every other second is excluded, so a walk comes only so far: the next step goes on."""
     start_ms = -(-world.wall_ms() // (2 * SECOND)) * 2 * SECOND
     every_second = (Every(SECOND, start_ms),)
@@ -572,7 +576,7 @@ async def test_a_gap_whose_times_are_dear_to_find_is_dealt_with_in_bounded_steps
     assert len(folded) >= 3 * 3
 
 
-async def test_far_timetables_wait_in_their_buckets(world):
+async def test_distant_recurring_jobs_are_not_loaded_into_the_wheel(world):
     job = await recurring(world, every(HOUR, world.wall_ms()))
     await world.pass_ms(MINUTE)
     assert len(world.dispatcher._scheduler._wheel) == 0
@@ -580,7 +584,7 @@ async def test_far_timetables_wait_in_their_buckets(world):
     assert len(due(world, job)) == 2
 
 
-def test_only_a_timetable_whose_instant_has_come_moves():
+def test_planner_advances_only_active_schedules_that_are_due():
     recurrence = Recurrence(every(SECOND, 0), 5_000, made=1)
     job = Job(1, "q", b"", 0, RetryPolicy(), 5, "", 0, "", {}, recurrence)
     bounds = {"grace_ms": 10_000, "limit": 100, "room": 100}
@@ -596,14 +600,14 @@ def test_only_a_timetable_whose_instant_has_come_moves():
     assert catchup.plan(job, 5_000, **bounds) is None
 
 
-def test_the_end_of_time_ends_a_timetable():
+def test_schedule_ends_at_the_last_representable_timestamp():
     recurrence = Recurrence(every(SECOND, 0), LAST_INSTANT_MS - 500, made=1)
     job = Job(1, "q", b"", 0, RetryPolicy(), 5, "", 0, "", {}, recurrence)
     step = catchup.plan(job, LAST_INSTANT_MS, grace_ms=10_000, limit=100, room=100)
     assert (step.nominals, step.planned_ms, step.ended) == ((), job.planned_ms, True)
 
 
-async def test_max_runs_counts_the_runs_and_ends_the_job(world):
+async def test_max_runs_ends_the_schedule_after_that_many_runs(world):
     start_ms = world.wall_ms()
     job = await recurring(world, every(SECOND, start_ms, max_runs=3))
     await world.pass_ms(1_500)
@@ -615,7 +619,7 @@ async def test_max_runs_counts_the_runs_and_ends_the_job(world):
 
 
 @pytest.mark.parametrize("pending", [True, False])
-def test_a_step_makes_no_more_runs_of_the_past_than_there_is_room_for(pending):
+def test_catch_up_step_creates_no_more_runs_than_its_budget_allows(pending):
     recurrence = Recurrence(every(MINUTE, 0, catch_up="all"), HOUR, made=1)
     job = Job(1, "q", b"", 0, RetryPolicy(), 5, "", 0, "", {}, recurrence)
     if pending:

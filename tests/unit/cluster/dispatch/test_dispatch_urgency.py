@@ -38,7 +38,7 @@ async def lease(world, *, delay_ms=100, prefetch=True):
     return (*hold, claim.result()[0].token)
 
 
-async def test_only_the_completion_of_a_scheduled_job_may_wait(world):
+async def test_only_a_successful_completion_of_a_scheduled_job_may_be_delayed_for_batching(world):
     held = await lease(world)
     assert may_wait(world.state, Succeed([Success(*held)]))
     assert not may_wait(world.state, Fail([Failure(*held)]))
@@ -46,12 +46,14 @@ async def test_only_the_completion_of_a_scheduled_job_may_wait(world):
 
 
 @pytest.mark.parametrize("other", [{"delay_ms": 0}, {"prefetch": False}])
-async def test_an_immediate_job_or_a_plain_lease_makes_its_batch_urgent(world, other):
+async def test_completion_batch_with_an_immediate_job_or_unreserved_lease_is_not_delayed(
+    world, other
+):
     held = [await lease(world), await lease(world, **other)]
     assert not may_wait(world.state, Succeed([Success(*one) for one in held]))
 
 
-async def test_a_completion_is_urgent_if_other_jobs_may_depend_on_it(world):
+async def test_completion_is_not_delayed_if_other_jobs_may_depend_on_it(world):
     held = await lease(world)
     operation = Succeed([Success(*held)])
     world.state.workflows.steps_by_job[held[0]] = None

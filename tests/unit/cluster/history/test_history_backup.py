@@ -30,7 +30,7 @@ def restored_dead_letters(file, directory):
 
 
 @virtual
-async def test_a_default_backup_has_every_dead_letter(history_nodes, tmp_path):
+async def test_default_backup_includes_archived_dead_letters(history_nodes, tmp_path):
     nodes = history_nodes()
     client = await nodes.ready()
     dead = await nodes.run(30, error="Boom")
@@ -40,7 +40,7 @@ async def test_a_default_backup_has_every_dead_letter(history_nodes, tmp_path):
 
 
 @virtual
-async def test_a_dead_letter_that_is_replayed_during_a_backup_is_in_it(history_nodes, tmp_path):
+async def test_dead_letter_replayed_during_a_backup_is_included_in_it(history_nodes, tmp_path):
     nodes = history_nodes()
     client = await nodes.ready()
     dead = await nodes.run(30, error="Boom")

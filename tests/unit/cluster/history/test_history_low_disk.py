@@ -82,7 +82,7 @@ async def archived(nodes, name="a"):
 
 @pytest.mark.parametrize("free", [1.3 * MARK, MARK / 2, 0], ids=["margin", "low", "full"])
 @virtual
-async def test_a_short_lack_of_space_costs_no_dead_letter(history_nodes, disks, free):
+async def test_brief_disk_shortage_loses_no_dead_letter(history_nodes, disks, free):
     nodes = await start(history_nodes)
     ids = await run(nodes, 1, "Boom") + await run(nodes, 1)
     await empty_logs(nodes)
@@ -128,7 +128,9 @@ async def test_a_node_defers_to_its_peers_and_copies_evicted_records_back(histor
 
 @pytest.mark.slow
 @virtual
-async def test_when_all_disks_fill_only_successes_are_lost_and_that_is_said(history_nodes, disks):
+async def test_when_all_disks_fill_only_archived_successes_are_lost_and_it_is_reported(
+    history_nodes, disks
+):
     nodes = await start(history_nodes, "abc")
     dead, ids = await run(nodes, 1, "Boom"), await run(nodes, 5)
     await empty_logs(nodes)

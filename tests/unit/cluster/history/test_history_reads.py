@@ -13,7 +13,7 @@ from timeball.cluster.archive.interface import ArchiveUnavailable, Status
 
 
 @virtual
-async def test_records_read_the_same_after_they_leave_memory(history_nodes):
+async def test_records_read_the_same_from_the_archive_as_from_memory(history_nodes):
     nodes = history_nodes("abc")
     client = await nodes.ready()
     ids = await nodes.run(tags=["a"], task="send", payload={"é": [1]}) + await nodes.run(error="E")
@@ -38,7 +38,7 @@ async def test_records_read_the_same_after_they_leave_memory(history_nodes):
 
 @pytest.mark.parametrize("keep", [0, 5])
 @virtual
-async def test_every_waiting_caller_gets_its_result(history_nodes, keep):
+async def test_every_waiting_caller_gets_its_result_even_if_it_left_memory(history_nodes, keep):
     nodes = history_nodes(keep=keep)
     client = await nodes.ready()
     created = [await client.create(queue="mail", payload=n) for n in range(50)]
@@ -84,7 +84,7 @@ async def test_another_queues_key_finds_nothing_in_the_archive(history_nodes):
 
 
 @virtual
-async def test_a_schedules_runs_are_listed_and_explained_once_each(history_nodes):
+async def test_archived_runs_of_a_schedule_are_listed_and_explained_once_each(history_nodes):
     nodes = history_nodes()
     client = await nodes.ready()
     job = (await client.create(queue="mail", schedule=Every(1_000), retry=Retry(1))).job_id
@@ -114,7 +114,9 @@ async def test_a_schedules_runs_are_listed_and_explained_once_each(history_nodes
 
 
 @virtual
-async def test_a_node_that_cannot_know_does_not_say_not_found(history_nodes, monkeypatch):
+async def test_lookup_of_a_missing_execution_in_an_incomplete_archive_is_unavailable(
+    history_nodes, monkeypatch
+):
     nodes = history_nodes(keep=0)
     await nodes.ready()
     [ran] = await nodes.run()

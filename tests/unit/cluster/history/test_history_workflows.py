@@ -82,7 +82,7 @@ async def test_a_workflow_reads_the_same_on_every_node_after_it_leaves_memory(hi
 
 
 @virtual
-async def test_the_list_merges_memory_and_archive_by_id(history_nodes):
+async def test_workflow_list_merges_memory_and_archive_by_id(history_nodes):
     nodes = history_nodes(keep=2)
     client = await nodes.ready()
     running = (await client.create_workflow({"a": step(queue="idle")})).workflow_id

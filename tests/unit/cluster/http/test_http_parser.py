@@ -57,7 +57,7 @@ def told(arrival: ParsedRequest) -> tuple[str, str, str, bytes, bool]:
 
 
 @given(st.lists(st.integers(0, len(STREAM)), max_size=20).map(sorted))
-def test_however_it_is_cut_a_stream_means_the_same(cuts: list[int]) -> None:
+def test_request_stream_parses_the_same_however_it_is_split(cuts: list[int]) -> None:
     edges = [0, *cuts, len(STREAM)]
     parser = parse(*(STREAM[a:b] for a, b in pairwise(edges)))
     assert [told(arrival) for arrival in parser.parsed] == [
@@ -73,7 +73,7 @@ def test_however_it_is_cut_a_stream_means_the_same(cuts: list[int]) -> None:
 
 
 @pytest.mark.parametrize("framing", ["Content-Length: 3", "Transfer-Encoding: chunked"])
-def test_a_body_beside_an_offered_upgrade_is_read_and_the_connection_stays_open(
+def test_request_with_an_upgrade_header_keeps_its_body_and_connection(
     framing: str,
 ) -> None:
     head = f"POST / HTTP/1.1\r\nConnection: Upgrade\r\nUpgrade: h2c\r\n{framing}\r\n\r\n"
@@ -95,7 +95,9 @@ def test_a_body_beside_an_offered_upgrade_is_read_and_the_connection_stays_open(
         ("/v1/jobs?next=http://node/x", "/v1/jobs", "next=http://node/x"),
     ],
 )
-def test_a_target_may_be_absolute(target: str, path: str, query: str) -> None:
+def test_absolute_form_request_target_is_parsed_into_path_and_query(
+    target: str, path: str, query: str
+) -> None:
     request = parse(f"GET {target} HTTP/1.1\r\n\r\n".encode()).parsed[0].request
     assert (request.path, request.query) == (path, query)
 
@@ -103,7 +105,7 @@ def test_a_target_may_be_absolute(target: str, path: str, query: str) -> None:
 @pytest.mark.parametrize(
     "name", ["host", "content-type", "idempotency-key", "timeball-request-id", "last-event-id"]
 )
-def test_two_values_of_a_header_that_is_no_list_are_refused_by_name(name: str) -> None:
+def test_duplicate_single_value_header_is_rejected_by_name(name: str) -> None:
     parser = parse(f"GET / HTTP/1.1\r\n{name}: 1\r\n{name}: 2\r\n\r\n".encode())
     assert refusal(parser).field == name
 
@@ -126,7 +128,9 @@ def test_two_values_of_a_header_that_is_no_list_are_refused_by_name(name: str) -
         b"GET / HTTP/1.1\r\n" + b"A: 1\r\n" * (MAX_HEADERS + 1) + b"\r\n",
     ],
 )
-def test_what_is_no_request_is_refused_once(raw: bytes, caplog: pytest.LogCaptureFixture) -> None:
+def test_malformed_http_request_is_rejected_once_with_400(
+    raw: bytes, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level(logging.DEBUG)
     for pieces in ([raw], [raw[i : i + 1] for i in range(len(raw))]):
         parser = parse(*pieces)
@@ -137,7 +141,7 @@ def test_what_is_no_request_is_refused_once(raw: bytes, caplog: pytest.LogCaptur
 
 
 @pytest.mark.parametrize("start", [b"GET / HTTP/1.1\r\nA: ", CHUNKED + b"1\r\na\r\n0\r\nA: "])
-def test_a_header_without_end_is_refused_before_it_ends(start: bytes) -> None:
+def test_endless_header_is_rejected_at_the_head_size_limit(start: bytes) -> None:
     parser = parse(start)
     fed = 0
     while not parser.closed and fed < 10 * MAX_HEAD_BYTES:
@@ -147,7 +151,7 @@ def test_a_header_without_end_is_refused_before_it_ends(start: bytes) -> None:
     assert fed <= MAX_HEAD_BYTES + 1000
 
 
-def test_a_body_is_refused_where_it_exceeds_the_limit() -> None:
+def test_body_over_the_size_limit_gets_413() -> None:
     exact = b"x" * MAX_BODY_BYTES
     head = b"POST / HTTP/1.1\r\nContent-Length: %d\r\n\r\n"
     assert parse(head % MAX_BODY_BYTES, exact).parsed[0].request.body == exact
@@ -162,12 +166,12 @@ def test_a_body_is_refused_where_it_exceeds_the_limit() -> None:
     assert len(parser.parsed) == 1
 
 
-def test_connect_with_a_body_is_refused() -> None:
+def test_connect_request_with_a_body_is_rejected() -> None:
     parser = parse(b"CONNECT node:1 HTTP/1.1\r\nContent-Length: 1\r\n\r\nx")
     assert "CONNECT is not supported" in refusal(parser).detail
 
 
-def test_a_head_has_what_is_known() -> None:
+def test_response_head_contains_the_status_line_and_given_headers() -> None:
     response = Response(status=201, body=b"12", content_type="text/plain", headers={"A": "é"})
     assert render_head(response, date="now", connection="close") == (
         b"HTTP/1.1 201 Created\r\nDate: now\r\nContent-Type: text/plain\r\n"
@@ -181,6 +185,6 @@ def test_a_head_has_what_is_known() -> None:
     )
 
 
-def test_no_header_smuggles_in_another() -> None:
+def test_response_header_with_a_line_break_is_rejected() -> None:
     with pytest.raises(AssertionError, match="smuggle"):
         render_head(Response(status=200, headers={"A": "1\r\nB: 2"}), date="", connection="")

@@ -182,7 +182,7 @@ def post(body: bytes) -> bytes:
     return head + b"Content-Length: %d\r\n\r\n" % len(body) + body
 
 
-async def test_a_connection_serves_on_after_errors(served: Served) -> None:
+async def test_connection_stays_usable_after_error_responses(served: Served) -> None:
     reader, writer = await served.connect()
     for request, status in [
         (get("/ok"), 200),
@@ -196,14 +196,14 @@ async def test_a_connection_serves_on_after_errors(served: Served) -> None:
     writer.close()
 
 
-async def test_nobody_waits_for_the_answer_of_a_handler_that_was_cancelled(served: Served) -> None:
+async def test_connection_is_closed_when_its_handler_is_cancelled(served: Served) -> None:
     reader, writer = await served.connect()
     writer.write(get("/cancelled"))
     with contextlib.suppress(ConnectionResetError):
         assert await asyncio.wait_for(reader.read(), LIMIT_S) == b""
 
 
-async def test_requests_in_one_packet_are_answered_in_order(served: Served) -> None:
+async def test_pipelined_requests_are_answered_in_order(served: Served) -> None:
     reader, writer = await served.connect()
     writer.write(post(b"1") + post(b"22") + get("/ok"))
     bodies = [(await answer(reader))[1] for _ in range(3)]
@@ -220,7 +220,7 @@ async def test_requests_in_one_packet_are_answered_in_order(served: Served) -> N
         b"POST /echo HTTP/1.1\r\nHost: x\r\nContent-Length: x\r\n\r\n",
     ],
 )
-async def test_what_is_not_http_is_refused_by_a_problem(
+async def test_non_http_input_gets_a_400_problem_document(
     served: Served, raw: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
     reader, writer = await served.connect()
@@ -238,7 +238,7 @@ async def test_what_is_not_http_is_refused_by_a_problem(
 @pytest.mark.parametrize(
     ("header", "status"), [("Accept", 406), ("Content-Type", 415), ("Content-Encoding", 415)]
 )
-async def test_a_header_that_is_no_text_is_refused(
+async def test_header_with_invalid_utf_8_gets_a_client_error(
     served: Served, header: str, status: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     reader, writer = await served.connect()
@@ -252,7 +252,7 @@ async def test_a_header_that_is_no_text_is_refused(
     writer.close()
 
 
-async def test_http_03_a_head_that_drips_is_cut_off(
+async def test_slowly_sent_request_head_is_cut_off_at_the_deadline(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection_module, "HEADER_DEADLINE_S", 0.05)
@@ -275,7 +275,7 @@ async def test_http_03_a_head_that_drips_is_cut_off(
     writer.close()
 
 
-async def test_an_idle_connection_is_not_cut_off(
+async def test_header_deadline_does_not_close_an_idle_connection(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection_module, "HEADER_DEADLINE_S", 0.01)
@@ -287,7 +287,7 @@ async def test_an_idle_connection_is_not_cut_off(
     writer.close()
 
 
-async def test_http_03_who_drips_hinders_nobody(
+async def test_slow_clients_do_not_block_other_requests(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Many heads, lengths and chunks that drip: others are served, and all of them end."""
@@ -321,7 +321,7 @@ async def test_http_03_who_drips_hinders_nobody(
     await asyncio.wait_for(asyncio.gather(*dripping), LIMIT_S)
 
 
-async def test_http_03_a_body_that_drips_is_refused(
+async def test_slowly_sent_request_body_gets_400_at_the_deadline(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection_module, "BODY_DEADLINE_S", 0.05)
@@ -334,7 +334,7 @@ async def test_http_03_a_body_that_drips_is_refused(
 
 
 @pytest.mark.parametrize("how", ["close", "reset"])
-async def test_http_02_a_client_that_leaves_cancels_its_request_and_gives_up_its_place(
+async def test_client_disconnect_cancels_its_request_and_frees_its_connection_slot(
     served: Served, how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server_module, "MAX_CONNECTIONS", 1)
@@ -348,7 +348,9 @@ async def test_http_02_a_client_that_leaves_cancels_its_request_and_gives_up_its
 
 
 @pytest.mark.parametrize("how", ["close", "reset"])
-async def test_an_answer_to_nobody_is_undelivered(served: Served, how: str) -> None:
+async def test_response_to_a_disconnected_client_is_reported_undelivered(
+    served: Served, how: str
+) -> None:
     """The client leaves in the moment of the answer: before its end of the connection is seen."""
     _, writer = await served.connect()
     writer.write(get("/grant"))
@@ -358,7 +360,7 @@ async def test_an_answer_to_nobody_is_undelivered(served: Served, how: str) -> N
     await soon(served.desk.undelivered)
 
 
-async def test_an_answer_that_was_read_is_delivered(served: Served) -> None:
+async def test_response_that_the_client_read_is_not_reported_undelivered(served: Served) -> None:
     served.desk.go.set()
     reader, writer = await served.connect()
     writer.write(get("/grant"))
@@ -370,7 +372,7 @@ async def test_an_answer_that_was_read_is_delivered(served: Served) -> None:
     assert not served.desk.undelivered.is_set()
 
 
-async def test_an_answer_that_crosses_the_clients_fin_is_judged_by_the_reset_behind_it(
+async def test_response_after_a_half_close_is_undelivered_if_a_reset_follows(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection_module, "RESET_DELAY_S", LIMIT_S)
@@ -389,7 +391,7 @@ async def test_an_answer_that_crosses_the_clients_fin_is_judged_by_the_reset_beh
     assert served.desk.undelivered.is_set()
 
 
-async def test_an_answer_that_crosses_the_clients_fin_and_is_read_is_delivered(
+async def test_response_read_after_a_half_close_counts_as_delivered(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection_module, "RESET_DELAY_S", 0.01)
@@ -419,13 +421,13 @@ def leave(writer: asyncio.StreamWriter, how: str) -> None:
         writer.close()
 
 
-async def test_an_address_in_use_is_an_error_at_once(served: Served) -> None:
+async def test_binding_an_address_in_use_fails_immediately(served: Served) -> None:
     other = HttpServer(served.server.application, LOOPBACK, served.port)
     with pytest.raises(OSError, match="in use"):
         other.bind()
 
 
-async def test_connections_are_limited_in_heads(served: Served) -> None:
+async def test_request_with_too_many_headers_is_rejected(served: Served) -> None:
     reader, writer = await served.connect()
     head = b"GET /ok HTTP/1.1\r\nHost: x\r\n"
     writer.write(head + b"".join(b"X-%d: 1\r\n" % n for n in range(200)) + b"\r\n")
@@ -442,7 +444,7 @@ def kernel_limits(writer: asyncio.StreamWriter, size: int) -> None:
     raw.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, size)
 
 
-async def test_a_flood_sent_ahead_is_held_back_and_answered_whole(served: Served) -> None:
+async def test_flood_of_pipelined_requests_is_answered_completely(served: Served) -> None:
     reader, writer = await served.connect()
     count = 20_000
     writer.write(get("/ok") * count)
@@ -470,7 +472,9 @@ class Wire(asyncio.Transport):
         pass
 
 
-async def test_who_sends_much_ahead_shares_the_loop(served: Served) -> None:
+async def test_pipelined_requests_are_processed_in_slices_that_yield_to_the_loop(
+    served: Served,
+) -> None:
     connection, wire = connection_module.Connection(served.server), Wire()
     connection.connection_made(wire)
     request = get("/ok")
@@ -486,7 +490,7 @@ async def test_who_sends_much_ahead_shares_the_loop(served: Served) -> None:
     connection.connection_lost(None)
 
 
-async def test_a_large_body_sent_ahead_is_read_on(served: Served) -> None:
+async def test_large_pipelined_body_is_read_after_the_preceding_response(served: Served) -> None:
     reader, writer = await served.connect()
     writer.write(get("/grant") + post(b"1" * 2_000_000))
     await soon(served.desk.asked)
@@ -496,7 +500,7 @@ async def test_a_large_body_sent_ahead_is_read_on(served: Served) -> None:
     assert await answer(reader) == (200, b'{"size":2000000}')
 
 
-async def test_what_is_sent_ahead_does_not_hide_that_the_client_goes(served: Served) -> None:
+async def test_disconnect_is_detected_despite_pipelined_requests(served: Served) -> None:
     _, writer = await served.connect()
     writer.write(get("/wait") + get("/ok"))
     await soon(served.desk.asked)
@@ -505,7 +509,7 @@ async def test_what_is_sent_ahead_does_not_hide_that_the_client_goes(served: Ser
     await soon(served.desk.cancelled)
 
 
-async def test_a_body_in_chunks_and_pieces(served: Served) -> None:
+async def test_chunked_body_is_reassembled_and_a_bad_chunk_size_gets_400(served: Served) -> None:
     reader, writer = await served.connect()
     head = b"POST /echo HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\n"
     for piece in [head + b"Transfer-Encoding: chu", b"nked\r\n\r\n2\r\n12", b"\r\n0\r\n\r\n"]:
@@ -520,7 +524,7 @@ async def test_a_body_in_chunks_and_pieces(served: Served) -> None:
     assert await reader.read() == b""
 
 
-async def test_a_body_is_asked_for_in_its_turn(served: Served) -> None:
+async def test_100_continue_is_sent_after_earlier_pipelined_responses(served: Served) -> None:
     reader, writer = await served.connect()
     expecting = post(b"12").replace(b"Host", b"Expect: 100-continue\r\nHost").removesuffix(b"12")
     writer.write(get("/nowhere") + expecting)
@@ -531,7 +535,7 @@ async def test_a_body_is_asked_for_in_its_turn(served: Served) -> None:
     assert await answer(reader) == (200, b'{"ok":true}')
 
 
-async def test_a_body_too_large_is_refused_while_the_client_sends_on(served: Served) -> None:
+async def test_oversized_body_gets_413_while_the_client_is_still_sending(served: Served) -> None:
     reader, writer = await served.connect()
     writer.write(post(b"")[:-5].replace(b"Content-Length: ", b"Content-Length: 99999999"))
     writer.write(b"\r\n\r\n" + b" " * 2_000_000)
@@ -539,7 +543,7 @@ async def test_a_body_too_large_is_refused_while_the_client_sends_on(served: Ser
     assert await reader.read() == b""
 
 
-async def test_a_head_question_is_answered_without_a_body(served: Served) -> None:
+async def test_head_request_gets_headers_without_a_body(served: Served) -> None:
     reader, writer = await served.connect()
     writer.write(b"HEAD /ok HTTP/1.1\r\nHost: x\r\n\r\n" + get("/ok"))
     head = await reader.readuntil(b"\r\n\r\n")
@@ -556,7 +560,7 @@ async def test_a_head_question_is_answered_without_a_body(served: Served) -> Non
         ("1.1", "Connection: close", b"close"),
     ],
 )
-async def test_whether_the_connection_stays_is_told(
+async def test_connection_header_tells_whether_the_connection_is_kept_alive(
     served: Served, version: str, header: str, told: bytes
 ) -> None:
     reader, writer = await served.connect()
@@ -569,7 +573,7 @@ async def test_whether_the_connection_stays_is_told(
         assert await asyncio.wait_for(reader.read(), LIMIT_S) == b""
 
 
-async def test_another_protocol_is_not_taken_up(served: Served) -> None:
+async def test_protocol_upgrade_request_is_served_as_plain_http(served: Served) -> None:
     reader, writer = await served.connect()
     upgrade = b"Connection: Upgrade\r\nUpgrade: h2c\r\nHost"
     writer.write(get("/ok").replace(b"Host", upgrade) + get("/nowhere"))
@@ -581,7 +585,7 @@ async def test_another_protocol_is_not_taken_up(served: Served) -> None:
     assert (await answer(reader))[0] == 200
 
 
-async def test_requests_before_a_half_close_are_answered_and_a_long_poll_is_refused(
+async def test_half_closed_connection_gets_its_responses_but_a_long_poll_gets_400(
     served: Served,
 ) -> None:
     reader, writer = await served.connect()
@@ -598,7 +602,7 @@ async def test_requests_before_a_half_close_are_answered_and_a_long_poll_is_refu
     assert await asyncio.wait_for(reader.read(), LIMIT_S) == b""
 
 
-async def test_http_03_an_answer_that_nobody_reads_is_given_up(
+async def test_unread_response_is_abandoned_at_the_write_deadline(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection_module, "WRITE_DEADLINE_S", 0.05)
@@ -612,7 +616,7 @@ async def test_http_03_an_answer_that_nobody_reads_is_given_up(
     assert await served.server.wait_idle(LIMIT_S)
 
 
-async def test_an_answer_that_is_half_read_is_undelivered_however_late_the_client_goes(
+async def test_partly_read_response_is_undelivered_however_late_the_client_resets(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection_module, "RESET_WINDOW_S", -1.0)  # it is over at once
@@ -625,7 +629,7 @@ async def test_an_answer_that_is_half_read_is_undelivered_however_late_the_clien
     await soon(served.desk.undelivered)
 
 
-async def test_a_large_answer_is_written_whole(served: Served) -> None:
+async def test_large_response_is_written_completely(served: Served) -> None:
     served.desk.answer = b"x" * 20_000_000
     served.desk.go.set()
     reader, writer = await served.connect()
@@ -635,7 +639,7 @@ async def test_a_large_answer_is_written_whole(served: Served) -> None:
     assert not served.desk.undelivered.is_set()
 
 
-async def test_idle_connections_are_closed_in_the_end(
+async def test_idle_connections_are_closed_after_the_keep_alive_timeout(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection_module, "KEEP_ALIVE_S", 0.05)
@@ -647,7 +651,7 @@ async def test_idle_connections_are_closed_in_the_end(
     assert await asyncio.wait_for(used.read(), LIMIT_S) == b""
 
 
-async def test_beyond_the_limit_connections_are_refused(
+async def test_connection_beyond_the_server_limit_gets_503(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server_module, "MAX_CONNECTIONS", 1)
@@ -664,7 +668,7 @@ async def test_beyond_the_limit_connections_are_refused(
     assert (await answer(reader))[0] == 200
 
 
-async def test_http_03_a_burst_of_connections_is_taken_up_in_few_turns(served: Served) -> None:
+async def test_burst_of_connections_is_accepted_in_few_loop_iterations(served: Served) -> None:
     """A busy node has few turns in a second, and its backlog is bounded."""
     loop = asyncio.get_running_loop()
     sockets = [socket.create_connection((LOOPBACK, served.port)) for _ in range(160)]
@@ -685,7 +689,7 @@ async def test_http_03_a_burst_of_connections_is_taken_up_in_few_turns(served: S
         raw.close()
 
 
-async def test_http_03_connections_are_bounded_for_each_peer(
+async def test_connections_are_limited_per_peer_address(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A peer at its limit gets no new connection; its open ones and other peers are served."""
@@ -724,11 +728,13 @@ async def test_http_03_connections_are_bounded_for_each_peer(
         ("", ""),
     ],
 )
-def test_http_03_whom_a_connection_counts_for(name: Any, peer: str) -> None:
+def test_peer_address_maps_to_its_connection_limit_key(name: Any, peer: str) -> None:
     assert peer_key(name) == peer
 
 
-async def test_a_draining_server_answers_what_it_was_asked(served: Served) -> None:
+async def test_draining_server_finishes_requests_in_flight_and_closes_idle_connections(
+    served: Served,
+) -> None:
     idle, _ = await served.connect()
     begun, begun_writer = await served.connect()
     begun_writer.write(get("/ok")[:-2])
@@ -750,7 +756,7 @@ async def test_a_draining_server_answers_what_it_was_asked(served: Served) -> No
     assert await served.server.wait_idle(LIMIT_S)
 
 
-async def test_the_end_cancels_what_is_under_way(served: Served) -> None:
+async def test_stopping_the_server_cancels_requests_in_flight(served: Served) -> None:
     reader, writer = await served.connect()
     writer.write(get("/wait"))
     await soon(served.desk.asked)
@@ -760,7 +766,7 @@ async def test_the_end_cancels_what_is_under_way(served: Served) -> None:
     assert await reader.read() == b""
 
 
-async def test_answers_carry_the_date_of_the_clock(served: Served) -> None:
+async def test_response_date_header_follows_the_clock(served: Served) -> None:
     reader, writer = await served.connect()
     for now_ms, date in [
         (784_111_777_000, b"37"),
@@ -777,7 +783,7 @@ async def test_answers_carry_the_date_of_the_clock(served: Served) -> None:
 CHUNKS = b"3\r\none\r\n3\r\ntwo\r\n5\r\nthree\r\n"
 
 
-async def test_a_stream_comes_in_chunks_and_the_connection_serves_on(served: Served) -> None:
+async def test_streamed_response_is_chunked_and_the_connection_stays_usable(served: Served) -> None:
     reader, writer = await served.connect()
     writer.write(get("/stream"))
     head = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), LIMIT_S)
@@ -792,7 +798,7 @@ async def test_a_stream_comes_in_chunks_and_the_connection_serves_on(served: Ser
 
 
 @pytest.mark.parametrize("times", [1, 2])
-async def test_a_stream_to_a_client_of_http_1_0_ends_with_the_connection(
+async def test_stream_to_an_http_1_0_client_ends_by_closing_the_connection(
     served: Served, times: int
 ) -> None:
     """Also when its head is known from before, and though it would like to stay."""
@@ -807,7 +813,7 @@ async def test_a_stream_to_a_client_of_http_1_0_ends_with_the_connection(
         writer.close()
 
 
-async def test_a_stream_that_breaks_is_seen_to_be_cut_off(served: Served) -> None:
+async def test_failed_stream_ends_without_the_final_chunk(served: Served) -> None:
     served.desk.breaks = True
     served.desk.go.set()
     reader, writer = await served.connect()
@@ -817,7 +823,7 @@ async def test_a_stream_that_breaks_is_seen_to_be_cut_off(served: Served) -> Non
     writer.close()
 
 
-async def test_head_of_a_stream_is_all_that_head_gets(served: Served) -> None:
+async def test_head_request_for_a_stream_returns_only_headers(served: Served) -> None:
     reader, writer = await served.connect()
     writer.write(get("/stream").replace(b"GET", b"HEAD"))
     head = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), LIMIT_S)
@@ -829,7 +835,7 @@ async def test_head_of_a_stream_is_all_that_head_gets(served: Served) -> None:
 
 
 @pytest.mark.parametrize("how", ["close", "reset"])
-async def test_a_client_that_leaves_its_stream_ends_it(served: Served, how: str) -> None:
+async def test_client_disconnect_cancels_its_stream(served: Served, how: str) -> None:
     reader, writer = await served.connect()
     writer.write(get("/stream"))
     await asyncio.wait_for(reader.readuntil(CHUNKS), LIMIT_S)
@@ -839,7 +845,7 @@ async def test_a_client_that_leaves_its_stream_ends_it(served: Served, how: str)
     assert not served.desk.undelivered.is_set()
 
 
-async def test_a_stream_that_nobody_reads_is_not_written_on_and_given_up(
+async def test_unread_stream_is_abandoned_at_the_write_deadline(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection_module, "WRITE_DEADLINE_S", 0.05)
@@ -852,7 +858,9 @@ async def test_a_stream_that_nobody_reads_is_not_written_on_and_given_up(
     assert await served.server.wait_idle(LIMIT_S)
 
 
-async def test_large_bodies_take_turns_when_memory_is_short(served: Served) -> None:
+async def test_large_request_bodies_are_read_in_turn_when_the_memory_budget_is_short(
+    served: Served,
+) -> None:
     server, size = served.server, 3_000_000
     server._free_body_bytes = 1_000_000
     request = post(b'"' + b"x" * (size - 2) + b'"')

@@ -155,7 +155,7 @@ async def test_large_and_pipelined_requests_cross_tls_intact(tmp_path):
         assert body + b"HTTP/1.1 200" in received
 
 
-async def test_a_plain_request_to_a_tls_port_is_explained_and_not_handled(tmp_path):
+async def test_plain_http_request_to_a_tls_port_gets_400_with_a_hint(tmp_path):
     async with Site(tmp_path) as site:
         client = site.plain()
         client.sendall(b"GET /grant HTTP/1.0\r\n\r\n")
@@ -167,14 +167,14 @@ async def test_a_plain_request_to_a_tls_port_is_explained_and_not_handled(tmp_pa
 
 
 @pytest.mark.parametrize("mode", ["accept", "prefer"])
-async def test_one_port_serves_both_protocols_during_a_migration(tmp_path, mode):
+async def test_one_port_serves_plain_http_and_tls_during_a_migration(tmp_path, mode):
     async with Site(tmp_path, mode=mode) as site:
         for client in (site.plain(), await site.connect()) * 2:
             client.sendall(ECHO % (4, b"\x16bcd"))
             assert (await receive(client, b"bcd")).startswith(b"HTTP/1.1 200")
 
 
-async def test_a_slow_handshake_is_cut_off_and_a_finished_one_is_not(tmp_path, monkeypatch):
+async def test_slow_tls_handshake_is_cut_off_and_a_finished_one_is_not(tmp_path, monkeypatch):
     async with Site(tmp_path) as site:
         finished = await site.connect()
         monkeypatch.setattr(tls_module, "HANDSHAKE_DEADLINE_S", 0.05)
@@ -187,7 +187,7 @@ async def test_a_slow_handshake_is_cut_off_and_a_finished_one_is_not(tmp_path, m
         assert [each._transport._handshake_timer for each in site.server._connections] == [None]
 
 
-async def test_failed_handshakes_leave_no_connection_and_no_log_line(tmp_path, caplog):
+async def test_failed_tls_handshakes_leave_no_connection_and_no_log_line(tmp_path, caplog):
     async with Site(tmp_path) as site:
         with pytest.raises(ssl.SSLCertVerificationError):
             await site.connect("b.test")
@@ -226,7 +226,7 @@ async def test_a_long_poll_over_tls_is_cancelled_when_its_client_leaves(tmp_path
 
 
 @pytest.mark.parametrize("leave", [ssl.SSLSocket.close, reset, notify_close])
-async def test_a_tls_response_that_crosses_the_clients_close_is_undelivered(tmp_path, leave):
+async def test_tls_response_racing_with_a_client_close_is_reported_undelivered(tmp_path, leave):
     async with Site(tmp_path) as site:
         client = await site.waiting()
         site.before_response = lambda: leave(client)
@@ -235,7 +235,7 @@ async def test_a_tls_response_that_crosses_the_clients_close_is_undelivered(tmp_
         assert site.story == ["undelivered"]
 
 
-async def test_close_notify_before_the_whole_response_has_arrived_means_undelivered(tmp_path):
+async def test_tls_close_notify_during_a_response_marks_it_undelivered(tmp_path):
     async with Site(tmp_path) as site:
         site.body = bytes(16 << 20)
         client = await site.waiting()
@@ -250,7 +250,7 @@ async def test_close_notify_before_the_whole_response_has_arrived_means_undelive
 
 @pytest.mark.parametrize("request_", [GRANT, b"GET /grant HTTP/1.1\r\nConnection: close\r\n\r\n"])
 @pytest.mark.parametrize("notify", [False, True])
-async def test_a_tls_response_that_was_read_is_never_called_undelivered(tmp_path, request_, notify):
+async def test_tls_response_that_was_read_is_never_reported_undelivered(tmp_path, request_, notify):
     async with Site(tmp_path) as site:
         client = await site.waiting(request_)
         site.go.set()
@@ -282,7 +282,7 @@ async def test_nothing_is_forwarded_to_a_leader_with_the_wrong_certificate(tmp_p
         assert caplog.text.count("TLS handshake failed") == 1
 
 
-async def test_a_call_that_is_cancelled_at_any_step_of_connecting_leaves_the_client_usable(
+async def test_call_cancelled_at_any_step_of_tls_connect_leaves_the_client_usable(
     tmp_path,
 ):
     async with Site(tmp_path) as site:

@@ -21,12 +21,12 @@ SERVICE_UNIT = Path(__file__).parents[4] / "configs/timeball@.service"
     ("file", "core"),
     [("store.py", "interpreted"), ("store.cpython-311-x86_64-linux-gnu.so", "compiled")],
 )
-def test_the_core_is_named_after_the_module_that_was_loaded(monkeypatch, file, core):
+def test_build_info_reports_compiled_or_interpreted_from_the_loaded_module(monkeypatch, file, core):
     monkeypatch.setattr(store, "__file__", file)
     assert build_info.core() == core
 
 
-def test_the_allocator_is_the_one_that_the_environment_selects():
+def test_build_info_reports_the_allocator_selected_by_the_environment():
     tuned = dict(re.findall(r"Environment=(\w+)=(\S+)", SERVICE_UNIT.read_text()))
     plain = {name: value for name, value in os.environ.items() if name not in tuned}
     program = "from timeball.cluster.monitoring.build_info import allocator; print(allocator())"

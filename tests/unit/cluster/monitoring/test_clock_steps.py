@@ -58,7 +58,7 @@ def told(clocks: FakeClocks) -> list[int]:
     return told
 
 
-def test_timr_07_steps_in_both_directions_are_told_once_each(
+def test_wall_clock_steps_in_both_directions_are_reported_once_each(
     clocks: FakeClocks, told: list[int]
 ) -> None:
     clocks.pass_s(1.0)
@@ -70,7 +70,7 @@ def test_timr_07_steps_in_both_directions_are_told_once_each(
     assert told == [-12 * 3_600_000, -1_000, 7_200_000]
 
 
-def test_slewing_and_a_loop_that_was_held_up_are_no_steps(
+def test_clock_slewing_and_loop_stalls_are_not_reported_as_clock_steps(
     clocks: FakeClocks, told: list[int]
 ) -> None:
     for _ in range(100):
@@ -79,12 +79,14 @@ def test_slewing_and_a_loop_that_was_held_up_are_no_steps(
     assert told == []
 
 
-def test_a_suspended_machine_is_told_as_a_step_ahead(clocks: FakeClocks, told: list[int]) -> None:
+def test_machine_suspend_is_reported_as_a_forward_clock_step(
+    clocks: FakeClocks, told: list[int]
+) -> None:
     clocks.pass_s(600.0, asleep=True)
     assert told == [600_000 - 1_000]
 
 
-def test_it_stops(clocks: FakeClocks) -> None:
+def test_stopping_the_clock_step_monitor_cancels_its_timer(clocks: FakeClocks) -> None:
     watch = ClockStepMonitor(clocks.wall_clock_ms, lambda _: None)
     watch.start(clocks)
     watch.stop()

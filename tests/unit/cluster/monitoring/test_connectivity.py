@@ -42,7 +42,7 @@ def node(caplog):
     return Follower(caplog)
 
 
-def test_a_normal_start_logs_no_warning(node):
+def test_normal_node_start_logs_no_connectivity_warning(node):
     assert node.sees("", None, STARTUP_S - 1) == []
     assert node.sees("bc", "b", 60) == ["INFO following node b in term 1"]
 
@@ -52,13 +52,13 @@ def test_a_peer_that_never_appears_is_reported_after_the_startup_period(node):
     assert node.sees("b", "b", 1) == ["WARNING peer c is unreachable"]
 
 
-def test_a_long_outage_of_a_peer_is_two_lines(node):
+def test_long_peer_outage_logs_one_line_at_its_start_and_one_at_its_end(node):
     node.sees("bc", "b", 1)
     assert node.sees("b", "b", 600) == ["WARNING peer c is unreachable"]
     assert node.sees("bc", "b", 600) == ["INFO peer c is reachable again after 600.0 s"]
 
 
-def test_losing_both_peers_loses_the_quorum_and_the_leader(node):
+def test_losing_both_peers_logs_the_loss_of_quorum_and_leader(node):
     node.sees("bc", "b", 1)
     assert node.sees("", None, 5) == [
         "WARNING peer b is unreachable",

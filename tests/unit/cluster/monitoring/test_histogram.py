@@ -12,7 +12,9 @@ BOUNDS_S = (0.001, 0.005, 0.25, 2.0)
 
 
 @given(st.lists(st.lists(st.integers(0, 5_000), max_size=20), max_size=5), st.integers(1, 4))
-def test_it_counts_like_the_reference(batches: list[list[int]], repeat: int):
+def test_batch_histogram_matches_the_prometheus_client_histogram(
+    batches: list[list[int]], repeat: int
+):
     ours, theirs = CollectorRegistry(), CollectorRegistry()
     histogram = BatchHistogram("lag_seconds", "A lag", BOUNDS_S)
     ours.register(histogram)

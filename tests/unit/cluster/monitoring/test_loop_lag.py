@@ -64,12 +64,12 @@ def watch(loop: FakeLoop) -> LoopLagMonitor:
     return watch
 
 
-def test_a_loop_that_is_never_held_up_shows_nothing(loop: FakeLoop, watch: LoopLagMonitor):
+def test_loop_lag_is_zero_without_stalls(loop: FakeLoop, watch: LoopLagMonitor):
     loop.pass_quietly(1)
     assert watch.longest_s() == pytest.approx(0, abs=1e-6)
 
 
-def test_the_longest_stall_is_kept_not_the_last(loop: FakeLoop, watch: LoopLagMonitor):
+def test_loop_lag_reports_the_longest_stall_not_the_latest(loop: FakeLoop, watch: LoopLagMonitor):
     for late_s in (0.005, 0.08, 0.02):
         loop.turn(late_s)
     assert watch.longest_s() == pytest.approx(0.08)
@@ -77,7 +77,7 @@ def test_the_longest_stall_is_kept_not_the_last(loop: FakeLoop, watch: LoopLagMo
     assert watch.longest_s() == pytest.approx(0.08)
 
 
-def test_what_is_older_than_the_window_is_forgotten(loop: FakeLoop, watch: LoopLagMonitor):
+def test_loop_lag_forgets_stalls_older_than_its_window(loop: FakeLoop, watch: LoopLagMonitor):
     loop.turn(0.08)
     loop.pass_quietly(WINDOW_S - 2)
     loop.turn(0.02)
@@ -86,7 +86,7 @@ def test_what_is_older_than_the_window_is_forgotten(loop: FakeLoop, watch: LoopL
     assert watch.longest_s() == pytest.approx(0.02)
 
 
-def test_the_timer_runs_at_full_rate_only_after_a_stall(loop: FakeLoop, watch: LoopLagMonitor):
+def test_loop_lag_is_sampled_at_full_rate_only_after_a_stall(loop: FakeLoop, watch: LoopLagMonitor):
     def samples_in(seconds: float) -> int:
         lags.clear()
         loop.pass_quietly(seconds)
@@ -101,7 +101,7 @@ def test_the_timer_runs_at_full_rate_only_after_a_stall(loop: FakeLoop, watch: L
     assert samples_in(1) == round(1 / CALM_PERIOD_S)
 
 
-def test_it_stops(loop: FakeLoop, watch: LoopLagMonitor):
+def test_stopping_the_loop_lag_monitor_cancels_its_timer(loop: FakeLoop, watch: LoopLagMonitor):
     loop.turn(0.08)
     watch.stop()
     assert loop.waiting is not None
@@ -109,7 +109,7 @@ def test_it_stops(loop: FakeLoop, watch: LoopLagMonitor):
     assert watch.longest_s() == pytest.approx(0.08)
 
 
-def test_every_ring_is_told_with_its_lateness(loop: FakeLoop, watch: LoopLagMonitor):
+def test_every_loop_lag_sample_is_passed_to_observers(loop: FakeLoop, watch: LoopLagMonitor):
     told: list[float] = []
     watch.observe_ms.append(told.append)
     for late_s in (0.0015, 0.0195, 0.08):

@@ -24,7 +24,7 @@ async def successes(activity):
     return await values(activity, "executions_total", "queue", outcome="succeeded")
 
 
-async def test_attempts_and_executions_are_counted_by_their_own_outcome():
+async def test_queue_metrics_count_attempts_and_executions_by_outcome():
     activity = QueueActivity()
     activity.observe_transitions(
         {
@@ -42,7 +42,7 @@ async def test_attempts_and_executions_are_counted_by_their_own_outcome():
     assert await values(activity, "attempt_duration_seconds_sum", "queue") == {"q": 2.021}
 
 
-async def test_buffered_durations_land_in_inclusive_buckets():
+async def test_attempt_durations_are_counted_in_inclusive_histogram_buckets():
     activity = QueueActivity()
     for _ in range(700):
         activity.observe_transitions({("q", *SUCCESS): [11, 10, 4_000_000]})
@@ -50,7 +50,7 @@ async def test_buffered_durations_land_in_inclusive_buckets():
     assert [buckets[le] for le in ("0.01", "0.025", "3600.0", "+Inf")] == [700, 1400, 1400, 2100]
 
 
-async def test_labels_are_bounded_and_nothing_is_left_uncounted():
+async def test_queues_beyond_the_label_limit_are_counted_under_one_shared_label():
     activity = QueueActivity()
     activity.observe_transitions({(f"q{n}", *SUCCESS): [1] for n in range(1_000)})
     activity.observe_lag("late", 5, 3)
@@ -60,7 +60,7 @@ async def test_labels_are_bounded_and_nothing_is_left_uncounted():
     assert (await values(activity, "fire_lag_seconds_count", "queue"))[OTHER_QUEUES] == 3
 
 
-async def test_a_queue_keeps_its_label_until_it_is_gone():
+async def test_queue_keeps_its_metric_label_until_it_is_removed():
     activity = QueueActivity()
     activity.observe_transitions({("z", *SUCCESS): [1]})
     names = [f"a{n:03}" for n in range(LABELLED_QUEUES)]
@@ -70,7 +70,7 @@ async def test_a_queue_keeps_its_label_until_it_is_gone():
     assert await successes(activity) == dict.fromkeys([*names, OTHER_QUEUES], 0)
 
 
-async def test_a_queue_name_stays_a_label_value():
+async def test_queue_name_is_escaped_in_metric_labels():
     activity, name = QueueActivity(), 'a"} 1\nforged{x="\\'
     activity.observe_transitions({(name, *SUCCESS): [1]})
     assert await successes(activity) == {name: 1}

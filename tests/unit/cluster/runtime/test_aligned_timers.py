@@ -50,7 +50,9 @@ class Clocks:
 
 
 @given(offsets, st.integers(0, MS), st.integers(1, 5_000))
-def test_a_call_comes_as_a_millisecond_of_the_wall_clock_begins(offset_ns, later_ns, delay_ms):
+def test_aligned_timer_fires_at_the_start_of_a_wall_clock_millisecond(
+    offset_ns, later_ns, delay_ms
+):
     clocks = Clocks(offset_ns)
     clocks.now_ns += later_ns
     began_ms = clocks.timers.monotonic_ms()
@@ -76,7 +78,7 @@ def test_to_be_held_up_between_two_clocks_is_not_taken_for_a_step():
 
 
 @given(st.lists(st.tuples(st.integers(0, 9), st.booleans())))
-def test_calls_come_in_order_and_cancelled_ones_wake_once_at_most(calls):
+def test_aligned_timers_fire_in_order_and_cancelled_ones_wake_at_most_once(calls):
     clocks, rung = Clocks(), []
     for number, (delay_ms, cancelled) in enumerate(calls):
         call = clocks.timers.call_later(delay_ms, partial(rung.append, (delay_ms, number)))
@@ -87,7 +89,7 @@ def test_calls_come_in_order_and_cancelled_ones_wake_once_at_most(calls):
     assert clocks.rings <= len({ms for ms, _ in rung}) + 1
 
 
-def test_a_call_may_ask_for_another_and_one_that_raises_loses_none():
+def test_timer_callback_may_add_a_timer_and_one_that_raises_loses_no_others():
     clocks, rung = Clocks(), []
     clocks.timers.call_later(1, lambda: 1 // 0)
     clocks.timers.call_later(1, lambda: clocks.timers.call_later(1, lambda: rung.append("last")))

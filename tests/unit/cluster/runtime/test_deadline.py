@@ -64,7 +64,7 @@ steps = st.lists(
 
 
 @given(steps)
-def test_it_calls_back_at_its_moment_and_only_then(steps: list[tuple[str, int]]) -> None:
+def test_deadline_fires_only_at_its_latest_set_time(steps: list[tuple[str, int]]) -> None:
     loop: Any = VirtualLoop()
     deadline = Deadline(loop, NAP_S)
     called: list[float] = []
@@ -89,7 +89,7 @@ def test_it_calls_back_at_its_moment_and_only_then(steps: list[tuple[str, int]])
     assert called == expected
 
 
-def test_moving_it_for_every_request_sets_no_timers() -> None:
+def test_moving_a_deadline_repeatedly_sets_only_one_loop_timer() -> None:
     loop: Any = VirtualLoop()
     deadline = Deadline(loop, NAP_S)
     for _ in range(1000):

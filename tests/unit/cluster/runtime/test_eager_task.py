@@ -28,7 +28,7 @@ async def turns(count: int) -> None:
         await asyncio.sleep(0)
 
 
-async def test_what_waits_for_nothing_ends_at_once() -> None:
+async def test_eager_task_that_never_awaits_finishes_synchronously() -> None:
     async def work() -> None:
         done.append(1)
 
@@ -36,7 +36,7 @@ async def test_what_waits_for_nothing_ends_at_once() -> None:
     assert Run(work()).ended == len(done) == 1
 
 
-async def test_it_goes_on_in_the_turn_after_what_it_waits_for() -> None:
+async def test_eager_task_resumes_in_the_loop_iteration_after_its_future_is_done() -> None:
     async def work() -> None:
         seen.append(await first)
         await asyncio.sleep(0)
@@ -63,7 +63,7 @@ async def test_it_goes_on_in_the_turn_after_what_it_waits_for() -> None:
 
 
 @pytest.mark.parametrize("answered", [False, True])
-async def test_cancelling_reaches_the_wait_even_when_its_answer_is_there(answered: bool) -> None:
+async def test_eager_task_is_cancelled_even_if_its_future_is_already_done(answered: bool) -> None:
     async def work() -> None:
         try:
             await answer
@@ -83,7 +83,7 @@ async def test_cancelling_reaches_the_wait_even_when_its_answer_is_there(answere
     assert run.ended == 1
 
 
-async def test_cancelling_between_two_turns() -> None:
+async def test_eager_task_cancelled_while_yielding_does_not_resume() -> None:
     async def work() -> None:
         await asyncio.sleep(0)
         raise AssertionError("cancelled before")
@@ -94,7 +94,7 @@ async def test_cancelling_between_two_turns() -> None:
     assert run.ended == 1
 
 
-async def test_cancelling_from_within_reaches_the_next_wait() -> None:
+async def test_eager_task_that_cancels_itself_is_cancelled_at_its_next_await() -> None:
     async def work() -> None:
         await asyncio.sleep(0)
         run.eager.cancel()
@@ -107,7 +107,7 @@ async def test_cancelling_from_within_reaches_the_next_wait() -> None:
     assert run.ended == 1
 
 
-async def test_cancelling_waits_for_the_task_that_it_waits_for() -> None:
+async def test_cancelled_eager_task_waits_for_the_task_that_it_awaits() -> None:
     async def child() -> None:
         try:
             await asyncio.Event().wait()
@@ -128,7 +128,7 @@ async def test_cancelling_waits_for_the_task_that_it_waits_for() -> None:
     assert run.ended == 1
 
 
-async def test_an_error_ends_it_and_is_not_swallowed() -> None:
+async def test_exception_ends_an_eager_task_and_is_raised() -> None:
     async def work() -> None:
         raise OSError("a defect")
 

@@ -59,7 +59,7 @@ async def turns_of_others(services: Services, jobs: list[dict[str, Any]]) -> int
     return others
 
 
-async def test_others_run_between_jobs_that_may_take_long_and_after_a_few_that_do_not(
+async def test_batch_create_yields_after_each_expensive_job_and_every_few_cheap_ones(
     services: Services, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(turns, "SLICE_S", 0.0)
@@ -71,7 +71,7 @@ async def test_others_run_between_jobs_that_may_take_long_and_after_a_few_that_d
     assert 2 * 10 <= quick <= 2 * 10 + 5, "after each 16 jobs read, and after each 16 answered"
 
 
-async def test_a_short_turn_is_not_shared(
+async def test_batch_within_its_time_slice_does_not_yield(
     services: Services, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(turns, "SLICE_S", 3600.0)
@@ -83,7 +83,9 @@ async def test_a_short_turn_is_not_shared(
     assert not ran
 
 
-async def test_a_turn_of_the_loop_has_one_bound_for_all(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_requests_in_one_loop_iteration_share_one_time_slice(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     now_s = 0.0
     monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: now_s)
     shared = turns.TimeSlice()
@@ -104,7 +106,7 @@ async def test_a_turn_of_the_loop_has_one_bound_for_all(monkeypatch: pytest.Monk
     assert shared.clock() < shared.ends_s
 
 
-async def test_a_shared_turn_begins_anew(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_yielding_starts_a_new_time_slice(monkeypatch: pytest.MonkeyPatch) -> None:
     now_s = 0.0
     monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: now_s)
     shared = turns.TimeSlice()

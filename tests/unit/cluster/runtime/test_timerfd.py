@@ -11,7 +11,7 @@ import pytest
 from timeball.cluster.runtime.timerfd import TimerFd
 
 
-async def test_it_rings_not_before_its_time_and_until_it_is_set_anew():
+async def test_timerfd_fires_from_its_deadline_until_it_is_reset():
     rung: asyncio.Queue[int] = asyncio.Queue()
     with closing(TimerFd(lambda: rung.put_nowait(time.monotonic_ns()))) as alarm:
         at_ns = time.monotonic_ns() + 2_000_000
@@ -25,12 +25,12 @@ async def test_it_rings_not_before_its_time_and_until_it_is_set_anew():
         assert rung.qsize() == before
 
 
-async def test_what_the_kernel_refuses_is_raised():
+async def test_timerfd_raises_os_error_for_an_invalid_time():
     with closing(TimerFd(pytest.fail)) as alarm, pytest.raises(OSError, match="Invalid"):
         alarm.set(-1)
 
 
-async def test_one_that_is_closed_leaves_the_next_alone():
+async def test_closed_timerfd_does_not_affect_a_new_one():
     rung = asyncio.Event()
     former = TimerFd(pytest.fail)
     former.close()

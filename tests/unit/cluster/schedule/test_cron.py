@@ -128,7 +128,9 @@ OUTCOMES = [
 @pytest.mark.parametrize(
     ("expression", "after", "expected"), [pytest.param(*row[1:], id=row[0]) for row in OUTCOMES]
 )
-def test_outcomes(expression: str, after: str, expected: str) -> None:
+def test_cron_expressions_match_the_expected_times(
+    expression: str, after: str, expected: str
+) -> None:
     wanted = expected.split()
     assert first(expression, after, len(wanted)) == wanted
 
@@ -137,29 +139,29 @@ GUIDE = (Path(__file__).resolve().parents[4] / "docs" / "guides/cron.md").read_t
 EXAMPLES = re.findall(r"^\| `([^`]+)` \| [^|]+ \| (\d[^|]*) \|$", GUIDE, re.MULTILINE)
 
 
-def test_the_guide_has_examples() -> None:
+def test_all_cron_examples_in_the_guide_are_extracted() -> None:
     assert len(EXAMPLES) == len(GUIDE.split("## Examples")[1].split("\n| `")) - 1 > 10
 
 
 @pytest.mark.parametrize(("expression", "times"), EXAMPLES)
-def test_the_examples_of_the_guide(expression: str, times: str) -> None:
+def test_cron_examples_in_the_guide_match_their_listed_times(expression: str, times: str) -> None:
     wanted = [wall(time) for time in times.split(", ")]
     cron = CronExpression(expression)
     assert list(islice(cron.matches(wall("2026-01-01"), wall("9991-01-01")), len(wanted))) == wanted
 
 
-def test_the_guide_names_every_nickname() -> None:
+def test_cron_guide_lists_every_nickname_with_its_expression() -> None:
     rows = re.findall(r"^\| (`@[^|]+) \| `([^`]+)` \|$", GUIDE, re.MULTILINE)
     told = {name: text for names, text in rows for name in re.findall(r"`([^`]+)`", names)}
     assert told == NICKNAMES
 
 
 @pytest.mark.parametrize("nickname", NICKNAMES)
-def test_a_nickname_follows_the_clock_as_its_expression_does(nickname: str) -> None:
+def test_hourly_is_the_only_cron_nickname_that_counts_as_a_wildcard(nickname: str) -> None:
     assert CronExpression(nickname).is_wildcard == (nickname == "@hourly")
 
 
-def test_a_star_before_the_day_follows_the_clock() -> None:
+def test_cron_is_a_wildcard_only_if_a_time_field_starts_with_a_star() -> None:
     for text in ("*/10 0 3 * * *", "0 */5 3 * * *", "0 0 * * * *", "0 * * * *", "* 3 * * *"):
         assert CronExpression(text).is_wildcard, text
     for text in ("0 3 * * *", "0 0 3 ? * *", "0 0,*/12 3 * * *", "0 0-59 3 * * *"):
@@ -280,7 +282,7 @@ REFUSED = [
     ("expression", "hint"),
     [pytest.param(*row[1:], id=f"{row[0]}: {row[1][:20]!r}") for row in REFUSED],
 )
-def test_what_is_refused_and_the_hint(expression: str, hint: str) -> None:
+def test_invalid_cron_expression_is_rejected_with_a_hint(expression: str, hint: str) -> None:
     for window in (False, True):
         with pytest.raises(TimetableError, match=f"^expression: .*{hint}") as caught:
             CronExpression(expression, window=window)
@@ -303,7 +305,7 @@ HOSTILE = [
 
 
 @pytest.mark.parametrize("text", HOSTILE, ids=range(len(HOSTILE)))
-def test_cron_16_hostile_text_costs_bounded_work(text: str) -> None:
+def test_pathological_cron_text_is_parsed_with_bounded_work(text: str) -> None:
     """Counted in calls of Python's, not in time, so that a slow machine passes too."""
     calls = 0
 
@@ -321,7 +323,7 @@ def test_cron_16_hostile_text_costs_bounded_work(text: str) -> None:
     assert calls < 5_000
 
 
-def test_cron_16_the_impossible_is_found_by_shapes_and_not_by_a_search(
+def test_impossible_cron_date_is_rejected_without_a_search(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def fail(*_: object) -> None:
@@ -332,7 +334,7 @@ def test_cron_16_the_impossible_is_found_by_shapes_and_not_by_a_search(
         CronExpression("0 0 30 2 *")
 
 
-def test_no_expression_is_silent_for_as_long_as_the_horizon() -> None:
+def test_rarest_cron_dates_still_occur_within_the_search_horizon() -> None:
     """The rarest dates: 29 February on a given weekday, through the 400 years of the calendar."""
     for weekday in range(7):
         cron = CronExpression(f"0 0 ? 2 {weekday}#5")
@@ -361,7 +363,7 @@ def test_no_expression_is_silent_for_as_long_as_the_horizon() -> None:
         ("59,0 59,0 23,0 * * *", "2026-01-01T23:59:59", "2026-01-02T00:00:01"),
     ],
 )  # fmt: skip
-def test_a_window_ends_at_the_first_second_that_does_not_match(
+def test_cron_window_ends_at_the_first_second_that_does_not_match(
     expression: str, begins: str, ends: str
 ) -> None:
     window = parse(expression, window=True)
@@ -373,7 +375,7 @@ def test_a_window_ends_at_the_first_second_that_does_not_match(
     assert not window.includes(wall(ends))
 
 
-def test_a_window_that_covers_all_never_ends_and_is_not_walked(
+def test_cron_window_that_covers_all_time_has_no_end_and_is_not_searched(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     looks = 0
@@ -392,7 +394,7 @@ def test_a_window_that_covers_all_never_ends_and_is_not_walked(
     assert parse("* * * * *").first_not_from(at) == at
 
 
-def test_a_window_of_five_fields_is_not_an_expression_of_five_fields() -> None:
+def test_five_field_cron_window_covers_the_whole_minute() -> None:
     nine = wall("2026-01-01T09:00")
     assert list(parse("0 9 * * *").matches(nine, nine + 120)) == [nine]
     assert list(parse("0 9 * * *", window=True).matches(nine, nine + 120)) == list(
@@ -400,7 +402,7 @@ def test_a_window_of_five_fields_is_not_an_expression_of_five_fields() -> None:
     )
 
 
-def test_counts_leap_over_days(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_counting_cron_matches_takes_one_lookup_per_month(monkeypatch: pytest.MonkeyPatch) -> None:
     months = 0
     look = CronDays._of
 
@@ -415,7 +417,7 @@ def test_counts_leap_over_days(monkeypatch: pytest.MonkeyPatch) -> None:
     assert months <= 10 * 12 + 3
 
 
-def test_the_ends_of_the_calendar_are_answers() -> None:
+def test_cron_handles_the_first_and_last_years_of_the_calendar() -> None:
     every, window = CronExpression("* * * * *"), CronExpression("0 0-9 * * *", window=True)
     end = wall(f"{LAST_YEAR + 1}-01-01")
     assert every.first_from(end - 60) == end - 60

@@ -33,11 +33,11 @@ DESCRIPTIONS = {
 
 
 @pytest.mark.parametrize("expression", DESCRIPTIONS)
-def test_an_expression_is_described_by_what_it_matches(expression):
+def test_cron_expression_is_described_in_english(expression):
     assert describe_expression(expression) == DESCRIPTIONS[expression]
 
 
-def test_a_timetable_names_its_rules_and_bounds():
+def test_schedule_description_lists_its_rules_and_bounds():
     rules = (Every(5_400_000, 0), Every(60_000, 0), Cron("0 3 * * *", "Asia/Tokyo"), At((0, 1)))
     timetable = Timetable(rules, max_runs=3, exclusions=(Window("* 0 * * *"),))
     assert describe_timetable(timetable) == (
@@ -46,5 +46,5 @@ def test_a_timetable_names_its_rules_and_bounds():
     )
 
 
-def test_an_expression_that_cannot_be_parsed_is_shown_as_it_is():
+def test_unparsable_cron_expression_is_described_verbatim():
     assert describe_timetable(Timetable((Cron("soon"),))) == "Cron soon (UTC)"

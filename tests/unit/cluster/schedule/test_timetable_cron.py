@@ -71,7 +71,7 @@ def names(expression: str, zone: str, after: str, *expected: str) -> None:
         ("*/30 2 * * *", "2026-03-08T06:00", "2026-03-09T06:00 2026-03-09T06:30"),
     ],
 )
-def test_cron_01_times_in_a_gap_fire_once_right_after_it(expression, after, expected):
+def test_cron_times_in_a_dst_gap_fire_once_right_after_the_gap(expression, after, expected):
     names(expression, NEW_YORK, after, *expected.split())
 
 
@@ -94,16 +94,20 @@ def test_cron_01_times_in_a_gap_fire_once_right_after_it(expression, after, expe
          "2026-10-25T00:30 2026-10-26T02:30"),
     ],
 )  # fmt: skip
-def test_cron_03_a_fixed_time_fires_in_the_first_copy_only(expression, zone, after, expected):
+def test_fixed_cron_time_in_a_repeated_dst_hour_fires_only_the_first_time(
+    expression, zone, after, expected
+):
     names(expression, zone, after, *expected.split())
 
 
 @pytest.mark.parametrize("after", ["2026-11-01T05:45", "2026-11-01T06:10"])
-def test_cron_04_asked_in_the_second_copy_the_next_is_tomorrow(after):
+def test_next_fixed_cron_time_during_the_repeated_dst_hour_is_tomorrow(after):
     names("30 1 * * *", NEW_YORK, after, "2026-11-02T06:30", "2026-11-03T06:30")
 
 
-def test_cron_04_an_answer_that_is_not_later_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_next_fire_time_that_does_not_advance_raises_an_error(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(fire_times, "first_from", lambda *_: ms("2026-11-01T05:30") // 1000)
     at = ms("2026-11-01T06:10")
     with pytest.raises(TimetableError, match="not later") as caught:
@@ -128,11 +132,11 @@ def test_cron_04_an_answer_that_is_not_later_is_an_error(monkeypatch: pytest.Mon
          "2026-11-01T04:00 2026-11-01T07:00 2026-11-01T09:00 2026-11-01T11:00"),
     ],
 )  # fmt: skip
-def test_cron_05_what_follows_the_clock_fires_in_both_copies(expression, after, expected):
+def test_wildcard_cron_fires_in_both_copies_of_a_repeated_dst_hour(expression, after, expected):
     names(expression, NEW_YORK, after, *expected.split())
 
 
-def test_cron_05_seconds_follow_real_time_through_the_repeated_hour():
+def test_cron_with_seconds_follows_real_time_through_the_repeated_dst_hour():
     timetable = cron("*/10 * * * * *", NEW_YORK)
     for hour in range(4, 9):
         start = ms(f"2026-11-01T{hour:02}:00")
@@ -153,7 +157,7 @@ def test_cron_05_seconds_follow_real_time_through_the_repeated_hour():
         ("0 0 * 3 sat", "Asia/Beirut", "2026-03-28T12:00", "2027-03-05T22:00"),
     ],
 )  # fmt: skip
-def test_cron_07_a_midnight_that_is_missing_fires_after_the_gap(
+def test_cron_at_a_midnight_skipped_by_dst_fires_after_the_gap(
     expression, zone, after, expected
 ):  # fmt: skip
     names(expression, zone, after, *expected.split())
@@ -172,13 +176,13 @@ def test_cron_07_a_midnight_that_is_missing_fires_after_the_gap(
          "2010-03-04T12:30 2010-03-05T15:30"),
     ],
 )  # fmt: skip
-def test_cron_10_a_day_that_a_zone_leaps_over_is_not_made_up_for(
+def test_cron_does_not_make_up_for_a_day_that_its_time_zone_skipped(
     expression, zone, after, expected
 ):  # fmt: skip
     names(expression, zone, after, *expected.split())
 
 
-def test_cron_10_a_change_of_exactly_three_hours_neither_doubles_nor_stalls():
+def test_three_hour_offset_change_neither_duplicates_nor_stalls_cron():
     at = ms("2020-10-03T00:00")
     seen = next_fires(cron("0 * * * *", "Antarctica/Casey"), at, 48)
     seen_fixed = next_fires(cron("30 1 * * *", "Antarctica/Casey"), at, 5)
@@ -189,23 +193,23 @@ def test_cron_10_a_change_of_exactly_three_hours_neither_doubles_nor_stalls():
           "2020-10-02T17:30", "2020-10-03T16:01", "2020-10-04T14:30")  # fmt: skip
 
 
-def test_cron_11_a_month_begins_at_local_midnight():
+def test_monthly_cron_fires_at_local_midnight():
     names("0 0 1 * *", "Europe/Berlin", "2026-02-23T00:00",
           "2026-02-28T23:00", "2026-03-31T22:00", "2026-04-30T22:00")  # fmt: skip
 
 
-def test_cron_16_what_a_zone_always_skips_ends_the_search():
+def test_cron_that_always_falls_in_a_dst_gap_has_no_next_time():
     """The last Sunday of March at half past two never shows on a wall in Berlin."""
     assert first_after(cron("*/30 2 25-31 3 */7", "Europe/Berlin"), ms("2026-01-01T00:00")) is None
 
 
-def test_cron_17_seconds_come_first():
+def test_first_field_of_a_six_field_cron_is_seconds():
     start = ms("2026-01-01T00:00")
     assert next_fires(cron("* * * * * *"), start, 3) == [start + 1000, start + 2000, start + 3000]
     assert next_fires(cron("30 5 0 * * *"), start, 1) == [start + 5 * 60_000 + 30_000]
 
 
-def test_the_ends_of_time_are_answers():
+def test_cron_schedule_handles_the_earliest_and_latest_timestamps():
     assert first_after(cron("* * * * *"), -(10**15)) == 0
     assert walk(cron("* * * * *"), -(10**15), 60_000, 9) == [0, 60_000]
     assert count_between(cron("* * * * *"), -(10**15), 60_000) == 2
@@ -216,7 +220,7 @@ def test_the_ends_of_time_are_answers():
     assert walk(cron("* * * * *"), 10**30, 10**31, 9) == []
 
 
-def test_until_is_the_last_that_counts():
+def test_cron_schedule_includes_its_until_time():
     nine = ms("2026-01-02T09:00")
     start = ms("2026-01-01T00:00")
     assert len(next_fires(cron("0 9 * * *", until_ms=nine), start, 9)) == 2
@@ -224,7 +228,9 @@ def test_until_is_the_last_that_counts():
     assert count_between(cron("0 9 * * *", until_ms=nine - 1), start, nine + 10**9) == 1
 
 
-def test_the_search_for_a_rare_date_leaps(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_search_for_a_rare_cron_date_needs_few_time_zone_lookups(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Any client may send such dates, a thousand at once: no walk through every change of time."""
     looks: list[int] = []
     look = Zone.period

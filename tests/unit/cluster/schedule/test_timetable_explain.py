@@ -20,7 +20,7 @@ def explained(expression: str, zone: str, after: str, count: int) -> list[Fire]:
     return explain_fires(Timetable((Cron(expression, zone),)), ms(after), count)
 
 
-def test_most_fires_need_no_reason() -> None:
+def test_ordinary_fire_time_is_explained_without_notes() -> None:
     (fire,) = explained("30 9 * * *", "Asia/Kathmandu", "2026-01-01T00:00", 1)
     assert fire == Fire(
         nominal_ms=ms("2026-01-01T03:45"),
@@ -32,7 +32,7 @@ def test_most_fires_need_no_reason() -> None:
     )
 
 
-def test_a_time_in_a_gap_is_told() -> None:
+def test_explanation_notes_a_time_that_falls_in_a_dst_gap() -> None:
     fire, following = explained("0,30 2 * * *", NEW_YORK, "2026-03-07T12:00", 2)
     assert fire.local == "2026-03-08T03:00:00-04:00"
     change, gap = fire.why
@@ -48,7 +48,7 @@ def test_a_time_in_a_gap_is_told() -> None:
     assert "never show 02:00 and 02:01 and 02:02 and others;" in fire.why[1]
 
 
-def test_a_repeated_time_is_told() -> None:
+def test_explanation_notes_a_time_in_the_repeated_dst_hour() -> None:
     (fixed,) = explained("30 1 * * *", NEW_YORK, "2026-10-31T12:00", 1)
     assert fixed.local == "2026-11-01T01:30:00-04:00"
     assert fixed.why == [
@@ -61,7 +61,7 @@ def test_a_repeated_time_is_told() -> None:
     assert "UTC-04:00 to UTC-05:00" in second.why[0]
 
 
-def test_cron_10_a_day_that_is_leapt_over_shows_as_a_change_of_clocks() -> None:
+def test_explanation_shows_a_skipped_calendar_day_as_an_offset_change() -> None:
     fire, _ = explained("0 12 * * *", "Pacific/Apia", "2011-12-29T23:00", 2)
     assert fire.local == "2011-12-31T12:00:00+14:00"
     assert fire.why == [
@@ -69,7 +69,7 @@ def test_cron_10_a_day_that_is_leapt_over_shows_as_a_change_of_clocks() -> None:
     ]
 
 
-def test_cron_19_an_etc_name_is_told_to_count_westwards() -> None:
+def test_explanation_notes_the_inverted_sign_of_etc_gmt_zones() -> None:
     (fire,) = explained("0 0 * * *", "Etc/GMT+5", "2026-01-01T00:00", 1)
     assert fire.local == "2026-01-01T00:00:00-05:00"
     assert fire.why == ["Etc/GMT+5 means UTC-05:00: the sign of Etc/GMT names is inverted"]
@@ -77,7 +77,7 @@ def test_cron_19_an_etc_name_is_told_to_count_westwards() -> None:
     assert fire.why == []
 
 
-def test_excluded_times_stand_between_the_fires_with_their_reason() -> None:
+def test_explanation_lists_excluded_times_between_fires_with_their_reason() -> None:
     timetable = Timetable(
         (Cron("0 9 * * *", "Europe/Berlin"),),
         exclusions=(
@@ -101,7 +101,7 @@ def test_excluded_times_stand_between_the_fires_with_their_reason() -> None:
     assert fires[0].why == fires[4].why == []
 
 
-def test_a_long_run_of_excluded_times_is_cut_and_says_so() -> None:
+def test_explanation_truncates_a_long_run_of_excluded_times_and_says_so() -> None:
     timetable = Timetable((Every(1000, 0),), exclusions=(Window("* 0-22 * * *"),))
     fires = explain_fires(timetable, ms("2026-01-01T00:00"), 2)
     assert [fire.excluded for fire in fires] == [True] * EXCLUDED_SHOWN + [False] * 2
@@ -119,7 +119,7 @@ def test_a_long_run_of_excluded_times_is_cut_and_says_so() -> None:
     assert all("further" not in reason for fire in fires for reason in fire.why)
 
 
-def test_jitter_and_the_rules_that_name_a_time_are_told() -> None:
+def test_explanation_notes_jitter_and_the_rules_that_produce_a_time() -> None:
     union = Timetable((Every(HOUR, 250), Cron("0 9 * * *", "Asia/Tokyo"), Every(24 * HOUR, 0)))
     fires = explain_fires(union, ms("2026-01-01T23:30"), 2, offset_ms=1234)
     both, interval = fires
@@ -132,7 +132,7 @@ def test_jitter_and_the_rules_that_name_a_time_are_told() -> None:
     assert interval.why[0] == "named by rules[0]"
 
 
-def test_fires_are_those_of_the_timetable_within_its_bounds() -> None:
+def test_explained_fires_equal_the_times_of_the_bounded_schedule() -> None:
     timetable = Timetable(
         (Cron("*/20 * * * *", NEW_YORK), Every(7 * 60_000, 0)),
         start_ms=ms("2026-11-01T04:00"),

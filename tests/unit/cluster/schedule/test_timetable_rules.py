@@ -70,7 +70,7 @@ def days(*texts: str) -> tuple[tuple[int, int], ...]:
 # --- intervals and instants ---------------------------------------------------------------------
 
 
-def test_an_interval_counts_from_its_anchor_to_the_millisecond_for_ever():
+def test_interval_counts_exact_milliseconds_from_its_anchor():
     every = Timetable((Every(333, 1_000_000_007),))
     assert next_fires(every, 0, 3) == [1_000_000_007, 1_000_000_340, 1_000_000_673]
     assert first_after(every, 1_000_000_340) == 1_000_000_673
@@ -80,14 +80,14 @@ def test_an_interval_counts_from_its_anchor_to_the_millisecond_for_ever():
     assert 10**14 < far <= 10**14 + 333
 
 
-def test_an_interval_knows_no_calendar():
+def test_daily_interval_is_always_24_hours():
     """A day is 24 hours, also where the clocks change and in a leap year."""
     day = Timetable((Every(DAY, ms("2026-02-27T09:30")),))
     got = next_fires(day, ms("2026-02-27T09:30"), 500)
     assert {later - earlier for earlier, later in pairwise(got)} == {DAY}
 
 
-def test_the_longest_interval_and_the_end_of_time():
+def test_maximum_interval_works_up_to_the_last_timestamp():
     every = Timetable((Every(MAX_INTERVAL_MS, 0),))
     validate(every)
     assert first_after(every, 0) == MAX_INTERVAL_MS
@@ -98,7 +98,7 @@ def test_the_longest_interval_and_the_end_of_time():
     assert count_between(at_the_end, 0, 10**20) == 1
 
 
-def test_instants_are_each_named_once_and_end():
+def test_schedule_of_explicit_times_fires_each_once_and_ends():
     at = Timetable((At((5, 7, 1_000)),))
     validate(at)
     assert next_fires(at, 0, 9) == [5, 7, 1_000]
@@ -112,7 +112,7 @@ def test_instants_are_each_named_once_and_end():
 # --- unions and bounds --------------------------------------------------------------------------
 
 
-def test_equal_times_of_two_rules_are_one():
+def test_time_produced_by_two_rules_fires_once():
     union = Timetable((Every(2 * HOUR, 0), Cron("0 */3 * * *"), At((6 * HOUR, 7 * HOUR))))
     assert not is_simple(union)
     wanted = [2, 3, 4, 6, 7, 8, 9, 10, 12]
@@ -128,12 +128,12 @@ def test_equal_times_of_two_rules_are_one():
     assert asked == wanted
 
 
-def test_one_rule_that_ends_does_not_end_the_others():
+def test_schedule_continues_after_one_of_its_rules_ends():
     union = Timetable((At((HOUR,)), Cron("*/30 2 25-31 3 */7", "Europe/Berlin"), Every(DAY, 0)))
     assert next_fires(union, 0, 3) == [HOUR, DAY, 2 * DAY]
 
 
-def test_a_union_in_two_zones_runs_twice_where_their_times_differ():
+def test_union_in_two_time_zones_fires_twice_when_their_offsets_differ():
     union = Timetable((Cron("0 9 * * *", "Europe/Berlin"), Cron("0 9 * * *", "Africa/Lagos")))
     assert shown(next_fires(union, ms("2026-03-28T00:00"), 4)) == [
         "2026-03-28T08:00",  # both
@@ -143,7 +143,7 @@ def test_a_union_in_two_zones_runs_twice_where_their_times_differ():
     ]
 
 
-def test_start_and_until_both_count():
+def test_schedule_start_and_until_are_inclusive():
     bounded = Timetable((Every(HOUR, 0),), start_ms=3 * HOUR, until_ms=5 * HOUR)
     validate(bounded)
     wanted = [3 * HOUR, 4 * HOUR, 5 * HOUR]
@@ -161,7 +161,7 @@ def test_start_and_until_both_count():
     assert next_fires(one, 0, 9) == [3 * HOUR]
 
 
-def test_the_last_times_are_found_among_millions():
+def test_latest_fire_times_are_found_among_millions():
     seconds = Timetable((Every(SECOND, 0), At((500,))), until_ms=366 * DAY)
     assert last_times(seconds, 0, 1000 * DAY, 2) == [366 * DAY - SECOND, 366 * DAY]
     assert last_times(seconds, 0, 999, 5) == [500]
@@ -172,7 +172,7 @@ def test_the_last_times_are_found_among_millions():
 # --- exclusions ---------------------------------------------------------------------------------
 
 
-def test_dates_are_days_of_their_own_calendar():
+def test_excluded_dates_use_their_own_time_zone():
     """Christmas in Tokyo ends nine hours before it does in UTC."""
     hourly = Timetable(
         (Every(HOUR, 0),), exclusions=(Dates(days("2026-12-24/2026-12-25"), "Asia/Tokyo"),)
@@ -201,14 +201,14 @@ def test_dates_are_days_of_their_own_calendar():
         ("Europe/Berlin", "2026-05-05", 24),
     ],
 )
-def test_a_day_is_as_long_as_its_clocks_make_it(zone, date, hours):
+def test_excluded_date_has_its_true_length_on_a_dst_change(zone, date, hours):
     start, end = ms(f"{date}T00:00") - 3 * DAY, ms(f"{date}T00:00") + 4 * DAY
     minutes = Timetable((Every(MINUTE, 0),), exclusions=(Dates(days(date), zone),))
     got = how_many(minutes, start, end)
     assert 7 * 24 * 60 - got == pytest.approx(hours * 60)
 
 
-def test_a_window_of_five_fields_covers_whole_minutes_and_of_six_seconds():
+def test_exclusion_window_covers_minutes_with_five_fields_and_seconds_with_six():
     seconds = Every(SECOND, 0)
     minute = Timetable((seconds,), exclusions=(Window("1 0 1 1 *"),))
     validate(minute)
@@ -220,7 +220,7 @@ def test_a_window_of_five_fields_covers_whole_minutes_and_of_six_seconds():
     assert next_fires(between, 950, 1) == [2050]
 
 
-def test_a_window_is_on_the_wall_twice_in_a_repeated_hour_and_in_no_gap():
+def test_exclusion_window_matches_a_repeated_dst_hour_twice_and_a_gap_never():
     """Unlike the fixed times of a rule, it is what clocks show."""
     half_hours = Timetable(
         (Every(HOUR // 2, 0),), exclusions=(Window("* 1 * * *", "America/New_York"),)
@@ -234,7 +234,7 @@ def test_a_window_is_on_the_wall_twice_in_a_repeated_hour_and_in_no_gap():
     assert shown(next_fires(in_the_gap, ms("2026-03-07T12:00"), 1)) == ["2026-03-08T07:00"]
 
 
-def test_two_exclusions_cover_what_either_does():
+def test_multiple_exclusions_exclude_their_union():
     office = Timetable(
         (Cron("0 * * * *", "Europe/Berlin"),),
         exclusions=(
@@ -264,7 +264,7 @@ class Counted:
         return self.function(*arguments)
 
 
-def test_what_is_excluded_is_left_in_one_leap(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_excluded_period_is_skipped_with_few_lookups(monkeypatch: pytest.MonkeyPatch) -> None:
     """A year of seconds costs a few looks, and so does all of time."""
     coverage_at = Counted(exclusions_module.coverage_at)
     started = Counted(rules_module.times_after)
@@ -281,7 +281,7 @@ def test_what_is_excluded_is_left_in_one_leap(monkeypatch: pytest.MonkeyPatch) -
     assert started.calls < 20
 
 
-def test_exclusions_that_leave_nothing_end_the_search_in_bounded_looks(
+def test_exclusions_that_cover_everything_end_the_search_with_bounded_work(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     coverage_at = Counted(exclusions_module.coverage_at)
@@ -310,7 +310,7 @@ def test_exclusions_that_leave_nothing_end_the_search_in_bounded_looks(
     assert coverage_at.calls < 30
 
 
-def test_a_question_long_before_the_first_time_is_no_long_search():
+def test_search_horizon_starts_at_the_first_excluded_time_not_at_the_query_time():
     """The horizon counts from the first time that is excluded."""
     late = Timetable(
         (Every(HOUR, ms("2026-01-01T00:00")),), exclusions=(Dates(days("2026-01-01")),)
@@ -322,7 +322,7 @@ HALF = Timetable((Every(SECOND, 0),), exclusions=(Window("*/2 * * * * *"),))
 """Every other second is left out: a search looks at each."""
 
 
-def test_a_walk_ends_where_its_looks_are_spent_and_says_how_far_it_came():
+def test_schedule_walk_stops_at_its_work_limit_and_reports_how_far_it_got():
     found, at = [], 0
     steps = 0
     while at < DAY:
@@ -337,7 +337,7 @@ def test_a_walk_ends_where_its_looks_are_spent_and_says_how_far_it_came():
     assert steps > 20
 
 
-def test_a_walk_of_hostile_exclusions_is_bounded_as_a_whole(monkeypatch):
+def test_schedule_walk_with_pathological_exclusions_does_bounded_work(monkeypatch):
     coverage_at = Counted(exclusions_module.coverage_at)
     monkeypatch.setattr(timetable_module, "coverage_at", coverage_at)
     windows = ["0-58 * * * * *", "* 0-58 * * * *", "* * 0-22 * * *", "* * * 1-30 * *"]
@@ -403,14 +403,14 @@ REFUSED: list[tuple[str, Timetable]] = [
 
 
 @pytest.mark.parametrize(("field", "timetable"), REFUSED)
-def test_the_field_that_is_wrong_is_named(field: str, timetable: Timetable) -> None:
+def test_invalid_timetable_error_names_the_field(field: str, timetable: Timetable) -> None:
     with pytest.raises(TimetableError) as caught:
         validate(timetable)
     assert caught.value.field == field
     assert len(caught.value.detail) < 300
 
 
-def test_all_limits_may_be_reached() -> None:
+def test_timetable_at_every_limit_is_valid() -> None:
     validate(
         Timetable(
             (Every(MAX_INTERVAL_MS, LAST_INSTANT_MS), Every(MIN_INTERVAL_MS, 0),

@@ -27,7 +27,7 @@ def seconds(text: str) -> int:
      "/etc/localtime", "europe/berlin", "Z", "+05:30", "GMT+5", "", "Europe/Berlin\x00",
      "Europe/Berlin\n", "Europe", "Europe/", "Europe/Berlin/", "tzdata.zi", "\ud800", "x" * 10_000],
 )  # fmt: skip
-def test_cron_19_only_listed_zones(name):
+def test_time_zone_outside_the_iana_list_is_rejected(name):
     every = Every(1000, 0)
     for timetable, field in [
         (Timetable((Cron("0 0 * * *", name),)), "rules[0].time_zone"),
@@ -41,14 +41,14 @@ def test_cron_19_only_listed_zones(name):
         assert len(caught.value.detail) < 300
 
 
-def test_cron_19_etc_names_count_westwards():
+def test_etc_gmt_plus_five_is_five_hours_behind_utc():
     timetable = Timetable((Cron("0 0 * * *", "Etc/GMT+5"),))
     (at,) = next_fires(timetable, seconds("2026-01-01T00:00") * 1000, 1)
     assert at == seconds("2026-01-01T05:00") * 1000
     assert zone("Etc/GMT+5").offset(at // 1000) == -5 * 3600
 
 
-def test_every_listed_zone_loads_and_answers():
+def test_every_listed_time_zone_loads_and_gives_a_next_fire_time():
     after = seconds("2026-03-01T00:00") * 1000
     assert {"UTC", "Europe/Berlin", "Asia/Kathmandu", "Cuba", "US/Pacific"} <= zone_names()
     assert len(zone_names()) > 590
@@ -58,13 +58,13 @@ def test_every_listed_zone_loads_and_answers():
         assert after < got <= after + 86_400_000
 
 
-def test_cron_19_a_release_fixes_the_zone_data_and_tells_it():
+def test_tzdata_dependency_is_pinned_to_the_reported_version():
     (needed,) = [text for text in metadata.requires("timeball") or () if text.startswith("tzdata")]
     pinned, _, _ = needed.partition(";")
     assert pinned.strip() == f"tzdata=={data_version()}"
 
 
-def test_cron_03_havana_by_the_data_of_before_its_clocks_stood_still(monkeypatch):
+def test_repeated_half_past_midnight_in_havana_fires_once_with_older_zone_data(monkeypatch):
     """Since 2026f the data says that Cuba kept UTC-4 through the winter of 2026; by the one before,
     00:30 comes twice on 1 November, and fires once."""
     before = base64.b64decode(HAVANA_2026E)
@@ -104,7 +104,7 @@ CHANGES = [
 
 
 @pytest.mark.parametrize(("name", "at", "before", "after"), CHANGES)
-def test_a_change_is_where_the_stretches_meet(name, at, before, after):
+def test_time_zone_offset_periods_meet_exactly_at_a_transition(name, at, before, after):
     instant = seconds(at)
     earlier, later = zone(name).period(instant - 1), zone(name).period(instant)
     assert earlier.end_s == later.start_s == instant
@@ -112,7 +112,7 @@ def test_a_change_is_where_the_stretches_meet(name, at, before, after):
     assert later.before_s == earlier.offset_s
 
 
-def test_until_leaps_to_what_is_far_and_not_beyond():
+def test_offset_period_skips_ahead_without_passing_the_target_local_time():
     period = OffsetPeriod(start_s=0, end_s=100 * 86_400, offset_s=HOUR, before_s=0)
     day = 86_400
     # Within the stretch: just when the wall shows it.

@@ -9,7 +9,7 @@ from timeball.cluster.state.schema import limits
 from timeball.wheel import PRIORITIES
 
 
-def test_one_horizon_of_time():
+def test_api_and_state_machine_share_their_time_and_priority_limits():
     assert limits.MAX_DURATION_MS == messages.MAX_DELAY_MS
     assert limits.MAX_TIME_MS == messages.MAX_INSTANT_MS
     assert PRIORITIES == 10, "the wire says 0 to 9"
@@ -30,5 +30,5 @@ def test_one_horizon_of_time():
         (64, limits.MAX_QUEUE_CHARS),
     ],
 )
-def test_the_state_takes_whatever_the_edge_lets_through(edge: int, state: int):
+def test_state_machine_limits_are_at_least_the_api_limits(edge: int, state: int):
     assert edge <= state

@@ -16,7 +16,7 @@ def dead(log, **job):
     return hold, token
 
 
-def test_a_replay_gives_a_new_budget_and_keeps_the_history(log):
+def test_dead_letter_replay_resets_attempts_and_keeps_the_history(log):
     hold, _ = dead(log, retry=RetryPolicy(max_attempts=2, initial_ms=0))
     log.pass_ms(1_000)
     assert log.replay(hold) is ItemResult.ACCEPTED
@@ -32,7 +32,7 @@ def test_a_replay_gives_a_new_budget_and_keeps_the_history(log):
     assert execution.job.state is JobState.COMPLETED
 
 
-def test_only_the_dead_are_replayed(log):
+def test_only_dead_executions_can_be_replayed(log):
     hold, token = log.claimed()
     assert log.replay(hold) is ItemResult.NOT_DEAD
     log.succeed(hold, token)
@@ -40,7 +40,7 @@ def test_only_the_dead_are_replayed(log):
     assert log.replay((1, 1)) is ItemResult.UNKNOWN
 
 
-def test_a_replay_by_token_means_the_death_that_it_came_to_and_no_later_one(log):
+def test_replay_with_a_token_does_not_apply_to_a_later_failure(log):
     hold, token = dead(log)
     assert log.replay(hold, token + 1) is ItemResult.NOT_DEAD
     assert log.replay(hold, token) is ItemResult.ACCEPTED
@@ -51,7 +51,7 @@ def test_a_replay_by_token_means_the_death_that_it_came_to_and_no_later_one(log)
     assert log.replay(hold, later) is ItemResult.ACCEPTED
 
 
-def test_a_dead_letter_of_a_cancelled_job_is_purged_though_it_is_not_replayed(log):
+def test_dead_letter_of_a_cancelled_job_can_be_purged_but_not_replayed(log):
     hold, _ = log.claimed(retry=RetryPolicy(1), timetable=Timetable((Every(1_000, 0),)))
     log.fail(hold, log.execution(hold).token)
     log.cancel(hold)
@@ -60,7 +60,7 @@ def test_a_dead_letter_of_a_cancelled_job_is_purged_though_it_is_not_replayed(lo
     assert log.execution(hold) is None
 
 
-def test_a_purge_forgets_the_execution_and_its_job_and_a_repeat_finds_nothing(log):
+def test_purge_deletes_the_execution_and_its_job_and_a_repeat_finds_nothing(log):
     hold, token = dead(log, queue="gone")
     before = log.machine.digest()
     assert log.purge(hold, token) is ItemResult.ACCEPTED
@@ -73,7 +73,7 @@ def test_a_purge_forgets_the_execution_and_its_job_and_a_repeat_finds_nothing(lo
     assert (log.machine.counters.died, log.machine.counters.purged) == (1, 1)
 
 
-def test_a_purge_by_token_spares_what_died_of_something_else_since(log):
+def test_purge_with_a_token_spares_an_execution_that_failed_again_since(log):
     hold, token = dead(log)
     log.replay(hold)
     log.fail(hold, log.claim_when_due(hold), non_retryable=True, message="another")
@@ -81,7 +81,7 @@ def test_a_purge_by_token_spares_what_died_of_something_else_since(log):
     assert log.execution(hold).state is ExecutionState.DEAD
 
 
-def test_only_the_dead_are_purged(log):
+def test_only_dead_executions_can_be_purged(log):
     hold, token = log.claimed()
     assert log.purge(hold) is ItemResult.NOT_DEAD
     log.succeed(hold, token)
@@ -90,7 +90,7 @@ def test_only_the_dead_are_purged(log):
     assert log.machine.counters.purged == 0
 
 
-def test_a_purged_occurrence_leaves_a_line_in_the_ledger_and_the_job_goes_on(log):
+def test_purged_occurrence_stays_in_the_schedule_history_and_the_job_continues(log):
     hold, token = log.claimed(retry=RetryPolicy(1), timetable=Timetable((Every(1_000, 0),)))
     log.fail(hold, token)
     assert log.purge(hold) is ItemResult.ACCEPTED
@@ -103,7 +103,7 @@ def test_a_purged_occurrence_leaves_a_line_in_the_ledger_and_the_job_goes_on(log
 # Reasons
 
 
-def test_every_reason_for_a_death_is_in_the_table(log):
+def test_every_dead_letter_reason_is_in_the_reasons_table(log):
     """What the rules write down is what is documented and can be asked for."""
     found = set()
     for ending in ("failed", "lease_expired", "timed_out", "fatal", "by policy"):
@@ -119,7 +119,7 @@ def test_every_reason_for_a_death_is_in_the_table(log):
 
 
 @pytest.mark.parametrize("outcome", [Outcome.FAILED, Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT])
-def test_a_family_of_reasons_holds_its_own_and_no_other(outcome):
+def test_dead_letter_reason_prefix_matches_only_its_own_family(outcome):
     reason = dead_reasons.EXHAUSTED_BY[outcome]
     assert dead_reasons.matches_reason(reason, dead_reasons.ATTEMPTS_EXHAUSTED)
     assert dead_reasons.matches_reason(reason, reason)

@@ -45,7 +45,7 @@ def test_a_life_is_told_step_by_step(log):
     assert log.applied.events[0][1] == ExecutionState.SUCCEEDED
 
 
-def test_what_changes_nothing_tells_nothing(log):
+def test_duplicate_or_stale_completion_emits_no_event(log):
     hold, token = log.claimed()
     log.succeed(hold, token)
     log.succeed(hold, token)
@@ -54,7 +54,7 @@ def test_what_changes_nothing_tells_nothing(log):
     assert told(log) == []
 
 
-def test_a_failure_tells_what_follows(log):
+def test_failure_events_carry_the_error_and_the_resulting_state(log):
     hold, token = log.claimed()
     log.fail(hold, token, error_type="Boom")
     (failed,) = log.applied.events
@@ -71,7 +71,7 @@ def test_a_failure_tells_what_follows(log):
     assert replayed[:2] == (EventKind.REPLAYED, ExecutionState.SCHEDULED)
 
 
-def test_releases_expiries_and_cancels(log):
+def test_release_expiry_and_cancel_emit_their_events(log):
     hold, token = log.claimed()
     log.release(hold, token)
     assert log.applied.events[0][:2] == (EventKind.RELEASED, ExecutionState.SCHEDULED)
@@ -88,7 +88,7 @@ def test_releases_expiries_and_cancels(log):
     assert log.applied.events[0][:2] == (EventKind.RELEASED, ExecutionState.CANCELLED)
 
 
-def test_dead_letters_leave_by_request_and_by_retention(log):
+def test_purge_event_says_whether_a_request_or_retention_caused_it(log):
     holds = []
     for _ in range(2):
         hold, token = log.claimed()
@@ -108,7 +108,7 @@ def recurring(log, **timetable):
     return log.machine.job(changed.job)
 
 
-def test_the_life_of_a_recurring_job(log):
+def test_recurring_job_lifecycle_emits_job_and_execution_events(log):
     job = recurring(log)
     assert told(log) == ["JOB_CREATED", "CREATED"]
     assert log.applied.events[0][8] == "nightly"
@@ -128,7 +128,7 @@ def test_the_life_of_a_recurring_job(log):
     assert told(log) == ["JOB_CANCELLED", "CANCELLED"]
 
 
-def test_nominal_times_without_an_execution_are_counted(log):
+def test_missed_nominal_times_emit_one_event_with_their_count(log):
     job = recurring(log)
     planned = job.planned_ms
     log.pass_ms(60_000)
@@ -150,14 +150,14 @@ def test_nominal_times_without_an_execution_are_counted(log):
     assert told(log) == ["JOB_REOPENED", "REPLAYED"]
 
 
-def test_a_job_that_is_planned_anew_has_another_execution(log):
+def test_rescheduling_a_job_emits_withdrawn_created_and_updated_events(log):
     hold = log.create(first_ms=log.now_ms + 5_000)
     log.apply(UpdateJob(hold[0], 0, Change(first_ms=log.now_ms + 9_000)))
     assert told(log) == ["WITHDRAWN", "CREATED", "JOB_UPDATED"]
     assert [one[4] - log.now_ms for one in [*log.applied.events][:2]] == [5_000, 9_000]
 
 
-def test_an_entry_tells_which_came_before_it(log):
+def test_applied_entry_reports_the_index_of_the_previous_one(log):
     log.create()
     assert log.applied.previous == log.index - 1
     log.index += 5  # entries of consensus itself

@@ -18,7 +18,7 @@ def told(log):
     return {worker: instruction for worker, (instruction, _) in log.machine.instructions.items()}
 
 
-def test_a_worker_is_told_the_latest_until_it_is_taken_back(log):
+def test_latest_worker_instruction_holds_until_it_is_cleared(log):
     assert tell(log) is ChangeStatus.CHANGED
     assert tell(log, instruction="terminate") is ChangeStatus.CHANGED
     assert tell(log, "w2") is ChangeStatus.CHANGED
@@ -31,12 +31,12 @@ def test_a_worker_is_told_the_latest_until_it_is_taken_back(log):
 @pytest.mark.parametrize(
     ("worker", "instruction"), [("", "quiet"), ("w" * 201, "quiet"), ("w", "sing")]
 )
-def test_what_can_not_be_told_is_refused(log, worker, instruction):
+def test_invalid_worker_instruction_is_rejected(log, worker, instruction):
     assert tell(log, worker, instruction) is ChangeStatus.INVALID
     assert not told(log)
 
 
-def test_so_many_workers_are_told_something(log, monkeypatch):
+def test_number_of_instructed_workers_is_limited(log, monkeypatch):
     monkeypatch.setattr(limits, "MAX_INSTRUCTIONS", 2)
     tell(log, "w1")
     tell(log, "w2")
@@ -47,7 +47,7 @@ def test_so_many_workers_are_told_something(log, monkeypatch):
     assert told(log) == {"w1": "terminate", "w3": "quiet"}
 
 
-def test_it_is_forgotten_a_day_after_it_was_last_said(log):
+def test_worker_instruction_expires_a_day_after_it_was_last_set(log):
     tell(log, "w1")
     tell(log, "w2")
     log.pass_ms(1_000)
@@ -63,7 +63,7 @@ def test_it_is_forgotten_a_day_after_it_was_last_said(log):
     assert not told(log)
 
 
-def test_an_entry_forgets_a_bounded_number(log):
+def test_one_entry_expires_a_bounded_number_of_worker_instructions(log):
     log.apply(*(InstructWorker(f"w{n}", "quiet") for n in range(300)))
     log.pass_ms(limits.INSTRUCTION_KEPT_MS)
     log.apply()
@@ -72,14 +72,14 @@ def test_an_entry_forgets_a_bounded_number(log):
     assert not told(log)
 
 
-def test_whoever_waits_learns_of_it(log):
+def test_applied_entry_lists_the_workers_that_got_an_instruction(log):
     log.apply(InstructWorker("w1", "quiet"), InstructWorker("w2", ""), InstructWorker("w3", "sing"))
     assert log.applied.workers == ["w1"]
     log.apply()
     assert not log.applied.workers
 
 
-def test_a_restored_state_tells_the_same(log):
+def test_worker_instructions_survive_a_snapshot(log):
     tell(log, "w2")
     tell(log, "w1", "terminate")
     other = StateMachine()

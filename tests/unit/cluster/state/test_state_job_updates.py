@@ -57,7 +57,7 @@ def scheduled(log, job):
 # One-shot jobs
 
 
-def test_a_one_shot_job_is_planned_anew(log):
+def test_rescheduling_a_one_time_job_replaces_its_execution(log):
     job, first_ms = log.create(delay_ms=10_000)
     assert update(log, job, first_ms=first_ms + 5) == Changed(ChangeStatus.CHANGED, job, 2)
     assert log.machine.execution(job, first_ms) is None
@@ -69,7 +69,7 @@ def test_a_one_shot_job_is_planned_anew(log):
     assert log.claim((job, found)) != [0]
 
 
-def test_timr_06_rescheduled_ten_thousand_times_it_is_there_once(log):
+def test_job_rescheduled_ten_thousand_times_has_one_pending_execution(log):
     job, _ = log.create(delay_ms=10)
     for step in range(10_000):
         log.pass_ms(step % 3)
@@ -89,7 +89,7 @@ def test_timr_06_rescheduled_ten_thousand_times_it_is_there_once(log):
         ({"retry": RetryPolicy(9)}, "retry"),
     ],
 )
-def test_each_part_changes_alone(log, change, field):
+def test_each_job_field_can_be_updated_on_its_own(log, change, field):
     job, first_ms = log.create(delay_ms=10_000)
     assert update(log, job, **change) == Changed(ChangeStatus.CHANGED, job, 2)
     assert getattr(log.machine.job(job), field) == change[field]
@@ -107,7 +107,7 @@ def test_a_one_shot_job_that_began_or_ended_does_not_change(log):
     assert log.machine.job(hold[0]).version == 1
 
 
-def test_a_key_answers_with_the_execution_that_there_is(log):
+def test_duplicate_create_returns_the_current_execution_of_a_rescheduled_job(log):
     new = NewJob("q", b"", delay_ms=9_000, idempotency_key="k", fingerprint=b"f")
     (created,) = log.create_all(new)
     update(log, created.job, first_ms=log.now_ms + 50)
@@ -140,7 +140,7 @@ def test_recu_06_a_step_planned_under_an_earlier_version_counts_no_more(log):
 # Recurring jobs
 
 
-def test_recu_06_the_pending_occurrence_follows_the_new_timetable(log):
+def test_schedule_update_replaces_the_pending_occurrence(log):
     job, first_ms = recurring(log)
     log.pass_ms(10)
     assert update(log, job, timetable=EVERY_SECOND) == Changed(ChangeStatus.CHANGED, job, 2)
@@ -162,7 +162,7 @@ def test_recu_06_what_is_due_already_is_not_taken_back(log):
     assert log.machine.job(job).planned_ms == first_ms
 
 
-def test_recu_06_a_hundred_edits_leave_one_pending_occurrence_of_the_last(log):
+def test_many_schedule_edits_leave_one_pending_occurrence_of_the_last_schedule(log):
     job, _ = recurring(log)
     for step in range(100):
         interval_ms = 1_000 + step
@@ -175,7 +175,7 @@ def test_recu_06_a_hundred_edits_leave_one_pending_occurrence_of_the_last(log):
     assert log.machine.job(job).timetable == Timetable((Every(1_099, 0),))
 
 
-def test_an_edit_of_other_parts_leaves_the_pending_occurrence(log):
+def test_payload_or_priority_update_keeps_the_pending_occurrence(log):
     job, first_ms = recurring(log)
     update(log, job, payload=b"\x02", priority=1)
     assert scheduled(log, job) == [first_ms]
@@ -205,7 +205,7 @@ def test_recu_06_what_began_keeps_its_definition_to_its_end(log):
     assert log.machine.job(job).recurrence.begun == {}
 
 
-def test_what_is_kept_counts_for_the_payload_that_its_job_has(log):
+def test_retained_bytes_stay_consistent_after_a_payload_update(log):
     job, _ = recurring(log, first_in_ms=0, payload=b"\x01")
     done = (job, log.machine.job(job).planned_ms)
     advance(log, job, [done[1] + 1])
@@ -219,7 +219,7 @@ def test_what_is_kept_counts_for_the_payload_that_its_job_has(log):
     assert store.dead_bytes < store.finished_bytes
 
 
-def test_an_edit_lets_a_parked_timetable_go_on(log):
+def test_schedule_update_unparks_the_job(log):
     job, first_ms = recurring(log)
     log.apply(ParkTimetables([(job, 1, "broken")]))
     assert update(log, job, timetable=EVERY_SECOND).status is ChangeStatus.CHANGED
@@ -229,7 +229,7 @@ def test_an_edit_lets_a_parked_timetable_go_on(log):
     assert log.machine.execution(job, first_ms) is None
 
 
-def test_an_edit_leaves_a_pause_as_it_is(log):
+def test_schedule_update_keeps_the_job_paused(log):
     job, _ = recurring(log)
     log.apply(PauseJob(job))
     assert update(log, job, timetable=EVERY_SECOND).status is ChangeStatus.CHANGED
@@ -271,7 +271,7 @@ def test_an_edit_of_the_jitter_loses_no_occurrence_and_repeats_none(log):
     ],
     ids=str,
 )
-def test_what_is_beyond_the_limits_changes_nothing(log, change):
+def test_invalid_job_update_changes_nothing(log, change):
     job, _ = recurring(log)
     before = log.machine.digest()
     assert update(log, job, **change) == Changed(ChangeStatus.INVALID, job, 1)
@@ -279,7 +279,7 @@ def test_what_is_beyond_the_limits_changes_nothing(log, change):
     assert log.machine.digest() == before
 
 
-def test_a_change_must_fit_the_kind_of_job(log):
+def test_update_must_match_whether_the_job_is_one_time_or_recurring(log):
     one_shot, _ = log.create(delay_ms=9_000)
     job, _ = recurring(log)
     assert update(log, one_shot, timetable=EVERY_MINUTE).status is ChangeStatus.NOT_RECURRING
@@ -291,7 +291,7 @@ def test_a_change_must_fit_the_kind_of_job(log):
 # Names
 
 
-def test_a_put_creates_changes_or_leaves_as_it_is(log):
+def test_put_job_reports_created_changed_or_unchanged(log):
     created = put(log)
     assert created == Changed(ChangeStatus.CREATED, created.job, 1)
     assert log.machine.named("nightly").id == created.job
@@ -323,7 +323,7 @@ def test_a_put_does_not_move_a_job_to_another_queue(log):
     assert put(log, partition_key="p") == Changed(ChangeStatus.FIXED, job, 1)
 
 
-def test_a_put_that_can_not_be_says_why(log):
+def test_invalid_or_over_capacity_put_returns_the_reason(log):
     assert put(log, name="").status is ChangeStatus.INVALID
     assert put(log, name="x" * 201).status is ChangeStatus.INVALID
     assert put(log, timetable=None).status is ChangeStatus.INVALID

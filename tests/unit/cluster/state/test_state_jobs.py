@@ -43,18 +43,18 @@ def digest_of(log):
 # Create
 
 
-def test_ids_tell_the_place_in_the_log(log):
+def test_job_ids_are_derived_from_the_log_index_and_position(log):
     one, other = log.create_all(NewJob("a", b""), NewJob("b", b""))
     assert (one.job, other.job) == (log.index * 4096, log.index * 4096 + 1)
     assert one.status is CreateStatus.CREATED
 
 
-def test_ids_are_numbered_over_the_whole_entry(log):
+def test_job_ids_are_consecutive_across_operations_of_one_entry(log):
     first, second = log.apply(*[CreateJobs("", [NewJob("q", b"")])] * 2)
     assert second.jobs[0].job == first.jobs[0].job + 1
 
 
-def test_a_job_comes_with_its_first_execution(log):
+def test_creating_a_job_creates_its_first_execution(log):
     job, nominal_ms = log.create(queue="mail", delay_ms=250, priority=7, partition_key="t1")
     execution = log.execution((job, nominal_ms))
     assert nominal_ms == execution.due_ms == log.now_ms + 250
@@ -66,7 +66,7 @@ def test_a_job_comes_with_its_first_execution(log):
     assert log.applied.touched == [execution]
 
 
-def test_a_first_time_in_the_past_is_due_at_once(log):
+def test_job_with_a_first_time_in_the_past_can_be_claimed_at_once(log):
     hold = log.create(first_ms=5)
     assert hold[1] == 5
     assert log.claim(hold) != [0]
@@ -106,7 +106,7 @@ def test_a_first_time_in_the_past_is_due_at_once(log):
     ],
     ids=lambda broken: next(iter(broken)),
 )
-def test_a_job_beyond_the_limits_is_refused_and_the_others_are_made(log, broken):
+def test_invalid_job_in_a_batch_is_rejected_and_the_others_are_created(log, broken):
     bad = NewJob(**{"queue": "q", "payload": b"", **broken})
     refused, made = log.create_all(bad, NewJob("q", b""))
     assert (refused.status, refused.job) == (CreateStatus.INVALID, 0)
@@ -117,7 +117,7 @@ def test_a_job_beyond_the_limits_is_refused_and_the_others_are_made(log, broken)
 @pytest.mark.parametrize(
     "policy", [RetryPolicy(), RetryPolicy(2, backoff="list", delays_ms=(1, 2))]
 )
-def test_jobs_share_equal_policies_also_after_a_restore(log, policy):
+def test_equal_retry_policies_share_one_object_also_after_a_restore(log, policy):
     """A million of them hold one object; the default is left out of dumps altogether."""
     log.create_all(*[NewJob("q", b"", retry=msgspec.structs.replace(policy))])
     log.create_all(*[NewJob("q", b"", retry=msgspec.structs.replace(policy))])
@@ -133,13 +133,13 @@ def test_jobs_share_equal_policies_also_after_a_restore(log, policy):
     assert restored.digest() == log.machine.digest()
 
 
-def test_pending_executions_are_bounded(log):
+def test_create_beyond_max_pending_is_rejected(log):
     log.settings(max_pending=2)
     answers = log.create_all(*[NewJob("q", b"")] * 3)
     assert [one.status for one in answers] == [CreateStatus.CREATED] * 2 + [CreateStatus.FULL]
 
 
-def test_queues_are_bounded_and_go_with_their_last_job(log, monkeypatch):
+def test_create_is_rejected_if_it_would_exceed_the_queue_count_limit(log, monkeypatch):
     monkeypatch.setattr(limits, "MAX_QUEUES", 1)
     log.settings(keep_finished=0)
     hold, token = log.claimed(queue="a")
@@ -165,7 +165,7 @@ def test_idem_01_one_key_makes_one_job(log):
     assert log.machine.counters.duplicates == 5
 
 
-def test_idem_01_one_key_twice_in_one_request_makes_one_job(log):
+def test_idempotency_key_used_twice_in_one_batch_makes_one_job(log):
     first, second = log.create_all(keyed(), keyed())
     assert (second.status, second.job) == (CreateStatus.DUPLICATE, first.job)
 
@@ -177,7 +177,7 @@ def test_the_same_key_for_another_request_is_refused(log):
     assert len(log.machine.pending) == 1
 
 
-def test_a_key_expires_by_log_time(log):
+def test_idempotency_key_expires_after_its_window_in_log_time(log):
     log.settings(idempotency_window_ms=1_000)
     (first,) = log.create_all(keyed())
     log.pass_ms(999)
@@ -201,7 +201,7 @@ def test_a_key_expires_on_the_instant_however_many_wait_to_be_trimmed(log):
     assert log.create_all(keyed("last"))[0].status is CreateStatus.DUPLICATE
 
 
-def test_keys_are_bounded_oldest_out(log):
+def test_oldest_idempotency_key_is_evicted_at_the_limit(log):
     log.settings(idempotency_keys=2)
     log.create_all(keyed("a"))
     log.create_all(keyed("b"), keyed("c"))
@@ -209,7 +209,7 @@ def test_keys_are_bounded_oldest_out(log):
     assert log.create_all(keyed("a"))[0].status is CreateStatus.CREATED
 
 
-def test_trimming_takes_bounded_steps(log):
+def test_idempotency_keys_are_trimmed_in_bounded_steps(log):
     for batch in range(10):
         log.create_all(*[keyed(f"{batch}-{number}") for number in range(100)])
     log.settings(idempotency_keys=0)
@@ -220,13 +220,13 @@ def test_trimming_takes_bounded_steps(log):
     assert [a - b for a, b in itertools.pairwise(kept)] == [limits.TRIM_STEP] * 2
 
 
-def test_a_cancelled_job_keeps_its_key_for_the_window(log):
+def test_cancelled_job_keeps_its_idempotency_key_for_the_window(log):
     (first,) = log.create_all(keyed())
     log.cancel((first.job, first.nominal_ms))
     assert log.create_all(keyed())[0].status is CreateStatus.DUPLICATE
 
 
-def test_a_key_outlives_its_job(log):
+def test_idempotency_key_outlives_its_deleted_job(log):
     log.settings(keep_finished=0)
     (first,) = log.create_all(keyed())
     log.cancel((first.job, first.nominal_ms))
@@ -253,7 +253,7 @@ def test_requests_are_remembered_for_a_time_and_a_number_of_jobs(log):
     assert not log.apply(CreateJobs("r1", [NewJob("q", b"")]))[0].repeated
 
 
-def test_a_request_that_made_nothing_may_be_tried_again(log):
+def test_create_that_made_no_job_can_be_retried_with_its_request_id(log):
     log.settings(max_pending=0)
     log.create_all(NewJob("q", b""), request_id="r1")
     log.settings(max_pending=1)
@@ -276,7 +276,7 @@ def test_cancelling_a_scheduled_job_ends_it(log):
     assert log.machine.counters.cancelled == 1
 
 
-def test_timr_10_the_order_of_the_log_decides_between_cancel_and_claim(log):
+def test_log_order_decides_a_race_between_cancel_and_claim(log):
     first, second = log.create(), log.create()
     log.apply(CancelJobs([first[0]]), Claim("w", "", 1_000, [first, second]))
     assert log.applied.results[0] == [CancelStatus.CANCELLED]
@@ -287,7 +287,7 @@ def test_timr_10_the_order_of_the_log_decides_between_cancel_and_claim(log):
     assert (counts.scheduled, counts.leased, counts.cancelled) == (0, 1, 1)
 
 
-def test_timr_10_a_holder_may_still_succeed_after_a_cancel(log):
+def test_lease_holder_may_still_succeed_after_a_cancel_request(log):
     hold, token = log.claimed()
     assert log.cancel(hold) is CancelStatus.REQUESTED
     assert log.execution(hold).cancel_requested
@@ -314,7 +314,7 @@ def test_after_a_cancel_any_other_end_of_the_attempt_cancels(log, way):
     assert log.cancel(hold) is CancelStatus.CANCELLED
 
 
-def test_what_ended_another_way_is_not_cancelled(log):
+def test_finished_or_unknown_job_cannot_be_cancelled(log):
     hold, token = log.claimed()
     log.succeed(hold, token)
     assert log.cancel(hold) is CancelStatus.FINISHED

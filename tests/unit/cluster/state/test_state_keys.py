@@ -55,7 +55,7 @@ def reloaded(log):
 
 
 @pytest.mark.parametrize("restart", [False, True])
-def test_each_key_has_its_own_window(log, restart):
+def test_each_idempotency_key_expires_after_its_own_window(log, restart):
     windows = {"short": 1_000, "long": 5_000, "odd": 1_023}
     first = {key: ask(log, key, KeyRule(window_ms)).job for key, window_ms in windows.items()}
     first["plain"] = ask(log, "plain").job
@@ -72,7 +72,7 @@ def test_each_key_has_its_own_window(log, restart):
         log.pass_ms(1)
 
 
-def test_a_window_is_settled_by_the_create_whatever_the_cluster_says_later(log):
+def test_idempotency_window_is_fixed_at_creation_despite_later_settings(log):
     log.settings(idempotency_window_ms=5_000)
     first = ask(log, "a")
     log.settings(idempotency_window_ms=1_000)
@@ -83,7 +83,7 @@ def test_a_window_is_settled_by_the_create_whatever_the_cluster_says_later(log):
     assert ask(log, "a").status is CREATED
 
 
-def test_a_repeat_does_not_lengthen_the_window(log):
+def test_duplicate_create_does_not_extend_the_idempotency_window(log):
     ask(log, "a", KeyRule(1_000))
     log.pass_ms(900)
     assert ask(log, "a", KeyRule(10_000)).status is DUPLICATE
@@ -98,21 +98,21 @@ def test_a_window_is_bounded_by_the_cluster(log):
 
 
 @pytest.mark.parametrize("rule", [KeyRule(-1), KeyRule(1, until_ended=True)], ids=repr)
-def test_a_rule_that_makes_no_sense_makes_no_job(log, rule):
+def test_invalid_idempotency_rule_creates_no_job(log, rule):
     assert ask(log, "a", rule).status is CreateStatus.INVALID
     assert log.machine.queues == {}
 
 
-def test_a_rule_without_a_key_makes_no_job(log):
+def test_idempotency_rule_without_a_key_creates_no_job(log):
     assert ask(log, "", UNTIL_ENDED).status is CreateStatus.INVALID
 
 
-def test_named_jobs_take_no_keys(log):
+def test_named_job_with_an_idempotency_key_is_invalid(log):
     for new in (keyed("k", timetable=EVERY), keyed("", UNTIL_ENDED, timetable=EVERY)):
         assert log.apply(PutJob("n", new))[0].status is ChangeStatus.INVALID
 
 
-def test_keys_that_are_over_leave_by_class_in_bounded_steps(log):
+def test_expired_idempotency_keys_of_each_window_are_trimmed_in_bounded_steps(log):
     for batch in range(10):
         rules = [KeyRule(1_000), KeyRule(9_000)]
         log.create_all(*[keyed(f"{batch}-{n}", rules[n % 2]) for n in range(200)])
@@ -148,7 +148,7 @@ def test_a_key_waits_behind_another_of_its_class_for_at_most_twice_its_window(lo
     )
 
 
-def test_beyond_the_bound_the_key_known_longest_is_forgotten_and_counted(log):
+def test_oldest_idempotency_key_is_evicted_and_counted_across_window_lengths(log):
     log.settings(idempotency_keys=2)
     ask(log, "a", KeyRule(9_000_000))
     ask(log, "b", KeyRule(5_000))
@@ -188,7 +188,7 @@ def test_a_key_may_be_known_in_its_queue_alone(log, until_ended):
     assert ask(log, "k", None, "mail").job == whole.job
 
 
-def test_queues_and_keys_do_not_run_together(log):
+def test_queue_name_and_scoped_key_cannot_collide_by_concatenation(log):
     here = KeyRule(within_queue=True)
     assert ask(log, "bc", here, "a").job != ask(log, "c", here, "ab").job
 
@@ -204,13 +204,13 @@ def test_a_duplicate_may_be_refused(log):
     assert ask(log, "k").status is DUPLICATE, "it counts for the request that asks so"
 
 
-def test_another_request_is_another_request_however_a_duplicate_is_answered(log):
+def test_reused_key_with_different_content_is_an_error_under_every_duplicate_rule(log):
     ask(log, "k")
     for rule in (KeyRule(reject=True), UNTIL_ENDED, None):
         assert ask(log, "k", rule, fingerprint=b"g").status is CreateStatus.KEY_REUSED
 
 
-def test_a_create_that_refuses_duplicates_is_repeatable_by_its_request_id(log):
+def test_create_that_rejects_duplicates_can_be_repeated_with_its_request_id(log):
     new = keyed("k", KeyRule(reject=True))
     (first,) = log.create_all(new, request_id="r")
     (again,) = log.create_all(new, request_id="r")
@@ -262,7 +262,7 @@ def test_a_key_holds_until_its_job_has_ended_and_is_free_at_once(log, end, resta
     assert log.machine.key_of(log.machine.job(second.job)).job == second.job
 
 
-def test_a_retry_is_not_an_end(log):
+def test_unique_key_stays_held_while_its_job_is_retried(log):
     first = ask(log, "k", UNTIL_ENDED, retry=RetryPolicy(2))
     hold = first.job, first.nominal_ms
     log.fail(hold, log.claim(hold)[0])
@@ -284,7 +284,7 @@ def test_a_cancelled_job_holds_its_key_until_its_worker_is_done(log, timetable):
     assert ask(log, "k", UNTIL_ENDED).status is CREATED
 
 
-def test_a_recurring_job_holds_its_key_until_the_last_run_has_ended(log):
+def test_recurring_job_holds_its_unique_key_until_its_last_run_ends(log):
     first = ask(log, "k", UNTIL_ENDED, timetable=EVERY, first_ms=log.now_ms + 1_000)
     last_ms = first.nominal_ms + 1_000
     step = Advance(first.job, 1, first.nominal_ms, [last_ms], last_ms, ended=True)
@@ -297,7 +297,7 @@ def test_a_recurring_job_holds_its_key_until_the_last_run_has_ended(log):
     assert ask(log, "k", UNTIL_ENDED).status is CREATED
 
 
-def test_a_timetable_that_ends_without_another_run_frees_its_key(log):
+def test_schedule_that_ends_without_another_run_releases_its_unique_key(log):
     for end in (
         lambda job: log.cancel((job, 0)),
         lambda job: log.apply(
@@ -313,7 +313,7 @@ def test_a_timetable_that_ends_without_another_run_frees_its_key(log):
         assert log.machine.held_keys == 0
 
 
-def test_what_holds_a_key_decides_how_long(log):
+def test_rule_of_the_first_job_decides_how_long_its_key_is_held(log):
     window, ended = ask(log, "w", KeyRule(1_000)), ask(log, "e", UNTIL_ENDED)
     for answer in (window, ended):
         log.cancel((answer.job, 0))
@@ -332,7 +332,7 @@ def test_held_keys_are_bounded_and_the_bound_has_a_name(log):
     assert ask(log, "d", UNTIL_ENDED).status is CREATED
 
 
-def test_a_job_that_is_forgotten_leaves_nothing_of_its_key(log):
+def test_deleted_job_leaves_nothing_of_its_unique_key(log):
     log.settings(keep_finished=0, keep_dead=0)
     keys = log.machine._store.keys
     for end in (end_success, end_death, end_cancel):
@@ -379,7 +379,7 @@ def test_a_dead_letter_whose_key_another_job_has_is_not_replayed(log, rule):
     assert log.replay(hold) is ItemResult.ACCEPTED
 
 
-def test_a_dead_run_of_a_job_that_goes_on_is_replayed_under_its_own_key(log):
+def test_dead_run_of_an_active_recurring_job_is_replayed_under_its_own_key(log):
     first = ask(log, "k", UNTIL_ENDED, timetable=EVERY, first_ms=log.now_ms)
     hold = first.job, first.nominal_ms
     log.fail(hold, log.claim(hold)[0], non_retryable=True)
@@ -387,7 +387,7 @@ def test_a_dead_run_of_a_job_that_goes_on_is_replayed_under_its_own_key(log):
     assert log.machine.held_keys == 1
 
 
-def test_dead_letters_of_keys_with_a_window_are_replayed_as_ever(log):
+def test_windowed_idempotency_key_does_not_block_a_dead_letter_replay(log):
     hold = dead(log, rule=KeyRule(1_000))
     log.pass_ms(1_000)
     ask(log, "k", KeyRule(1_000))
@@ -407,7 +407,7 @@ def test_a_key_held_again_hides_one_that_is_over_after_a_restart_too(log):
 # IDEM-05: what a key takes
 
 
-def test_idem_05_a_key_in_memory_is_bounded_by_the_window_and_by_number(log):
+def test_idempotency_key_memory_is_bounded_by_window_and_count(log):
     """2,000,000 keys would take a while; 40,000 that end at once, at a bound of 2,000."""
     log.settings(idempotency_keys=2_000, keep_finished=100, idempotency_window_ms=60_000)
     sizes = []
@@ -431,7 +431,7 @@ def test_idem_05_a_key_in_memory_is_bounded_by_the_window_and_by_number(log):
     assert not any(log.machine._store.keys._shards)
 
 
-def test_idem_05_a_key_costs_what_the_documents_say(log):
+def test_idempotency_key_record_has_the_documented_size(log):
     """One flat object, whose name is the one that the job holds."""
     (job,) = log.create_all(keyed("k" * 36, fingerprint=bytes(range(100, 108))))
     (record,) = log.machine._store.keys
@@ -445,14 +445,14 @@ def test_idem_05_a_key_costs_what_the_documents_say(log):
         assert record.name is kept.idempotency_key
 
 
-def test_a_job_without_a_key_costs_nothing_for_those_that_have_one(log):
+def test_job_without_an_idempotency_key_uses_no_key_memory(log):
     (job,) = log.create_all(NewJob("q", b""))
     assert log.machine.job(job.job).__sizeof__() <= 152  # interpreted, a GC header comes on top
     assert log.machine._store.keys.windowed == 0
     assert not any(log.machine._store.keys._of_jobs)
 
 
-def test_windows_of_all_lengths_take_few_queues():
+def test_idempotency_windows_of_any_length_share_few_expiry_queues():
     keys = IdempotencyKeys()
     for number, window_ms in enumerate([1, *(7 * 10**place + place for place in range(11))], 1):
         keys.add(IdempotencyKey(f"k{number}", 5, 1, number, 5, window_ms))
@@ -462,7 +462,7 @@ def test_windows_of_all_lengths_take_few_queues():
     assert list(keys._orders) == sorted(keys._orders)
 
 
-def test_the_batch_of_a_request_may_hold_a_key_twice(log):
+def test_key_repeated_within_a_batch_is_a_duplicate_or_rejected_by_its_rule(log):
     first, again, refused = log.create_all(
         keyed("k", UNTIL_ENDED), keyed("k", UNTIL_ENDED), keyed("k", KeyRule(reject=True))
     )

@@ -51,7 +51,7 @@ def test_a_claim_is_never_before_the_lead_by_a_millisecond(log):
     assert log.claim(hold) != [0]
 
 
-def test_what_is_leased_ahead_of_time_begins_when_it_is_due(log):
+def test_attempt_leased_ahead_is_recorded_as_claimed_at_its_due_time(log):
     hold = log.create(delay_ms=limits.MAX_LOOKAHEAD_MS)
     assert log.claim(hold) != [0]
     execution = log.execution(hold)
@@ -71,7 +71,7 @@ def test_what_is_leased_ahead_of_time_and_released_is_not_due_any_sooner(log):
     assert log.execution(hold).due_ms == due_ms
 
 
-def test_a_late_release_takes_a_backoff_back(log):
+def test_release_after_lease_expiry_cancels_the_backoff(log):
     hold = log.create(retry=RetryPolicy(max_attempts=3, initial_ms=60_000))
     (token,) = log.claim(hold)
     log.expire(hold, token)
@@ -80,7 +80,7 @@ def test_a_late_release_takes_a_backoff_back(log):
     assert log.execution(hold).due_ms == log.now_ms
 
 
-def test_a_clock_that_steps_back_makes_nothing_due_nor_log_time_fall(log):
+def test_clock_step_back_keeps_log_time_and_due_jobs_claimable(log):
     hold = log.create(delay_ms=100)
     log.pass_ms(100)
     log.claim()
@@ -96,7 +96,7 @@ def test_a_claim_of_what_is_leased_ended_or_unknown_is_refused(log):
     assert log.claim(held, done, (1, 1)) == [0, 0, 0]
 
 
-def test_one_execution_named_twice_in_one_claim_is_leased_once(log):
+def test_execution_listed_twice_in_one_claim_is_leased_once(log):
     hold = log.create()
     assert [bool(token) for token in log.claim(hold, hold)] == [True, False]
 
@@ -110,7 +110,7 @@ def test_a_repeated_claim_answers_with_what_it_still_holds_and_grants_nothing_ne
     assert log.execution(other).state is ExecutionState.SCHEDULED
 
 
-def test_a_claim_is_forgotten_by_log_time(log):
+def test_claim_request_id_is_forgotten_after_its_time_limit(log):
     log.settings(claim_memory_ms=1_000)
     hold = log.create()
     log.claim(hold, request_id="r1")
@@ -122,7 +122,7 @@ def test_a_claim_is_forgotten_by_log_time(log):
     assert log.machine.remembered_claim("r1") is None
 
 
-def test_claims_are_forgotten_by_count(log):
+def test_oldest_claim_request_id_is_forgotten_at_the_count_limit(log):
     log.settings(claim_memory=2)
     for name in ("r1", "r2", "r3"):
         log.claim(log.create(), request_id=name)
@@ -130,13 +130,13 @@ def test_claims_are_forgotten_by_count(log):
     assert log.machine.remembered_claim("r2") is not None
 
 
-def test_a_claim_that_was_granted_nothing_is_not_remembered(log):
+def test_claim_that_was_granted_nothing_is_not_remembered(log):
     assert log.claim((1, 1), request_id="r1") == [0]
     assert log.machine.remembered_claim("r1") is None
 
 
 @pytest.mark.parametrize("lease_ms", [0, -1, limits.MAX_DURATION_MS + 1])
-def test_a_lease_of_no_possible_length_is_refused(log, lease_ms):
+def test_claim_with_an_invalid_lease_duration_is_rejected(log, lease_ms):
     hold = log.create()
     assert log.claim(hold, lease_ms=lease_ms) == [0]
 
@@ -144,7 +144,7 @@ def test_a_lease_of_no_possible_length_is_refused(log, lease_ms):
 # Start
 
 
-def test_start_sets_running_once(log):
+def test_start_marks_the_execution_running_and_a_repeat_is_a_duplicate(log):
     hold, token = log.claimed()
     log.pass_ms(5)
     assert log.start(hold, token) is ItemResult.ACCEPTED
@@ -183,7 +183,7 @@ def test_the_latest_progress_of_who_holds_is_kept_with_its_attempt(log):
     assert log.machine.counters.stale == 0, "the leader's own reports tell nothing of workers"
 
 
-def test_progress_is_bounded(log):
+def test_oversized_progress_report_is_rejected(log):
     hold, token = log.claimed()
     most = b"x" * limits.MAX_PROGRESS_BYTES
     assert log.report_progress(hold, token, most) is ItemResult.ACCEPTED
@@ -233,7 +233,7 @@ def test_late_success_counts_while_nobody_else_has_claimed(log):
     assert log.claim(hold) == [0]
 
 
-def test_late_failure_counts_and_is_not_counted_as_another_attempt(log):
+def test_failure_after_lease_expiry_is_accepted_without_using_another_attempt(log):
     hold, token = log.claimed()
     log.expire(hold, token)
     assert log.fail(hold, token, retry_after_ms=60_000) is ItemResult.ACCEPTED
@@ -244,7 +244,7 @@ def test_late_failure_counts_and_is_not_counted_as_another_attempt(log):
     assert log.machine.counters.retried == 1
 
 
-def test_late_failure_may_say_that_no_retry_helps(log):
+def test_non_retryable_failure_after_lease_expiry_makes_a_dead_letter(log):
     hold, token = log.claimed()
     log.expire(hold, token)
     assert log.fail(hold, token, non_retryable=True) is ItemResult.ACCEPTED
@@ -268,7 +268,7 @@ def test_leas_03_another_result_with_the_same_token_is_refused_and_the_first_sta
     assert log.execution(hold).result == b"\x01"
 
 
-def test_leas_03_after_trimming_the_execution_is_unknown(log):
+def test_repeated_success_after_retention_removed_the_execution_is_unknown(log):
     log.settings(keep_finished=0)
     hold, token = log.claimed()
     log.succeed(hold, token)
@@ -308,7 +308,7 @@ def test_a_failure_ends_the_hold(log):
     assert log.execution(hold).state is ExecutionState.SCHEDULED
 
 
-def test_two_successes_in_one_entry_are_one(log):
+def test_second_identical_success_in_one_entry_is_a_duplicate(log):
     hold, token = log.claimed()
     report = Success(*hold, token, b"\x01")
     assert log.apply(Succeed([report, report])) == [[ItemResult.ACCEPTED, ItemResult.DUPLICATE]]
@@ -324,7 +324,7 @@ def test_a_token_that_was_never_granted_is_stale(log, token):
     assert log.execution(hold).state is ExecutionState.SCHEDULED
 
 
-def test_the_start_that_a_worker_reports_is_kept_in_the_order_of_events(log):
+def test_reported_start_time_is_clamped_between_claim_and_completion(log):
     claimed_ms = log.now_ms
     for reported_ms, kept_ms in ((5, claimed_ms), (claimed_ms + 10**9, None), (0, 0)):
         hold, token = log.claimed()
@@ -335,14 +335,14 @@ def test_the_start_that_a_worker_reports_is_kept_in_the_order_of_events(log):
         assert attempt.started_ms == (log.now_ms if kept_ms is None else kept_ms)
 
 
-def test_a_result_beyond_the_limit_changes_nothing(log):
+def test_oversized_result_is_rejected_and_the_lease_is_kept(log):
     hold, token = log.claimed()
     too_large = bytes(limits.MAX_RESULT_BYTES + 1)
     assert log.succeed(hold, token, result=too_large) is ItemResult.TOO_LARGE
     assert log.execution(hold).state is ExecutionState.LEASED
 
 
-def test_what_an_error_says_is_clipped(log):
+def test_overlong_error_type_message_and_backtrace_are_truncated(log):
     hold, token = log.claimed()
     backtrace = "outermost" + "b" * 10_000 + "innermost"
     log.fail(hold, token, error_type="E" * 10_000, message="m" * 10_000, backtrace=backtrace)
@@ -352,7 +352,7 @@ def test_what_an_error_says_is_clipped(log):
     assert attempt.error.backtrace == backtrace[-limits.MAX_BACKTRACE_CHARS :]
 
 
-def test_each_attempt_keeps_its_own_error_and_those_without_one_hold_nothing(log):
+def test_each_attempt_stores_only_its_own_error(log):
     hold, token = log.claimed()
     log.fail(hold, token, error_type="ValueError", backtrace="line 1")
     log.fail(hold, log.claim_when_due(hold))
@@ -376,19 +376,19 @@ def test_a_failure_is_retried_after_the_backoff_of_the_policy(log):
     assert execution.due_ms == log.now_ms + 2_000
 
 
-def test_retry_after_overrides_the_policy(log):
+def test_retry_after_in_a_failure_overrides_the_backoff_policy(log):
     hold, token = log.claimed()
     log.fail(hold, token, retry_after_ms=0)
     assert log.execution(hold).due_ms == log.now_ms
 
 
-def test_a_retry_after_beyond_all_time_is_clamped(log):
+def test_huge_retry_after_is_clamped_to_the_maximum_duration(log):
     hold, token = log.claimed()
     log.fail(hold, token, retry_after_ms=2**62)
     assert log.execution(hold).due_ms == log.now_ms + limits.MAX_DURATION_MS
 
 
-def test_non_retryable_goes_straight_to_dead(log):
+def test_non_retryable_failure_makes_a_dead_letter_at_once(log):
     hold, token = log.claimed()
     log.fail(hold, token, non_retryable=True)
     execution = log.execution(hold)
@@ -397,7 +397,7 @@ def test_non_retryable_goes_straight_to_dead(log):
     assert execution.job.state is JobState.COMPLETED
 
 
-def test_an_error_type_that_the_policy_names_goes_straight_to_dead(log):
+def test_error_type_listed_as_non_retryable_makes_a_dead_letter_at_once(log):
     policy = RetryPolicy(5, non_retryable_errors=("ValueError", "KeyError"))
     hold, token = log.claimed(retry=policy)
     log.fail(hold, token, error_type="KeyError")
@@ -409,13 +409,13 @@ def test_an_error_type_that_the_policy_names_goes_straight_to_dead(log):
 @pytest.mark.parametrize(
     "error_type", ["", "valueerror", "ValueErro", "ValueErrors", "m.ValueError"]
 )
-def test_error_types_are_compared_exactly(log, error_type):
+def test_non_retryable_error_types_must_match_exactly(log, error_type):
     hold, token = log.claimed(retry=RetryPolicy(5, non_retryable_errors=("ValueError",)))
     log.fail(hold, token, error_type=error_type)
     assert log.execution(hold).state is ExecutionState.SCHEDULED
 
 
-def test_an_expiry_is_no_error_type_of_the_attempt_before(log):
+def test_lease_expiries_exhaust_attempts_even_with_non_retryable_error_types(log):
     hold, token = log.claimed(retry=RetryPolicy(2, 0, non_retryable_errors=("ValueError",)))
     log.expire(hold, token)
     log.expire(hold, log.claim_when_due(hold))
@@ -424,7 +424,7 @@ def test_an_expiry_is_no_error_type_of_the_attempt_before(log):
 
 @pytest.mark.parametrize("max_attempts", [1, 2, 5])
 @pytest.mark.parametrize("way", ["fail", "expire", "time out", "mixed"])
-def test_retr_02_n_attempts_are_n_starts_on_every_path(log, max_attempts, way):
+def test_job_starts_exactly_max_attempts_times_however_its_attempts_end(log, max_attempts, way):
     hold = log.create(retry=RetryPolicy(max_attempts=max_attempts), delay_ms=10)
     starts = 0
     while log.execution(hold).state is ExecutionState.SCHEDULED:
@@ -456,7 +456,7 @@ def test_retr_03_an_execution_that_kills_its_workers_dies_by_expiry_alone(log):
     assert outcomes(log, hold) == [Outcome.LEASE_EXPIRED] * 5
 
 
-def test_the_latest_attempts_are_kept_and_numbered(log):
+def test_only_the_latest_attempts_are_kept_with_their_numbers(log):
     hold = log.create(retry=RetryPolicy(max_attempts=100, initial_ms=0))
     for _ in range(limits.ATTEMPTS_KEPT + 10):
         log.fail(hold, log.claim_when_due(hold), message="again")
@@ -488,7 +488,7 @@ def test_a_release_ends_the_hold(log):
     assert log.claim_when_due(hold) > token
 
 
-def test_a_late_release_gives_the_expired_attempt_back(log):
+def test_release_after_lease_expiry_refunds_the_attempt(log):
     hold, token = log.claimed()
     log.expire(hold, token)
     assert log.release(hold, token) is ItemResult.ACCEPTED
@@ -502,7 +502,7 @@ def test_a_late_release_gives_the_expired_attempt_back(log):
 @pytest.mark.parametrize(
     ("timed_out", "outcome"), [(False, Outcome.LEASE_EXPIRED), (True, Outcome.TIMED_OUT)]
 )
-def test_expiry_takes_the_path_of_a_failure(log, timed_out, outcome):
+def test_lease_expiry_schedules_a_retry_with_backoff(log, timed_out, outcome):
     hold, token = log.claimed()
     assert log.expire(hold, token, timed_out) is ItemResult.ACCEPTED
     execution = log.execution(hold)

@@ -18,7 +18,7 @@ from timeball.cluster.state.schema.operations import (
 from timeball.cluster.state.schema.settings import ClusterSettings
 
 
-def test_an_empty_entry_moves_index_and_log_time(log):
+def test_empty_entry_advances_the_applied_index_and_log_time(log):
     log.pass_ms(5)
     log.apply()
     assert log.machine.applied_index == log.index
@@ -41,12 +41,12 @@ def test_a_repeat_in_the_log_halts(log, step):
     assert log.machine.digest() == digest
 
 
-def test_consensus_may_leave_gaps_for_entries_of_its_own(log):
+def test_state_machine_accepts_gaps_in_entry_indexes(log):
     assert log.machine.apply(log.index + 17, encode_entry(log.now_ms, [])).halt is None
     assert log.machine.applied_index == log.index + 17
 
 
-def test_the_first_index_is_one_or_higher():
+def test_entry_with_index_zero_halts_the_state_machine():
     assert StateMachine().apply(17, encode_entry(1, [])).halt is None
     assert StateMachine().apply(0, encode_entry(1, [])).halt is not None
 
@@ -74,7 +74,7 @@ def test_the_first_index_is_one_or_higher():
         "far future",
     ],
 )
-def test_raft_08_what_can_not_be_applied_halts_and_changes_nothing(log, entry):
+def test_invalid_entry_halts_the_state_machine_and_changes_nothing(log, entry):
     log.create()
     digest = log.machine.digest()
     applied = log.machine.apply(log.index + 1, entry)
@@ -83,7 +83,7 @@ def test_raft_08_what_can_not_be_applied_halts_and_changes_nothing(log, entry):
     assert log.machine.digest() == digest
 
 
-def test_a_halt_is_for_good(log):
+def test_halted_state_machine_applies_no_further_entries(log):
     halted = log.machine.apply(log.index + 1, b"garbage").halt
     assert log.machine.halted == halted
     after = log.machine.apply(log.index + 1, encode_entry(log.now_ms, []))
@@ -91,7 +91,7 @@ def test_a_halt_is_for_good(log):
     assert log.machine.applied_index == log.index
 
 
-def test_raft_08_a_defect_in_a_rule_halts_with_its_name(log, monkeypatch):
+def test_exception_while_applying_an_operation_halts_with_its_message(log, monkeypatch):
     def defect(*_):
         raise ZeroDivisionError("somewhere")
 
@@ -115,19 +115,19 @@ def test_an_entry_numbers_a_bounded_number_of_each_kind(log):
     assert log.machine.digest() == digest
 
 
-def test_leases_are_numbered_over_all_claims_of_an_entry(log):
+def test_entry_with_more_than_4096_leases_across_claims_halts_the_state_machine(log):
     claims = [Claim("w", "", 1, [(1, 1)] * 4096), Claim("w", "", 1, [(1, 1)])]
     assert "4097 leases" in log.machine.apply(log.index + 1, encode_entry(1, claims)).halt
 
 
-def test_a_new_leader_brings_the_settings(log):
+def test_lead_operation_installs_the_cluster_settings(log):
     settings = ClusterSettings(keep_dead=7)
     assert log.apply(Lead("n2", settings)) == [None]
     assert log.machine.settings == settings
 
 
 @pytest.mark.parametrize("bad", [{"keep_dead": -1}, {"max_pending": 2**62}])
-def test_impossible_settings_are_refused_and_the_former_stay(log, bad):
+def test_invalid_cluster_settings_are_rejected_and_the_old_ones_kept(log, bad):
     before = log.machine.settings
     (refused,) = log.apply(Lead("n2", ClusterSettings(**bad)))
     assert next(iter(bad)) in refused

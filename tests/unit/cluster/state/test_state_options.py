@@ -75,7 +75,9 @@ def come_due(log, job):
         (Options(expires_ms=1_764_480_002_000, expires_after_ms=700), 1_200),
     ],
 )
-def test_the_earlier_of_both_bounds_counts(log, options, expires_in_ms):
+def test_job_expires_at_the_earlier_of_its_absolute_and_relative_expiry(
+    log, options, expires_in_ms
+):
     begin_ms = log.now_ms
     hold = log.create(delay_ms=500, options=options)
     assert expires_ms(log.execution(hold)) == begin_ms + expires_in_ms
@@ -96,7 +98,7 @@ def test_no_claim_is_granted_from_the_expiry_on_and_one_that_was_goes_on(log):
     assert log.succeed(holds[0], token) is ItemResult.ACCEPTED
 
 
-def test_a_claim_ahead_of_the_due_time_may_end_at_the_expiry(log):
+def test_job_that_expires_just_after_its_due_time_can_be_leased_ahead(log):
     hold = log.create(delay_ms=10, options=after(1))
     (token,) = log.claim(hold)
     assert token, "it begins when it is due, a millisecond before it expires"
@@ -124,7 +126,7 @@ def test_what_has_expired_is_skipped_once_and_nothing_sooner(log):
     assert (log.machine.queues["mail"].scheduled, log.machine.queues["mail"].skipped) == (0, 1)
 
 
-def test_what_never_expires_or_is_leased_or_has_ended_is_not_skipped(log):
+def test_skip_expired_ignores_leased_finished_and_non_expiring_executions(log):
     plain = log.create()
     held, token = log.claimed(options=after(1_000))
     ended = log.create(options=after(1_000))
@@ -162,7 +164,7 @@ def test_a_retry_that_would_come_too_late_is_skipped_with_its_attempts_kept(log,
 
 
 @pytest.mark.parametrize("way", ["fail", "release"])
-def test_a_late_report_may_put_a_retry_off_beyond_the_expiry(log, way):
+def test_late_report_that_delays_a_retry_past_the_expiry_skips_the_execution(log, way):
     hold, token = log.claimed(options=after(1_500), retry=RetryPolicy(5, 100, jitter_pct=0))
     assert log.expire(hold, token) is ItemResult.ACCEPTED
     assert log.execution(hold).state is SCHEDULED
@@ -174,7 +176,7 @@ def test_a_late_report_may_put_a_retry_off_beyond_the_expiry(log, way):
     assert (log.execution(hold).state, log.execution(hold).reason) == (SKIPPED, "expired")
 
 
-def test_a_retry_that_comes_in_time_is_made_and_the_last_attempt_dies_as_ever(log):
+def test_retry_before_the_expiry_runs_and_its_last_failure_makes_a_dead_letter(log):
     hold, token = log.claimed(options=after(3_000), retry=RetryPolicy(2, 1_000, jitter_pct=0))
     log.fail(hold, token)
     assert log.execution(hold).state is SCHEDULED
@@ -198,7 +200,7 @@ def test_a_dead_letter_that_has_expired_stays_dead(log):
     assert log.purge(hold) is ItemResult.ACCEPTED
 
 
-def test_a_cancelled_job_is_cancelled_and_not_skipped(log):
+def test_cancelled_job_past_its_expiry_ends_as_cancelled_not_skipped(log):
     hold, token = log.claimed(options=after(1_000))
     log.apply(CancelJobs([hold[0]]))
     log.pass_ms(5_000)
@@ -209,7 +211,7 @@ def test_a_cancelled_job_is_cancelled_and_not_skipped(log):
 # --- timetables ----------------------------------------------------------------------------------
 
 
-def test_a_skipped_occurrence_is_accounted_for(log):
+def test_expired_occurrence_is_counted_as_skipped_in_its_schedule(log):
     job, _ = recurring(log, 10_000)
     hold = come_due(log, job)
     log.pass_ms(10_000)
@@ -241,7 +243,7 @@ def test_what_has_expired_is_in_nobodys_way(log, overlap):
         assert log.claim(third) != [0]
 
 
-def test_a_run_that_was_missed_too_long_ago_is_skipped_and_cancels_nothing(log):
+def test_expired_catch_up_run_is_skipped_without_cancelling_the_active_run(log):
     job, _ = recurring(log, 30_000, "cancel_running")
     first = come_due(log, job)
     (token,) = log.claim(first)
@@ -257,7 +259,7 @@ def test_a_run_that_was_missed_too_long_ago_is_skipped_and_cancels_nothing(log):
     assert (recurrence.fired, recurrence.skipped, recurrence.made) == (1, 2, 3)
 
 
-def test_the_next_in_line_goes_when_what_was_ahead_expires(log):
+def test_buffered_occurrence_becomes_claimable_when_the_one_before_it_expires(log):
     job, _ = recurring(log, 70_000, "buffer_one")
     first = come_due(log, job)
     second = come_due(log, job)
@@ -297,7 +299,7 @@ def test_a_backfill_that_the_timetable_comes_to_later_does_not_expire_either(log
 # --- changes -------------------------------------------------------------------------------------
 
 
-def test_a_change_of_the_expiry_counts_at_once(log):
+def test_expiry_update_takes_effect_immediately(log):
     hold = log.create(delay_ms=500, options=after(100))
     longer = UpdateJob(hold[0], 0, Change(expires_after_ms=60_000))
     assert log.apply(longer)[0].status is ChangeStatus.CHANGED
@@ -309,7 +311,7 @@ def test_a_change_of_the_expiry_counts_at_once(log):
     assert (log.execution(hold).state, log.execution(hold).reason) == (SKIPPED, "expired")
 
 
-def test_a_change_skips_what_has_expired_by_it_in_backoff_too(log):
+def test_shortening_the_expiry_skips_an_occurrence_that_is_in_backoff(log):
     job, _ = recurring(log, 3_600_000, retry=RetryPolicy(5, 30_000, jitter_pct=0))
     first = come_due(log, job)
     (token,) = log.claim(first)
@@ -321,7 +323,7 @@ def test_a_change_skips_what_has_expired_by_it_in_backoff_too(log):
     assert log.machine.job(job).recurrence.skipped == 1
 
 
-def test_changes_of_options_are_versions_and_keep_what_they_do_not_name(log):
+def test_option_update_bumps_the_version_and_keeps_other_options(log):
     options = Options("k", ("a",), ("t",), 0, 900)
     hold = log.create(delay_ms=500, options=options)
     for change, expected in (
@@ -337,7 +339,7 @@ def test_changes_of_options_are_versions_and_keep_what_they_do_not_name(log):
     assert log.apply(unsound)[0].status is ChangeStatus.INVALID
 
 
-def test_a_put_replaces_options_and_never_the_concurrency_key(log):
+def test_put_job_replaces_options_but_rejects_a_new_concurrency_key(log):
     timetable = Timetable((Every(MINUTE_MS, 0),))
 
     def put(options):

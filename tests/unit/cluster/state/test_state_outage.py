@@ -21,7 +21,7 @@ BATCH = 1_000
 WINDOW_MS = 600_000
 
 
-def test_retr_05_what_failed_within_a_second_returns_spread_out_and_the_log_stays_small():
+def test_retries_after_a_mass_failure_are_spread_out_and_the_log_stays_small():
     policy = RetryPolicy(3, WINDOW_MS, jitter_pct=100, backoff="fixed")
     machine = StateMachine()
     index = written = 0

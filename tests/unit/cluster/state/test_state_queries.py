@@ -37,17 +37,17 @@ def many(log):
     return holds
 
 
-def test_jobs_come_newest_first_in_pages(log, many):
+def test_jobs_are_listed_newest_first_in_pages(log, many):
     pages = walk(log.machine.list_jobs, limit=4)
     assert jobs_in(pages) == [job for job, _ in reversed(many)]
     assert [len(page) for page in pages] == [4] * 7 + [2]
 
 
-def test_a_page_that_is_just_full_is_the_last(log, many):
+def test_exactly_full_last_page_has_no_next_page(log, many):
     assert [len(page) for page in walk(log.machine.list_jobs, limit=30)] == [30]
 
 
-def test_new_and_dropped_jobs_do_not_shift_the_pages(log, many):
+def test_created_and_deleted_jobs_do_not_shift_list_pages(log, many):
     log.settings(keep_finished=0)
     first = log.machine.list_jobs(limit=10)
     log.create()
@@ -68,13 +68,13 @@ def test_jobs_are_filtered_by_queue_and_state(log):
     assert log.machine.list_jobs(queue="mail", state=JobState.CANCELLED).items == []
 
 
-def test_a_page_looks_at_a_bounded_number_of_records(log, many, monkeypatch):
+def test_job_list_page_scans_a_bounded_number_of_records(log, many, monkeypatch):
     monkeypatch.setattr(queries, "MAX_SCANNED", 8)
     pages = walk(log.machine.list_jobs, limit=4, queue="none such")
     assert pages == [[]] * 4
 
 
-def test_executions_come_by_job_then_nominal_time_newest_first(log):
+def test_executions_are_listed_by_job_then_nominal_time_newest_first(log):
     job, first_ms = log.create(timetable=Timetable((Cron("* * * * *"),)))
     nominals = [first_ms + step for step in range(1, 6)]
     log.apply(AdvanceTimetables([Advance(job, 1, first_ms, nominals, nominals[-1])]))
@@ -88,7 +88,7 @@ def test_executions_come_by_job_then_nominal_time_newest_first(log):
     assert log.machine.list_executions(queue="other").items == []
 
 
-def test_dead_executions_come_latest_dead_first(log):
+def test_dead_letters_are_listed_most_recent_first(log):
     holds = []
     for burst in range(3):
         batch = [log.claimed(queue=f"q{burst}") for _ in range(3)]
@@ -102,7 +102,7 @@ def test_dead_executions_come_latest_dead_first(log):
     assert [one.job.queue for one in of_one.items] == ["q1"] * 3
 
 
-def test_a_replay_between_two_pages_of_the_dead_hides_no_other(log):
+def test_replay_between_dead_letter_pages_skips_no_other_letter(log):
     holds = []
     for _ in range(4):
         hold, token = log.claimed()
@@ -159,12 +159,12 @@ def graves(log):
         ),
     ],
 )
-def test_dead_letters_are_chosen_by_what_they_died_of(log, graves, wanted, names):
+def test_dead_letters_are_filtered_by_reason_and_error(log, graves, wanted, names):
     found = log.machine.list_dead(wanted=DeadFilter(**wanted)).items
     assert [(one.job.id, one.nominal_ms) for one in found] == [graves[n] for n in names[::-1]]
 
 
-def test_dead_letters_are_chosen_by_job_and_by_when_they_died(log, graves):
+def test_dead_letters_are_filtered_by_job_and_time_of_failure(log, graves):
     def held(**wanted):
         found = log.machine.list_dead(wanted=DeadFilter(**wanted)).items
         return [(one.job.id, one.nominal_ms) for one in found]
@@ -178,14 +178,14 @@ def test_dead_letters_are_chosen_by_job_and_by_when_they_died(log, graves):
     assert held(died_after_ms=log.now_ms) == []
 
 
-def test_one_look_at_the_dead_is_bounded_whatever_it_looks_for(log, graves, monkeypatch):
+def test_filtered_dead_letter_page_scans_a_bounded_number_of_records(log, graves, monkeypatch):
     monkeypatch.setattr(queries, "MAX_SCANNED", 3)
     wanted = DeadFilter(reason="attempts_exhausted:failed", queue="mail", error_type="KeyError")
     pages = walk(log.machine.list_dead, wanted=wanted)
     assert [len(page) for page in pages] == [0, 0, 1]
 
 
-def test_what_died_long_ago_is_not_looked_at_when_it_is_not_wanted(log, graves, monkeypatch):
+def test_dead_letter_list_stops_scanning_at_died_after(log, graves, monkeypatch):
     monkeypatch.setattr(queries, "MAX_SCANNED", 3)
     wanted = DeadFilter(died_after_ms=log.execution(graves["by policy"]).finished_ms)
     assert [len(page) for page in walk(log.machine.list_dead, wanted=wanted)] == [2]

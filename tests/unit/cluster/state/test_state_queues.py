@@ -113,13 +113,13 @@ def test_a_lease_that_expired_is_not_counted_off_twice(log):
     assert leased(log, log.create(**of_key("a"))) == [False]
 
 
-def test_keys_and_limits_of_one_queue_are_not_another_s(log):
+def test_concurrency_keys_and_limits_are_separate_per_queue(log):
     configure(log, max_concurrency_per_key=1)
     holds = [log.create(queue=queue, **of_key("a")) for queue in ("mail", "sms", "sms")]
     assert leased(log, *holds) == [True, True, True]
 
 
-def test_a_replayed_execution_counts_again_when_it_is_leased_and_not_before(log):
+def test_replayed_execution_counts_toward_concurrency_only_when_leased(log):
     configure(log, max_concurrency=1)
     hold, token = log.claimed(retry=ONCE)
     dies(log, hold, token)
@@ -135,7 +135,7 @@ def test_limits_within_one_entry_and_one_claim_count_what_was_granted_before(log
     assert [bool(token) for token in one + other] == [True, True, True, False, False]
 
 
-def test_a_limit_that_is_lowered_takes_no_lease_away_and_grants_none_until_there_is_room(log):
+def test_lowered_concurrency_limit_keeps_leases_and_blocks_new_ones_until_met(log):
     holds = [log.create() for _ in range(4)]
     tokens = log.claim(*holds[:3])
     configure(log, max_concurrency=1)
@@ -193,7 +193,7 @@ def test_a_draining_queue_takes_no_job_and_works_off_what_is_there(log):
     assert leased(log, waiting, (recurring, nominal_ms)) == [True, True]
 
 
-def test_a_refused_create_of_a_draining_queue_is_not_remembered(log):
+def test_create_rejected_by_a_draining_queue_can_be_retried_with_its_request_id(log):
     configure(log, state="draining")
     log.apply(CreateJobs("r1", [NewJob("mail", b"\xc0")]))
     configure(log, state="active")
@@ -217,7 +217,7 @@ def test_a_rate_limit_allows_a_burst_and_then_its_rate_by_log_time(log):
     assert leased(log, *holds[4:]) == [True] * 3 + [False] * 2, "no more than the burst"
 
 
-def test_a_rate_that_is_no_whole_number_of_milliseconds_is_kept_in_the_long_run(log):
+def test_rate_limit_with_a_fractional_interval_holds_over_time(log):
     configure(log, rate_limit=RateLimit(7, 1_000, 1))
     granted = 0
     for _ in range(3_000):
@@ -226,7 +226,7 @@ def test_a_rate_that_is_no_whole_number_of_milliseconds_is_kept_in_the_long_run(
     assert granted == 1 + 7 * 3 - 1, "the first at once, and the 21st after 2,858 ms"
 
 
-def test_a_clock_that_steps_back_refills_nothing(log):
+def test_clock_step_back_does_not_refill_the_rate_limit(log):
     configure(log, rate_limit=RateLimit(1, 1_000, 1))
     one, other = log.create(), log.create()
     assert leased(log, one) == [True]
@@ -290,7 +290,7 @@ def test_defaults_are_not_kept_and_a_version_never_comes_again(log):
     assert configure(log, version=0, max_concurrency=4).version == 3
 
 
-def test_settings_outlive_the_jobs_of_their_queue(log):
+def test_queue_settings_outlive_the_jobs_of_the_queue(log):
     log.settings(keep_finished=0)
     configure(log, max_concurrency=1)
     hold, token = log.claimed()
@@ -321,7 +321,7 @@ def test_settings_beyond_the_limits_are_refused(log, change):
 
 
 @pytest.mark.parametrize("name", ["", "x" * (limits.MAX_QUEUE_CHARS + 1)])
-def test_a_name_that_no_queue_can_have_is_refused(log, name):
+def test_configuring_a_queue_with_an_invalid_name_is_rejected(log, name):
     assert configure(log, name, state="paused").status is ChangeStatus.INVALID
 
 

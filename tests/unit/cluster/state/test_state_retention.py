@@ -40,7 +40,7 @@ def dead(log, **job):
     return hold
 
 
-def test_finished_executions_are_kept_up_to_a_number_oldest_out(log):
+def test_oldest_finished_executions_are_deleted_beyond_the_count_limit(log):
     log.settings(keep_finished=2)
     holds = [done(log) for _ in range(4)]
     assert [log.execution(hold) is None for hold in holds] == [True, True, False, False]
@@ -49,7 +49,7 @@ def test_finished_executions_are_kept_up_to_a_number_oldest_out(log):
     assert log.machine.queues["mail"].total_succeeded == 4
 
 
-def test_finished_executions_are_kept_for_a_time_by_log_time(log):
+def test_finished_executions_are_deleted_after_the_age_limit(log):
     log.settings(keep_finished_ms=1_000)
     hold = done(log)
     log.pass_ms(999)
@@ -60,7 +60,7 @@ def test_finished_executions_are_kept_for_a_time_by_log_time(log):
     assert log.execution(hold) is None
 
 
-def test_cancelled_executions_are_trimmed_like_the_succeeded(log):
+def test_cancelled_executions_follow_the_retention_of_finished_ones(log):
     log.settings(keep_finished=0)
     hold = log.create()
     log.cancel(hold)
@@ -68,14 +68,14 @@ def test_cancelled_executions_are_trimmed_like_the_succeeded(log):
     assert log.machine.queues == {}
 
 
-def test_dead_executions_have_their_own_bound(log):
+def test_dead_letters_have_their_own_retention_limit(log):
     log.settings(keep_finished=0, keep_finished_ms=0, keep_dead=2)
     holds = [dead(log) for _ in range(3)]
     assert [log.execution(hold) is None for hold in holds] == [True, False, False]
     assert log.machine.queues["mail"].dead == 2
 
 
-def test_a_replayed_execution_waits_in_the_order_of_its_second_death(log):
+def test_dead_letter_that_fails_again_after_replay_is_retained_as_newest(log):
     log.settings(keep_dead=2)
     first, second = dead(log), dead(log)
     log.replay(first)
@@ -85,7 +85,7 @@ def test_a_replayed_execution_waits_in_the_order_of_its_second_death(log):
     assert log.execution(first) is not None
 
 
-def test_what_is_under_way_is_never_trimmed(log):
+def test_retention_never_deletes_pending_or_leased_executions(log):
     log.settings(keep_finished=0, keep_dead=0, keep_finished_ms=0)
     waiting = log.create(delay_ms=10**9)
     held, _ = log.claimed()
@@ -95,7 +95,7 @@ def test_what_is_under_way_is_never_trimmed(log):
     assert log.execution(held) is not None
 
 
-def test_an_active_recurring_job_outlives_its_executions_and_goes_when_ended(log):
+def test_retention_keeps_a_recurring_job_until_its_schedule_has_ended(log):
     log.settings(keep_finished=0)
     hold = log.create(timetable=Timetable((Cron("* * * * *"),)))
     job, first_ms = hold
@@ -109,7 +109,7 @@ def test_an_active_recurring_job_outlives_its_executions_and_goes_when_ended(log
     assert log.machine.job(job) is None
 
 
-def test_a_recurring_job_that_ends_without_executions_is_kept_like_one(log):
+def test_ended_recurring_job_without_executions_counts_as_one_retained_record(log):
     log.settings(keep_finished=1)
     hold = log.create(timetable=Timetable((Cron("* * * * *"),)))
     log.succeed(hold, log.claim_when_due(hold))
@@ -121,7 +121,7 @@ def test_a_recurring_job_that_ends_without_executions_is_kept_like_one(log):
     assert log.machine.job(hold[0]) is None
 
 
-def test_trimming_takes_bounded_steps_and_keeps_up_with_what_ends(log):
+def test_retention_deletes_in_bounded_steps_and_keeps_up_with_finishing_jobs(log):
     count = 4 * TRIM_STEP
     jobs = [(one.job, one.nominal_ms) for one in log.create_all(*[NewJob("q", b"")] * count)]
     log.apply(CancelJobs([job for job, _ in jobs]))
@@ -132,7 +132,7 @@ def test_trimming_takes_bounded_steps_and_keeps_up_with_what_ends(log):
     assert log.machine.queues == {}, "an entry that ends many may drop many"
 
 
-def test_dropped_records_leave_no_ring_of_references(log):
+def test_deleted_records_leave_no_reference_cycles(log):
     """The records are invisible to the collector: a ring would stay for ever."""
     log.settings(keep_finished=0)
     one_shot, token = log.claimed(payload=b"one-shot payload")
@@ -150,7 +150,7 @@ def test_dropped_records_leave_no_ring_of_references(log):
     assert [sys.getrefcount(payloads[at]) for at in (0, 1)] == [2, 2]
 
 
-def test_counts_survive_a_whole_life_in_one_entry(log):
+def test_counts_are_right_when_a_job_is_created_and_finished_in_one_entry(log):
     log.settings(keep_finished=0)
     first = (log.index + 1) * 4096
     hold = (first, log.now_ms)
@@ -187,7 +187,7 @@ def test_dead_executions_are_kept_up_to_their_bytes_and_have_their_own(log):
     assert [log.execution(hold) is None for hold in (*holds[1:], more)] == [False] * 3
 
 
-def test_backtraces_count_for_retention(log):
+def test_backtraces_count_toward_retained_bytes(log):
     hold, token = log.claimed(payload=b"")
     log.fail(hold, token, error_type="E", message="mm", backtrace="b" * 97)
     assert kept_bytes(log.execution(hold)) == KEPT_RECORD + 100
@@ -196,12 +196,12 @@ def test_backtraces_count_for_retention(log):
     assert log.machine._store.dead_bytes == KEPT_RECORD + 140
 
 
-def test_one_record_over_the_whole_bound_is_not_kept(log):
+def test_record_larger_than_the_retention_byte_limit_is_not_kept(log):
     log.settings(keep_finished_bytes=500)
     assert log.execution(done(log, payload=b"x" * 501)) is None
 
 
-def test_a_recurring_jobs_payload_counts_with_each_execution_and_with_its_end(log):
+def test_recurring_job_payload_counts_toward_retention_per_run_and_when_it_ends(log):
     log.settings()
     hold = log.create(payload=b"x" * 50, timetable=Timetable((Cron("* * * * *"),)))
     log.succeed(hold, log.claim_when_due(hold), result=b"")
@@ -313,7 +313,7 @@ def test_oper_02_whatever_bounds_retention_the_state_levels_off_alike_on_all_rep
         assert sizes[-1][0] < 1_000_000, "a snapshot is about as large as what is kept"
 
 
-def test_oper_02_log_time_that_stands_still_drops_nothing_for_its_age(log):
+def test_retention_by_age_deletes_nothing_while_log_time_stands_still(log):
     log.settings(keep_finished_ms=1_000)
     hold = done(log)
     for _ in range(1_000):

@@ -76,13 +76,13 @@ def restored(machine):
     return other
 
 
-def test_a_restored_state_dumps_to_the_same_bytes(full):
+def test_restored_state_writes_an_identical_snapshot(full):
     other = restored(full.machine)
     assert list(other.dump()) == list(full.machine.dump())
     assert other.digest() == full.machine.digest()
 
 
-def test_a_restored_state_behaves_the_same(full):
+def test_restored_state_applies_operations_like_the_original(full):
     twin = type(full)()
     twin.machine, twin.index, twin.now_ms = restored(full.machine), full.index, full.now_ms
     for log in (full, twin):
@@ -98,7 +98,7 @@ def test_a_restored_state_behaves_the_same(full):
     assert twin.applied.results == full.applied.results
 
 
-def test_indexes_are_derived_anew(full):
+def test_indexes_are_rebuilt_when_a_snapshot_is_loaded(full):
     other = restored(full.machine)
     assert len(other.pending) == len(full.machine.pending)
     assert len(other.timetables) == len(full.machine.timetables) == 1
@@ -112,7 +112,7 @@ def test_an_empty_state_can_be_restored():
     assert restored(StateMachine()).digest() == StateMachine().digest()
 
 
-def test_chunks_hold_a_bounded_number_of_records(log, monkeypatch):
+def test_snapshot_chunks_hold_a_bounded_number_of_records(log, monkeypatch):
     monkeypatch.setattr(writer, "RECORDS_PER_CHUNK", 10)
     log.create_all(*[NewJob("q", b"")] * 25)
     job, first_ms = log.create(timetable=Timetable((Cron("* * * * *"),)))
@@ -123,7 +123,7 @@ def test_chunks_hold_a_bounded_number_of_records(log, monkeypatch):
     assert restored(log.machine).digest() == log.machine.digest()
 
 
-def test_loading_lets_go_of_the_state_before(full, bytes_grown_by):
+def test_loading_a_snapshot_frees_the_previous_state(full, bytes_grown_by):
     """Jobs and executions refer to each other, and the collector does not see them."""
     chunks = list(full.machine.dump())
     machine = StateMachine()
@@ -136,7 +136,7 @@ def test_loading_lets_go_of_the_state_before(full, bytes_grown_by):
     assert bytes_grown_by(load) < 50_000
 
 
-def test_the_state_goes_on_while_another_is_loaded(full):
+def test_old_state_stays_intact_until_a_snapshot_has_finished_loading(full):
     chunks = list(full.machine.dump())
     other = type(full)()
     other.create(idempotency_key="k")
@@ -153,7 +153,7 @@ def test_the_state_goes_on_while_another_is_loaded(full):
     assert len(before.jobs) == len(before.pending) == before.keys.windowed == 0
 
 
-def test_a_dump_that_is_not_whole_changes_nothing(full):
+def test_incomplete_snapshot_is_rejected_and_changes_nothing(full):
     other = StateMachine()
     loading = other.loading()
     for chunk in list(full.machine.dump())[:-1]:
@@ -163,14 +163,14 @@ def test_a_dump_that_is_not_whole_changes_nothing(full):
     assert other.digest() == StateMachine().digest()
 
 
-def test_loading_ends_a_halt(full):
+def test_loading_a_snapshot_clears_a_halt(full):
     chunks = list(full.machine.dump())
     full.machine.apply(full.index + 1, b"garbage")
     full.machine.load(chunks)
     full.create()
 
 
-def test_a_dump_that_is_cut_or_shuffled_is_refused_and_the_old_state_stays(full):
+def test_snapshot_with_missing_repeated_or_truncated_chunks_is_rejected(full):
     chunks = list(full.machine.dump())
     other = StateMachine()
     before = other.digest()
@@ -246,7 +246,7 @@ def in_state(records, state):
         (writer.INSTRUCTED, lambda told: told.reverse()),
     ],
 )
-def test_a_state_that_the_rules_can_not_reach_is_refused(full, kind, change):
+def test_snapshot_of_an_impossible_state_is_rejected(full, kind, change):
     full.pass_ms(1)
     full.cancel(full.create())
     with pytest.raises(ValueError, match="invalid snapshot"):

@@ -77,7 +77,7 @@ def totals(log, job):
 # Moving on
 
 
-def test_a_recurring_job_stands_at_its_first_occurrence(log):
+def test_new_recurring_job_is_planned_up_to_its_first_occurrence(log):
     job, first_ms = recurring(log)
     record = log.machine.job(job)
     assert record.planned_ms == first_ms
@@ -85,7 +85,7 @@ def test_a_recurring_job_stands_at_its_first_occurrence(log):
     assert record in log.applied.touched
 
 
-def test_an_advance_creates_the_next_occurrences_and_moves_on(log):
+def test_schedule_advance_creates_the_next_occurrences_and_moves_the_planned_time(log):
     job, first_ms = recurring(log)
     assert advance(
         log,
@@ -120,7 +120,7 @@ def test_recu_03_an_advance_counts_once_whoever_repeats_it(log):
     assert len(log.machine.executions_of(record)) == 2
 
 
-def test_recu_03_one_refused_advance_does_not_keep_the_others(log):
+def test_stale_schedule_advance_does_not_block_others_in_its_batch(log):
     job, first_ms = recurring(log)
     other, other_ms = recurring(log)
     items = [
@@ -192,12 +192,12 @@ def test_an_unsound_advance_changes_nothing(log, unsound):
     assert len(log.machine.executions_of(log.machine.job(job))) == 1
 
 
-def test_a_one_shot_job_has_no_timetable_to_advance(log):
+def test_advancing_a_one_time_job_is_rejected(log):
     job, nominal_ms = log.create()
     assert not advance(log, job, nominal_ms, [nominal_ms + 1])
 
 
-def test_a_recurring_job_completes_when_its_timetable_ended_and_nothing_is_under_way(log):
+def test_recurring_job_completes_when_its_schedule_and_all_runs_have_ended(log):
     hold = recurring(log, first_in_ms=0, timetable=Timetable((Every(1_000, 0),)))
     job, first_ms = hold
     record = log.machine.job(job)
@@ -215,7 +215,7 @@ def test_a_recurring_job_completes_when_its_timetable_ended_and_nothing_is_under
     assert record.state is JobState.COMPLETED
 
 
-def test_the_end_of_an_idle_timetable_completes_its_job(log):
+def test_ending_a_schedule_without_active_runs_completes_its_job(log):
     hold = recurring(log, first_in_ms=0)
     log.succeed(hold, log.claim_when_due(hold))
     assert advance(log, *hold, [], planned_ms=hold[1], ended=True)
@@ -225,7 +225,7 @@ def test_the_end_of_an_idle_timetable_completes_its_job(log):
 # Fates
 
 
-def test_recu_02_an_occurrence_that_catch_up_gives_up_is_withdrawn_with_its_reason(log):
+def test_occurrence_dropped_by_catch_up_is_skipped_with_its_reason(log):
     job, first_ms = recurring(log)
     log.pass_ms(10 * MINUTE_MS)
     later_ms = first_ms + 10 * MINUTE_MS
@@ -281,7 +281,7 @@ def test_what_retention_drops_of_a_timetable_goes_to_its_ledger(log):
     ]
 
 
-def test_what_was_asked_for_beside_the_timetable_leaves_no_line_in_the_ledger(log):
+def test_triggered_run_leaves_no_entry_in_the_schedule_history(log):
     log.settings(keep_finished=0)
     job, _ = recurring(log, first_in_ms=MINUTE_MS)
     ((status, nominal_ms),) = [fields(log.apply(TriggerJob(job))[0])]
@@ -319,7 +319,7 @@ def test_runs_of_the_past_come_out_of_a_budget_that_log_time_refills(log):
     assert log.machine.counters.caught_up == 16
 
 
-def test_a_budget_of_zero_bounds_nothing(log):
+def test_catch_up_rate_of_zero_means_unlimited(log):
     log.settings(catch_up_per_s=0)
     job, at_ms = recurring(log, first_in_ms=0)
     assert advance(log, job, at_ms, list(range(at_ms + 1, at_ms + 1_001)), caught_up=1_000)
@@ -329,7 +329,7 @@ def test_a_budget_of_zero_bounds_nothing(log):
 # Overlap
 
 
-def test_recu_08_allow_lets_occurrences_run_side_by_side(log):
+def test_overlap_allow_leases_occurrences_concurrently(log):
     job, _ = recurring(log, first_in_ms=0)
     holds = [come_due(log, job) for _ in range(3)]
     assert all(log.claim(*holds))
@@ -361,7 +361,7 @@ def test_recu_08_skip_leaves_out_what_comes_due_while_another_is_active(log):
     assert log.claim(fourth) != [0]
 
 
-def test_recu_08_an_occurrence_without_a_worker_is_active_too(log):
+def test_overlap_skip_treats_a_due_unclaimed_occurrence_as_active(log):
     job, _ = recurring(log, first_in_ms=0, timetable=with_overlap("skip"))
     come_due(log, job)
     come_due(log, job)
@@ -429,7 +429,7 @@ def test_recu_08_cancel_running_asks_the_holder_and_lets_the_newest_wait(log):
     assert log.claim(third) != [0]
 
 
-def test_recu_08_cancel_running_ends_what_waits_for_its_next_attempt(log):
+def test_overlap_cancel_running_cancels_an_occurrence_in_retry_backoff(log):
     job, _ = recurring(log, first_in_ms=0, timetable=with_overlap("cancel_running"))
     first = come_due(log, job)
     log.fail(first, log.claim_when_due(first), retry_after_ms=10 * MINUTE_MS)
@@ -438,7 +438,7 @@ def test_recu_08_cancel_running_ends_what_waits_for_its_next_attempt(log):
     assert log.claim(second) != [0]
 
 
-def test_recu_08_the_rule_holds_over_a_restored_state(log):
+def test_overlap_policy_holds_after_a_snapshot_restore(log):
     job, _ = recurring(log, first_in_ms=0, timetable=with_overlap("buffer_one"))
     first = come_due(log, job)
     token = log.claim_when_due(first)
@@ -451,7 +451,7 @@ def test_recu_08_the_rule_holds_over_a_restored_state(log):
     assert log.claim(second) != [0]
 
 
-def test_a_replayed_occurrence_goes_before_those_that_wait(log):
+def test_replayed_occurrence_runs_before_buffered_ones(log):
     job, _ = recurring(log, first_in_ms=0, timetable=with_overlap("buffer_one"))
     first = come_due(log, job)
     log.fail(first, log.claim_when_due(first), non_retryable=True)
@@ -466,7 +466,7 @@ def test_a_replayed_occurrence_goes_before_those_that_wait(log):
 # Jitter
 
 
-def test_jitter_shifts_a_timetable_as_a_whole(log):
+def test_jitter_shifts_all_occurrences_of_a_job_by_the_same_offset(log):
     jobs = [
         recurring(log, timetable=Timetable((Cron("* * * * *"),), jitter_ms=30_000))
         for _ in range(40)
@@ -497,7 +497,7 @@ def resume(log, job, catch_up=False):
     return log.apply(ResumeJob(job, catch_up))[0].status
 
 
-def test_no_time_before_the_creation_of_a_job_comes_up_by_its_jitter(log):
+def test_pause_and_resume_with_wide_jitter_plan_no_time_before_job_creation(log):
     made_ms = log.now_ms
     job, _ = recurring(log, timetable=with_overlap("allow", jitter_ms=86_400_000))
     record = log.machine.job(job)
@@ -539,7 +539,7 @@ def test_a_job_that_is_paused_before_its_first_run_goes_no_further_back_than_its
     assert log.machine.job(job).planned_ms == created_ms < first_ms
 
 
-def test_resuming_says_what_fell_into_the_pause(log):
+def test_resume_skips_the_paused_period_unless_catch_up_is_requested(log):
     job, _ = recurring(log)
     pause(log, job)
     log.pass_ms(90_000)
@@ -556,7 +556,7 @@ def test_resuming_says_what_fell_into_the_pause(log):
     assert record.recurrence.skip_to_ms == before
 
 
-def test_a_pause_and_a_resume_make_no_nominal_time_come_twice(log):
+def test_pause_and_resume_do_not_repeat_a_nominal_time(log):
     job, first_ms = recurring(log, first_in_ms=0)
     come_due(log, job)
     pause(log, job)
@@ -580,7 +580,7 @@ def test_a_death_pauses_a_timetable_that_wants_it(log):
     assert not log.machine.job(other).recurrence.paused_ms
 
 
-def test_only_a_timetable_that_goes_on_is_paused(log):
+def test_only_an_active_recurring_job_can_be_paused_or_resumed(log):
     one_shot, _ = log.create()
     assert pause(log, one_shot) is ChangeStatus.NOT_RECURRING
     assert pause(log, 1) is ChangeStatus.UNKNOWN
@@ -590,7 +590,7 @@ def test_only_a_timetable_that_goes_on_is_paused(log):
     assert resume(log, job) is ChangeStatus.ENDED
 
 
-def test_a_paused_job_that_is_cancelled_is_forgotten_like_any(log):
+def test_cancelled_paused_job_is_deleted_by_retention(log):
     log.settings(keep_finished=0)
     job, _ = recurring(log)
     pause(log, job)
@@ -620,7 +620,7 @@ def test_recu_09_a_timetable_that_fails_stands_still_and_says_why(log):
     assert advance(log, job, first_ms, [first_ms + 1])
 
 
-def test_timetables_that_stand_still_are_counted_whatever_becomes_of_them(log):
+def test_paused_and_parked_schedule_counts_stay_right_through_changes_and_restores(log):
     first, second, third = (recurring(log)[0] for _ in range(3))
 
     def counted():
@@ -652,7 +652,7 @@ def trigger(log, job, request_id=""):
     return log.apply(TriggerJob(job, request_id))[0]
 
 
-def test_a_trigger_makes_one_occurrence_now_and_leaves_the_timetable_alone(log):
+def test_trigger_creates_one_due_occurrence_and_leaves_the_schedule_unchanged(log):
     job, first_ms = recurring(log, first_in_ms=MINUTE_MS)
     before = totals(log, job)
     assert trigger(log, job) == Triggered(TriggerStatus.CREATED, log.now_ms)
@@ -679,7 +679,7 @@ def test_a_trigger_is_repeatable_by_its_request_id(log):
     assert len(log.machine.executions_of(log.machine.job(job))) == 2
 
 
-def test_a_request_id_of_a_create_is_none_of_a_trigger_and_the_other_way_round(log):
+def test_request_id_cannot_be_shared_between_a_create_and_a_trigger(log):
     new = NewJob("mail", b"", log.now_ms + 60_000, timetable=MINUTELY)
     (created,) = log.create_all(new, request_id="shared")
     before = states(log, created.job)
@@ -699,7 +699,7 @@ def test_a_trigger_respects_the_overlap_rule(log):
     assert totals(log, job) == (2, 2, 0, 0, 0)
 
 
-def test_a_trigger_that_can_not_be_says_why(log):
+def test_rejected_trigger_returns_the_reason(log):
     one_shot, _ = log.create()
     job, _ = recurring(log)
     log.apply(CancelJobs([job]))
@@ -737,7 +737,7 @@ def test_a_backfill_makes_what_is_not_there(log):
     assert totals(log, job) == (2, 2, 0, 0, 0)
 
 
-def test_a_backfill_sorts_what_a_job_holds_but_once(log):
+def test_backfill_sorts_the_executions_of_a_job_only_once(log):
     moves = Counter()
 
     class Watched(dict):
@@ -764,7 +764,7 @@ def test_a_backfill_sorts_what_a_job_holds_but_once(log):
     assert moves == {"all anew": 2, "one step": 1}
 
 
-def test_a_backfill_goes_one_after_another_and_is_not_skipped(log):
+def test_backfilled_runs_are_leased_in_order_and_not_skipped_by_overlap(log):
     job, first_ms = recurring(log, first_in_ms=MINUTE_MS, timetable=with_overlap("skip"))
     past = [first_ms - 3_000_000, first_ms - 2_000_000, first_ms - 1_000_000]
     assert len(backfill(log, job, past).created) == 3
@@ -802,7 +802,7 @@ def test_a_backfill_is_not_skipped_when_the_timetable_passes_its_time(log, overl
     assert log.execution((job, second_ms)).reason == ("skipped:overlap" if skipped else "")
 
 
-def test_a_backfill_that_can_not_be_says_why(log):
+def test_rejected_backfill_returns_the_reason(log):
     job, _ = recurring(log)
     one_shot, _ = log.create()
     assert backfill(log, job, [1], version=2).status is ChangeStatus.OTHER_VERSION

@@ -31,7 +31,7 @@ JOB = Job(1, "q", b"", 1, RetryPolicy(), 5, "", 0, "", {})
 @pytest.mark.parametrize("source", ExecutionState)
 @pytest.mark.parametrize("event", TransitionEvent)
 @pytest.mark.parametrize("target", ExecutionState)
-def test_move_does_what_the_table_holds_and_refuses_the_rest(source, event, target):
+def test_execution_allows_only_the_transitions_in_the_table(source, event, target):
     execution = Execution(JOB, 0, 0, 1, source)
     if any((row.source, row.event, row.target) == (source, event, target) for row in TRANSITIONS):
         move(execution, event, target)
@@ -42,7 +42,7 @@ def test_move_does_what_the_table_holds_and_refuses_the_rest(source, event, targ
         assert execution.state is source
 
 
-def test_no_row_leaves_a_terminal_state_but_a_replay_of_the_dead():
+def test_only_a_dead_letter_replay_leaves_a_terminal_state():
     leaving = {(row.source, row.event) for row in TRANSITIONS if row.source in TERMINAL}
     assert leaving == {(ExecutionState.DEAD, TransitionEvent.REPLAY)}
 
@@ -53,20 +53,20 @@ def test_only_a_claim_leads_to_a_lease():
     }
 
 
-def test_every_event_of_a_state_with_two_targets_says_which_in_its_guard():
+def test_transitions_with_the_same_source_and_event_have_distinct_guards():
     by_cause = itertools.groupby(TRANSITIONS, key=lambda row: (row.source, row.event))
     for _, rows in by_cause:
         guards = [row.guard for row in rows]
         assert len(set(guards)) == len(guards)
 
 
-def test_the_diagram_in_the_docs_is_drawn_from_the_table():
+def test_state_diagram_in_the_docs_matches_the_transition_table():
     page = (ROOT / "docs" / "reference/state-diagram.md").read_text()
     diagram = re.findall(r"```mermaid\n(.*?)```", page, re.DOTALL)[0]
     assert diagram == render_mermaid(), "run python -m timeball.cluster.state.model.diagram"
 
 
-def test_the_diagram_is_drawn_by_the_command_that_the_docs_name():
+def test_documented_command_prints_the_state_diagram():
     page = (ROOT / "docs" / "reference/state-diagram.md").read_text()
     (module,) = re.findall(r"^    python -m (\S+)$", page, re.MULTILINE)
     drawn = subprocess.run(
@@ -76,7 +76,7 @@ def test_the_diagram_is_drawn_by_the_command_that_the_docs_name():
     assert drawn.stdout == render_mermaid()
 
 
-def test_no_other_module_sets_the_state_of_an_execution():
+def test_only_the_transitions_module_sets_execution_state():
     modules = Path(state.__file__).parent.rglob("*.py")
     setters = {
         module.name for module in modules if re.search(r"execution\.state = ", module.read_text())

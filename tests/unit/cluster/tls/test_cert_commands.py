@@ -12,7 +12,7 @@ from timeball.cluster.tls import NodeTls, pem
 from timeball.cluster.tls.authority import Authority
 
 
-def test_a_renewal_keeps_extra_hosts_and_file_modes_and_touches_no_other_node(tmp_path):
+def test_certificate_renewal_keeps_extra_hosts_file_modes_and_other_nodes(tmp_path):
     settings = tls_settings(tmp_path)
     timeball("cert", "issue", "--config", settings.path, "--host", "jobs.example")
     files = settings.tls_files("a")

@@ -105,7 +105,7 @@ def test_invalid_tls_files_prevent_a_start_and_never_replace_valid_ones(settings
     assert caplog.text.count("keeping the previous TLS files") == 1
 
 
-def test_a_renewal_takes_effect_when_both_files_have_arrived(settings):
+def test_certificate_renewal_takes_effect_when_both_files_have_arrived(settings):
     tls = NodeTls(settings, "a")
     before, expiry = served(tls), tls.expiry_s
     key_file, cert_file = authority_of(settings).node_files(settings, "a", days=5)
@@ -148,7 +148,7 @@ def test_an_rsa_certificate_with_an_intermediate_and_only_a_host_name_works(sett
     ],
     ids=["crlf", "bom", "comment"],
 )
-def test_pem_files_may_be_saved_by_any_editor(settings, file, change):
+def test_pem_files_are_accepted_in_the_encodings_that_editors_save(settings, file, change):
     before = served(NodeTls(settings, "a"))
     edit(file, change)(settings)
     assert served(NodeTls(settings, "a")) == before
@@ -158,7 +158,9 @@ def test_pem_files_may_be_saved_by_any_editor(settings, file, change):
     ("mode", "url", "needs_secret"),
     [("accept", "http", True), ("prefer", "https", True), ("require", "https", False)],
 )
-def test_the_secret_is_required_until_plain_peers_are_refused(tmp_path, mode, url, needs_secret):
+def test_cluster_secret_is_required_until_plain_peers_are_refused(
+    tmp_path, mode, url, needs_secret
+):
     settings = tls_settings(tmp_path, mode=mode, certificates=False)
     assert settings.node("b").http_url == f"{url}://b.test:7001"
     without = settings.path.read_text().replace("secret =", "# secret =")

@@ -19,7 +19,7 @@ async def linked_files(nodes):
 
 
 @virtual
-async def test_a_browser_is_sent_to_the_ui_under_any_prefix():
+async def test_browser_is_redirected_to_the_ui_under_any_path_prefix():
     nodes = await AuthNodes().start()
     for path in ("/", "/ui"):
         reply = await nodes.ask(None, "GET", path, accept="text/html,*/*;q=0.8")
@@ -29,7 +29,7 @@ async def test_a_browser_is_sent_to_the_ui_under_any_prefix():
 
 
 @virtual
-async def test_every_file_is_served_without_a_key_and_with_a_strict_policy():
+async def test_ui_files_are_served_without_an_api_key_and_with_a_strict_csp():
     nodes = await AuthNodes().start()
     page = (await nodes.ask(None, "GET", "/ui/")).response
     policy = page.headers["Content-Security-Policy"]
@@ -46,7 +46,7 @@ async def test_every_file_is_served_without_a_key_and_with_a_strict_policy():
         assert (await nodes.ask(None, "GET", path)).status == 404
 
 
-def test_a_change_to_one_file_changes_the_address_of_all():
+def test_change_to_one_ui_file_changes_the_url_of_all():
     def addresses(changed):
         files = {"index.html": b"", "same.js": b"1", "changed.js": changed}
         routes = ui_routes(requires_key=False, files=files)
@@ -56,7 +56,7 @@ def test_a_change_to_one_file_changes_the_address_of_all():
 
 
 @virtual
-async def test_the_page_works_behind_a_proxy_that_replaces_the_host():
+async def test_ui_works_behind_a_proxy_that_rewrites_the_host_header():
     nodes = await AuthNodes().start()
     script = (await linked_files(nodes))[-1]
     assert (await nodes.ask(None, "GET", script, **BEHIND_PROXY)).status == 200
@@ -80,13 +80,13 @@ async def test_the_page_works_behind_a_proxy_that_replaces_the_host():
     ],
 )
 @virtual
-async def test_other_pages_are_still_rejected(method, headers):
+async def test_cross_origin_requests_behind_a_proxy_are_still_rejected(method, headers):
     nodes = await AuthNodes().start()
     assert (await nodes.ask(ADMIN, method, "/v1/jobs", **BEHIND_PROXY, **headers)).status == 403
 
 
 @virtual
-async def test_a_key_can_learn_its_own_roles_and_queues():
+async def test_api_key_can_read_its_own_roles_and_queues():
     nodes = await AuthNodes().start()
     key = await nodes.create_key("team", "work", "read", queues=["mail", "billing-*"])
     assert (await nodes.ask(key, "GET", "/v1/identity")).body == {
@@ -96,7 +96,7 @@ async def test_a_key_can_learn_its_own_roles_and_queues():
     }
 
 
-def test_the_source_keeps_the_house_rules():
+def test_ui_source_files_follow_the_house_rules():
     own = [path for path in STATIC.rglob("*.*") if path.parent.name != "vendor"]
     for path in own:
         text = path.read_text()

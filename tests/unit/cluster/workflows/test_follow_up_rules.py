@@ -53,7 +53,7 @@ def test_later_steps_wait_for_added_steps_and_for_those_that_they_add():
     assert driver.state == "succeeded"
 
 
-def test_a_failed_added_step_fails_its_parent_s_children_and_is_retried_alone():
+def test_failed_added_step_stops_dependent_steps_and_is_retried_alone():
     driver = Driver()
     driver.create("split", "reduce split")
     driver.add("split", "x", "y")
@@ -118,7 +118,7 @@ def test_follow_ups_respect_max_pending():
 
 
 @pytest.mark.parametrize("fingerprint", [b"1", b"2"])
-def test_a_job_can_pass_its_key_to_its_follow_up(fingerprint):
+def test_job_can_pass_its_unique_key_to_its_follow_up(fingerprint):
     driver = Driver(idempotency_keys_held=1)
     unique = replace(KEYED, key_rule=KeyRule(until_ended=True))
     driver.apply(completion(leased_job(driver, unique), replace(unique, fingerprint=fingerprint)))

@@ -39,7 +39,7 @@ async def workflows(nodes):
 
 @pytest.mark.parametrize("encoding", ENCODINGS)
 @virtual
-async def test_a_workflow_or_scheduled_job_is_refused(encoding):
+async def test_workflow_with_a_duplicate_step_name_is_rejected(encoding):
     nodes = await AuthNodes().start()
     job = {"schedule": {"type": "every", "interval_ms": 60_000}, "steps": STEPS}
     for request in (
@@ -53,7 +53,7 @@ async def test_a_workflow_or_scheduled_job_is_refused(encoding):
 
 
 @virtual
-async def test_only_the_completion_that_repeats_a_name_is_refused():
+async def test_only_the_completion_with_a_duplicate_step_name_is_rejected():
     nodes = await AuthNodes().start()
     await nodes.admin("POST", "/v1/workflows", {"steps": {name: {} for name in "abcd"}})
     claim = {"worker": "w", "wait_ms": 1_000, "max_executions": 4}

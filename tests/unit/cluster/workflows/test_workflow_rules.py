@@ -40,7 +40,7 @@ def test_a_full_entry_of_completions_releases_all_children():
     assert len(driver.machine.pending) == 2_000
 
 
-def test_a_step_s_delay_counts_from_its_release():
+def test_step_delay_counts_from_its_release():
     driver = Driver()
     past = {"first_ms": driver.now_ms + 10, "options": Options(expires_after_ms=100)}
     future = {"first_ms": driver.now_ms + 60_000}
@@ -105,7 +105,7 @@ def test_a_step_that_expired_while_it_waited_ends_at_its_release():
     assert (driver.state, driver.end_of("b").reason) == ("failed", "expired")
 
 
-def test_a_rescheduled_job_is_still_its_step():
+def test_rescheduled_job_stays_linked_to_its_workflow_step():
     driver = Driver()
     driver.create("a", "b a", a={"delay_ms": 9_000})
     driver.apply(op.UpdateJob(driver.execution("a").job.id, 0, op.Change(delay_ms=0)))
@@ -126,7 +126,7 @@ def test_a_cancel_waits_for_running_steps_and_then_cleans_up():
     assert (driver.state, driver.cancel(force=True)) == ("cancelled", ChangeStatus.UNCHANGED)
 
 
-def test_only_a_forced_cancel_stops_the_clean_up():
+def test_only_a_forced_workflow_cancel_stops_cleanup_steps():
     driver = Driver()
     driver.create(*HANDLED)
     driver.kill("a")
@@ -337,7 +337,7 @@ def test_a_rewind_sets_the_times_of_workflows_back():
     assert times | set(driver.machine.workflows.drafts.values()) == {present_ms}
 
 
-def test_a_restored_workflow_continues_and_old_tokens_add_nothing():
+def test_restored_workflow_continues_and_old_tokens_add_no_steps():
     driver = Driver()
     driver.create("a", "b a")
     hold = driver.claim("a")

@@ -88,7 +88,9 @@ async def test_a_repeated_create_makes_one_key_and_no_node_keeps_its_secret(capl
     ],
 )
 @virtual
-async def test_a_bad_key_is_rejected_by_field_and_not_stored(fields, status, field):
+async def test_invalid_api_key_definition_is_rejected_with_its_field_and_not_stored(
+    fields, status, field
+):
     nodes = await AuthNodes().start()
     await nodes.create_key("taken", "read")
     reply = await nodes.ask(ADMIN, "POST", KEYS, READER | fields)
@@ -114,7 +116,7 @@ async def test_revoking_explains_unknown_static_and_pasted_keys():
 
 
 @virtual
-async def test_keys_are_listed_in_pages_and_limited_in_number(monkeypatch):
+async def test_api_keys_are_listed_in_pages_and_limited_in_number(monkeypatch):
     monkeypatch.setattr(limits, "MAX_API_KEYS", 4)
     nodes = await AuthNodes().start()
     for name in "zasb":

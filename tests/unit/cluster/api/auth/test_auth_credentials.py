@@ -23,7 +23,7 @@ def parse(text):
     return parse_settings(NODE + text, Path("timeball.toml"))
 
 
-def test_keys_are_required_as_soon_as_the_table_exists():
+def test_api_keys_are_required_once_the_auth_table_is_configured():
     assert parse("").auth is None
     assert parse("[auth]\nenabled = false\n" + KEY).auth is None
     assert [key.name for key in parse(KEY).auth.keys] == ["root"]
@@ -42,7 +42,7 @@ def test_keys_are_required_as_soon_as_the_table_exists():
     ],
     ids=range(7),
 )
-def test_a_bad_table_is_rejected_without_quoting_a_key(text, field, detail):
+def test_invalid_auth_table_is_rejected_without_quoting_a_key(text, field, detail):
     with pytest.raises(ConfigError) as caught:
         parse(text)
     assert caught.value.field == field
@@ -58,7 +58,7 @@ def test_a_head_with_a_key_is_not_cached(name, cached):
     assert (cache.find(data) is not None) == cached
 
 
-async def test_each_withdrawal_carries_the_key_of_its_claim():
+async def test_claim_withdrawal_is_sent_with_the_api_key_of_its_claim():
     sent, last = [], asyncio.Event()
 
     async def send(request):

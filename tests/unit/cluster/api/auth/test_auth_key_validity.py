@@ -21,7 +21,7 @@ async def three_nodes():
 
 
 @virtual
-async def test_a_new_key_works_at_once_on_a_node_that_is_behind():
+async def test_new_api_key_works_immediately_on_a_lagging_node():
     nodes, follower = await three_nodes()
     older = await nodes.create_key("older", "read")
     assert (await nodes.ask(older, "GET", "/v1/jobs", node=follower)).status == 200
@@ -40,7 +40,7 @@ async def test_a_new_key_works_at_once_on_a_node_that_is_behind():
 
 
 @virtual
-async def test_a_cut_off_node_stops_honouring_replicated_keys():
+async def test_partitioned_node_stops_accepting_replicated_api_keys():
     nodes, follower = await three_nodes()
     key = await nodes.create_key("k", "read")
     assert (await nodes.ask(key, "GET", "/v1/jobs", node=follower)).status == 200
@@ -61,7 +61,7 @@ async def test_a_cut_off_node_stops_honouring_replicated_keys():
 
 
 @virtual
-async def test_requests_do_not_wait_for_the_leader_while_a_key_is_in_use():
+async def test_requests_do_not_wait_for_the_leader_while_their_api_key_is_in_use():
     nodes, follower = await three_nodes()
     key = await nodes.create_key("k", "read")
     await nodes.ask(key, "GET", "/v1/jobs", node=follower)
@@ -73,7 +73,7 @@ async def test_requests_do_not_wait_for_the_leader_while_a_key_is_in_use():
 
 
 @virtual
-async def test_a_flood_of_wrong_keys_shares_one_read():
+async def test_many_requests_with_wrong_api_keys_share_one_strong_read():
     nodes, follower = await three_nodes()
     flood = asyncio.gather(
         *(nodes.ask(f"{n}", "GET", "/v1/jobs", node=follower) for n in range(200))
@@ -89,7 +89,7 @@ async def invalidate(nodes, how):
 
 @pytest.mark.parametrize("how", ["revoked", "expired"])
 @virtual
-async def test_open_long_polls_and_streams_end_with_their_key(how):
+async def test_open_long_polls_and_streams_end_when_their_api_key_does(how):
     nodes = await AuthNodes().start()
     key = await nodes.create_key("k", "work", "read", expires_in_ms=5_000)
     created = await nodes.admin("POST", "/v1/jobs", {"queue": "other"})
@@ -109,7 +109,7 @@ async def test_open_long_polls_and_streams_end_with_their_key(how):
 
 
 @virtual
-async def test_nothing_is_delivered_between_a_revocation_and_the_end_of_a_long_poll():
+async def test_long_poll_gets_401_and_no_delivery_after_its_api_key_is_revoked():
     nodes = await AuthNodes().start()
     key = await nodes.create_key("k", "work", "read")
     awaited = await nodes.admin("POST", "/v1/jobs", {"queue": "other"})
@@ -140,7 +140,7 @@ async def test_nothing_is_delivered_between_a_revocation_and_the_end_of_a_long_p
     ids=range(8),
 )
 @virtual
-async def test_forms_of_the_header(header, status):
+async def test_authorization_header_variants_are_accepted_or_rejected(header, status):
     nodes = await AuthNodes().start()
     reply = await nodes.ask(None, "GET", "/v1/jobs", authorization=header)
     assert reply.status == status

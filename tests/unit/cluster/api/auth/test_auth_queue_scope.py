@@ -28,7 +28,9 @@ async def two_tenants():
     ],
 )
 @virtual
-async def test_request_ids_and_idempotency_keys_do_not_collide(path, wrap, fields, headers):
+async def test_request_ids_and_idempotency_keys_do_not_collide_across_queue_scopes(
+    path, wrap, fields, headers
+):
     nodes, keys = await two_tenants()
 
     async def create(queue):
@@ -45,7 +47,7 @@ async def test_request_ids_and_idempotency_keys_do_not_collide(path, wrap, field
 
 
 @virtual
-async def test_request_ids_of_claims_triggers_and_receipts_do_not_collide():
+async def test_claim_trigger_and_receipt_request_ids_do_not_collide_across_queue_scopes():
     nodes, keys = await two_tenants()
     for queue, key in keys.items():
         same = {"timeball_request_id": "same"}
@@ -63,7 +65,7 @@ async def test_request_ids_of_claims_triggers_and_receipts_do_not_collide():
 
 
 @virtual
-async def test_a_retry_is_recognised_under_a_replacement_key():
+async def test_retried_request_is_recognised_under_a_replacement_api_key():
     nodes, keys = await two_tenants()
     replacement = await nodes.create_key("red-2", "submit", queues=["red"])
     statuses = [
@@ -74,7 +76,7 @@ async def test_a_retry_is_recognised_under_a_replacement_key():
 
 
 @virtual
-async def test_a_name_does_not_reveal_whether_another_queue_uses_it():
+async def test_job_name_does_not_reveal_whether_another_queue_uses_it():
     nodes, keys = await two_tenants()
 
     async def put(name, **headers):
@@ -94,7 +96,7 @@ async def test_a_name_does_not_reveal_whether_another_queue_uses_it():
 
 
 @virtual
-async def test_a_token_of_another_queue_is_of_no_use():
+async def test_fencing_token_of_another_queue_is_useless_to_a_limited_api_key():
     nodes, keys = await two_tenants()
     leases = {}
     for queue, key in keys.items():
@@ -114,7 +116,7 @@ async def test_a_token_of_another_queue_is_of_no_use():
 
 @pytest.mark.parametrize("path", ["/v1/jobs", "/v1/executions", "/v1/dead", "/v1/events"])
 @virtual
-async def test_a_filter_does_not_reveal_whether_a_queue_exists(path):
+async def test_queue_filter_does_not_reveal_whether_a_hidden_queue_exists(path):
     nodes, keys = await two_tenants()
     await nodes.admin("POST", "/v1/jobs", {"queue": "blue"})
     for queue in ("blue", "unused"):
@@ -122,7 +124,7 @@ async def test_a_filter_does_not_reveal_whether_a_queue_exists(path):
 
 
 @virtual
-async def test_a_filter_by_job_does_not_reveal_it():
+async def test_job_filter_does_not_reveal_whether_a_hidden_job_exists():
     nodes, keys = await two_tenants()
     job_id = (await nodes.admin("POST", "/v1/jobs", {"queue": "blue"}))["job_id"]
     assert (await nodes.ask(keys["red"], "GET", f"/v1/executions?job={job_id}")).status == 404
@@ -130,7 +132,7 @@ async def test_a_filter_by_job_does_not_reveal_it():
 
 @pytest.mark.parametrize("limit", [1, 2, 100])
 @virtual
-async def test_pages_of_queues_hold_exactly_the_queues_in_scope(limit):
+async def test_queue_list_pages_contain_exactly_the_queues_in_the_api_key_scope(limit):
     nodes = await AuthNodes().start()
     for queue in ("a", "b", "b-", "b-1", "b-2", "b-3", "ba", "m", "m1", "z"):
         await nodes.admin("POST", "/v1/jobs", {"queue": queue})
@@ -167,7 +169,9 @@ async def test_the_cluster_status_shows_only_what_the_key_may_read(role, queues,
 @pytest.mark.parametrize("flags", [{}, {"submit": True}, {"force": True}, {"dry_run": True}])
 @pytest.mark.parametrize("tags", [[], ["managed-by:code"], ["managed-by:secret"]])
 @virtual
-async def test_a_declaration_reveals_nothing_about_a_hidden_job_of_its_name(flags, tags):
+async def test_schedule_declaration_reveals_nothing_about_a_hidden_job_of_the_same_name(
+    flags, tags
+):
     nodes, keys = await two_tenants()
     both = await nodes.create_key("both", "admin", queues=["red", "blue"])
     hidden = {"queue": "red", "schedule": HOURLY, "tags": tags, "steps": {"a": {"queue": "blue"}}}

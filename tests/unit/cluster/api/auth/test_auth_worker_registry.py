@@ -24,7 +24,7 @@ async def test_a_limited_key_sees_and_changes_only_its_queues_of_a_worker():
 
 
 @virtual
-async def test_a_new_leader_lists_the_holders_of_leases_at_once_and_others_when_they_claim():
+async def test_new_leader_lists_lease_holders_at_once_and_other_workers_when_they_claim():
     nodes = await AuthNodes("abc").start()
     await nodes.admin("POST", "/v1/jobs", {"task": "t"})
     for name in ("busy", "idle"):

@@ -9,7 +9,7 @@ MINIMAL = "return=minimal"
 
 
 @pytest.mark.parametrize("queues", [["", "q"], ["q", ""], ["q", "q", "-"], [""]])
-async def test_a_queue_that_nothing_can_be_named_refuses_the_batch_wherever_it_stands(
+async def test_invalid_queue_name_at_any_position_rejects_the_whole_batch(
     desk, queues: list[str]
 ) -> None:
     reply = await desk.ask("POST", BATCH, {"jobs": [{"queue": queue} for queue in queues]})
@@ -19,7 +19,7 @@ async def test_a_queue_that_nothing_can_be_named_refuses_the_batch_wherever_it_s
     assert desk.proposed == []
 
 
-async def test_a_queue_that_nothing_can_be_named_refuses_a_job_and_a_put(desk) -> None:
+async def test_invalid_queue_name_is_rejected_on_create_and_put(desk) -> None:
     every = {"type": "every", "interval_ms": 1_000}
     assert (await desk.put("known", every)).status == 201
     for reply in (
@@ -37,7 +37,9 @@ async def test_a_queue_that_nothing_can_be_named_refuses_a_job_and_a_put(desk) -
         *(("return", False), ("", False), ("minimal", False), ("caf\udce9", False)),
     ],
 )
-async def test_a_minimal_answer_is_given_to_whom_prefers_it(desk, prefer, minimal) -> None:
+async def test_prefer_minimal_omits_created_jobs_from_the_batch_response(
+    desk, prefer, minimal
+) -> None:
     jobs = [{"idempotency_key": "k"}, {}, {"idempotency_key": "k"}]
     reply = await desk.ask("POST", BATCH, {"jobs": jobs}, prefer=prefer)
     assert reply.headers.get("Preference-Applied") == (MINIMAL if minimal else None)
@@ -46,7 +48,7 @@ async def test_a_minimal_answer_is_given_to_whom_prefers_it(desk, prefer, minima
     assert told == ([("duplicate", 2)] if minimal else whole)
 
 
-async def test_heartbeats_are_answered_in_full(desk) -> None:
+async def test_heartbeat_response_ignores_prefer_minimal(desk) -> None:
     body = {"items": [{"execution_id": "nothing", "token": 1}] * 2}
     for verb in ("heartbeat", "start"):
         reply = await desk.ask("POST", f"/v1/executions/{verb}", body, prefer=MINIMAL)

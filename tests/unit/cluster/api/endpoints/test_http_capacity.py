@@ -1,7 +1,7 @@
 """A create that hits a cluster limit gets an error that names the limit and the remedy."""
 
 
-async def test_the_limit_of_queues_is_named(desk, monkeypatch):
+async def test_create_beyond_the_queue_count_limit_gets_429_naming_the_limit(desk, monkeypatch):
     monkeypatch.setattr("timeball.cluster.state.schema.limits.MAX_QUEUES", 1)
     await desk.create(queue="a")
     reply = await desk.ask("POST", "/v1/jobs", {"queue": "b"})
@@ -10,7 +10,7 @@ async def test_the_limit_of_queues_is_named(desk, monkeypatch):
     await desk.create(queue="a")
 
 
-async def test_the_limit_of_pending_executions_is_named(desk, log):
+async def test_create_beyond_the_pending_execution_limit_gets_429_naming_the_limit(desk, log):
     log.settings(max_pending=1)
     await desk.create(queue="a")
     reply = await desk.ask("POST", "/v1/jobs/batch", {"jobs": [{"queue": "b"}]})

@@ -9,7 +9,7 @@ from timeball.cluster.state.schema.defaults import DEFAULT_POLICY
 from timeball.cluster.state.schema.definitions import RetryPolicy
 
 
-def test_each_delivery_has_its_own_time_and_policy() -> None:
+def test_each_delivery_in_a_response_has_its_own_nominal_time_and_max_attempts() -> None:
     rows = [(7, 100, DEFAULT_POLICY), (8, 100, RetryPolicy(2)), (9, 101, DEFAULT_POLICY)]
     leases = []
     for job_id, at_ms, policy in rows:

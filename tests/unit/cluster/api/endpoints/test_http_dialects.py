@@ -41,14 +41,16 @@ async def preview(desk, expression="@daily", zone="UTC"):
         ("'@daily'\n", "0 0 * * *"),
     ],
 )
-async def test_common_spellings_mean_what_their_writer_intends(desk, written, meant):
+async def test_common_cron_spellings_give_the_same_times_as_their_standard_form(
+    desk, written, meant
+):
     reply = await preview(desk, written)
     assert reply.status == 200, reply.body
     assert reply.body["fires"] == (await preview(desk, meant)).body["fires"]
     assert "warnings" not in reply.body
 
 
-async def test_the_log_holds_only_what_every_release_reads(desk):
+async def test_cron_spellings_are_normalised_before_they_are_written_to_the_log(desk):
     window = {"type": "window", "expression": "* 22-5 * * *\n"}
     schedule = {"expression": "0 9 * * saturday-sunday", "time_zone": "europe/berlin"}
     await desk.create({"type": "cron", **schedule, "exclude": [window]})
@@ -77,7 +79,9 @@ async def test_the_log_holds_only_what_every_release_reads(desk):
         ("0 0 */31 * mon", "out of range"),
     ],
 )
-async def test_another_dialect_is_refused_with_its_name_and_the_equivalent(desk, written, says):
+async def test_foreign_cron_dialect_is_rejected_with_its_name_and_an_equivalent(
+    desk, written, says
+):
     reply = await preview(desk, written)
     assert reply.field == "schedule.expression"
     assert re.search(says, reply.body["detail"]), reply.body["detail"]
@@ -93,7 +97,7 @@ async def test_another_dialect_is_refused_with_its_name_and_the_equivalent(desk,
         ("+00:00", "UTC"),
     ],
 )
-async def test_zone_names_may_be_in_any_case(desk, written, name):
+async def test_time_zone_names_are_case_insensitive(desk, written, name):
     assert (await preview(desk, zone=written)).body["schedule"]["time_zone"] == name
 
 
@@ -107,13 +111,15 @@ async def test_zone_names_may_be_in_any_case(desk, written, name):
         ("Europe/Berln", "did you mean 'Europe/Berlin'"),
     ],
 )
-async def test_an_offset_or_a_near_miss_is_refused_with_the_zone_to_use(desk, written, says):
+async def test_utc_offset_or_misspelled_time_zone_is_rejected_with_a_suggestion(
+    desk, written, says
+):
     reply = await preview(desk, zone=written)
     assert reply.field == "schedule.time_zone"
     assert says in reply.body["detail"]
 
 
-async def test_a_quartz_expression_keeps_unix_numbering_and_every_response_warns(desk):
+async def test_quartz_expression_uses_unix_weekday_numbers_and_every_response_warns(desk):
     body = {"schedule": QUARTZ}
     previewed = (await desk.ask("POST", "/v1/schedules/preview", body)).body
     days = {datetime.fromisoformat(fire["nominal_at"]).isoweekday() for fire in previewed["fires"]}
@@ -140,11 +146,13 @@ async def test_a_quartz_expression_keeps_unix_numbering_and_every_response_warns
         ("0 12 * * 2-6", False),
     ],
 )
-async def test_only_what_quartz_would_read_differently_is_warned_of(desk, expression, warns):
+async def test_quartz_warning_appears_only_if_quartz_would_read_the_expression_differently(
+    desk, expression, warns
+):
     assert ("warnings" in (await preview(desk, expression)).body) is warns
 
 
-async def test_epoch_seconds_are_warned_of_wherever_an_instant_goes(desk):
+async def test_timestamp_in_epoch_seconds_causes_a_warning_in_every_time_field(desk):
     job = await desk.create({"type": "cron", "expression": "@yearly"})
     union = {"type": "union", "schedules": [{"type": "at", "times": [SECONDS * 1000, SECONDS]}]}
     every = {"type": "every", "interval_ms": 1_000, "start": SECONDS}
@@ -164,7 +172,7 @@ async def test_epoch_seconds_are_warned_of_wherever_an_instant_goes(desk):
         assert warning.endswith(f"use {SECONDS}000")
 
 
-async def test_instants_as_other_languages_send_them(desk):
+async def test_timestamp_formats_of_other_languages_are_accepted(desk):
     noon = datetime(2030, 1, 1, 12, tzinfo=UTC)
     for time, form in [(noon, "msgpack"), ("2030-01-01T13:00+01:00[Europe/Berlin]", "json")]:
         body = {"schedule": {"type": "at", "time": time}}
@@ -174,7 +182,7 @@ async def test_instants_as_other_languages_send_them(desk):
     assert len(unescaped.body["jobs"]) == 2
 
 
-async def test_a_timestamp_in_a_payload_is_text_in_json(desk):
+async def test_msgpack_timestamp_in_a_payload_is_returned_as_text_in_json(desk):
     body = {"payload": {"at": datetime(2030, 1, 1, 12, tzinfo=UTC)}}
     job = (await desk.ask("POST", "/v1/jobs", body, form="msgpack")).body["job_id"]
     view = (await desk.ask("GET", f"/v1/jobs/{job}")).body

@@ -34,7 +34,7 @@ async def preview(desk, schedule: Any, after: Any = None, count: int = 5) -> lis
     return reply.body["fires"]
 
 
-async def test_a_new_job_has_one_occurrence_that_is_planned(desk) -> None:
+async def test_explain_shows_one_planned_occurrence_for_a_new_recurring_job(desk) -> None:
     job = await desk.create(EVERY_MINUTE)
     explained = await explain(desk, job)
     assert fates(explained) == [("05:21", "planned", 1, "")]
@@ -46,7 +46,9 @@ async def test_a_new_job_has_one_occurrence_that_is_planned(desk) -> None:
     assert explained["applied_index"] == 7
 
 
-async def test_what_ran_what_was_folded_and_what_was_asked_for_newest_first(desk, log) -> None:
+async def test_explain_lists_fired_coalesced_and_triggered_occurrences_newest_first(
+    desk, log
+) -> None:
     job = await desk.create(EVERY_MINUTE)
     desk.pass_ms(MINUTE_MS)
     hold = (int(job), log.now_ms)
@@ -74,7 +76,7 @@ async def test_what_ran_what_was_folded_and_what_was_asked_for_newest_first(desk
     assert fates(await explain(desk, job, "?limit=2")) == fates(explained)[:2]
 
 
-async def test_what_overlaps_is_skipped_and_says_why(desk) -> None:
+async def test_explain_shows_an_overlapping_occurrence_as_skipped_with_its_reason(desk) -> None:
     job = await desk.create({**EVERY_MINUTE, "overlap": "skip"})
     desk.pass_ms(MINUTE_MS)
     desk.pass_ms(MINUTE_MS)
@@ -88,7 +90,7 @@ async def test_what_overlaps_is_skipped_and_says_why(desk) -> None:
     assert explained["timetable"]["skipped"] == 1
 
 
-async def test_what_fell_into_a_pause_is_skipped(desk) -> None:
+async def test_explain_shows_occurrences_during_a_pause_as_skipped(desk) -> None:
     job = await desk.create(EVERY_MINUTE)
     await desk.ask("POST", f"/v1/jobs/{job}/pause", {"reason": "why not"})
     explained = await explain(desk, job)
@@ -103,7 +105,9 @@ async def test_what_fell_into_a_pause_is_skipped(desk) -> None:
     ]
 
 
-async def test_a_parked_timetable_says_so(desk, log) -> None:
+async def test_explain_shows_a_parked_schedule_with_its_reason_and_no_upcoming_runs(
+    desk, log
+) -> None:
     job = await desk.create(EVERY_MINUTE)
     log.apply(ParkTimetables([(int(job), 1, "it fails")]))
     explained = await explain(desk, job)
@@ -111,7 +115,7 @@ async def test_a_parked_timetable_says_so(desk, log) -> None:
     assert (await desk.ask("GET", f"/v1/jobs/{job}")).body["next_fires"] == []
 
 
-async def test_a_timetable_ends_with_its_last_run(desk) -> None:
+async def test_explain_lists_no_more_upcoming_runs_than_max_runs_allows(desk) -> None:
     job = await desk.create({**EVERY_MINUTE, "max_runs": 3})
     for left in (3, 2, 1, 0):
         explained = await explain(desk, job)
@@ -120,7 +124,7 @@ async def test_a_timetable_ends_with_its_last_run(desk) -> None:
         desk.pass_ms(MINUTE_MS)
 
 
-async def test_jitter_tells_when_each_is_due(desk) -> None:
+async def test_explain_includes_jitter_in_the_due_times(desk) -> None:
     job = await desk.create({**EVERY_MINUTE, "jitter_ms": 50_000})
     offset_ms = jitter_offset(int(job), 50_000)
     explained = await explain(desk, job, "?fires=2")
@@ -132,7 +136,7 @@ async def test_jitter_tells_when_each_is_due(desk) -> None:
     assert (again["past"][0]["fate"], again["next"]) == ("planned", explained["next"])
 
 
-async def test_excluded_times_stand_between_the_others_and_do_not_count_as_runs(desk) -> None:
+async def test_explain_lists_excluded_times_without_counting_them_as_runs(desk) -> None:
     schedule = {
         "type": "cron",
         "expression": "0 12 * * *",
@@ -156,19 +160,19 @@ async def test_excluded_times_stand_between_the_others_and_do_not_count_as_runs(
         ("?consistency=some", "consistency"), ("?count=1", "count"),
     ],
 )  # fmt: skip
-async def test_a_parameter_that_cannot_be_is_refused(desk, query: str, field: str) -> None:
+async def test_explain_rejects_an_invalid_query_parameter(desk, query: str, field: str) -> None:
     job = await desk.create(EVERY_MINUTE)
     reply = await desk.ask("GET", f"/v1/jobs/{job}/explain{query}")
     assert (reply.status, reply.field) == (400, field)
 
 
-async def test_an_explanation_can_be_as_fresh_as_asked_for(desk) -> None:
+async def test_explain_supports_strong_consistency(desk) -> None:
     job = await desk.create(EVERY_MINUTE)
     await explain(desk, job, "?consistency=strong&limit=1&fires=0")
     assert desk.replica.strong_reads == 1
 
 
-async def test_any_node_explains_and_only_a_leader_changes(desk) -> None:
+async def test_follower_serves_explain_and_preview_but_not_job_changes(desk) -> None:
     job = await desk.create(EVERY_MINUTE)
     desk.leads = False
     await explain(desk, job)
@@ -189,13 +193,13 @@ async def test_any_node_explains_and_only_a_leader_changes(desk) -> None:
 # --- preview -------------------------------------------------------------------------------------
 
 
-async def test_a_preview_creates_nothing(desk) -> None:
+async def test_schedule_preview_creates_no_job(desk) -> None:
     await preview(desk, EVERY_MINUTE)
     assert not desk.proposed
     assert (await desk.ask("GET", "/v1/jobs")).body["jobs"] == []
 
 
-async def test_CRON_01_a_preview_explains_what_the_clocks_do(desk) -> None:
+async def test_schedule_preview_explains_a_run_moved_by_daylight_saving_time(desk) -> None:
     schedule = {"type": "cron", "expression": "30 2 * * *", "time_zone": "America/New_York"}
     fires = await preview(desk, schedule, "2026-03-07T12:00:00Z", 3)
     assert [fire["nominal_at"] for fire in fires] == [
@@ -206,7 +210,7 @@ async def test_CRON_01_a_preview_explains_what_the_clocks_do(desk) -> None:
     assert fires[2]["why"] == []
 
 
-async def test_a_preview_of_a_union_names_the_rule_as_it_was_written(desk) -> None:
+async def test_preview_of_a_union_names_the_rule_that_produced_each_time(desk) -> None:
     union = {
         "type": "union",
         "schedules": [{"type": "at", "times": [1_900_000_000_000]}, {**EVERY_MINUTE, "anchor": 0}],
@@ -215,7 +219,7 @@ async def test_a_preview_of_a_union_names_the_rule_as_it_was_written(desk) -> No
     assert fire["why"] == ["named by schedules[1]"]
 
 
-async def test_a_preview_of_one_instant(desk) -> None:
+async def test_preview_of_a_one_time_schedule_shows_its_single_due_time(desk) -> None:
     (fire,) = await preview(desk, {"type": "after", "delay_ms": MINUTE_MS})
     assert (fire["nominal_at"], fire["due_at"]) == ("2025-11-30T05:21:00.000Z",) * 2
     (fire,) = await preview(desk, {"type": "at", "time": 0})
@@ -224,12 +228,12 @@ async def test_a_preview_of_one_instant(desk) -> None:
     assert fire["why"] == ["the time is in the past: due immediately"]
 
 
-async def test_a_preview_tells_the_most_that_jitter_can_do(desk) -> None:
+async def test_schedule_preview_states_the_maximum_jitter_delay(desk) -> None:
     (fire,) = await preview(desk, {**EVERY_MINUTE, "jitter_ms": 5_000}, count=1)
     assert "up to 5000 ms later" in fire["why"][0]
 
 
-async def test_a_preview_stops_where_the_runs_end(desk) -> None:
+async def test_schedule_preview_stops_at_max_runs(desk) -> None:
     assert len(await preview(desk, {**EVERY_MINUTE, "max_runs": 2})) == 2
 
 
@@ -246,6 +250,8 @@ async def test_a_preview_stops_where_the_runs_end(desk) -> None:
         ({"schedule": EVERY_MINUTE, "after": 253_402_300_799_999}, "schedule"),
     ],
 )  # fmt: skip
-async def test_a_preview_that_cannot_be_is_refused(desk, body: Any, field: str) -> None:
+async def test_invalid_preview_request_is_rejected_with_its_field(
+    desk, body: Any, field: str
+) -> None:
     reply = await desk.ask("POST", "/v1/schedules/preview", body)
     assert (reply.status, reply.field) == (400, field), reply

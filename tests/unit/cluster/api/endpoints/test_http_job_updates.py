@@ -32,7 +32,7 @@ async def executions(desk, job: str, state: str = "") -> list[dict[str, Any]]:
 # --- update --------------------------------------------------------------------------------------
 
 
-async def test_an_update_changes_what_it_names_and_nothing_else(desk) -> None:
+async def test_job_update_changes_only_the_given_fields(desk) -> None:
     job = await desk.create(EVERY_MINUTE, payload=1, priority=3, timeout_ms=500)
     reply = await patch(desk, job, {"payload": {"to": "ann"}})
     assert (reply.status, reply.headers["ETag"]) == (200, '"2"')
@@ -47,14 +47,14 @@ async def test_an_update_changes_what_it_names_and_nothing_else(desk) -> None:
     assert shown["version"] == 2
 
 
-async def test_an_update_can_take_away_what_may_be_absent(desk) -> None:
+async def test_job_update_with_null_clears_optional_fields(desk) -> None:
     job = await desk.create(EVERY_MINUTE, payload=1, timeout_ms=500)
     assert (await patch(desk, job, {"payload": None, "timeout_ms": None})).body["version"] == 2
     shown = await view(desk, job)
     assert (shown["payload"], shown["timeout_ms"]) == (None, None)
 
 
-async def test_an_update_back_to_the_default_policy_is_one(desk) -> None:
+async def test_job_update_with_empty_retry_restores_the_default_policy(desk) -> None:
     job = await desk.create(EVERY_MINUTE, retry={"max_attempts": 2})
     await patch(desk, job, {"retry": {}})
     assert (await view(desk, job))["retry"]["max_attempts"] == 5
@@ -70,7 +70,9 @@ async def test_an_update_back_to_the_default_policy_is_one(desk) -> None:
         {"schedule": {**EVERY_MINUTE, "anchor": PAST, "overlap": "allow"}},
     ],
 )
-async def test_an_update_that_changes_nothing_says_so_and_keeps_the_version(desk, body) -> None:
+async def test_job_update_without_changes_reports_unchanged_and_keeps_the_version(
+    desk, body
+) -> None:
     job = await desk.create(EVERY_MINUTE, payload={"b": 2, "a": 1}, priority=3)
     desk.pass_ms(10 * MINUTE_MS)
     reply = await patch(desk, job, body)
@@ -78,7 +80,7 @@ async def test_an_update_that_changes_nothing_says_so_and_keeps_the_version(desk
     assert reply.headers["ETag"] == '"1"'
 
 
-async def test_TIMR_06_frequent_edits_do_not_push_a_long_interval_away(desk) -> None:
+async def test_frequent_edits_do_not_postpone_an_interval_job(desk) -> None:
     job = await desk.create(DAILY)
     for interval_ms in (DAY_MS, 2 * DAY_MS, DAY_MS, DAY_MS + 1, DAY_MS):
         desk.pass_ms(HOUR_MS)
@@ -86,20 +88,20 @@ async def test_TIMR_06_frequent_edits_do_not_push_a_long_interval_away(desk) -> 
     assert (await view(desk, job))["next_fires"][0] == "2025-12-01T05:20:00.000Z"
 
 
-async def test_an_anchor_that_is_given_replaces_the_old_one(desk) -> None:
+async def test_job_update_with_an_anchor_replaces_the_old_anchor(desk) -> None:
     job = await desk.create(DAILY)
     reply = await patch(desk, job, {"schedule": {**DAILY, "anchor": "2025-11-30T06:00:00Z"}})
     assert reply.body["next_fires"][0] == "2025-11-30T06:00:00.000Z"
 
 
-async def test_an_interval_in_place_of_a_cron_expression_begins_now(desk) -> None:
+async def test_changing_a_cron_job_to_an_interval_starts_the_interval_now(desk) -> None:
     job = await desk.create({"type": "cron", "expression": "@daily"})
     desk.pass_ms(1_000)
     reply = await patch(desk, job, {"schedule": EVERY_MINUTE})
     assert reply.body["next_fires"][0] == "2025-11-30T05:21:01.000Z"
 
 
-async def test_intervals_of_a_union_keep_their_anchors_by_place(desk) -> None:
+async def test_union_update_keeps_interval_anchors_by_position(desk) -> None:
     union = {"type": "union", "schedules": [{"type": "every", "interval_ms": HOUR_MS}]}
     job = await desk.create({"type": "every", "interval_ms": HOUR_MS, "anchor": 5_000})
     desk.pass_ms(1_000)
@@ -112,7 +114,7 @@ async def test_intervals_of_a_union_keep_their_anchors_by_place(desk) -> None:
     ]
 
 
-async def test_a_one_shot_job_is_planned_anew(desk) -> None:
+async def test_one_time_job_can_be_rescheduled(desk) -> None:
     job = await desk.create({"type": "after", "delay_ms": HOUR_MS})
     reply = await patch(desk, job, {"schedule": {"type": "at", "time": "2030-01-01T00:00:00Z"}})
     assert reply.body["status"] == "changed"
@@ -121,7 +123,7 @@ async def test_a_one_shot_job_is_planned_anew(desk) -> None:
     assert (await view(desk, job))["next_fires"] == ["2025-11-30T05:21:00.000Z"]
 
 
-async def test_what_a_job_is_not_conflicts(desk) -> None:
+async def test_switching_a_job_between_one_time_and_recurring_gets_409(desk) -> None:
     once = await desk.create({"type": "after", "delay_ms": HOUR_MS})
     again = await desk.create(EVERY_MINUTE)
     for job, schedule in ((once, EVERY_MINUTE), (again, {"type": "after", "delay_ms": 1})):
@@ -130,7 +132,7 @@ async def test_what_a_job_is_not_conflicts(desk) -> None:
         assert reply.body["outcome"] == "not_applied"
 
 
-async def test_a_one_shot_job_that_has_begun_is_not_planned_anew(desk, log) -> None:
+async def test_rescheduling_a_claimed_one_time_job_gets_409(desk, log) -> None:
     job = await desk.create()
     (execution,) = await executions(desk, job)
     log.claim(tuple(map(int, execution["execution_id"].split("-"))))
@@ -138,7 +140,7 @@ async def test_a_one_shot_job_that_has_begun_is_not_planned_anew(desk, log) -> N
     assert (reply.status, reply.field) == (409, "schedule")
 
 
-async def test_a_job_that_has_ended_is_not_changed(desk) -> None:
+async def test_changing_a_finished_job_gets_409(desk) -> None:
     job = await desk.create(EVERY_MINUTE)
     await desk.ask("POST", f"/v1/jobs/{job}/cancel")
     for method, path, body in (
@@ -156,7 +158,7 @@ async def test_a_job_that_has_ended_is_not_changed(desk) -> None:
 
 
 @pytest.mark.parametrize("job", ["1", "x", "0x1", "9" * 17, "%00"])
-async def test_there_is_no_such_job(desk, job: str) -> None:
+async def test_changing_an_unknown_job_gets_404(desk, job: str) -> None:
     for method, path, body in (
         ("PATCH", "", {"payload": 1}),
         ("POST", "/pause", None),
@@ -169,7 +171,7 @@ async def test_there_is_no_such_job(desk, job: str) -> None:
         assert (reply.status, reply.field) == (404, "job_id")
 
 
-async def test_that_a_job_is_not_there_is_said_only_with_certainty(desk) -> None:
+async def test_update_of_a_missing_job_does_a_strong_read_before_404(desk) -> None:
     await patch(desk, "1", {"payload": 1})
     assert desk.replica.strong_reads == 1
 
@@ -180,7 +182,7 @@ async def test_that_a_job_is_not_there_is_said_only_with_certainty(desk) -> None
 @pytest.mark.parametrize(
     "condition", ["*", '"1"', '"7", "1"', '"x" , W/"2" ,, "1"', '"1-1", "1"', '\t"1" ']
 )
-async def test_a_change_upon_the_version_asked_for_is_made(desk, condition: str) -> None:
+async def test_job_update_with_matching_version_is_applied(desk, condition: str) -> None:
     job = await desk.create(EVERY_MINUTE)
     assert (await patch(desk, job, {"payload": 1}, if_match=condition)).status == 200
 
@@ -188,7 +190,7 @@ async def test_a_change_upon_the_version_asked_for_is_made(desk, condition: str)
 @pytest.mark.parametrize(
     "condition", ['"2"', 'W/"1"', '"01"', '"1-1"', '""', '"x"', '"2", W/"1"', '"' + "9" * 16 + '"']
 )
-async def test_a_change_upon_another_version_is_not(desk, condition: str) -> None:
+async def test_job_update_with_stale_version_gets_412(desk, condition: str) -> None:
     job = await desk.create(EVERY_MINUTE)
     reply = await patch(desk, job, {"payload": 1}, if_match=condition)
     assert (reply.status, reply.body["type"]) == (412, "urn:timeball:problem:precondition-failed")
@@ -201,7 +203,7 @@ async def test_a_change_upon_another_version_is_not(desk, condition: str) -> Non
     "condition",
     ["1", '"1', '1"', '"1" "2"', "**", '* , "1"', 'w/"1"', '"a b"', "", '"1";', '"\x7f"'],
 )
-async def test_a_condition_that_is_none_is_refused(desk, condition: str) -> None:
+async def test_malformed_if_match_header_is_rejected(desk, condition: str) -> None:
     job = await desk.create(EVERY_MINUTE)
     reply = await patch(desk, job, {"payload": 1}, if_match=condition)
     if condition == "":
@@ -210,7 +212,7 @@ async def test_a_condition_that_is_none_is_refused(desk, condition: str) -> None
         assert (reply.status, reply.field) == (400, "if-match")
 
 
-async def test_the_log_decides_at_which_version_a_change_comes(desk) -> None:
+async def test_job_update_gets_412_when_a_concurrent_update_commits_first(desk) -> None:
     job = await desk.create(EVERY_MINUTE)
 
     def somebody_else(_operation: Any) -> None:
@@ -222,7 +224,7 @@ async def test_the_log_decides_at_which_version_a_change_comes(desk) -> None:
     assert (reply.status, (await view(desk, job))["payload"]) == (412, 9)
 
 
-async def test_a_version_that_this_node_has_not_seen_yet_is_left_to_the_log(desk) -> None:
+async def test_if_match_on_a_version_not_yet_applied_is_decided_by_the_log(desk) -> None:
     job = await desk.create(EVERY_MINUTE)
 
     def somebody_else(_operation: Any) -> None:
@@ -233,7 +235,7 @@ async def test_a_version_that_this_node_has_not_seen_yet_is_left_to_the_log(desk
     assert (await patch(desk, job, {"payload": 1}, if_match='"2"')).body["version"] == 3
 
 
-async def test_a_condition_is_never_ignored(desk) -> None:
+async def test_unsupported_conditional_header_on_a_job_is_rejected_not_ignored(desk) -> None:
     job = await desk.create(EVERY_MINUTE)
     reply = await patch(desk, job, {"payload": 1}, if_none_match="*")
     assert (reply.status, reply.field) == (400, "if-none-match")
@@ -248,7 +250,7 @@ async def test_a_condition_is_never_ignored(desk) -> None:
 # --- by name -------------------------------------------------------------------------------------
 
 
-async def test_a_put_creates_then_changes_then_changes_nothing(desk) -> None:
+async def test_put_by_name_creates_then_updates_then_reports_unchanged(desk) -> None:
     created = await desk.put("nightly", DAILY, payload=1)
     job = created.body["job_id"]
     assert (created.status, created.body["status"], created.body["version"]) == (201, "created", 1)
@@ -267,7 +269,7 @@ async def test_a_put_creates_then_changes_then_changes_nothing(desk) -> None:
     assert (await desk.ask("GET", f"/v1/jobs/{job}")).headers["ETag"] == '"2"'
 
 
-async def test_RECU_06_a_put_again_and_again_keeps_its_interval(desk) -> None:
+async def test_repeated_puts_do_not_postpone_an_interval_job(desk) -> None:
     await desk.put("nightly", DAILY)
     for payload in range(100):
         desk.pass_ms(10)
@@ -278,7 +280,7 @@ async def test_RECU_06_a_put_again_and_again_keeps_its_interval(desk) -> None:
     assert len(await executions(desk, named["job_id"])) == 2  # that one, and the next
 
 
-async def test_RECU_06_a_job_put_again_after_it_was_cancelled_starts_clean(desk) -> None:
+async def test_put_after_cancellation_creates_a_fresh_job(desk) -> None:
     first = (await desk.put("nightly", DAILY, payload=1)).body["job_id"]
     await desk.ask("DELETE", f"/v1/jobs/{first}")
     assert (await desk.ask("GET", "/v1/jobs/by-name/nightly")).status == 404
@@ -290,7 +292,7 @@ async def test_RECU_06_a_job_put_again_after_it_was_cancelled_starts_clean(desk)
     assert execution["state"] == "scheduled"
 
 
-async def test_a_tag_of_an_earlier_job_of_the_name_does_not_match_the_later(desk) -> None:
+async def test_etag_of_a_deleted_job_does_not_match_a_new_job_of_the_same_name(desk) -> None:
     first = await desk.put("nightly", DAILY)
     await desk.ask("DELETE", f"/v1/jobs/{first.body['job_id']}")
     await desk.put("nightly", DAILY, payload="of somebody else")
@@ -298,7 +300,7 @@ async def test_a_tag_of_an_earlier_job_of_the_name_does_not_match_the_later(desk
     assert reply.status == 412
 
 
-async def test_a_put_upon_a_version(desk) -> None:
+async def test_put_with_if_match_succeeds_only_for_the_current_version(desk) -> None:
     job = (await desk.put("nightly", DAILY)).body["job_id"]
     for condition, status in (
         (f'"{job}-1"', 200), ('"2"', 200), ("*", 200), ('"1"', 412), (f'"{job}-9"', 412),
@@ -310,13 +312,15 @@ async def test_a_put_upon_a_version(desk) -> None:
 
 
 @pytest.mark.parametrize("condition", ["*", '"1"'])
-async def test_a_put_upon_a_job_that_is_not_there_creates_none(desk, condition: str) -> None:
+async def test_put_with_if_match_on_a_missing_job_gets_412_and_creates_nothing(
+    desk, condition: str
+) -> None:
     reply = await desk.put("nightly", DAILY, if_match=condition)
     assert (reply.status, desk.replica.strong_reads) == (412, 1)
     assert not desk.proposed
 
 
-async def test_a_put_of_what_must_be_new(desk) -> None:
+async def test_put_with_if_none_match_succeeds_only_if_the_job_is_new(desk) -> None:
     assert (await desk.put("nightly", DAILY, if_none_match="*")).status == 201
     reply = await desk.put("nightly", DAILY, payload=2, if_none_match="*")
     assert (reply.status, reply.body["detail"]) == (
@@ -330,7 +334,7 @@ async def test_a_put_of_what_must_be_new(desk) -> None:
     assert (reply.status, reply.field) == (400, "if-none-match")
 
 
-async def test_of_two_puts_of_what_must_be_new_one_creates(desk) -> None:
+async def test_only_one_of_two_concurrent_puts_with_if_none_match_creates_the_job(desk) -> None:
     def somebody_else(operation: Any) -> None:
         desk.before = lambda _operation: None
         desk.log.apply(operation)
@@ -339,7 +343,7 @@ async def test_of_two_puts_of_what_must_be_new_one_creates(desk) -> None:
     assert (await desk.put("nightly", DAILY, if_none_match="*")).status == 412
 
 
-async def test_a_put_upon_a_job_that_ends_under_way_creates_none(desk) -> None:
+async def test_put_with_if_match_gets_412_if_the_job_is_cancelled_concurrently(desk) -> None:
     job = (await desk.put("nightly", DAILY)).body["job_id"]
 
     def somebody_else(_operation: Any) -> None:
@@ -351,7 +355,7 @@ async def test_a_put_upon_a_job_that_ends_under_way_creates_none(desk) -> None:
 
 
 @pytest.mark.parametrize("headers", [{}, {"if_match": "*"}])
-async def test_the_queue_and_the_partition_key_stay(desk, headers: dict[str, str]) -> None:
+async def test_put_cannot_change_the_queue_or_partition_key(desk, headers: dict[str, str]) -> None:
     await desk.put("nightly", DAILY, queue="mail", partition_key="a")
     for rest in ({"queue": "other", "partition_key": "a"}, {"queue": "mail"}):
         reply = await desk.put("nightly", DAILY, **rest, **headers)
@@ -359,7 +363,7 @@ async def test_the_queue_and_the_partition_key_stay(desk, headers: dict[str, str
 
 
 @pytest.mark.parametrize("name", ["%00", "a%0A", "-a", "a b", "x" * 65, "%2e%2e%2fetc", "é"])
-async def test_a_name_that_cannot_be_is_refused(desk, name: str) -> None:
+async def test_put_with_an_invalid_job_name_is_rejected(desk, name: str) -> None:
     reply = await desk.put(name, DAILY)
     assert (reply.status, reply.field) == (400, "name")
     reply = await desk.ask("GET", f"/v1/jobs/by-name/{name}")
@@ -367,13 +371,13 @@ async def test_a_name_that_cannot_be_is_refused(desk, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["cancel", "pause", "explain", "by-name", "trigger", "1"])
-async def test_a_job_may_be_named_like_a_part_of_a_path(desk, name: str) -> None:
+async def test_job_name_may_equal_a_url_path_segment(desk, name: str) -> None:
     job = (await desk.put(name, DAILY)).body["job_id"]
     assert (await desk.ask("GET", f"/v1/jobs/by-name/{name}")).body["job_id"] == job
     assert (await desk.put(name, DAILY)).body["status"] == "unchanged"
 
 
-async def test_a_put_needs_a_timetable(desk) -> None:
+async def test_put_without_a_recurring_schedule_is_rejected(desk) -> None:
     for schedule in (None, {"type": "at", "time": 1}, {"type": "after", "delay_ms": 1}):
         reply = await desk.put("nightly", schedule)
         assert (reply.status, reply.field.split(".")[0]) == (400, "schedule")
@@ -382,7 +386,7 @@ async def test_a_put_needs_a_timetable(desk) -> None:
 # --- pause and resume ----------------------------------------------------------------------------
 
 
-async def test_a_pause_withdraws_what_is_to_come_and_is_seen(desk) -> None:
+async def test_pause_removes_upcoming_runs_and_shows_in_the_job_view(desk) -> None:
     job = await desk.create(EVERY_MINUTE)
     reply = await desk.ask("POST", f"/v1/jobs/{job}/pause", {"reason": "the mail is down"})
     assert (reply.status, reply.body["status"], reply.body["next_fires"]) == (200, "changed", [])
@@ -396,7 +400,9 @@ async def test_a_pause_withdraws_what_is_to_come_and_is_seen(desk) -> None:
 
 
 @pytest.mark.parametrize(("body", "runs"), [(None, 0), ({}, 0), ({"missed": "catch_up"}, 1)])
-async def test_a_resume_goes_by_what_it_says_of_the_missed(desk, body: Any, runs: int) -> None:
+async def test_resume_runs_missed_occurrences_according_to_its_catch_up_option(
+    desk, body: Any, runs: int
+) -> None:
     job = await desk.create(EVERY_MINUTE)
     await desk.ask("POST", f"/v1/jobs/{job}/pause")
     desk.pass_ms(10 * MINUTE_MS + 30_000)
@@ -410,7 +416,7 @@ async def test_a_resume_goes_by_what_it_says_of_the_missed(desk, body: Any, runs
     assert again.body["status"] == "unchanged"
 
 
-async def test_a_one_shot_job_has_no_timetable(desk) -> None:
+async def test_recurring_job_actions_on_a_one_time_job_get_409(desk) -> None:
     job = await desk.create({"type": "after", "delay_ms": HOUR_MS})
     for method, path, body in (
         ("POST", "/pause", None),
@@ -438,7 +444,9 @@ async def test_a_one_shot_job_has_no_timetable(desk) -> None:
         ("backfill", {"start": "x\0", "until": 4}, "start"),
     ],
 )
-async def test_a_body_that_cannot_be_is_refused(desk, verb: str, body: Any, field: str) -> None:
+async def test_invalid_body_of_a_job_action_is_rejected_with_its_field(
+    desk, verb: str, body: Any, field: str
+) -> None:
     job = await desk.create(EVERY_MINUTE)
     proposed = len(desk.proposed)
     reply = await desk.ask("POST", f"/v1/jobs/{job}/{verb}", body)
@@ -449,7 +457,7 @@ async def test_a_body_that_cannot_be_is_refused(desk, verb: str, body: Any, fiel
 # --- trigger and backfill ------------------------------------------------------------------------
 
 
-async def test_a_trigger_makes_one_now_and_does_not_move_the_timetable(desk) -> None:
+async def test_trigger_creates_a_due_execution_without_moving_the_schedule(desk) -> None:
     job = await desk.create(DAILY)
     desk.pass_ms(1_234)
     reply = await desk.ask("POST", f"/v1/jobs/{job}/trigger")
@@ -463,7 +471,7 @@ async def test_a_trigger_makes_one_now_and_does_not_move_the_timetable(desk) -> 
     assert planned["origin"] == "timetable"
 
 
-async def test_a_trigger_is_repeatable(desk) -> None:
+async def test_trigger_repeated_with_the_same_request_id_is_a_duplicate(desk) -> None:
     job = await desk.create(DAILY)
     target = f"/v1/jobs/{job}/trigger"
     first = await desk.ask("POST", target, timeball_request_id="t")
@@ -476,7 +484,7 @@ async def test_a_trigger_is_repeatable(desk) -> None:
     assert (reply.status, reply.field) == (422, "request_id")
 
 
-async def test_a_trigger_is_subject_to_the_overlap_rule(desk) -> None:
+async def test_trigger_is_skipped_by_the_overlap_policy(desk) -> None:
     job = await desk.create({**DAILY, "overlap": "skip"})
     await desk.ask("POST", f"/v1/jobs/{job}/trigger")
     desk.pass_ms(1)
@@ -486,7 +494,7 @@ async def test_a_trigger_is_subject_to_the_overlap_rule(desk) -> None:
     assert skipped["state"] == "skipped"
 
 
-async def test_a_backfill_answers_what_it_made_and_what_was_there(desk) -> None:
+async def test_backfill_reports_created_and_existing_executions(desk) -> None:
     job = await desk.create(EVERY_MINUTE)
     desk.pass_ms(2 * MINUTE_MS)
     body = {"start": PAST, "until": "2025-11-30T05:22:00Z"}
@@ -503,7 +511,7 @@ async def test_a_backfill_answers_what_it_made_and_what_was_there(desk) -> None:
     assert (one["origin"], one["due"]) == ("backfill", True)
 
 
-async def test_a_backfill_of_too_much_says_how_far_it_would_have_come(desk) -> None:
+async def test_oversized_backfill_is_rejected_with_the_latest_end_time_that_fits(desk) -> None:
     job = await desk.create({**EVERY_MINUTE, "anchor": 0})
     proposed = len(desk.proposed)
     reply = await desk.ask("POST", f"/v1/jobs/{job}/backfill", {"start": 0, "until": PAST})
@@ -515,7 +523,7 @@ async def test_a_backfill_of_too_much_says_how_far_it_would_have_come(desk) -> N
     assert (reply.status, len(reply.body["created"])) == (200, 1_000)
 
 
-async def test_a_backfill_names_its_times_anew_when_the_job_is_edited_meanwhile(desk) -> None:
+async def test_backfill_recomputes_its_times_after_a_concurrent_job_edit(desk) -> None:
     job = await desk.create({**EVERY_MINUTE, "anchor": 0})
     hourly = {"type": "every", "interval_ms": HOUR_MS, "anchor": 0}
 
@@ -535,7 +543,7 @@ async def test_a_backfill_names_its_times_anew_when_the_job_is_edited_meanwhile(
     assert reply.body["created"] == [f"{job}-{hour * HOUR_MS}" for hour in range(3)]
 
 
-async def test_a_backfill_of_a_job_that_is_edited_all_the_time_gives_up(desk) -> None:
+async def test_backfill_gives_up_with_503_when_the_job_is_edited_continuously(desk) -> None:
     job = await desk.create({**EVERY_MINUTE, "anchor": 0})
 
     def somebody_else(_operation: Any) -> None:
@@ -547,7 +555,7 @@ async def test_a_backfill_of_a_job_that_is_edited_all_the_time_gives_up(desk) ->
     assert (reply.status, reply.body["type"]) == (503, "urn:timeball:problem:overloaded")
 
 
-async def test_RECU_06_a_retry_keeps_the_payload_that_it_began_with(desk, log) -> None:
+async def test_retried_occurrence_keeps_its_retry_policy_after_a_job_update(desk, log) -> None:
     job = await desk.create(EVERY_MINUTE, payload="old", retry={"max_attempts": 3})
     desk.pass_ms(MINUTE_MS)
     hold = (int(job), log.now_ms)

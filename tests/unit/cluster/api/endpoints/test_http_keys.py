@@ -35,7 +35,7 @@ async def view(desk: Any, job_id: str) -> Any:
 # --- what may be asked ---------------------------------------------------------------------------
 
 
-async def test_a_job_shows_how_its_key_holds_and_no_more_once_it_is_free(desk) -> None:
+async def test_job_view_shows_idempotency_settings_until_the_key_is_released(desk) -> None:
     plain = await create(desk, keyed())
     short = await create(desk, keyed("s", window_ms=1_000, scope="queue"))
     unique = await create(desk, keyed("u", **UNIQUE))
@@ -57,14 +57,14 @@ async def test_a_job_shows_how_its_key_holds_and_no_more_once_it_is_free(desk) -
         assert shown["idempotency_key"] is not None
 
 
-async def test_the_header_gives_the_key_of_the_rule_in_the_body(desk) -> None:
+async def test_idempotency_key_header_combines_with_options_in_the_body(desk) -> None:
     body = {"idempotency": {"window_ms": 1_000}}
     first = await create(desk, body, idempotency_key="h")
     assert first.status == 201
     assert (await create(desk, body, idempotency_key="h")).body["job_id"] == first.body["job_id"]
 
 
-async def test_a_duplicate_is_refused_by_name_and_names_the_job(desk) -> None:
+async def test_duplicate_with_on_duplicate_reject_gets_409_naming_the_first_job(desk) -> None:
     first = (await create(desk, keyed(on_duplicate="reject"))).body["job_id"]
     refused = await create(desk, keyed(on_duplicate="reject"))
     assert (refused.status, refused.field) == (409, "idempotency_key")
@@ -77,7 +77,7 @@ async def test_a_duplicate_is_refused_by_name_and_names_the_job(desk) -> None:
     assert (problem["job_id"], problem["errors"][0]["field"]) == (first, "jobs[1].idempotency_key")
 
 
-async def test_one_key_until_the_job_has_ended(desk) -> None:
+async def test_unique_key_blocks_duplicates_until_the_job_has_ended(desk) -> None:
     first = (await create(desk, keyed(**UNIQUE))).body["job_id"]
     assert (await create(desk, keyed(**UNIQUE))).body == {
         **(await create(desk, keyed(**UNIQUE))).body,
@@ -88,7 +88,7 @@ async def test_one_key_until_the_job_has_ended(desk) -> None:
     assert (await create(desk, keyed(**UNIQUE))).status == 201
 
 
-async def test_as_many_held_keys_as_may_be_answer_429(desk) -> None:
+async def test_create_beyond_the_limit_of_held_idempotency_keys_gets_429(desk) -> None:
     desk.log.settings(idempotency_keys_held=1)
     await create(desk, keyed(**UNIQUE))
     full = await create(desk, keyed("other", **UNIQUE))
@@ -97,7 +97,7 @@ async def test_as_many_held_keys_as_may_be_answer_429(desk) -> None:
     assert full.headers["Retry-After"] == "1"
 
 
-async def test_a_replay_says_that_another_job_has_the_key(desk) -> None:
+async def test_dead_letter_replay_reports_that_another_job_holds_its_key(desk) -> None:
     first = (await create(desk, keyed(**UNIQUE))).body
     hold = tuple(map(int, first["execution_id"].split("-")))
     (token,) = desk.log.claim(hold)
@@ -131,7 +131,7 @@ async def test_a_replay_says_that_another_job_has_the_key(desk) -> None:
     ],
     ids=str,
 )
-async def test_a_rule_that_can_not_be_is_refused_by_its_field(desk, body, field) -> None:
+async def test_invalid_idempotency_options_are_rejected_with_their_field(desk, body, field) -> None:
     for target, asked, name in (
         ("/v1/jobs", body, field),
         ("/v1/jobs/batch", {"jobs": [{}, body]}, f"jobs[1].{field}"),
@@ -141,7 +141,7 @@ async def test_a_rule_that_can_not_be_is_refused_by_its_field(desk, body, field)
     assert desk.proposed == []
 
 
-async def test_named_jobs_take_no_key_over_http(desk) -> None:
+async def test_put_by_name_rejects_idempotency_keys(desk) -> None:
     every = {"type": "every", "interval_ms": 1_000}
     for field in ("idempotency_key", "idempotency"):
         refused = await desk.put("n", every, **{field: "k" if field[-1] == "y" else {}})
@@ -162,7 +162,7 @@ BAD_KEYS = {
 
 
 @pytest.mark.parametrize("key", BAD_KEYS.values(), ids=BAD_KEYS)
-async def test_a_key_that_can_not_be_is_refused_in_the_body(desk, key) -> None:
+async def test_invalid_idempotency_key_in_the_body_is_rejected(desk, key) -> None:
     refused = await desk.ask("POST", "/v1/jobs", b'{"idempotency_key": %s}' % key)
     # Half of a pair is no JSON either, and then no field can be blamed.
     malformed = key.startswith((b'"\\u', b'"a\\u'))
@@ -175,7 +175,7 @@ async def test_a_key_that_can_not_be_is_refused_in_the_body(desk, key) -> None:
     ["", "k" * 256, "k" * 10**6, "a\0b", "a\nb", "a\udfffb"],
     ids=["empty", "256", "10^6", "NUL", "newline", "lone surrogate"],
 )
-async def test_idem_05_a_key_that_can_not_be_is_refused_in_the_header(desk, key) -> None:
+async def test_invalid_idempotency_key_in_the_header_is_rejected(desk, key) -> None:
     refused = await create(desk, {}, idempotency_key=key)
     assert (refused.status, refused.field) == (400, "idempotency-key")
     assert desk.proposed == []
@@ -184,7 +184,7 @@ async def test_idem_05_a_key_that_can_not_be_is_refused_in_the_header(desk, key)
 SOUND_KEYS = ["k", "k" * 255, "\U0001f553" * 255, "a\0b", "a\nb", "\u00e9", "e\u0301", "K"]
 
 
-async def test_idem_05_any_other_text_is_a_key_and_none_is_taken_for_another(desk) -> None:
+async def test_similar_looking_unicode_idempotency_keys_stay_distinct(desk) -> None:
     """Look-alikes are not folded: é in one character or two, k or K, are keys of their own."""
     jobs = []
     for key in SOUND_KEYS:
@@ -262,7 +262,7 @@ RULES = {
 
 
 @pytest.mark.parametrize("rule", RULES.values(), ids=RULES)
-async def test_idem_04_500_creates_whose_leader_dies_make_one_job_each(desk, rule) -> None:
+async def test_creates_retried_across_leader_failures_make_exactly_one_job_each(desk, rule) -> None:
     broken = Broken(desk, 4)
     made: dict[int, str] = {}
     now = iter(range(10**9))
@@ -286,7 +286,7 @@ async def test_idem_04_500_creates_whose_leader_dies_make_one_job_each(desk, rul
     assert all(broken.seen[fate] > 50 for fate in broken.seen)
 
 
-async def test_idem_04_by_hand_the_key_alone_makes_a_repeat_safe(desk) -> None:
+async def test_idempotency_key_without_a_request_id_makes_a_retry_safe(desk) -> None:
     """No request id, as from curl: a refused duplicate names the job that the first try made."""
 
     def dies(operation: CreateJobs) -> None:
@@ -305,7 +305,7 @@ async def test_idem_04_by_hand_the_key_alone_makes_a_repeat_safe(desk) -> None:
     assert len(desk.log.machine.list_jobs().items) == 2
 
 
-async def test_the_client_raises_what_the_problem_says(desk) -> None:
+async def test_client_raises_duplicate_job_and_key_reused_for_key_conflicts(desk) -> None:
     async with Client("http://a", transport=_Direct(desk)) as client:
         once = Idempotency(on_duplicate="reject", scope="queue")
         first = await client.create(idempotency_key="k", idempotency=once)

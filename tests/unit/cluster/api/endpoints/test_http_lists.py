@@ -45,7 +45,7 @@ async def five(desk, log) -> list[str]:
     ],
 )
 @pytest.mark.parametrize("limit", [1, 100])
-async def test_from_an_instant_on_to_before_another(
+async def test_list_time_filters_include_the_start_and_exclude_the_end(
     desk, log, five, after, before, wanted, limit
 ) -> None:
     begun = log.now_ms - 5_000
@@ -57,7 +57,7 @@ async def test_from_an_instant_on_to_before_another(
         assert shown == [five[place] for place in wanted], path
 
 
-async def test_instants_may_be_text_and_are_named_when_they_are_none(desk, five) -> None:
+async def test_list_time_filters_accept_rfc_3339_and_reject_invalid_values(desk, five) -> None:
     text = "2025-11-30T05:20:03Z"
     assert len((await pages(desk, f"/v1/jobs?created_after={text}", "job_id"))[0]) == 2
     for query in ("jobs?created_after=soon", "jobs?created_before=-1", "jobs?due_after=1"):
@@ -68,7 +68,7 @@ async def test_instants_may_be_text_and_are_named_when_they_are_none(desk, five)
         assert (reply.status, reply.field) == (400, query.partition("?")[2].partition("=")[0])
 
 
-async def test_of_one_job_by_time(desk, log) -> None:
+async def test_executions_can_be_filtered_by_job_and_due_time_together(desk, log) -> None:
     job = await desk.create({"type": "every", "interval_ms": 1_000})
     for _ in range(4):
         desk.pass_ms(1_000)
@@ -78,7 +78,9 @@ async def test_of_one_job_by_time(desk, log) -> None:
     assert len(reply.body["executions"]) == 2
 
 
-async def test_a_page_looks_at_a_bounded_number_and_leads_on(desk, five, monkeypatch) -> None:
+async def test_filtered_list_page_scans_a_bounded_number_and_returns_a_cursor(
+    desk, five, monkeypatch
+) -> None:
     """Though its filter lets nothing through, or only the last that it comes to."""
     monkeypatch.setattr(queries, "MAX_SCANNED", 2)
     for path, what in (("jobs", "created"), ("executions", "due")):
@@ -86,9 +88,7 @@ async def test_a_page_looks_at_a_bounded_number_and_leads_on(desk, five, monkeyp
         assert (shown, count) == ([five[0]], 3)
 
 
-async def test_jobs_from_before_the_first_instant_are_not_looked_at(
-    desk, log, five, monkeypatch
-) -> None:
+async def test_job_list_stops_scanning_at_created_after(desk, log, five, monkeypatch) -> None:
     monkeypatch.setattr(queries, "MAX_SCANNED", 2)
     shown, count = await pages(desk, f"/v1/jobs?created_after={log.now_ms}", "job_id")
     assert (shown, count) == ([], 1)

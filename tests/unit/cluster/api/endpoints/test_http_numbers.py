@@ -104,7 +104,7 @@ def name_of_slot(document: Any, path: str = "") -> str:
 
 
 @pytest.mark.parametrize(("body", "document", "number", "nullable"), all_slots())
-def test_http05_an_integer_is_an_integer_within_its_range(
+def test_json_integer_fields_accept_only_integers_within_their_range(
     body: type[Request], document: Any, number: inspect.IntType, nullable: bool
 ) -> None:
     name = name_of_slot(document)
@@ -120,7 +120,7 @@ def test_http05_an_integer_is_an_integer_within_its_range(
 
 
 @pytest.mark.parametrize(("body", "document", "number", "nullable"), all_slots())
-def test_http05_the_same_in_messagepack(
+def test_msgpack_integer_fields_reject_other_types_and_out_of_range_values(
     body: type[Request], document: Any, number: inspect.IntType, nullable: bool
 ) -> None:
     name = name_of_slot(document)
@@ -132,7 +132,7 @@ def test_http05_the_same_in_messagepack(
         assert blamed(body, raw, "msgpack") == name, value
 
 
-def test_http05_every_request_with_numbers_is_here() -> None:
+def test_integer_field_discovery_finds_nested_request_fields() -> None:
     assert {
         "NewJob.priority",
         "NewJob.retry.max_attempts",
@@ -153,7 +153,7 @@ def test_http05_every_request_with_numbers_is_here() -> None:
         *("0x5", "5_0", "٥", "0", "-1", "1000000000", str(10**30)),
     ],
 )
-def test_http05_limits_of_lists(text: str) -> None:
+def test_invalid_list_limit_is_rejected(text: str) -> None:
     with pytest.raises(InvalidRequest) as caught:
         parse_limit({"limit": text})
     assert caught.value.errors[0].field == "limit"

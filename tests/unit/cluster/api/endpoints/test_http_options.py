@@ -19,7 +19,7 @@ async def view(desk, job: str) -> dict[str, Any]:
     return (await desk.ask("GET", f"/v1/jobs/{job}")).body
 
 
-async def test_options_reach_the_log_as_sets_and_are_shown(desk) -> None:
+async def test_job_options_are_stored_deduplicated_and_shown_in_the_job_view(desk) -> None:
     job = await desk.create(
         concurrency_key="ann", requires=["gpu", "eu", "gpu"], tags=["b", "a"],
         expires_at=NOON, expires_after_ms=500,
@@ -32,7 +32,7 @@ async def test_options_reach_the_log_as_sets_and_are_shown(desk) -> None:
     assert (shown["expires_at"], shown["expires_after_ms"]) == (NOON, 500)
 
 
-async def test_a_job_without_options_carries_none(desk, log) -> None:
+async def test_job_with_empty_options_stores_no_options(desk, log) -> None:
     job = await desk.create(requires=[], tags=[], concurrency_key="", expires_at=None)
     assert desk.proposed[0].jobs[0].options is None
     assert log.machine.job(int(job)).options is NO_OPTIONS
@@ -56,7 +56,9 @@ async def test_a_job_without_options_carries_none(desk, log) -> None:
         ({"expires_after_ms": 9, "schedule": {**EVERY_MINUTE, "jitter_ms": 9}}, "expires_after_ms"),
     ],
 )
-async def test_what_is_wrong_is_refused_by_name(desk, rest: dict[str, Any], field: str) -> None:
+async def test_invalid_job_option_is_rejected_with_its_field(
+    desk, rest: dict[str, Any], field: str
+) -> None:
     reply = await desk.ask("POST", "/v1/jobs", rest)
     assert (reply.status, reply.field) == (400, field)
     batch = await desk.ask("POST", "/v1/jobs/batch", {"jobs": [{}, rest]})
@@ -64,7 +66,7 @@ async def test_what_is_wrong_is_refused_by_name(desk, rest: dict[str, Any], fiel
     assert not desk.proposed
 
 
-async def test_options_belong_to_what_an_idempotency_key_stands_for(desk) -> None:
+async def test_idempotency_key_reused_with_different_options_gets_422(desk) -> None:
     asked = {"idempotency_key": "k", "requires": ["a", "b"], "expires_at": NOON}
     first = await desk.ask("POST", "/v1/jobs", asked)
     same = {**asked, "requires": ["b", "a", "b"], "expires_at": NOON_MS}
@@ -74,7 +76,7 @@ async def test_options_belong_to_what_an_idempotency_key_stands_for(desk) -> Non
         assert (await desk.ask("POST", "/v1/jobs", {**asked, **other})).status == 422
 
 
-async def test_an_update_changes_the_options_that_it_names(desk) -> None:
+async def test_job_update_changes_only_the_given_options(desk) -> None:
     job = await desk.create(
         {"type": "at", "time": "2030-01-01T00:00:00Z"},
         concurrency_key="ann", requires=["gpu"], tags=["a"], expires_at=NOON, expires_after_ms=9,
@@ -101,7 +103,7 @@ async def test_an_update_changes_the_options_that_it_names(desk) -> None:
         ({"type": "at", "time": 1}, {"expires_at": 5, "schedule": {"type": "at", "time": 5}}, 400),
     ],
 )
-async def test_an_update_to_an_instant_that_can_not_be_is_refused(
+async def test_job_update_with_an_invalid_expires_at_is_rejected(
     desk, schedule: Any, body: dict[str, Any], status: int
 ) -> None:
     job = await desk.create(schedule)
@@ -109,7 +111,7 @@ async def test_an_update_to_an_instant_that_can_not_be_is_refused(
     assert (reply.status, reply.field) == (status, "expires_at")
 
 
-async def test_an_update_to_a_jitter_beyond_the_expiry_is_refused(desk) -> None:
+async def test_job_update_with_jitter_that_reaches_the_expiry_is_rejected(desk) -> None:
     job = await desk.create(EVERY_MINUTE, expires_after_ms=500)
     jittery = {"schedule": {**EVERY_MINUTE, "jitter_ms": 500}}
     reply = await desk.ask("PATCH", f"/v1/jobs/{job}", jittery)
@@ -120,7 +122,7 @@ async def test_an_update_to_a_jitter_beyond_the_expiry_is_refused(desk) -> None:
 
 
 @pytest.mark.parametrize("headers", [{}, {"if_match": "*"}])
-async def test_a_put_replaces_all_options_but_the_concurrency_key(
+async def test_put_replaces_all_options_but_cannot_change_the_concurrency_key(
     desk, headers: dict[str, str]
 ) -> None:
     put = await desk.put("nightly", EVERY_MINUTE, concurrency_key="a", requires=["gpu"])
@@ -137,7 +139,7 @@ async def test_a_put_replaces_all_options_but_the_concurrency_key(
     assert (refused.status, refused.field) == (400, "expires_at")
 
 
-async def test_too_many_different_requirements_are_named(desk) -> None:
+async def test_too_many_distinct_requirement_sets_get_429(desk) -> None:
     jobs = [{"queue": "q", "requires": [f"host-{number}"]} for number in range(257)]
     results = (await desk.ask("POST", "/v1/jobs/batch", {"jobs": jobs})).body["results"]
     assert [result["status"] for result in results] == ["created"] * 256 + ["refused"]
@@ -149,7 +151,7 @@ async def test_too_many_different_requirements_are_named(desk) -> None:
     assert int(reply.headers["Retry-After"]) > 0
 
 
-async def test_lists_are_restricted_to_a_tag(desk) -> None:
+async def test_job_and_execution_lists_can_be_filtered_by_tag(desk) -> None:
     jobs = [await desk.create(tags=tags) for tags in (["a"], ["a", "b"], [], ["b"])]
     listed = (await desk.ask("GET", "/v1/jobs?tag=a")).body["jobs"]
     assert [job["job_id"] for job in listed] == [jobs[1], jobs[0]]

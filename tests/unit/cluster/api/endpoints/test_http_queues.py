@@ -37,27 +37,27 @@ async def patch(desk, body: dict[str, Any], **headers: str):
     return await desk.ask("PATCH", QUEUE, body, **headers)
 
 
-async def test_a_queue_without_settings_of_its_own_shows_the_default(desk) -> None:
+async def test_unconfigured_queue_shows_default_settings(desk) -> None:
     reply = await desk.ask("GET", QUEUE)
     assert (reply.status, reply.headers["ETag"]) == (200, '"0"')
     assert reply.body == DEFAULTS
 
 
-async def test_what_only_the_leader_knows_is_null_elsewhere(desk) -> None:
+async def test_leader_only_queue_fields_are_null_on_a_follower(desk) -> None:
     desk.leads = False
     reply = await desk.ask("GET", QUEUE)
     only_here = ("ready", "oldest_due_ms", "waiting_claims", "held_back_by")
     assert [reply.body[name] for name in only_here] == [None] * 4
 
 
-async def test_a_queue_shows_what_it_holds(desk) -> None:
+async def test_queue_view_counts_scheduled_and_leased_executions(desk) -> None:
     desk.log.claimed(options=Options("a"))
     desk.log.create()
     reply = await desk.ask("GET", QUEUE)
     assert (reply.body["scheduled"], reply.body["leased"]) == (1, 1)
 
 
-async def test_a_patch_changes_what_it_names_and_null_takes_a_bound_away(desk) -> None:
+async def test_queue_patch_changes_the_given_fields_and_null_removes_a_limit(desk) -> None:
     limit = {"executions": 10, "per_ms": 500}
     reply = await patch(desk, {"max_concurrency": 4, "rate_limit": limit})
     assert (reply.status, reply.headers["ETag"]) == (200, '"1"')
@@ -73,7 +73,7 @@ async def test_a_patch_changes_what_it_names_and_null_takes_a_bound_away(desk) -
     assert (await desk.ask("GET", QUEUE)).body == reply.body
 
 
-async def test_a_put_gives_all_settings_and_an_empty_one_the_default(desk) -> None:
+async def test_queue_put_replaces_all_settings_and_an_empty_put_restores_defaults(desk) -> None:
     await patch(desk, {"max_concurrency": 4, "state": "draining"})
     reply = await desk.ask("PUT", QUEUE, {"max_concurrency_per_key": 1})
     assert reply.body == {**DEFAULTS, "max_concurrency_per_key": 1, "version": 2}
@@ -85,7 +85,7 @@ async def test_a_put_gives_all_settings_and_an_empty_one_the_default(desk) -> No
 @pytest.mark.parametrize(
     ("verb", "state"), [("pause", "paused"), ("drain", "draining"), ("resume", "active")]
 )
-async def test_a_queue_is_paused_drained_and_resumed_and_its_limits_stay(
+async def test_pausing_draining_or_resuming_a_queue_keeps_its_limits(
     desk, verb: str, state: str
 ) -> None:
     await patch(desk, {"max_concurrency": 4})
@@ -95,7 +95,7 @@ async def test_a_queue_is_paused_drained_and_resumed_and_its_limits_stay(
     assert again.body["version"] == reply.body["version"]
 
 
-async def test_settings_change_at_the_version_asked_for_and_at_no_other(desk) -> None:
+async def test_queue_update_with_if_match_succeeds_only_for_the_current_version(desk) -> None:
     assert (await patch(desk, {"state": "paused"}, if_match='"1"')).status == 412
     assert (await patch(desk, {"state": "paused"}, if_match='"0"')).status == 200
     stale = await patch(desk, {"state": "active"}, if_match='"0"')
@@ -107,7 +107,7 @@ async def test_settings_change_at_the_version_asked_for_and_at_no_other(desk) ->
     assert (await desk.ask("PUT", QUEUE, {}, if_match='"2"')).status == 412
 
 
-async def test_a_version_that_comes_late_is_refused_by_the_log(desk) -> None:
+async def test_queue_update_gets_412_when_a_concurrent_update_commits_first(desk) -> None:
     def meanwhile(_operation: Any) -> None:
         desk.before = lambda _operation: None
         desk.log.apply(type(_operation)("mail", -1, _operation.change.__class__("draining")))
@@ -132,13 +132,15 @@ async def test_a_version_that_comes_late_is_refused_by_the_log(desk) -> None:
     ],
 )
 @pytest.mark.parametrize("method", ["PUT", "PATCH"])
-async def test_bad_settings_are_refused_by_name(desk, method, body, field) -> None:
+async def test_invalid_queue_settings_are_rejected_with_their_field(
+    desk, method, body, field
+) -> None:
     reply = await desk.ask(method, QUEUE, body)
     assert (reply.status, reply.field) == (400, field)
     assert desk.proposed == []
 
 
-async def test_a_name_that_no_queue_can_have_is_refused(desk) -> None:
+async def test_queue_endpoints_reject_an_invalid_queue_name(desk) -> None:
     for method, path in [("GET", ""), ("PUT", ""), ("POST", "/pause")]:
         reply = await desk.ask(
             method, f"/v1/queues/no%20queue{path}", {} if method != "GET" else None
@@ -146,18 +148,18 @@ async def test_a_name_that_no_queue_can_have_is_refused(desk) -> None:
         assert (reply.status, reply.field) == (400, "queue")
 
 
-async def test_a_queue_outside_of_a_closed_list_is_not_found(desk) -> None:
+async def test_queue_outside_the_configured_list_gets_404(desk) -> None:
     desk.services.settings.queues = frozenset({"sms"})
     assert (await desk.ask("GET", QUEUE)).status == 404
     assert (await patch(desk, {"state": "paused"})).status == 404
 
 
-async def test_conditions_that_would_be_ignored_are_refused(desk) -> None:
+async def test_queue_put_rejects_if_none_match(desk) -> None:
     reply = await desk.ask("PUT", QUEUE, {}, if_none_match="*")
     assert (reply.status, reply.field) == (400, "if-none-match")
 
 
-async def test_a_draining_queue_refuses_jobs_by_name_one_by_one(desk) -> None:
+async def test_draining_queue_rejects_new_jobs_without_failing_the_rest_of_a_batch(desk) -> None:
     await desk.ask("POST", f"{QUEUE}/drain")
     reply = await desk.ask("POST", "/v1/jobs", {"queue": "mail"})
     assert (reply.status, reply.field) == (409, "queue")
@@ -171,13 +173,13 @@ async def test_a_draining_queue_refuses_jobs_by_name_one_by_one(desk) -> None:
     assert (await desk.put("nightly", daily, queue="mail")).status == 409
 
 
-async def test_as_many_queues_as_may_have_settings(desk, monkeypatch) -> None:
+async def test_configuring_more_queues_than_the_limit_gets_429(desk, monkeypatch) -> None:
     monkeypatch.setattr("timeball.cluster.state.schema.limits.MAX_CONFIGURED_QUEUES", 0)
     reply = await patch(desk, {"state": "paused"})
     assert (reply.status, reply.body["type"]) == (429, "urn:timeball:problem:overloaded")
 
 
-async def test_queues_are_listed_by_name_page_by_page(desk) -> None:
+async def test_queues_are_listed_by_name_in_pages(desk) -> None:
     for name in ("mail", "sms"):
         desk.log.create(queue=name)
     await desk.ask("POST", "/v1/queues/fax/pause")

@@ -15,7 +15,7 @@ def items(*execution_ids):
     return {"items": [{"execution_id": text, "token": 4096} for text in execution_ids]}
 
 
-async def test_answers_stand_in_the_order_of_the_items(desk, log) -> None:
+async def test_report_batch_results_are_in_the_order_of_the_items(desk, log) -> None:
     hold, token = log.claimed()
     real = f"{hold[0]}-{hold[1]}"
     batch = items(NAMES_NOTHING, real, "7-7", NAMES_NOTHING)
@@ -31,7 +31,9 @@ async def test_answers_stand_in_the_order_of_the_items(desk, log) -> None:
 
 
 @pytest.mark.parametrize("others", [(), (NAMES_NOTHING,)])
-async def test_a_report_without_a_verdict_is_an_error(others, services_with) -> None:
+async def test_report_batch_raises_if_the_state_machine_returns_too_few_results(
+    others, services_with
+) -> None:
     """A defect, to be told: a `next` that finds nothing would end what is compiled in silence."""
     services = services_with(decide=lambda _operation: [])
     target, body = "/v1/executions/start", msgspec.json.encode(items("1-1", *others))

@@ -30,13 +30,13 @@ def cron(expression: str, time_zone: str | None = None, **rest: Any) -> dict[str
     return {"type": "cron", "expression": expression, **zone, **rest}
 
 
-async def test_a_view_shows_every_default(desk) -> None:
+async def test_job_view_shows_all_schedule_defaults(desk) -> None:
     job = await desk.create(cron("@daily"))
     shown = (await desk.ask("GET", f"/v1/jobs/{job}")).body["schedule"]
     assert shown == {"type": "cron", "expression": "@daily", "time_zone": "UTC", **DEFAULTS}
 
 
-async def test_an_interval_shows_the_anchor_that_it_began_with(desk) -> None:
+async def test_interval_job_view_shows_its_creation_time_as_the_anchor(desk) -> None:
     job = await desk.create({"type": "every", "interval_ms": 60_000})
     shown = (await desk.ask("GET", f"/v1/jobs/{job}")).body["schedule"]
     assert shown == {
@@ -47,7 +47,7 @@ async def test_an_interval_shows_the_anchor_that_it_began_with(desk) -> None:
     }
 
 
-async def test_everything_that_a_timetable_can_have_is_shown_as_it_is_understood(desk) -> None:
+async def test_job_view_shows_every_schedule_field_in_normalised_form(desk) -> None:
     job = await desk.create(
         {
             "type": "union",
@@ -102,7 +102,7 @@ async def test_everything_that_a_timetable_can_have_is_shown_as_it_is_understood
     }
 
 
-async def test_what_is_shown_can_be_asked_for_and_means_the_same(desk) -> None:
+async def test_patching_a_job_with_its_displayed_schedule_changes_nothing(desk) -> None:
     for schedule in (
         cron("0 9 * * *", "Europe/Berlin", exclude=[{"type": "dates", "dates": ["2026-12-24"]}]),
         {"type": "every", "interval_ms": 1_000, "max_runs": 3},
@@ -118,13 +118,13 @@ def meaning(schedule: Any, now_ms: int) -> tuple[Any, ...]:
     return parse_schedule(schedule, "", now_ms).meaning
 
 
-def test_the_same_request_has_the_same_meaning_whenever_it_comes() -> None:
+def test_schedule_fingerprint_does_not_depend_on_the_request_time() -> None:
     every = messages.Every(interval_ms=1_000)
     assert meaning(every, 1_000_000) == meaning(every, 2_000_000)
     assert meaning(every, 1_000_000) != meaning(messages.Every(interval_ms=1_001), 1_000_000)
 
 
-def test_one_instant_written_in_two_ways_means_the_same() -> None:
+def test_schedule_fingerprint_ignores_how_a_timestamp_is_written() -> None:
     one = messages.Every(interval_ms=1_000, anchor=0, until="2030-01-01T00:00:00Z")
     other = messages.Every(
         interval_ms=1_000, anchor="1970-01-01T01:00:00+01:00", until=1_893_456_000_000
@@ -147,12 +147,12 @@ def test_one_instant_written_in_two_ways_means_the_same() -> None:
         {"pause_on_failure": True},
     ],
 )
-def test_each_part_of_a_timetable_has_a_meaning(rest: dict[str, Any]) -> None:
+def test_every_schedule_field_affects_the_fingerprint(rest: dict[str, Any]) -> None:
     plain = messages.Cron("* * * * *")
     assert meaning(messages.Cron("* * * * *", **rest), 1) != meaning(plain, 1)
 
 
-async def test_an_idempotency_key_knows_a_timetable_again_later(desk) -> None:
+async def test_idempotency_key_recognises_a_recurring_job_resent_later(desk) -> None:
     body = {"schedule": {"type": "every", "interval_ms": 60_000}, "idempotency_key": "k"}
     first = await desk.ask("POST", "/v1/jobs", body)
     desk.pass_ms(150_000)
@@ -163,7 +163,7 @@ async def test_an_idempotency_key_knows_a_timetable_again_later(desk) -> None:
     assert (await desk.ask("POST", "/v1/jobs", other)).status == 422
 
 
-def test_an_interval_alone_is_shown_as_such_even_from_a_union() -> None:
+def test_union_of_one_interval_is_shown_as_a_plain_interval() -> None:
     union = messages.Union(schedules=[messages.EveryRule(interval_ms=1_000, anchor=0)])
     timetable = parse_schedule(union, "", 5_000).timetable
     assert timetable is not None
@@ -182,7 +182,7 @@ ZONES = (
 
 
 @pytest.mark.parametrize("zone", ZONES, ids=ascii)
-async def test_CRON_19_a_zone_that_is_not_on_the_list_is_refused_by_name(desk, zone: str) -> None:
+async def test_unknown_time_zone_is_rejected_with_its_field(desk, zone: str) -> None:
     union = {"type": "union", "schedules": [{"type": "at", "times": [1]}, cron("@daily", zone)]}
     dates = {"type": "dates", "dates": ["2026-01-01"], "time_zone": zone}
     window = {"type": "window", "expression": "0 0 * * *", "time_zone": zone}
@@ -198,7 +198,7 @@ async def test_CRON_19_a_zone_that_is_not_on_the_list_is_refused_by_name(desk, z
     assert not desk.proposed
 
 
-async def test_CRON_19_an_inverted_name_tells_its_offset(desk) -> None:
+async def test_preview_of_an_etc_gmt_zone_explains_its_inverted_offset(desk) -> None:
     body = {"schedule": cron("@daily", "Etc/GMT+5")}
     reply = await desk.ask("POST", "/v1/schedules/preview", body)
     fire = reply.body["fires"][0]
@@ -218,9 +218,7 @@ EXPRESSIONS = (
 
 
 @pytest.mark.parametrize("expression", EXPRESSIONS, ids=ascii)
-async def test_CRON_16_CRON_17_CRON_18_an_expression_that_cannot_be_is_refused_at_once(
-    desk, expression: str
-) -> None:
+async def test_invalid_cron_expression_is_rejected_by_every_endpoint(desk, expression: str) -> None:
     job = await desk.create({"type": "every", "interval_ms": 60_000})
     window = {"type": "window", "expression": expression}
     union = {"type": "union", "schedules": [{"type": "at", "times": [1]}, cron(expression)]}
@@ -243,7 +241,7 @@ async def test_CRON_16_CRON_17_CRON_18_an_expression_that_cannot_be_is_refused_a
     assert len(desk.proposed) == proposed
 
 
-async def test_CRON_16_mondays_in_february_are_no_30th(desk) -> None:
+async def test_cron_with_an_impossible_day_of_month_still_fires_on_its_weekday(desk) -> None:
     reply = await desk.ask(
         "POST",
         "/v1/schedules/preview",
@@ -253,7 +251,7 @@ async def test_CRON_16_mondays_in_february_are_no_30th(desk) -> None:
     assert fires == ["2026-02-02T00:00:00.000Z", "2026-02-09T00:00:00.000Z"]
 
 
-async def test_CRON_17_a_create_echoes_what_six_fields_mean(desk) -> None:
+async def test_create_response_shows_the_next_runs_of_a_six_field_cron(desk) -> None:
     reply = await desk.ask("POST", "/v1/jobs", {"schedule": cron("0 0 9 * * *")})
     assert reply.body["next_fires"][:2] == ["2025-11-30T09:00:00.000Z", "2025-12-01T09:00:00.000Z"]
 
@@ -333,9 +331,7 @@ WRONG: list[tuple[Any, str]] = [
 
 
 @pytest.mark.parametrize(("schedule", "field"), WRONG)
-async def test_TIMR_01_TIMR_02_what_cannot_be_is_refused_by_its_name(
-    desk, schedule: Any, field: str
-) -> None:
+async def test_invalid_schedule_is_rejected_with_its_field(desk, schedule: Any, field: str) -> None:
     for form in ("json", "msgpack"):
         reply = await desk.ask("POST", "/v1/jobs", {"schedule": schedule}, form=form)
         assert (reply.status, reply.field) == (400, field), reply
@@ -345,26 +341,26 @@ async def test_TIMR_01_TIMR_02_what_cannot_be_is_refused_by_its_name(
     assert not desk.proposed
 
 
-async def test_TIMR_01_a_delay_beyond_64_bits_is_refused(desk) -> None:
+async def test_delay_beyond_64_bits_is_rejected(desk) -> None:
     raw = b'{"schedule": {"type": "after", "delay_ms": 1' + b"0" * 30 + b"}}"
     reply = await desk.ask("POST", "/v1/jobs", raw)
     assert (reply.status, reply.field) == (400, "schedule.delay_ms")
 
 
-async def test_TIMR_01_the_last_instant_of_all_is_accepted(desk) -> None:
+async def test_job_can_be_scheduled_for_the_last_millisecond_of_year_9999(desk) -> None:
     job = await desk.create({"type": "at", "time": "9999-12-31T23:59:59.999Z"})
     view = (await desk.ask("GET", f"/v1/jobs/{job}")).body
     assert view["next_fires"] == ["9999-12-31T23:59:59.999Z"]
 
 
 @pytest.mark.parametrize("past", [0, 1, 1_764_479_999_999, "1999-01-01T00:00:00Z"])
-async def test_TIMR_02_what_is_past_is_due_at_once(desk, past: Any) -> None:
+async def test_job_scheduled_in_the_past_is_due_immediately(desk, past: Any) -> None:
     job = await desk.create({"type": "at", "time": past})
     (execution,) = (await desk.ask("GET", f"/v1/executions?job={job}")).body["executions"]
     assert (execution["state"], execution["due"]) == ("scheduled", True)
 
 
-async def test_a_list_that_is_longer_than_any_is_refused(desk) -> None:
+async def test_schedule_with_too_many_explicit_times_is_rejected(desk) -> None:
     times = list(range(1, 200_000))
     schedule = {"type": "union", "schedules": [{"type": "at", "times": times}]}
     reply = await desk.ask("POST", "/v1/jobs", {"schedule": schedule})
@@ -373,7 +369,7 @@ async def test_a_list_that_is_longer_than_any_is_refused(desk) -> None:
 
 @pytest.mark.parametrize("batch", [False, True])
 @pytest.mark.parametrize("known_by", ["request", "key"])
-async def test_a_repeat_is_answered_as_at_first_though_its_timetable_is_over(
+async def test_repeated_create_gets_the_first_response_after_its_schedule_has_ended(
     desk, batch: bool, known_by: str
 ) -> None:
     until_ms = desk.log.now_ms + 60_000

@@ -21,7 +21,7 @@ from timeball.cluster.state.schema.operations import CancelJobs, Change, UpdateJ
         ("wait=" + "9" * 5_000, 0),
     ],
 )
-def test_a_preference_is_read_or_passed_over(header: str, seconds: int) -> None:
+def test_prefer_wait_header_is_parsed_or_ignored_if_invalid(header: str, seconds: int) -> None:
     assert preferred_wait_s(header) == seconds
 
 
@@ -34,7 +34,7 @@ async def asking(desk, hold, prefer: str = "wait=60"):
     return asked
 
 
-async def test_the_answer_comes_in_the_turn_of_the_end(desk, log) -> None:
+async def test_waiting_read_returns_as_soon_as_the_execution_completes(desk, log) -> None:
     hold, token = log.claimed()
     asked = await asking(desk, hold)
     log.claimed()
@@ -62,14 +62,16 @@ async def test_what_has_ended_is_answered_at_once_and_a_retry_is_no_end(desk, lo
     assert again.done()
 
 
-async def test_an_execution_that_is_gone_is_told_as_gone(desk, log) -> None:
+async def test_waiting_read_gets_404_when_its_execution_is_removed(desk, log) -> None:
     hold = log.create(first_ms=log.now_ms + 5_000)
     asked = await asking(desk, hold)
     await desk._propose(UpdateJob(hold[0], 0, Change(first_ms=log.now_ms + 9_000)))
     assert (await asked).status == 404
 
 
-async def test_the_wait_is_over_in_time(desk, log, monkeypatch) -> None:
+async def test_waiting_read_returns_the_current_state_at_its_timeout(
+    desk, log, monkeypatch
+) -> None:
     wait = desk.completion_waiters.wait
     monkeypatch.setattr(
         desk.completion_waiters, "wait", lambda one, seconds: wait(one, seconds / 1_000)
@@ -79,7 +81,7 @@ async def test_the_wait_is_over_in_time(desk, log, monkeypatch) -> None:
     assert desk.completion_waiters._waiting == {}
 
 
-async def test_a_client_that_goes_away_leaves_nothing_behind(desk, log) -> None:
+async def test_disconnected_waiting_read_leaves_no_waiter_behind(desk, log) -> None:
     hold = log.create()
     first, second = await asking(desk, hold), await asking(desk, hold)
     first.cancel()
@@ -90,7 +92,7 @@ async def test_a_client_that_goes_away_leaves_nothing_behind(desk, log) -> None:
     assert (desk.completion_waiters._count, desk.completion_waiters._waiting) == (0, {})
 
 
-async def test_beyond_the_limit_and_on_a_node_that_stops_nobody_waits(
+async def test_read_does_not_wait_beyond_the_waiter_limit_or_on_a_stopping_node(
     desk, log, monkeypatch
 ) -> None:
     hold = log.create()
@@ -104,13 +106,13 @@ async def test_beyond_the_limit_and_on_a_node_that_stops_nobody_waits(
     assert (await asking(desk, hold)).done()
 
 
-async def test_a_snapshot_lets_everyone_look_again(desk, log) -> None:
+async def test_installing_a_snapshot_wakes_all_waiting_reads(desk, log) -> None:
     asked = await asking(desk, log.create())
     desk.completion_waiters.on_installed(9)
     assert (await asked).body["state"] == "scheduled"
 
 
-async def test_an_entry_costs_nothing_while_nobody_waits() -> None:
+async def test_applied_entry_is_not_inspected_when_no_read_is_waiting() -> None:
     class Untouched:
         """Something that nobody may look at."""
 

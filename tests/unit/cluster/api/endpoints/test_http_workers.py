@@ -16,7 +16,7 @@ NOTHING = {
 }
 
 
-async def test_a_worker_is_told_something_and_nothing_any_more(desk) -> None:
+async def test_worker_instruction_can_be_set_read_and_cleared(desk) -> None:
     reply = await desk.ask("GET", WORKER)
     assert (reply.status, reply.body) == (200, NOTHING)
     for verb in ("quiet", "terminate"):
@@ -30,7 +30,9 @@ async def test_a_worker_is_told_something_and_nothing_any_more(desk) -> None:
         assert (reply.status, {**reply.body, "warnings": []}) == (200, NOTHING)
 
 
-async def test_one_too_many_is_refused_and_told_why(desk, monkeypatch) -> None:
+async def test_worker_instruction_beyond_the_limit_gets_429_with_a_remedy(
+    desk, monkeypatch
+) -> None:
     monkeypatch.setattr(limits, "MAX_INSTRUCTIONS", 1)
     await desk.ask("POST", f"{WORKER}/quiet")
     reply = await desk.ask("POST", "/v1/workers/another/quiet")
@@ -39,14 +41,14 @@ async def test_one_too_many_is_refused_and_told_why(desk, monkeypatch) -> None:
 
 
 @pytest.mark.parametrize("method", ["GET", "POST"])
-async def test_what_is_no_name_is_refused(desk, method) -> None:
+async def test_overlong_worker_name_is_rejected(desk, method) -> None:
     verb = "/quiet" if method == "POST" else ""
     reply = await desk.ask(method, f"/v1/workers/{'w' * 129}{verb}")
     assert (reply.status, reply.field) == (400, "worker")
     assert not desk.proposed
 
 
-async def test_a_field_and_a_parameter_that_it_does_not_know_are_refused(desk) -> None:
+async def test_worker_instruction_rejects_unknown_fields_and_parameters(desk) -> None:
     reply = await desk.ask("POST", f"{WORKER}/quiet", {"for_ms": 5})
     assert (reply.status, reply.field) == (400, "for_ms")
     reply = await desk.ask("POST", f"{WORKER}/quiet?for_ms=5")
