@@ -26,11 +26,11 @@ def test_every_mutant_still_applies_and_names_its_tests(mutant: Mutant):
     assert mutant.rule.endswith("."), "the rule is a sentence"
 
 
-def test_names_are_unique():
+def test_mutant_names_are_unique():
     assert len(BY_NAME) == len(MUTANTS) > 30
 
 
-def test_a_text_that_stands_twice_or_changes_nothing_is_refused():
+def test_mutant_with_ambiguous_or_ineffective_patch_text_is_rejected():
     source = "def rule():\n    a = 1  # a\n    return a\n"
     for old, new in [("a", "b"), ("nothing of it", "b"), ("# a", "# b")]:
         with pytest.raises(ValueError, match=r"text stands|changes nothing"):
@@ -40,7 +40,7 @@ def test_a_text_that_stands_twice_or_changes_nothing_is_refused():
 
 
 @pytest.mark.slow
-def test_the_runner_tells_caught_from_survived_broken_and_hung(tmp_path: Path):
+def test_runner_distinguishes_caught_surviving_broken_and_hung_mutants(tmp_path: Path):
     caught = BY_NAME["half-is-a-majority"]
     (test,) = caught.tests
     survives = Mutant("survives", "", QUORUM, "members // 2 + 1", "1 + members // 2", [test])
@@ -67,7 +67,7 @@ def test_the_runner_tells_caught_from_survived_broken_and_hung(tmp_path: Path):
         ("try: return voters\n    except Exception: return members // 2", "NameError"),
     ],
 )
-def test_a_patch_that_fails_on_a_stale_name_is_broken_not_caught(tmp_path: Path, new, error):
+def test_patch_that_uses_a_stale_name_is_reported_as_broken_not_caught(tmp_path: Path, new, error):
     stale = BY_NAME["half-is-a-majority"]._replace(old="return members // 2 + 1", new=new)
     copy = Copy(tmp_path)
     outcome = copy.judge(stale, copy.mutated(stale), limit_s=60.0)
@@ -76,7 +76,9 @@ def test_a_patch_that_fails_on_a_stale_name_is_broken_not_caught(tmp_path: Path,
 
 
 @pytest.mark.slow
-def test_sources_are_parsed_by_one_thread(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_mutant_runner_parses_sources_on_one_thread_only(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
     threads, parse = set(), ast.parse
 
     def watched(*arguments, **options):
@@ -89,7 +91,7 @@ def test_sources_are_parsed_by_one_thread(tmp_path: Path, monkeypatch: pytest.Mo
     assert threads == {threading.current_thread()}
 
 
-def test_a_run_that_does_not_end_counts_only_where_the_table_says_so():
+def test_timeout_counts_as_caught_only_for_mutants_that_are_expected_to_hang():
     run = Run(None, frozenset(), "")
     assert [verdict(MUTANTS[0]._replace(hangs=hangs), run)[0] for hangs in (False, True)] == [
         False,
@@ -97,13 +99,13 @@ def test_a_run_that_does_not_end_counts_only_where_the_table_says_so():
     ]
 
 
-def test_a_run_that_stops_before_its_tests_proves_nothing():
+def test_mutant_is_not_caught_when_the_run_fails_before_its_tests_start():
     caught, why = verdict(MUTANTS[0], Run(2, frozenset(MUTANTS[0].tests), "1 error"))
     assert (caught, why) == (False, "the run broke with code 2: 1 error")
 
 
 @pytest.mark.slow
-def test_tests_that_fail_as_things_are_prove_nothing(tmp_path: Path):
+def test_runner_aborts_when_tests_fail_without_any_mutation(tmp_path: Path):
     mutant = BY_NAME["half-is-a-majority"]
     copy = Copy(tmp_path)
     (copy.root / mutant.file).write_text(copy.mutated(mutant), "utf-8")

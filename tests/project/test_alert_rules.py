@@ -140,7 +140,7 @@ def promtool_test(directory, series, expectations):
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_every_alert_has_a_case():
+def test_every_alert_rule_has_a_test_case():
     assert {case.firing for case in CASES} == ALERTS
 
 
@@ -149,7 +149,7 @@ def test_a_healthy_cluster_raises_no_alert(tmp_path):
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.firing)
-def test_a_fault_raises_its_alert_on_time_and_no_other(tmp_path, case):
+def test_each_fault_raises_only_its_own_alert_and_on_time(tmp_path, case):
     minute = 5 + case.after
     labels = f'{{alertname="{case.firing}",job="timeball",{case.labels}}}'
     expectations = [expect_firing(minute - 1), expect_firing(minute, labels)]

@@ -48,7 +48,7 @@ def test_a_compiled_wheel_is_rebuilt_incrementally_and_works(tmp_path, compiled_
     assert replayed.returncode == 0, replayed.stdout
 
 
-def test_an_unknown_choice_of_core_is_refused(tmp_path):
+def test_unknown_compile_setting_fails_the_build(tmp_path):
     done = run(sys.executable, ROOT / "setup.py", "--version", cwd=tmp_path, TIMEBALL_COMPILE="yes")
     assert done.returncode == 1
     assert "TIMEBALL_COMPILE must be 0 or 1, not 'yes'" in done.stderr

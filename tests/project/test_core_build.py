@@ -41,19 +41,23 @@ def shared_code() -> list[Path]:
     ]
 
 
-def test_no_module_silently_stops_being_compiled(compiled_modules: list[Path]) -> None:
+def test_list_of_compiled_modules_matches_the_pinned_list(compiled_modules: list[Path]) -> None:
     """A module that loses its marker still works, only slower, so the list is pinned."""
     expected = Path(__file__).with_name("compiled_modules.txt").read_text("utf-8").split()
     assert sorted(map(str, compiled_modules)) == expected
 
 
-def test_all_of_it_is_compiled_or_nothing_is(compiled_modules: list[Path]) -> None:
+def test_core_modules_are_either_all_compiled_or_all_interpreted(
+    compiled_modules: list[Path],
+) -> None:
     compiled = [source for source in compiled_modules if compiled_beside(source)]
     assert compiled in ([], compiled_modules)
     assert len(shared_code()) == bool(compiled)
 
 
-def test_nothing_else_is_compiled(compiled_modules: list[Path]) -> None:
+def test_no_stale_extension_module_is_left_from_an_earlier_build(
+    compiled_modules: list[Path],
+) -> None:
     found = {
         path
         for layer in ("client", "wheel", "cluster", "bench")
@@ -64,7 +68,7 @@ def test_nothing_else_is_compiled(compiled_modules: list[Path]) -> None:
     assert found == {*known, *shared_code()}, "run make: this is of an earlier build"
 
 
-def test_what_lies_compiled_beside_a_source_is_what_runs(compiled_modules: list[Path]) -> None:
+def test_compiled_module_is_imported_instead_of_its_source(compiled_modules: list[Path]) -> None:
     for source in compiled_modules:
         module = module_of(source)
         parent = importlib.import_module(module.__name__.rpartition(".")[0])
@@ -76,20 +80,20 @@ def test_what_lies_compiled_beside_a_source_is_what_runs(compiled_modules: list[
         assert Path(str(module.__file__)).name == expected.name
 
 
-def test_nothing_compiled_is_older_than_its_source(compiled_modules: list[Path]) -> None:
+def test_no_compiled_module_is_older_than_its_source(compiled_modules: list[Path]) -> None:
     for source in compiled_modules:
         changed_ns = (ROOT / source).stat().st_mtime_ns
         for built in (*compiled_beside(source), *shared_code()):
             assert built.stat().st_mtime_ns >= changed_ns, f"{source} was edited: run make"
 
 
-def test_the_core_that_was_asked_for_is_the_one_that_runs() -> None:
+def test_running_core_matches_the_requested_compile_setting() -> None:
     """`make` exports its choice, so a run meant for the compiled core cannot fall back."""
     compiled = not timing_wheel.__file__.endswith(".py")
     assert os.environ.get("TIMEBALL_COMPILE", str(int(compiled))) == str(int(compiled))
 
 
-def test_a_generator_expression_only_feeds_what_reads_all_of_it(
+def test_compiled_modules_have_no_lazily_consumed_generator_expression(
     compiled_modules: list[Path],
 ) -> None:
     """Compiled it is a list: all of it is computed where it stands, and kept."""
@@ -121,7 +125,7 @@ def is_eager(function: ast.expr) -> bool:
             return False
 
 
-def test_a_lazy_generator_expression_is_found() -> None:
+def test_checker_detects_a_lazily_consumed_generator_expression() -> None:
     module = ast.parse("""
 any(one for one in ones)
 sorted((one for one in ones), key=abs)
@@ -132,7 +136,7 @@ rest = (lazy for lazy in ones)
     assert {node.lineno for node in lazy_expressions(module)} == {5, 6}
 
 
-def test_nothing_is_awaited_while_an_error_is_handled(compiled_modules: list[Path]) -> None:
+def test_compiled_modules_do_not_await_inside_an_except_block(compiled_modules: list[Path]) -> None:
     """A compiled coroutine has no error of its own that is handled: while it waits, all that runs
     in the loop would seem to handle it."""
     found = [
@@ -154,7 +158,7 @@ def waits_within_handlers(module: ast.Module) -> list[int]:
     )
 
 
-def test_a_wait_within_a_handler_is_found() -> None:
+def test_checker_detects_an_await_inside_an_except_block() -> None:
     module = ast.parse("""
 async def work():
     try:
@@ -168,7 +172,7 @@ async def work():
     assert waits_within_handlers(module) == [6, 8]
 
 
-def test_no_struct_is_compiled(compiled_modules: list[Path]) -> None:
+def test_compiled_modules_define_no_msgspec_struct(compiled_modules: list[Path]) -> None:
     """It would lose what its class says of itself in keywords, such as `array_like`."""
     structs = [
         (module.__name__, name)
@@ -181,14 +185,14 @@ def test_no_struct_is_compiled(compiled_modules: list[Path]) -> None:
     assert structs == []
 
 
-def test_a_program_is_not_compiled(compiled_modules: list[Path]) -> None:
+def test_executable_modules_are_not_compiled(compiled_modules: list[Path]) -> None:
     """`python -m` finds no code in what is compiled."""
     programs = [source for source in compiled_modules if "__main__" in (ROOT / source).read_text()]
     assert programs == []
 
 
 @pytest.mark.parametrize("list_page", ["list_jobs", "list_executions", "list_dead"])
-def test_a_page_leaves_nothing_to_the_collector(log, list_page) -> None:
+def test_serving_a_page_creates_no_reference_cycles(log, list_page) -> None:
     """A node practically never collects what has become old, so rings must not come to be."""
     log.create_all(*[NewJob("q", b"")] * 3)
     read = getattr(log.machine, list_page)

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 
-def test_a_leader_is_put_under_load_and_its_cost_told() -> None:
+def test_leader_cost_script_reports_a_cost_for_each_load() -> None:
     program = [
         sys.executable,
         str(Path(__file__).with_name("leader_cost.py")),

@@ -14,12 +14,12 @@ ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
 
 
-def test_the_protocol_names_every_route_and_no_other() -> None:
+def test_protocol_reference_lists_exactly_the_served_routes() -> None:
     served = {endpoint.name for endpoint in ENDPOINTS}
     assert set(re.findall(r"`((?:GET|POST|PUT|PATCH|DELETE) /[^`?]*)`", PROTOCOL)) == served
 
 
-def test_the_protocol_names_every_problem_with_its_status() -> None:
+def test_protocol_reference_lists_every_problem_type_with_its_status() -> None:
     rows = re.findall(r"^\| `([a-z-]+)` \| ([0-9, ]+) \|", PROTOCOL, re.MULTILINE)
     told = {code: {int(status) for status in statuses.split(",")} for code, statuses in rows}
     kinds = set(errors._CLASSES.values())
@@ -27,7 +27,7 @@ def test_the_protocol_names_every_problem_with_its_status() -> None:
     assert all(kind.status in told[kind.code] for kind in kinds)
 
 
-def test_the_protocol_names_every_reason_for_a_death() -> None:
+def test_protocol_reference_lists_every_dead_letter_reason() -> None:
     section = PROTOCOL.partition("\n## Reasons\n")[2].partition("\n## ")[0]
     _, *reasons = re.findall(r"^\| `([a-z_:]+)` \|", section, re.MULTILINE)
     assert set(reasons) == set(dead_reasons.REASONS)
@@ -51,7 +51,7 @@ def test_the_monitoring_guide_lists_every_alert() -> None:
     assert named == set(re.findall(r"^\| `(Timeball\w+)`", guide, re.MULTILINE))
 
 
-def test_every_link_within_the_tree_leads_somewhere() -> None:
+def test_every_relative_link_in_the_docs_points_to_an_existing_file() -> None:
     for page in (ROOT / "README.md", *DOCS.rglob("*.md")):
         for target in re.findall(r"\]\(([^)#:]+)\)", page.read_text("utf-8")):
             assert (page.parent / target).exists(), f"{page.name}: {target}"
@@ -64,7 +64,7 @@ def anchors(page: Path) -> set[str]:
     return slugs | set(re.findall(r'<a id="([^"]+)"', text))
 
 
-def test_every_link_to_a_section_leads_to_its_heading() -> None:
+def test_every_section_link_in_the_docs_points_to_an_existing_heading() -> None:
     broken = [
         f"{page.relative_to(ROOT)}: {target}#{anchor}"
         for page in (*ROOT.glob("*.md"), *DOCS.rglob("*.md"))

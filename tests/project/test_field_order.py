@@ -10,7 +10,7 @@ from timeball.cluster.api.parsing import jobs as parser
 from timeball.cluster.state.schema import definitions, operations, workflows
 
 
-def test_the_log_s_new_job_has_the_fields_that_create_unpacks():
+def test_new_job_struct_field_order_matches_what_create_unpacks():
     expected = (
         "queue payload first_ms delay_ms timetable priority partition_key retry timeout_ms"
         " idempotency_key fingerprint options key_rule"
@@ -18,7 +18,7 @@ def test_the_log_s_new_job_has_the_fields_that_create_unpacks():
     assert " ".join(operations.NewJob.__struct_fields__) == expected
 
 
-def test_a_requested_job_has_the_fields_that_the_parser_unpacks_and_then_its_options():
+def test_job_request_field_order_matches_what_the_parser_unpacks():
     fields = messages.NewJob.__struct_fields__
     expected = (
         "queue payload schedule priority partition_key retry timeout_ms idempotency_key"
@@ -28,7 +28,7 @@ def test_a_requested_job_has_the_fields_that_the_parser_unpacks_and_then_its_opt
     assert not any(msgspec.structs.astuple(messages.NewJob())[parser._FIRST_OPTION :])
 
 
-def test_a_later_option_is_stored_only_when_it_is_set():
+def test_newer_job_option_is_stored_only_when_it_is_set():
     class Later(definitions.Options, frozen=True):
         owner: str = ""
 
@@ -38,12 +38,12 @@ def test_a_later_option_is_stored_only_when_it_is_set():
     assert Later(tags=("a",), owner="me").stored() == (*released, "", None, "me")
 
 
-def test_every_later_option_has_a_feature_level():
+def test_every_newer_job_option_has_a_feature_level():
     later = definitions.Options.__struct_fields__[definitions._FIRST_LEVEL_OPTIONS :]
     assert tuple(definitions.OPTION_LEVELS) == later
 
 
-def test_an_operation_needs_the_level_of_the_options_that_it_sets(monkeypatch):
+def test_operation_requires_the_feature_level_of_the_options_that_it_sets(monkeypatch):
     class Later(definitions.Options, frozen=True):
         owner: str = ""
 
@@ -56,7 +56,7 @@ def test_an_operation_needs_the_level_of_the_options_that_it_sets(monkeypatch):
     assert [operations.UpdateJob(1, 0, one).required_level() for one in changes] == [1, 3, 9]
 
 
-def test_later_fields_change_neither_stored_steps_nor_the_digest():
+def test_newer_fields_change_neither_stored_steps_nor_the_digest():
     class Options(definitions.Options, frozen=True):
         owner: str = ""
 

@@ -23,11 +23,11 @@ def grew_more_than(factor, work, measure):
     return {name: ratio for name, ratio in ratios.items() if ratio > factor}
 
 
-def test_ten_times_as_many_of_anything_is_ten_times_the_work():
+def test_work_grows_linearly_with_each_user_controlled_dimension():
     work = count_work("80,800", *DIMENSIONS, "one-worker-for-all-sets", "cancelled-backfill")
     assert not grew_more_than(11.5, work, "total")
 
 
-def test_no_turn_of_the_loop_grows_with_the_number_of_queues_or_keys():
+def test_work_per_loop_iteration_does_not_grow_with_queues_or_keys():
     work = count_work("1000,2500", "scrape", "list", "digest", "take-over", "held-back-keys")
     assert not grew_more_than(1.3, work, "longest_turn")

@@ -25,25 +25,25 @@ def tracked() -> list[Path]:
     return [ROOT / line for line in listing.stdout.splitlines() if (ROOT / line).is_file()]
 
 
-def test_there_are_sources() -> None:
+def test_house_rule_checks_find_source_and_test_files() -> None:
     assert len(SOURCES) > 30
     assert len(TESTS) > 10
 
 
 @pytest.mark.parametrize("path", SOURCES, ids=lambda path: str(path.relative_to(ROOT)))
-def test_a_file_tells_its_purpose_in_its_first_sentence(path: Path) -> None:
+def test_every_file_starts_with_a_docstring_that_states_its_purpose(path: Path) -> None:
     docstring = ast.get_docstring(ast.parse(path.read_text()))
     assert docstring, f"{path} has no docstring"
     assert re.match(r"[A-Z`].*[.:]", docstring.split("\n\n")[0].replace("\n", " ")), docstring
 
 
 @pytest.mark.parametrize("path", SOURCES, ids=lambda path: str(path.relative_to(ROOT)))
-def test_a_module_stays_one_readable_thing(path: Path) -> None:
+def test_modules_stay_within_the_line_limit(path: Path) -> None:
     assert len(path.read_text().splitlines()) <= 600
 
 
 @pytest.mark.parametrize("path", SOURCES, ids=lambda path: str(path.relative_to(ROOT)))
-def test_clocks_and_chance_are_handed_in(path: Path) -> None:
+def test_deterministic_modules_do_not_use_the_system_clock_or_global_randomness(path: Path) -> None:
     """No module below the node calls a clock or a random source of the process itself."""
     below = ("wheel", "cluster/state", "cluster/raft", "cluster/dispatch", "cluster/schedule")
     if not str(path.relative_to(ROOT)).startswith(below):
@@ -61,7 +61,7 @@ def test_clocks_and_chance_are_handed_in(path: Path) -> None:
     assert not calls & banned
 
 
-def test_private_names_of_the_engine_are_touched_in_one_module() -> None:
+def test_private_pysyncobj_names_are_used_in_only_one_module() -> None:
     touching = {str(p.relative_to(ROOT)) for p in SOURCES if "_SyncObj__" in p.read_text()}
     assert touching == {"cluster/raft/core/pysyncobj_adapter.py"}
 
@@ -72,19 +72,19 @@ def test_test_files_have_unique_names() -> None:
     assert sorted(names) == sorted(set(names))
 
 
-def test_no_folder_has_more_than_twenty_modules() -> None:
+def test_no_directory_has_more_than_twenty_modules() -> None:
     counts = Counter(path.parent for path in (*SOURCES, *TESTS) if path.name != "__init__.py")
     assert {folder: count for folder, count in counts.items() if count > 20} == {}
 
 
-def test_nothing_is_skipped_or_swallowed() -> None:
+def test_no_test_is_skipped_and_no_exception_is_silently_swallowed() -> None:
     quiet = re.compile(r"pytest\.mark\.(skip|xfail)|except( Exception| BaseException)?:\s*pass\b")
     here = Path(__file__).resolve()
     guilty = [p for p in (*SOURCES, *TESTS) if p != here and quiet.search(p.read_text())]
     assert not guilty
 
 
-def test_the_tree_holds_no_large_or_binary_file() -> None:
+def test_repository_contains_no_large_or_binary_file() -> None:
     for path in tracked():
         data = path.read_bytes()
         assert len(data) < 512 * 1024, path

@@ -45,7 +45,7 @@ def rows(heading: str) -> dict[str, list[str]]:
 
 
 @pytest.mark.parametrize("heading", TABLES)
-def test_every_key_is_listed_with_its_range_and_default(heading):
+def test_settings_reference_lists_every_key_with_its_range_and_default(heading):
     listed = rows(heading)
     assert listed.keys() == {field.encode_name for field in TABLES[heading]}
     for field in TABLES[heading]:
@@ -64,7 +64,7 @@ def test_every_key_is_listed_with_its_range_and_default(heading):
             assert default == f"`{field.default}`", field.name
 
 
-def test_every_environment_variable_is_listed():
+def test_settings_reference_lists_every_environment_variable():
     sources = [ROOT / "setup.py"]
     sources += [path for layer in ("client", "cluster") for path in (ROOT / layer).rglob("*.py")]
     code = "".join(path.read_text("utf-8") for path in sources)

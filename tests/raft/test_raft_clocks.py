@@ -19,7 +19,7 @@ from timeball.cluster.raft.transport.messages import (
 
 @pytest.mark.parametrize("jump_ms", [DECADE_MS, -DECADE_MS, 2_000])
 @virtual
-async def test_a_leader_whose_clock_jumps_moves_no_log_time_and_hands_over(jump_ms):
+async def test_leader_whose_clock_jumps_keeps_log_time_and_transfers_leadership(jump_ms):
     cluster = await Nodes().start()
     old = await cluster.serving()
     term = old.group.consensus.term
@@ -40,7 +40,7 @@ async def test_a_leader_whose_clock_jumps_moves_no_log_time_and_hands_over(jump_
 
 
 @virtual
-async def test_a_leader_whose_clock_jumps_hands_out_nothing_early():
+async def test_leader_whose_clock_jumps_delivers_nothing_early():
     cluster = await Nodes().start()
     leader = await cluster.serving()
     await cluster.create(delay_ms=168 * HOUR_MS)
@@ -64,7 +64,7 @@ async def test_a_node_with_a_wrong_clock_is_not_elected(seed):
 
 
 @virtual
-async def test_leadership_is_not_handed_to_a_wrong_clock():
+async def test_leadership_is_not_transferred_to_a_node_with_a_wrong_clock():
     cluster = await Nodes().start()
     leader = await cluster.serving()
     wrong, right = cluster.others(leader)
@@ -125,7 +125,7 @@ async def test_of_two_live_nodes_the_one_whose_clock_did_not_jump_leads():
 
 @pytest.mark.parametrize("skew_ms", [DECADE_MS, -DECADE_MS])
 @virtual
-async def test_a_wrong_clock_with_the_only_complete_log_leads_by_its_peers_time(skew_ms):
+async def test_only_up_to_date_node_leads_by_peer_time_when_its_clock_is_wrong(skew_ms):
     cluster = await Nodes().start()
     old = await cluster.serving()
     wrong, behind = cluster.others(old)
@@ -145,7 +145,7 @@ async def test_a_wrong_clock_with_the_only_complete_log_leads_by_its_peers_time(
 
 @pytest.mark.parametrize("skew_ms", [DECADE_MS, -DECADE_MS])
 @virtual
-async def test_two_restarted_nodes_that_disagree_serve_by_the_plausible_clock(skew_ms):
+async def test_two_restarted_nodes_with_different_clocks_use_the_plausible_one(skew_ms):
     cluster = await Nodes().start()
     await cluster.create()
     for name in "abc":
@@ -158,7 +158,7 @@ async def test_two_restarted_nodes_that_disagree_serve_by_the_plausible_clock(sk
 
 
 @virtual
-async def test_a_confirmed_time_is_kept_beside_a_peer_that_started_with_a_slow_clock():
+async def test_confirmed_time_is_kept_when_a_peer_starts_with_a_slow_clock():
     cluster = await Nodes().start()
     leader = await cluster.serving()
     await cluster.settled()
@@ -181,7 +181,7 @@ async def test_a_confirmed_time_is_kept_beside_a_peer_that_started_with_a_slow_c
 
 
 @virtual
-async def test_a_node_that_has_compared_no_clock_does_not_stand():
+async def test_node_starts_no_election_before_comparing_clocks():
     cluster = Nodes(a=DECADE_MS)
     cluster.wire.tap = lambda _source, _target, message: not isinstance(message, ClockReply)
     await cluster.start()
@@ -200,7 +200,7 @@ async def test_a_single_node_follows_its_clock():
 
 
 @virtual
-async def test_a_node_among_older_releases_sends_no_probe_leads_and_ignores_a_jump():
+async def test_node_among_older_releases_sends_no_clock_probe_and_ignores_a_clock_jump():
     cluster = Nodes()
     cluster.older = {"b", "c"}
     await cluster.start()
@@ -216,19 +216,19 @@ async def test_a_node_among_older_releases_sends_no_probe_leads_and_ignores_a_ju
     assert not any(isinstance(message, ClockProbe) for _, _, message in cluster.wire.sent)
 
 
-def test_a_slow_reply_confirms_no_clock():
+def test_slow_probe_reply_does_not_confirm_a_clock():
     own = Reading(2_000, 2_000)
     assert majority_clock(own, [Reading(0, 1_900)], quorum=2) is None
     assert majority_clock(own, [Reading(1_600, 1_900)], quorum=2) == own
 
 
-def test_of_five_clocks_two_that_agree_are_no_majority():
+def test_two_agreeing_clocks_of_five_are_not_a_majority():
     wrong, right = Reading(9_000, 9_000), Reading(0, 1)
     assert majority_clock(wrong, [wrong, right, right], quorum=3) is None
     assert majority_clock(wrong, [wrong, right, right, right], quorum=3) == right
 
 
-def test_of_clocks_that_all_disagree_the_latest_that_a_majority_has_reached_is_taken():
+def test_latest_time_reached_by_a_majority_is_used_when_all_clocks_disagree():
     clocks = [Reading(at, at) for at in (9_000, 1_000, 5_000)]
     assert cautious_clock(clocks, quorum=2, log_time_ms=0) == clocks[2]
     assert cautious_clock(clocks[:2], quorum=2, log_time_ms=0) == clocks[1]

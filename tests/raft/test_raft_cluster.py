@@ -20,14 +20,14 @@ async def test_three_nodes_elect_one_leader_and_replicate():
 
 
 @virtual
-async def test_a_single_node_leads_itself():
+async def test_single_node_elects_itself():
     cluster = await Cluster("a").start()
     await cluster.propose(b"one")
     assert cluster["a"].machine.entries() == [b"one"]
 
 
 @virtual
-async def test_five_nodes_survive_two_losses():
+async def test_five_node_cluster_survives_the_loss_of_two_nodes():
     cluster = await Cluster("abcde").start()
     await cluster.propose(b"one")
     cluster.kill((await cluster.elected()).name)
@@ -46,7 +46,7 @@ async def test_a_follower_refuses_to_append_and_names_the_leader():
 
 
 @virtual
-async def test_the_next_leader_serves_within_a_second_of_the_last_ones_death():
+async def test_new_leader_serves_within_a_second_after_the_old_one_dies():
     for seed in range(10):
         cluster = await Cluster(seed=seed).start()
         await cluster.propose(b"one")
@@ -69,7 +69,7 @@ async def test_a_killed_leader_comes_back_and_catches_up():
 
 
 @virtual
-async def test_an_emptied_follower_gets_a_snapshot():
+async def test_wiped_follower_receives_a_snapshot():
     cluster = await Cluster(snapshot_entries=20, trailing_entries=5).start()
     for number in range(50):
         await cluster.propose(b"entry %d" % number)
@@ -84,7 +84,7 @@ async def test_an_emptied_follower_gets_a_snapshot():
 
 
 @virtual
-async def test_a_restart_of_all_keeps_everything():
+async def test_restart_of_all_nodes_keeps_every_entry():
     cluster = await Cluster(snapshot_entries=20, trailing_entries=5).start()
     for number in range(30):
         await cluster.propose(b"entry %d" % number)
@@ -96,7 +96,7 @@ async def test_a_restart_of_all_keeps_everything():
 
 
 @virtual
-async def test_a_stopping_leader_hands_over_at_once():
+async def test_stopping_leader_transfers_leadership_immediately():
     cluster = await Cluster().start()
     await cluster.propose(b"one")
     old = cluster.leader
@@ -108,7 +108,7 @@ async def test_a_stopping_leader_hands_over_at_once():
 
 
 @virtual
-async def test_peers_are_described():
+async def test_leader_reports_the_status_of_its_peers():
     cluster = await Cluster().start()
     await cluster.propose(b"one")
     peers = cluster.leader.consensus.peers()
@@ -122,7 +122,7 @@ async def test_peers_are_described():
 
 
 @virtual
-async def test_a_leader_that_stops_itself_half_way_through_an_entry_does_not_call_it_unwritten():
+async def test_leader_that_halts_in_the_middle_of_an_append_reports_outcome_unknown():
     """One follower has the entry already: the next leader may well commit it."""
     cluster = await Cluster().start()
     await cluster.propose(b"one")

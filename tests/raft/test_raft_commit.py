@@ -94,7 +94,7 @@ async def turn() -> None:
 
 
 @virtual
-async def test_operations_of_one_turn_share_an_entry_and_get_each_their_verdict():
+async def test_operations_of_one_loop_iteration_share_an_entry_and_get_their_own_results():
     bench = Bench()
     futures = [bench.commit.propose(n) for n in range(3)]
     assert bench.replica.log == []
@@ -105,8 +105,9 @@ async def test_operations_of_one_turn_share_an_entry_and_get_each_their_verdict(
     assert [future.result() for future in futures] == [(1, 0), (1, 1), (1, 2)]
 
 
+# Defect F9 of decision 0002.
 @virtual
-async def test_f9_an_idle_node_writes_at_once_and_a_busy_one_keeps_the_spacing():
+async def test_idle_node_writes_an_entry_at_once_and_a_busy_one_spaces_entries_out():
     bench = Bench(spacing_s=0.002)
     for number in range(40):
         bench.commit.propose(number)
@@ -137,13 +138,13 @@ async def submit_in_a_loop(bench: Bench, *, at_once: int = 1, beside: int = 0) -
 
 @virtual
 @pytest.mark.parametrize("beside", [0, 2])
-async def test_a_lone_sequential_submitter_does_not_wait_for_the_spacing(beside):
+async def test_single_sequential_submitter_does_not_wait_for_the_entry_spacing(beside):
     assert await submit_in_a_loop(Bench(spacing_s=0.01), beside=beside) < 0.001
 
 
 @virtual
 @pytest.mark.parametrize("load", [{"at_once": 2}, {"beside": 30}])
-async def test_several_submitters_and_a_busy_node_keep_the_spacing(load):
+async def test_entry_spacing_applies_with_several_submitters_or_a_busy_node(load):
     bench = Bench(spacing_s=0.01)
     await submit_in_a_loop(bench, **load)
     assert min(b - a for a, b in pairwise(bench.replica.times)) >= 0.004 - 1e-6
@@ -153,7 +154,7 @@ async def test_several_submitters_and_a_busy_node_keep_the_spacing(load):
 @pytest.mark.parametrize(
     ("items", "spacing_s"), [(1, 0.0021), (15, 0.0035), (30, 0.005), (500, 0.005), (700, 0.002)]
 )
-async def test_an_entry_keeps_its_distance_by_what_the_one_before_held(items, spacing_s):
+async def test_entry_spacing_depends_on_the_size_of_the_previous_entry(items, spacing_s):
     """The whole from a busy one; less from one of few items, and from one that was full."""
     bench = Bench(spacing_s=0.005, entry_weight=700)
     for _ in range(5):
@@ -174,7 +175,7 @@ async def test_an_entry_keeps_its_distance_by_what_the_one_before_held(items, sp
 
 @virtual
 @pytest.mark.parametrize(("spacing_s", "gap_s"), [(0.005, 0.02), (0.02, 0.03), (0.0, 0.001)])
-async def test_operations_that_may_wait_keep_a_longer_spacing(spacing_s, gap_s):
+async def test_deferrable_operations_use_a_longer_entry_spacing(spacing_s, gap_s):
     bench = Bench(spacing_s=spacing_s)
     for _ in range(100):
         bench.commit.propose("patient")
@@ -189,7 +190,7 @@ async def test_operations_that_may_wait_keep_a_longer_spacing(spacing_s, gap_s):
 
 @virtual
 @pytest.mark.parametrize("cause", ["operation", "source"])
-async def test_operations_that_may_wait_join_an_urgent_entry(cause):
+async def test_deferrable_operations_join_an_urgent_entry(cause):
     bench = Bench()
     bench.commit.propose("first")
     await asyncio.sleep(0.005)
@@ -206,7 +207,7 @@ async def test_operations_that_may_wait_join_an_urgent_entry(cause):
 
 
 @virtual
-async def test_what_an_entry_had_no_room_for_follows_soon():
+async def test_operations_that_overflow_an_entry_are_written_without_the_full_spacing():
     bench = Bench(spacing_s=0.005, entry_weight=100)
     for number in range(4):
         bench.commit.propose(number, weight=60)
@@ -219,7 +220,7 @@ async def test_what_an_entry_had_no_room_for_follows_soon():
 
 
 @virtual
-async def test_at_most_three_entries_are_in_flight_and_the_rest_gathers():
+async def test_at_most_three_entries_are_in_flight_and_other_operations_queue_up():
     bench = Bench()
     for number in range(10):
         bench.commit.propose(number)
@@ -243,7 +244,7 @@ async def test_an_entry_holds_at_most_4096_numbered_items():
 
 
 @virtual
-async def test_an_entry_takes_no_more_items_than_are_set_but_a_larger_operation_alone():
+async def test_entry_respects_its_item_limit_but_takes_an_oversized_operation_alone():
     bench = Bench(max_in_flight=100, entry_weight=100)
     for weight in (60, 40, 1, 250, 30, 70):
         bench.commit.propose(weight, weight=weight)
@@ -252,7 +253,7 @@ async def test_an_entry_takes_no_more_items_than_are_set_but_a_larger_operation_
 
 
 @virtual
-async def test_operations_without_items_have_a_place_too():
+async def test_zero_weight_operations_count_toward_the_entry_item_limit():
     bench = Bench(max_in_flight=100)
     for number in range(5000):
         bench.commit.propose(number, weight=0, size=1)
@@ -272,7 +273,7 @@ async def test_an_entry_is_bounded_in_bytes_and_keeps_the_order():
 
 
 @virtual
-async def test_no_more_is_encoded_than_an_entry_may_hold():
+async def test_group_commit_encodes_no_more_operations_than_fit_in_an_entry():
     bench = Bench(max_entry_bytes=1000, max_in_flight=100)
     encoded: list[int] = []
 
@@ -288,7 +289,7 @@ async def test_no_more_is_encoded_than_an_entry_may_hold():
 
 
 @virtual
-async def test_one_operation_over_the_limit_is_refused_and_the_others_go_on():
+async def test_oversized_operation_is_rejected_without_affecting_the_others():
     bench = Bench(max_entry_bytes=1000, max_in_flight=100)
     before, large, behind = (bench.commit.propose(op) for op in ("a", "x" * 2000, "b"))
     await asyncio.sleep(0.1)
@@ -301,7 +302,7 @@ async def test_one_operation_over_the_limit_is_refused_and_the_others_go_on():
 
 
 @virtual
-async def test_the_queue_is_bounded_by_count_and_by_bytes():
+async def test_proposal_queue_is_bounded_by_count_and_by_bytes():
     bench = Bench(max_pending=3)
     futures = [bench.commit.propose(n) for n in range(4)]
     with pytest.raises(Overloaded):
@@ -315,7 +316,7 @@ async def test_the_queue_is_bounded_by_count_and_by_bytes():
 
 
 @virtual
-async def test_new_work_is_unwelcome_while_the_oldest_waits_too_long():
+async def test_group_commit_is_congested_while_its_oldest_proposal_waits_too_long():
     bench = Bench(max_wait_s=0.5, max_in_flight=1)
     assert not bench.commit.congested
     bench.commit.propose("first")
@@ -339,7 +340,7 @@ async def test_new_work_is_unwelcome_while_the_oldest_waits_too_long():
 
 
 @virtual
-async def test_what_waits_in_the_queue_alone_makes_new_work_unwelcome_too():
+async def test_long_wait_in_the_proposal_queue_alone_signals_congestion():
     bench = Bench(max_wait_s=0.5)
     bench.commit.propose("first")
     assert not bench.commit.congested
@@ -348,7 +349,7 @@ async def test_what_waits_in_the_queue_alone_makes_new_work_unwelcome_too():
 
 
 @virtual
-async def test_oper_07_half_of_the_queue_is_kept_for_what_ends_work():
+async def test_half_of_the_proposal_queue_is_reserved_for_work_in_progress():
     for settings, size in ({"max_pending": 6}, 1), ({"max_pending_bytes": 6000}, 1000):
         bench = Bench(**settings)
         for _ in range(3):
@@ -361,7 +362,7 @@ async def test_oper_07_half_of_the_queue_is_kept_for_what_ends_work():
 
 
 @virtual
-async def test_oper_07_a_crowd_is_let_in_only_as_far_as_the_queue_drains_in_time():
+async def test_backlog_is_admitted_only_as_far_as_it_can_drain_in_time():
     """A node whose entries hold 100 and take 0.1 s is offered 5,000 a second for 10 s."""
     bench = Bench(entry_weight=100, max_in_flight=1)
     loop, waits = bench.loop, []
@@ -407,7 +408,7 @@ async def a_bench_whose_pace_is_known() -> Bench:
 
 
 @virtual
-async def test_a_burst_is_judged_by_the_pace_that_was_known_before():
+async def test_burst_is_admitted_according_to_the_previously_measured_drain_rate():
     bench = await a_bench_whose_pace_is_known()
     taken = 0
     while not bench.commit.congested:
@@ -420,7 +421,7 @@ async def test_a_burst_is_judged_by_the_pace_that_was_known_before():
 
 
 @virtual
-async def test_what_was_measured_long_ago_says_nothing_of_a_burst():
+async def test_stale_drain_rate_does_not_limit_a_burst():
     bench = await a_bench_whose_pace_is_known()
     await asyncio.sleep(bench.commit._settings.deadline_s)
     for _ in range(100):
@@ -429,7 +430,7 @@ async def test_what_was_measured_long_ago_says_nothing_of_a_burst():
 
 
 @virtual
-async def test_the_pace_of_entries_that_leave_nothing_behind_is_not_measured():
+async def test_drain_rate_is_not_measured_from_entries_that_leave_no_backlog():
     bench = Bench(entry_weight=10, max_in_flight=1)
     for _ in range(5):
         bench.commit.propose("create", is_new_work=True)
@@ -441,7 +442,7 @@ async def test_the_pace_of_entries_that_leave_nothing_behind_is_not_measured():
 
 
 @virtual
-async def test_the_pace_of_the_entry_that_ends_a_crowd_is_not_measured():
+async def test_drain_rate_is_not_measured_from_the_entry_that_ends_a_backlog():
     """It holds what the others have left, and could have held more."""
     bench = Bench(entry_weight=10, max_in_flight=1)
     for _ in range(13):
@@ -456,7 +457,7 @@ async def test_the_pace_of_the_entry_that_ends_a_crowd_is_not_measured():
 
 
 @virtual
-async def test_an_entry_that_had_no_room_for_a_waiting_batch_is_no_pace_of_zero():
+async def test_entry_too_full_for_a_waiting_batch_does_not_set_the_drain_rate_to_zero():
     """Large batches of creates take turns with other work, and nothing waits for long."""
     bench = Bench(entry_weight=1_000, max_in_flight=1)
     for _ in range(2):
@@ -471,7 +472,7 @@ async def test_an_entry_that_had_no_room_for_a_waiting_batch_is_no_pace_of_zero(
 
 
 @virtual
-async def test_a_burst_on_an_idle_node_is_welcome():
+async def test_burst_on_an_idle_node_is_admitted():
     bench = Bench()
     for _ in range(50):
         assert not bench.commit.congested
@@ -482,7 +483,7 @@ async def test_a_burst_on_an_idle_node_is_welcome():
 
 
 @pytest.mark.parametrize("load", [0.8, 1.5, 3, 5])
-def test_oper_07_overload_is_refused_at_the_door_and_what_was_taken_is_done_in_time(load: float):
+def test_overload_is_rejected_up_front_and_admitted_work_finishes_in_time(load: float):
     """A node that commits 1,000 operations a second gets 200 reports, and creates for its rest."""
 
     @virtual
@@ -531,8 +532,9 @@ def test_oper_07_overload_is_refused_at_the_door_and_what_was_taken_is_done_in_t
     run()
 
 
+# Defect F12 of decision 0002.
 @virtual
-async def test_f12_raft17_each_proposal_ends_by_its_deadline():
+async def test_each_proposal_ends_by_its_deadline():
     bench = Bench(deadline_s=1, max_in_flight=1)
     written = bench.commit.propose("written")
     await turn()
@@ -547,8 +549,9 @@ async def test_f12_raft17_each_proposal_ends_by_its_deadline():
     assert bench.entries() == [["written"]], "what had expired was never written"
 
 
+# Defect F12 of decision 0002.
 @virtual
-async def test_f12_the_loss_of_leadership_is_unknown_only_for_what_was_written():
+async def test_leadership_loss_gives_outcome_unknown_only_for_written_proposals():
     bench = Bench(max_in_flight=1)
     written = bench.commit.propose("written")
     await turn()
@@ -566,7 +569,7 @@ async def test_f12_the_loss_of_leadership_is_unknown_only_for_what_was_written()
 
 
 @virtual
-async def test_a_halt_ends_everything():
+async def test_halt_fails_all_pending_proposals():
     bench = Bench(max_in_flight=1)
     written = bench.commit.propose("written")
     await turn()
@@ -586,7 +589,7 @@ async def test_an_entry_that_was_written_in_part_has_an_unknown_outcome():
 
 
 @virtual
-async def test_a_defect_while_writing_is_unknown_to_the_proposer_and_told_to_the_loop():
+async def test_exception_during_append_gives_outcome_unknown_and_reaches_the_loop_handler():
     bench = Bench()
     told: list[dict[str, Any]] = []
     bench.loop.set_exception_handler(lambda _loop, context: told.append(context))
@@ -599,7 +602,7 @@ async def test_a_defect_while_writing_is_unknown_to_the_proposer_and_told_to_the
 
 
 @virtual
-async def test_nothing_is_written_before_the_barrier_or_when_the_log_refuses():
+async def test_nothing_is_proposed_before_the_barrier_or_while_the_log_rejects_appends():
     bench = Bench()
     bench.replica.refuse = True
     future = bench.commit.propose("x")
@@ -614,7 +617,7 @@ async def test_nothing_is_written_before_the_barrier_or_when_the_log_refuses():
 
 
 @virtual
-async def test_raft09_cancelled_futures_break_nothing():
+async def test_cancelled_proposal_futures_do_not_affect_other_proposals():
     bench = Bench()
     early, late, kept = (bench.commit.propose(op) for op in ("early", "late", "kept"))
     early.cancel()
@@ -641,7 +644,7 @@ async def test_log_time_never_falls_behind_the_state_or_an_entry_in_flight():
 
 
 @virtual
-async def test_log_time_never_falls_behind_what_an_operation_was_decided_by():
+async def test_entry_log_time_is_never_earlier_than_the_time_an_operation_was_planned():
     bench = Bench()
     decided = bench.commit.propose("decided", as_of_ms=1000)
     bench.wall_ms = 400  # set back before the entry is put together
@@ -669,7 +672,7 @@ class Source:
 
 
 @virtual
-async def test_a_source_is_asked_when_the_entry_is_put_together():
+async def test_operation_sources_are_polled_when_an_entry_is_assembled():
     bench = Bench()
     source = Source()
     bench.commit.add_source(source)
@@ -683,7 +686,7 @@ async def test_a_source_is_asked_when_the_entry_is_put_together():
 
 
 @virtual
-async def test_wake_asks_the_sources_and_writes_nothing_when_they_have_nothing():
+async def test_wake_polls_the_sources_and_writes_no_entry_if_they_are_empty():
     bench = Bench()
     source = Source(("claim", 1))
     bench.commit.add_source(source)
@@ -698,7 +701,7 @@ async def test_wake_asks_the_sources_and_writes_nothing_when_they_have_nothing()
 
 
 @virtual
-async def test_a_source_keeps_what_has_no_room_and_is_asked_again():
+async def test_source_keeps_operations_that_do_not_fit_and_is_polled_again():
     bench = Bench(max_in_flight=100)
     source = Source(*[(n, 1000) for n in range(10)])
     bench.commit.add_source(source)
@@ -712,7 +715,7 @@ async def test_a_source_keeps_what_has_no_room_and_is_asked_again():
 
 
 @virtual
-async def test_an_entry_holds_what_is_applied_in_time_by_what_the_latest_took():
+async def test_entry_size_adapts_to_how_long_recent_entries_took_to_apply():
     bench = Bench(entry_weight=100, min_entry_weight=40, entry_apply_s=0.003, max_in_flight=1)
     for _ in range(10_000):
         bench.commit.propose("x")
@@ -727,7 +730,7 @@ async def test_an_entry_holds_what_is_applied_in_time_by_what_the_latest_took():
 
 
 @virtual
-async def test_the_load_tells_how_full_entries_were_lately():
+async def test_load_reflects_how_full_recent_entries_were():
     bench = Bench(entry_weight=100)
     loads = []
     for items in (0, 50, 500):
@@ -744,7 +747,7 @@ async def test_the_load_tells_how_full_entries_were_lately():
 
 
 @virtual
-async def test_what_entries_of_a_few_operations_take_tells_nothing_of_full_ones():
+async def test_apply_time_of_small_entries_does_not_shrink_the_entry_size():
     bench = Bench(entry_weight=100, min_entry_weight=40, entry_apply_s=0.003, max_in_flight=1)
     for _ in range(30):
         bench.commit.propose("x")
@@ -758,7 +761,7 @@ async def test_what_entries_of_a_few_operations_take_tells_nothing_of_full_ones(
 
 
 @virtual
-async def test_a_source_is_told_how_much_room_there_is_for_it():
+async def test_source_is_passed_the_remaining_entry_capacity():
     bench = Bench(entry_weight=100, max_in_flight=100)
     told: list[int] = []
 
@@ -781,7 +784,7 @@ async def test_a_source_is_told_how_much_room_there_is_for_it():
 
 
 @virtual
-async def test_sources_get_their_part_of_an_entry_under_load():
+async def test_sources_get_their_share_of_an_entry_under_load():
     bench = Bench(max_in_flight=100)
     for number in range(20):
         bench.commit.propose(f"p{number}", weight=1024)
@@ -792,7 +795,7 @@ async def test_sources_get_their_part_of_an_entry_under_load():
 
 
 @virtual
-async def test_oper_07_in_a_crowd_what_ends_work_goes_first_and_new_work_has_a_part():
+async def test_backlog_puts_work_in_progress_first_but_keeps_a_share_for_new_work():
     """Entries of 100: a quarter is kept for creates, and half for reports."""
     bench = Bench(entry_weight=100, max_in_flight=1)
     claims = ["claim"] * 1_000
@@ -851,7 +854,7 @@ async def test_only_work_in_progress_and_sources_may_exceed_a_full_entry():
 
 
 @virtual
-async def test_a_heavy_operation_is_not_kept_waiting_by_sources_that_always_have_something():
+async def test_busy_sources_do_not_starve_a_heavy_operation():
     bench = Bench(entry_weight=100, max_in_flight=100)
     bench.commit.propose("heavy", weight=150)
     bench.commit.propose("light", weight=1)
@@ -862,7 +865,7 @@ async def test_a_heavy_operation_is_not_kept_waiting_by_sources_that_always_have
 
 
 @virtual
-async def test_heavy_operations_that_keep_coming_leave_sources_their_turn():
+async def test_stream_of_heavy_operations_does_not_starve_sources():
     bench = Bench(entry_weight=100, max_in_flight=100)
     for number in range(4):
         bench.commit.propose(f"heavy{number}", weight=120)
@@ -877,7 +880,9 @@ async def test_heavy_operations_that_keep_coming_leave_sources_their_turn():
     ("report", "create"), [(1, 75), (1, 130), (1, 1), (45, 30), (76, 1), (76, 30), (130, 130)]
 )
 @pytest.mark.parametrize("claims", [0, 1_000])
-def test_nothing_waits_for_ever_behind_what_goes_first(report: int, create: int, claims: int):
+def test_prioritized_reports_do_not_starve_creates_of_any_weight(
+    report: int, create: int, claims: int
+):
     """Reports keep coming into entries of 100, and a create of whatever weight has its turn."""
 
     @virtual
@@ -901,7 +906,7 @@ def test_nothing_waits_for_ever_behind_what_goes_first(report: int, create: int,
 
 
 @virtual
-async def test_new_work_has_its_part_of_an_entrys_bytes_too():
+async def test_new_work_gets_its_share_of_the_bytes_of_an_entry():
     bench = Bench(max_entry_bytes=1_000, max_in_flight=1)
     for _ in range(12):
         bench.commit.propose("report", size=200)
@@ -912,7 +917,9 @@ async def test_new_work_has_its_part_of_an_entrys_bytes_too():
 
 @pytest.mark.parametrize(("report", "create"), [(200, 600), (200, 990), (90, 1_300), (250, 750)])
 @pytest.mark.parametrize("claims", [0, 1_000])
-def test_nothing_waits_for_ever_for_its_bytes(report: int, create: int, claims: int):
+def test_reports_that_fill_the_byte_limit_do_not_starve_creates(
+    report: int, create: int, claims: int
+):
     """Reports fill every entry of 1,000 bytes, and creates of whatever size have their turn."""
 
     @virtual
@@ -936,7 +943,7 @@ def test_nothing_waits_for_ever_for_its_bytes(report: int, create: int, claims: 
 
 
 @virtual
-async def test_a_source_that_fails_loses_nothing_that_was_taken():
+async def test_failing_source_loses_no_operation_already_collected():
     bench = Bench()
     good = Source(("good", 1))
 
@@ -1000,7 +1007,7 @@ async def committing_cluster(
 
 
 @virtual
-async def test_on_a_real_cluster_verdicts_come_and_a_dead_leaders_proposals_end():
+async def test_cluster_returns_proposal_results_and_fails_those_of_a_deposed_leader():
     cluster, commits = await committing_cluster()
     leader = await cluster.elected()
     futures = [commits[leader.name].propose(n) for n in range(100)]
@@ -1013,8 +1020,9 @@ async def test_on_a_real_cluster_verdicts_come_and_a_dead_leaders_proposals_end(
     assert leader.consensus.role == "follower"
 
 
+# Defect F12 of decision 0002.
 @virtual
-async def test_f12_raft17_every_proposal_ends_in_time_while_links_flap():
+async def test_every_proposal_ends_by_its_deadline_while_links_flap():
     """Also those of a leader that was cut off and then got a snapshot that jumps over them. What
     was answered is applied, what was definitely refused is not, and no table keeps anything."""
     cluster, commits = await committing_cluster(Cluster(snapshot_entries=30, trailing_entries=1))
@@ -1063,7 +1071,7 @@ async def test_f12_raft17_every_proposal_ends_in_time_while_links_flap():
 
 
 @virtual
-async def test_raft17_a_hundred_thousand_lost_proposals_end_and_are_forgotten():
+async def test_many_lost_proposals_all_end_and_are_freed():
     bench = Bench()  # nothing is ever committed
     futures = []
     for _ in range(100):
@@ -1079,8 +1087,9 @@ async def test_raft17_a_hundred_thousand_lost_proposals_end_and_are_forgotten():
     assert len(bench.commit._in_flight) == 0
 
 
+# Defect F12 of decision 0002.
 @virtual
-async def test_f12_a_verdict_is_of_the_own_entry_and_of_the_own_term():
+async def test_proposal_is_resolved_only_by_its_own_entry_and_term():
     bench = Bench()
     mine = bench.commit.propose("mine")
     await turn()
@@ -1093,7 +1102,7 @@ async def test_f12_a_verdict_is_of_the_own_entry_and_of_the_own_term():
 
 
 @virtual
-async def test_raft12_what_a_cut_off_leader_called_undone_is_undone_after_the_heal():
+async def test_proposals_rejected_by_a_partitioned_leader_are_never_applied_later():
     cluster, commits = await committing_cluster(max_in_flight=1)
     old = await cluster.elected()
     assert await commits[old.name].propose("before")
@@ -1116,7 +1125,7 @@ async def test_raft12_what_a_cut_off_leader_called_undone_is_undone_after_the_he
 
 
 @virtual
-async def test_oper_03_what_must_not_be_proposed_ends_with_its_reason_and_the_others_go_on():
+async def test_operation_that_may_not_be_proposed_fails_without_affecting_the_others():
     bench = Bench()
     error = LevelTooLow("Tally", 2, 1)
     bench.commit._objection = lambda op: error if op.startswith("new") else None

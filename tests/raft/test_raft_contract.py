@@ -49,17 +49,17 @@ def library_source() -> str:
     return Path(pysyncobj.syncobj.__file__).read_text()
 
 
-def test_the_library_is_the_one_that_was_read():
+def test_pysyncobj_version_and_source_hash_match_the_pins():
     assert version("pysyncobj") == VERSION
     assert hashlib.sha256(library_source().encode()).hexdigest() == SHA256
 
 
-def test_exactly_the_pinned_private_names_are_used():
+def test_adapter_uses_exactly_the_pinned_private_pysyncobj_names():
     used = set(re.findall(r"_SyncObj__(\w+)", ADAPTER.read_text()))
     assert used == READ_OR_SET | CALLED | DISABLED | set(OVERRIDDEN)
 
 
-def test_each_private_name_still_exists_in_the_library():
+def test_each_pinned_private_name_still_exists_in_pysyncobj():
     source = library_source()
     for name in READ_OR_SET:
         assert f"self.__{name} = " in source
@@ -71,7 +71,7 @@ def test_each_private_name_still_exists_in_the_library():
         assert name in vars(PySyncObjAdapter)
 
 
-def test_each_override_takes_what_the_library_passes():
+def test_each_override_accepts_the_arguments_that_pysyncobj_passes():
     for name, arguments in OVERRIDDEN.items():
         private = f"_SyncObj__{name}"
         for owner in (pysyncobj.SyncObj, PySyncObjAdapter):
@@ -79,7 +79,7 @@ def test_each_override_takes_what_the_library_passes():
             assert list(signature.parameters)[1:] == arguments
 
 
-def test_no_other_module_touches_the_library():
+def test_only_the_adapter_imports_pysyncobj():
     for path in FOLDER.rglob("*.py"):
         if path != ADAPTER:
             text = path.read_text()
@@ -88,7 +88,7 @@ def test_no_other_module_touches_the_library():
             assert "_SyncObj__" not in text
 
 
-def test_the_library_keeps_the_seams_that_are_built_upon():
+def test_pysyncobj_keeps_the_extension_points_that_the_adapter_uses():
     source = library_source()
     assert "self._poller = createPoller" in source
     assert "if transport is not None:" in source

@@ -31,11 +31,11 @@ from timeball.cluster.raft.transport.messages import (
 METADATA = Path("/data/metadata")
 
 
-# F1: nothing was ever synced.
+# Defect F1: nothing was synced.
 
 
 @virtual
-async def test_f1_an_acknowledgement_waits_for_the_sync_of_the_journal():
+async def test_follower_acknowledges_only_after_the_journal_sync():
     puppet = await Puppet.start()
     await puppet.settle()
     puppet.follow((1, b"x"))
@@ -47,7 +47,7 @@ async def test_f1_an_acknowledgement_waits_for_the_sync_of_the_journal():
 
 
 @virtual
-async def test_f1_a_failed_sync_stops_the_node_and_is_never_acknowledged():
+async def test_failed_sync_halts_the_node_and_is_never_acknowledged():
     puppet = await Puppet.start()
     puppet.node.disk.fail["sync"] = OSError(errno.EIO, "input/output error")
     puppet.follow((1, b"x"), term=1)
@@ -62,7 +62,7 @@ async def test_f1_a_failed_sync_stops_the_node_and_is_never_acknowledged():
 
 
 @virtual
-async def test_f1_raft05_a_vote_is_durable_before_it_leaves():
+async def test_vote_is_durable_before_it_is_sent():
     puppet = await Puppet.start()
     seen = []
 
@@ -77,7 +77,7 @@ async def test_f1_raft05_a_vote_is_durable_before_it_leaves():
 
 
 @virtual
-async def test_f1_raft05_a_vote_survives_a_loss_of_power():
+async def test_vote_survives_a_power_loss():
     puppet = await Puppet.start()
     puppet.say("b", VoteRequest(5, 0, 0, transfer=False))
     assert puppet.heard(VoteReply) == [VoteReply(5, granted=True)]
@@ -89,7 +89,7 @@ async def test_f1_raft05_a_vote_survives_a_loss_of_power():
 
 
 @virtual
-async def test_f1_a_leader_counts_itself_only_once_durable():
+async def test_leader_counts_itself_toward_a_commit_only_once_the_entry_is_durable():
     puppet = await Puppet.start()
     term = await puppet.lead()
     puppet.say("b", AppendReply(term, True, 1))
@@ -102,11 +102,11 @@ async def test_f1_a_leader_counts_itself_only_once_durable():
     assert puppet.consensus.commit_index == index
 
 
-# F6: terms of answers.
+# Defect F6: terms in replies.
 
 
 @virtual
-async def test_f6_an_acknowledgement_of_an_older_term_does_not_count():
+async def test_acknowledgement_from_an_older_term_is_ignored():
     puppet = await Puppet.start()
     term = await puppet.lead()
     puppet.say("b", AppendReply(term - 1, True, 1))
@@ -117,7 +117,7 @@ async def test_f6_an_acknowledgement_of_an_older_term_does_not_count():
 
 
 @virtual
-async def test_f6_a_higher_term_in_an_answer_ends_the_leadership():
+async def test_leader_steps_down_on_a_reply_with_a_higher_term():
     puppet = await Puppet.start()
     term = await puppet.lead()
     puppet.say("b", AppendReply(term + 1, False, 0))
@@ -125,7 +125,7 @@ async def test_f6_a_higher_term_in_an_answer_ends_the_leadership():
 
 
 @virtual
-async def test_f6_a_request_of_a_lower_term_is_answered_with_the_newer():
+async def test_request_with_a_lower_term_gets_a_reply_with_the_current_term():
     puppet = await Puppet.start()
     puppet.follow((7, b"x"))
     await puppet.settle()
@@ -143,11 +143,11 @@ async def test_f6_a_request_of_a_lower_term_is_answered_with_the_newer():
     assert puppet.consensus.leader == "b"
 
 
-# F7: truncation of entries that were right.
+# Defect F7: truncation of valid entries.
 
 
 @virtual
-async def test_f7_a_late_shorter_append_cuts_nothing():
+async def test_delayed_shorter_append_truncates_nothing():
     puppet = await Puppet.start()
     puppet.follow((1, b"1"), (1, b"2"), (1, b"3"))
     await puppet.settle()
@@ -158,7 +158,7 @@ async def test_f7_a_late_shorter_append_cuts_nothing():
 
 
 @virtual
-async def test_f7_a_conflict_is_cut_at_its_first_entry_and_durably():
+async def test_log_is_durably_truncated_at_the_first_conflicting_entry():
     puppet = await Puppet.start()
     puppet.follow((1, b"1"), (1, b"2"), (1, b"3"))
     await puppet.settle()
@@ -174,7 +174,7 @@ async def test_f7_a_conflict_is_cut_at_its_first_entry_and_durably():
 
 @virtual
 @pytest.mark.parametrize("prev", [(0, 0), (1, 9)])
-async def test_f7_a_conflict_with_what_is_committed_stops_the_node(prev: tuple[int, int]):
+async def test_conflict_with_a_committed_entry_halts_the_node(prev: tuple[int, int]):
     puppet = await Puppet.start()
     puppet.follow((1, b"1"), (1, b"2"), commit=2)
     await puppet.settle()
@@ -184,7 +184,7 @@ async def test_f7_a_conflict_with_what_is_committed_stops_the_node(prev: tuple[i
 
 
 @virtual
-async def test_f7_an_acknowledgement_never_makes_the_leader_send_again():
+async def test_acknowledgement_never_makes_the_leader_resend_entries():
     cluster = await Cluster(max_append_entries=1).start()
     await cluster.propose(b"first")
     cluster.wire.sent.clear()
@@ -204,7 +204,7 @@ async def test_f7_an_acknowledgement_never_makes_the_leader_send_again():
 
 
 @virtual
-async def test_f7_a_time_of_total_silence_is_made_up_for():
+async def test_replication_resumes_after_all_messages_were_lost_for_a_while():
     cluster = await Cluster().start()
     await cluster.propose(b"first")
     victim = cluster.followers()[0].name
@@ -217,7 +217,7 @@ async def test_f7_a_time_of_total_silence_is_made_up_for():
 
 
 @virtual
-async def test_f7_a_lost_append_is_noticed_and_sent_again():
+async def test_lost_append_is_detected_and_resent():
     cluster = await Cluster().start()
     await cluster.propose(b"first")
     victim = cluster.followers()[0].name
@@ -234,11 +234,11 @@ async def test_f7_a_lost_append_is_noticed_and_sent_again():
     assert lost
 
 
-# F8: votes.
+# Defect F8: votes.
 
 
 @virtual
-async def test_f8_a_repeated_vote_counts_once_and_a_strangers_never():
+async def test_duplicate_votes_count_once_and_non_member_votes_never():
     puppet = await Puppet.start("abcde")
     await puppet.cluster.wait(lambda: puppet.heard(PreVoteRequest))
     for peer in "bc":
@@ -253,7 +253,7 @@ async def test_f8_a_repeated_vote_counts_once_and_a_strangers_never():
 
 
 @virtual
-async def test_f8_a_vote_whose_answer_was_lost_is_granted_again_to_the_same_node_only():
+async def test_vote_with_a_lost_reply_is_granted_again_only_to_the_same_candidate():
     puppet = await Puppet.start()
     request = VoteRequest(1, 0, 0, transfer=False)
     puppet.say("b", request)
@@ -264,7 +264,7 @@ async def test_f8_a_vote_whose_answer_was_lost_is_granted_again_to_the_same_node
 
 
 @virtual
-async def test_f8_a_candidate_asks_again_when_no_answer_comes():
+async def test_candidate_repeats_a_vote_request_that_gets_no_reply():
     puppet = await Puppet.start()
     await puppet.cluster.wait(lambda: puppet.heard(PreVoteRequest))
     puppet.say("b", PreVoteReply(0, 0, granted=True))
@@ -275,7 +275,7 @@ async def test_f8_a_candidate_asks_again_when_no_answer_comes():
 
 
 @virtual
-async def test_f8_a_node_that_was_cut_off_raises_no_term_and_unseats_nobody():
+async def test_partitioned_node_neither_raises_the_term_nor_deposes_the_leader():
     cluster = await Cluster().start()
     await cluster.propose(b"one")
     leader, term = cluster.leader, cluster.leader.consensus.term
@@ -290,7 +290,7 @@ async def test_f8_a_node_that_was_cut_off_raises_no_term_and_unseats_nobody():
 
 
 @virtual
-async def test_f8_raft14_a_node_that_can_speak_but_not_hear_unseats_nobody():
+async def test_node_that_can_send_but_not_receive_does_not_depose_the_leader():
     cluster = await Cluster().start()
     await cluster.propose(b"one")
     leader, term = cluster.leader, cluster.leader.consensus.term
@@ -302,7 +302,7 @@ async def test_f8_raft14_a_node_that_can_speak_but_not_hear_unseats_nobody():
 
 
 @virtual
-async def test_f8_raft14_a_node_that_hears_all_but_the_leader_unseats_nobody():
+async def test_node_cut_off_from_only_the_leader_does_not_depose_it():
     cluster = await Cluster().start()
     await cluster.propose(b"one")
     leader, term = cluster.leader, cluster.leader.consensus.term
@@ -313,7 +313,7 @@ async def test_f8_raft14_a_node_that_hears_all_but_the_leader_unseats_nobody():
 
 
 @virtual
-async def test_f8_who_hears_a_leader_refuses_even_a_higher_term_unless_the_leader_asked():
+async def test_follower_with_a_live_leader_denies_votes_except_in_a_leadership_transfer():
     puppet = await Puppet.start()
     puppet.follow((1, b"1"))
     await puppet.settle()
@@ -329,7 +329,7 @@ async def test_f8_who_hears_a_leader_refuses_even_a_higher_term_unless_the_leade
 
 
 @virtual
-async def test_f8_a_candidate_that_hears_its_terms_leader_follows_and_counts_no_more_votes():
+async def test_candidate_follows_the_leader_of_its_term_and_stops_counting_votes():
     puppet = await Puppet.start()
     await puppet.cluster.wait(lambda: puppet.heard(PreVoteRequest))
     puppet.say("b", PreVoteReply(0, 0, granted=True))
@@ -341,7 +341,7 @@ async def test_f8_a_candidate_that_hears_its_terms_leader_follows_and_counts_no_
 
 
 @virtual
-async def test_f8_a_shorter_log_gets_no_vote():
+async def test_candidate_with_a_shorter_log_gets_no_vote():
     puppet = await Puppet.start()
     puppet.follow((1, b"1"), (2, b"2"))
     await puppet.settle()
@@ -358,7 +358,7 @@ async def test_f8_a_shorter_log_gets_no_vote():
 
 
 @virtual
-async def test_f8_a_leader_that_hears_nobody_has_a_follower_take_over_at_once():
+async def test_leader_that_receives_no_replies_hands_over_to_a_follower_at_once():
     """Its followers hear it to its last moment: they would begin to wait only then."""
     cluster = await Cluster().start()
     await cluster.propose(b"one")
@@ -372,7 +372,7 @@ async def test_f8_a_leader_that_hears_nobody_has_a_follower_take_over_at_once():
 
 
 @virtual
-async def test_f8_a_leader_whose_links_are_broken_steps_down_as_soon_as_followers_stand():
+async def test_leader_with_broken_links_steps_down_as_soon_as_followers_campaign():
     cluster = await Cluster().start()
     await cluster.propose(b"one")
     old = cluster.leader
@@ -387,7 +387,7 @@ async def test_f8_a_leader_whose_links_are_broken_steps_down_as_soon_as_follower
 
 
 @virtual
-async def test_f8_a_leader_with_one_broken_link_goes_on():
+async def test_leader_with_one_broken_link_keeps_leading():
     cluster = await Cluster().start()
     await cluster.propose(b"one")
     leader = cluster.leader
@@ -399,7 +399,7 @@ async def test_f8_a_leader_with_one_broken_link_goes_on():
 
 
 @virtual
-async def test_f8_raft12_a_cut_off_leader_steps_down_within_two_seconds():
+async def test_partitioned_leader_steps_down_within_two_seconds():
     cluster = await Cluster().start()
     await cluster.propose(b"one")
     old = cluster.leader
@@ -415,11 +415,11 @@ async def test_f8_raft12_a_cut_off_leader_steps_down_within_two_seconds():
     assert b"never" not in old.machine.entries()
 
 
-# F10: application.
+# Defect F10: applying entries.
 
 
 @virtual
-async def test_f10_raft08_an_exception_in_apply_stops_the_node_after_one_try():
+async def test_exception_in_apply_halts_the_node_without_a_retry():
     cluster = await Cluster("a").start()
     await cluster.propose(b"one")
     node = cluster["a"]
@@ -432,7 +432,7 @@ async def test_f10_raft08_an_exception_in_apply_stops_the_node_after_one_try():
 
 
 @virtual
-async def test_f10_an_unknown_operation_stops_the_node_and_says_why():
+async def test_unknown_operation_halts_the_node_with_the_reason():
     cluster = await Cluster("a").start()
     await cluster.propose(b"one")
     node = cluster["a"]
@@ -447,7 +447,7 @@ async def test_f10_an_unknown_operation_stops_the_node_and_says_why():
 
 
 @virtual
-async def test_f10_raft09_an_exception_in_an_observer_applies_nothing_twice():
+async def test_exception_in_an_observer_does_not_apply_an_entry_twice():
     cluster = await Cluster("a").start()
     await cluster.propose(b"one")
     node = cluster["a"]
@@ -464,7 +464,7 @@ async def test_f10_raft09_an_exception_in_an_observer_applies_nothing_twice():
 
 
 @virtual
-async def test_f10_a_long_backlog_is_applied_in_turns():
+async def test_long_backlog_is_applied_over_several_loop_iterations():
     puppet = await Puppet.start(max_apply_per_turn=10)
     puppet.follow(*[(1, b"%d" % n) for n in range(35)], commit=35)
     seen = []
@@ -476,7 +476,7 @@ async def test_f10_a_long_backlog_is_applied_in_turns():
 
 
 @virtual
-async def test_f10_a_backlog_that_takes_long_gives_way_after_each_slice():
+async def test_slow_backlog_yields_to_the_event_loop_after_each_time_slice():
     puppet = await Puppet.start(max_apply_s=0.005)
     machine, loop = puppet.node.machine, puppet.cluster.loop
     apply = machine.apply
@@ -495,7 +495,7 @@ async def test_f10_a_backlog_that_takes_long_gives_way_after_each_slice():
 
 
 @virtual
-async def test_a_turn_applies_no_longer_whatever_it_is_called_by():
+async def test_apply_time_limit_covers_all_calls_within_one_loop_iteration():
     puppet = await Puppet.start(max_apply_s=0.005)
     machine, loop = puppet.node.machine, puppet.cluster.loop
     apply = machine.apply
@@ -532,7 +532,7 @@ async def test_a_follower_acknowledges_before_it_applies():
 
 
 @virtual
-async def test_a_commit_is_told_by_the_next_entry_or_soon_by_itself():
+async def test_commit_index_is_sent_with_the_next_entry_or_shortly_after_on_its_own():
     cluster = await Cluster().start()
     await cluster.propose(b"first")
     leader = cluster.leader
@@ -582,7 +582,7 @@ def _noting(calls, name, function):
 
 
 @virtual
-async def test_what_is_put_together_once_still_tells_each_what_is_the_latest():
+async def test_append_shared_between_followers_carries_the_latest_commit_index():
     puppet = await Puppet.start()
     term = await puppet.lead()
     for peer in "bc":
@@ -607,11 +607,11 @@ async def test_what_is_put_together_once_still_tells_each_what_is_the_latest():
         puppet.say(peer, AppendReply(term, True, 3))
 
 
-# F11: commit index and snapshots.
+# Defect F11: commit index and snapshots.
 
 
 @virtual
-async def test_f11a_the_commit_index_never_passes_what_was_matched_with_this_leader():
+async def test_commit_index_never_passes_the_entries_matched_with_the_current_leader():
     puppet = await Puppet.start()
     puppet.follow((1, b"1"), (1, b"2"), (1, b"mine, never committed"))
     await puppet.settle()
@@ -633,7 +633,7 @@ async def _snapshot_file(entries: int) -> tuple[bytes, int, int]:
 
 
 @virtual
-async def test_f11b_raft04_a_damaged_snapshot_is_refused_and_not_acknowledged():
+async def test_corrupted_snapshot_is_rejected_and_not_acknowledged():
     raw, index, term = await _snapshot_file(30)
     for position in range(0, len(raw), 7):
         puppet = await Puppet.start()
@@ -648,7 +648,7 @@ async def test_f11b_raft04_a_damaged_snapshot_is_refused_and_not_acknowledged():
 
 
 @virtual
-async def test_f11b_a_sound_snapshot_is_acknowledged_with_its_index_once_durable():
+async def test_valid_snapshot_is_acknowledged_with_its_index_once_durable():
     raw, index, term = await _snapshot_file(30)
     puppet = await Puppet.start()
     half = len(raw) // 2
@@ -667,7 +667,7 @@ async def test_f11b_a_sound_snapshot_is_acknowledged_with_its_index_once_durable
 
 
 @virtual
-async def test_f11c_an_older_snapshot_is_never_installed_over_newer_state():
+async def test_older_snapshot_is_never_installed_over_newer_state():
     raw, index, term = await _snapshot_file(30)
     puppet = await Puppet.start()
     entries = [(1, b"%d" % n) for n in range(index + 5)]
@@ -681,7 +681,7 @@ async def test_f11c_an_older_snapshot_is_never_installed_over_newer_state():
 
 
 @virtual
-async def test_f11c_an_older_snapshot_is_refused_even_when_the_log_has_forgotten_its_place():
+async def test_older_snapshot_is_rejected_even_after_its_position_was_compacted():
     raw, index, term = await _snapshot_file(30)
     puppet = await Puppet.start(snapshot_entries=index + 20, trailing_entries=1)
     entries = [(1, b"%d" % n) for n in range(index + 20)]
@@ -695,7 +695,7 @@ async def test_f11c_an_older_snapshot_is_refused_even_when_the_log_has_forgotten
 
 
 @virtual
-async def test_f11c_a_snapshot_that_the_log_covers_cuts_no_acknowledged_entry():
+async def test_snapshot_covered_by_the_log_truncates_no_acknowledged_entry():
     raw, index, term = await _snapshot_file(30)
     puppet = await Puppet.start()
     entries = [(term, b"%d" % n) for n in range(index + 5)]
@@ -707,14 +707,14 @@ async def test_f11c_a_snapshot_that_the_log_covers_cuts_no_acknowledged_entry():
 
 
 @virtual
-async def test_f11_a_snapshot_over_the_limit_is_refused():
+async def test_snapshot_over_the_size_limit_is_rejected():
     puppet = await Puppet.start(max_snapshot_bytes=1000)
     puppet.say("b", SnapshotChunk(1, 5, 1, 1001, 0, b"x" * 300))
     assert puppet.heard(SnapshotReply) == [SnapshotReply(1, 5, 0, installed=False)]
 
 
 @virtual
-async def test_f11_lost_pieces_of_a_snapshot_and_lost_answers_are_made_up_for():
+async def test_snapshot_transfer_recovers_from_lost_chunks_and_lost_replies():
     cluster = await Cluster(
         snapshot_entries=20, trailing_entries=1, snapshot_chunk_bytes=60
     ).start()
@@ -738,7 +738,7 @@ async def test_f11_lost_pieces_of_a_snapshot_and_lost_answers_are_made_up_for():
 
 @virtual
 @pytest.mark.parametrize("more", [0, 1], ids=["nothing newer", "something newer"])
-async def test_f11_a_leader_replaces_its_damaged_snapshot_rather_than_send_it(more: int):
+async def test_leader_replaces_its_corrupted_snapshot_instead_of_sending_it(more: int):
     cluster = await Cluster(snapshot_entries=20, trailing_entries=1).start()
     await cluster.propose(*[b"%d" % n for n in range(59)])  # and the barrier: 60
     name = cluster.followers()[0].name
@@ -755,7 +755,7 @@ async def test_f11_a_leader_replaces_its_damaged_snapshot_rather_than_send_it(mo
 
 
 @virtual
-async def test_f11e_no_code_version_lives_outside_of_the_state():
+async def test_pysyncobj_code_versions_cannot_be_enabled():
     """None can be enabled, so none is lost when a snapshot takes the place of the log."""
     cluster = await Cluster("a").start()
     engine = cluster["a"].engine
@@ -766,11 +766,12 @@ async def test_f11e_no_code_version_lives_outside_of_the_state():
     assert engine.getCodeVersion() == 0
 
 
-# L1, M1, C1, O1, T1, P1.
+# Other defects.
 
 
+# Defect L1 of decision 0002.
 @virtual
-async def test_l1_a_divergent_tail_and_much_newer_data_are_reconciled_at_once():
+async def test_follower_with_a_divergent_tail_catches_up_with_much_newer_data():
     cluster = await Cluster().start()
     await cluster.propose(b"one")
     old = cluster.leader
@@ -788,8 +789,9 @@ async def test_l1_a_divergent_tail_and_much_newer_data_are_reconciled_at_once():
     assert b"divergent" not in old.machine.entries()
 
 
+# Defect L1 of decision 0002.
 @virtual
-async def test_l1_a_long_divergent_tail_takes_one_step_for_each_term_not_each_entry():
+async def test_divergent_tail_takes_one_probe_per_term_not_per_entry():
     puppet = await Puppet.start()
     puppet.follow((1, b"1"), *[(2, b"x")] * 50, *[(3, b"y")] * 50)
     await puppet.settle()
@@ -800,8 +802,9 @@ async def test_l1_a_long_divergent_tail_takes_one_step_for_each_term_not_each_en
     assert puppet.heard(AppendReply) == [AppendReply(9, False, 500, hint_index=102)]
 
 
+# Defect L1 of decision 0002.
 @virtual
-async def test_l1_while_probing_one_message_is_in_flight():
+async def test_leader_keeps_one_message_in_flight_while_probing_a_follower():
     puppet = await Puppet.start()
     await puppet.lead()
     puppet.heard()
@@ -810,8 +813,9 @@ async def test_l1_while_probing_one_message_is_in_flight():
     assert puppet.heard(Append) == []
 
 
+# Defect M1 of decision 0002.
 @virtual
-async def test_m1_membership_cannot_be_changed_through_the_engine():
+async def test_membership_cannot_be_changed_through_the_engine():
     cluster = await Cluster("a").start()
     engine = cluster["a"].engine
     assert engine.conf.dynamicMembershipChange is False
@@ -821,8 +825,9 @@ async def test_m1_membership_cannot_be_changed_through_the_engine():
         engine._applyCommand(b"x", None)
 
 
+# Defect C1 of decision 0002.
 @virtual
-async def test_c1_the_commit_index_is_learnt_anew_after_a_restart():
+async def test_commit_index_is_not_restored_after_a_restart():
     puppet = await Puppet.start()
     puppet.follow((1, b"1"), (1, b"2"), commit=2)
     await puppet.settle()
@@ -833,8 +838,9 @@ async def test_c1_the_commit_index_is_learnt_anew_after_a_restart():
     assert puppet.node.machine.applied == []
 
 
+# Defect C1 of decision 0002.
 @virtual
-async def test_c1_entries_of_earlier_terms_are_not_committed_by_counting():
+async def test_entries_of_earlier_terms_are_not_committed_by_counting_replicas():
     puppet = await Puppet.start()
     puppet.follow((1, b"1"), (1, b"2"))
     await puppet.settle()
@@ -847,8 +853,9 @@ async def test_c1_entries_of_earlier_terms_are_not_committed_by_counting():
     assert puppet.consensus.commit_index == 3
 
 
+# Defect O1 of decision 0002.
 @virtual
-async def test_o1_raft13_a_leader_is_announced_only_behind_its_own_barrier():
+async def test_leadership_is_announced_only_after_its_barrier_entry_is_applied():
     puppet = await Puppet.start(max_apply_per_turn=4)
     puppet.follow(*[(1, b"%d" % n) for n in range(10)])
     await puppet.settle()
@@ -868,8 +875,9 @@ async def test_o1_raft13_a_leader_is_announced_only_behind_its_own_barrier():
     assert puppet.consensus.leading_term == term
 
 
+# Defect O1 of decision 0002.
 @virtual
-async def test_o1_the_end_of_a_leadership_is_announced():
+async def test_end_of_leadership_is_announced_to_the_observer():
     puppet = await Puppet.start()
     term = await puppet.lead()
     puppet.say("b", AppendReply(term, True, 1))
@@ -879,8 +887,9 @@ async def test_o1_the_end_of_a_leadership_is_announced():
     assert puppet.consensus.leading_term is None
 
 
+# Defect T1 of decision 0002.
 @virtual
-async def test_t1_a_stalled_follower_reads_what_is_waiting_before_it_stands():
+async def test_stalled_follower_reads_waiting_messages_before_starting_an_election():
     cluster = await Cluster().start()
     await cluster.propose(b"one")
     leader, follower = cluster.leader, cluster.followers()[0]
@@ -895,8 +904,9 @@ async def test_t1_a_stalled_follower_reads_what_is_waiting_before_it_stands():
     assert (cluster.leader, leader.consensus.term) == (leader, term)
 
 
+# Defect T1 of decision 0002.
 @virtual
-async def test_t1_ticks_that_always_come_late_still_end_in_an_election():
+async def test_election_still_starts_when_every_tick_is_late():
     puppet = await Puppet.start()
     puppet.follow((1, b"1"))
     await puppet.settle()
@@ -907,8 +917,9 @@ async def test_t1_ticks_that_always_come_late_still_end_in_an_election():
     assert puppet.heard(PreVoteRequest)
 
 
+# Defect T1 of decision 0002.
 @virtual
-async def test_t1_a_leader_that_was_stopped_for_long_finds_itself_replaced():
+async def test_leader_resumed_after_a_long_suspension_steps_down():
     cluster = await Cluster().start()
     await cluster.propose(b"one")
     old = cluster.leader
@@ -920,15 +931,17 @@ async def test_t1_a_leader_that_was_stopped_for_long_finds_itself_replaced():
     await cluster.propose(b"two")
 
 
+# Defect P1 of decision 0002.
 @virtual
-async def test_p1_entries_stay_raw_on_the_wire():
+async def test_entries_are_sent_as_raw_bytes():
     data = bytes(range(256)) * 32
     message = Append(5, 2**40, 5, 2**40, [(5, data)])
     assert len(msgspec.msgpack.encode(message)) < len(data) + 64
 
 
+# Defect P1 of decision 0002.
 @virtual
-async def test_p1_a_backlog_is_sent_in_bounded_messages_and_bounded_flight():
+async def test_backlog_is_sent_with_bounded_message_size_and_messages_in_flight():
     settings = {"max_append_entries": 10, "max_append_bytes": 5000, "max_inflight_bytes": 20_000}
     puppet = await Puppet.start(**settings)
     term = await puppet.lead()
@@ -945,7 +958,7 @@ async def test_p1_a_backlog_is_sent_in_bounded_messages_and_bounded_flight():
 
 
 @virtual
-async def test_raft16_an_emptied_node_does_not_vote_until_it_has_caught_up():
+async def test_wiped_node_does_not_vote_until_it_has_caught_up():
     cluster = await Cluster().start()
     await cluster.propose(b"one")
     leader = cluster.leader.name
@@ -966,7 +979,7 @@ async def test_raft16_an_emptied_node_does_not_vote_until_it_has_caught_up():
 
 
 @virtual
-async def test_two_leaders_of_one_term_stop_the_node():
+async def test_second_leader_in_the_same_term_halts_the_node():
     puppet = await Puppet.start()
     term = await puppet.lead()
     puppet.follow(term=term)
@@ -974,7 +987,7 @@ async def test_two_leaders_of_one_term_stop_the_node():
 
 
 @virtual
-async def test_a_broken_connection_to_the_leader_shortens_the_wait():
+async def test_broken_connection_to_the_leader_shortens_the_election_timeout():
     puppet = await Puppet.start()
     puppet.follow((1, b"1"))
     await puppet.settle()
@@ -987,7 +1000,7 @@ async def test_a_broken_connection_to_the_leader_shortens_the_wait():
 
 
 @virtual
-async def test_the_journal_holds_all_that_a_snapshot_covers():
+async def test_journal_is_durable_up_to_the_index_of_a_new_snapshot():
     """So the journal can stand in for a damaged snapshot."""
     puppet = await Puppet.start(snapshot_entries=5)
     term = await puppet.lead()
@@ -1002,7 +1015,7 @@ async def test_the_journal_holds_all_that_a_snapshot_covers():
 
 
 @virtual
-async def test_only_the_leader_can_ask_for_an_election_at_once():
+async def test_only_the_leader_can_request_an_immediate_election():
     puppet = await Puppet.start()
     puppet.follow((1, b"1"))
     await puppet.settle()
@@ -1022,7 +1035,7 @@ async def test_followers_learn_of_a_commit_without_waiting_for_a_heartbeat():
 
 
 @virtual
-async def test_a_full_disk_fails_a_snapshot_and_nothing_else():
+async def test_full_disk_fails_a_snapshot_without_halting_the_node():
     cluster = await Cluster("a", snapshot_entries=10).start()
     node = cluster["a"]
     await cluster.propose(b"one")

@@ -95,7 +95,7 @@ async def test_an_entry_that_takes_seconds_to_send_causes_no_election():
 
 
 @virtual
-async def test_parts_of_a_message_from_another_member_are_no_heartbeats():
+async def test_partial_messages_from_a_non_leader_do_not_count_as_heartbeats():
     cluster = await Cluster().start()
     await cluster.propose(b"first")
     leader, (one, other) = cluster.leader, cluster.followers()
@@ -108,7 +108,7 @@ async def test_parts_of_a_message_from_another_member_are_no_heartbeats():
 
 
 @virtual
-async def test_a_transfer_that_outlasts_later_snapshots_is_followed_by_entries():
+async def test_snapshot_transfer_that_outlasts_newer_snapshots_continues_with_entries():
     cluster = await Cluster(trailing_entries=1, snapshot_entries=50, segment_bytes=20 * KB).start()
     name = await follower_needs_snapshot(cluster, 600 * KB)
     cluster.wire.bytes_per_s[name] = MEGABIT
@@ -138,7 +138,7 @@ async def test_the_log_kept_for_a_follower_is_bounded():
 
 
 @virtual
-async def test_a_transfer_resumes_after_a_broken_connection():
+async def test_snapshot_transfer_resumes_after_a_broken_connection():
     cluster = await Cluster(trailing_entries=1).start()
     name = await follower_needs_snapshot(cluster, 600 * KB)
     cluster.wire.bytes_per_s[name] = MEGABIT
@@ -150,7 +150,7 @@ async def test_a_transfer_resumes_after_a_broken_connection():
 
 
 @virtual
-async def test_a_lost_chunk_costs_one_window():
+async def test_lost_snapshot_chunk_causes_at_most_one_window_to_be_resent():
     cluster = await Cluster(trailing_entries=1).start()
     name = await follower_needs_snapshot(cluster, 600 * KB)
     cluster.wire.bytes_per_s[name] = MEGABIT
@@ -162,7 +162,7 @@ async def test_a_lost_chunk_costs_one_window():
 
 
 @virtual
-async def test_a_distant_fast_link_is_filled_within_a_few_round_trips():
+async def test_high_latency_fast_link_is_saturated_within_a_few_round_trips():
     cluster = await Cluster(trailing_entries=1).start()
     name = await follower_needs_snapshot(cluster, 3_000 * KB)
     cluster.wire.latency_s = 0.05
@@ -187,7 +187,7 @@ def run_link(window, now, seconds, *, rate, round_trip_s):
     return now
 
 
-def test_the_window_narrows_when_the_link_slows_down():
+def test_send_window_shrinks_when_the_link_slows_down():
     window = SendWindow(16 * KB, 8_000 * KB)
     now = run_link(window, 0.0, 1, rate=100_000 * KB, round_trip_s=0.001)
     assert window.size == 8_000 * KB
@@ -195,7 +195,7 @@ def test_the_window_narrows_when_the_link_slows_down():
     assert window.size < 2.5 * MEGABIT
 
 
-def test_a_slow_disk_does_not_narrow_the_window():
+def test_slow_follower_disk_does_not_shrink_the_send_window():
     window = SendWindow(16 * KB, 8_000 * KB)
     now = run_link(window, 0.0, 1, rate=100_000 * KB, round_trip_s=0.001)
     run_link(window, now, 10, rate=100_000 * KB, round_trip_s=0.5)

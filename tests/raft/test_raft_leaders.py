@@ -94,7 +94,7 @@ def _claim(number: int, request_id: str, wait_ms: int = 0) -> ClaimRequest:
 
 
 @virtual
-async def test_raft13_a_leader_killed_after_500_claims_is_followed_by_one_that_knows_them():
+async def test_new_leader_knows_every_lease_granted_by_the_killed_leader():
     cluster = Nodes(seed=13)
     await cluster.start_nodes()
     old = await cluster.serving()

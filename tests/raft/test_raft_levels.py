@@ -134,7 +134,7 @@ async def a_fleet(**settings: Any) -> Fleet:
 
 
 @virtual
-async def test_oper_03_the_level_rises_only_when_the_last_member_is_upgraded():
+async def test_feature_level_rises_only_when_the_last_member_is_upgraded():
     fleet = await a_fleet()
     for number, name in enumerate("abc"):
         assert fleet.levels() == {1}
@@ -149,7 +149,7 @@ async def test_oper_03_the_level_rises_only_when_the_last_member_is_upgraded():
 
 
 @virtual
-async def test_oper_03_a_member_that_is_away_holds_the_level():
+async def test_offline_member_keeps_the_feature_level_from_rising():
     fleet = await a_fleet()
     fleet.kill("c")
     await fleet.restart("a", supports=2)
@@ -160,7 +160,7 @@ async def test_oper_03_a_member_that_is_away_holds_the_level():
 
 
 @virtual
-async def test_oper_03_before_the_raise_each_node_may_go_back_and_fail_over_goes_both_ways():
+async def test_nodes_can_be_downgraded_and_fail_over_before_the_feature_level_rises():
     fleet = await a_fleet()
     await fleet.restart("a", supports=2)
     await fleet.restart("b", supports=2)
@@ -184,7 +184,7 @@ async def upgraded(**settings: Any) -> Fleet:
 
 
 @virtual
-async def test_oper_03_after_the_raise_an_old_release_stops_at_the_entry_that_it_replays():
+async def test_old_release_halts_when_it_replays_a_feature_level_raise():
     fleet = await upgraded()
     fleet.kill("c")
     await fleet.ask(Tally(1))
@@ -201,7 +201,7 @@ async def test_oper_03_after_the_raise_an_old_release_stops_at_the_entry_that_it
 
 
 @virtual
-async def test_oper_03_after_the_raise_an_old_release_does_not_start_from_a_snapshot_above_it():
+async def test_old_release_does_not_start_from_a_snapshot_of_a_higher_feature_level():
     fleet = await upgraded()
     await fleet.snapshot("c")
     fleet.kill("c")
@@ -217,7 +217,7 @@ async def test_oper_03_after_the_raise_an_old_release_does_not_start_from_a_snap
 
 
 @virtual
-async def test_oper_03_an_old_release_that_is_sent_a_snapshot_above_it_stops():
+async def test_old_release_halts_on_receiving_a_snapshot_of_a_higher_feature_level():
     fleet = await upgraded(trailing_entries=5)
     fleet.kill("c")
     fleet["c"].disk.wipe()
@@ -234,7 +234,7 @@ async def test_oper_03_an_old_release_that_is_sent_a_snapshot_above_it_stops():
 
 
 @virtual
-async def test_each_answer_to_a_leader_tells_the_level_and_a_new_connection_forgets_it():
+async def test_leader_learns_feature_levels_from_replies_and_forgets_them_on_reconnect():
     puppet = await Puppet.start()
     term = await puppet.lead()
     told = lambda: [peer.level for peer in puppet.consensus.peers()]  # noqa: E731
@@ -249,7 +249,7 @@ async def test_each_answer_to_a_leader_tells_the_level_and_a_new_connection_forg
 
 
 @virtual
-async def test_oper_03_an_old_journal_is_replayed_to_the_same_state_by_the_next_release():
+async def test_next_release_replays_an_old_journal_to_the_same_state():
     fleet = await a_fleet()
     for number in range(30):
         await fleet.ask(work(number))

@@ -88,7 +88,7 @@ async def test_log_time_is_not_set_to_a_clock_that_no_majority_confirms():
 
 
 @virtual
-async def test_the_repair_waits_for_feature_level_2():
+async def test_log_time_repair_requires_feature_level_2():
     cluster = Nodes("a")
     cluster.older = {"a"}
     leader = await with_log_time_ahead(cluster)

@@ -50,7 +50,7 @@ def standings(cluster: Cluster) -> dict[str, str]:
 
 @pytest.mark.parametrize("names", ["a", "abc", "abcde"])
 @virtual
-async def test_a_cluster_is_founded_by_all_its_blank_members(names: str):
+async def test_cluster_bootstraps_when_all_blank_members_are_present(names: str):
     cluster = await Cluster(names).start()
     await cluster.propose(b"one")
     assert set(standings(cluster).values()) == {"voter"}
@@ -61,7 +61,7 @@ async def test_a_cluster_is_founded_by_all_its_blank_members(names: str):
 
 @pytest.mark.parametrize("names", ["abc", "abcde"])
 @virtual
-async def test_a_majority_of_blank_members_founds_nothing(names: str):
+async def test_majority_of_blank_members_does_not_bootstrap_a_cluster(names: str):
     cluster = await Cluster(names).start(*names[:-1])
     await asyncio.sleep(60)
     assert cluster.leader is None
@@ -73,7 +73,7 @@ async def test_a_majority_of_blank_members_founds_nothing(names: str):
 
 
 @virtual
-async def test_all_must_say_that_they_see_the_very_same():
+async def test_bootstrap_requires_all_members_to_report_the_same_disk_ids():
     puppet = await Puppet.start(found=False)
     own = puppet.consensus.incarnation
     all_seen = {"a": own, "b": 2, "c": 3}
@@ -99,7 +99,7 @@ async def test_all_must_say_that_they_see_the_very_same():
 
 
 @virtual
-async def test_a_founding_is_durable_before_anybody_hears_of_it():
+async def test_bootstrap_is_durable_before_it_is_announced():
     cluster = Cluster()
     told = 0
 
@@ -119,7 +119,7 @@ async def test_a_founding_is_durable_before_anybody_hears_of_it():
 
 
 @virtual
-async def test_a_founder_that_had_not_heard_of_it_votes_when_it_does():
+async def test_founder_that_missed_the_bootstrap_becomes_a_voter_on_learning_of_it():
     puppet = await Puppet.start(found=False)
     founders = {"a": puppet.consensus.incarnation, "b": 2, "c": 3}
     puppet.follow((1, b"x"), term=1)
@@ -132,7 +132,7 @@ async def test_a_founder_that_had_not_heard_of_it_votes_when_it_does():
 
 
 @virtual
-async def test_a_voter_tells_the_founders_to_who_does_not_vote():
+async def test_voter_sends_the_founder_list_to_non_voting_members():
     puppet = await Puppet.start()
     founders = on_disk(puppet.node.disk).founders
     puppet.say("b", Introduction(0, 9, "blank", {"b": 9}))
@@ -143,7 +143,7 @@ async def test_a_voter_tells_the_founders_to_who_does_not_vote():
 
 
 @virtual
-async def test_who_is_not_among_the_founders_joins():
+async def test_disk_that_is_not_among_the_founders_joins_without_a_vote():
     puppet = await Puppet.start(found=False)
     own = puppet.consensus.incarnation
     founders = {"a": own + 1, "b": 2, "c": 3}
@@ -159,7 +159,7 @@ async def test_who_is_not_among_the_founders_joins():
 
 @pytest.mark.parametrize("seed", range(20))
 @virtual
-async def test_no_loss_of_power_during_the_founding_prevents_or_repeats_it(seed: int):
+async def test_power_loss_during_bootstrap_neither_prevents_nor_repeats_it(seed: int):
     cluster = Cluster("abc", seed=seed)
     cluster.wire.loss, cluster.wire.repetition, cluster.wire.reordering = 0.2, 0.2, 0.2
     rng = random.Random(seed)
@@ -191,7 +191,7 @@ async def joining(**settings: object) -> Puppet:
 
 
 @virtual
-async def test_a_joining_disk_neither_votes_nor_stands():
+async def test_joining_node_neither_votes_nor_starts_an_election():
     puppet = await joining()
     assert puppet.consensus.standing == "joining"
     await asyncio.sleep(60)
@@ -207,7 +207,7 @@ async def test_a_joining_disk_neither_votes_nor_stands():
 
 
 @virtual
-async def test_a_disk_that_has_met_a_leader_is_blank_no_more():
+async def test_blank_node_that_has_met_a_leader_is_still_joining_after_a_restart():
     puppet = await joining()
     puppet.cluster.kill("a", power_lost=True)
     await puppet.restart(found=False)
@@ -215,7 +215,7 @@ async def test_a_disk_that_has_met_a_leader_is_blank_no_more():
 
 
 @virtual
-async def test_a_joining_disk_says_in_every_answer_that_it_does_not_count():
+async def test_joining_node_marks_every_reply_as_non_voting():
     puppet = await joining()
     puppet.follow((5, b"1"))
     puppet.follow((5, b"9"), prev=(8, 5))
@@ -242,7 +242,7 @@ def ack(term: int, index: int, incarnation: int = 2, *, votes: bool = False) -> 
 
 
 @virtual
-async def test_acknowledgements_of_a_joining_disk_commit_nothing():
+async def test_acknowledgements_from_a_joining_node_commit_nothing():
     puppet, term = await leading()
     puppet.say("b", ack(term, 0))
     last = puppet.consensus.append(b"x")
@@ -254,7 +254,7 @@ async def test_acknowledgements_of_a_joining_disk_commit_nothing():
 
 
 @virtual
-async def test_a_joining_disk_does_not_keep_a_leader_in_office():
+async def test_joining_node_does_not_count_toward_the_leaders_quorum():
     puppet, term = await leading()
     for _ in range(int(RaftSettings().leader_fallback_s / 0.1) + 2):
         puppet.say("b", ack(term, 0))
@@ -264,7 +264,7 @@ async def test_a_joining_disk_does_not_keep_a_leader_in_office():
 
 
 @virtual
-async def test_leadership_is_not_handed_over_to_a_joining_disk():
+async def test_leadership_is_not_transferred_to_a_joining_node():
     puppet, term = await leading()
     puppet.say("b", ack(term, 0))
     await puppet.settle()
@@ -277,7 +277,7 @@ async def test_leadership_is_not_handed_over_to_a_joining_disk():
 
 
 @virtual
-async def test_a_joining_disk_votes_once_it_holds_what_was_committed_after_it_came():
+async def test_joining_node_is_admitted_once_it_holds_an_entry_committed_after_it_arrived():
     puppet, term = await leading()
     puppet.say("b", ack(term, 1))
     target = puppet.consensus.last_index
@@ -298,7 +298,7 @@ async def test_a_joining_disk_votes_once_it_holds_what_was_committed_after_it_ca
 
 
 @virtual
-async def test_each_new_disk_has_an_entry_of_its_own_to_catch_up_to():
+async def test_each_new_disk_gets_its_own_catch_up_entry():
     puppet, term = await leading()
     puppet.say("b", ack(term, 1))
     await puppet.settle()
@@ -310,7 +310,7 @@ async def test_each_new_disk_has_an_entry_of_its_own_to_catch_up_to():
 
 
 @virtual
-async def test_no_vote_before_the_entry_is_held_however_much_is_committed():
+async def test_joining_node_is_not_admitted_until_it_holds_its_catch_up_entry():
     puppet, term = await leading()
     puppet.say("b", ack(term, 1))
     await puppet.settle()
@@ -321,7 +321,7 @@ async def test_no_vote_before_the_entry_is_held_however_much_is_committed():
 
 
 @virtual
-async def test_late_answers_of_a_former_disk_count_for_nothing():
+async def test_late_replies_from_a_replaced_disk_are_ignored():
     puppet, term = await leading()
     last = puppet.consensus.append(b"x")
     await puppet.settle()
@@ -337,7 +337,7 @@ async def test_late_answers_of_a_former_disk_count_for_nothing():
 
 
 @virtual
-async def test_a_former_disk_may_come_back_while_its_successor_has_no_vote(caplog):
+async def test_replaced_disk_may_return_only_while_its_successor_has_no_vote(caplog):
     puppet, term = await leading()
     founders = on_disk(puppet.node.disk).founders
     puppet.say("b", ack(term, 0))
@@ -356,7 +356,7 @@ async def test_a_former_disk_may_come_back_while_its_successor_has_no_vote(caplo
 
 
 @virtual
-async def test_a_disk_that_was_put_aside_comes_back_under_the_same_leader():
+async def test_swapped_out_disk_rejoins_under_the_same_leader():
     cluster = await Cluster().start()
     await cluster.propose(b"one")
     name = cluster.followers()[0].name
@@ -376,7 +376,7 @@ async def test_a_disk_that_was_put_aside_comes_back_under_the_same_leader():
 
 
 @virtual
-async def test_a_new_disk_gets_what_its_former_one_had_acknowledged():
+async def test_new_disk_receives_the_entries_that_the_old_disk_had_acknowledged():
     puppet, term = await leading()
     last = puppet.consensus.append(b"x")
     await puppet.settle()
@@ -398,7 +398,7 @@ async def test_a_new_disk_gets_what_its_former_one_had_acknowledged():
     ids=str,
 )
 @virtual
-async def test_an_admission_is_for_one_disk_one_term_and_what_is_durable(wrong: dict):
+async def test_admission_requires_the_right_disk_id_term_and_durable_index(wrong: dict):
     puppet = await joining()
     puppet.follow((5, b"1"))
     await puppet.settle()
@@ -416,7 +416,7 @@ async def test_an_admission_is_for_one_disk_one_term_and_what_is_durable(wrong: 
 
 
 @virtual
-async def test_an_admission_does_not_count_what_is_not_yet_synced():
+async def test_admission_does_not_count_unsynced_entries():
     puppet = await joining()
     puppet.follow((5, b"1"))
     puppet.say("b", Admission(5, puppet.consensus.incarnation, 1, {"a": 1}))
@@ -426,7 +426,7 @@ async def test_an_admission_does_not_count_what_is_not_yet_synced():
 @pytest.mark.parametrize("snapshots", [False, True])
 @pytest.mark.parametrize("victim", ["leader", "follower"])
 @virtual
-async def test_an_emptied_disk_is_filled_and_votes_again(victim: str, snapshots: bool):
+async def test_wiped_node_catches_up_and_votes_again(victim: str, snapshots: bool):
     cluster = await Cluster(trailing_entries=1, snapshot_chunk_bytes=300).start()
     await cluster.propose(*[b"%d" % n for n in range(30)])
     if snapshots:
@@ -448,7 +448,7 @@ async def test_an_emptied_disk_is_filled_and_votes_again(victim: str, snapshots:
 
 
 @virtual
-async def test_a_leader_knows_how_much_of_a_snapshot_has_arrived():
+async def test_leader_tracks_the_progress_of_a_snapshot_transfer():
     cluster = await Cluster(trailing_entries=1, snapshot_chunk_bytes=300).start()
     await cluster.propose(*[bytes(100) for _ in range(30)])
     for name in "abc":
@@ -474,7 +474,7 @@ async def test_a_leader_knows_how_much_of_a_snapshot_has_arrived():
 
 
 @virtual
-async def test_a_disk_is_emptied_again_while_it_joins():
+async def test_node_that_is_wiped_again_while_joining_still_catches_up():
     cluster = await Cluster().start()
     await cluster.propose(*[b"%d" % n for n in range(50)])
     name = cluster.followers()[0].name
@@ -488,7 +488,7 @@ async def test_a_disk_is_emptied_again_while_it_joins():
 
 
 @virtual
-async def test_a_disk_that_lost_what_it_vouched_for_can_give_up_its_vote():
+async def test_node_that_lost_acknowledged_entries_can_give_up_its_vote_and_rejoin():
     cluster = await Cluster().start()
     await cluster.propose(b"one", b"two")
     name = cluster.followers()[0].name
@@ -530,9 +530,7 @@ class WithEmptiedDisks(Schedule):
 @pytest.mark.parametrize("unreliable", [False, True], ids=["reliable", "unreliable"])
 @pytest.mark.parametrize("seed", range(4))
 @virtual
-async def test_nothing_is_lost_though_disks_are_emptied_one_after_another(
-    seed: int, unreliable: bool
-):
+async def test_nothing_is_lost_when_disks_are_wiped_one_after_another(seed: int, unreliable: bool):
     rng = random.Random(seed)
     cluster = Cluster(
         "abc" if seed % 2 else "abcde",
@@ -557,7 +555,7 @@ async def test_nothing_is_lost_though_disks_are_emptied_one_after_another(
 
 
 @virtual
-async def test_two_emptied_disks_of_three_elect_nobody_and_say_so(caplog):
+async def test_two_wiped_nodes_of_three_elect_no_leader_and_report_why(caplog):
     cluster = await Cluster().start()
     await cluster.propose(b"one")
     lost = [member.name for member in cluster.followers()]
@@ -614,7 +612,7 @@ def recovered(cluster: Cluster, directories: dict[str, Path]) -> int:
 
 @pytest.mark.parametrize("snapshot", [False, True])
 @virtual
-async def test_a_cluster_can_be_founded_anew_from_one_disk(snapshot: bool):
+async def test_new_cluster_can_be_forced_from_one_surviving_disk(snapshot: bool):
     cluster = await one_disk_is_left(snapshot)
     entries = cluster["a"].machine.entries()
     before = on_disk(cluster["a"].disk)
@@ -639,7 +637,7 @@ async def test_a_cluster_can_be_founded_anew_from_one_disk(snapshot: bool):
 
 
 @virtual
-async def test_nothing_is_founded_over_what_is_there():
+async def test_forced_recovery_rejects_non_empty_directories_and_a_non_voter_source():
     cluster = await one_disk_is_left(snapshot=False)
     disk = cluster["a"].disk
     folders = {name: Path("/data" if name == "a" else f"/of-{name}") for name in "abc"}
@@ -658,7 +656,7 @@ async def test_nothing_is_founded_over_what_is_there():
 
 
 @virtual
-async def test_a_start_as_usual_logs_no_obstacle(caplog):
+async def test_normal_cluster_start_logs_no_warning(caplog):
     cluster = await Cluster().start()
     await cluster.propose(b"one")
     await asyncio.sleep(5)
@@ -666,7 +664,7 @@ async def test_a_start_as_usual_logs_no_obstacle(caplog):
 
 
 @virtual
-async def test_a_leader_and_a_follower_see_who_joins():
+async def test_leader_and_follower_report_the_status_of_a_joining_node():
     cluster = await Cluster().start()
     await cluster.propose(b"one")
     name, other = (member.name for member in cluster.followers())

@@ -86,7 +86,7 @@ class Schedule:
 @pytest.mark.parametrize("unreliable", [False, True], ids=["reliable", "unreliable"])
 @pytest.mark.parametrize("seed", range(12))
 @virtual
-async def test_nothing_acknowledged_is_lost(seed: int, unreliable: bool):
+async def test_random_faults_lose_no_acknowledged_entry(seed: int, unreliable: bool):
     rng = random.Random(seed)
     cluster = Cluster(
         seed=seed,

@@ -60,7 +60,7 @@ def asked(puppet: Puppet) -> ReadRequest:
 
 
 @virtual
-async def test_raft12_a_strong_read_waits_for_a_majority_asked_after_it_came():
+async def test_strong_read_waits_for_a_majority_round_started_after_it_arrived():
     puppet = await serving_puppet()
     term = puppet.consensus.term
     read = puppet.consensus.read(0, strong=True)
@@ -78,7 +78,7 @@ async def test_raft12_a_strong_read_waits_for_a_majority_asked_after_it_came():
 
 
 @virtual
-async def test_a_member_counts_once_for_a_round():
+async def test_member_counts_only_once_in_a_read_round():
     puppet = await serving_puppet("abcde")
     term = puppet.consensus.term
     read = puppet.consensus.read(0, strong=True)
@@ -93,7 +93,7 @@ async def test_a_member_counts_once_for_a_round():
 
 
 @virtual
-async def test_answers_of_an_older_term_do_not_count_for_a_round():
+async def test_replies_from_an_older_term_do_not_count_for_a_read_round():
     puppet = await serving_puppet()
     read = puppet.consensus.read(0, strong=True)
     await puppet.settle()
@@ -103,7 +103,7 @@ async def test_answers_of_an_older_term_do_not_count_for_a_round():
 
 
 @virtual
-async def test_raft12_a_read_of_a_leader_that_is_deposed_meanwhile_is_refused_at_once():
+async def test_strong_read_fails_at_once_when_its_leader_is_deposed():
     puppet = await serving_puppet()
     term = puppet.consensus.term
     reads = [puppet.consensus.read(0, strong=True)]
@@ -116,7 +116,7 @@ async def test_raft12_a_read_of_a_leader_that_is_deposed_meanwhile_is_refused_at
 
 
 @virtual
-async def test_raft13_a_new_leader_tells_no_index_before_its_barrier_is_applied():
+async def test_new_leader_returns_no_read_index_before_its_barrier_is_applied():
     """Till then it may not know of all that its predecessors committed."""
     puppet = await Puppet.start()
     term = await puppet.lead()
@@ -138,7 +138,7 @@ async def test_raft13_a_new_leader_tells_no_index_before_its_barrier_is_applied(
 
 
 @virtual
-async def test_what_comes_during_a_round_waits_for_the_next():
+async def test_read_that_arrives_during_a_round_waits_for_the_next_round():
     puppet = await serving_puppet()
     term = puppet.consensus.term
     first = [puppet.consensus.read(0, strong=True) for _ in range(5)]
@@ -162,7 +162,7 @@ async def test_what_comes_during_a_round_waits_for_the_next():
 
 
 @virtual
-async def test_a_question_that_is_repeated_during_its_round_is_answered_once():
+async def test_read_index_request_repeated_during_its_round_gets_one_reply():
     puppet = await serving_puppet()
     term = puppet.consensus.term
     for _ in range(3):
@@ -173,7 +173,7 @@ async def test_a_question_that_is_repeated_during_its_round_is_answered_once():
 
 
 @virtual
-async def test_a_round_that_is_over_lets_the_next_begin_for_other_nodes_questions():
+async def test_finished_round_starts_the_next_for_waiting_follower_reads():
     puppet = await serving_puppet()
     term = puppet.consensus.term
     puppet.say("b", ReadRequest(term, 7))
@@ -185,7 +185,7 @@ async def test_a_round_that_is_over_lets_the_next_begin_for_other_nodes_question
 
 
 @virtual
-async def test_raft12_each_round_tells_what_was_committed_when_it_began():
+async def test_each_read_round_returns_the_commit_index_at_its_start():
     puppet = await serving_puppet()
     term = puppet.consensus.term
     puppet.say("c", ReadRequest(term, 7))
@@ -201,7 +201,7 @@ async def test_raft12_each_round_tells_what_was_committed_when_it_began():
 
 
 @virtual
-async def test_the_messages_of_a_round_that_were_lost_are_made_up_for_by_heartbeats():
+async def test_heartbeats_complete_a_read_round_whose_messages_were_lost():
     puppet = await serving_puppet()
     puppet.consensus.read(0, strong=True)
     await puppet.settle()
@@ -211,7 +211,7 @@ async def test_the_messages_of_a_round_that_were_lost_are_made_up_for_by_heartbe
 
 
 @virtual
-async def test_entries_that_are_put_together_once_carry_the_latest_round():
+async def test_append_shared_between_followers_carries_the_latest_read_round():
     puppet = await serving_puppet()
     term = puppet.consensus.term
     puppet.say("b", AppendReply(term, True, 1, round=1))
@@ -224,7 +224,7 @@ async def test_entries_that_are_put_together_once_carry_the_latest_round():
 
 
 @virtual
-async def test_a_single_node_confirms_itself():
+async def test_single_node_confirms_a_strong_read_by_itself():
     cluster = await Cluster("a").start()
     await cluster.propose(b"one")
     await cluster["a"].consensus.read(0, strong=True)
@@ -234,7 +234,7 @@ async def test_a_single_node_confirms_itself():
 
 
 @virtual
-async def test_a_follower_asks_the_leader_and_answers_once_it_has_applied_as_much():
+async def test_follower_serves_a_strong_read_once_it_has_applied_the_read_index():
     puppet = await following_puppet()
     read = puppet.consensus.read(0, strong=True)
     await puppet.settle()
@@ -251,7 +251,7 @@ async def test_a_follower_asks_the_leader_and_answers_once_it_has_applied_as_muc
 
 
 @virtual
-async def test_every_answer_repeats_the_latest_round_that_it_answers():
+async def test_append_reply_echoes_the_latest_read_round():
     puppet = await following_puppet()
     say_follow(puppet, prev=(2, 3), number=5)
     assert puppet.heard(AppendReply) == [AppendReply(3, True, 2, round=5)]
@@ -266,7 +266,7 @@ async def test_every_answer_repeats_the_latest_round_that_it_answers():
 
 
 @virtual
-async def test_answers_to_other_questions_do_not_count():
+async def test_follower_ignores_replies_to_other_read_index_requests():
     puppet = await following_puppet()
     first = puppet.consensus.read(0, strong=True)
     await puppet.settle()
@@ -285,7 +285,7 @@ async def test_answers_to_other_questions_do_not_count():
 
 
 @virtual
-async def test_reads_that_come_together_share_a_question_and_later_ones_the_next():
+async def test_concurrent_reads_share_a_read_index_request_and_later_ones_the_next():
     puppet = await following_puppet()
     together = [puppet.consensus.read(0, strong=True) for _ in range(20)]
     await puppet.settle()
@@ -303,7 +303,7 @@ async def test_reads_that_come_together_share_a_question_and_later_ones_the_next
 
 
 @virtual
-async def test_the_next_question_does_not_wait_until_the_last_answer_is_applied():
+async def test_next_read_index_request_does_not_wait_for_the_last_to_be_applied():
     puppet = await following_puppet()
     puppet.consensus.read(0, strong=True)
     await puppet.settle()
@@ -315,7 +315,7 @@ async def test_the_next_question_does_not_wait_until_the_last_answer_is_applied(
 
 
 @virtual
-async def test_a_question_or_answer_that_was_lost_is_made_up_for():
+async def test_lost_read_index_request_or_reply_is_retried():
     puppet = await following_puppet()
     read = puppet.consensus.read(0, strong=True)
     await puppet.settle()
@@ -329,7 +329,7 @@ async def test_a_question_or_answer_that_was_lost_is_made_up_for():
 
 
 @virtual
-async def test_a_question_outlives_its_leader_and_is_put_to_the_next():
+async def test_pending_read_index_request_is_resent_to_the_next_leader():
     puppet = await following_puppet()
     read = puppet.consensus.read(0, strong=True)
     await puppet.settle()
@@ -345,7 +345,7 @@ async def test_a_question_outlives_its_leader_and_is_put_to_the_next():
 
 
 @virtual
-async def test_an_answer_to_a_former_life_of_the_node_does_not_count():
+async def test_read_index_reply_from_before_a_restart_is_ignored():
     puppet = await following_puppet()
     puppet.consensus.read(0, strong=True)
     await puppet.settle()
@@ -363,7 +363,7 @@ async def test_an_answer_to_a_former_life_of_the_node_does_not_count():
 
 
 @virtual
-async def test_without_a_leader_a_strong_read_is_refused_at_once():
+async def test_strong_read_without_a_leader_is_rejected_at_once():
     puppet = await following_puppet()
     puppet.node.endpoint.receiver.on_disconnected("b")
     read = puppet.consensus.read(0, strong=True)
@@ -372,7 +372,7 @@ async def test_without_a_leader_a_strong_read_is_refused_at_once():
 
 
 @virtual
-async def test_a_leader_of_an_earlier_release_is_not_asked_what_it_cannot_read():
+async def test_leader_of_an_older_release_gets_no_read_index_request():
     puppet = await following_puppet()
     say_follow(puppet, prev=(2, 3), commit=2, number=0)
     puppet.heard()
@@ -383,7 +383,7 @@ async def test_a_leader_of_an_earlier_release_is_not_asked_what_it_cannot_read()
 
 
 @virtual
-async def test_who_does_not_lead_answers_no_question():
+async def test_non_leader_does_not_answer_read_index_requests():
     puppet = await following_puppet()
     puppet.say("c", ReadRequest(3, 7))
     puppet.say("c", ReadRequest(2, 7))
@@ -391,7 +391,7 @@ async def test_who_does_not_lead_answers_no_question():
     assert not puppet.heard(ReadReply)
 
 
-def test_messages_of_the_earlier_release_and_for_it_can_be_read():
+def test_raft_messages_are_compatible_with_the_older_release_in_both_directions():
     class OldReply(msgspec.Struct, array_like=True, tag=6):
         term: int
         accepted: bool
@@ -411,7 +411,7 @@ def test_messages_of_the_earlier_release_and_for_it_can_be_read():
 
 
 @virtual
-async def test_a_read_waits_for_the_index_that_it_names():
+async def test_read_waits_for_its_min_index():
     puppet = await following_puppet()
     await puppet.consensus.read(2, strong=False)
     read, further = puppet.consensus.read(3, strong=False), puppet.consensus.read(4, strong=False)
@@ -426,7 +426,7 @@ async def test_a_read_waits_for_the_index_that_it_names():
 
 
 @virtual
-async def test_a_strong_read_waits_for_the_index_that_it_names_too():
+async def test_strong_read_also_waits_for_its_min_index():
     puppet = await following_puppet()
     read = puppet.consensus.read(3, strong=True)
     await puppet.settle()
@@ -438,7 +438,7 @@ async def test_a_strong_read_waits_for_the_index_that_it_names_too():
 
 
 @virtual
-async def test_an_installed_snapshot_answers_who_waited_for_what_it_covers():
+async def test_installed_snapshot_wakes_reads_waiting_for_an_index_that_it_covers():
     cluster = await Cluster(snapshot_entries=20, trailing_entries=5).start()
     await cluster.propose(b"one")
     name = cluster.followers()[0].name
@@ -452,7 +452,7 @@ async def test_an_installed_snapshot_answers_who_waited_for_what_it_covers():
 
 
 @virtual
-async def test_every_read_ends_by_its_deadline_and_says_what_was_missing():
+async def test_read_that_times_out_reports_what_it_was_waiting_for():
     puppet = await serving_puppet()
     began = puppet.cluster.loop.time()
     unknown = puppet.consensus.read(5, strong=False)
@@ -463,7 +463,7 @@ async def test_every_read_ends_by_its_deadline_and_says_what_was_missing():
 
 
 @virtual
-async def test_a_read_that_nobody_confirms_ends_by_its_deadline():
+async def test_unconfirmed_strong_read_fails_by_its_deadline():
     puppet = await following_puppet()
     read = puppet.consensus.read(0, strong=True)
     for _ in range(40):
@@ -474,7 +474,7 @@ async def test_a_read_that_nobody_confirms_ends_by_its_deadline():
 
 
 @virtual
-async def test_reads_that_wait_are_bounded_and_those_given_up_leave_their_place():
+async def test_waiting_reads_are_limited_and_cancelled_ones_free_their_slot():
     puppet = await serving_puppet(max_waiting_reads=3)
     reads = [puppet.consensus.read(9, strong=False) for _ in range(2)]
     reads.append(puppet.consensus.read(0, strong=True))
@@ -489,7 +489,7 @@ async def test_reads_that_wait_are_bounded_and_those_given_up_leave_their_place(
 
 
 @virtual
-async def test_who_waits_for_a_question_is_asked_for_when_those_before_have_gone():
+async def test_queued_read_gets_a_read_index_request_after_earlier_reads_are_cancelled():
     puppet = await following_puppet()
     first = puppet.consensus.read(0, strong=True)
     await puppet.settle()
@@ -504,7 +504,7 @@ async def test_who_waits_for_a_question_is_asked_for_when_those_before_have_gone
 
 
 @virtual
-async def test_a_node_that_stops_lets_nobody_wait():
+async def test_stopping_node_fails_all_waiting_reads():
     for end in ("stop", "halt"):
         puppet = await following_puppet()
         reads = [puppet.consensus.read(9, strong=False), puppet.consensus.read(0, strong=True)]
@@ -522,7 +522,7 @@ async def test_a_node_that_stops_lets_nobody_wait():
 
 
 @virtual
-async def test_raft12_a_cut_off_leader_answers_no_strong_read_and_marks_the_others():
+async def test_partitioned_leader_serves_no_strong_read_and_shows_its_stale_index():
     cluster = await Cluster().start()
     await cluster.propose(b"one")
     old = cluster.leader
@@ -552,7 +552,7 @@ async def test_raft12_a_cut_off_leader_answers_no_strong_read_and_marks_the_othe
 
 
 @virtual
-async def test_raft12_a_leader_whose_followers_are_stopped_answers_no_strong_read():
+async def test_leader_with_suspended_followers_serves_no_strong_read():
     cluster = await Cluster().start()
     await cluster.propose(b"one")
     leader = cluster.leader
@@ -565,7 +565,7 @@ async def test_raft12_a_leader_whose_followers_are_stopped_answers_no_strong_rea
 
 
 @virtual
-async def test_strong_reads_over_all_nodes_take_few_rounds():
+async def test_concurrent_strong_reads_on_all_nodes_share_few_rounds():
     cluster = await Cluster().start()
     await cluster.propose(b"one")
     consensuses = [member.consensus for member in cluster.members.values()]
@@ -575,7 +575,7 @@ async def test_strong_reads_over_all_nodes_take_few_rounds():
 
 @pytest.mark.parametrize("seed", range(4))
 @virtual
-async def test_a_strong_read_anywhere_shows_all_that_was_acknowledged_before(seed: int):
+async def test_strong_read_on_any_node_sees_every_earlier_acknowledged_write(seed: int):
     """Over a network that loses, repeats and reorders, with leaders cut off again and again."""
     cluster = await Cluster(seed=seed).start()
     await cluster.elected()

@@ -62,7 +62,7 @@ def leader_of(nodes: dict[str, Node]) -> Node | None:
     return next((n for n in nodes.values() if n.consensus.leading_term is not None), None)
 
 
-def test_a_cluster_lives_and_comes_back(tmp_path: Path):
+def test_real_cluster_replicates_and_recovers_after_restarts(tmp_path: Path):
     members = members_on_loopback()
 
     async def live() -> None:
@@ -103,7 +103,7 @@ def test_a_cluster_lives_and_comes_back(tmp_path: Path):
     uvloop.run(come_back())
 
 
-def test_a_node_refuses_anothers_directory_and_a_second_process(tmp_path: Path):
+def test_node_rejects_the_directory_of_another_node_and_a_second_process(tmp_path: Path):
     members = members_on_loopback()
 
     async def run() -> None:

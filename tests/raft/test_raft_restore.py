@@ -90,7 +90,7 @@ async def test_a_replaced_disk_joins_a_restored_cluster_and_catches_up_before_it
 
 
 @virtual
-async def test_a_restored_node_ignores_the_founders_of_another_origin():
+async def test_restored_node_ignores_founders_from_another_backup():
     cluster = Cluster()
     restore(cluster, "a")
     await cluster.start("a")
@@ -99,7 +99,7 @@ async def test_a_restored_node_ignores_the_founders_of_another_origin():
     assert cluster["a"].consensus.standing == "blank"
 
 
-def test_the_handshake_separates_origins_and_foundings():
+def test_handshake_rejects_peers_from_another_backup_or_bootstrap():
     empty, waiting, other_backup = ({}, {ORIGIN: 7}, {ORIGIN: 8})
     old, first, second = {"a": 1}, {ORIGIN: 7, "a": 1}, {ORIGIN: 7, "a": 2}
 

@@ -17,7 +17,7 @@ from timeball.cluster.raft.storage.memory_log import Entry, MemoryLog
 from timeball.cluster.raft.transport.messages import AppendReply, Message
 
 
-def test_the_default_settings_are_valid():
+def test_default_raft_settings_are_valid():
     RaftSettings().validate()
     CommitSettings().validate()
 
@@ -42,18 +42,18 @@ def test_the_default_settings_are_valid():
         ({"cluster": "x" * 65}, "cluster"),
     ],
 )
-def test_settings_that_contradict_one_another_are_refused(wrong: dict, told: str):
+def test_contradictory_raft_settings_are_rejected(wrong: dict, told: str):
     with pytest.raises(ValueError, match=told):
         RaftSettings(**wrong).validate()
 
 
 @pytest.mark.parametrize("name", CommitSettings.__struct_fields__)
-def test_commit_settings_are_checked(name: str):
+def test_invalid_group_commit_settings_are_rejected(name: str):
     with pytest.raises(ValueError, match=name):
         CommitSettings(**{name: -1}).validate()
 
 
-def test_new_work_is_refused_before_proposals_expire():
+def test_settings_reject_new_work_before_proposals_would_expire():
     with pytest.raises(ValueError, match="less than deadline_s"):
         CommitSettings(max_wait_s=5.0).validate()
 
@@ -65,7 +65,7 @@ def test_two_majorities_share_a_member(members: int):
 
 
 @given(votes=st.lists(st.sampled_from("abcdexyz"), max_size=20), members=st.sampled_from("135"))
-def test_a_ballot_is_won_by_a_majority_of_different_members(votes: list[str], members: str):
+def test_election_is_won_by_a_majority_of_distinct_members(votes: list[str], members: str):
     voters = "abcde"[: int(members)]
     ballot = Ballot(1, voters, "a", pre_vote=False)
     for voter in votes:
@@ -75,7 +75,7 @@ def test_a_ballot_is_won_by_a_majority_of_different_members(votes: list[str], me
     assert ballot.unanswered() == sorted(set(voters) - granted)
 
 
-def test_a_longer_log_of_an_older_term_is_not_current():
+def test_longer_log_with_an_older_term_is_not_up_to_date():
     assert log_is_current(2, 1, 1, 9)
     assert log_is_current(2, 5, 2, 5)
     assert not log_is_current(1, 9, 2, 1)
@@ -83,7 +83,7 @@ def test_a_longer_log_of_an_older_term_is_not_current():
 
 
 @given(seed=st.integers(0, 1000))
-def test_deadlines_are_drawn_from_the_handed_in_generator(seed: int):
+def test_election_deadlines_come_from_the_injected_random_generator(seed: int):
     settings = RaftSettings()
     timer = ElectionTimer(settings, random.Random(seed))
     timer.reset(100.0)
@@ -107,7 +107,7 @@ class CountingRandom(random.Random):
         return super().uniform(a, b)
 
 
-def test_a_patience_is_drawn_for_each_election_and_not_for_each_message():
+def test_election_timeout_is_drawn_per_election_not_per_message():
     settings, rng = RaftSettings(), CountingRandom(1)
     timer = ElectionTimer(settings, rng)
     timer.reset(0.0)
@@ -120,7 +120,7 @@ def test_a_patience_is_drawn_for_each_election_and_not_for_each_message():
     assert timer.deadline != first
 
 
-def test_a_leader_that_is_heard_after_a_broken_link_has_the_full_time_again():
+def test_leader_message_after_a_broken_link_restores_the_full_election_timeout():
     settings = RaftSettings()
     timer = ElectionTimer(settings, random.Random(1))
     timer.reset(0.0)
@@ -131,7 +131,7 @@ def test_a_leader_that_is_heard_after_a_broken_link_has_the_full_time_again():
     assert timer.deadline == 1.0 + full
 
 
-def test_a_late_check_is_excused_once_until_the_next_reset():
+def test_late_election_timer_check_gets_one_extension_until_the_next_reset():
     settings = RaftSettings()
     timer = ElectionTimer(settings, random.Random(1))
     timer.reset(0.0)
@@ -143,7 +143,7 @@ def test_a_late_check_is_excused_once_until_the_next_reset():
     assert timer.due(20.0 + 3 * settings.tick_s)
 
 
-def test_a_rest_ends_before_any_deadline_and_does_not_use_up_the_excuse():
+def test_idle_sleep_ends_before_the_election_deadline_and_keeps_the_extension():
     settings = RaftSettings()
     timer, rest_s = ElectionTimer(settings, random.Random(1)), settings.heartbeat_s
     timer.reset(0.0)
@@ -155,7 +155,7 @@ def test_a_rest_ends_before_any_deadline_and_does_not_use_up_the_excuse():
     assert not timer.due(5.0), "this stall is the first"
 
 
-def test_a_success_never_moves_next_back():
+def test_successful_append_reply_never_lowers_the_next_index():
     progress = FollowerProgress(5, 0.0, SendWindow(100, 100))
     progress.accepted(4)
     assert (progress.state, progress.next) == (State.REPLICATING, 5)
@@ -167,7 +167,7 @@ def test_a_success_never_moves_next_back():
     assert (progress.next, progress.match) == (13, 9)
 
 
-def test_flight_is_bounded_and_freed_by_answers():
+def test_appends_in_flight_are_limited_and_replies_free_their_slots():
     progress = FollowerProgress(1, 0.0, SendWindow(100, 100))
     progress.accepted(0)
     progress.sent(3, 100, 0, 0.0)
@@ -178,7 +178,7 @@ def test_flight_is_bounded_and_freed_by_answers():
     assert progress.may_replicate
 
 
-def test_only_the_refusal_of_the_outstanding_probe_counts():
+def test_only_the_rejection_of_the_outstanding_probe_is_acted_on():
     progress = FollowerProgress(10, 0.0, SendWindow(100, 100))
     progress.sent(9, 0, 0, 0.0)
     assert not progress.refused(AppendReply(1, False, 7), 3)
@@ -187,7 +187,7 @@ def test_only_the_refusal_of_the_outstanding_probe_counts():
     assert progress.may_probe
 
 
-def test_a_refusal_below_what_was_matched_is_stale():
+def test_rejection_below_the_match_index_is_ignored_as_stale():
     progress = FollowerProgress(10, 0.0, SendWindow(100, 100))
     progress.accepted(9)
     assert not progress.refused(AppendReply(1, False, 9), 1)
@@ -195,7 +195,7 @@ def test_a_refusal_below_what_was_matched_is_stale():
     assert progress.next == 10, "never below what was matched"
 
 
-def test_a_new_connection_forgets_what_was_matched():
+def test_new_connection_resets_the_match_index():
     progress = FollowerProgress(10, 0.0, SendWindow(100, 100))
     progress.accepted(9)
     progress.restart(20)
@@ -213,7 +213,7 @@ def log_of(terms: list[int], base: int = 0) -> MemoryLog:
 
 
 @given(terms=terms, forget=st.integers(0, 30), base=st.integers(0, 100))
-def test_the_log_finds_by_index_whatever_it_has_forgotten(terms: list[int], forget: int, base: int):
+def test_log_lookup_by_index_works_after_compaction(terms: list[int], forget: int, base: int):
     log = log_of(terms, base)
     forget = min(forget, len(terms))
     log.forget_to(base + forget)
@@ -229,7 +229,9 @@ def test_the_log_finds_by_index_whatever_it_has_forgotten(terms: list[int], forg
 
 
 @given(terms=terms, start=st.integers(1, 30), entries=st.integers(1, 5), size=st.integers(1, 9))
-def test_slices_are_bounded_but_never_empty(terms: list[int], start: int, entries: int, size: int):
+def test_log_slices_are_bounded_but_never_empty(
+    terms: list[int], start: int, entries: int, size: int
+):
     log = log_of(terms)
     start = min(start, len(terms))
     chosen = log.slice(start, entries, size)
@@ -240,7 +242,9 @@ def test_slices_are_bounded_but_never_empty(terms: list[int], start: int, entrie
 
 
 @given(terms=terms, index=st.integers(1, 30), floor=st.integers(0, 30), term=st.integers(0, 6))
-def test_the_log_finds_the_bounds_of_a_term(terms: list[int], index: int, floor: int, term: int):
+def test_log_finds_the_first_and_last_index_of_a_term(
+    terms: list[int], index: int, floor: int, term: int
+):
     log = log_of(terms)
     index = min(index, len(terms))
     floor = min(floor, index - 1)
@@ -251,7 +255,7 @@ def test_the_log_finds_the_bounds_of_a_term(terms: list[int], index: int, floor:
     assert upto == max([i for i in range(1, index + 1) if terms[i - 1] <= term], default=0)
 
 
-def test_the_log_refuses_gaps_and_falling_terms():
+def test_log_rejects_index_gaps_and_decreasing_terms():
     log = log_of([1, 3])
     with pytest.raises(AssertionError, match="consecutive"):
         log.append(Entry(b"", 4, 3))
@@ -312,7 +316,7 @@ def test_message_tags_and_fields_do_not_change():
     }
 
 
-def test_messages_with_impossible_types_are_refused():
+def test_messages_with_wrong_field_types_are_rejected():
     for wrong in ([9, "1"], [9, True], [9], [99, 1], {"term": 1}, [5, 1, 1, 1, 1, [[1, "x"]]]):
         with pytest.raises(msgspec.MsgspecError):
             msgspec.msgpack.decode(msgspec.msgpack.encode(wrong), type=Message)

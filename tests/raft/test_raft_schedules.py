@@ -25,8 +25,9 @@ from timeball.cluster.raft.transport.messages import (
 )
 
 
+# Defect F6 of decision 0002.
 @virtual
-async def test_f6_an_acknowledgement_that_two_elections_overtook_commits_nothing():
+async def test_acknowledgement_delayed_past_two_elections_commits_nothing():
     """b acknowledges six entries; the answer is late. The entries are overwritten, and the same
     node leads again with others at their places, which b does not hold."""
     puppet = await Puppet.start("abcde")
@@ -53,7 +54,7 @@ async def test_f6_an_acknowledgement_that_two_elections_overtook_commits_nothing
 @pytest.mark.parametrize("power_lost", [False, True], ids=["killed", "without power"])
 @pytest.mark.parametrize("seed", range(4))
 @virtual
-async def test_raft05_a_voter_killed_right_after_its_vote_makes_no_second_leader(
+async def test_voter_killed_right_after_voting_does_not_elect_a_second_leader(
     seed: int, power_lost: bool
 ):
     cluster = await Cluster(seed=seed).start()
@@ -87,8 +88,9 @@ async def test_raft05_a_voter_killed_right_after_its_vote_makes_no_second_leader
     await cluster.propose(b"one")
 
 
+# Defect F8 of decision 0002.
 @virtual
-async def test_f8_a_node_that_lacks_an_acknowledged_entry_is_not_elected():
+async def test_node_that_lacks_an_acknowledged_entry_is_not_elected():
     cluster = await Cluster().start()
     await cluster.propose(b"one")
     leader = cluster.leader
@@ -113,8 +115,9 @@ async def test_f8_a_node_that_lacks_an_acknowledged_entry_is_not_elected():
     assert behind.machine.entries() == [b"one", b"acknowledged"]
 
 
+# Defect C1 of decision 0002.
 @virtual
-async def test_c1_what_nobody_else_holds_is_not_committed_after_a_restart():
+async def test_restarted_leader_does_not_commit_entries_that_only_it_holds():
     """A node learnt of a commit beyond its log, restarts, leads, and is asked to acknowledge."""
     puppet = await Puppet.start()
     puppet.follow((1, b"1"), (1, b"2"), commit=9)
@@ -132,8 +135,9 @@ async def test_c1_what_nobody_else_holds_is_not_committed_after_a_restart():
     assert puppet.node.machine.entries() == [b"1", b"2", b"nobody else holds it"]
 
 
+# Defect F11 of decision 0002.
 @virtual
-async def test_f11c_the_pieces_of_an_old_snapshot_that_come_late_install_nothing():
+async def test_delayed_chunks_of_an_old_snapshot_install_nothing():
     cluster = await Cluster(
         snapshot_entries=20, trailing_entries=1, snapshot_chunk_bytes=60
     ).start()
@@ -191,8 +195,9 @@ class WatchedDisk(SimDisk):
         super().remove(path)
 
 
+# Defects F2 and F3 of decision 0002.
 @virtual
-async def test_f2_f3_raft01_a_node_that_dies_at_any_moment_of_its_snapshot_loses_nothing():
+async def test_node_killed_at_any_point_of_its_snapshot_loses_nothing():
     settings = {"snapshot_entries": 1000, "segment_bytes": 300, "trailing_entries": 1}
     cluster = Cluster("a", **settings)
     disk = cluster["a"].disk = WatchedDisk()
@@ -221,7 +226,7 @@ async def test_f2_f3_raft01_a_node_that_dies_at_any_moment_of_its_snapshot_loses
 
 @pytest.mark.parametrize("moment", range(8))
 @virtual
-async def test_raft01_all_three_killed_in_the_middle_of_their_snapshots_lose_nothing(moment: int):
+async def test_all_nodes_killed_during_their_snapshots_lose_nothing(moment: int):
     cluster = Cluster(seed=moment, snapshot_entries=10**9, trailing_entries=1, segment_bytes=1000)
     await cluster.start()
     proposed = [b"%d" % n for n in range(140)]
@@ -246,8 +251,9 @@ async def test_raft01_all_three_killed_in_the_middle_of_their_snapshots_lose_not
         assert member.machine.entries() == proposed
 
 
+# Defect L1 of decision 0002.
 @virtual
-async def test_l1_both_followers_with_tails_of_their_own_and_much_newer_data_are_reconciled():
+async def test_two_followers_with_divergent_tails_catch_up_with_much_newer_data():
     """The stock engine stayed down for good: its answers to the one and the other fought."""
     cluster = await Cluster().start()
     await cluster.propose(b"one")
@@ -281,7 +287,7 @@ async def test_l1_both_followers_with_tails_of_their_own_and_much_newer_data_are
 
 
 @virtual
-async def test_raft05_200_restarts_of_all_at_once_under_load_lose_nothing():
+async def test_repeated_restarts_of_all_nodes_under_load_lose_nothing():
     rng = random.Random(5)
     cluster = Cluster(seed=5, snapshot_entries=50, trailing_entries=5, segment_bytes=2000)
     checker = Checker()
@@ -365,7 +371,7 @@ def _a_third_of_a_second_away(cluster: Cluster, _leader: str, _f: str, _g: str) 
     ],
 )
 @virtual
-async def test_raft14_the_cluster_serves_while_links_fail_and_soon_after(fault, flaps, floor):
+async def test_cluster_serves_during_link_failures_and_soon_after(fault, flaps, floor):
     """Of the seconds, something is acknowledged in at least the given share; entries agree
     throughout; and within ten seconds after the links are mended all is well."""
     cluster = Cluster(seed=3, snapshot_entries=100, trailing_entries=20)

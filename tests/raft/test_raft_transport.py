@@ -145,7 +145,7 @@ async def shake_hands(
     return transcript
 
 
-async def test_members_find_each_other_and_talk_both_ways(net: Net):
+async def test_members_connect_and_exchange_messages_in_both_directions(net: Net):
     a, b = await net.start("a"), await net.start("b")
     await until(lambda: net.receivers["a"].connected and net.receivers["b"].connected)
     a.send("b", TimeoutNow(1))
@@ -155,7 +155,7 @@ async def test_members_find_each_other_and_talk_both_ways(net: Net):
     assert net.receivers["b"].messages == [("a", TimeoutNow(1))]
 
 
-async def test_order_is_kept_and_nothing_is_sent_twice(net: Net):
+async def test_transport_delivers_messages_in_order_without_duplicates(net: Net):
     a, _ = await net.start("a"), await net.start("b")
     await until(lambda: net.receivers["a"].connected)
     for term in range(500):
@@ -164,7 +164,8 @@ async def test_order_is_kept_and_nothing_is_sent_twice(net: Net):
     assert [m.term for _, m in net.receivers["b"].messages] == list(range(500))
 
 
-async def test_h1_a_peer_that_comes_back_is_found_again_soon(net: Net):
+# Defect H1 of decision 0002.
+async def test_restarted_peer_is_reconnected_quickly(net: Net):
     await net.start("a")
     b = await net.start("b")
     await until(lambda: net.receivers["a"].connected)
@@ -175,8 +176,9 @@ async def test_h1_a_peer_that_comes_back_is_found_again_soon(net: Net):
         await until(lambda: len(net.receivers["a"].connected) == 2)
 
 
+# Defect H1 of decision 0002.
 @pytest.mark.parametrize("blind", ["a", "b"])
-async def test_h1_one_blocked_direction_of_dialling_is_enough(net: Net, blind: str):
+async def test_peers_connect_when_only_one_of_them_can_dial(net: Net, blind: str):
     other = "b" if blind == "a" else "a"
     await net.start(blind, members={other: ("127.0.0.1", free_ports(1)[0])})
     await net.start(other)
@@ -185,13 +187,14 @@ async def test_h1_one_blocked_direction_of_dialling_is_enough(net: Net, blind: s
     await until(lambda: net.receivers[other].messages)
 
 
-async def test_h1_names_are_resolved_and_an_unknown_one_harms_nothing(net: Net):
+# Defect H1 of decision 0002.
+async def test_host_names_are_resolved_and_an_unknown_name_affects_no_other_peer(net: Net):
     await net.start("a", members={"b": ("no-such-host.invalid", 1)})
     await net.start("b", members={"a": ("localhost", net.members["a"][1])})
     await until(lambda: net.receivers["a"].connected)
 
 
-async def test_a_restarted_peer_is_told_as_gone_and_back(net: Net):
+async def test_peer_restart_is_reported_as_a_disconnect_and_a_connect(net: Net):
     """A newer connection from the same dialler means a new process behind it."""
     await net.start("a", members={"b": ("127.0.0.1", free_ports(1)[0])})
     for _ in range(2):
@@ -202,7 +205,7 @@ async def test_a_restarted_peer_is_told_as_gone_and_back(net: Net):
     await until(lambda: receiver.connected == ["b", "b"] and receiver.disconnected == ["b"])
 
 
-async def test_a_silent_connection_is_given_up(net: Net):
+async def test_silent_connection_is_closed(net: Net):
     await net.start("a", members={"b": ("127.0.0.1", free_ports(1)[0])})
     reader, writer = await net.dial()
     await shake_hands(reader, writer)
@@ -210,7 +213,7 @@ async def test_a_silent_connection_is_given_up(net: Net):
     await until(lambda: net.receivers["a"].disconnected)
 
 
-async def test_a_quiet_connection_is_kept_by_pings(net: Net):
+async def test_idle_connection_is_kept_alive_by_pings(net: Net):
     await net.start("a")
     await net.start("b")
     await until(lambda: net.receivers["a"].connected)
@@ -218,6 +221,7 @@ async def test_a_quiet_connection_is_kept_by_pings(net: Net):
     assert net.receivers["a"].disconnected == []
 
 
+# Defect F5 of decision 0002.
 @pytest.mark.parametrize(
     "said",
     [
@@ -238,7 +242,7 @@ async def test_a_quiet_connection_is_kept_by_pings(net: Net):
     ],
     ids=lambda said: said[4:20].hex() or said.hex() or "silence",
 )
-async def test_f5_raft20_a_stranger_is_shown_the_door(net: Net, said: bytes):
+async def test_unauthenticated_peer_that_sends_garbage_is_disconnected(net: Net, said: bytes):
     await net.start("a")
     reader, writer = await net.dial()
     writer.write(said)
@@ -247,6 +251,7 @@ async def test_f5_raft20_a_stranger_is_shown_the_door(net: Net, said: bytes):
     assert net.receivers["a"].connected == []
 
 
+# Defect F5 of decision 0002.
 @pytest.mark.parametrize(
     "said",
     [
@@ -258,7 +263,7 @@ async def test_f5_raft20_a_stranger_is_shown_the_door(net: Net, said: bytes):
     ],
     ids=["no member", "for another node", "of another cluster", "too long", "2 GiB"],
 )
-async def test_f5_raft20_a_stranger_gets_no_challenge(net: Net, said: bytes):
+async def test_invalid_hello_is_disconnected_at_once_without_a_challenge(net: Net, said: bytes):
     """It is closed for what it said, not when its time is over."""
     await net.start("a", settings=RaftSettings(handshake_timeout_s=60))
     reader, writer = await net.dial()
@@ -275,7 +280,8 @@ class Exploit:
         return (setattr, (Exploit, "ran", True))
 
 
-async def test_f5_raft20_nothing_is_unpickled_before_or_after_the_handshake(net: Net):
+# Defect F5 of decision 0002.
+async def test_nothing_is_unpickled_before_or_after_the_handshake(net: Net):
     await net.start("a")
     reader, writer = await net.dial()
     writer.write(frame(pickle.dumps(Exploit())))
@@ -289,7 +295,7 @@ async def test_f5_raft20_nothing_is_unpickled_before_or_after_the_handshake(net:
     assert not Exploit.ran
 
 
-async def test_raft16_disks_of_two_foundings_do_not_meet(net: Net, caplog):
+async def test_nodes_of_separately_bootstrapped_clusters_do_not_connect(net: Net, caplog):
     net.foundings = {"a": "1" * 16, "b": "2" * 16}
     await net.start("a")
     await net.start("b")
@@ -299,20 +305,20 @@ async def test_raft16_disks_of_two_foundings_do_not_meet(net: Net, caplog):
 
 
 @pytest.mark.parametrize("foundings", [{}, {"a": "1"}, {"b": "1"}, {"a": "1", "b": "1"}], ids=str)
-async def test_raft16_a_disk_without_a_cluster_meets_any(net: Net, foundings: dict[str, str]):
+async def test_blank_node_connects_to_a_peer_of_any_bootstrap(net: Net, foundings: dict[str, str]):
     net.foundings = foundings
     await net.start("a")
     await net.start("b")
     await until(lambda: net.receivers["a"].connected and net.receivers["b"].connected)
 
 
-async def test_raft16_a_member_that_is_led_to_itself_meets_nobody(net: Net):
+async def test_node_rejects_a_connection_to_itself(net: Net):
     await net.start("a", members={"b": net.members["a"]})
     await until(lambda: net.networks["a"].refusals >= 2)
     assert net.receivers["a"].connected == []
 
 
-async def test_raft20_a_dialler_without_the_secret_is_refused(net: Net):
+async def test_dialling_peer_without_the_secret_is_rejected(net: Net):
     await net.start("a")
     reader, writer = await net.dial()
     await shake_hands(reader, writer, b"another secret, as long")
@@ -320,7 +326,7 @@ async def test_raft20_a_dialler_without_the_secret_is_refused(net: Net):
     assert net.receivers["a"].connected == []
 
 
-async def test_raft20_a_listener_without_the_secret_is_refused(net: Net):
+async def test_listening_peer_without_the_secret_is_rejected(net: Net):
     await net.start("a")
     await net.start("b", secret=b"another secret, as long")
     await until(lambda: net.networks["a"].refusals > 3)
@@ -328,7 +334,7 @@ async def test_raft20_a_listener_without_the_secret_is_refused(net: Net):
     assert net.receivers["b"].connected == []
 
 
-async def test_raft20_a_replayed_handshake_is_refused(net: Net):
+async def test_replayed_handshake_is_rejected(net: Net):
     await net.start("a")
     reader, writer = await net.dial()
     transcript = await shake_hands(reader, writer)
@@ -346,7 +352,7 @@ async def test_raft20_a_replayed_handshake_is_refused(net: Net):
     assert len(net.receivers["a"].connected) == before
 
 
-async def test_raft20_a_reflected_proof_is_refused():
+async def test_reflected_handshake_proof_is_rejected():
     transcript = Transcript(SECRET, Hello(VERSION, CLUSTER, "", "b", "a", b"n" * 32), b"m" * 32)
     transcript.check("dialler", transcript.proof("dialler"))
     with pytest.raises(PeerRejected):
@@ -365,13 +371,13 @@ async def test_raft20_a_reflected_proof_is_refused():
         Hello(VERSION, CLUSTER, "", "b", "a", b"o" * 32),
     ],
 )
-async def test_raft20_a_proof_is_bound_to_all_that_was_said(changed: Hello):
+async def test_handshake_proof_covers_every_field_of_the_hello(changed: Hello):
     transcript = Transcript(SECRET, Hello(VERSION, CLUSTER, "", "b", "a", b"n" * 32), b"m" * 32)
     with pytest.raises(PeerRejected):
         Transcript(SECRET, changed, b"m" * 32).check("dialler", transcript.proof("dialler"))
 
 
-async def test_raft20_a_forged_repeated_or_damaged_frame_ends_the_connection(net: Net):
+async def test_forged_replayed_or_corrupted_frame_closes_the_connection(net: Net):
     await net.start("a")
     body = msgspec.msgpack.encode(TimeoutNow(1))
     other = msgspec.msgpack.encode(TimeoutNow(2))
@@ -392,7 +398,7 @@ async def test_raft20_a_forged_repeated_or_damaged_frame_ends_the_connection(net
         assert [message for _, message in net.receivers["a"].messages] == sound
 
 
-async def test_raft20_a_member_cannot_send_more_than_a_frame_holds(net: Net):
+async def test_frame_over_the_size_limit_is_rejected_even_from_a_member(net: Net):
     await net.start("a")
     reader, writer = await net.dial()
     await shake_hands(reader, writer)
@@ -403,7 +409,7 @@ async def test_raft20_a_member_cannot_send_more_than_a_frame_holds(net: Net):
             pass
 
 
-async def test_raft20_slow_strangers_are_closed_after_the_deadline(net: Net):
+async def test_slow_unauthenticated_connections_are_closed_at_the_deadline(net: Net):
     await net.start("a")
     reader, writer = await net.dial()
 
@@ -420,7 +426,7 @@ async def test_raft20_slow_strangers_are_closed_after_the_deadline(net: Net):
     await asyncio.gather(slow, return_exceptions=True)
 
 
-async def test_raft20_of_strangers_beyond_the_limit_the_oldest_are_closed_at_once(net: Net):
+async def test_oldest_unauthenticated_connections_are_closed_beyond_the_limit(net: Net):
     await net.start("a", settings=RaftSettings(handshake_timeout_s=60, max_unauthenticated=5))
     strangers = [await net.dial() for _ in range(5)]
     await until(lambda: len(net.networks["a"]._unauthenticated) == 5)
@@ -434,7 +440,7 @@ async def test_raft20_of_strangers_beyond_the_limit_the_oldest_are_closed_at_onc
 
 
 @pytest.mark.parametrize("blind", ["a", "b"])
-async def test_raft20_idle_strangers_keep_no_member_out(net: Net, blind: str):
+async def test_idle_unauthenticated_connections_do_not_lock_out_a_member(net: Net, blind: str):
     """Not even three hundred, of whom each comes back when it is closed; whoever dials."""
     settings = RaftSettings(handshake_timeout_s=60, max_unauthenticated=5)
     (nowhere,) = free_ports(1)
@@ -490,13 +496,13 @@ async def test_a_weak_secret_is_refused():
         TcpNetwork("a", members, CLUSTER, b"short", SETTINGS, lambda: 0.0, random.Random(1))
 
 
-async def test_a_proof_must_be_one():
+async def test_empty_handshake_proof_is_rejected():
     transcript = Transcript(SECRET, Hello(VERSION, CLUSTER, "", "b", "a", b"n" * 32), b"m" * 32)
     with pytest.raises(PeerRejected):
         transcript.check("dialler", Proof(b""))
 
 
-async def test_refusals_are_logged_now_and_then_and_counted_always(
+async def test_peer_rejections_are_always_counted_but_logged_at_a_limited_rate(
     caplog: pytest.LogCaptureFixture,
 ):
     now = 0.0
@@ -514,7 +520,7 @@ async def test_refusals_are_logged_now_and_then_and_counted_always(
     assert second.endswith("(49 similar messages suppressed)")
 
 
-async def test_the_parts_of_a_long_message_are_announced_before_it_is_whole(net: Net):
+async def test_receiver_is_notified_of_a_long_message_before_it_is_complete(net: Net):
     a = await net.start("a")
     await net.start("b")
     heard = net.receivers["b"]

@@ -59,7 +59,7 @@ def world():
     assert world.loop.failures == []
 
 
-def test_a_killed_process_does_nothing_any_more(world: World):
+def test_killed_simulated_process_runs_no_more_callbacks(world: World):
     one = world.process("one")
     world.process("two")
     world.at(2.5, one.kill)
@@ -68,7 +68,7 @@ def test_a_killed_process_does_nothing_any_more(world: World):
     assert world.beats("two") == [1, 2, 3, 4]
 
 
-def test_a_stopped_process_goes_on_where_it_was(world: World):
+def test_suspended_simulated_process_resumes_where_it_stopped(world: World):
     one = world.process("one")
     world.at(1.5, one.stop)
     world.at(3.25, one.resume)
@@ -76,7 +76,7 @@ def test_a_stopped_process_goes_on_where_it_was(world: World):
     assert world.beats("one") == [1, 3.25, 4.25]
 
 
-def test_what_takes_time_holds_up_its_own_process_alone(world: World):
+def test_slow_simulated_work_delays_only_its_own_process(world: World):
     one = world.process("one")
     world.process("two")
     one.call_at(1.5, world.loop.consume, 2)
@@ -85,7 +85,7 @@ def test_what_takes_time_holds_up_its_own_process_alone(world: World):
     assert world.beats("two") == [1, 2, 3, 4]
 
 
-def test_the_later_parts_of_a_long_turn_come_before_the_next_turn(world: World):
+def test_rest_of_a_long_loop_iteration_runs_before_the_next_iteration(world: World):
     one = Process(world.loop, "one")
     done: list[str] = []
 
@@ -106,7 +106,7 @@ def test_the_later_parts_of_a_long_turn_come_before_the_next_turn(world: World):
     assert done[3:] == ["at once"]
 
 
-def test_callbacks_that_chase_one_another_are_found(world: World):
+def test_simulator_detects_a_spinning_event_loop(world: World):
     def again() -> None:
         world.loop.call_soon(again)
 
@@ -115,7 +115,7 @@ def test_callbacks_that_chase_one_another_are_found(world: World):
         world.run_to(2)
 
 
-def test_what_a_process_raises_is_a_failure_of_the_run():
+def test_exception_in_a_simulated_process_fails_the_run():
     loop = SimLoop()
 
     async def fail() -> None:
@@ -158,7 +158,7 @@ class Written:
         return self.disk.open(PATH).read(0, 100)
 
 
-def test_a_sync_takes_its_time(world: World):
+def test_simulated_sync_takes_virtual_time(world: World):
     written = Written(world, b"abc", synced=0)
     written.disk.sync_s = 1
     ends: list[float] = []
@@ -168,7 +168,7 @@ def test_a_sync_takes_its_time(world: World):
     assert 3.5 <= ends[0] <= 4.5
 
 
-def test_a_crash_keeps_what_was_synced(world: World):
+def test_simulated_crash_keeps_synced_data(world: World):
     for seed in range(20):
         written = Written(world, b"abc", b"def", synced=1)
         written.disk.crash(random.Random(seed))
@@ -176,7 +176,7 @@ def test_a_crash_keeps_what_was_synced(world: World):
 
 
 @pytest.mark.parametrize(("dies_at", "kept"), [(3.1, set(range(4))), (5, {3})])
-def test_who_dies_during_a_sync_has_written_and_not_synced(
+def test_process_killed_during_a_sync_leaves_its_data_written_but_unsynced(
     world: World, dies_at: float, kept: set[int]
 ):
     written = Written(world, b"abc", synced=0)
@@ -195,7 +195,7 @@ def test_who_dies_during_a_sync_has_written_and_not_synced(
     assert sizes == kept
 
 
-def test_who_dies_during_a_sync_does_nothing_after_it(world: World):
+def test_process_killed_during_a_sync_runs_nothing_after_it(world: World):
     written = Written(world, b"abc", synced=1)
     disk, other = written.disk, PATH.with_name("other")
     disk.sync_s = 1
@@ -221,7 +221,7 @@ def _copy(data):
     return copy
 
 
-def test_the_last_batch_of_a_journal_does_not_rot(world: World):
+def test_simulated_bit_rot_spares_the_last_journal_batch(world: World):
     assert Written(world, b"abc", synced=1).disk.rot() is None
     written = Written(world, b"abc", b"def", synced=2)
     for _ in range(50):
@@ -263,7 +263,7 @@ class Two:
         self.ends["a"].send("b", AppendReply(1, True, index))
 
 
-def test_messages_arrive_in_order_unless_told_otherwise(world: World):
+def test_simulated_network_delivers_in_order_by_default(world: World):
     two = Two(world)
     for index in range(20):
         two.say(index)
@@ -279,7 +279,7 @@ def test_messages_arrive_in_order_unless_told_otherwise(world: World):
     assert two.ears["b"].heard != told
 
 
-def test_a_cut_takes_one_direction_and_then_the_connection(world: World):
+def test_simulated_link_cut_blocks_one_direction_and_then_breaks_the_connection(world: World):
     two = Two(world)
     mend = two.network.cut("a", "b")
     two.say(1)
@@ -296,7 +296,7 @@ def test_a_cut_takes_one_direction_and_then_the_connection(world: World):
 
 
 @pytest.mark.parametrize("vanished", [False, True])
-def test_a_host_that_vanishes_is_missed_later_than_a_process(world: World, vanished: bool):
+def test_vanished_host_is_detected_later_than_a_killed_process(world: World, vanished: bool):
     two = Two(world)
     two.ends["b"].die(vanished=vanished)
     world.run_to(1.5)
@@ -311,7 +311,7 @@ def test_every_kind_of_fault_can_be_injected():
         assert callable(getattr(Injector, f"_{kind}"))
 
 
-def test_seeds_draw_every_kind_and_destroy_one_disk_at_most():
+def test_seeds_cover_every_fault_kind_and_destroy_at_most_one_disk():
     kinds: set[str] = set()
     for seed in range(300):
         faults = plan(seed).faults
@@ -322,7 +322,7 @@ def test_seeds_draw_every_kind_and_destroy_one_disk_at_most():
     assert kinds == set(KINDS)
 
 
-def test_the_ledger_sees_what_must_not_be():
+def test_consensus_checker_detects_each_kind_of_violation():
     def violations(*calls) -> list[str]:
         ledger = Ledger()
         for name, *arguments in calls:
@@ -342,7 +342,7 @@ def test_the_ledger_sees_what_must_not_be():
     assert violations(("digest", "a", 9, "x"), ("digest", "b", 9, "y")) == ["digests"]
 
 
-def test_the_judges_clock_is_the_highest_that_a_leader_has_shown():
+def test_checker_clock_is_the_highest_time_that_any_leader_has_used():
     clock = JudgesClock()
     times = {"a": 10, "b": 7}
     clock.begins("a", lambda: times["a"])

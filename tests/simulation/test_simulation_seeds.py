@@ -23,31 +23,33 @@ RUN = Path(__file__).with_name("simulate.py")
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("first", range(0, 30, 10))
-def test_no_seed_breaks_a_promise(first: int, tmp_path: Path, capfd: pytest.CaptureFixture[str]):
+def test_simulation_seeds_violate_no_guarantee(
+    first: int, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+):
     arguments = ["--first", str(first), "--seeds", "10", "--traces", str(tmp_path)]
     code = main(arguments)
     assert code == 0, capfd.readouterr().out
     assert capfd.readouterr().out.endswith("seeds: 10 violations: 0\n")
 
 
-def test_a_seed_is_one_trace_in_one_process():
+def test_same_seed_gives_the_same_trace_within_one_process():
     first, again, other = simulate(plan(9)), simulate(plan(9)), simulate(plan(11))
     assert first.trace == again.trace
     assert first.trace_hash != other.trace_hash
 
 
-def test_some_of_what_a_run_hands_out_expires_or_requires_something():
+def test_simulation_runs_include_jobs_with_options_and_jobs_that_expire():
     runs = (simulate(plan(seed, basic=True)) for seed in range(4, 10))
     assert any(run.demands > 20 and run.expired > 5 for run in runs)
 
 
-def test_runs_have_workflows_with_retries_added_steps_and_stale_follow_ups():
+def test_simulation_runs_include_workflow_retries_added_steps_and_stale_follow_ups():
     seen = Counter(simulate(plan(3)).workflows) + Counter(simulate(plan(7)).workflows)
     kinds = ("steps", "retries", "added steps", "follow-ups", "stale follow-ups", "scheduled runs")
     assert all(seen[kind] for kind in kinds), seen
 
 
-def test_in_some_runs_queues_are_bounded_while_leaders_change():
+def test_simulation_runs_include_queue_limits_across_leader_changes():
     runs = (simulate(plan(seed, basic=True)) for seed in range(0, 18, OPERATED_EVERY))
     assert any(run.limited > 100 and run.leaderships > 1 and not run.violations for run in runs)
 
@@ -59,7 +61,7 @@ def test_writes_whose_responses_are_lost_take_effect_once():
     assert run.leaderships > 1
 
 
-def test_a_seed_is_one_trace_whatever_the_hashes(tmp_path: Path):
+def test_same_seed_gives_the_same_trace_under_any_hash_seed(tmp_path: Path):
     def run(hash_seed: str) -> tuple[str, str]:
         told = subprocess.run(
             [sys.executable, str(RUN), "--seed", "9", "--traces", str(tmp_path / hash_seed)],
@@ -73,7 +75,7 @@ def test_a_seed_is_one_trace_whatever_the_hashes(tmp_path: Path):
     assert run("1") == run("2")
 
 
-def test_a_failing_seed_can_be_replayed_and_shortened(tmp_path: Path):
+def test_failing_seed_can_be_replayed_and_shrunk(tmp_path: Path):
     def run(*arguments: str) -> str:
         broken = ("--unsafe", "followers-differ", "--traces", str(tmp_path))
         told = subprocess.run(
@@ -89,7 +91,7 @@ def test_a_failing_seed_can_be_replayed_and_shortened(tmp_path: Path):
     assert "VIOLATION" in kept.with_name("seed-11-followers-differ.trace").read_text()
 
 
-def test_shrinking_leaves_out_what_can_be_left_out():
+def test_shrinking_removes_faults_that_the_failure_does_not_need():
     tried: list[list[int]] = []
 
     def fails(items: list[int]) -> bool:

@@ -160,7 +160,7 @@ FALSIFIED: dict[str, list[Falsify]] = {
 
 
 @pytest.mark.parametrize("rule", RULES)
-def test_each_rule_sees_what_is_not_so(rule: str):
+def test_each_timetable_checker_detects_a_falsified_run(rule: str):
     def seen(falsify: Falsify, run: Simulation) -> bool:
         told = judge_timetables(*falsify(run.events, run.final), skewed=False)
         return rule in {violation.partition(":")[0] for violation in told}
@@ -169,7 +169,7 @@ def test_each_rule_sees_what_is_not_so(rule: str):
         assert any(seen(falsify, good(seed)) for seed in SEEDS)
 
 
-def test_the_nominal_times_of_a_schedule_are_arithmetic():
+def test_reference_schedule_arithmetic_gives_the_expected_nominal_times():
     assert beats(Every(700, anchor=1_000), 0, 2_500) == [1_000, 1_700, 2_400]
     assert beats(Every(700, anchor=1_000), 1_000, 2_400) == [1_700, 2_400]
     assert beats(Cron("*/5 * * * * *"), 5_000, 15_000) == [10_000, 15_000]

@@ -78,11 +78,11 @@ SEEN: dict[str, tuple[tuple[str, ...], set[str]]] = {
 """What is put back: the kinds of faults that bring it out (none: any), and the rules it breaks."""
 
 BEYOND_RANDOM_SEEDS = {
-    "any-log-may-lead": "test_f8_a_shorter_log_gets_no_vote",
-    "no-barrier": "test_o1_raft13_a_leader_is_announced_only_behind_its_own_barrier",
-    "start-without-sync": "test_what_a_start_has_read_does_not_go_with_the_power",
-    "terms-ignored-on-acks": "test_f6_an_acknowledgement_of_an_older_term_does_not_count",
-    "votes-not-durable": "test_f1_raft05_a_vote_survives_a_loss_of_power",
+    "any-log-may-lead": "test_candidate_with_a_shorter_log_gets_no_vote",
+    "no-barrier": "test_leadership_is_announced_only_after_its_barrier_entry_is_applied",
+    "start-without-sync": "test_entries_read_at_startup_survive_a_later_power_loss",
+    "terms-ignored-on-acks": "test_acknowledgement_from_an_older_term_is_ignored",
+    "votes-not-durable": "test_vote_survives_a_power_loss",
 }
 """Random seeds see these rarely or never: the directed test of each in `tests/raft`."""
 
@@ -115,7 +115,7 @@ takes no step from where a timetable does not stand. Some cannot be told from ou
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("name", SEEN)
-def test_the_checkers_see_what_is_unsafe(name: str, tmp_path: Path):
+def test_simulation_checkers_detect_each_injected_bug(name: str, tmp_path: Path):
     kinds, rules = SEEN[name]
     first = FIRST_SEED.get(name, 0)
     told = subprocess.run(
@@ -135,7 +135,7 @@ def test_the_checkers_see_what_is_unsafe(name: str, tmp_path: Path):
     assert {*broken.split()} & rules
 
 
-def test_every_fault_put_back_is_accounted_for():
+def test_every_injected_bug_is_covered_by_seeds_or_a_directed_test():
     beyond = {*BEYOND_RANDOM_SEEDS, *TIMETABLES_BEYOND_RANDOM_SEEDS}
     assert SEEN.keys() | beyond == set(UNSAFE)
     assert not SEEN.keys() & beyond

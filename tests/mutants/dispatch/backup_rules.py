@@ -110,6 +110,6 @@ RULES = (
         f"{BOOTSTRAP}._learn",
         "self._origin not in (None, founders.get(ORIGIN))",
         "False",
-        ["test_a_restored_node_ignores_the_founders_of_another_origin"],
+        ["test_restored_node_ignores_founders_from_another_backup"],
     ),
 )

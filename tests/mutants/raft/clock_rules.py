@@ -22,8 +22,8 @@ RULES = (
         "if self._alone:",
         "if True:",
         [
-            "test_a_leader_whose_clock_jumps_moves_no_log_time_and_hands_over",
-            "test_a_leader_whose_clock_jumps_hands_out_nothing_early",
+            "test_leader_whose_clock_jumps_keeps_log_time_and_transfers_leadership",
+            "test_leader_whose_clock_jumps_delivers_nothing_early",
         ],
     ),
     Mutant(
@@ -48,7 +48,7 @@ RULES = (
         f"{VOTE}::majority_clock",
         "if 1 + sum(",
         "if quorum + sum(",
-        ["test_a_leader_whose_clock_jumps_moves_no_log_time_and_hands_over"],
+        ["test_leader_whose_clock_jumps_keeps_log_time_and_transfers_leadership"],
     ),
     Mutant(
         "minority-of-peers-sets-the-time",
@@ -56,7 +56,7 @@ RULES = (
         f"{VOTE}::majority_clock",
         "len(group) >= quorum",
         "len(group) >= quorum - 1",
-        ["test_of_five_clocks_two_that_agree_are_no_majority"],
+        ["test_two_agreeing_clocks_of_five_are_not_a_majority"],
     ),
     Mutant(
         "slow-reply-confirms-a-clock",
@@ -64,7 +64,7 @@ RULES = (
         f"{VOTE}::Reading.agrees_with",
         "max(",
         "min(",
-        ["test_a_slow_reply_confirms_no_clock"],
+        ["test_slow_probe_reply_does_not_confirm_a_clock"],
     ),
     Mutant(
         "latest-clock-wins",
@@ -72,7 +72,7 @@ RULES = (
         f"{VOTE}::cautious_clock",
         "[:quorum][-1]",
         "[0]",
-        ["test_two_restarted_nodes_that_disagree_serve_by_the_plausible_clock"],
+        ["test_two_restarted_nodes_with_different_clocks_use_the_plausible_one"],
     ),
     Mutant(
         "reset-clock-wins",
@@ -80,7 +80,7 @@ RULES = (
         f"{VOTE}::cautious_clock",
         "if reached.high_ms >= log_time_ms - MAX_SKEW_MS:",
         "if True:",
-        ["test_two_restarted_nodes_that_disagree_serve_by_the_plausible_clock"],
+        ["test_two_restarted_nodes_with_different_clocks_use_the_plausible_one"],
     ),
     Mutant(
         "readings-of-different-rounds-count",
@@ -96,7 +96,7 @@ RULES = (
         f"{MONITOR}::ClockMonitor._decide",
         "final and not guarded.confirmed",
         "final",
-        ["test_a_confirmed_time_is_kept_beside_a_peer_that_started_with_a_slow_clock"],
+        ["test_confirmed_time_is_kept_when_a_peer_starts_with_a_slow_clock"],
     ),
     Mutant(
         "peers-confirmed-time-is-ignored",
@@ -104,7 +104,7 @@ RULES = (
         f"{MONITOR}::ClockMonitor._decide_without_majority",
         "if remembered:",
         "if False:",
-        ["test_a_confirmed_time_is_kept_beside_a_peer_that_started_with_a_slow_clock"],
+        ["test_confirmed_time_is_kept_when_a_peer_starts_with_a_slow_clock"],
     ),
     Mutant(
         "node-without-a-time-stands",
@@ -112,7 +112,7 @@ RULES = (
         f"{MONITOR}::ClockMonitor.may_campaign",
         "if not self._has_time:",
         "if False:",
-        ["test_a_node_that_has_compared_no_clock_does_not_stand"],
+        ["test_node_starts_no_election_before_comparing_clocks"],
     ),
     Mutant(
         "skewed-node-stands",
@@ -128,7 +128,7 @@ RULES = (
         f"{MONITOR}::ClockMonitor.may_campaign",
         "return now - self._leaderless_since >=",
         "return False and now >=",
-        ["test_a_wrong_clock_with_the_only_complete_log_leads_by_its_peers_time"],
+        ["test_only_up_to_date_node_leads_by_peer_time_when_its_clock_is_wrong"],
     ),
     Mutant(
         "skewed-leader-stays",
@@ -136,7 +136,7 @@ RULES = (
         f"{MONITOR}::ClockMonitor._hand_over_if_skewed",
         "leadership.hand_over()",
         "pass",
-        ["test_a_leader_whose_clock_jumps_moves_no_log_time_and_hands_over"],
+        ["test_leader_whose_clock_jumps_keeps_log_time_and_transfers_leadership"],
     ),
     Mutant(
         "skewed-node-takes-over",
@@ -144,7 +144,7 @@ RULES = (
         f"{CANDIDACY}::Candidacy.receive",
         "if not self._engine.clocks.fit:",
         "if False:",
-        ["test_leadership_is_not_handed_to_a_wrong_clock"],
+        ["test_leadership_is_not_transferred_to_a_node_with_a_wrong_clock"],
     ),
     Mutant(
         "leadership-goes-to-a-wrong-clock",
@@ -152,7 +152,7 @@ RULES = (
         f"{LEADING}::Leadership.hand_over",
         " and engine.clocks.peer_is_fit(peer)",
         "",
-        ["test_leadership_is_not_handed_to_a_wrong_clock"],
+        ["test_leadership_is_not_transferred_to_a_node_with_a_wrong_clock"],
     ),
     Mutant(
         "older-release-is-probed",
@@ -160,7 +160,7 @@ RULES = (
         f"{MONITOR}::ClockMonitor.receive",
         "message.answers_clock_probes",
         "True",
-        ["test_a_node_among_older_releases_sends_no_probe_leads_and_ignores_a_jump"],
+        ["test_node_among_older_releases_sends_no_clock_probe_and_ignores_a_clock_jump"],
     ),
     Mutant(
         "ready-with-log-time-ahead",

@@ -15,7 +15,7 @@ LOG = (
         f"{FOLLOWING}::Follower._take",
         "if held == term or index <= log.base_index:",
         "if index <= log.base_index:",
-        ["test_f7_a_late_shorter_append_cuts_nothing"],
+        ["test_delayed_shorter_append_truncates_nothing"],
     ),
     Mutant(
         "conflicting-entries-stay",
@@ -23,7 +23,7 @@ LOG = (
         f"{FOLLOWING}::Follower._take",
         "if held == term or index <= log.base_index:",
         "if held is not None or index <= log.base_index:",
-        ["test_f7_a_conflict_is_cut_at_its_first_entry_and_durably"],
+        ["test_log_is_durably_truncated_at_the_first_conflicting_entry"],
     ),
     Mutant(
         "committed-entries-are-cut",
@@ -31,7 +31,7 @@ LOG = (
         f"{FOLLOWING}::Follower._take",
         "if index <= engine.commit_index:",
         "if False:",
-        ["test_f7_a_conflict_with_what_is_committed_stops_the_node"],
+        ["test_conflict_with_a_committed_entry_halts_the_node"],
     ),
     Mutant(
         "committed-entries-are-refused-quietly",
@@ -39,7 +39,7 @@ LOG = (
         f"{FOLLOWING}::Follower._refusal",
         "if prev <= engine.commit_index:",
         "if False:",
-        ["test_f7_a_conflict_with_what_is_committed_stops_the_node"],
+        ["test_conflict_with_a_committed_entry_halts_the_node"],
     ),
     Mutant(
         "place-before-is-not-compared",
@@ -47,7 +47,7 @@ LOG = (
         f"{FOLLOWING}::Follower._refusal",
         "if held is None or held == message.prev_term:",
         "if True:",
-        ["test_l1_a_long_divergent_tail_takes_one_step_for_each_term_not_each_entry"],
+        ["test_divergent_tail_takes_one_probe_per_term_not_per_entry"],
     ),
     Mutant(
         "success-moves-next-back",
@@ -55,7 +55,7 @@ LOG = (
         f"{PROGRESS}::FollowerProgress.accepted",
         "self.next = max(self.next, self.match + 1)",
         "self.next = self.match + 1",
-        ["test_a_success_never_moves_next_back"],
+        ["test_successful_append_reply_never_lowers_the_next_index"],
     ),
     Mutant(
         "match-falls",
@@ -63,7 +63,7 @@ LOG = (
         f"{PROGRESS}::FollowerProgress.accepted",
         "self.match = max(self.match, index)",
         "self.match = index",
-        ["test_a_success_never_moves_next_back"],
+        ["test_successful_append_reply_never_lowers_the_next_index"],
     ),
     Mutant(
         "one-member-commits",
@@ -71,7 +71,7 @@ LOG = (
         f"{LEADING}::Leadership.count",
         "durable_index])[-self._quorum]",
         "durable_index])[-1]",
-        ["test_c1_what_nobody_else_holds_is_not_committed_after_a_restart"],
+        ["test_restarted_leader_does_not_commit_entries_that_only_it_holds"],
     ),
     Mutant(
         "entries-of-earlier-terms-are-counted",
@@ -79,7 +79,7 @@ LOG = (
         f"{LEADING}::Leadership.count",
         "if index > engine.commit_index and engine.log.term_at(index) == engine.term:",
         "if index > engine.commit_index:",
-        ["test_c1_entries_of_earlier_terms_are_not_committed_by_counting"],
+        ["test_entries_of_earlier_terms_are_not_committed_by_counting_replicas"],
     ),
     Mutant(
         "follower-commits-what-was-not-matched",
@@ -87,7 +87,7 @@ LOG = (
         f"{FOLLOWING}::Follower._on_append",
         "engine.commit(min(message.commit_index, matched))",
         "engine.commit(min(message.commit_index, engine.last_index))",
-        ["test_f11a_the_commit_index_never_passes_what_was_matched_with_this_leader"],
+        ["test_commit_index_never_passes_the_entries_matched_with_the_current_leader"],
     ),
     Mutant(
         "commit-index-is-restored",
@@ -96,8 +96,8 @@ LOG = (
         "self._set_commit_index(storage.position.index)",
         "self._set_commit_index(storage.log.last_index)",
         [
-            "test_c1_the_commit_index_is_learnt_anew_after_a_restart",
-            "test_c1_what_nobody_else_holds_is_not_committed_after_a_restart",
+            "test_commit_index_is_not_restored_after_a_restart",
+            "test_restarted_leader_does_not_commit_entries_that_only_it_holds",
         ],
     ),
     Mutant(
@@ -106,7 +106,7 @@ LOG = (
         f"{PROGRESS}::FollowerProgress.may_probe",
         "and not self._awaiting",
         "",
-        ["test_l1_while_probing_one_message_is_in_flight"],
+        ["test_leader_keeps_one_message_in_flight_while_probing_a_follower"],
     ),
     Mutant(
         "old-refusals-move-the-probe",
@@ -114,7 +114,7 @@ LOG = (
         f"{PROGRESS}::FollowerProgress.refused",
         "if self.state is PROBING and reply.index != self.next - 1:",
         "if False:",
-        ["test_only_the_refusal_of_the_outstanding_probe_counts"],
+        ["test_only_the_rejection_of_the_outstanding_probe_is_acted_on"],
     ),
     Mutant(
         "probe-walks-entry-by-entry",
@@ -122,7 +122,7 @@ LOG = (
         f"{FOLLOWING}::Follower._refusal",
         "first = log.first_index_of_term(prev, floor=engine.commit_index)",
         "first = prev",
-        ["test_l1_a_long_divergent_tail_takes_one_step_for_each_term_not_each_entry"],
+        ["test_divergent_tail_takes_one_probe_per_term_not_per_entry"],
     ),
     Mutant(
         "new-connection-keeps-what-was-sent",
@@ -130,7 +130,7 @@ LOG = (
         f"{PROGRESS}::FollowerProgress.restart",
         "self.become_probing(next_index)",
         "pass",
-        ["test_a_new_connection_forgets_what_was_matched"],
+        ["test_new_connection_resets_the_match_index"],
     ),
 )
 
@@ -142,8 +142,8 @@ SNAPSHOTS = (
         "if message.index <= engine.applied_index:",
         "if False:",
         [
-            "test_f11c_an_older_snapshot_is_refused_even_when_the_log_has_forgotten_its_place",
-            "test_f11c_the_pieces_of_an_old_snapshot_that_come_late_install_nothing",
+            "test_older_snapshot_is_rejected_even_after_its_position_was_compacted",
+            "test_delayed_chunks_of_an_old_snapshot_install_nothing",
         ],
     ),
     Mutant(
@@ -152,7 +152,7 @@ SNAPSHOTS = (
         f"{FOLLOWING}::Follower._holds",
         "return engine.log.term_at(message.index) == message.last_term",
         "return False",
-        ["test_f11c_a_snapshot_that_the_log_covers_cuts_no_acknowledged_entry"],
+        ["test_snapshot_covered_by_the_log_truncates_no_acknowledged_entry"],
     ),
     Mutant(
         "log-overtakes-a-snapshot-and-is-undone",
@@ -160,7 +160,7 @@ SNAPSHOTS = (
         f"{FOLLOWING}::Follower._install",
         "if self._holds(message) or engine.leadership is not None:",
         "if False:",
-        ["test_what_the_log_brings_while_a_snapshot_is_loaded_is_not_undone"],
+        ["test_snapshot_is_not_installed_if_the_log_overtakes_it_while_it_loads"],
     ),
     Mutant(
         "refused-snapshot-is-acknowledged",
@@ -168,7 +168,7 @@ SNAPSHOTS = (
         f"{FOLLOWING}::Follower._install",
         "self._answer(peer, message, 0)",
         "self._answer(peer, message, message.size, installed=True)",
-        ["test_f11b_raft04_a_damaged_snapshot_is_refused_and_not_acknowledged"],
+        ["test_corrupted_snapshot_is_rejected_and_not_acknowledged"],
     ),
     Mutant(
         "snapshot-of-another-place-is-installed",
@@ -176,7 +176,7 @@ SNAPSHOTS = (
         f"{FOLLOWING}::Follower._install",
         "if snapshot.position != SnapshotPosition(message.index, message.last_term):",
         "if False:",
-        ["test_a_snapshot_of_another_position_than_was_told_is_refused"],
+        ["test_snapshot_whose_position_differs_from_the_announced_one_is_rejected"],
     ),
 )
 
@@ -190,8 +190,8 @@ APPLICATION = (
         "        self.leadership.announced = True\n"
         "        self._notify(lambda observer: observer.on_leadership(self.term))",
         [
-            "test_o1_raft13_a_leader_is_announced_only_behind_its_own_barrier",
-            "test_raft13_a_leader_killed_after_500_claims_is_followed_by_one_that_knows_them",
+            "test_leadership_is_announced_only_after_its_barrier_entry_is_applied",
+            "test_new_leader_knows_every_lease_granted_by_the_killed_leader",
         ],
     ),
     Mutant(
@@ -200,7 +200,7 @@ APPLICATION = (
         f"{ENGINE}::Engine.step_down",
         "self._notify(lambda observer: observer.on_leadership(None))",
         "pass",
-        ["test_o1_the_end_of_a_leadership_is_announced"],
+        ["test_end_of_leadership_is_announced_to_the_observer"],
     ),
     Mutant(
         "applied-after-the-observers",
@@ -216,7 +216,7 @@ APPLICATION = (
         "            for observer in self._observers:\n"
         "                observer.on_applied(entry.index, entry.term, entry.data, applied)\n"
         "            self._set_applied_index(entry.index)\n",
-        ["test_f10_raft09_an_exception_in_an_observer_applies_nothing_twice"],
+        ["test_exception_in_an_observer_does_not_apply_an_entry_twice"],
     ),
     Mutant(
         "what-cannot-be-applied-is-skipped",
@@ -224,7 +224,7 @@ APPLICATION = (
         f"{ENGINE}::Engine._apply",
         "if applied.halt is not None:",
         "if False:",
-        ["test_f10_an_unknown_operation_stops_the_node_and_says_why"],
+        ["test_unknown_operation_halts_the_node_with_the_reason"],
     ),
     Mutant(
         "verdict-goes-to-another-index",
@@ -232,7 +232,7 @@ APPLICATION = (
         f"{COMMIT}::GroupCommit.on_applied",
         "if not self._in_flight or self._in_flight[0].index != index:",
         "if not self._in_flight:",
-        ["test_f12_a_verdict_is_of_the_own_entry_and_of_the_own_term"],
+        ["test_proposal_is_resolved_only_by_its_own_entry_and_term"],
     ),
     Mutant(
         "verdict-of-another-term",
@@ -240,7 +240,7 @@ APPLICATION = (
         f"{COMMIT}::GroupCommit.on_applied",
         'assert written.term == term, "another leader overwrote the log entry"',
         "pass",
-        ["test_f12_a_verdict_is_of_the_own_entry_and_of_the_own_term"],
+        ["test_proposal_is_resolved_only_by_its_own_entry_and_term"],
     ),
     Mutant(
         "proposals-outlive-the-leadership",
@@ -248,7 +248,7 @@ APPLICATION = (
         f"{COMMIT}::GroupCommit.on_leadership",
         'self._fail_all("the leadership was lost")',
         "pass",
-        ["test_f12_the_loss_of_leadership_is_unknown_only_for_what_was_written"],
+        ["test_leadership_loss_gives_outcome_unknown_only_for_written_proposals"],
     ),
     Mutant(
         "written-is-called-not-done",
@@ -256,7 +256,7 @@ APPLICATION = (
         f"{COMMIT}::GroupCommit._fail_all",
         "OutcomeUnknown(reason)",
         "NotLeader(None)",
-        ["test_f12_the_loss_of_leadership_is_unknown_only_for_what_was_written"],
+        ["test_leadership_loss_gives_outcome_unknown_only_for_written_proposals"],
     ),
     Mutant(
         "expired-proposals-are-written",
@@ -264,7 +264,7 @@ APPLICATION = (
         f"{COMMIT}::GroupCommit._take",
         "if proposal.waiter.done():",
         "if False:",
-        ["test_raft09_cancelled_futures_break_nothing"],
+        ["test_cancelled_proposal_futures_do_not_affect_other_proposals"],
     ),
     Mutant(
         "heavy-operations-leave-sources-nothing",
@@ -272,7 +272,7 @@ APPLICATION = (
         f"{COMMIT}::GroupCommit._reserve",
         "self._share_exceeded = in_progress_exceeds or new_exceeds",
         "pass",
-        ["test_heavy_operations_that_keep_coming_leave_sources_their_turn"],
+        ["test_stream_of_heavy_operations_does_not_starve_sources"],
     ),
     Mutant(
         "proposals-never-expire",
@@ -280,7 +280,7 @@ APPLICATION = (
         f"{COMMIT}::GroupCommit._sweep",
         "late = [p for p in written.proposals if p.deadline <= now]",
         "late = []",
-        ["test_f12_raft17_each_proposal_ends_by_its_deadline"],
+        ["test_each_proposal_ends_by_its_deadline"],
     ),
     Mutant(
         "log-time-of-a-new-leader-falls",
@@ -296,7 +296,7 @@ APPLICATION = (
         f"{COMMIT}::GroupCommit.submit",
         "max(self._log_time_ms, as_of_ms)",
         "self._log_time_ms",
-        ["test_log_time_never_falls_behind_what_an_operation_was_decided_by"],
+        ["test_entry_log_time_is_never_earlier_than_the_time_an_operation_was_planned"],
     ),
 )
 

@@ -17,7 +17,7 @@ RULES = (
         f"{JOURNAL}::Journal._read_last",
         "if _is_cut_short(rest) and not being_cut:",
         "if False:",
-        ["test_raft03_a_journal_cut_within_zeros_of_its_own_data_is_refused"],
+        ["test_journal_truncated_inside_a_record_of_zeros_fails_startup"],
     ),
     Mutant(
         "claimed-length-is-not-looked-at",
@@ -25,7 +25,7 @@ RULES = (
         f"{JOURNAL}::_is_cut_short",
         "claimed + MARGIN > len(rest) or",
         "",
-        ["test_raft03_a_journal_cut_within_zeros_of_its_own_data_is_refused"],
+        ["test_journal_truncated_inside_a_record_of_zeros_fails_startup"],
     ),
     Mutant(
         "cut-under-way-looks-like-damage",
@@ -33,7 +33,7 @@ RULES = (
         f"{JOURNAL}::Journal._read_last",
         "truncating_from > 0 and log.last_index < truncating_from",
         "False",
-        ["test_f7_no_crash_while_a_conflict_is_cut_looks_like_damage"],
+        ["test_crash_during_conflict_truncation_is_not_mistaken_for_corruption"],
     ),
     Mutant(
         "cut-under-way-is-not-noted",
@@ -41,7 +41,7 @@ RULES = (
         f"{STORAGE}::Storage.truncate_from",
         ", truncating_from=truncating_from",
         "",
-        ["test_f7_no_crash_while_a_conflict_is_cut_looks_like_damage"],
+        ["test_crash_during_conflict_truncation_is_not_mistaken_for_corruption"],
     ),
     Mutant(
         "cut-is-not-finished",
@@ -49,7 +49,7 @@ RULES = (
         f"{STORAGE}::Storage.open",
         "if self.log.base_index < self.metadata.truncating_from <= self.log.last_index:",
         "if False:",
-        ["test_f7_no_crash_while_a_conflict_is_cut_looks_like_damage"],
+        ["test_crash_during_conflict_truncation_is_not_mistaken_for_corruption"],
     ),
     Mutant(
         "cut-is-repeated",
@@ -57,7 +57,7 @@ RULES = (
         f"{STORAGE}::Storage.write",
         "cut_is_over = 0 < metadata.truncating_from <= durable",
         "cut_is_over = False",
-        ["test_f7_no_crash_while_a_conflict_is_cut_looks_like_damage"],
+        ["test_crash_during_conflict_truncation_is_not_mistaken_for_corruption"],
     ),
     Mutant(
         "end-before-the-mark-is-taken",
@@ -65,7 +65,7 @@ RULES = (
         f"{JOURNAL}::Journal._read_last",
         "if log.last_index < acked_index:",
         "if False:",
-        ["test_raft03_a_journal_that_ends_before_the_mark_is_refused"],
+        ["test_journal_that_ends_before_the_acked_index_fails_startup"],
     ),
     Mutant(
         "emptied-segment-is-dropped",
@@ -73,7 +73,7 @@ RULES = (
         f"{JOURNAL}::Journal._drop_incomplete",
         "if segment.path.name <= segment_name(acked_index):",
         "if False:",
-        ["test_raft03_an_emptied_last_segment_is_refused_when_it_held_what_was_vouched_for"],
+        ["test_emptied_last_segment_that_held_acknowledged_entries_fails_startup"],
     ),
     Mutant(
         "missing-journal-is-made-anew",
@@ -81,7 +81,7 @@ RULES = (
         f"{STORAGE}::Storage._join_journal_to_snapshot",
         "if nothing or position.index < self.metadata.acked_index:",
         "if nothing:",
-        ["test_raft03_a_missing_journal_is_missed_though_a_snapshot_is_there"],
+        ["test_missing_journal_is_detected_even_when_a_snapshot_exists"],
     ),
     Mutant(
         "voter-without-a-journal-starts",
@@ -89,7 +89,7 @@ RULES = (
         f"{STORAGE}::Storage._join_journal_to_snapshot",
         "if nothing or position.index < self.metadata.acked_index:",
         "if position.index < self.metadata.acked_index:",
-        ["test_raft03_a_disk_with_a_vote_has_a_journal_though_nothing_is_in_it"],
+        ["test_missing_journal_is_detected_on_a_disk_that_has_only_voted"],
     ),
     Mutant(
         "mark-is-not-saved",
@@ -97,7 +97,7 @@ RULES = (
         f"{STORAGE}::Storage._save",
         "self._replace(msgspec.structs.replace(metadata, acked_index=self.journal.durable_index))",
         "self._replace(metadata)",
-        ["test_raft06_the_mark_is_made_with_every_vote_and_when_asked_for"],
+        ["test_acked_index_is_saved_with_every_vote_and_on_request"],
     ),
     Mutant(
         "unsynced-entries-are-marked",
@@ -105,7 +105,7 @@ RULES = (
         f"{STORAGE}::Storage._save",
         "acked_index=self.journal.durable_index",
         "acked_index=self.log.last_index",
-        ["test_raft06_what_is_not_durable_yet_is_not_marked"],
+        ["test_acked_index_excludes_entries_that_are_not_yet_durable"],
     ),
     Mutant(
         "new-segment-is-not-marked",
@@ -113,7 +113,7 @@ RULES = (
         f"{STORAGE}::Storage.write",
         "if cut_is_over or metadata.acked_index < self.journal.newest_segment <= durable:",
         "if cut_is_over:",
-        ["test_raft03_a_last_segment_that_goes_missing_is_missed_under_load_too"],
+        ["test_missing_last_segment_is_detected_after_writes_under_load"],
     ),
     Mutant(
         "cut-leaves-the-mark",
@@ -121,7 +121,7 @@ RULES = (
         f"{STORAGE}::Storage.truncate_from",
         "mark = min(self.metadata.acked_index, index - 1)",
         "mark = self.metadata.acked_index",
-        ["test_f7_no_crash_while_a_conflict_is_cut_looks_like_damage"],
+        ["test_crash_during_conflict_truncation_is_not_mistaken_for_corruption"],
     ),
     Mutant(
         "cut-leaves-what-may-be-vouched-for",
@@ -129,7 +129,7 @@ RULES = (
         f"{STORAGE}::Storage._cut_from",
         "self.durable_index = min(self.durable_index, index - 1)",
         "pass",
-        ["test_f7_what_was_cut_is_not_vouched_for_any_more"],
+        ["test_truncation_lowers_the_durable_index"],
     ),
     Mutant(
         "install-leaves-the-mark",
@@ -137,7 +137,7 @@ RULES = (
         f"{STORAGE}::Storage.lower_mark",
         "if self.metadata.acked_index > index:",
         "if False:",
-        ["test_f11_a_snapshot_that_replaces_a_longer_log_lowers_the_mark"],
+        ["test_snapshot_that_replaces_a_longer_log_lowers_the_acked_index"],
     ),
     Mutant(
         "install-lowers-the-mark-late",
@@ -145,7 +145,7 @@ RULES = (
         f"{FOLLOWING}::Follower._install",
         "storage.lower_mark(snapshot.position.index)",
         "pass",
-        ["test_raft07_an_installation_that_finds_no_room_leaves_the_state_as_it_was"],
+        ["test_snapshot_install_that_hits_a_full_disk_leaves_the_state_unchanged"],
     ),
     Mutant(
         "rest-is-not-marked",
@@ -153,7 +153,7 @@ RULES = (
         f"{DISKWATCH}::DiskMonitor._mark",
         "if rests or now",
         "if now",
-        ["test_raft06_a_node_that_rests_remembers_how_far_its_log_goes"],
+        ["test_idle_node_saves_its_acked_index_after_a_delay"],
     ),
     Mutant(
         "busy-node-is-not-marked",
@@ -161,7 +161,7 @@ RULES = (
         f"{DISKWATCH}::DiskMonitor._mark",
         "if rests or now - self._marked_at >= settings.mark_every_s:",
         "if rests:",
-        ["test_raft06_a_node_that_never_rests_remembers_how_far_its_log_goes_now_and_then"],
+        ["test_busy_node_saves_its_acked_index_periodically"],
     ),
     Mutant(
         "stop-is-not-marked",
@@ -169,7 +169,7 @@ RULES = (
         f"{CONSENSUS}::Consensus.stop",
         "self._storage.mark()",
         "pass",
-        ["test_raft06_a_node_that_stops_remembers_how_far_its_log_goes"],
+        ["test_stopping_node_saves_its_acked_index"],
     ),
     Mutant(
         "unsynced-zeros",
@@ -177,7 +177,7 @@ RULES = (
         f"{PADDED}::PreallocatedFile.reserve",
         "self._file.sync()",
         "pass",
-        ["test_a_loss_of_power_takes_only_what_was_not_synced"],
+        ["test_power_loss_drops_only_unsynced_entries"],
     ),
     Mutant(
         "no-margin",
@@ -185,7 +185,7 @@ RULES = (
         f"{PADDED}::PreallocatedFile.lacks",
         "self.end + length + MARGIN",
         "self.end + length",
-        ["test_what_was_synced_is_read_again"],
+        ["test_journal_returns_synced_entries_after_reopening"],
     ),
     Mutant(
         "unreadable-snapshot-stops-the-node",
@@ -193,7 +193,7 @@ RULES = (
         f"{SNAPSHOTS}::_read",
         "except OSError as error:",
         "except ZeroDivisionError as error:",
-        ["test_raft04_a_leader_that_can_not_read_its_snapshot_takes_another"],
+        ["test_leader_that_cannot_read_its_snapshot_takes_a_new_one"],
     ),
     Mutant(
         "older-segment-ends-early",
@@ -201,6 +201,6 @@ RULES = (
         f"{JOURNAL}::Journal._read_segment",
         "if not _only_zeros(segment.file, segment.end):",
         "if False:",
-        ["test_damage_in_an_older_segment_is_refused"],
+        ["test_corruption_in_an_older_segment_fails_startup"],
     ),
 )

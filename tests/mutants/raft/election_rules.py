@@ -16,8 +16,8 @@ TERMS = (
         '            return type(message).__name__ == "AppendReply"\n'
         "        if not isinstance(message, PreVoteRequest):",
         [
-            "test_f6_an_acknowledgement_of_an_older_term_does_not_count",
-            "test_f6_an_acknowledgement_that_two_elections_overtook_commits_nothing",
+            "test_acknowledgement_from_an_older_term_is_ignored",
+            "test_acknowledgement_delayed_past_two_elections_commits_nothing",
         ],
     ),
     Mutant(
@@ -26,7 +26,7 @@ TERMS = (
         f"{CANDIDACY}::Candidacy.agree_on_term",
         "engine.step_down(message.term)",
         "pass",
-        ["test_f6_a_higher_term_in_an_answer_ends_the_leadership"],
+        ["test_leader_steps_down_on_a_reply_with_a_higher_term"],
     ),
     Mutant(
         "lower-term-gets-no-answer",
@@ -34,7 +34,7 @@ TERMS = (
         f"{CANDIDACY}::Candidacy.agree_on_term",
         "self._answer_lower_term(peer, message)",
         "pass",
-        ["test_f6_a_request_of_a_lower_term_is_answered_with_the_newer"],
+        ["test_request_with_a_lower_term_gets_a_reply_with_the_current_term"],
     ),
 )
 
@@ -45,7 +45,7 @@ VOTES = (
         f"{CANDIDACY}::Candidacy._on_vote_request",
         "engine.vote in (None, peer)",
         "True",
-        ["test_f8_a_vote_whose_answer_was_lost_is_granted_again_to_the_same_node_only"],
+        ["test_vote_with_a_lost_reply_is_granted_again_only_to_the_same_candidate"],
     ),
     Mutant(
         "vote-is-forgotten",
@@ -54,8 +54,8 @@ VOTES = (
         "engine.save_term(engine.term, peer)",
         "pass",
         [
-            "test_f1_raft05_a_vote_survives_a_loss_of_power",
-            "test_raft05_a_voter_killed_right_after_its_vote_makes_no_second_leader",
+            "test_vote_survives_a_power_loss",
+            "test_voter_killed_right_after_voting_does_not_elect_a_second_leader",
         ],
     ),
     Mutant(
@@ -65,8 +65,8 @@ VOTES = (
         "return (last_term, last_index) >= (own_term, own_index)",
         "return True",
         [
-            "test_f8_a_shorter_log_gets_no_vote",
-            "test_f8_a_node_that_lacks_an_acknowledged_entry_is_not_elected",
+            "test_candidate_with_a_shorter_log_gets_no_vote",
+            "test_node_that_lacks_an_acknowledged_entry_is_not_elected",
         ],
     ),
     Mutant(
@@ -75,7 +75,10 @@ VOTES = (
         f"{ELECTIONS}::log_is_current",
         "return (last_term, last_index) >= (own_term, own_index)",
         "return last_index >= own_index",
-        ["test_f8_a_shorter_log_gets_no_vote", "test_a_longer_log_of_an_older_term_is_not_current"],
+        [
+            "test_candidate_with_a_shorter_log_gets_no_vote",
+            "test_longer_log_with_an_older_term_is_not_up_to_date",
+        ],
     ),
     Mutant(
         "strangers-votes-count",
@@ -83,7 +86,7 @@ VOTES = (
         f"{ELECTIONS}::Ballot.grant",
         "if voter in self._voters:",
         "if True:",
-        ["test_f8_a_repeated_vote_counts_once_and_a_strangers_never"],
+        ["test_duplicate_votes_count_once_and_non_member_votes_never"],
     ),
     Mutant(
         "repeated-votes-count",
@@ -91,7 +94,7 @@ VOTES = (
         f"{ELECTIONS}::Ballot.won",
         "return len(self._granted)",
         "self._heard = getattr(self, '_heard', 0) + 1\n        return self._heard",
-        ["test_f8_a_repeated_vote_counts_once_and_a_strangers_never"],
+        ["test_duplicate_votes_count_once_and_non_member_votes_never"],
     ),
     Mutant(
         "half-is-a-majority",
@@ -107,7 +110,7 @@ VOTES = (
         f"{CANDIDACY}::Candidacy._start_pre_vote",
         "        self._count()\n        self._ask()",
         "        self._campaign()",
-        ["test_f8_a_node_that_was_cut_off_raises_no_term_and_unseats_nobody"],
+        ["test_partitioned_node_neither_raises_the_term_nor_deposes_the_leader"],
     ),
     Mutant(
         "leader-may-be-disturbed",
@@ -116,8 +119,8 @@ VOTES = (
         "return self.timer.hears_leader(now)",
         "return False",
         [
-            "test_f8_who_hears_a_leader_refuses_even_a_higher_term_unless_the_leader_asked",
-            "test_f8_raft14_a_node_that_hears_all_but_the_leader_unseats_nobody",
+            "test_follower_with_a_live_leader_denies_votes_except_in_a_leadership_transfer",
+            "test_node_cut_off_from_only_the_leader_does_not_depose_it",
         ],
     ),
     Mutant(
@@ -126,7 +129,7 @@ VOTES = (
         f"{CANDIDACY}::Candidacy.receive",
         "if peer == self._engine.leader and votes:",
         "if votes:",
-        ["test_only_the_leader_can_ask_for_an_election_at_once"],
+        ["test_only_the_leader_can_request_an_immediate_election"],
     ),
     Mutant(
         "cut-off-leader-stays",
@@ -134,7 +137,7 @@ VOTES = (
         f"{LEADING}::Leadership.tick",
         "if not self.has_quorum(now):",
         "if False:",
-        ["test_f8_raft12_a_cut_off_leader_steps_down_within_two_seconds"],
+        ["test_partitioned_leader_steps_down_within_two_seconds"],
     ),
     Mutant(
         "two-leaders-of-a-term-go-on",
@@ -142,7 +145,7 @@ VOTES = (
         f"{ENGINE}::Engine.follow",
         "if self.leadership is not None:",
         "if False:",
-        ["test_two_leaders_of_one_term_stop_the_node"],
+        ["test_second_leader_in_the_same_term_halts_the_node"],
     ),
     Mutant(
         "stalled-node-stands-at-once",
@@ -151,8 +154,8 @@ VOTES = (
         "if late and not self._excused:",
         "if False:",
         [
-            "test_t1_a_stalled_follower_reads_what_is_waiting_before_it_stands",
-            "test_a_late_check_is_excused_once_until_the_next_reset",
+            "test_stalled_follower_reads_waiting_messages_before_starting_an_election",
+            "test_late_election_timer_check_gets_one_extension_until_the_next_reset",
         ],
     ),
     Mutant(
@@ -161,7 +164,7 @@ VOTES = (
         f"{LEADING}::Leadership.has_quorum",
         "settings.leader_fallback_s if linked else settings.broken_link_max_s",
         "settings.leader_fallback_s",
-        ["test_f8_a_leader_whose_links_are_broken_steps_down_as_soon_as_followers_stand"],
+        ["test_leader_with_broken_links_steps_down_as_soon_as_followers_campaign"],
     ),
 )
 

@@ -9,7 +9,7 @@ WINDOW = "cluster/raft/core/flow_control.py::SendWindow"
 BACKLOG = "test_a_backlog_of_entries_does_not_flood_a_slow_link"
 LARGE_ENTRY = "test_an_entry_that_takes_seconds_to_send_causes_no_election"
 ONE_COPY = "test_a_snapshot_crosses_a_slow_link_once_and_at_its_rate"
-OUTLASTS = "test_a_transfer_that_outlasts_later_snapshots_is_followed_by_entries"
+OUTLASTS = "test_snapshot_transfer_that_outlasts_newer_snapshots_continues_with_entries"
 
 RULES = (
     Mutant(
@@ -50,7 +50,7 @@ RULES = (
         f"{LEADING}._on_snapshot_reply",
         " or progress.snapshot_queried",
         "",
-        ["test_a_lost_chunk_costs_one_window"],
+        ["test_lost_snapshot_chunk_causes_at_most_one_window_to_be_resent"],
     ),
     Mutant(
         "transfer-starts-over",
@@ -58,7 +58,7 @@ RULES = (
         f"{PROGRESS}.snapshot_advanced",
         "max(self.snapshot_sent, received)",
         "self.snapshot_sent",
-        ["test_a_transfer_resumes_after_a_broken_connection"],
+        ["test_snapshot_transfer_resumes_after_a_broken_connection"],
     ),
     Mutant(
         "unused-window-grows",
@@ -74,7 +74,7 @@ RULES = (
         f"{WINDOW}._adapt",
         "max(self.size, 2 * delivered)",
         "self.size",
-        ["test_a_distant_fast_link_is_filled_within_a_few_round_trips"],
+        ["test_high_latency_fast_link_is_saturated_within_a_few_round_trips"],
     ),
     Mutant(
         "window-never-shrinks",
@@ -82,7 +82,7 @@ RULES = (
         f"{WINDOW}._adapt",
         "min(self.size, int(delivered * horizon_s / elapsed_s))",
         "self.size",
-        ["test_the_window_narrows_when_the_link_slows_down"],
+        ["test_send_window_shrinks_when_the_link_slows_down"],
     ),
     Mutant(
         "slow-disk-counts-as-a-queue",
@@ -90,7 +90,7 @@ RULES = (
         f"{WINDOW}._adapt",
         "ahead < self._min_bytes or ",
         "",
-        ["test_a_slow_disk_does_not_narrow_the_window"],
+        ["test_slow_follower_disk_does_not_shrink_the_send_window"],
     ),
     Mutant(
         "long-message-starts-an-election",
@@ -114,7 +114,7 @@ RULES = (
         f"{FOLLOWING}.receiving",
         "engine.leader != peer or ",
         "",
-        ["test_parts_of_a_message_from_another_member_are_no_heartbeats"],
+        ["test_partial_messages_from_a_non_leader_do_not_count_as_heartbeats"],
     ),
     Mutant(
         "log-is-not-kept-for-a-transfer",

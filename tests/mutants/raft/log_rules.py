@@ -22,7 +22,7 @@ RULES = (
         f"{STORAGE}::Storage.sync",
         "self.log.shed(self.durable_index)",
         "pass",
-        ["test_memory_holds_the_newest_entries_up_to_its_bound"],
+        ["test_log_keeps_only_the_newest_entries_in_memory_up_to_its_limit"],
     ),
     Mutant(
         "long-journal-fills-memory-at-start",
@@ -38,7 +38,7 @@ RULES = (
         f"{ENTRY}::MemoryLog.truncate_from",
         "self._held = min(self._held, index - 1)",
         "pass",
-        ["test_a_cut_below_what_memory_holds_leaves_nothing_of_the_old_end"],
+        ["test_truncation_below_the_cached_entries_discards_the_old_tail"],
     ),
     Mutant(
         "last-index-stays-at-a-cut",
@@ -46,7 +46,7 @@ RULES = (
         f"{ENTRY}::MemoryLog.truncate_from",
         "while self._run_starts[-1] >= index:",
         "while False:",
-        ["test_a_cut_below_what_memory_holds_leaves_nothing_of_the_old_end"],
+        ["test_truncation_below_the_cached_entries_discards_the_old_tail"],
     ),
     Mutant(
         "offsets-stay-at-a-cut",
@@ -54,7 +54,7 @@ RULES = (
         f"{JOURNAL}::_Segment.cut",
         "del self.offsets[position:]",
         "pass",
-        ["test_a_cut_below_what_memory_holds_leaves_nothing_of_the_old_end"],
+        ["test_truncation_below_the_cached_entries_discards_the_old_tail"],
     ),
     Mutant(
         "read-ahead-survives-a-cut",
@@ -62,7 +62,7 @@ RULES = (
         f"{STORAGE}::Storage._cut_from",
         "self._ahead.clear()",
         "pass",
-        ["test_a_conflict_is_cut_among_entries_that_memory_holds_no_more"],
+        ["test_conflict_is_truncated_among_entries_no_longer_in_memory"],
     ),
     Mutant(
         "record-of-another-place-is-read",
@@ -70,7 +70,7 @@ RULES = (
         f"{JOURNAL}::_read_record",
         "found_index != index or ",
         "",
-        ["test_a_record_of_another_place_is_not_read_in_its_place"],
+        ["test_valid_record_with_the_wrong_index_is_reported_as_corruption"],
     ),
     Mutant(
         "read-gives-nothing-for-a-bad-record",
@@ -79,8 +79,8 @@ RULES = (
         "if not entries:",
         "if False:",
         [
-            "test_damage_is_never_read_as_an_entry",
-            "test_damage_found_while_a_follower_is_served_is_not_sent_but_repaired_by_a_snapshot",
+            "test_corrupted_record_is_never_returned_as_an_entry",
+            "test_corrupted_entry_is_not_sent_and_the_follower_gets_a_snapshot_instead",
         ],
     ),
     Mutant(
@@ -89,7 +89,7 @@ RULES = (
         f"{JOURNAL}::_Segment.read",
         "except OSError as error:",
         "except ZeroDivisionError as error:",
-        ["test_a_disk_that_cannot_read_counts_as_damage"],
+        ["test_journal_read_error_is_treated_as_corruption"],
     ),
     Mutant(
         "damaged-segment-is-appended-to",
@@ -97,7 +97,7 @@ RULES = (
         f"{JOURNAL}::Journal.write",
         "segment.corrupted or segment.end",
         "segment.end",
-        ["test_a_damaged_segment_gets_no_further_entry_and_goes_with_the_next_snapshot"],
+        ["test_corrupted_segment_gets_no_more_entries_and_the_next_snapshot_removes_it"],
     ),
     Mutant(
         "segment-without-records-is-followed",
@@ -105,7 +105,7 @@ RULES = (
         f"{JOURNAL}::Journal.write",
         "if segment.offsets and (",
         "if (",
-        ["test_a_segment_that_was_cut_to_nothing_is_filled_before_another_begins"],
+        ["test_segment_truncated_to_empty_is_reused_before_a_new_one_starts"],
     ),
     Mutant(
         "read-of-the-journal-is-unbounded",
@@ -113,7 +113,7 @@ RULES = (
         f"{STORAGE}::Storage.entries_from",
         "min(max_bytes, _READ_BYTES)",
         "max_bytes",
-        ["test_a_leader_reads_one_bounded_piece_in_a_turn"],
+        ["test_leader_reads_a_bounded_part_of_the_journal_per_loop_iteration"],
     ),
     Mutant(
         "many-reads-in-a-turn",
@@ -121,7 +121,7 @@ RULES = (
         f"{LEADING}::Leadership._replicate",
         "if not in_memory:",
         "if False:",
-        ["test_a_leader_reads_one_bounded_piece_in_a_turn"],
+        ["test_leader_reads_a_bounded_part_of_the_journal_per_loop_iteration"],
     ),
     Mutant(
         "damage-to-apply-goes-on",
@@ -129,7 +129,7 @@ RULES = (
         f"{STORAGE}::Storage.entry",
         "except Corrupted as corruption:",
         "except ZeroDivisionError as corruption:",
-        ["test_a_node_halts_at_damage_in_what_it_has_to_apply"],
+        ["test_node_halts_on_a_corrupted_entry_that_it_must_apply"],
     ),
     Mutant(
         "leader-does-without-what-nobody-applied",
@@ -137,7 +137,7 @@ RULES = (
         f"{LEADING}::Leadership._replace_with_snapshot",
         "if index > engine.applied_index:",
         "if False:",
-        ["test_a_leader_halts_at_damage_in_what_nobody_has_applied"],
+        ["test_leader_halts_on_a_corrupted_entry_that_no_node_has_applied"],
     ),
     Mutant(
         "damage-brings-no-snapshot",
@@ -145,7 +145,7 @@ RULES = (
         f"{LEADING}::Leadership._replace_with_snapshot",
         "engine.snapshotter.begin(again=True)",
         "pass",
-        ["test_damage_before_a_snapshot_that_is_there_brings_another_that_rids_the_disk_of_it"],
+        ["test_corruption_behind_a_snapshot_triggers_a_new_one_that_deletes_the_segment"],
     ),
     Mutant(
         "damage-is-read-again",
@@ -153,7 +153,7 @@ RULES = (
         f"{LEADING}::Leadership._replace_with_snapshot",
         "engine.log.forget_to(index)",
         "pass",
-        ["test_damage_found_while_a_follower_is_served_is_not_sent_but_repaired_by_a_snapshot"],
+        ["test_corrupted_entry_is_not_sent_and_the_follower_gets_a_snapshot_instead"],
     ),
     Mutant(
         "damaged-segment-is-kept-for-the-fallback",
@@ -161,7 +161,7 @@ RULES = (
         f"{STORAGE}::Storage.adopt",
         "position.index if self.journal.corrupted else self.snapshots.previous_index()",
         "self.snapshots.previous_index()",
-        ["test_a_damaged_segment_gets_no_further_entry_and_goes_with_the_next_snapshot"],
+        ["test_corrupted_segment_gets_no_more_entries_and_the_next_snapshot_removes_it"],
     ),
     Mutant(
         "log-begins-before-its-journal",
@@ -169,6 +169,6 @@ RULES = (
         f"{STORAGE}::Storage.adopt",
         "self.log.forget_to(min(self.journal.first_index - 1, self.log.held_index))",
         "pass",
-        ["test_the_log_ends_where_neither_memory_nor_journal_goes_on"],
+        ["test_log_base_follows_the_first_journal_entry_after_compaction"],
     ),
 )

@@ -17,7 +17,7 @@ RULES = (
         f"{CANDIDACY}::Candidacy._would_vote",
         "return engine.membership.votes and log_is_current(",
         "return log_is_current(",
-        ["test_a_joining_disk_neither_votes_nor_stands"],
+        ["test_joining_node_neither_votes_nor_starts_an_election"],
     ),
     Mutant(
         "joining-disk-stands",
@@ -25,7 +25,7 @@ RULES = (
         f"{CANDIDACY}::Candidacy.tick",
         "if engine.membership.votes:",
         "if True:",
-        ["test_a_joining_disk_neither_votes_nor_stands"],
+        ["test_joining_node_neither_votes_nor_starts_an_election"],
     ),
     Mutant(
         "joining-disk-takes-over",
@@ -33,7 +33,7 @@ RULES = (
         f"{CANDIDACY}::Candidacy.receive",
         "votes = self._engine.membership.votes and not",
         "votes = not",
-        ["test_a_joining_disk_neither_votes_nor_stands"],
+        ["test_joining_node_neither_votes_nor_starts_an_election"],
     ),
     Mutant(
         "joining-disk-commits",
@@ -41,7 +41,7 @@ RULES = (
         f"{LEADING}::Leadership.count",
         "progress.match if progress.votes else 0",
         "progress.match",
-        ["test_acknowledgements_of_a_joining_disk_commit_nothing"],
+        ["test_acknowledgements_from_a_joining_node_commit_nothing"],
     ),
     Mutant(
         "joining-disk-makes-a-majority",
@@ -49,7 +49,7 @@ RULES = (
         f"{LEADING}::Leadership.majority",
         "progress.votes and counts(peer)",
         "counts(peer)",
-        ["test_a_joining_disk_does_not_keep_a_leader_in_office"],
+        ["test_joining_node_does_not_count_toward_the_leaders_quorum"],
     ),
     Mutant(
         "leadership-goes-to-a-joining-disk",
@@ -57,7 +57,7 @@ RULES = (
         f"{LEADING}::Leadership.hand_over",
         "ready = progress.votes and progress",
         "ready = progress",
-        ["test_leadership_is_not_handed_over_to_a_joining_disk"],
+        ["test_leadership_is_not_transferred_to_a_joining_node"],
     ),
     Mutant(
         "joining-disk-calls-itself-a-voter",
@@ -65,7 +65,7 @@ RULES = (
         f"{MEMBERSHIP}::Membership.append_reply",
         "(self._storage.metadata.incarnation, self.votes,",
         "(self._storage.metadata.incarnation, True,",
-        ["test_a_joining_disk_says_in_every_answer_that_it_does_not_count"],
+        ["test_joining_node_marks_every_reply_as_non_voting"],
     ),
     Mutant(
         "majority-founds",
@@ -78,7 +78,7 @@ RULES = (
         "        complete = all(name in founders for name in self._engine.members)",
         "agreed = all(word.founders == founders for word in self._seen.values())\n"
         "        complete = len(founders) > len(self._engine.members) // 2",
-        ["test_a_majority_of_blank_members_founds_nothing"],
+        ["test_majority_of_blank_members_does_not_bootstrap_a_cluster"],
     ),
     Mutant(
         "founders-need-not-agree",
@@ -86,7 +86,7 @@ RULES = (
         f"{MEMBERSHIP}::Membership._try_bootstrap",
         "self._seen[peer].founders == founders",
         "True",
-        ["test_all_must_say_that_they_see_the_very_same"],
+        ["test_bootstrap_requires_all_members_to_report_the_same_disk_ids"],
     ),
     Mutant(
         "founded-with-a-disk-that-was-used",
@@ -94,7 +94,7 @@ RULES = (
         f"{MEMBERSHIP}::Membership._founders",
         "seen.standing == BLANK and ",
         "",
-        ["test_all_must_say_that_they_see_the_very_same"],
+        ["test_bootstrap_requires_all_members_to_report_the_same_disk_ids"],
     ),
     Mutant(
         "joining-disk-founds",
@@ -102,7 +102,7 @@ RULES = (
         f"{MEMBERSHIP}::Membership._try_bootstrap",
         "own.standing == BLANK and complete",
         "complete",
-        ["test_two_emptied_disks_of_three_elect_nobody_and_say_so"],
+        ["test_two_wiped_nodes_of_three_elect_no_leader_and_report_why"],
     ),
     Mutant(
         "word-of-the-gone-counts",
@@ -110,7 +110,7 @@ RULES = (
         f"{MEMBERSHIP}::Membership.disconnected",
         "self._seen.pop(peer, None)",
         "pass",
-        ["test_all_must_say_that_they_see_the_very_same"],
+        ["test_bootstrap_requires_all_members_to_report_the_same_disk_ids"],
     ),
     Mutant(
         "metadata-counts-before-it-is-durable",
@@ -118,7 +118,7 @@ RULES = (
         f"{STORAGE}::Storage._replace",
         "self._metadata_store.save(metadata)\n        self.metadata = metadata",
         "self.metadata = metadata\n        self._metadata_store.save(metadata)",
-        ["test_raft07_a_vote_that_finds_no_room_is_not_given"],
+        ["test_vote_that_cannot_be_saved_on_a_full_disk_is_not_recorded"],
     ),
     Mutant(
         "founders-name-makes-a-voter",
@@ -126,7 +126,7 @@ RULES = (
         f"{MEMBERSHIP}::Membership._learn",
         "founders.get(own.node) == own.incarnation",
         "own.node in founders",
-        ["test_who_is_not_among_the_founders_joins"],
+        ["test_disk_that_is_not_among_the_founders_joins_without_a_vote"],
     ),
     Mutant(
         "foundings-mix",
@@ -134,7 +134,7 @@ RULES = (
         f"{MEMBERSHIP}::Membership._learn",
         "if own.standing != BLANK and own.founders and own.founders != founders:",
         "if False:",
-        ["test_who_is_not_among_the_founders_joins"],
+        ["test_disk_that_is_not_among_the_founders_joins_without_a_vote"],
     ),
     Mutant(
         "disk-that-met-a-voter-is-blank",
@@ -142,7 +142,7 @@ RULES = (
         f"{MEMBERSHIP}::Membership._learn",
         "self._storage.save_status(JOINING, founders)",
         "pass",
-        ["test_who_is_not_among_the_founders_joins"],
+        ["test_disk_that_is_not_among_the_founders_joins_without_a_vote"],
     ),
     Mutant(
         "disk-that-met-a-leader-is-blank",
@@ -150,7 +150,7 @@ RULES = (
         f"{MEMBERSHIP}::Membership.follow",
         "self._storage.save_status(JOINING, {})",
         "pass",
-        ["test_a_disk_that_has_met_a_leader_is_blank_no_more"],
+        ["test_blank_node_that_has_met_a_leader_is_still_joining_after_a_restart"],
     ),
     Mutant(
         "anyone-admits",
@@ -158,7 +158,7 @@ RULES = (
         f"{MEMBERSHIP}::Membership.admitted",
         "peer == engine.leader and mine",
         "mine",
-        ["test_an_admission_is_for_one_disk_one_term_and_what_is_durable"],
+        ["test_admission_requires_the_right_disk_id_term_and_durable_index"],
     ),
     Mutant(
         "admission-of-another-disk",
@@ -166,7 +166,7 @@ RULES = (
         f"{MEMBERSHIP}::Membership.admitted",
         "and mine and held",
         "and held",
-        ["test_an_admission_is_for_one_disk_one_term_and_what_is_durable"],
+        ["test_admission_requires_the_right_disk_id_term_and_durable_index"],
     ),
     Mutant(
         "admission-without-the-log",
@@ -174,7 +174,7 @@ RULES = (
         f"{MEMBERSHIP}::Membership.admitted",
         "mine and held and",
         "mine and",
-        ["test_an_admission_is_for_one_disk_one_term_and_what_is_durable"],
+        ["test_admission_requires_the_right_disk_id_term_and_durable_index"],
     ),
     Mutant(
         "admission-counts-what-is-unsynced",
@@ -182,7 +182,7 @@ RULES = (
         f"{MEMBERSHIP}::Membership.admitted",
         "self._storage.durable_index",
         "self._storage.log.last_index",
-        ["test_an_admission_does_not_count_what_is_not_yet_synced"],
+        ["test_admission_does_not_count_unsynced_entries"],
     ),
     Mutant(
         "no-entry-to-catch-up-to",
@@ -190,7 +190,7 @@ RULES = (
         f"{LEADING}::Leadership._recognise",
         'progress.join_index = self._write(b"")',
         "progress.join_index = engine.last_index",
-        ["test_a_joining_disk_votes_once_it_holds_what_was_committed_after_it_came"],
+        ["test_joining_node_is_admitted_once_it_holds_an_entry_committed_after_it_arrived"],
     ),
     Mutant(
         "admitted-before-it-is-committed",
@@ -198,7 +198,7 @@ RULES = (
         f"{LEADING}::Leadership._admit",
         "index is not None and engine.commit_index >= index",
         "index is not None",
-        ["test_a_joining_disk_votes_once_it_holds_what_was_committed_after_it_came"],
+        ["test_joining_node_is_admitted_once_it_holds_an_entry_committed_after_it_arrived"],
     ),
     Mutant(
         "admitted-before-it-holds-its-entry",
@@ -206,7 +206,7 @@ RULES = (
         f"{PROGRESS}::FollowerProgress.admissible",
         " and self.match >= self.join_index",
         "",
-        ["test_no_vote_before_the_entry_is_held_however_much_is_committed"],
+        ["test_joining_node_is_not_admitted_until_it_holds_its_catch_up_entry"],
     ),
     Mutant(
         "next-disk-inherits-the-entry",
@@ -214,7 +214,7 @@ RULES = (
         f"{PROGRESS}::FollowerProgress.recognise",
         "self.incarnation, self.votes, self.join_index = incarnation, votes, None",
         "self.incarnation, self.votes = incarnation, votes",
-        ["test_each_new_disk_has_an_entry_of_its_own_to_catch_up_to"],
+        ["test_each_new_disk_gets_its_own_catch_up_entry"],
     ),
     Mutant(
         "former-disk-is-heard",
@@ -222,7 +222,7 @@ RULES = (
         f"{PROGRESS}::FollowerProgress.recognise",
         "        if incarnation in self._gone:\n            return False\n",
         "",
-        ["test_late_answers_of_a_former_disk_count_for_nothing"],
+        ["test_late_replies_from_a_replaced_disk_are_ignored"],
     ),
     Mutant(
         "new-disk-inherits-acknowledgements",
@@ -230,7 +230,7 @@ RULES = (
         f"{PROGRESS}::FollowerProgress.recognise",
         "self.restart(next_index)",
         "pass",
-        ["test_late_answers_of_a_former_disk_count_for_nothing"],
+        ["test_late_replies_from_a_replaced_disk_are_ignored"],
     ),
     Mutant(
         "former-disk-votes-again",
@@ -238,7 +238,7 @@ RULES = (
         f"{PROGRESS}::FollowerProgress.returned",
         "if not (votes and self.votes):",
         "if True:",
-        ["test_a_former_disk_may_come_back_while_its_successor_has_no_vote"],
+        ["test_replaced_disk_may_return_only_while_its_successor_has_no_vote"],
     ),
     Mutant(
         "vote-is-given-up-under-the-old-number",
@@ -246,7 +246,7 @@ RULES = (
         f"{STORAGE}::Storage.give_up_vote",
         "standing=JOINING, incarnation=incarnation, vote=None",
         "standing=JOINING, vote=None",
-        ["test_a_disk_that_lost_what_it_vouched_for_can_give_up_its_vote"],
+        ["test_node_that_lost_acknowledged_entries_can_give_up_its_vote_and_rejoin"],
     ),
     Mutant(
         "disown-allows-the-old-number",
@@ -254,7 +254,7 @@ RULES = (
         f"{STORAGE}::Storage.give_up_vote",
         "assert incarnation != self.metadata.incarnation",
         "pass",
-        ["test_raft16_a_vote_is_given_up_with_a_new_number_only"],
+        ["test_giving_up_a_vote_always_changes_the_disk_id"],
     ),
     Mutant(
         "disk-gets-another-number-at-each-start",
@@ -262,7 +262,7 @@ RULES = (
         f"{STORAGE}::Storage.identify",
         "if self.metadata.incarnation == 0:",
         "if True:",
-        ["test_raft16_a_vote_is_given_up_with_a_new_number_only"],
+        ["test_giving_up_a_vote_always_changes_the_disk_id"],
     ),
     Mutant(
         "recovery-from-a-disk-without-a-vote",
@@ -270,7 +270,7 @@ RULES = (
         f"{RECOVERY}::recover_from_survivor",
         "if before.standing != VOTER:",
         "if False:",
-        ["test_nothing_is_founded_over_what_is_there"],
+        ["test_forced_recovery_rejects_non_empty_directories_and_a_non_voter_source"],
     ),
     Mutant(
         "recovery-over-what-is-there",
@@ -278,7 +278,7 @@ RULES = (
         f"{RECOVERY}::_check_empty",
         "if held:",
         "if False:",
-        ["test_nothing_is_founded_over_what_is_there"],
+        ["test_forced_recovery_rejects_non_empty_directories_and_a_non_voter_source"],
     ),
     Mutant(
         "recovery-keeps-the-founding",
@@ -286,7 +286,7 @@ RULES = (
         f"{RECOVERY}::recover_from_survivor",
         "incarnation=founders[name], founders=founders,",
         "incarnation=before.incarnation, founders=before.founders,",
-        ["test_a_cluster_can_be_founded_anew_from_one_disk"],
+        ["test_new_cluster_can_be_forced_from_one_surviving_disk"],
     ),
     Mutant(
         "recovery-keeps-the-term",
@@ -294,7 +294,7 @@ RULES = (
         f"{RECOVERY}::recover_from_survivor",
         "term=before.term + 1",
         "term=before.term",
-        ["test_a_cluster_can_be_founded_anew_from_one_disk"],
+        ["test_new_cluster_can_be_forced_from_one_surviving_disk"],
     ),
     Mutant(
         "recovery-changes-the-survivor-first",
@@ -307,7 +307,7 @@ RULES = (
         "        for name in directories:\n"
         "            if name != survivor:\n"
         "                _copy(",
-        ["test_raft16_no_loss_of_power_during_a_recovery_leaves_half_a_cluster"],
+        ["test_power_loss_during_forced_recovery_leaves_no_partial_cluster"],
     ),
     Mutant(
         "recovery-copies-are-not-durable",
@@ -316,8 +316,8 @@ RULES = (
         "new.sync()",
         "pass",
         [
-            "test_a_cluster_can_be_founded_anew_from_one_disk",
-            "test_raft16_no_loss_of_power_during_a_recovery_leaves_half_a_cluster",
+            "test_new_cluster_can_be_forced_from_one_surviving_disk",
+            "test_power_loss_during_forced_recovery_leaves_no_partial_cluster",
         ],
     ),
     Mutant(
@@ -326,6 +326,6 @@ RULES = (
         f"{TRANSPORT}::TcpNetwork.check_hello",
         "not foundings_agree(self._founding(), hello.founding):",
         "False:",
-        ["test_raft16_disks_of_two_foundings_do_not_meet"],
+        ["test_nodes_of_separately_bootstrapped_clusters_do_not_connect"],
     ),
 )

@@ -6,9 +6,9 @@ SYNCING = "cluster/raft/core/journal_sync.py::LeaderSyncPolicy"
 LEADING = "cluster/raft/core/leader.py::Leadership"
 SNAPSHOT = "cluster/raft/core/snapshotter.py::Snapshotter._sync_journal_to"
 TIMERS = "cluster/runtime/aligned_timers.py::AlignedTimers"
-KEEP_UP = "test_followers_that_keep_up_commit_without_a_sync_of_their_leader"
-STANDS_IN = "test_a_leader_stands_in_for_a_follower_until_that_has_caught_up"
-REST = "test_a_rest_ends_before_any_deadline_and_does_not_use_up_the_excuse"
+KEEP_UP = "test_entries_commit_without_a_leader_sync_while_followers_keep_up"
+STANDS_IN = "test_leader_syncs_every_entry_until_a_lagging_follower_catches_up"
+REST = "test_idle_sleep_ends_before_the_election_deadline_and_keeps_the_extension"
 
 RULES = (
     Mutant(
@@ -41,7 +41,7 @@ RULES = (
         f"{SYNCING}.written",
         "busy and followers_suffice",
         "followers_suffice",
-        ["test_a_leader_with_little_to_do_syncs_at_once"],
+        ["test_lightly_loaded_leader_syncs_immediately"],
     ),
     Mutant(
         "unsynced-bytes-pile-up",
@@ -49,7 +49,7 @@ RULES = (
         f"{SYNCING}.written",
         "+= size",
         "= size",
-        ["test_a_leader_syncs_before_much_has_gathered"],
+        ["test_leader_syncs_when_too_much_unsynced_data_accumulates"],
     ),
     Mutant(
         "leader-waits-for-the-slowest",
@@ -73,7 +73,7 @@ RULES = (
         f"{LEADING}.close",
         "self._sync_policy.catch_up()",
         "pass",
-        ["test_who_leads_no_more_syncs_what_was_left"],
+        ["test_leader_that_steps_down_syncs_its_remaining_entries"],
     ),
     Mutant(
         "snapshot-without-a-sync",
@@ -81,7 +81,7 @@ RULES = (
         SNAPSHOT,
         "engine.journal_sync.sync_now()",
         "pass",
-        ["test_a_snapshot_is_not_ahead_of_its_journal"],
+        ["test_snapshot_is_never_ahead_of_the_durable_journal"],
     ),
     Mutant(
         "snapshot-ahead-of-a-full-journal",
@@ -89,7 +89,7 @@ RULES = (
         SNAPSHOT,
         "raise DiskFull",
         "DiskFull",
-        ["test_there_is_no_snapshot_of_what_the_journal_has_no_room_for"],
+        ["test_no_snapshot_covers_entries_that_a_full_disk_kept_out_of_the_journal"],
     ),
     Mutant(
         "rest-puts-off-the-sync",
@@ -97,7 +97,7 @@ RULES = (
         f"{LEADING}.rest_until",
         "self._sync_policy.due_at()",
         'float("inf")',
-        ["test_a_resting_leader_syncs_within_a_tick_of_its_interval"],
+        ["test_idle_leader_syncs_within_a_tick_of_its_sync_interval"],
     ),
     Mutant(
         "rest-uses-up-the-excuse",

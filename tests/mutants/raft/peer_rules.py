@@ -13,8 +13,8 @@ RULES = (
         "if not hmac.compare_digest(self.proof(role).mac, proof.mac):",
         "if False:",
         [
-            "test_raft20_a_reflected_proof_is_refused",
-            "test_raft20_a_proof_is_bound_to_all_that_was_said",
+            "test_reflected_handshake_proof_is_rejected",
+            "test_handshake_proof_covers_every_field_of_the_hello",
         ],
     ),
     Mutant(
@@ -23,7 +23,7 @@ RULES = (
         f"{TRANSPORT}::TcpNetwork.check_hello",
         "if hello.receiver != self.name or hello.sender not in self._connections:",
         "if False:",
-        ["test_f5_raft20_a_stranger_gets_no_challenge"],
+        ["test_invalid_hello_is_disconnected_at_once_without_a_challenge"],
     ),
     Mutant(
         "strangers-may-fill-memory",
@@ -31,7 +31,7 @@ RULES = (
         f"{TRANSPORT}::Connection._take_frames",
         "if length > (limit if self.peer is not None else MAX_HANDSHAKE_FRAME):",
         "if length > limit:",
-        ["test_f5_raft20_a_stranger_gets_no_challenge"],
+        ["test_invalid_hello_is_disconnected_at_once_without_a_challenge"],
     ),
     Mutant(
         "crowd-keeps-members-out",
@@ -40,7 +40,7 @@ RULES = (
         "                waiting[0].abort()\n"
         "                del self._unauthenticated[waiting[0]]\n",
         "                return False\n",
-        ["test_raft20_idle_strangers_keep_no_member_out"],
+        ["test_idle_unauthenticated_connections_do_not_lock_out_a_member"],
     ),
     Mutant(
         "strangers-without-number",
@@ -48,7 +48,7 @@ RULES = (
         f"{TRANSPORT}::TcpNetwork.admit",
         "if len(waiting) >= self.settings.max_unauthenticated:",
         "if False:",
-        ["test_raft20_of_strangers_beyond_the_limit_the_oldest_are_closed_at_once"],
+        ["test_oldest_unauthenticated_connections_are_closed_beyond_the_limit"],
     ),
     Mutant(
         "frames-are-not-checked",
@@ -56,6 +56,6 @@ RULES = (
         f"{TRANSPORT}::Connection._on_frame",
         "if not secrets.compare_digest(self._receive_mac.next(body), content[:MAC_BYTES]):",
         "if False:",
-        ["test_raft20_a_forged_repeated_or_damaged_frame_ends_the_connection"],
+        ["test_forged_replayed_or_corrupted_frame_closes_the_connection"],
     ),
 )

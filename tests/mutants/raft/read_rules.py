@@ -15,7 +15,7 @@ RULES = (
         f"{ROUNDS}::ReadIndex.begin",
         " or not self._leadership.announced",
         "",
-        ["test_raft13_a_new_leader_tells_no_index_before_its_barrier_is_applied"],
+        ["test_new_leader_returns_no_read_index_before_its_barrier_is_applied"],
     ),
     Mutant(
         "rounds-share-a-number",
@@ -23,7 +23,7 @@ RULES = (
         f"{ROUNDS}::ReadIndex.begin",
         "self.number += 1",
         "pass",
-        ["test_raft12_a_strong_read_waits_for_a_majority_asked_after_it_came"],
+        ["test_strong_read_waits_for_a_majority_round_started_after_it_arrived"],
     ),
     Mutant(
         "answers-of-the-round-before-count",
@@ -31,7 +31,7 @@ RULES = (
         f"{ROUNDS}::ReadIndex._has_answered",
         ">= self.number",
         ">= self.number - 1",
-        ["test_raft12_a_strong_read_waits_for_a_majority_asked_after_it_came"],
+        ["test_strong_read_waits_for_a_majority_round_started_after_it_arrived"],
     ),
     Mutant(
         "index-of-an-earlier-round",
@@ -39,7 +39,7 @@ RULES = (
         f"{ROUNDS}::ReadIndex.begin",
         "self._index = self._engine.commit_index",
         "self._index = self._index or self._engine.commit_index",
-        ["test_raft12_each_round_tells_what_was_committed_when_it_began"],
+        ["test_each_read_round_returns_the_commit_index_at_its_start"],
     ),
     Mutant(
         "reads-join-the-round-under-way",
@@ -47,7 +47,7 @@ RULES = (
         f"{ROUNDS}::ReadIndex.join",
         "self._waiting[member] = number",
         "(self._in_flight or self._waiting)[member] = number",
-        ["test_what_comes_during_a_round_waits_for_the_next"],
+        ["test_read_that_arrives_during_a_round_waits_for_the_next_round"],
     ),
     Mutant(
         "repeated-question-takes-another-round",
@@ -55,7 +55,7 @@ RULES = (
         f"{ROUNDS}::ReadIndex.join",
         "if self._in_flight.get(member) != number:",
         "if True:",
-        ["test_a_question_that_is_repeated_during_its_round_is_answered_once"],
+        ["test_read_index_request_repeated_during_its_round_gets_one_reply"],
     ),
     Mutant(
         "round-needs-no-majority",
@@ -63,7 +63,7 @@ RULES = (
         f"{ROUNDS}::ReadIndex._conclude",
         "if not self._in_flight or not self._leadership.majority(self._has_answered):",
         "if not self._in_flight:",
-        ["test_a_member_counts_once_for_a_round"],
+        ["test_member_counts_only_once_in_a_read_round"],
     ),
     Mutant(
         "rounds-wait-for-heartbeats",
@@ -71,7 +71,7 @@ RULES = (
         f"{ROUNDS}::ReadIndex.begin",
         "self._leadership.beat_all()",
         "pass",
-        ["test_raft12_a_strong_read_waits_for_a_majority_asked_after_it_came"],
+        ["test_strong_read_waits_for_a_majority_round_started_after_it_arrived"],
     ),
     Mutant(
         "next-round-does-not-begin",
@@ -79,7 +79,7 @@ RULES = (
         f"{ROUNDS}::ReadIndex._conclude",
         "        self.begin()\n",
         "        pass\n",
-        ["test_a_round_that_is_over_lets_the_next_begin_for_other_nodes_questions"],
+        ["test_finished_round_starts_the_next_for_waiting_follower_reads"],
     ),
     Mutant(
         "majority-lacks-a-voter",
@@ -87,7 +87,7 @@ RULES = (
         f"{LEADING}::Leadership.majority",
         "heard + 1 >= self._quorum",
         "heard + 2 >= self._quorum",
-        ["test_a_member_counts_once_for_a_round"],
+        ["test_member_counts_only_once_in_a_read_round"],
     ),
     Mutant(
         "entries-carry-an-old-round",
@@ -95,7 +95,7 @@ RULES = (
         f"{LEADING}::Leadership._entries_from",
         "engine.commit_index, self.read_index.number)",
         "engine.commit_index, 0)",
-        ["test_entries_that_are_put_together_once_carry_the_latest_round"],
+        ["test_append_shared_between_followers_carries_the_latest_read_round"],
     ),
     Mutant(
         "answers-are-not-heard",
@@ -103,7 +103,7 @@ RULES = (
         f"{LEADING}::Leadership._on_append_reply",
         "self.read_index.heard(peer, reply.round)",
         "pass",
-        ["test_a_member_counts_once_for_a_round"],
+        ["test_member_counts_only_once_in_a_read_round"],
     ),
     Mutant(
         "acknowledgement-repeats-no-round",
@@ -111,7 +111,7 @@ RULES = (
         f"{FOLLOWING}::Follower._acknowledge",
         "pending.round = max(pending.round, round_number)",
         "pending.round = 1",
-        ["test_every_answer_repeats_the_latest_round_that_it_answers"],
+        ["test_append_reply_echoes_the_latest_read_round"],
     ),
     Mutant(
         "each-life-asks-by-the-same-number",
@@ -119,7 +119,7 @@ RULES = (
         f"{ENGINE}::Engine.__init__",
         "rng.getrandbits(48)",
         "0",
-        ["test_an_answer_to_a_former_life_of_the_node_does_not_count"],
+        ["test_read_index_reply_from_before_a_restart_is_ignored"],
     ),
     Mutant(
         "answer-to-an-earlier-question-counts",
@@ -127,7 +127,7 @@ RULES = (
         f"{READING}::ReadWaiters._on_answer",
         "if number != self._number:",
         "if False:",
-        ["test_answers_to_other_questions_do_not_count"],
+        ["test_follower_ignores_replies_to_other_read_index_requests"],
     ),
     Mutant(
         "questions-share-a-number",
@@ -135,7 +135,7 @@ RULES = (
         f"{READING}::ReadWaiters._ask",
         "self._number += 1",
         "pass",
-        ["test_answers_to_other_questions_do_not_count"],
+        ["test_follower_ignores_replies_to_other_read_index_requests"],
     ),
     Mutant(
         "index-of-the-leader-is-ignored",
@@ -143,7 +143,7 @@ RULES = (
         f"{READING}::ReadWaiters._on_answer",
         "read.index = max(read.index, index)",
         "pass",
-        ["test_a_follower_asks_the_leader_and_answers_once_it_has_applied_as_much"],
+        ["test_follower_serves_a_strong_read_once_it_has_applied_the_read_index"],
     ),
     Mutant(
         "named-index-is-forgotten",
@@ -151,7 +151,7 @@ RULES = (
         f"{READING}::ReadWaiters._on_answer",
         "read.index = max(read.index, index)",
         "read.index = index",
-        ["test_a_strong_read_waits_for_the_index_that_it_names_too"],
+        ["test_strong_read_also_waits_for_its_min_index"],
     ),
     Mutant(
         "reads-do-not-wait-until-applied",
@@ -159,7 +159,7 @@ RULES = (
         f"{READING}::ReadWaiters.applied",
         "if read.index <= applied:",
         "if True:",
-        ["test_a_read_waits_for_the_index_that_it_names"],
+        ["test_read_waits_for_its_min_index"],
     ),
     Mutant(
         "unconfirmed-reads-are-answered",
@@ -167,7 +167,7 @@ RULES = (
         f"{READING}::ReadWaiters.applied",
         "not read.confirmed or waiter.done()",
         "waiter.done()",
-        ["test_what_comes_during_a_round_waits_for_the_next"],
+        ["test_read_that_arrives_during_a_round_waits_for_the_next_round"],
     ),
     Mutant(
         "deposed-leader-lets-reads-wait",
@@ -175,7 +175,7 @@ RULES = (
         f"{ENGINE}::Engine.step_down",
         'self.read_waiters.lost("this node is no longer the leader")',
         "pass",
-        ["test_raft12_a_read_of_a_leader_that_is_deposed_meanwhile_is_refused_at_once"],
+        ["test_strong_read_fails_at_once_when_its_leader_is_deposed"],
     ),
     Mutant(
         "next-question-waits-until-the-last-is-applied",
@@ -183,7 +183,7 @@ RULES = (
         f"{READING}::ReadWaiters._on_answer",
         "self._ask_soon()",
         "pass",
-        ["test_the_next_question_does_not_wait_until_the_last_answer_is_applied"],
+        ["test_next_read_index_request_does_not_wait_for_the_last_to_be_applied"],
     ),
     Mutant(
         "lost-question-is-not-repeated",
@@ -191,7 +191,7 @@ RULES = (
         f"{READING}::ReadWaiters.tick",
         "self._send()",
         "pass",
-        ["test_a_question_or_answer_that_was_lost_is_made_up_for"],
+        ["test_lost_read_index_request_or_reply_is_retried"],
     ),
     Mutant(
         "reads-never-expire",
@@ -199,7 +199,7 @@ RULES = (
         f"{READING}::ReadWaiters._enter",
         "lambda: self._refuse([read])",
         "lambda: None",
-        ["test_a_read_that_nobody_confirms_ends_by_its_deadline"],
+        ["test_unconfirmed_strong_read_fails_by_its_deadline"],
     ),
     Mutant(
         "reads-without-number",
@@ -207,7 +207,7 @@ RULES = (
         f"{READING}::ReadWaiters.wait",
         "elif len(self._reads) >= engine.settings.max_waiting_reads:",
         "elif False:",
-        ["test_reads_that_wait_are_bounded_and_those_given_up_leave_their_place"],
+        ["test_waiting_reads_are_limited_and_cancelled_ones_free_their_slot"],
     ),
     Mutant(
         "stopped-node-lets-reads-wait",
@@ -215,7 +215,7 @@ RULES = (
         f"{ENGINE}::Engine.halt",
         "self.read_waiters.end()",
         "pass",
-        ["test_a_node_that_stops_lets_nobody_wait"],
+        ["test_stopping_node_fails_all_waiting_reads"],
     ),
     Mutant(
         "read-after-the-stop-waits",
@@ -223,7 +223,7 @@ RULES = (
         f"{READING}::ReadWaiters.wait",
         "if engine.halted is not None:",
         "if False:",
-        ["test_a_node_that_stops_lets_nobody_wait"],
+        ["test_stopping_node_fails_all_waiting_reads"],
     ),
     Mutant(
         "earlier-release-is-asked",
@@ -231,7 +231,7 @@ RULES = (
         f"{READING}::ReadWaiters._send",
         "elif not self.leader_answers:",
         "elif False:",
-        ["test_a_leader_of_an_earlier_release_is_not_asked_what_it_cannot_read"],
+        ["test_leader_of_an_older_release_gets_no_read_index_request"],
     ),
     Mutant(
         "installed-snapshot-answers-nobody",
@@ -239,6 +239,6 @@ RULES = (
         f"{ENGINE}::Engine.install",
         "self.read_waiters.applied()",
         "pass",
-        ["test_an_installed_snapshot_answers_who_waited_for_what_it_covers"],
+        ["test_installed_snapshot_wakes_reads_waiting_for_an_index_that_it_covers"],
     ),
 )

@@ -20,7 +20,7 @@ RULES = (
         f"{PADDED}::PreallocatedFile.reserve",
         "self._file.truncate(size)",
         "pass",
-        ["test_raft07_zeros_that_are_not_durable_are_taken_away_again"],
+        ["test_preallocation_that_fails_to_sync_is_rolled_back"],
     ),
     Mutant(
         "part-of-a-batch-stays",
@@ -28,7 +28,7 @@ RULES = (
         f"{PADDED}::PreallocatedFile.append",
         "data + bytes(self._dirty_end - end)",
         "data",
-        ["test_raft07_a_record_written_in_part_is_written_over"],
+        ["test_partially_written_record_is_overwritten_on_retry"],
     ),
     Mutant(
         "failed-sync-of-data-is-no-room",
@@ -36,7 +36,7 @@ RULES = (
         f"{PADDED}::PreallocatedFile.sync",
         "self._file.sync()",
         "with raising_disk_full():\n            self._file.sync()",
-        ["test_raft07_a_batch_whose_sync_fails_is_never_tried_again"],
+        ["test_batch_whose_sync_fails_is_never_retried"],
     ),
     Mutant(
         "new-segment-without-room-stays",
@@ -44,7 +44,7 @@ RULES = (
         f"{JOURNAL}::Journal._start_segment",
         "self._disk.remove(path)",
         "pass",
-        ["test_raft07_a_new_segment_that_finds_no_room_leaves_no_file"],
+        ["test_segment_creation_on_a_full_disk_leaves_no_file"],
     ),
     Mutant(
         "vote-without-room-stops-the-node",
@@ -53,8 +53,8 @@ RULES = (
         "with raising_disk_full():",
         "if True:",
         [
-            "test_raft07_a_vote_that_finds_no_room_is_not_given",
-            "test_raft07_a_vote_that_can_not_be_saved_is_not_given_and_nobody_halts",
+            "test_vote_that_cannot_be_saved_on_a_full_disk_is_not_recorded",
+            "test_vote_that_cannot_be_saved_is_not_granted_and_the_node_does_not_halt",
         ],
     ),
     Mutant(
@@ -63,7 +63,7 @@ RULES = (
         f"{ENGINE}::Engine.save_term",
         "        self.storage.save_vote(term, vote)\n        self._set_term(term, vote)",
         "        self._set_term(term, vote)\n        self.storage.save_vote(term, vote)",
-        ["test_raft07_a_vote_that_can_not_be_saved_is_not_given_and_nobody_halts"],
+        ["test_vote_that_cannot_be_saved_is_not_granted_and_the_node_does_not_halt"],
     ),
     Mutant(
         "full-disk-stops-the-node",
@@ -71,7 +71,7 @@ RULES = (
         f"{ENGINE}::_FailStopGuard.__exit__",
         "if isinstance(error, DiskFull):",
         "if False:",
-        ["test_raft07_a_vote_that_can_not_be_saved_is_not_given_and_nobody_halts"],
+        ["test_vote_that_cannot_be_saved_is_not_granted_and_the_node_does_not_halt"],
     ),
     Mutant(
         "leader-counts-what-waits-for-its-mark",
@@ -79,7 +79,7 @@ RULES = (
         f"{LEADING}::Leadership.count",
         "engine.storage.durable_index",
         "engine.storage.journal.durable_index",
-        ["test_raft07_a_leader_does_not_count_what_waits_for_its_mark"],
+        ["test_leader_does_not_count_entries_of_a_segment_missing_from_its_metadata"],
     ),
     Mutant(
         "follower-acks-what-waits-for-its-mark",
@@ -87,7 +87,7 @@ RULES = (
         f"{STORAGE}::Storage.unsynced",
         "self.durable_index < self.log.last_index",
         "self.journal.durable_index < self.log.last_index",
-        ["test_raft07_what_waits_for_its_mark_is_not_vouched_for"],
+        ["test_new_segment_is_not_durable_until_the_metadata_records_it"],
     ),
     Mutant(
         "full-follower-acknowledges",
@@ -95,7 +95,7 @@ RULES = (
         f"{FOLLOWING}::Follower._on_append",
         "if engine.space.full:",
         "if False:",
-        ["test_raft07_a_full_follower_acknowledges_nothing_but_says_that_it_is_alive"],
+        ["test_follower_with_a_full_disk_acknowledges_nothing_but_still_replies"],
     ),
     Mutant(
         "full-follower-is-silent",
@@ -104,8 +104,8 @@ RULES = (
         "engine.send(peer, engine.membership.append_reply(False, 0, 0, 0, message.round))",
         "pass",
         [
-            "test_raft07_a_full_follower_acknowledges_nothing_but_says_that_it_is_alive",
-            "test_raft07_a_leader_keeps_its_quorum_though_no_follower_can_write",
+            "test_follower_with_a_full_disk_acknowledges_nothing_but_still_replies",
+            "test_leader_keeps_its_quorum_when_all_follower_disks_are_full",
         ],
     ),
     Mutant(
@@ -114,7 +114,7 @@ RULES = (
         f"{FOLLOWING}::Follower._on_chunk",
         "        if engine.space.full:\n            self._drop_incoming()\n            return\n",
         "",
-        ["test_raft07_a_full_follower_takes_no_piece_though_it_would_fit_into_its_reserve"],
+        ["test_follower_with_a_full_disk_does_not_use_its_reserve_for_snapshot_chunks"],
     ),
     Mutant(
         "pieces-without-room-stay",
@@ -122,7 +122,7 @@ RULES = (
         f"{FOLLOWING}::Follower._on_chunk",
         "        except DiskFull:\n            self._drop_incoming()\n",
         "        except DiskFull:\n",
-        ["test_raft07_pieces_of_a_snapshot_without_room_are_dropped_and_sent_again"],
+        ["test_snapshot_chunks_that_hit_a_full_disk_are_dropped_and_resent"],
     ),
     Mutant(
         "full-node-grants-pre-votes",
@@ -130,7 +130,7 @@ RULES = (
         f"{CANDIDACY}::Candidacy._on_pre_vote_request",
         "and not engine.space.full",
         "and True",
-        ["test_raft07_a_full_node_promises_no_vote"],
+        ["test_node_with_a_full_disk_grants_no_pre_vote"],
     ),
     Mutant(
         "low-node-stands",
@@ -138,7 +138,7 @@ RULES = (
         f"{CANDIDACY}::Candidacy._start_pre_vote",
         "if engine.space.low:",
         "if False:",
-        ["test_raft07_a_node_under_the_mark_does_not_stand_and_returns_by_itself"],
+        ["test_node_low_on_disk_starts_no_election_and_recovers_by_itself"],
     ),
     Mutant(
         "low-node-takes-over",
@@ -146,7 +146,7 @@ RULES = (
         f"{CANDIDACY}::Candidacy.receive",
         "and not self._engine.space.low",
         "",
-        ["test_raft07_a_node_under_the_mark_does_not_stand_and_returns_by_itself"],
+        ["test_node_low_on_disk_starts_no_election_and_recovers_by_itself"],
     ),
     Mutant(
         "low-leader-writes",
@@ -154,7 +154,7 @@ RULES = (
         f"{ENGINE}::Engine.append",
         "if self.leadership is not None and self.space.low:",
         "if False:",
-        ["test_raft07_a_leader_under_the_mark_refuses_writes"],
+        ["test_leader_low_on_disk_rejects_writes"],
     ),
     Mutant(
         "low-leader-stays",
@@ -163,8 +163,8 @@ RULES = (
         "if space.low and engine.leadership is not None:",
         "if False:",
         [
-            "test_raft07_a_leader_under_the_mark_refuses_writes",
-            "test_raft07_a_leader_under_the_mark_hands_over_and_refuses_writes_meanwhile",
+            "test_leader_low_on_disk_rejects_writes",
+            "test_leader_low_on_disk_transfers_leadership_and_rejects_writes_meanwhile",
         ],
     ),
     Mutant(
@@ -173,7 +173,7 @@ RULES = (
         f"{DISKWATCH}::DiskMonitor._hand_over_leadership",
         "engine.leadership.hand_over()",
         "pass",
-        ["test_raft07_a_leader_under_the_mark_hands_over_and_refuses_writes_meanwhile"],
+        ["test_leader_low_on_disk_transfers_leadership_and_rejects_writes_meanwhile"],
     ),
     Mutant(
         "low-leader-waits-for-ever",
@@ -181,7 +181,7 @@ RULES = (
         f"{DISKWATCH}::DiskMonitor._hand_over_leadership",
         "if self.space.full or now >= self._lead_until:",
         "if self.space.full:",
-        ["test_raft07_a_leader_under_the_mark_refuses_writes"],
+        ["test_leader_low_on_disk_rejects_writes"],
     ),
     Mutant(
         "full-leader-hands-over-first",
@@ -189,7 +189,7 @@ RULES = (
         f"{DISKWATCH}::DiskMonitor._hand_over_leadership",
         "if self.space.full or now",
         "if now",
-        ["test_raft07_a_leader_that_finds_no_room_does_not_count_itself"],
+        ["test_leader_with_a_full_disk_does_not_count_itself_toward_a_commit"],
     ),
     Mutant(
         "told-room-ends-full",
@@ -198,8 +198,8 @@ RULES = (
         "if self.refused or self._under",
         "if self._under",
         [
-            "test_raft07_after_a_write_without_room_only_a_write_that_finds_some_counts",
-            "test_raft07_a_vote_that_can_not_be_saved_is_not_given_and_nobody_halts",
+            "test_disk_stays_marked_full_until_a_write_succeeds",
+            "test_vote_that_cannot_be_saved_is_not_granted_and_the_node_does_not_halt",
         ],
     ),
     Mutant(
@@ -208,7 +208,7 @@ RULES = (
         f"{DISKWATCH}::DiskMonitor.tick",
         "self._probe()",
         "pass",
-        ["test_raft07_a_vote_that_can_not_be_saved_is_not_given_and_nobody_halts"],
+        ["test_vote_that_cannot_be_saved_is_not_granted_and_the_node_does_not_halt"],
     ),
     Mutant(
         "trial-writes-nothing",
@@ -216,7 +216,7 @@ RULES = (
         f"{DISKWATCH}::DiskMonitor._probe",
         "self._engine.storage.probe()",
         "pass",
-        ["test_raft07_a_vote_that_can_not_be_saved_is_not_given_and_nobody_halts"],
+        ["test_vote_that_cannot_be_saved_is_not_granted_and_the_node_does_not_halt"],
     ),
     Mutant(
         "room-wavers",
@@ -224,7 +224,7 @@ RULES = (
         f"{SPACE}::DiskSpace._under",
         "(_RETURN_SHARE if already else 1)",
         "1",
-        ["test_raft07_the_room_has_marks_to_go_and_higher_ones_to_come_back"],
+        ["test_disk_space_levels_have_hysteresis"],
     ),
     Mutant(
         "batch-is-not-tried-again",
@@ -232,7 +232,7 @@ RULES = (
         f"{DISKWATCH}::DiskMonitor._log_change",
         "engine.journal_sync.sync_soon()",
         "pass",
-        ["test_raft07_a_batch_that_finds_no_room_is_acknowledged_once_there_is_some"],
+        ["test_batch_that_hits_a_full_disk_is_acknowledged_once_space_is_freed"],
     ),
     Mutant(
         "snapshot-is-not-tried-again",
@@ -240,6 +240,6 @@ RULES = (
         f"{DISKWATCH}::DiskMonitor._log_change",
         "engine.snapshotter.try_again()",
         "pass",
-        ["test_raft07_a_snapshot_without_room_is_made_up_for_when_there_is_some"],
+        ["test_snapshot_that_hits_a_full_disk_is_retried_once_space_is_freed"],
     ),
 )

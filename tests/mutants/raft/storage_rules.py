@@ -14,7 +14,7 @@ RULES = (
         "cluster/raft/core/follower.py::Follower.durable",
         "min(pending.index, engine.storage.durable_index)",
         "pending.index",
-        ["test_what_comes_during_a_sync_is_acknowledged_after_the_next"],
+        ["test_entries_that_arrive_during_a_sync_are_acknowledged_after_the_next_sync"],
     ),
     Mutant(
         "leader-counts-itself-before-fsync",
@@ -22,7 +22,7 @@ RULES = (
         "cluster/raft/core/leader.py::Leadership.count",
         "engine.storage.durable_index",
         "engine.last_index",
-        ["test_f1_a_leader_counts_itself_only_once_durable"],
+        ["test_leader_counts_itself_toward_a_commit_only_once_the_entry_is_durable"],
     ),
     Mutant(
         "journal-is-not-synced",
@@ -30,7 +30,7 @@ RULES = (
         f"{JOURNAL}::Journal.write",
         "segment.file.sync()",
         "pass",
-        ["test_f1_an_acknowledgement_waits_for_the_sync_of_the_journal"],
+        ["test_follower_acknowledges_only_after_the_journal_sync"],
     ),
     Mutant(
         "macos-leaves-data-in-the-drive-cache",
@@ -38,7 +38,7 @@ RULES = (
         "cluster/raft/storage/filesystem.py::make_durable",
         "fcntl.fcntl(fd, full_sync)",
         "os.fsync(fd)",
-        ["test_macos_flushes_the_cache_of_the_drive"],
+        ["test_macos_sync_flushes_the_drive_cache"],
     ),
     Mutant(
         "failed-full-sync-is-retried",
@@ -54,7 +54,7 @@ RULES = (
         f"{JOURNAL}::Journal._start_segment",
         "self._disk.sync_directory(self._directory)",
         "pass",
-        ["test_what_was_synced_is_read_again"],
+        ["test_journal_returns_synced_entries_after_reopening"],
     ),
     Mutant(
         "cut-of-the-journal-is-not-synced",
@@ -62,7 +62,7 @@ RULES = (
         f"{PADDED}::PreallocatedFile.cut",
         "self._file.sync()",
         "pass",
-        ["test_what_was_cut_stays_away_though_no_batch_follows"],
+        ["test_truncated_entries_stay_removed_after_a_crash_without_a_later_batch"],
     ),
     Mutant(
         "failed-disk-goes-on",
@@ -71,8 +71,8 @@ RULES = (
         'self._engine.halt(f"{type(error).__name__}: {error}")',
         "pass",
         [
-            "test_f1_a_failed_sync_stops_the_node_and_is_never_acknowledged",
-            "test_f10_raft08_an_exception_in_apply_stops_the_node_after_one_try",
+            "test_failed_sync_halts_the_node_and_is_never_acknowledged",
+            "test_exception_in_apply_halts_the_node_without_a_retry",
         ],
     ),
     Mutant(
@@ -82,8 +82,8 @@ RULES = (
         "self._metadata_store.save(metadata)",
         "pass",
         [
-            "test_f1_raft05_a_vote_is_durable_before_it_leaves",
-            "test_f1_raft05_a_vote_survives_a_loss_of_power",
+            "test_vote_is_durable_before_it_is_sent",
+            "test_vote_survives_a_power_loss",
         ],
     ),
     Mutant(
@@ -92,7 +92,7 @@ RULES = (
         f"{METADATA}::MetadataStore.save",
         "file.sync()",
         "pass",
-        ["test_raft05_no_crash_while_voting_forgets_an_earlier_vote"],
+        ["test_crash_while_voting_never_loses_an_earlier_vote"],
     ),
     Mutant(
         "metadata-has-no-durable-name",
@@ -100,7 +100,7 @@ RULES = (
         f"{METADATA}::MetadataStore.save",
         "self._disk.sync_directory(self._directory)",
         "pass",
-        ["test_f1_raft05_a_vote_survives_a_loss_of_power"],
+        ["test_vote_survives_a_power_loss"],
     ),
     Mutant(
         "damaged-record-is-replayed",
@@ -108,7 +108,7 @@ RULES = (
         f"{JOURNAL}::_read_record",
         "if crc32(memoryview(raw)[offset + 4 : end]) != crc:",
         "if False:",
-        ["test_raft03_a_bad_record_of_the_last_batch_is_cut_and_the_journal_goes_on"],
+        ["test_corrupted_record_in_the_last_batch_is_truncated_and_appends_continue"],
     ),
     Mutant(
         "vouched-record-is-cut",
@@ -116,7 +116,7 @@ RULES = (
         f"{JOURNAL}::Journal._read_last",
         "if _later_batch(rest, 0, log.last_index + 1) is not None:",
         "if False:",
-        ["test_raft03_a_bad_record_that_a_later_batch_follows_is_refused"],
+        ["test_corrupted_record_before_a_later_batch_fails_startup"],
     ),
     Mutant(
         "torn-tail-stays",
@@ -124,7 +124,7 @@ RULES = (
         f"{JOURNAL}::Journal._read_last",
         "file.blank(segment.end)",
         "pass",
-        ["test_raft03_a_bad_record_of_the_last_batch_is_cut_and_the_journal_goes_on"],
+        ["test_corrupted_record_in_the_last_batch_is_truncated_and_appends_continue"],
     ),
     Mutant(
         "journal-goes-before-the-snapshot",
@@ -133,7 +133,7 @@ RULES = (
         "            size = await self._write(position, dump)\n",
         "            engine.storage.remove_old(engine.storage.journal.forget_to(position.index))\n"
         "            size = await self._write(position, dump)\n",
-        ["test_f2_f3_raft01_a_node_that_dies_at_any_moment_of_its_snapshot_loses_nothing"],
+        ["test_node_killed_at_any_point_of_its_snapshot_loses_nothing"],
     ),
     Mutant(
         "journal-does-not-reach-back-to-the-fallback",
@@ -141,7 +141,7 @@ RULES = (
         "cluster/raft/storage/storage.py::Storage.adopt",
         "self.snapshots.previous_index()",
         "position.index",
-        ["test_raft04_a_damaged_snapshot_gives_way_to_the_one_before"],
+        ["test_corrupted_snapshot_falls_back_to_the_previous_one"],
     ),
     Mutant(
         "snapshot-is-renamed-unsynced",
@@ -151,7 +151,7 @@ RULES = (
         "pass",
         [
             "test_a_stored_or_received_snapshot_is_durable_on_return",
-            "test_f2_f3_raft01_a_node_that_dies_at_any_moment_of_its_snapshot_loses_nothing",
+            "test_node_killed_at_any_point_of_its_snapshot_loses_nothing",
         ],
     ),
     Mutant(
@@ -168,7 +168,7 @@ RULES = (
         f"{SNAPSHOTS}::_read_chunks",
         "or crc32(data, crc32(head[:4])) != crc",
         "",
-        ["test_f11b_raft04_a_damaged_snapshot_is_refused_and_not_acknowledged"],
+        ["test_corrupted_snapshot_is_rejected_and_not_acknowledged"],
     ),
     Mutant(
         "received-snapshot-is-not-synced",
@@ -176,6 +176,6 @@ RULES = (
         f"{SNAPSHOTS}::SnapshotStore.incoming_sync",
         "self._incoming.sync()",
         "pass",
-        ["test_f11b_a_sound_snapshot_is_acknowledged_with_its_index_once_durable"],
+        ["test_valid_snapshot_is_acknowledged_with_its_index_once_durable"],
     ),
 )

@@ -5,8 +5,8 @@ from mutants.mutant import Mutant
 FLUSHING = "cluster/raft/core/journal_sync.py::JournalSync"
 STORAGE = "cluster/raft/storage/storage.py::Storage"
 DURABLE = "cluster/raft/core/follower.py::Follower.durable"
-AFTER_THE_NEXT = "test_what_comes_during_a_sync_is_acknowledged_after_the_next"
-ANY_STEP = "test_nothing_is_acknowledged_at_any_step_within_the_writers_work"
+AFTER_THE_NEXT = "test_entries_that_arrive_during_a_sync_are_acknowledged_after_the_next_sync"
+ANY_STEP = "test_nothing_is_acknowledged_until_the_writer_thread_finishes_its_sync"
 USES = (
     *("save_vote", "save_status", "mark", "lower_mark", "probe", "sync"),
     *("entries_from", "entry", "truncate_from", "adopt"),
@@ -20,7 +20,7 @@ RULES = (
             f"{STORAGE}.{use}",
             "self.wait()",
             "pass",
-            ["test_whoever_needs_the_files_waits_for_the_writer"],
+            ["test_file_access_waits_for_the_sync_in_progress"],
         )
         for use in USES
     ),
@@ -30,7 +30,7 @@ RULES = (
         f"{STORAGE}.wait",
         "raise error",
         "pass",
-        ["test_a_sync_that_failed_is_not_repeated_before_its_end_is_told"],
+        ["test_failed_background_sync_is_not_retried_and_halts_the_node"],
     ),
     Mutant(
         "writer-vouches-before-the-mark",
@@ -78,7 +78,7 @@ RULES = (
         f"{FLUSHING}._ended",
         "storage.log.shed(storage.durable_index)",
         "pass",
-        ["test_what_the_writer_has_made_durable_leaves_memory"],
+        ["test_entries_are_evicted_from_memory_once_they_are_durable"],
     ),
     Mutant(
         "writer-may-hang-for-ever",
@@ -86,6 +86,6 @@ RULES = (
         f"{FLUSHING}.tick",
         "self._storage.wait()",
         "pass",
-        ["test_a_node_stands_still_with_a_disk_that_has_done_so_for_long"],
+        ["test_node_blocks_on_a_sync_that_has_been_stalled_for_too_long"],
     ),
 )

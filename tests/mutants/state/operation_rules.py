@@ -14,7 +14,7 @@ RULES = (
         f"{COMMIT}::GroupCommit.submit",
         "(error := self._objection(op)) is not None",
         "(error := self._objection(op)) is op",
-        ["test_oper_03_what_must_not_be_proposed_ends_with_its_reason_and_the_others_go_on"],
+        ["test_operation_that_may_not_be_proposed_fails_without_affecting_the_others"],
     ),
     Mutant(
         "sources-propose-above-the-level",
@@ -22,7 +22,7 @@ RULES = (
         f"{COMMIT}::GroupCommit._ask_sources",
         "(error := self._objection(op)) is not None",
         "(error := self._objection(op)) is op",
-        ["test_oper_03_what_must_not_be_proposed_ends_with_its_reason_and_the_others_go_on"],
+        ["test_operation_that_may_not_be_proposed_fails_without_affecting_the_others"],
     ),
     Mutant(
         "applies-above-the-level",
@@ -62,7 +62,7 @@ RULES = (
         "cluster/raft/storage/storage.py::Storage._load_snapshot",
         "except NotImplementedError as error:\n                raise Halted",
         "except NotImplementedError as error:\n                raise ValueError",
-        ["test_oper_03_after_the_raise_an_old_release_does_not_start_from_a_snapshot_above_it"],
+        ["test_old_release_does_not_start_from_a_snapshot_of_a_higher_feature_level"],
     ),
     Mutant(
         "absent-members-do-not-count",
@@ -70,7 +70,7 @@ RULES = (
         f"{LEVELS}::common_level",
         " if len(reported) == len(levels) else None",
         "",
-        ["test_oper_03_a_member_that_is_away_holds_the_level"],
+        ["test_offline_member_keeps_the_feature_level_from_rising"],
     ),
     Mutant(
         "level-of-a-former-process",
@@ -78,7 +78,7 @@ RULES = (
         "cluster/raft/core/progress.py::FollowerProgress.restart",
         "self.level = None",
         "pass",
-        ["test_each_answer_to_a_leader_tells_the_level_and_a_new_connection_forgets_it"],
+        ["test_leader_learns_feature_levels_from_replies_and_forgets_them_on_reconnect"],
     ),
     Mutant(
         "finished-bytes-without-bound",
@@ -102,7 +102,7 @@ RULES = (
         "cluster/raft/backpressure.py::DrainRate.too_slow_for",
         "waiting_slots > self.slots_per_s * self._max_wait_s",
         "waiting_slots < 0",
-        ["test_oper_07_a_crowd_is_let_in_only_as_far_as_the_queue_drains_in_time"],
+        ["test_backlog_is_admitted_only_as_far_as_it_can_drain_in_time"],
     ),
     Mutant(
         "the-end-of-a-crowd-is-its-pace",
@@ -110,7 +110,7 @@ RULES = (
         "cluster/raft/backpressure.py::DrainRate.entry_applied",
         "if took > 0 and backlogged:",
         "if took > 0:",
-        ["test_the_pace_of_the_entry_that_ends_a_crowd_is_not_measured"],
+        ["test_drain_rate_is_not_measured_from_the_entry_that_ends_a_backlog"],
     ),
     Mutant(
         "new-work-goes-before-what-ends-work",
@@ -118,7 +118,7 @@ RULES = (
         f"{COMMIT}::GroupCommit._queue_of",
         "return self._new_work if is_new_work else self._in_progress_work",
         "return self._in_progress_work",
-        ["test_oper_07_in_a_crowd_what_ends_work_goes_first_and_new_work_has_a_part"],
+        ["test_backlog_puts_work_in_progress_first_but_keeps_a_share_for_new_work"],
     ),
     Mutant(
         "heavy-new-work-waits-for-ever",
@@ -126,7 +126,7 @@ RULES = (
         f"{COMMIT}::GroupCommit._gather",
         "alone = not (found or new_slots)",
         "alone = not found",
-        ["test_nothing_waits_for_ever_behind_what_goes_first"],
+        ["test_prioritized_reports_do_not_starve_creates_of_any_weight"],
     ),
     Mutant(
         "new-work-has-no-bytes",
@@ -134,7 +134,7 @@ RULES = (
         f"{COMMIT}::GroupCommit._reserve",
         "return in_progress_slots, new_slots, new_bytes",
         "return in_progress_slots, new_slots, 0",
-        ["test_new_work_has_its_part_of_an_entrys_bytes_too"],
+        ["test_new_work_gets_its_share_of_the_bytes_of_an_entry"],
     ),
     Mutant(
         "large-new-work-waits-for-ever",
@@ -142,7 +142,7 @@ RULES = (
         f"{COMMIT}::GroupCommit._reserve",
         "new_slots, new_bytes = self._new_work.reserved(new_share, bytes_share, whole=new_whole)",
         "new_slots, new_bytes = self._new_work.reserved(new_share, bytes_share, whole=False)",
-        ["test_nothing_waits_for_ever_for_its_bytes"],
+        ["test_reports_that_fill_the_byte_limit_do_not_starve_creates"],
     ),
     Mutant(
         "sources-fill-the-entry-of-large-new-work",
@@ -150,7 +150,7 @@ RULES = (
         f"{COMMIT}::GroupCommit._gather",
         " and new_bytes < free_bytes",
         "",
-        ["test_nothing_waits_for_ever_for_its_bytes"],
+        ["test_reports_that_fill_the_byte_limit_do_not_starve_creates"],
     ),
     Mutant(
         "large-new-work-goes-every-time",
@@ -158,7 +158,7 @@ RULES = (
         f"{COMMIT}::GroupCommit._reserve",
         " or new_bytes > bytes_share",
         "",
-        ["test_nothing_waits_for_ever_for_its_bytes"],
+        ["test_reports_that_fill_the_byte_limit_do_not_starve_creates"],
     ),
     Mutant(
         "creates-take-the-whole-queue",
@@ -166,6 +166,6 @@ RULES = (
         f"{COMMIT}::GroupCommit.congested",
         "2 * self.pending > settings.max_pending",
         "self.pending > settings.max_pending",
-        ["test_oper_07_half_of_the_queue_is_kept_for_what_ends_work"],
+        ["test_half_of_the_proposal_queue_is_reserved_for_work_in_progress"],
     ),
 )

@@ -69,7 +69,7 @@ def rested(*snapshots_at: int) -> SimDisk:
 
 @all_damages
 @pytest.mark.parametrize("which", ["first", "middle", "last"])
-def test_raft03_any_damage_to_a_segment_that_is_needed_is_refused_by_name(damage, which: str):
+def test_corrupted_journal_segment_fails_startup_and_is_named(damage, which: str):
     disk = rested()
     files = segments(disk)
     assert len(files) > 3
@@ -80,7 +80,7 @@ def test_raft03_any_damage_to_a_segment_that_is_needed_is_refused_by_name(damage
 
 
 @all_damages
-def test_raft03_any_damage_to_the_metadata_is_refused_by_name(damage):
+def test_corrupted_metadata_file_fails_startup_and_is_named(damage):
     disk = rested(10, 20)
     damage(disk, DIR / "metadata")
     with pytest.raises(Corrupted, match="metadata"):
@@ -88,14 +88,14 @@ def test_raft03_any_damage_to_the_metadata_is_refused_by_name(damage):
 
 
 @all_damages
-def test_raft04_any_damage_to_the_newest_snapshot_is_made_up_for(damage):
+def test_node_recovers_from_any_corruption_of_its_newest_snapshot(damage):
     disk = rested(10, 20)
     damage(disk, newest_snapshot(disk))
     assert everything(*opened(disk)) == [b"%d" % n for n in range(1, 31)]
 
 
 @all_damages
-def test_raft04_a_damaged_snapshot_that_nothing_stands_in_for_is_refused(damage):
+def test_corrupted_snapshot_without_a_fallback_fails_startup(damage):
     disk = rested(10, 20, 30)
     for path in [p for p in disk.files if p.name.startswith("snapshot-")]:
         damage(disk, path)
@@ -103,7 +103,7 @@ def test_raft04_a_damaged_snapshot_that_nothing_stands_in_for_is_refused(damage)
         opened(disk)
 
 
-def test_raft03_without_a_whole_directory_a_node_is_a_new_one():
+def test_node_with_a_wiped_data_directory_starts_as_a_blank_member():
     """An emptied disk tells nothing, and must not vote as if it did."""
     disk = rested(10)
     disk.wipe()
@@ -112,7 +112,7 @@ def test_raft03_without_a_whole_directory_a_node_is_a_new_one():
     assert storage.metadata.standing == BLANK
 
 
-def test_a_lost_lock_file_is_no_damage(tmp_path: Path):
+def test_missing_lock_file_does_not_prevent_startup(tmp_path: Path):
     disk = RealDisk()
     for _ in range(2):
         storage = Storage(disk, tmp_path, RaftSettings(journal_step_bytes=4096))
@@ -123,7 +123,7 @@ def test_a_lost_lock_file_is_no_damage(tmp_path: Path):
 
 @pytest.mark.parametrize("action", ["open", "read"])
 @pytest.mark.parametrize("name", ["journal-", "metadata"])
-def test_raft07_a_file_that_can_not_be_read_is_named(action: str, name: str):
+def test_unreadable_file_is_named_in_the_startup_error(action: str, name: str):
     disk = rested(10, 20)
     path = next(str(path) for path in sorted(disk.files) if path.name.startswith(name))
     disk.fail[f"{action} {name}"] = OSError(errno.EIO, "Input/output error", path)
@@ -132,7 +132,7 @@ def test_raft07_a_file_that_can_not_be_read_is_named(action: str, name: str):
 
 
 @pytest.mark.parametrize("action", ["open", "read"])
-def test_raft07_a_snapshot_that_can_not_be_read_gives_way_to_the_one_before(action: str):
+def test_unreadable_snapshot_falls_back_to_the_previous_one(action: str):
     disk = rested(10, 20)
     newest = newest_snapshot(disk).name
     disk.fail[f"{action} {newest}"] = OSError(errno.EIO, "Input/output error")
@@ -141,7 +141,7 @@ def test_raft07_a_snapshot_that_can_not_be_read_gives_way_to_the_one_before(acti
     assert everything(storage, machine) == [b"%d" % n for n in range(1, 31)]
 
 
-def test_the_real_disk_names_the_file_of_every_error(tmp_path: Path, monkeypatch):
+def test_real_disk_errors_include_the_file_name(tmp_path: Path, monkeypatch):
     file = RealDisk().create(tmp_path / "some-file")
 
     def broken(*_: object) -> None:
@@ -165,7 +165,7 @@ def test_the_real_disk_names_the_file_of_every_error(tmp_path: Path, monkeypatch
 # The mark: what was vouched for and is gone is missed.
 
 
-def test_raft03_a_last_segment_that_goes_missing_is_missed_under_load_too():
+def test_missing_last_segment_is_detected_after_writes_under_load():
     """Nobody had a moment to make a mark: the segment itself made one when it began."""
     disk = SimDisk()
     filled(disk)
@@ -174,7 +174,7 @@ def test_raft03_a_last_segment_that_goes_missing_is_missed_under_load_too():
         opened(disk)
 
 
-def test_raft03_a_missing_journal_is_missed_though_a_snapshot_is_there():
+def test_missing_journal_is_detected_even_when_a_snapshot_exists():
     disk = rested(10, 20)
     for path in segments(disk):
         del disk.files[path]
@@ -183,7 +183,7 @@ def test_raft03_a_missing_journal_is_missed_though_a_snapshot_is_there():
 
 
 @pytest.mark.parametrize("standing", ["voter", "joining", "blank"])
-def test_raft03_a_disk_with_a_vote_has_a_journal_though_nothing_is_in_it(standing: MemberStatus):
+def test_missing_journal_is_detected_on_a_disk_that_has_only_voted(standing: MemberStatus):
     disk = SimDisk()
     storage, _ = opened(disk)
     if standing != BLANK:
@@ -198,7 +198,7 @@ def test_raft03_a_disk_with_a_vote_has_a_journal_though_nothing_is_in_it(standin
         opened(disk)
 
 
-def test_raft06_the_mark_is_made_with_every_vote_and_when_asked_for():
+def test_acked_index_is_saved_with_every_vote_and_on_request():
     disk = SimDisk()
     storage, _ = filled(disk, last=3)
     storage.save_vote(2, None)
@@ -213,7 +213,7 @@ def test_raft06_the_mark_is_made_with_every_vote_and_when_asked_for():
     assert disk.syncs == syncs, "there is nothing new to remember"
 
 
-def test_raft06_what_is_not_durable_yet_is_not_marked():
+def test_acked_index_excludes_entries_that_are_not_yet_durable():
     storage, _ = filled(SimDisk(), last=3)
     storage.append(Entry(b"4", 4, 1))
     storage.save_vote(2, None)
@@ -230,9 +230,10 @@ def cut_and_go_on(storage: Storage, first: int) -> Callable[[], object]:
     return run
 
 
+# Defect F7 of decision 0002.
 @pytest.mark.parametrize("last", [9, 30])
 @pytest.mark.parametrize("first", [5, 8])  # in the middle of a segment, and where one begins
-def test_f7_no_crash_while_a_conflict_is_cut_looks_like_damage(first: int, last: int):
+def test_crash_during_conflict_truncation_is_not_mistaken_for_corruption(first: int, last: int):
     old = [b"%d" % n for n in range(1, last + 1)]
     kept = first - 1
     new = [*old[:kept], b"new", b"new"]
@@ -259,7 +260,8 @@ def test_f7_no_crash_while_a_conflict_is_cut_looks_like_damage(first: int, last:
     crash_at_every_change(prepare, check)
 
 
-def test_f7_what_was_cut_is_not_vouched_for_any_more():
+# Defect F7 of decision 0002.
+def test_truncation_lowers_the_durable_index():
     storage, _ = filled(SimDisk(), last=9)
     storage.sync()
     assert storage.durable_index == 9
@@ -273,7 +275,8 @@ def test_f7_what_was_cut_is_not_vouched_for_any_more():
     assert not storage.unsynced
 
 
-def test_f11_a_snapshot_that_replaces_a_longer_log_lowers_the_mark():
+# Defect F11 of decision 0002.
+def test_snapshot_that_replaces_a_longer_log_lowers_the_acked_index():
     donor, disk = SimDisk(), SimDisk()
     filled(donor, 20)
     raw = bytes(donor.files[newest_snapshot(donor)].written)
@@ -299,7 +302,7 @@ def small_disk(last: int = 5) -> tuple[SimDisk, Storage]:
     return disk, storage
 
 
-def test_raft07_an_append_that_finds_no_room_changes_nothing_and_may_be_repeated():
+def test_append_on_a_full_disk_changes_nothing_and_can_be_retried():
     disk, storage = small_disk()
     before = {path: bytes(data.written) for path, data in disk.files.items()}
     disk.capacity = disk.used + 100
@@ -316,7 +319,7 @@ def test_raft07_an_append_that_finds_no_room_changes_nothing_and_may_be_repeated
     assert everything(again, machine)[-1] == b"x" * 500
 
 
-def test_raft07_on_a_real_file_a_short_write_leaves_no_part_behind(tmp_path: Path, monkeypatch):
+def test_short_write_to_a_real_file_leaves_no_partial_data(tmp_path: Path, monkeypatch):
     storage = Storage(RealDisk(), tmp_path, RaftSettings(journal_step_bytes=4096))
     storage.open(CLUSTER, "a", ListMachine())
     storage.append(Entry(b"one", 1, 0))
@@ -344,7 +347,7 @@ def test_raft07_on_a_real_file_a_short_write_leaves_no_part_behind(tmp_path: Pat
     storage.close()
 
 
-def test_raft07_a_new_segment_that_finds_no_room_leaves_no_file():
+def test_segment_creation_on_a_full_disk_leaves_no_file():
     disk, storage = small_disk()
     names = disk.names(DIR)
     storage.append(Entry(b"x" * 400, 6, 1))
@@ -360,7 +363,7 @@ def test_raft07_a_new_segment_that_finds_no_room_leaves_no_file():
     assert len(disk.names(DIR)) == len(names) + 1
 
 
-def test_raft07_a_vote_that_finds_no_room_is_not_given():
+def test_vote_that_cannot_be_saved_on_a_full_disk_is_not_recorded():
     disk, storage = small_disk()
     raw = bytes(disk.files[DIR / "metadata"].written)
     disk.capacity = disk.used + 10
@@ -372,7 +375,7 @@ def test_raft07_a_vote_that_finds_no_room_is_not_given():
     storage.save_vote(7, "b")
 
 
-def test_raft07_what_waits_for_its_mark_is_not_vouched_for():
+def test_new_segment_is_not_durable_until_the_metadata_records_it():
     """The journal found room for the first batch of a segment, the metadata did not."""
     disk, storage = small_disk()
     storage.append(Entry(b"x" * 400, 6, 1))
@@ -405,7 +408,7 @@ class CopyOnWrite(SimDisk):
             raise OSError(errno.ENOSPC, "No space left on device")
 
 
-def test_raft07_a_record_written_in_part_is_written_over(monkeypatch):
+def test_partially_written_record_is_overwritten_on_retry(monkeypatch):
     monkeypatch.setattr(test_raft_storage, "SETTINGS", RaftSettings(journal_step_bytes=4096))
     disk = CopyOnWrite()
     storage, _ = filled(disk, last=3)
@@ -427,7 +430,7 @@ def test_raft07_a_record_written_in_part_is_written_over(monkeypatch):
 
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.ENOSPC])
-def test_raft07_a_batch_whose_sync_fails_is_never_tried_again(number: int):
+def test_batch_whose_sync_fails_is_never_retried(number: int):
     """Also for lack of space: its zeros were durable, so this tells of a disk that lies."""
     disk, storage = small_disk()
     storage.append(Entry(b"x", 6, 1))
@@ -436,7 +439,7 @@ def test_raft07_a_batch_whose_sync_fails_is_never_tried_again(number: int):
         storage.sync()
 
 
-def test_raft07_zeros_that_are_not_durable_are_taken_away_again():
+def test_preallocation_that_fails_to_sync_is_rolled_back():
     disk, storage = small_disk()
     path = segments(disk)[-1]
     size = len(disk.files[path].written)
@@ -447,13 +450,13 @@ def test_raft07_zeros_that_are_not_durable_are_taken_away_again():
     assert len(disk.files[path].written) == size
 
 
-def test_raft07_a_node_starts_on_a_full_disk():
+def test_node_starts_on_a_full_disk():
     disk = rested(10, 20)
     disk.capacity = disk.used
     assert everything(*opened(disk)) == [b"%d" % n for n in range(1, 31)]
 
 
-def test_the_fragile_disk_counts_no_reads():
+def test_fragile_test_disk_does_not_count_reads_as_steps():
     disk = FragileDisk()
     filled(disk, last=2)
     disk.left = 0

@@ -53,14 +53,14 @@ def test_a_system_without_fdatasync_uses_fsync(tmp_path, calls, monkeypatch):
     assert calls == ["fsync", "fsync"]
 
 
-def test_macos_flushes_the_cache_of_the_drive(tmp_path, calls, monkeypatch):
+def test_macos_sync_flushes_the_drive_cache(tmp_path, calls, monkeypatch):
     offer_full_sync(monkeypatch, calls)
     sync_file_and_directory(tmp_path)
     assert calls == ["F_FULLFSYNC"] * 2
 
 
 @pytest.mark.parametrize("error", [errno.ENOTSUP, errno.ENOTTY, errno.EINVAL])
-def test_a_file_system_without_full_sync_gets_fsync(tmp_path, calls, monkeypatch, error):
+def test_file_system_without_full_sync_falls_back_to_fsync(tmp_path, calls, monkeypatch, error):
     offer_full_sync(monkeypatch, calls, error)
     sync_file_and_directory(tmp_path)
     assert calls == ["F_FULLFSYNC", "fsync"] * 2

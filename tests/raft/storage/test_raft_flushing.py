@@ -38,7 +38,7 @@ def acknowledged(puppet: Puppet) -> list[int]:
 
 
 @virtual
-async def test_what_comes_during_a_sync_is_acknowledged_after_the_next():
+async def test_entries_that_arrive_during_a_sync_are_acknowledged_after_the_next_sync():
     puppet = await amid_a_sync()
     puppet.follow((1, b"three"), prev=(2, 1))
     puppet.follow((1, b"four"), prev=(3, 1))
@@ -51,7 +51,7 @@ async def test_what_comes_during_a_sync_is_acknowledged_after_the_next():
 
 
 @virtual
-async def test_the_sync_of_an_entry_does_not_vouch_for_the_one_in_its_place():
+async def test_sync_of_a_truncated_entry_does_not_acknowledge_its_replacement():
     puppet = await amid_a_sync()
     puppet.follow((2, b"other"), prev=(1, 1))
     await puppet.settle()
@@ -65,7 +65,9 @@ async def test_the_sync_of_an_entry_does_not_vouch_for_the_one_in_its_place():
 
 @pytest.mark.parametrize("segment_bytes", [64, 2**20], ids=["new segments", "one segment"])
 @virtual
-async def test_nothing_is_acknowledged_at_any_step_within_the_writers_work(segment_bytes: int):
+async def test_nothing_is_acknowledged_until_the_writer_thread_finishes_its_sync(
+    segment_bytes: int,
+):
     """A thread lets the loop in wherever it calls the disk."""
     puppet = await Puppet.start(segment_bytes=segment_bytes, journal_step_bytes=64)
     puppet.follow((1, bytes(100)))
@@ -90,7 +92,7 @@ async def test_nothing_is_acknowledged_at_any_step_within_the_writers_work(segme
 
 
 @virtual
-async def test_what_was_committed_meanwhile_is_applied_though_the_disk_turns_out_full():
+async def test_committed_entries_are_applied_even_if_the_sync_finds_the_disk_full():
     puppet = await amid_a_sync()
     puppet.follow(prev=(2, 1), commit=1)
     puppet.node.disk.fail["append"] = OSError(errno.ENOSPC, "No space left on device")
@@ -100,7 +102,7 @@ async def test_what_was_committed_meanwhile_is_applied_though_the_disk_turns_out
 
 
 @virtual
-async def test_what_the_writer_has_made_durable_leaves_memory():
+async def test_entries_are_evicted_from_memory_once_they_are_durable():
     puppet = await Puppet.start(max_entry_bytes=1_000, log_memory_bytes=1_000)
     puppet.follow((1, bytes(600)), (1, bytes(600)))
     assert puppet.node.engine.log.held_index == 0
@@ -130,7 +132,7 @@ USES: dict[str, Callable[[Storage], object]] = {
 
 @pytest.mark.parametrize("use", USES)
 @virtual
-async def test_whoever_needs_the_files_waits_for_the_writer(use: str):
+async def test_file_access_waits_for_the_sync_in_progress(use: str):
     storage = (await amid_a_sync()).node.engine.storage
     assert storage.writer.under_way
     USES[use](storage)
@@ -138,7 +140,7 @@ async def test_whoever_needs_the_files_waits_for_the_writer(use: str):
 
 
 @virtual
-async def test_a_sync_that_failed_is_not_repeated_before_its_end_is_told():
+async def test_failed_background_sync_is_not_retried_and_halts_the_node():
     puppet = await amid_a_sync()
     storage, disk = puppet.node.engine.storage, puppet.node.disk
     disk.fail["sync"] = OSError(errno.EIO, "the disk failed")
@@ -152,7 +154,7 @@ async def test_a_sync_that_failed_is_not_repeated_before_its_end_is_told():
 
 
 @virtual
-async def test_a_node_stands_still_with_a_disk_that_has_done_so_for_long():
+async def test_node_blocks_on_a_sync_that_has_been_stalled_for_too_long():
     engine = (await amid_a_sync()).node.engine
     await asyncio.sleep(0.9 * engine.settings.leader_fallback_s)
     assert engine.storage.durable_index == 1
@@ -161,7 +163,7 @@ async def test_a_node_stands_still_with_a_disk_that_has_done_so_for_long():
 
 
 @virtual
-async def test_a_leader_commits_by_its_followers_while_its_own_disk_is_slow():
+async def test_leader_commits_through_its_followers_while_its_own_disk_is_slow():
     puppet = await Puppet.start()
     term, engine = await puppet.lead(), puppet.node.engine
     engine.storage.writer.slow = True
@@ -173,7 +175,7 @@ async def test_a_leader_commits_by_its_followers_while_its_own_disk_is_slow():
     assert engine.storage.durable_index < engine.applied_index == index
 
 
-async def test_a_thread_works_while_the_loop_goes_on_and_tells_how_it_ended():
+async def test_writer_thread_runs_beside_the_event_loop_and_reports_its_outcome():
     writer, free, failure = IoThread(), threading.Event(), OSError("the disk failed")
     told: asyncio.Queue[Exception | None] = asyncio.Queue()
 
@@ -191,7 +193,7 @@ async def test_a_thread_works_while_the_loop_goes_on_and_tells_how_it_ended():
     writer.close()
 
 
-async def test_a_closed_writer_has_ended_its_work_and_tells_nobody():
+async def test_closed_writer_finishes_its_work_and_calls_no_callback():
     writer, done, told = IoThread(), [], []
     writer.begin(lambda: done.append(threading.current_thread()), told.append)
     writer.close()

@@ -58,7 +58,9 @@ batches = st.lists(st.lists(data, min_size=1, max_size=4), min_size=1, max_size=
 
 
 @given(batches=batches, segment_bytes=st.sampled_from([1, 100, 10**6]), seed=st.integers(0, 1000))
-def test_what_was_synced_is_read_again(batches: list[list[bytes]], segment_bytes: int, seed: int):
+def test_journal_returns_synced_entries_after_reopening(
+    batches: list[list[bytes]], segment_bytes: int, seed: int
+):
     """After a loss of power at that, and though no start has made durable what it found."""
     disk, entries = written(batches, segment_bytes)
     disk.crash(random.Random(seed))
@@ -68,7 +70,7 @@ def test_what_was_synced_is_read_again(batches: list[list[bytes]], segment_bytes
 
 
 @given(batches=batches, seed=st.integers(0, 1000), segment_bytes=st.sampled_from([1, 100, 10**6]))
-def test_a_loss_of_power_takes_only_what_was_not_synced(
+def test_power_loss_drops_only_unsynced_entries(
     batches: list[list[bytes]], seed: int, segment_bytes: int
 ):
     disk, entries = written(batches, segment_bytes)
@@ -87,7 +89,7 @@ def test_a_loss_of_power_takes_only_what_was_not_synced(
 
 
 @given(batches=batches, seed=st.integers(0, 1000), segment_bytes=st.sampled_from([1, 100, 10**6]))
-def test_what_a_start_has_read_does_not_go_with_the_power(
+def test_entries_read_at_startup_survive_a_later_power_loss(
     batches: list[list[bytes]], seed: int, segment_bytes: int
 ):
     """The process before may have died between writing and syncing: what its successor finds in
@@ -121,7 +123,7 @@ def data_end(entries: list[Entry]) -> int:
     action=st.sampled_from(["zero", "flip", "garbage behind"]),
     bit=st.integers(0, 7),
 )
-def test_raft03_damage_near_the_end_is_cut_or_refused_never_replayed(
+def test_corruption_near_the_journal_end_is_truncated_or_rejected_never_replayed(
     batches: list[list[bytes]], from_end: int, action: str, bit: int
 ):
     disk, entries = written(batches)
@@ -152,7 +154,7 @@ def test_raft03_damage_near_the_end_is_cut_or_refused_never_replayed(
 
 @settings(max_examples=20)
 @given(batches=st.lists(st.lists(data, min_size=1, max_size=3), min_size=2, max_size=5))
-def test_raft03_a_bad_record_that_a_later_batch_follows_is_refused(batches: list[list[bytes]]):
+def test_corrupted_record_before_a_later_batch_fails_startup(batches: list[list[bytes]]):
     _, entries = written(batches)
     last_batch = _last_record_sizes(entries, len(batches[-1]))
     for at in range(28, data_end(entries) - last_batch):
@@ -163,7 +165,7 @@ def test_raft03_a_bad_record_that_a_later_batch_follows_is_refused(batches: list
 
 
 @given(batches=batches)
-def test_raft03_a_bad_record_of_the_last_batch_is_cut_and_the_journal_goes_on(
+def test_corrupted_record_in_the_last_batch_is_truncated_and_appends_continue(
     batches: list[list[bytes]],
 ):
     disk, entries = written(batches)
@@ -178,7 +180,7 @@ def test_raft03_a_bad_record_of_the_last_batch_is_cut_and_the_journal_goes_on(
 
 @settings(max_examples=20)
 @given(batches=st.lists(st.lists(data, min_size=1, max_size=3), min_size=1, max_size=4))
-def test_raft03_a_journal_cut_short_is_refused_wherever_it_is_cut(batches: list[list[bytes]]):
+def test_truncated_journal_fails_startup_at_any_cut_position(batches: list[list[bytes]]):
     """Also between two records, or two batches, where what is left looks whole."""
     _, entries = written(batches)
     for size in range(data_end(entries) + MARGIN):
@@ -191,7 +193,7 @@ def test_raft03_a_journal_cut_short_is_refused_wherever_it_is_cut(batches: list[
                 read_again(disk)
 
 
-def test_raft03_a_journal_cut_within_zeros_of_its_own_data_is_refused():
+def test_journal_truncated_inside_a_record_of_zeros_fails_startup():
     """What is left ends in zeros, but they are not those behind the data."""
     for follower in ([], [[b"x"]]):
         batches = [[b"a"], [bytes(300)], *follower]
@@ -204,7 +206,7 @@ def test_raft03_a_journal_cut_within_zeros_of_its_own_data_is_refused():
                 read_again(disk)
 
 
-def test_raft03_zeros_that_were_cut_from_the_end_are_no_loss():
+def test_journal_that_lost_only_preallocated_zeros_opens_normally():
     disk, entries = written([[b"x" * 30]] * 3)
     del disk.files[DIR / segment_name(1)].written[data_end(entries) + MARGIN :]
     journal, read = opened(disk)
@@ -215,7 +217,7 @@ def test_raft03_zeros_that_were_cut_from_the_end_are_no_loss():
 
 
 @pytest.mark.parametrize("acked_index", [0, 1, 2, 3])
-def test_raft03_a_journal_that_ends_before_the_mark_is_refused(acked_index: int):
+def test_journal_that_ends_before_the_acked_index_fails_startup(acked_index: int):
     """Its last batch is zeroed, or flipped: only the mark tells that it had been vouched for."""
     for spoil in (lambda raw, at: bytes(len(raw) - at), lambda raw, at: b"\xff" + raw[at + 1 :]):
         disk, entries = written([[b"x"], [b"y"], [b"z"]])
@@ -231,7 +233,7 @@ def test_raft03_a_journal_that_ends_before_the_mark_is_refused(acked_index: int)
             assert bytes(raw) == before, "what there is to examine is left alone"
 
 
-def test_raft03_an_emptied_last_segment_is_refused_when_it_held_what_was_vouched_for():
+def test_emptied_last_segment_that_held_acknowledged_entries_fails_startup():
     disk, _ = written([[b"x" * 50]] * 6, segment_bytes=60)
     last = DIR / disk.names(DIR)[-1]
     disk.files[last].written.clear()
@@ -242,7 +244,7 @@ def test_raft03_an_emptied_last_segment_is_refused_when_it_held_what_was_vouched
     assert read_again(disk, 60, first - 1).last_index == first - 1
 
 
-def test_raft07_zeros_are_added_before_they_are_needed():
+def test_journal_preallocates_space_before_it_is_needed():
     """So the batches themselves never wait for them."""
     disk = SimDisk()
     journal = Journal(disk, DIR, 10**6, 4096)
@@ -262,7 +264,7 @@ def test_raft07_zeros_are_added_before_they_are_needed():
     assert not journal.wants_zeros
 
 
-def test_batches_beyond_a_step_find_their_zeros_too():
+def test_batches_larger_than_the_preallocation_step_need_only_one_sync():
     disk = SimDisk()
     journal = Journal(disk, DIR, 10**6, 4096)
     journal.open(MemoryLog())
@@ -277,7 +279,7 @@ def test_batches_beyond_a_step_find_their_zeros_too():
     assert syncs[1:] == [1] * 8
 
 
-def test_raft07_a_segment_that_is_over_gets_no_more_zeros():
+def test_finished_segment_is_not_preallocated_further():
     disk = SimDisk()
     journal = Journal(disk, DIR, 1000, 4096)
     journal.open(MemoryLog())
@@ -287,7 +289,7 @@ def test_raft07_a_segment_that_is_over_gets_no_more_zeros():
     assert not journal.wants_zeros
 
 
-def test_raft03_a_batch_torn_in_any_order_of_its_sectors_is_cut():
+def test_torn_batch_is_truncated_whichever_sectors_were_written():
     """A disk may write the sectors of one batch in any order: zeros may come before data."""
     cut = 0
     for seed in range(60):
@@ -311,7 +313,7 @@ def test_raft03_a_batch_torn_in_any_order_of_its_sectors_is_cut():
     assert cut > 10, "most of these crashes tear the batch"
 
 
-def test_damage_in_an_older_segment_is_refused():
+def test_corruption_in_an_older_segment_fails_startup():
     disk, _ = written([[b"x" * 50]] * 6, segment_bytes=60)
     names = disk.names(DIR)
     assert len(names) > 2
@@ -324,14 +326,14 @@ def test_damage_in_an_older_segment_is_refused():
     opened(disk)
 
 
-def test_a_missing_segment_is_refused():
+def test_missing_segment_fails_startup():
     disk, _ = written([[b"x" * 50]] * 6, segment_bytes=60)
     del disk.files[DIR / disk.names(DIR)[1]]
     with pytest.raises(Corrupted, match="does not continue from"):
         opened(disk)
 
 
-def test_a_segment_that_was_never_completed_is_dropped():
+def test_incompletely_created_segment_is_dropped():
     disk, entries = written([[b"x" * 50]] * 3)
     for head in [b"", b"TBJR", bytes(28)]:
         disk.create(DIR / segment_name(4)).append(head)
@@ -346,7 +348,7 @@ def test_a_segment_that_was_never_completed_is_dropped():
     segment_bytes=st.sampled_from([1, 100, 10**6]),
     unwritten=st.integers(0, 3),
 )
-def test_a_truncation_is_durable(
+def test_journal_truncation_is_durable(
     batches: list[list[bytes]], cut: int, segment_bytes: int, unwritten: int
 ):
     disk, entries = written(batches, segment_bytes)
@@ -365,7 +367,7 @@ def test_a_truncation_is_durable(
     assert opened(disk, segment_bytes)[1] == entries
 
 
-def test_what_was_cut_stays_away_though_no_batch_follows():
+def test_truncated_entries_stay_removed_after_a_crash_without_a_later_batch():
     for seed in range(20):
         disk, _ = written([[b"kept"], [b"cut"]])
         opened(disk)[0].truncate_from(2, 1)
@@ -376,7 +378,9 @@ def test_what_was_cut_stays_away_though_no_batch_follows():
 
 
 @given(batches=batches, index=st.integers(0, 30))
-def test_only_whole_segments_below_the_index_are_removed(batches: list[list[bytes]], index: int):
+def test_compaction_removes_only_whole_segments_below_the_index(
+    batches: list[list[bytes]], index: int
+):
     disk, entries = written(batches, segment_bytes=100)
     journal, _ = opened(disk, 100)
     for path in journal.forget_to(index):
@@ -386,7 +390,8 @@ def test_only_whole_segments_below_the_index_are_removed(batches: list[list[byte
     assert opened(disk, 100)[1] == entries[first - 1 :]
 
 
-def test_f4_records_are_small_and_numbers_are_not_those_of_32_bits():
+# Defect F4 of decision 0002.
+def test_journal_records_are_compact_and_support_64_bit_indexes_and_terms():
     assert len(encode_record(Entry(b"", 2**60, 2**60), 0)) == 25
     disk = SimDisk()
     journal = Journal(disk, DIR, 100, STEP)
@@ -400,7 +405,8 @@ def test_f4_records_are_small_and_numbers_are_not_those_of_32_bits():
     assert opened(disk, 100)[1] == entries
 
 
-def test_f4_every_flipped_bit_of_what_was_vouched_for_is_found():
+# Defect F4 of decision 0002.
+def test_every_bit_flip_in_acknowledged_journal_data_is_detected():
     disk, _ = written([[b"one", b"two"], [b"three"], [b"four"]])
     raw = disk.files[DIR / segment_name(1)].written
     last = len(raw.rstrip(b"\0")) - len(encode_record(Entry(b"four", 4, 3), 1))
@@ -412,7 +418,7 @@ def test_f4_every_flipped_bit_of_what_was_vouched_for_is_found():
     opened(disk)
 
 
-def test_the_real_disk_does_what_the_simulated_one_does(tmp_path: Path):
+def test_journal_behaves_the_same_on_the_real_and_the_simulated_disk(tmp_path: Path):
     disk = RealDisk()
     lock = disk.lock(tmp_path / "data")
     journal = Journal(disk, tmp_path / "data", 300, STEP)

@@ -190,7 +190,7 @@ def spoil(disk: SimDisk, index: int) -> Path:
     raise AssertionError("no journal holds it")
 
 
-def test_memory_holds_the_newest_entries_up_to_its_bound():
+def test_log_keeps_only_the_newest_entries_in_memory_up_to_its_limit():
     storage = filled(SimDisk(), 100)
     assert 3 <= len(held(storage)) <= 10
     assert sum(len(each.data) for each in held(storage)) <= 1_000
@@ -228,14 +228,14 @@ def test_a_long_journal_is_opened_in_bounded_memory(monkeypatch):
     assert len(sizes) <= 30, "several entries are read together"
 
 
-def test_a_record_larger_than_the_window_is_read_whole(monkeypatch):
+def test_record_larger_than_the_read_window_is_read_whole(monkeypatch):
     disk = SimDisk()
     filled(disk, 20)
     monkeypatch.setattr("timeball.cluster.raft.storage.journal._WINDOW", 40)
     assert filled(disk, 0).log.last_index == 20
 
 
-def test_the_log_ends_where_neither_memory_nor_journal_goes_on():
+def test_log_base_follows_the_first_journal_entry_after_compaction():
     storage = filled(SimDisk(), 50, segment_bytes=300, trailing_entries=40)
     for index in (20, 50):
         write_snapshot(storage.snapshots, SnapshotPosition(index, 1), ListMachine().dump())
@@ -245,7 +245,7 @@ def test_the_log_ends_where_neither_memory_nor_journal_goes_on():
     assert storage.entries_from(base + 1, 1, 1) == [entry(base + 1)]
 
 
-def test_damage_is_never_read_as_an_entry():
+def test_corrupted_record_is_never_returned_as_an_entry():
     disk = SimDisk()
     storage = filled(disk, 50)
     path = spoil(disk, 10)
@@ -258,7 +258,7 @@ def test_damage_is_never_read_as_an_entry():
     assert storage.entries_from(11, 1, 1) == [entry(11)]
 
 
-def test_a_record_of_another_place_is_not_read_in_its_place():
+def test_valid_record_with_the_wrong_index_is_reported_as_corruption():
     """A disk may give back what it wrote elsewhere: that is sound, but not what was asked for."""
     disk = SimDisk()
     storage = filled(disk, 50)
@@ -273,7 +273,7 @@ def test_a_record_of_another_place_is_not_read_in_its_place():
         filled(disk, 0)
 
 
-def test_a_cut_below_what_memory_holds_leaves_nothing_of_the_old_end():
+def test_truncation_below_the_cached_entries_discards_the_old_tail():
     storage = filled(SimDisk(), 50)
     assert storage.log.held_index > 40
     storage.save_vote(2, None)
@@ -290,7 +290,7 @@ def test_a_cut_below_what_memory_holds_leaves_nothing_of_the_old_end():
     assert storage.journal.read(8, 3, 10_000) == [entry(8), entry(9), replaced[0]]
 
 
-def test_a_segment_that_was_cut_to_nothing_is_filled_before_another_begins():
+def test_segment_truncated_to_empty_is_reused_before_a_new_one_starts():
     disk = SimDisk()
     storage = filled(disk, 5, segment_bytes=1)
     storage.truncate_from(1)
@@ -301,7 +301,7 @@ def test_a_segment_that_was_cut_to_nothing_is_filled_before_another_begins():
     assert filled(disk, 0).entries_from(1, 1, 1) == [entry(1)]
 
 
-def test_a_damaged_segment_gets_no_further_entry_and_goes_with_the_next_snapshot():
+def test_corrupted_segment_gets_no_more_entries_and_the_next_snapshot_removes_it():
     disk = SimDisk()
     storage = filled(disk, 50)
     for index in (20, 40):
@@ -333,7 +333,7 @@ async def lagging(count: int = 100, **settings: Any) -> tuple[Cluster, Member, M
 
 
 @virtual
-async def test_a_follower_that_lags_behind_the_memory_of_its_leader_needs_no_snapshot():
+async def test_lagging_follower_is_served_from_the_journal_without_a_snapshot():
     cluster, leader, follower = await lagging()
     await cluster.start(follower.name)
     await cluster.settled()
@@ -344,7 +344,7 @@ async def test_a_follower_that_lags_behind_the_memory_of_its_leader_needs_no_sna
 
 
 @virtual
-async def test_nodes_start_with_more_than_their_memory_holds():
+async def test_nodes_restart_with_a_log_larger_than_their_memory_limit():
     cluster, _, follower = await lagging()
     await cluster.start(follower.name)
     await cluster.settled()
@@ -359,7 +359,7 @@ async def test_nodes_start_with_more_than_their_memory_holds():
 
 
 @virtual
-async def test_a_leader_reads_one_bounded_piece_in_a_turn(monkeypatch):
+async def test_leader_reads_a_bounded_part_of_the_journal_per_loop_iteration(monkeypatch):
     monkeypatch.setattr(storage_module, "_READ_BYTES", 600)
     puppet = await Puppet.start(**SMALL)
     term = await puppet.lead()
@@ -390,7 +390,7 @@ async def test_a_leader_reads_one_bounded_piece_in_a_turn(monkeypatch):
 
 
 @virtual
-async def test_a_conflict_is_cut_among_entries_that_memory_holds_no_more():
+async def test_conflict_is_truncated_among_entries_no_longer_in_memory():
     """What was read ahead of its commit must not be applied in place of what replaced it."""
     puppet = await Puppet.start(**SMALL)
     puppet.follow(*[(1, b"old %100d" % index) for index in range(1, 41)])
@@ -412,7 +412,7 @@ async def test_a_conflict_is_cut_among_entries_that_memory_holds_no_more():
 
 
 @virtual
-async def test_damage_found_while_a_follower_is_served_is_not_sent_but_repaired_by_a_snapshot():
+async def test_corrupted_entry_is_not_sent_and_the_follower_gets_a_snapshot_instead():
     cluster, leader, follower = await lagging()
     path = spoil(leader.disk, 50)
     await cluster.start(follower.name)
@@ -430,7 +430,7 @@ async def test_damage_found_while_a_follower_is_served_is_not_sent_but_repaired_
 
 
 @virtual
-async def test_damage_before_a_snapshot_that_is_there_brings_another_that_rids_the_disk_of_it():
+async def test_corruption_behind_a_snapshot_triggers_a_new_one_that_deletes_the_segment():
     """The snapshot can be sent as it is; but the node could not start again with the damage."""
     cluster, leader, follower = await lagging(trailing_entries=1_000)
     await cluster.snapshot(leader.name)
@@ -446,7 +446,7 @@ async def test_damage_before_a_snapshot_that_is_there_brings_another_that_rids_t
 
 
 @virtual
-async def test_a_disk_that_cannot_read_counts_as_damage(monkeypatch):
+async def test_journal_read_error_is_treated_as_corruption(monkeypatch):
     cluster, leader, follower = await lagging()
     read = SimFile.read
 
@@ -464,7 +464,7 @@ async def test_a_disk_that_cannot_read_counts_as_damage(monkeypatch):
 
 
 @virtual
-async def test_a_node_halts_at_damage_in_what_it_has_to_apply():
+async def test_node_halts_on_a_corrupted_entry_that_it_must_apply():
     puppet = await Puppet.start(**SMALL)
     puppet.follow(*[(1, b"%100d" % index) for index in range(1, 41)])
     await puppet.settle()
@@ -476,7 +476,7 @@ async def test_a_node_halts_at_damage_in_what_it_has_to_apply():
 
 
 @virtual
-async def test_a_leader_halts_at_damage_in_what_nobody_has_applied():
+async def test_leader_halts_on_a_corrupted_entry_that_no_node_has_applied():
     puppet = await Puppet.start(**SMALL)
     puppet.follow(*[(1, b"%100d" % index) for index in range(1, 41)])
     await puppet.settle()

@@ -51,7 +51,7 @@ def check_all_agree(disk: SimDisk) -> None:
         storage.close()
 
 
-def test_raft16_no_loss_of_power_during_a_recovery_leaves_half_a_cluster():
+def test_power_loss_during_forced_recovery_leaves_no_partial_cluster():
     def check(disk: SimDisk, done: bool) -> None:
         changed = MetadataStore(disk, DIR).load(CLUSTER, "a").term == 2
         assert changed or not done
@@ -64,7 +64,7 @@ def test_raft16_no_loss_of_power_during_a_recovery_leaves_half_a_cluster():
     crash_at_every_change(lost_power, check)
 
 
-def test_raft16_a_vote_is_given_up_with_a_new_number_only():
+def test_giving_up_a_vote_always_changes_the_disk_id():
     storage, _ = filled(SimDisk(), last=3)
     storage.identify(7)
     storage.identify(8)

@@ -48,7 +48,7 @@ async def filled(cluster: Cluster, entries: int = 200) -> Member:
 
 
 @virtual
-async def test_members_take_turns():
+async def test_members_take_their_snapshots_at_staggered_indexes():
     cluster = await Cluster(snapshot_entries=90).start()
     seen: dict[str, set[int]] = {name: set() for name in "abc"}
     together = 0
@@ -70,7 +70,7 @@ async def test_members_take_turns():
 
 
 @virtual
-async def test_a_log_that_grows_by_too_many_bytes_is_cut_whatever_the_marks():
+async def test_snapshot_is_taken_when_the_log_exceeds_its_byte_limit():
     cluster = Cluster(snapshot_entries=NEVER, snapshot_bytes=1_000)
     member = await filled(cluster, 1)
     await cluster.propose(bytes(990))
@@ -86,7 +86,7 @@ async def test_a_log_that_grows_by_too_many_bytes_is_cut_whatever_the_marks():
 
 
 @virtual
-async def test_a_snapshot_after_a_mark_that_was_missed_is_not_put_off_for_ever():
+async def test_automatic_snapshot_still_follows_after_a_skipped_threshold():
     cluster = Cluster("a", snapshot_entries=40)
     member = await filled(cluster, 30)
     await cluster.snapshot("a")
@@ -97,7 +97,7 @@ async def test_a_snapshot_after_a_mark_that_was_missed_is_not_put_off_for_ever()
 
 
 @virtual
-async def test_what_is_applied_meanwhile_is_not_in_the_snapshot():
+async def test_entries_applied_during_a_snapshot_are_not_included_in_it():
     cluster = Cluster(snapshot_entries=NEVER, trailing_entries=1)
     member = await filled(cluster)
     index = await begun(cluster, member)
@@ -118,7 +118,7 @@ async def test_what_is_applied_meanwhile_is_not_in_the_snapshot():
 
 
 @virtual
-async def test_one_snapshot_at_a_time_and_none_of_the_same_position_twice():
+async def test_snapshots_never_overlap_or_repeat_the_same_position():
     cluster = Cluster(snapshot_entries=NEVER)
     member = await filled(cluster)
     index = await begun(cluster, member)
@@ -148,7 +148,7 @@ class Failing:
 
 @pytest.mark.parametrize(("method", "calls"), [("append", 0), ("append", 7), ("sync", 0)])
 @virtual
-async def test_a_snapshot_that_can_not_be_written_is_given_up(method: str, calls: int):
+async def test_snapshot_that_cannot_be_written_is_abandoned(method: str, calls: int):
     cluster = Cluster(snapshot_entries=NEVER, snapshot_bytes=NEVER)
     member = await filled(cluster)
     before = await cluster.snapshot(member.name)
@@ -171,7 +171,7 @@ async def test_a_snapshot_that_can_not_be_written_is_given_up(method: str, calls
 
 
 @virtual
-async def test_a_disk_that_stays_full_is_not_tried_again_at_every_entry():
+async def test_snapshot_on_a_full_disk_is_not_retried_at_every_entry():
     cluster = Cluster("a", snapshot_entries=100, snapshot_bytes=1)
     await cluster.start()
     member = await cluster.elected()
@@ -185,7 +185,7 @@ async def test_a_disk_that_stays_full_is_not_tried_again_at_every_entry():
 
 
 @virtual
-async def test_what_a_snapshot_makes_superfluous_goes():
+async def test_snapshot_removes_obsolete_snapshots_segments_and_entries():
     cluster = Cluster("a", snapshot_entries=NEVER, segment_bytes=500, trailing_entries=10)
     member = await filled(cluster, 50)
     indexes = []
@@ -200,7 +200,7 @@ async def test_what_a_snapshot_makes_superfluous_goes():
     assert member.engine.log.base_index == indexes[-1] - 10
 
 
-def test_memory_lets_go_of_entries_in_small_steps(monkeypatch):
+def test_compacted_entries_are_freed_from_memory_in_small_steps(monkeypatch):
     monkeypatch.setattr(storage_module, "_FORGET_BATCH", 10)
     storage = storage_module.Storage(SimDisk(), Path("/data"), RaftSettings(trailing_entries=5))
     storage.open(cluster_id("timeball", "a"), "a", ListMachine())
@@ -217,7 +217,7 @@ def test_memory_lets_go_of_entries_in_small_steps(monkeypatch):
 
 
 @virtual
-async def test_a_snapshot_that_the_log_in_memory_does_not_follow_is_not_sent():
+async def test_leader_does_not_send_a_snapshot_older_than_the_start_of_its_log():
     """Its head is damaged, so the one before is found; it would have to be followed by another."""
     cluster = await Cluster(snapshot_entries=NEVER, trailing_entries=1).start()
     leader = await cluster.elected()
@@ -259,7 +259,7 @@ async def receiving(**settings: Any) -> tuple[Puppet, SnapshotChunk]:
 
 
 @virtual
-async def test_a_node_goes_on_while_it_installs():
+async def test_node_keeps_responding_while_it_installs_a_snapshot():
     puppet, chunk = await receiving()
     await puppet.settle()
     puppet.follow(prev=(0, 0), term=9)
@@ -276,7 +276,7 @@ async def test_a_node_goes_on_while_it_installs():
 
 
 @virtual
-async def test_another_snapshot_takes_the_place_of_the_one_being_installed():
+async def test_new_snapshot_replaces_the_one_being_installed():
     raw, at = await donated(400)
     puppet, _ = await receiving()
     await puppet.settle()
@@ -289,7 +289,7 @@ async def test_another_snapshot_takes_the_place_of_the_one_being_installed():
 
 
 @virtual
-async def test_what_the_log_brings_while_a_snapshot_is_loaded_is_not_undone():
+async def test_snapshot_is_not_installed_if_the_log_overtakes_it_while_it_loads():
     puppet, chunk = await receiving()
     await puppet.settle()
     entries = [(9, b"%d" % n) for n in range(10, 310)]
@@ -304,7 +304,7 @@ async def test_what_the_log_brings_while_a_snapshot_is_loaded_is_not_undone():
 
 
 @virtual
-async def test_a_snapshot_of_another_position_than_was_told_is_refused():
+async def test_snapshot_whose_position_differs_from_the_announced_one_is_rejected():
     raw, at = await donated()
     puppet = await Puppet.start(snapshot_entries=NEVER)
     puppet.say("b", SnapshotChunk(9, at.index, at.term + 1, len(raw), 0, raw))
@@ -314,7 +314,7 @@ async def test_a_snapshot_of_another_position_than_was_told_is_refused():
 
 
 @virtual
-async def test_a_stop_ends_an_installation():
+async def test_stopping_a_node_cancels_a_snapshot_installation():
     puppet, _ = await receiving()
     await puppet.settle()
     await puppet.consensus.stop()
@@ -325,7 +325,7 @@ async def test_a_stop_ends_an_installation():
 
 
 @virtual
-async def test_a_halted_node_installs_nothing():
+async def test_halted_node_installs_no_snapshot():
     puppet, _ = await receiving()
     await puppet.settle()
     puppet.consensus.halt("a test")
@@ -347,7 +347,7 @@ async def test_a_received_snapshot_that_can_not_be_synced_halts_the_node():
 
 
 @virtual
-async def test_a_received_snapshot_ends_the_one_under_way():
+async def test_received_snapshot_cancels_the_local_snapshot_in_progress():
     raw, at = await donated()
     puppet = await Puppet.start(snapshot_entries=NEVER)
     puppet.follow(*[(1, b"%d" % n) for n in range(100)], commit=100)
@@ -367,7 +367,7 @@ async def test_a_received_snapshot_ends_the_one_under_way():
 
 
 @virtual
-async def test_nothing_is_installed_while_files_are_renamed_and_removed_beside_the_loop():
+async def test_no_snapshot_is_installed_during_background_file_cleanup():
     raw, at = await donated()
     puppet = await Puppet.start(snapshot_entries=NEVER)
     puppet.follow(*[(1, b"%d" % n) for n in range(10)], commit=10)
@@ -395,7 +395,7 @@ async def test_nothing_is_installed_while_files_are_renamed_and_removed_beside_t
 
 
 @virtual
-async def test_a_stop_ends_the_snapshot_under_way():
+async def test_stopping_a_node_cancels_the_snapshot_in_progress():
     cluster = Cluster("a", snapshot_entries=NEVER)
     member = await filled(cluster)
     await begun(cluster, member)
@@ -405,7 +405,7 @@ async def test_a_stop_ends_the_snapshot_under_way():
 
 
 @virtual
-async def test_a_halted_node_writes_no_more():
+async def test_halted_node_stops_writing_its_snapshot():
     cluster = Cluster("a", snapshot_entries=NEVER)
     member = await filled(cluster)
     await begun(cluster, member)
@@ -438,7 +438,9 @@ class SlowMachine(ListMachine):
 
 @pytest.mark.parametrize(("chunk_s", "share"), [(0.00025, 0.2), (0.003, 0.2), (0.00025, 0.5)])
 @virtual
-async def test_a_snapshot_takes_its_share_of_the_loop(chunk_s: float, share: float):
+async def test_snapshot_writing_uses_only_its_share_of_event_loop_time(
+    chunk_s: float, share: float
+):
     cluster = Cluster("a", snapshot_entries=NEVER, snapshot_share=share)
     member = await filled(cluster, 1)
     member.engine.machine = SlowMachine(chunk_s)
@@ -447,7 +449,7 @@ async def test_a_snapshot_takes_its_share_of_the_loop(chunk_s: float, share: flo
 
 
 @virtual
-async def test_raft11_a_long_snapshot_under_load_costs_no_election_and_helps_who_is_far_behind():
+async def test_long_snapshot_under_load_causes_no_election_and_serves_a_lagging_follower():
     cluster = Cluster(snapshot_entries=NEVER, trailing_entries=1)
     leader = await filled(cluster, 600)
     term, behind = leader.consensus.term, cluster.followers()[0].name
@@ -478,7 +480,7 @@ async def test_raft11_a_long_snapshot_under_load_costs_no_election_and_helps_who
     assert leader.consensus.term == term
 
 
-def test_raft11_nothing_in_a_node_forks():
+def test_node_source_never_forks_a_process():
     """So no child hangs on a lock, outlives its node, or needs the memory twice."""
     folder = Path(__file__).resolve().parents[3] / "cluster"
     parts = [folder / part for part in ("raft", "state", "dispatch", "schedule", "http", "api")]
@@ -496,7 +498,7 @@ def test_raft11_nothing_in_a_node_forks():
 
 
 @virtual
-async def test_a_slice_is_short_however_long_the_others_take():
+async def test_snapshot_time_slice_stays_short_however_long_other_tasks_take():
     """A millisecond, and the chunk that passes it."""
     cluster = Cluster("a", snapshot_entries=NEVER)
     member = await filled(cluster, 1)
@@ -516,7 +518,7 @@ async def test_a_slice_is_short_however_long_the_others_take():
 
 
 @virtual
-async def test_what_is_written_is_synced_in_small_portions():
+async def test_snapshot_data_is_synced_in_small_portions():
     cluster = Cluster("a", snapshot_entries=NEVER)
     member = await filled(cluster, 1)
     portions: list[int] = []
@@ -539,7 +541,7 @@ async def test_what_is_written_is_synced_in_small_portions():
     assert max(sizes) < 600_000
 
 
-def test_bulky_work_has_ended_when_a_cancelled_caller_goes_on():
+def test_background_disk_work_finishes_before_its_cancelled_caller_resumes():
     async def run() -> list[str]:
         told: list[str] = []
         begins, may_end = threading.Event(), threading.Event()

@@ -47,7 +47,7 @@ async def seen(cluster: Cluster) -> None:
     await asyncio.sleep(cluster.settings.disk_check_s + cluster.settings.heartbeat_s + 0.002)
 
 
-def test_raft07_the_room_has_marks_to_go_and_higher_ones_to_come_back():
+def test_disk_space_levels_have_hysteresis():
     space = DiskSpace(RaftSettings(min_free_bytes=1000))
     rooms = []
     for free in (1000, 999, 1249, 1250, 250, 249, 312, 313, 1249, 1250, 10**6):
@@ -58,7 +58,7 @@ def test_raft07_the_room_has_marks_to_go_and_higher_ones_to_come_back():
     ]
 
 
-def test_raft07_after_a_write_without_room_only_a_write_that_finds_some_counts():
+def test_disk_stays_marked_full_until_a_write_succeeds():
     space = DiskSpace(RaftSettings(min_free_bytes=1000))
     space.found(10**6)
     space.write_failed()
@@ -76,7 +76,7 @@ def answers(puppet):
 
 
 @virtual
-async def test_raft07_a_leader_under_the_mark_hands_over_and_refuses_writes_meanwhile():
+async def test_leader_low_on_disk_transfers_leadership_and_rejects_writes_meanwhile():
     cluster = await cluster_of().start()
     await cluster.propose(*(b"%d" % n for n in range(20)))
     old = cluster.leader
@@ -96,7 +96,7 @@ async def test_raft07_a_leader_under_the_mark_hands_over_and_refuses_writes_mean
 
 
 @virtual
-async def test_raft07_a_leader_under_the_mark_refuses_writes():
+async def test_leader_low_on_disk_rejects_writes():
     puppet = await puppet_of()
     term = await puppet.lead()
     leave(puppet.node, MARK - 1)
@@ -115,7 +115,7 @@ async def test_raft07_a_leader_under_the_mark_refuses_writes():
 
 
 @virtual
-async def test_raft07_a_node_under_the_mark_does_not_stand_and_returns_by_itself():
+async def test_node_low_on_disk_starts_no_election_and_recovers_by_itself():
     puppet = await puppet_of()
     leave(puppet.node, MARK - 1)
     await seen(puppet.cluster)
@@ -132,7 +132,7 @@ async def test_raft07_a_node_under_the_mark_does_not_stand_and_returns_by_itself
 
 
 @virtual
-async def test_raft07_a_follower_under_the_mark_goes_on_into_its_reserve():
+async def test_follower_low_on_disk_keeps_appending_into_its_reserve():
     puppet = await puppet_of()
     leave(puppet.node, MARK - 1)
     await seen(puppet.cluster)
@@ -144,7 +144,7 @@ async def test_raft07_a_follower_under_the_mark_goes_on_into_its_reserve():
 
 
 @virtual
-async def test_raft07_a_full_follower_acknowledges_nothing_but_says_that_it_is_alive():
+async def test_follower_with_a_full_disk_acknowledges_nothing_but_still_replies():
     puppet = await puppet_of()
     puppet.follow((1, b"one"), commit=1)
     await puppet.settle()
@@ -165,7 +165,7 @@ async def test_raft07_a_full_follower_acknowledges_nothing_but_says_that_it_is_a
 
 
 @virtual
-async def test_raft07_a_full_node_promises_no_vote():
+async def test_node_with_a_full_disk_grants_no_pre_vote():
     puppet = await puppet_of()
     puppet.follow((1, b"one"), commit=1)
     await puppet.settle()
@@ -181,7 +181,7 @@ async def test_raft07_a_full_node_promises_no_vote():
 
 
 @virtual
-async def test_raft07_a_vote_that_can_not_be_saved_is_not_given_and_nobody_halts():
+async def test_vote_that_cannot_be_saved_is_not_granted_and_the_node_does_not_halt():
     puppet = await puppet_of()
     puppet.follow((1, b"one"), commit=1)
     await asyncio.sleep(1)
@@ -205,7 +205,7 @@ async def test_raft07_a_vote_that_can_not_be_saved_is_not_given_and_nobody_halts
 
 
 @virtual
-async def test_raft07_a_batch_that_finds_no_room_is_acknowledged_once_there_is_some():
+async def test_batch_that_hits_a_full_disk_is_acknowledged_once_space_is_freed():
     puppet = await puppet_of()
     puppet.follow((1, b"one"), commit=1)
     await puppet.settle()
@@ -222,7 +222,7 @@ async def test_raft07_a_batch_that_finds_no_room_is_acknowledged_once_there_is_s
 
 
 @virtual
-async def test_raft07_a_leader_that_finds_no_room_does_not_count_itself():
+async def test_leader_with_a_full_disk_does_not_count_itself_toward_a_commit():
     puppet = await puppet_of()
     term = await puppet.lead()
     for peer in "bc":
@@ -238,7 +238,7 @@ async def test_raft07_a_leader_that_finds_no_room_does_not_count_itself():
 
 
 @virtual
-async def test_raft07_a_leader_does_not_count_what_waits_for_its_mark():
+async def test_leader_does_not_count_entries_of_a_segment_missing_from_its_metadata():
     """The journal began a segment, and the metadata could not remember it: it may go unmissed."""
     puppet = await puppet_of(segment_bytes=200, journal_step_bytes=200)
     term = await puppet.lead()
@@ -260,7 +260,7 @@ async def test_raft07_a_leader_does_not_count_what_waits_for_its_mark():
 
 
 @virtual
-async def test_raft07_all_disks_full_and_free_again():
+async def test_cluster_recovers_after_all_disks_fill_and_are_freed():
     cluster = await cluster_of().start()
     await cluster.propose(*(b"%d" % n for n in range(10)))
     for member in cluster.members.values():
@@ -281,7 +281,7 @@ async def test_raft07_all_disks_full_and_free_again():
 
 @virtual
 @pytest.mark.parametrize("seed", range(6))
-async def test_raft07_disks_that_fill_up_under_load_lose_nothing_acknowledged(seed: int):
+async def test_disks_that_fill_under_load_lose_nothing_acknowledged(seed: int):
     """Full at any byte: sometimes a batch, sometimes the metadata, sometimes a snapshot."""
     cluster = await cluster_of(seed=seed, segment_bytes=3000, snapshot_entries=40).start()
     rng = random.Random(seed)  # not the wire's: the faults must not depend on the messages sent
@@ -319,7 +319,7 @@ async def test_raft07_disks_that_fill_up_under_load_lose_nothing_acknowledged(se
 
 
 @virtual
-async def test_raft07_a_full_follower_keeps_its_leader_and_catches_up_without_a_restart():
+async def test_follower_with_a_full_disk_keeps_its_leader_and_catches_up_without_restart():
     cluster = await cluster_of().start()
     await cluster.propose(b"one")
     leader = cluster.leader
@@ -338,7 +338,7 @@ async def test_raft07_a_full_follower_keeps_its_leader_and_catches_up_without_a_
 
 
 @virtual
-async def test_raft07_a_leader_keeps_its_quorum_though_no_follower_can_write():
+async def test_leader_keeps_its_quorum_when_all_follower_disks_are_full():
     cluster = await cluster_of().start()
     await cluster.propose(b"one")
     leader = cluster.leader
@@ -355,7 +355,7 @@ async def test_raft07_a_leader_keeps_its_quorum_though_no_follower_can_write():
 
 
 @virtual
-async def test_raft07_a_full_disk_is_met_while_zeros_are_added_before_any_batch_needs_them():
+async def test_full_disk_is_detected_by_preallocation_before_a_batch_fails():
     puppet = await puppet_of(journal_step_bytes=8192)
     puppet.follow((1, b"one"), commit=1)
     await puppet.settle()
@@ -374,7 +374,7 @@ async def test_raft07_a_full_disk_is_met_while_zeros_are_added_before_any_batch_
 
 
 @virtual
-async def test_raft07_a_snapshot_without_room_is_made_up_for_when_there_is_some():
+async def test_snapshot_that_hits_a_full_disk_is_retried_once_space_is_freed():
     cluster = await cluster_of("a").start()
     await cluster.propose(*(b"x" * 500 for _ in range(20)))
     node = cluster["a"]
@@ -406,7 +406,7 @@ async def snapshot_file() -> bytes:
 
 
 @virtual
-async def test_raft07_pieces_of_a_snapshot_without_room_are_dropped_and_sent_again():
+async def test_snapshot_chunks_that_hit_a_full_disk_are_dropped_and_resent():
     raw = await snapshot_file()
     index = int.from_bytes(raw[8:16], "big")
     puppet = await puppet_of()
@@ -431,7 +431,7 @@ async def test_raft07_pieces_of_a_snapshot_without_room_are_dropped_and_sent_aga
 
 
 @virtual
-async def test_raft07_a_full_follower_takes_no_piece_though_it_would_fit_into_its_reserve():
+async def test_follower_with_a_full_disk_does_not_use_its_reserve_for_snapshot_chunks():
     raw = await snapshot_file()
     index = int.from_bytes(raw[8:16], "big")
     puppet = await puppet_of()
@@ -453,7 +453,7 @@ async def test_raft07_a_full_follower_takes_no_piece_though_it_would_fit_into_it
 
 
 @virtual
-async def test_raft07_an_installation_that_finds_no_room_leaves_the_state_as_it_was():
+async def test_snapshot_install_that_hits_a_full_disk_leaves_the_state_unchanged():
     raw = await snapshot_file()
     index = int.from_bytes(raw[8:16], "big")
     puppet = await puppet_of()
@@ -484,7 +484,7 @@ async def test_raft07_an_installation_that_finds_no_room_leaves_the_state_as_it_
 
 
 @virtual
-async def test_raft04_a_leader_that_can_not_read_its_snapshot_takes_another():
+async def test_leader_that_cannot_read_its_snapshot_takes_a_new_one():
     for action in ("open", "read"):
         cluster = await Cluster(trailing_entries=2, snapshot_chunk_bytes=100).start()
         leader = await cluster.elected()
@@ -505,7 +505,7 @@ async def test_raft04_a_leader_that_can_not_read_its_snapshot_takes_another():
 
 
 @virtual
-async def test_raft06_a_node_that_rests_remembers_how_far_its_log_goes():
+async def test_idle_node_saves_its_acked_index_after_a_delay():
     puppet = await puppet_of(mark_after_s=1.0)
     puppet.follow((1, b"one"), commit=1)
     await puppet.settle()
@@ -520,7 +520,7 @@ async def test_raft06_a_node_that_rests_remembers_how_far_its_log_goes():
 
 
 @virtual
-async def test_raft06_a_node_that_never_rests_remembers_how_far_its_log_goes_now_and_then():
+async def test_busy_node_saves_its_acked_index_periodically():
     puppet = await puppet_of(mark_after_s=1.0, mark_every_s=3.0)
     marks = set()
     for index in range(1, 80):
@@ -532,7 +532,7 @@ async def test_raft06_a_node_that_never_rests_remembers_how_far_its_log_goes_now
 
 
 @virtual
-async def test_raft06_a_node_that_stops_remembers_how_far_its_log_goes():
+async def test_stopping_node_saves_its_acked_index():
     puppet = await puppet_of()
     puppet.follow((1, b"one"), commit=1)
     await puppet.settle()
@@ -543,7 +543,7 @@ async def test_raft06_a_node_that_stops_remembers_how_far_its_log_goes():
 
 
 @virtual
-async def test_raft07_an_error_of_a_term_that_can_not_be_saved_stops_the_node():
+async def test_io_error_while_saving_a_term_halts_the_node():
     puppet = await puppet_of()
     puppet.node.disk.fail["sync metadata"] = OSError(errno.EIO, "Input/output error", "metadata")
     puppet.say("b", Append(7, 0, 0, 0, 1, []))

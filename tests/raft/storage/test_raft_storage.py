@@ -115,7 +115,8 @@ def crash_at_every_change(
     raise AssertionError("the operation never ended")
 
 
-def test_f2_f3_raft01_raft02_no_crash_during_a_snapshot_loses_an_entry():
+# Defects F2 and F3 of decision 0002.
+def test_crash_at_any_point_of_a_snapshot_loses_no_entry():
     def prepare(disk: SimDisk) -> Callable[[], object]:
         storage, machine = filled(disk, 10, 20)
         return lambda: take_snapshot(storage, 30, machine.dump())
@@ -129,7 +130,8 @@ def test_f2_f3_raft01_raft02_no_crash_during_a_snapshot_loses_an_entry():
     crash_at_every_change(prepare, check)
 
 
-def test_f11d_no_crash_during_an_install_leaves_half_a_state():
+# Defect F11 of decision 0002.
+def test_crash_at_any_point_of_a_snapshot_install_leaves_no_partial_state():
     donor = SimDisk()
     filled(donor, 30)
     file = next(data for path, data in donor.files.items() if path.name.startswith("snapshot-"))
@@ -162,7 +164,7 @@ def test_f11d_no_crash_during_an_install_leaves_half_a_state():
     crash_at_every_change(prepare, check)
 
 
-def test_no_crash_while_a_new_directory_is_made_prevents_the_next_start():
+def test_crash_while_creating_a_data_directory_does_not_prevent_the_next_start():
     def prepare(disk: SimDisk) -> Callable[[], object]:
         return lambda: opened(disk)
 
@@ -230,7 +232,7 @@ damages = pytest.mark.parametrize(
 
 
 @damages
-def test_raft04_a_damaged_snapshot_gives_way_to_the_one_before(damage):
+def test_corrupted_snapshot_falls_back_to_the_previous_one(damage):
     disk = SimDisk()
     filled(disk, 10, 20)
     damage(disk, newest_snapshot(disk))
@@ -242,7 +244,7 @@ def test_raft04_a_damaged_snapshot_gives_way_to_the_one_before(damage):
 
 
 @damages
-def test_raft04_a_damaged_only_snapshot_gives_way_to_the_whole_journal(damage):
+def test_corrupted_only_snapshot_falls_back_to_the_full_journal(damage):
     disk = SimDisk()
     filled(disk, 20)
     damage(disk, newest_snapshot(disk))
@@ -251,7 +253,7 @@ def test_raft04_a_damaged_only_snapshot_gives_way_to_the_whole_journal(damage):
 
 
 @damages
-def test_raft04_with_both_snapshots_damaged_the_node_refuses_to_start(damage):
+def test_node_with_both_snapshots_corrupted_refuses_to_start(damage):
     disk = SimDisk()
     filled(disk, 10, 20, 30)
     for path in [p for p in disk.files if p.name.startswith("snapshot-")]:
@@ -260,7 +262,7 @@ def test_raft04_with_both_snapshots_damaged_the_node_refuses_to_start(damage):
         opened(disk)
 
 
-def test_raft04_every_flipped_bit_of_a_snapshot_is_found():
+def test_every_bit_flip_in_a_snapshot_is_detected():
     for at in range(0, 1000):
         disk = SimDisk()
         filled(disk, 20)
@@ -273,7 +275,7 @@ def test_raft04_every_flipped_bit_of_a_snapshot_is_found():
     assert at > 100
 
 
-def test_raft04_a_snapshot_that_the_state_machine_refuses_counts_as_damaged():
+def test_snapshot_that_the_state_machine_rejects_is_treated_as_corrupted():
     disk = SimDisk()
     storage, _ = filled(disk, 10)
     take_snapshot(storage, 20, [b"not a dump"])
@@ -281,7 +283,7 @@ def test_raft04_a_snapshot_that_the_state_machine_refuses_counts_as_damaged():
     assert storage.position.index == 10
 
 
-def test_a_journal_that_begins_behind_the_snapshot_is_refused():
+def test_gap_between_the_snapshot_and_the_journal_fails_startup():
     disk = SimDisk()
     filled(disk, 10, 20, 30)
     for path in [p for p in disk.files if p.name.startswith("snapshot-")]:
@@ -290,7 +292,7 @@ def test_a_journal_that_begins_behind_the_snapshot_is_refused():
         opened(disk)
 
 
-def test_a_missing_journal_is_refused():
+def test_missing_journal_fails_startup():
     disk = SimDisk()
     filled(disk)
     for path in [p for p in disk.files if p.name.startswith("journal-")]:
@@ -299,7 +301,7 @@ def test_a_missing_journal_is_refused():
         opened(disk)
 
 
-def test_missing_metadata_are_refused_when_there_is_a_journal():
+def test_journal_without_a_metadata_file_fails_startup():
     disk = SimDisk()
     filled(disk)
     del disk.files[DIR / "metadata"]
@@ -307,7 +309,7 @@ def test_missing_metadata_are_refused_when_there_is_a_journal():
         opened(disk)
 
 
-def test_metadata_older_than_the_journal_are_refused():
+def test_metadata_older_than_the_journal_fails_startup():
     disk = SimDisk()
     storage, _ = opened(disk)
     old = disk.files[DIR / "metadata"]
@@ -319,7 +321,7 @@ def test_metadata_older_than_the_journal_are_refused():
         opened(disk)
 
 
-def test_every_flipped_bit_of_the_metadata_is_found():
+def test_every_bit_flip_in_the_metadata_is_detected():
     disk = SimDisk()
     filled(disk)
     raw = disk.files[DIR / "metadata"].written
@@ -331,7 +333,7 @@ def test_every_flipped_bit_of_the_metadata_is_found():
     opened(disk)
 
 
-def test_raft05_no_crash_while_voting_forgets_an_earlier_vote():
+def test_crash_while_voting_never_loses_an_earlier_vote():
     def prepare(disk: SimDisk) -> Callable[[], object]:
         storage, _ = opened(disk)
         storage.save_vote(3, "b")
@@ -351,27 +353,27 @@ def test_raft05_no_crash_while_voting_forgets_an_earlier_vote():
     crash_at_every_change(prepare, check)
 
 
-def test_raft16_another_nodes_directory_is_refused():
+def test_data_directory_of_another_node_is_rejected():
     disk = SimDisk()
     opened(disk)
     with pytest.raises(Misconfigured, match="belongs to node 'a', this node is 'b'"):
         opened(disk, node="b")
 
 
-def test_raft16_another_list_of_members_is_refused():
+def test_data_directory_with_another_member_list_is_rejected():
     disk = SimDisk()
     opened(disk)
     with pytest.raises(Misconfigured, match="another list of members"):
         opened(disk, cluster=cluster_id("timeball", "abcd"))
 
 
-def test_the_cluster_id_tells_names_apart_but_not_their_order():
+def test_cluster_id_depends_on_member_names_but_not_their_order():
     assert cluster_id("x", ["a", "b"]) == cluster_id("x", ["b", "a"])
     ids = {cluster_id(*args) for args in [("x", "ab"), ("y", "ab"), ("x", ["ab"]), ("xa", "b")]}
     assert len(ids) == 4
 
 
-def test_a_directory_in_use_is_refused():
+def test_data_directory_in_use_is_rejected():
     disk = SimDisk()
     opened(disk)
     with pytest.raises(Misconfigured, match="in use"):

@@ -40,7 +40,7 @@ class Busy:
 
 
 @virtual
-async def test_followers_that_keep_up_commit_without_a_sync_of_their_leader():
+async def test_entries_commit_without_a_leader_sync_while_followers_keep_up():
     leader = await Busy.start()
     index = await leader.write(held_by="bc")
     await asyncio.sleep(2 * leader.settings.sync_patience_s)
@@ -50,7 +50,7 @@ async def test_followers_that_keep_up_commit_without_a_sync_of_their_leader():
 
 
 @virtual
-async def test_a_resting_leader_syncs_within_a_tick_of_its_interval():
+async def test_idle_leader_syncs_within_a_tick_of_its_sync_interval():
     cluster = await Cluster(sync_every_s=0.07).start()
     await cluster.propose(b"first")
     engine, settings = cluster.leader.engine, cluster.settings
@@ -65,14 +65,14 @@ async def test_a_resting_leader_syncs_within_a_tick_of_its_interval():
 
 
 @virtual
-async def test_a_leader_with_little_to_do_syncs_at_once():
+async def test_lightly_loaded_leader_syncs_immediately():
     leader = await Busy.start()
     await asyncio.sleep(2.5 * leader.settings.tick_s)
     assert await leader.write() == leader.durable
 
 
 @virtual
-async def test_a_leader_syncs_before_much_has_gathered():
+async def test_leader_syncs_when_too_much_unsynced_data_accumulates():
     leader = await Busy.start(sync_every_bytes=100)
     assert await leader.write(bytes(60), held_by="bc") > leader.durable
     assert await leader.write(bytes(60), held_by="bc") == leader.durable
@@ -80,7 +80,7 @@ async def test_a_leader_syncs_before_much_has_gathered():
 
 
 @virtual
-async def test_a_leader_stands_in_for_a_follower_until_that_has_caught_up():
+async def test_leader_syncs_every_entry_until_a_lagging_follower_catches_up():
     leader = await Busy.start()
     index = await leader.write(held_by="b")
     assert leader.engine.commit_index < index, "one durable copy is no majority"
@@ -92,7 +92,7 @@ async def test_a_leader_stands_in_for_a_follower_until_that_has_caught_up():
 
 
 @virtual
-async def test_of_five_members_three_followers_suffice():
+async def test_three_of_five_members_commit_without_a_leader_sync():
     leader = await Busy.start("abcde")
     for _ in range(2):
         assert await leader.write(held_by="bcd") == leader.engine.commit_index > leader.durable
@@ -100,7 +100,7 @@ async def test_of_five_members_three_followers_suffice():
 
 
 @virtual
-async def test_who_leads_no_more_syncs_what_was_left():
+async def test_leader_that_steps_down_syncs_its_remaining_entries():
     leader = await Busy.start()
     index = await leader.write(held_by="bc")
     leader.engine.step_down(leader.engine.term)
@@ -109,7 +109,7 @@ async def test_who_leads_no_more_syncs_what_was_left():
 
 
 @virtual
-async def test_raft07_a_leader_whose_late_sync_finds_no_room_follows_and_makes_up_for_it():
+async def test_leader_whose_deferred_sync_hits_a_full_disk_steps_down_and_syncs_later():
     leader = await Busy.start()
     disk = leader.puppet.node.disk
     plenty, disk.capacity = disk.capacity, disk.used
@@ -122,7 +122,7 @@ async def test_raft07_a_leader_whose_late_sync_finds_no_room_follows_and_makes_u
 
 
 @virtual
-async def test_a_snapshot_is_not_ahead_of_its_journal():
+async def test_snapshot_is_never_ahead_of_the_durable_journal():
     leader = await Busy.start(sync_every_s=60.0)
     index = await leader.write(held_by="bc")
     leader.engine.snapshotter.ask()
@@ -131,7 +131,7 @@ async def test_a_snapshot_is_not_ahead_of_its_journal():
 
 
 @virtual
-async def test_there_is_no_snapshot_of_what_the_journal_has_no_room_for():
+async def test_no_snapshot_covers_entries_that_a_full_disk_kept_out_of_the_journal():
     leader = await Busy.start(sync_every_s=60.0, journal_step_bytes=65_536)
     index = await leader.write(bytes(70_000), held_by="bc")
     leader.engine.machine.applied.clear()  # so that the snapshot itself finds room
@@ -144,7 +144,7 @@ async def test_there_is_no_snapshot_of_what_the_journal_has_no_room_for():
 
 
 @virtual
-async def test_what_the_leader_never_synced_outlives_a_power_cut_of_all_and_a_follower():
+async def test_entries_the_leader_never_synced_survive_a_power_cut_and_a_lost_follower():
     cluster = await Cluster(sync_every_s=60.0, sync_patience_s=60.0).start()
     leader = await cluster.elected()
     await cluster.settled(await cluster.propose(b"first"))
