@@ -29,7 +29,7 @@ RULES = (
         f"{FLOW}::flow",
         "Lane.POLLS if call.wait_ms else call.lane",
         "call.lane",
-        ["test_open_waits_starve_neither_heartbeats_nor_each_other"],
+        ["test_open_long_polls_starve_neither_heartbeats_nor_each_other"],
     ),
     Mutant(
         "writes-without-a-request-id",
@@ -85,7 +85,7 @@ RULES = (
         "client/transport/failover.py::Nodes.forwarded_to",
         "leader in self.urls and ",
         "",
-        ["test_the_key_follows_no_redirect_and_no_unconfigured_leader"],
+        ["test_api_key_is_not_sent_to_redirect_targets_or_unconfigured_leaders"],
     ),
     Mutant(
         "key-goes-to-default-urls",
@@ -93,7 +93,7 @@ RULES = (
         "client/api/connection.py::resolve",
         "elif key is not None:",
         "elif False:",
-        ["test_a_key_is_not_sent_to_the_default_addresses"],
+        ["test_api_key_is_not_sent_to_the_default_addresses"],
     ),
     Mutant(
         "key-injects-headers",
@@ -101,7 +101,7 @@ RULES = (
         "client/api/connection.py::_checked_key",
         "_KEY.fullmatch(key)",
         "_KEY.match(key)",
-        ["test_bad_settings_are_explained_without_the_key"],
+        ["test_connection_setting_errors_do_not_reveal_the_api_key"],
     ),
     Mutant(
         "key-in-reprs",
@@ -109,7 +109,7 @@ RULES = (
         "client/transport/flow.py::Secret.__repr__",
         "\"'<hidden>'\"",
         "str.__repr__(self)",
-        ["test_reprs_hide_the_key"],
+        ["test_reprs_hide_the_api_key"],
     ),
     Mutant(
         "revoked-retry-is-not-applied",
@@ -149,7 +149,7 @@ RULES = (
         "client/handlers/process_pool.py::ProcessPool.run",
         "context.follow_ups.add_encoded(follow_ups)",
         "pass",
-        ["test_map_and_reduce_with_every_kind_of_handler"],
+        ["test_map_and_reduce_work_with_every_kind_of_handler"],
     ),
     Mutant(
         "added-steps-shift-arguments",

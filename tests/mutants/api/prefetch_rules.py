@@ -97,7 +97,7 @@ RULES = (
         "cluster/dispatch/claims/matcher.py::ClaimMatcher._deliver",
         "waiter.request.ahead and _spans_due_times(leases)",
         "_spans_due_times(leases)",
-        ["test_a_claim_gets_nothing_before_it_is_due_unless_it_asks_for_that"],
+        ["test_claim_gets_nothing_early_unless_it_requests_delivery_ahead"],
     ),
     Mutant(
         "one-worker-takes-a-burst",

@@ -36,7 +36,7 @@ RULES = (
         f"{RECONCILE}::owned_by",
         "queue=queue",
         "queue=None",
-        ["test_other_crontabs_are_left_alone"],
+        ["test_import_leaves_the_jobs_of_other_crontabs_alone"],
     ),
     Mutant(
         "repeated-commands-by-position",
@@ -52,7 +52,7 @@ RULES = (
         f"{COMMAND}::JobCommandRunner._start",
         "self._accounts.get(job.user)",
         "self._own",
-        ["test_a_command_is_not_run_in_any_other_way_than_its_job_says"],
+        ["test_command_is_refused_rather_than_run_differently_from_its_job_settings"],
     ),
     Mutant(
         "command-goes-to-any-worker",

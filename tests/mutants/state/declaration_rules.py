@@ -3,7 +3,7 @@
 from mutants.mutant import Mutant
 
 RECONCILE = "cluster/api/declarations/reconcile.py::Reconciler"
-OLD_WORKER = "test_an_old_worker_does_not_undo_a_change_but_a_rollback_does"
+OLD_WORKER = "test_old_worker_does_not_undo_a_schedule_change_but_a_rollback_does"
 
 RULES = (
     Mutant(
@@ -28,7 +28,7 @@ RULES = (
         f"{RECONCILE}.plan_undeclared",
         "self._confirm(known.name)",
         "pass",
-        ["test_removal_is_explicit_and_holds_until_the_new_workers_are_gone"],
+        ["test_pruned_schedule_stays_removed_until_the_new_workers_are_gone"],
     ),
     Mutant(
         "declaration-prunes-other-program",
@@ -36,7 +36,7 @@ RULES = (
         f"{RECONCILE}.plan_undeclared",
         "if known.queue not in own:",
         "if False:",
-        ["test_applications_with_one_module_name_leave_each_other_alone"],
+        ["test_applications_with_the_same_module_name_do_not_affect_each_others_schedules"],
     ),
     Mutant(
         "declaration-shows-hidden-job",
@@ -52,7 +52,7 @@ RULES = (
         f"{RECONCILE}._obstacle",
         "if not self.may_write:",
         "if False:",
-        ["test_a_key_changes_only_what_its_role_and_queues_allow"],
+        ["test_api_key_declares_only_what_its_role_and_queues_allow"],
     ),
     Mutant(
         "declaration-beside-submitted",
@@ -60,7 +60,7 @@ RULES = (
         f"{RECONCILE}._leave_submitted",
         "in self._submitted.get(name, ()):",
         "in ():",
-        ["test_a_submit_and_workers_leave_one_job"],
+        ["test_periodic_task_both_submitted_and_declared_has_one_job"],
     ),
     Mutant(
         "declaration-outdated",
@@ -68,7 +68,7 @@ RULES = (
         "cluster/state/apply/declarations.py::declare_job",
         "if (current, job_id) != (operation.expected, operation.expected_job):",
         "if False:",
-        ["test_a_decision_on_outdated_state_is_not_applied"],
+        ["test_declaration_based_on_outdated_state_is_not_applied"],
     ),
     Mutant(
         "declaration-new-leader-unheld",
@@ -76,7 +76,7 @@ RULES = (
         "cluster/api/declarations/holds.py::Holds.is_held",
         "get(name, self._since_s)",
         "get(name, -HOLD_S)",
-        ["test_a_new_leader_assumes_that_the_newer_code_still_runs"],
+        ["test_new_leader_rejects_declarations_from_older_code_as_superseded"],
     ),
     Mutant(
         "recycling-interrupts",

@@ -88,7 +88,7 @@ RULES = (
         f"{FETCHER}::Fetcher._accept",
         "if claimed.instruction is not None:",
         "if False:",
-        ["test_a_quiet_worker_asks_seldom_and_works_again_when_it_is_resumed"],
+        ["test_quiet_worker_polls_rarely_and_claims_again_when_resumed"],
     ),
     Mutant(
         "a-terminated-worker-stays",
@@ -96,7 +96,7 @@ RULES = (
         f"{SESSION}::Session._instructed",
         'if instruction == "terminate" and not self.stopping:',
         "if False:",
-        ["test_a_worker_that_is_told_to_end_drains_and_returns"],
+        ["test_terminate_instruction_drains_the_worker_and_returns"],
         hangs=True,
     ),
 )

@@ -176,7 +176,7 @@ DEAD = (
         "client/api/dead_letters.py::DeadLetterCalls._move",
         '{**_given(selection), "died_before": newest}',
         "_given(selection)",
-        ["test_what_dies_while_dead_letters_are_moved_is_left_alone"],
+        ["test_bulk_replay_ignores_dead_letters_created_after_it_started"],
     ),
 )
 

@@ -3,10 +3,10 @@
 from mutants.mutant import Mutant
 
 SCHEDULED = "cluster/state/apply/workflows/scheduled.py"
-ONCE = ["test_the_state_machine_starts_an_occurrence_once_in_its_turn_and_leases_it_to_no_worker"]
+ONCE = ["test_occurrence_starts_its_workflow_once_in_order_and_is_never_leased"]
 OVERLAP = ["test_the_overlap_rule_applies_to_the_whole_run"]
 RESUMES = ["test_a_failed_run_is_a_dead_letter_and_resumes_at_its_failed_step"]
-NO_SLOT = ["test_a_run_takes_no_slot_of_its_queue"]
+NO_SLOT = ["test_workflow_run_uses_no_concurrency_slot_of_its_queue"]
 
 RULES = (
     Mutant(
@@ -47,7 +47,7 @@ RULES = (
         "cluster/state/apply/workflows/agenda.py::advance",
         "scheduled.end_run(store, workflow)",
         "pass",
-        ["test_each_occurrence_runs_the_graph_and_lasts_as_long_as_it"],
+        ["test_each_occurrence_runs_the_workflow_and_ends_when_it_ends"],
     ),
     Mutant(
         "run-ignores-a-cancel",
@@ -95,7 +95,7 @@ RULES = (
         "cluster/state/queries.py::is_visible",
         "workflow is None or",
         "True or",
-        ["test_a_key_needs_the_queues_of_all_steps"],
+        ["test_api_key_needs_access_to_the_queues_of_all_scheduled_steps"],
     ),
     Mutant(
         "run-is-open-to-the-queues-of-its-steps",
@@ -103,7 +103,7 @@ RULES = (
         "cluster/state/model/workflows.py::Workflow.set_schedule_queue",
         "if queue:",
         "if False:",
-        ["test_a_run_needs_the_queue_of_its_job"],
+        ["test_reading_a_scheduled_run_requires_access_to_the_queue_of_its_job"],
     ),
     Mutant(
         "events-of-a-run-are-open-to-other-queues",
@@ -111,6 +111,6 @@ RULES = (
         "cluster/api/endpoints/events.py::_Subscription._admits",
         "event.step_queues",
         "()",
-        ["test_the_events_of_a_job_need_the_queues_of_its_steps"],
+        ["test_job_events_require_access_to_the_queues_of_its_steps"],
     ),
 )

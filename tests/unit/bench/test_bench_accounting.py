@@ -100,14 +100,14 @@ def perfect_run() -> list[Worker]:
     return workers
 
 
-def test_a_perfect_run_has_nothing_to_blame() -> None:
+def test_accounting_finds_no_violation_in_a_perfect_run() -> None:
     found = account(perfect_run())
     assert found.failures == []
     assert (found.acknowledged, found.delivered, found.accepted) == (TOTAL, TOTAL, TOTAL)
     assert found.redelivered == found.later_attempts == found.unanswered == found.refused == 0
 
 
-def test_an_acknowledged_execution_that_nobody_completed_is_lost() -> None:
+def test_acknowledged_execution_that_is_never_completed_counts_as_lost() -> None:
     workers = [Worker(make_plan())]
     for number in range(TOTAL - 1):
         workers[0].take(number, token=number + 1)
@@ -120,13 +120,13 @@ def test_an_acknowledged_execution_that_nobody_completed_is_lost() -> None:
     assert found.failures == ["1 executions lost"]
 
 
-def test_what_was_refused_or_never_answered_is_not_lost() -> None:
+def test_rejected_or_unanswered_create_does_not_count_as_lost() -> None:
     workers = [Worker(make_plan())]
     found = account(workers, [REFUSED, REFUSED, 0, 0, 0, 0])
     assert (found.lost, found.refused, found.unanswered) == (0, 2, 4)
 
 
-def test_two_accepted_completions_count_wherever_they_were_accepted() -> None:
+def test_two_accepted_completions_count_as_double_accepted_across_workers() -> None:
     workers = perfect_run()
     workers[1].take(0, token=2_000, attempt=2)
     workers[1].complete(0)
@@ -138,7 +138,7 @@ def test_two_accepted_completions_count_wherever_they_were_accepted() -> None:
     assert account(same).double_accepted == 1
 
 
-def test_a_repeated_report_that_had_counted_unheard_counts_once() -> None:
+def test_retried_completion_reported_as_duplicate_counts_as_accepted_once() -> None:
     worker = Worker(make_plan())
     for number in range(TOTAL):
         worker.take(number, token=number + 1)
@@ -148,13 +148,15 @@ def test_a_repeated_report_that_had_counted_unheard_counts_once() -> None:
 
 
 @pytest.mark.parametrize("same_worker", [True, False])
-def test_a_number_that_comes_with_two_jobs_was_made_twice(same_worker: bool) -> None:
+def test_sequence_number_delivered_with_two_job_ids_counts_as_a_duplicate(
+    same_worker: bool,
+) -> None:
     workers = perfect_run()
     workers[0 if same_worker else 1].take(0, token=3_000, job=999)
     assert account(workers).duplicates == 1
 
 
-def test_early_is_what_arrives_a_microsecond_before_the_planned_instant() -> None:
+def test_delivery_a_microsecond_before_the_planned_time_counts_as_early() -> None:
     worker = Worker(make_plan())
     worker.take(0, token=1, lag_us=0)
     assert account([worker]).early == 0
@@ -164,14 +166,14 @@ def test_early_is_what_arrives_a_microsecond_before_the_planned_instant() -> Non
     assert merged.lags_us[1] == 0
 
 
-def test_early_is_also_what_arrives_before_the_due_time_that_the_cluster_tells() -> None:
+def test_delivery_before_the_due_time_reported_by_the_cluster_counts_as_early() -> None:
     worker = Worker(make_plan())
     worker.take(0, token=1, attempt=2, lag_us=49_999, told_due_ms=START_MS + 50)
     worker.take(0, token=2, attempt=3, lag_us=50_000, told_due_ms=START_MS + 50)
     assert account([worker]).early == 1
 
 
-def test_the_lag_is_that_of_the_first_delivery() -> None:
+def test_fire_lag_is_measured_on_the_first_delivery() -> None:
     first, second = perfect_run()
     second.take(0, token=5_000, lag_us=90_000, attempt=2)
     records = [second.record(), first.record()]
@@ -180,7 +182,7 @@ def test_the_lag_is_that_of_the_first_delivery() -> None:
     assert merged.tokens[0] == 1_000
 
 
-def test_what_was_not_delivered_has_no_lag_and_no_arrival() -> None:
+def test_undelivered_execution_has_no_lag_and_no_arrival_time() -> None:
     plan = make_plan()
     worker = Worker(plan)
     worker.take(3, token=1, lag_us=700)
@@ -190,7 +192,7 @@ def test_what_was_not_delivered_has_no_lag_and_no_arrival() -> None:
     assert list(merged.arrivals.counts) == [1]
 
 
-def test_arrivals_are_counted_once_in_order_of_time_whoever_got_them() -> None:
+def test_arrivals_are_counted_once_and_in_time_order_across_workers() -> None:
     first, second = perfect_run()
     first.take(2, token=9_000, lag_us=5_000, attempt=2)
     second.log.arrived((START_MS + 9) * 1_000_000, 2)
@@ -206,7 +208,7 @@ def test_arrivals_are_counted_once_in_order_of_time_whoever_got_them() -> None:
     assert merged.arrivals.between(begin_ms, begin_ms + 60_000) == TOTAL
 
 
-def test_answers_in_batches_are_written_down_like_single_ones() -> None:
+def test_batched_results_are_recorded_like_single_ones() -> None:
     plan = make_plan()
     single, batched = Worker(plan), Worker(plan)
     now_ns = (START_MS + 9) * 1_000_000
@@ -228,14 +230,14 @@ def test_answers_in_batches_are_written_down_like_single_ones() -> None:
     assert batched.record().verdicts == single.record().verdicts
 
 
-def test_submitters_outcomes_are_put_together() -> None:
+def test_outcomes_of_several_submitters_are_merged() -> None:
     worker = perfect_run()[0]
     submitters = [submitted([1, 0, 0, 2, 0, 0]), submitted([0, 1, 1, 0, 2, 0])]
     found = merge(worker.plan, START_MS, [worker.record()], submitters).account
     assert (found.acknowledged, found.refused, found.unanswered) == (3, 2, 1)
 
 
-def test_a_grant_that_overtakes_an_older_job_is_out_of_order() -> None:
+def test_lease_that_overtakes_an_older_job_counts_as_out_of_order() -> None:
     plan = make_plan(rate=0.0)
     for tokens, expected in (([1, 2, 3], 0), ([1, 3, 2], 1), ([3, 2, 1], 2)):
         worker = Worker(plan)
@@ -245,7 +247,7 @@ def test_a_grant_that_overtakes_an_older_job_is_out_of_order() -> None:
         assert out_of_order(merged) == expected
 
 
-def test_due_instants_follow_from_the_plan_alone() -> None:
+def test_due_times_are_computed_from_the_load_plan_alone() -> None:
     plan = make_plan(rate=4.0)
     assert [plan.due_ms(START_MS, n) - START_MS for n in range(5)] == [0, 250, 500, 750, 1_000]
     assert [list(plan.numbers(batch)) for batch in range(plan.batches)] == [[0, 1, 2, 3], [4, 5]]
@@ -253,7 +255,7 @@ def test_due_instants_follow_from_the_plan_alone() -> None:
     assert {at_once.due_ms(START_MS, n) for n in range(5)} == {START_MS}
 
 
-def test_a_payload_carries_its_number_in_64_bytes() -> None:
+def test_bench_payload_carries_its_sequence_number_in_64_bytes() -> None:
     for number in (0, 1, 9_999_999_999):
         payload = write_payload(number)
         assert read_payload(payload) == number

@@ -96,7 +96,7 @@ def address(url: str) -> Address:
     return Address("127.0.0.1", int(url.rpartition(":")[2]))
 
 
-async def test_an_answer_may_come_in_any_pieces() -> None:
+async def test_response_is_parsed_however_it_is_fragmented() -> None:
     whole = answer(200, b"x" * 10)
     async with node(lambda _line, _body: [whole[i : i + 1] for i in range(len(whole))]) as url:
         connection = await Connection.open(address(url))
@@ -105,7 +105,7 @@ async def test_an_answer_may_come_in_any_pieces() -> None:
         connection.close()
 
 
-async def test_a_request_on_a_connection_that_ends_is_lost() -> None:
+async def test_request_fails_as_lost_when_its_connection_closes() -> None:
     async with node(lambda _line, _body: []) as url:
         connection = await Connection.open(address(url))
         with pytest.raises(Lost):
@@ -114,14 +114,14 @@ async def test_a_request_on_a_connection_that_ends_is_lost() -> None:
             await posted(connection)
 
 
-async def test_an_answer_without_a_length_ends_the_connection() -> None:
+async def test_response_without_content_length_closes_the_connection() -> None:
     async with node(lambda _line, _body: [b"HTTP/1.1 200 X\r\n\r\n"]) as url:
         connection = await Connection.open(address(url))
         with pytest.raises(Lost):
             await posted(connection)
 
 
-async def test_a_line_repeats_the_same_request_until_the_leader_answers() -> None:
+async def test_bench_connection_retries_a_request_until_the_leader_responds() -> None:
     bodies: list[bytes] = []
     leads = "first"
 
@@ -147,7 +147,7 @@ async def test_a_line_repeats_the_same_request_until_the_leader_answers() -> Non
     assert line.repeats == 2
 
 
-async def test_a_cluster_without_room_is_told_to_the_caller() -> None:
+async def test_overload_response_is_returned_to_the_caller() -> None:
     full = b'{"type": "urn:timeball:problem:overloaded"}'
 
     def respond(line: bytes, _body: bytes) -> list[bytes]:
@@ -162,7 +162,7 @@ async def test_a_cluster_without_room_is_told_to_the_caller() -> None:
     assert line.repeats == 0
 
 
-async def test_a_request_that_goes_unanswered_is_given_up_and_repeated() -> None:
+async def test_unanswered_request_times_out_and_is_retried() -> None:
     asked = asyncio.Event()
 
     def respond(line: bytes, _body: bytes) -> list[bytes]:
@@ -184,7 +184,7 @@ async def test_a_request_that_goes_unanswered_is_given_up_and_repeated() -> None
         line.close()
 
 
-async def test_more_than_an_answer_ends_the_connection_and_the_request_is_lost() -> None:
+async def test_extra_bytes_after_a_response_close_the_connection_and_fail_the_request() -> None:
     async with node(lambda _line, _body: [answer(200, b"x") + answer(200, b"y")]) as url:
         connection = await Connection.open(address(url))
         with pytest.raises(Lost):
@@ -192,7 +192,7 @@ async def test_more_than_an_answer_ends_the_connection_and_the_request_is_lost()
         assert connection.closed
 
 
-async def test_a_closed_line_repeats_nothing() -> None:
+async def test_closed_bench_connection_retries_nothing() -> None:
     asked = asyncio.Event()
 
     def respond(line: bytes, _body: bytes) -> list[bytes]:

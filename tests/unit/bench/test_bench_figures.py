@@ -24,7 +24,7 @@ from timeball.bench.load.results import failover_figures, snapshot_figures, stal
 from timeball.bench.load.wheel_benchmark import compare_wheels
 
 
-def test_percentiles_of_a_known_distribution() -> None:
+def test_percentiles_match_a_known_distribution() -> None:
     lags = Lags(range(1, 100_001))
     told = lags.summary("p50", "p90", "p99", "p999", "max")
     for name, exact in (("p50", 50.0), ("p90", 90.0), ("p99", 99.0), ("p999", 99.9)):
@@ -38,11 +38,11 @@ def test_no_percentile_exceeds_the_maximum() -> None:
     assert lags.at_ms(99) == lags.max_ms == 4_432.001
 
 
-def test_no_values_are_all_zero() -> None:
+def test_percentiles_of_no_values_are_all_zero() -> None:
     assert Lags().summary("p50", "max") == {"p50": 0.0, "max": 0.0}
 
 
-def test_the_encoded_histogram_is_one_that_others_can_merge() -> None:
+def test_encoded_histogram_can_be_decoded_and_merged() -> None:
     merged = HdrHistogram(1, LONGEST_US, DIGITS)
     for lags in (Lags([1_000] * 3), Lags([2_000])):
         merged.decode_and_add(lags.encoded())
@@ -55,7 +55,7 @@ def scraped(*counts: float) -> dict[str, float]:
     )
 
 
-def test_buckets_count_what_came_between_two_scrapes() -> None:
+def test_histogram_buckets_count_observations_between_two_scrapes() -> None:
     found = Buckets("lag", scraped(100, 100, 100), scraped(150, 200, 200))
     assert found.count == 100
     assert found.bound_ms(50) == 1.0
@@ -65,18 +65,18 @@ def test_buckets_count_what_came_between_two_scrapes() -> None:
     assert found.interpolated_ms(75) == 2.0
 
 
-def test_beyond_the_last_bucket_nothing_is_claimed() -> None:
+def test_percentile_beyond_the_last_bucket_is_unknown() -> None:
     found = Buckets("lag", {}, scraped(0, 0, 5))
     assert found.bound_ms(50) is None
     assert found.interpolated_ms(50) is None
 
 
-def test_no_observations_are_no_figure() -> None:
+def test_histogram_without_observations_has_no_percentile() -> None:
     assert Buckets("lag", scraped(7, 7, 7), scraped(7, 7, 7)).bound_ms(99) is None
     assert Buckets("other", scraped(1, 1, 1), scraped(7, 7, 7)).interpolated_ms(99) is None
 
 
-def test_the_highest_is_told_exactly_when_the_hint_may_be_it() -> None:
+def test_reported_maximum_is_exact_when_the_hint_fits_the_highest_bucket() -> None:
     found = Buckets("lag", scraped(0, 0, 0), scraped(5, 9, 9))
     assert found.highest_ms(2.5) == 2.5
     assert found.highest_ms(3.0) == 3.0
@@ -87,7 +87,7 @@ def test_the_highest_is_told_exactly_when_the_hint_may_be_it() -> None:
     assert Buckets("lag", scraped(5, 5, 5), scraped(5, 5, 5)).highest_ms(0.25) is None
 
 
-def test_what_is_above_a_bound_is_counted() -> None:
+def test_histogram_counts_the_observations_above_a_bound() -> None:
     found = Buckets("lag", scraped(1, 2, 3), scraped(11, 14, 20))
     assert (found.above(0.001), found.above(0.003)) == (7, 5)
 
@@ -113,7 +113,7 @@ def stalls(low: int, high: int, longest_s: float, snapshots: int = 0) -> dict[st
     }
 
 
-def test_stalls_are_those_of_the_window_and_of_a_node() -> None:
+def test_loop_stalls_are_reported_per_node_for_the_measured_window() -> None:
     before = {name: stalls(100, 3, 0.045) for name in ("a", "b", "c")}
     after = {
         "a": stalls(200, 3, 0.045),
@@ -132,7 +132,7 @@ def test_stalls_are_those_of_the_window_and_of_a_node() -> None:
     assert (told["node"], told["role"]) == ("c", None)
 
 
-def test_a_node_that_was_restarted_or_does_not_answer_tells_no_stalls() -> None:
+def test_restarted_or_unreachable_node_reports_no_stalls() -> None:
     before = {"a": stalls(9, 9, 0.045), "b": stalls(5, 0, 0.0), "c": {}}
     after = {"a": stalls(1, 0, 0.0), "b": stalls(9, 0, 0.004), "c": stalls(1, 1, 0.05)}
     told = stall_figures(Seen("b", before, after, [Kill("a", 0, 1.0)]))
@@ -153,7 +153,7 @@ def test_snapshots_of_all_nodes_are_counted() -> None:
     assert snapshot_figures(Seen("a", before, before)) == {"taken": 0, "seconds_max": None}
 
 
-def test_the_gap_is_the_longest_silence_around_a_kill() -> None:
+def test_failover_gap_is_the_longest_delivery_pause_around_a_kill() -> None:
     arrivals = array("Q", [0, 10_000, 20_000, 720_000, 730_000, 20_000_000, 40_000_000])
     told = failover_figures([Kill("a", 15_000, 1.5)], arrivals)
     assert told["gaps_ms"] == [19_270.0]  # it began within ten seconds of the kill
@@ -162,24 +162,24 @@ def test_the_gap_is_the_longest_silence_around_a_kill() -> None:
     assert failover_figures([Kill("a", 50_000_000, 1.5)], arrivals)["gap_ms"] is None
 
 
-def test_what_must_never_be_fails_a_bench() -> None:
+def test_early_lost_or_duplicated_executions_fail_a_benchmark() -> None:
     clean = {"early": 0, "lost": 0, "double_accepted": 0, "duplicates": 0, "redelivered": 3}
     assert failures(clean) == []
     for name in ("early", "lost", "double_accepted", "duplicates"):
         assert failures({**clean, name: 1}) == [f"{name} = 1"]
 
 
-def test_a_process_that_is_gone_has_no_usage() -> None:
+def test_exited_process_reports_no_resource_usage() -> None:
     assert read_usage(2**22 + 1) is None
 
 
-def test_wheel_heap_and_list_fire_the_same_in_the_same_order() -> None:
+def test_wheel_heap_and_list_fire_the_same_timers_in_the_same_order() -> None:
     told = compare_wheels([1_000, 3_000], lambda _text, _share: None)
     assert told["agree"] is True
     assert set(told["ns_per_operation"]["3000"]) == {"wheel", "heapq", "sorted_list"}
 
 
-def test_the_speed_of_the_machine_is_measured_and_leaves_nothing_behind(tmp_path: Path) -> None:
+def test_machine_speed_probe_returns_a_result_and_leaves_no_files(tmp_path: Path) -> None:
     speed = measure_speed(tmp_path)
     assert speed.loop_ns > 0
     assert 0 < speed.fdatasync_ms["p50"] <= speed.fdatasync_ms["max"]

@@ -96,7 +96,7 @@ def make_plan(**changes: object) -> Plan:
 
 
 @pytest.mark.parametrize("partition_key", ["", "100%"])
-def test_jobs_are_written_as_the_client_would(partition_key: str) -> None:
+def test_raw_submitter_encodes_jobs_like_the_client_library(partition_key: str) -> None:
     jobs = Jobs(make_plan(partition_key=partition_key))
     for number, due_ms in ((0, START_MS), (9_999_999_999, 2**48 - 1), (17, START_MS + 1)):
         assert decode(jobs.one(number, due_ms), type=NewJob) == NewJob(
@@ -111,7 +111,7 @@ def test_jobs_are_written_as_the_client_would(partition_key: str) -> None:
     assert [job.schedule for job in several] == [At(due_ms) for due_ms in dues_ms]
 
 
-def test_keyed_jobs_have_a_key_each_of_36_characters() -> None:
+def test_keyed_jobs_each_get_a_distinct_36_character_key() -> None:
     jobs = Jobs(make_plan(keyed=True))
     several = decode(jobs.several(range(5), [START_MS] * 5), type=list[NewJob])
     keys = {job.idempotency_key for job in several}
@@ -129,7 +129,7 @@ def created(statuses: list[str]) -> bytes:
     return encode(JobsCreated(results, 1))
 
 
-async def test_what_is_refused_is_counted_and_not_sent_again() -> None:
+async def test_rejected_jobs_are_counted_and_not_resent() -> None:
     def respond(path: bytes, body: bytes) -> tuple[int, bytes]:
         assert path == b"/v1/jobs/batch"
         first = read_payload(decode(body, type=NewJobs).jobs[0].payload)
@@ -172,7 +172,7 @@ async def test_single_jobs_carry_their_request_id_in_a_header(
     assert list(submitter.record(0, 0).outcomes) == [outcome] * 2
 
 
-async def test_a_submitter_sends_its_share_whether_earlier_batches_are_answered_or_not() -> None:
+async def test_submitter_sends_batches_without_waiting_for_earlier_responses() -> None:
     lines = [FakeLine(), FakeLine()]
     submitter = Submitter(make_plan(submitters=2, total=8), 1, START_MS, lines, Later())
     sending = asyncio.create_task(submitter.submit_all())
@@ -191,7 +191,7 @@ async def test_a_submitter_sends_its_share_whether_earlier_batches_are_answered_
     assert submitter.record(0, 0).outcomes.count(UNKNOWN) == 4
 
 
-async def test_what_is_preloaded_is_sent_again_when_the_node_has_no_room_at_present() -> None:
+async def test_preloaded_jobs_are_resent_when_the_node_is_overloaded() -> None:
     line, later = FakeLine(), Later()
     submitter = Submitter(make_plan(mode="preloaded", total=2), 0, START_MS, [line], later)
     sending = asyncio.create_task(submitter.submit_all())
@@ -262,7 +262,7 @@ class Bench:
         line.answer(200, encode(Reports(reports)))
 
 
-def test_claims_wait_on_every_line_each_under_its_own_request_id() -> None:
+def test_raw_worker_polls_on_every_connection_with_distinct_request_ids() -> None:
     bench = Bench()
     bench.deliver()
     claims = [decode(body, type=Claim) for line in bench.pollers for _, body, _ in line.requests]
@@ -272,7 +272,7 @@ def test_claims_wait_on_every_line_each_under_its_own_request_id() -> None:
     assert {(claim.queue, claim.max_executions) for claim in claims} == {("bench", 10)}
 
 
-async def test_requests_leave_nothing_to_the_collector_which_generators_have_off() -> None:
+async def test_load_generator_requests_create_no_reference_cycles() -> None:
     bench, line = Bench(reporters=1), FakeLine(lambda *_: (200, created([])))
     submitter = Submitter(make_plan(), 0, START_MS, [line], Later())
     while gc.collect():  # what other tests have left may take more than one
@@ -288,7 +288,7 @@ async def test_requests_leave_nothing_to_the_collector_which_generators_have_off
         gc.enable()
 
 
-def test_a_claim_that_finds_no_room_is_repeated_later() -> None:
+def test_claim_rejected_for_overload_is_retried_later() -> None:
     bench = Bench()
     bench.pollers[0].answer(429, OVERLOADED)
     assert len(bench.pollers[0].requests) == 1
@@ -296,7 +296,7 @@ def test_a_claim_that_finds_no_room_is_repeated_later() -> None:
     assert len(bench.pollers[0].requests) == 2
 
 
-def test_completions_are_gathered_and_written_down_when_answered() -> None:
+def test_completions_are_batched_and_recorded_when_acknowledged() -> None:
     bench = Bench()
     bench.deliver(0, 1)
     bench.deliver(2)
@@ -313,7 +313,7 @@ def test_completions_are_gathered_and_written_down_when_answered() -> None:
     assert record.verdicts == {"accepted": 2, "stale": 1}
 
 
-def test_full_batches_go_over_the_free_lines_and_the_rest_when_one_is_free() -> None:
+def test_full_completion_batches_use_idle_connections_and_the_rest_wait_for_one() -> None:
     bench = Bench(reporters=1, completions_per_post=2)
     bench.deliver(0, 1, 2)
     bench.later.ring()
@@ -328,7 +328,7 @@ def test_full_batches_go_over_the_free_lines_and_the_rest_when_one_is_free() -> 
     assert bench.reports[-1] == [1_004]
 
 
-def test_completions_that_find_no_room_are_repeated_as_they_were() -> None:
+def test_completions_rejected_for_overload_are_retried_unchanged() -> None:
     bench = Bench(reporters=1)
     bench.deliver(0, 1)
     bench.later.ring()
@@ -340,7 +340,7 @@ def test_completions_that_find_no_room_are_repeated_as_they_were() -> None:
     assert bench.worker.reports == 2
 
 
-async def test_a_worker_finishes_when_all_that_was_delivered_is_answered() -> None:
+async def test_raw_worker_finishes_once_every_delivery_is_reported() -> None:
     bench = Bench(reporters=1)
     bench.deliver(0)
     finishing = asyncio.create_task(bench.worker.finish())
@@ -355,7 +355,7 @@ async def test_a_worker_finishes_when_all_that_was_delivered_is_answered() -> No
     await Bench().worker.finish()  # nothing was delivered
 
 
-async def test_a_worker_that_is_cut_off_has_written_down_all_that_arrived() -> None:
+async def test_interrupted_raw_worker_has_recorded_every_delivery() -> None:
     bench = Bench()
     bench.deliver(0, 1)
     with pytest.raises(TimeoutError):
@@ -365,7 +365,7 @@ async def test_a_worker_that_is_cut_off_has_written_down_all_that_arrived() -> N
     assert list(numbers(record.numbers, "I")) == [0, 1]
 
 
-async def test_a_worker_finishes_not_before_the_answer_to_what_it_has_sent() -> None:
+async def test_raw_worker_waits_for_outstanding_responses_before_finishing() -> None:
     bench = Bench()
     bench.deliver(0)
     bench.later.ring()
@@ -377,7 +377,7 @@ async def test_a_worker_finishes_not_before_the_answer_to_what_it_has_sent() -> 
 
 
 @pytest.mark.parametrize("path", ["claim", "complete"])
-def test_an_answer_that_no_node_should_give_is_a_defect(path: str) -> None:
+def test_unexpected_response_status_raises_an_assertion_in_the_raw_worker(path: str) -> None:
     bench = Bench(reporters=1)
     bench.deliver(0)
     bench.later.ring()
@@ -386,7 +386,7 @@ def test_an_answer_that_no_node_should_give_is_a_defect(path: str) -> None:
         line.answer(422, b"")
 
 
-async def test_what_goes_wrong_in_a_callback_ends_a_generator() -> None:
+async def test_exception_in_a_callback_stops_the_load_generator() -> None:
     def fail() -> None:
         raise ArithmeticError("in a callback")
 

@@ -16,7 +16,7 @@ from timeball.bench.load.records import ACKNOWLEDGED
 from timeball.client import Client, Report, Success
 
 
-async def test_the_account_follows_the_verdicts_of_the_cluster(monkeypatch):
+async def test_library_worker_accounting_detects_early_lost_and_double_accepted_jobs(monkeypatch):
     now_ms = time.time_ns() // 1_000_000
     calls = [  # number, due time, verdict
         (0, now_ms, "accepted"),
@@ -56,7 +56,7 @@ async def test_the_account_follows_the_verdicts_of_the_cluster(monkeypatch):
         ("--concurrency 5", "--concurrency requires --client library"),
     ],
 )
-def test_an_option_of_the_other_client_is_rejected(arguments, message):
+def test_bench_option_of_the_other_client_kind_is_rejected(arguments, message):
     result = CliRunner().invoke(bench, ["fire-lag", *arguments.split()])
     assert result.exit_code == 2
     assert message in result.output

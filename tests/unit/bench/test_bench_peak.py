@@ -22,7 +22,7 @@ class Cluster:
 
 
 @pytest.mark.parametrize("capacity", [10_000, 10_400, 14_999, 15_000, 41_234, 59_000])
-async def test_the_peak_is_found_to_within_the_resolution(capacity: float) -> None:
+async def test_peak_search_finds_the_rate_within_its_resolution(capacity: float) -> None:
     cluster = Cluster(capacity)
     found = await find_peak(cluster.holds, 10_000, 60_000)
     assert found.held is not None
@@ -34,13 +34,13 @@ async def test_the_peak_is_found_to_within_the_resolution(capacity: float) -> No
     assert rising == sorted(rising)
 
 
-async def test_rates_rise_by_steps_and_not_beyond_the_highest() -> None:
+async def test_peak_search_raises_the_rate_in_steps_up_to_the_maximum() -> None:
     cluster = Cluster(1e9)
     assert await find_peak(cluster.holds, 10_000, 25_000) == Search(25_000, None)
     assert cluster.tried == [10_000, 10_000 * GROWTH, 10_000 * GROWTH**2, 25_000]
 
 
-async def test_a_lowest_rate_that_is_not_held_ends_the_search() -> None:
+async def test_peak_search_ends_when_the_lowest_rate_is_not_sustained() -> None:
     cluster = Cluster(9_999)
     assert await find_peak(cluster.holds, 10_000, 60_000) == Search(None, 10_000)
     assert cluster.tried == [10_000]
@@ -52,7 +52,7 @@ def figures(**changes: Any) -> dict[str, Any]:
     return {**fields, **dict.fromkeys(nothing, 0), **changes}
 
 
-def test_a_rate_is_held_at_its_bounds() -> None:
+def test_rate_counts_as_sustained_exactly_at_the_thresholds() -> None:
     assert shortfalls(figures(), 25.0) == []
 
 
@@ -69,5 +69,5 @@ def test_a_rate_is_held_at_its_bounds() -> None:
         ({"duplicates": 1}, "1 duplicates"),
     ],
 )
-def test_why_a_rate_is_not_held_is_told(changes: dict[str, Any], why: str) -> None:
+def test_unsustained_rate_is_reported_with_the_reason(changes: dict[str, Any], why: str) -> None:
     assert shortfalls(figures(**changes), 25.0) == [why]

@@ -15,7 +15,7 @@ from timeball.client.errors import OutcomeUnknown
 DELIVERY = messages.Delivery("1-0", "1", "q", 4096, 1, 3, 0, 0, 10_000, 0, "1-0", None)
 
 
-async def test_what_a_repeated_claim_brings_may_be_of_its_first_sending(
+async def test_delivery_of_a_retried_claim_is_recorded_with_the_first_send_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     answers: list[Any] = [

@@ -77,7 +77,7 @@ async def turns(count: int = 200) -> None:
         await asyncio.sleep(0)
 
 
-async def test_what_is_sent_arrives_whole_and_in_order_both_ways(place: Place) -> None:
+async def test_proxy_forwards_data_complete_and_in_order_in_both_directions(place: Place) -> None:
     reader, writer = await place.dial()
     sent = random.Random(2).randbytes(3_000_000)
     writer.write(sent)
@@ -86,7 +86,7 @@ async def test_what_is_sent_arrives_whole_and_in_order_both_ways(place: Place) -
     assert await closed(reader)
 
 
-async def test_the_end_of_either_side_is_the_end_of_both(place: Place) -> None:
+async def test_proxy_closes_both_sides_when_either_closes(place: Place) -> None:
     reader, writer = await place.dial()
     writer.write(b"x")
     assert await reader.readexactly(1) == b"x"
@@ -95,7 +95,9 @@ async def test_the_end_of_either_side_is_the_end_of_both(place: Place) -> None:
     writer.close()
 
 
-async def test_silence_holds_one_way_and_what_waited_arrives_when_it_ends(place: Place) -> None:
+async def test_proxy_holds_traffic_in_one_direction_and_delivers_it_when_unblocked(
+    place: Place,
+) -> None:
     reader, writer = await place.dial()
     writer.write(b"1")
     assert await reader.readexactly(1) == b"1"
@@ -111,7 +113,7 @@ async def test_silence_holds_one_way_and_what_waited_arrives_when_it_ends(place:
     writer.close()
 
 
-async def test_a_silent_way_passes_on_neither_new_connections_nor_their_ends(
+async def test_blocked_proxy_direction_forwards_neither_connects_nor_closes(
     place: Place,
 ) -> None:
     reader, writer = await place.dial()
@@ -131,7 +133,7 @@ async def test_a_silent_way_passes_on_neither_new_connections_nor_their_ends(
     other.close()
 
 
-async def test_a_refusal_breaks_what_stands_and_what_comes(place: Place) -> None:
+async def test_refusing_proxy_closes_existing_and_new_connections(place: Place) -> None:
     reader, writer = await place.dial()
     writer.write(b"1")
     assert await reader.readexactly(1) == b"1"
@@ -146,7 +148,7 @@ async def test_a_refusal_breaks_what_stands_and_what_comes(place: Place) -> None
     assert await reader.readexactly(1) == b"2"
 
 
-async def test_a_target_that_does_not_listen_is_felt_as_a_broken_connection() -> None:
+async def test_proxy_closes_the_connection_when_the_target_is_not_listening() -> None:
     port, nobody = free_ports(2)
     links = Links(random.Random(1))
     links.add("a", "b", port, nobody)
@@ -157,7 +159,7 @@ async def test_a_target_that_does_not_listen_is_felt_as_a_broken_connection() ->
     await links.close()
 
 
-def test_delay_loss_and_breaks_are_drawn_as_the_rule_says() -> None:
+def test_proxy_draws_delay_loss_and_disconnects_according_to_its_rule() -> None:
     way = Direction(random.Random(3))
     assert way.draw_delay_s() == 0
     way.set_rule(Rule(delay_ms=20, jitter_ms=40))
@@ -173,7 +175,7 @@ def test_delay_loss_and_breaks_are_drawn_as_the_rule_says() -> None:
     assert way.draw_delay_s() == 0
 
 
-async def test_delay_keeps_the_order(place: Place) -> None:
+async def test_proxy_delay_preserves_the_order_of_data(place: Place) -> None:
     place.links.set_rule([("a", "b")], Rule(jitter_ms=10))
     reader, writer = await place.dial()
     sent = bytes(range(100))
@@ -184,7 +186,7 @@ async def test_delay_keeps_the_order(place: Place) -> None:
     writer.close()
 
 
-async def test_a_link_that_breaks_ends_the_connection(place: Place) -> None:
+async def test_proxy_link_break_closes_the_connection(place: Place) -> None:
     reader, writer = await place.dial()
     writer.write(b"1")
     assert await reader.readexactly(1) == b"1"

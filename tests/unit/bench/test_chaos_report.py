@@ -34,7 +34,7 @@ def printed(rounds: list[RoundResult]) -> list[str]:
     return text.getvalue().rstrip().splitlines()
 
 
-def test_the_losses_of_a_leader_are_summed_up_over_all_rounds() -> None:
+def test_chaos_report_sums_up_leader_losses_over_all_rounds() -> None:
     rounds = [
         round_of(1, [Gap("kill_leader", 1, 500.0, 600.0), Gap("kill_follower", 2, 9_000.0, 1.0)]),
         round_of(2, [Gap("mute_leader", 1, 1_600.0, 1_700.0), Gap("power_off", 2, None, 5.0)]),
@@ -52,7 +52,7 @@ def test_the_losses_of_a_leader_are_summed_up_over_all_rounds() -> None:
     assert not any("kept" in line for line in lines)
 
 
-def test_a_violation_is_shown_with_its_evidence_and_where_to_look() -> None:
+def test_chaos_report_shows_a_violation_with_its_evidence_and_location() -> None:
     broken = round_of(2, [], Violation("lost", "job 7", "acknowledged, now unknown"))
     lines = printed([round_of(1, []), broken])
     assert lines[-1] == "violations: 1"
@@ -60,7 +60,9 @@ def test_a_violation_is_shown_with_its_evidence_and_where_to_look() -> None:
     assert "kept: /kept/round-2" in lines
 
 
-def test_each_node_knows_its_own_addresses_and_its_peers_by_proxies(tmp_path: Path) -> None:
+def test_proxied_node_config_has_its_own_addresses_and_proxies_for_its_peers(
+    tmp_path: Path,
+) -> None:
     cluster = ProxiedCluster.in_directory(tmp_path)
     ports: Counter[int] = Counter()
     for me, other in itertools.product(cluster.settings.nodes, repeat=2):

@@ -100,29 +100,29 @@ def broken(story: Story) -> set[str]:
     return {rule for rule, finding in findings.items() if finding.violations}
 
 
-def test_a_good_run_breaks_no_rule_and_every_checker_looked_at_something(story: Story) -> None:
+def test_good_chaos_run_passes_and_every_checker_examines_something(story: Story) -> None:
     assert broken(story) == set()
     findings = check_conduct(story.run())
     assert findings.keys() == RULES.keys()
     assert all(finding.examined for finding in findings.values())
 
 
-def test_a_fault_that_is_never_overcome(story: Story) -> None:
+def test_fault_without_recovery_is_a_violation(story: Story) -> None:
     story.events = [event for event in story.events if not isinstance(event, FaultOvercome)]
     assert broken(story) == {"overcome"}
 
 
-def test_a_node_that_ends_by_itself(story: Story) -> None:
+def test_unexpected_node_exit_is_a_violation(story: Story) -> None:
     story.add(NodeEnded, 2_500, node="c", code=4, asked=None)
     assert broken(story) == {"ended"}
 
 
-def test_a_node_that_is_asked_to_end_and_fails(story: Story) -> None:
+def test_nonzero_exit_after_terminate_is_a_violation(story: Story) -> None:
     story.add(NodeEnded, 2_500, node="c", code=1, asked="terminate")
     assert broken(story) == {"ended"}
 
 
-def test_a_node_that_logs_an_error(story: Story) -> None:
+def test_error_in_a_node_log_is_a_violation(story: Story) -> None:
     story.add(NodeComplained, 0, node="c", line="ERROR apply raised")
     assert broken(story) == {"complaints"}
 
@@ -136,19 +136,19 @@ def test_a_node_that_logs_an_error(story: Story) -> None:
         ("b", 15, "succeeded"),  # over at an earlier index than it was open at
     ],
 )
-def test_status_reads_that_contradict_each_other(
+def test_contradictory_status_reads_are_a_violation(
     story: Story, node: str, index: int, state: str | None
 ) -> None:
     story.read(node, index, state)
     assert broken(story) == {"reads"}
 
 
-def test_a_job_that_was_known_and_is_unknown_before_its_end(story: Story) -> None:
+def test_unfinished_job_that_disappears_from_reads_is_a_violation(story: Story) -> None:
     story.read("b", 21, None)
     assert broken(story) == {"reads"}
 
 
-def test_the_gap_ends_with_the_first_delivery_of_what_fell_due_after_the_fault(
+def test_fault_gap_ends_at_the_first_delivery_that_came_due_after_the_fault(
     story: Story,
 ) -> None:
     story.delivered(999, due=990)
@@ -161,7 +161,7 @@ def test_the_gap_ends_with_the_first_delivery_of_what_fell_due_after_the_fault(
     assert gaps(story.run()) == [Gap("kill_leader", 1, 601.0, 1_299.0)]
 
 
-def test_the_gap_of_a_lost_majority_counts_from_its_healing(story: Story) -> None:
+def test_gap_after_a_lost_majority_is_measured_from_the_healing(story: Story) -> None:
     story.events = []
     story.fault(1, "power_off", 1_000, 2_000, 3_000)
     story.delivered(1_500, due=1_400)
@@ -170,13 +170,13 @@ def test_the_gap_of_a_lost_majority_counts_from_its_healing(story: Story) -> Non
     assert (gap.first_fire_ms, gap.silence_ms) == (700.0, 1_200.0)
 
 
-def test_a_fault_after_which_nothing_fires_has_no_gap_but_a_silence(story: Story) -> None:
+def test_fault_with_no_later_fire_has_a_silence_but_no_gap(story: Story) -> None:
     story.delivered(900, due=890)
     story.delivered(3_100, due=890)
     assert gaps(story.run()) == [Gap("kill_leader", 1, None, 2_100.0)]
 
 
-def test_a_job_was_sent_when_its_request_was_first_sent() -> None:
+def test_retried_create_is_dated_from_its_first_send() -> None:
     """The first try, whose answer was lost, may have made it."""
     story = Story()
     for at in (100, 700):

@@ -267,14 +267,14 @@ def broken(story: Story) -> set[str]:
     return {rule for rule, finding in check(story.run()).items() if finding.violations}
 
 
-def test_a_good_run_breaks_no_rule_and_every_checker_looked_at_something(story: Story) -> None:
+def test_good_history_passes_and_every_checker_examines_something(story: Story) -> None:
     findings = check(story.run())
     assert [v for finding in findings.values() for v in finding.violations] == []
     assert all(finding.examined for finding in findings.values())
     assert set(findings) == set(CHECKERS)
 
 
-def test_a_violation_names_its_rule_its_subject_and_what_was_seen(story: Story) -> None:
+def test_violation_names_its_rule_subject_and_evidence(story: Story) -> None:
     del story.jobs["1"]
     (violation,) = check(story.run())["lost"].violations
     assert (violation.rule, violation.subject) == ("lost", "1")
@@ -282,37 +282,41 @@ def test_a_violation_names_its_rule_its_subject_and_what_was_seen(story: Story) 
 
 
 class TestLost:
-    def test_an_acknowledged_job_is_unknown(self, story: Story) -> None:
+    def test_missing_acknowledged_job_is_reported_as_lost(self, story: Story) -> None:
         del story.jobs["1"]
         assert broken(story) == {"lost"}
 
-    def test_an_acknowledged_job_has_no_execution(self, story: Story) -> None:
+    def test_acknowledged_job_without_an_execution_is_reported_as_lost(self, story: Story) -> None:
         story.acknowledged("3")
         story.job("3")
         assert broken(story) == {"lost"}
 
-    def test_an_accepted_completion_is_not_in_the_state(self, story: Story) -> None:
+    def test_accepted_completion_missing_from_the_state_is_reported_as_lost(
+        self, story: Story
+    ) -> None:
         story.executions[0] = msgspec.structs.replace(story.executions[0], state="dead")
         assert broken(story) == {"lost"}
 
-    def test_the_attempt_of_an_accepted_report_is_gone(self, story: Story) -> None:
+    def test_missing_attempt_of_an_accepted_report_is_reported_as_lost(self, story: Story) -> None:
         view = story.executions[0]
         story.executions[0] = msgspec.structs.replace(view, attempts=view.attempts[:1])
         assert broken(story) == {"lost"}
 
-    def test_the_execution_of_an_accepted_report_is_gone(self, story: Story) -> None:
+    def test_missing_execution_of_an_accepted_report_is_reported_as_lost(
+        self, story: Story
+    ) -> None:
         story.answered("1", T0 + 9_000, 30, at=T0 + 9_001)
         assert broken(story) == {"lost"}
 
-    def test_a_cancel_is_forgotten(self, story: Story) -> None:
+    def test_forgotten_cancel_is_reported_as_lost(self, story: Story) -> None:
         cancelled(story, "3", at=T0 + 10_000, state="completed")
         assert broken(story) == {"lost"}
 
-    def test_a_cancelled_job_is_granted_later(self, story: Story) -> None:
+    def test_lease_granted_after_a_cancel_is_a_violation(self, story: Story) -> None:
         cancelled(story, "3", at=T0 + 10_000, claimed=T0 + 20_000)
         assert broken(story) == {"lost"}
 
-    def test_a_cancelled_job_was_leased_before_it_was_due_and_given_back(
+    def test_cancelled_job_leased_ahead_is_a_violation_only_if_it_was_delivered(
         self, story: Story
     ) -> None:
         cancelled(story, "3", at=T0 + 19_990, claimed=T0 + 20_000, outcome="released")
@@ -320,15 +324,15 @@ class TestLost:
         story.delivered("3", T0 + 20_000, 99, at=T0 + 20_001)
         assert "lost" in broken(story)
 
-    def test_a_cancel_that_holds(self, story: Story) -> None:
+    def test_cancel_that_took_effect_is_not_a_violation(self, story: Story) -> None:
         cancelled(story, "3", at=T0 + 10_000)
         assert broken(story) == set()
 
-    def test_a_replay_is_forgotten(self, story: Story) -> None:
+    def test_forgotten_replay_is_reported_as_lost(self, story: Story) -> None:
         replayed(story, tried_again=False)
         assert broken(story) == {"lost"}
 
-    def test_a_replay_that_holds(self, story: Story) -> None:
+    def test_replay_that_took_effect_is_not_a_violation(self, story: Story) -> None:
         replayed(story, tried_again=True)
         assert broken(story) == set()
 
@@ -376,30 +380,36 @@ def replayed(story: Story, *, tried_again: bool) -> None:
 
 
 class TestEarly:
-    def test_received_before_its_due_time(self, story: Story) -> None:
+    def test_delivery_before_the_due_time_is_reported_as_early(self, story: Story) -> None:
         story.change(12, at_us=(T0 + 1_999) * 1000, claim_sent_us=T0 * 1000)
         assert broken(story) == {"early"}
 
     @pytest.mark.parametrize(("wait_ms", "rules"), [(9, {"early"}), (10, set())])
-    def test_a_delivery_ahead_must_say_how_long_to_wait(self, story, wait_ms, rules) -> None:
+    def test_delivery_ahead_without_a_sufficient_wait_is_reported_as_early(
+        self, story, wait_ms, rules
+    ) -> None:
         story.change(12, at_us=(T0 + 1_990) * 1000, claim_sent_us=T0 * 1000, wait_ms=wait_ms)
         assert broken(story) == rules
 
-    def test_a_handler_must_not_start_before_the_wait_is_over(self, story: Story) -> None:
+    def test_handler_that_starts_before_its_wait_is_over_is_reported_as_early(
+        self, story: Story
+    ) -> None:
         story.change(12, at_us=(T0 + 1_990) * 1000, claim_sent_us=T0 * 1000, wait_ms=10)
         started = HandlerStarted(at_us=(T0 + 1_999) * 1000, source="w", execution_id="", token=12)
         story.events.append(started)
         assert broken(story) == {"early"}
 
-    def test_received_before_the_delay_that_its_creator_asked_for(self, story: Story) -> None:
+    def test_delivery_before_the_requested_delay_is_reported_as_early(self, story: Story) -> None:
         one_shot(story, "3", T0 + 100, 5, schedule=After(delay_ms=5_000))
         assert broken(story) == {"early"}
 
-    def test_received_before_the_instant_that_its_creator_asked_for(self, story: Story) -> None:
+    def test_delivery_before_the_requested_time_is_reported_as_early(self, story: Story) -> None:
         one_shot(story, "3", T0 + 100, 5, schedule=At(rfc(T0 + 5_000)))
         assert broken(story) == {"early"}
 
-    def test_granted_before_its_nominal_time_though_received_later(self, story: Story) -> None:
+    def test_lease_granted_before_the_nominal_time_is_early_even_if_received_later(
+        self, story: Story
+    ) -> None:
         view = story.executions[1]
         early = [attempt(11, claimed=T0 + 999)]
         story.executions[1] = msgspec.structs.replace(view, attempts=early)
@@ -418,53 +428,57 @@ def one_shot(
 
 
 class TestDoubleAccepted:
-    def test_two_workers_complete_one_execution(self, story: Story) -> None:
+    def test_two_accepted_completions_of_one_execution_are_a_violation(self, story: Story) -> None:
         story.answered("1", T0 + 1_000, 10, at=T0 + 3_000)
         assert "double_accepted" in broken(story)
 
-    def test_one_token_is_accepted_twice(self, story: Story) -> None:
+    def test_token_accepted_twice_is_a_violation(self, story: Story) -> None:
         story.answered("2", T0 + 1_000, 11, at=T0 + 3_000)
         assert broken(story) == {"double_accepted"}
 
-    def test_a_finished_execution_is_granted_again(self, story: Story) -> None:
+    def test_redelivery_of_a_finished_execution_is_a_violation(self, story: Story) -> None:
         story.delivered("2", T0 + 1_000, 50, at=T0 + 6_000, attempt=2)
         assert broken(story) == {"double_accepted"}
 
-    def test_the_state_holds_two_successes(self, story: Story) -> None:
+    def test_two_successful_attempts_of_one_execution_are_a_violation(self, story: Story) -> None:
         tries = [attempt(10, claimed=T0 + 1_001), attempt(20, claimed=T0 + 4_000)]
         story.executions[0] = msgspec.structs.replace(story.executions[0], attempts=tries)
         assert broken(story) == {"double_accepted"}
 
 
 class TestStaleAccepted:
-    def test_a_late_failure_counts_though_another_worker_holds_it(self, story: Story) -> None:
+    def test_stale_failure_accepted_after_a_new_lease_is_a_violation(self, story: Story) -> None:
         story.answered("1", T0 + 1_000, 10, at=T0 + 4_005, kind="fail")
         assert broken(story) == {"stale_accepted"}
 
-    def test_a_late_report_before_anybody_claimed_again_counts(self, story: Story) -> None:
+    def test_late_report_before_the_next_claim_is_not_a_violation(self, story: Story) -> None:
         story.answered("1", T0 + 1_000, 10, at=T0 + 3_500, kind="fail")
         assert broken(story) == set()
 
 
 class TestOccurrences:
-    def test_a_nominal_time_has_no_execution(self, story: Story) -> None:
+    def test_nominal_time_without_an_execution_is_reported_as_missed(self, story: Story) -> None:
         gone = story.executions.pop()
         story.events = [e for e in story.events if not concerns(e, gone.execution_id)]
         assert broken(story) == {"missed_occurrences"}
 
-    def test_an_interval_job_misses_one_in_the_middle(self, story: Story) -> None:
+    def test_gap_in_an_interval_job_is_reported_as_missed(self, story: Story) -> None:
         interval(story, missing=T0 + 2_250)
         assert broken(story) == {"missed_occurrences"}
 
-    def test_an_interval_job_whose_catch_up_counted_the_missing_one(self, story: Story) -> None:
+    def test_coalesced_occurrence_is_not_reported_as_missed(self, story: Story) -> None:
         interval(story, missing=T0 + 2_250, catch_up="one", coalesced=1)
         assert broken(story) == set()
 
-    def test_counting_does_not_help_a_job_that_catches_up_on_all(self, story: Story) -> None:
+    def test_coalesced_occurrence_is_reported_as_missed_under_catch_up_all(
+        self, story: Story
+    ) -> None:
         interval(story, missing=T0 + 2_250, catch_up="all", coalesced=1)
         assert broken(story) == {"missed_occurrences"}
 
-    def test_a_cancelled_timetable_needs_nothing_after_its_cancel(self, story: Story) -> None:
+    def test_cancelled_timetable_is_not_expected_to_fire_after_the_cancel(
+        self, story: Story
+    ) -> None:
         story.acknowledged("3", schedule=Cron("*/2 * * * * *"))
         story.job("3", state="cancelled")
         for nominal in range(T0 + 2_000, T0 + 10_001, 2_000):
@@ -479,27 +493,29 @@ class TestOccurrences:
         story.events.append(cancel)
         assert broken(story) == set()
 
-    def test_an_occurrence_that_the_schedule_does_not_name(self, story: Story) -> None:
+    def test_occurrence_outside_the_schedule_is_a_violation(self, story: Story) -> None:
         story.execution("2", T0 + 2_500, state="skipped")
         assert broken(story) == {"duplicate_occurrences"}
 
-    def test_an_occurrence_after_the_end_of_the_schedule(self, story: Story) -> None:
+    def test_occurrence_after_the_end_of_the_schedule_is_a_violation(self, story: Story) -> None:
         story.execution("2", T0 + 4_000, state="skipped")
         assert broken(story) == {"duplicate_occurrences"}
 
-    def test_two_executions_of_one_nominal_time(self, story: Story) -> None:
+    def test_two_executions_of_one_nominal_time_are_a_violation(self, story: Story) -> None:
         story.execution("2", T0 + 2_000, state="skipped", execution_id="twin")
         assert broken(story) == {"duplicate_occurrences"}
 
-    def test_a_delivery_under_another_id_for_the_same_nominal_time(self, story: Story) -> None:
+    def test_second_execution_id_delivered_for_one_nominal_time_is_a_violation(
+        self, story: Story
+    ) -> None:
         story.delivered("2", T0 + 2_000, 60, at=T0 + 8_000, execution_id="twin")
         assert broken(story) == {"duplicate_occurrences"}
 
-    def test_an_execution_is_listed_twice(self, story: Story) -> None:
+    def test_execution_listed_twice_is_a_violation(self, story: Story) -> None:
         story.executions.append(story.executions[1])
         assert broken(story) == {"duplicate_occurrences"}
 
-    def test_a_one_shot_job_occurs_twice(self, story: Story) -> None:
+    def test_second_occurrence_of_a_one_time_job_is_a_violation(self, story: Story) -> None:
         story.execution("1", T0 + 2_000, state="skipped")
         assert broken(story) == {"duplicate_occurrences"}
 
@@ -539,71 +555,77 @@ def interval(
 
 
 class TestDuplicateJobs:
-    def test_one_key_makes_two_jobs(self, story: Story) -> None:
+    def test_two_jobs_for_one_idempotency_key_are_a_violation(self, story: Story) -> None:
         one_shot(story, "3", T0 + 100, 5)
         story.acknowledged("3", request="third", key="k")
         assert broken(story) == {"duplicate_jobs"}
 
-    def test_one_request_makes_two_jobs(self, story: Story) -> None:
+    def test_two_jobs_for_one_request_id_are_a_violation(self, story: Story) -> None:
         one_shot(story, "3", T0 + 100, 5)
         story.acknowledged("3", request="request of 1")
         assert broken(story) == {"duplicate_jobs"}
 
-    def test_a_job_that_nobody_asked_for(self, story: Story) -> None:
+    def test_job_that_no_client_created_is_a_violation(self, story: Story) -> None:
         story.job("3")
         assert broken(story) == {"duplicate_jobs"}
 
-    def test_a_job_whose_create_was_never_answered(self, story: Story) -> None:
+    def test_job_from_an_unanswered_create_is_not_a_violation(self, story: Story) -> None:
         story.job("3")
         story.events.append(CreateSent(at_us=T0 * 1000, source="client", request_id="lost"))
         assert broken(story) == set()
 
 
 class TestTokens:
-    def test_one_token_for_two_executions(self, story: Story) -> None:
+    def test_one_token_for_two_executions_is_a_violation(self, story: Story) -> None:
         one_shot(story, "3", T0 + 1_000, 11)
         assert broken(story) == {"tokens"}
 
-    def test_a_repeated_claim_answers_with_the_same_token(self, story: Story) -> None:
+    def test_same_token_in_a_retried_claim_is_not_a_violation(self, story: Story) -> None:
         story.delivered("2", T0 + 2_000, 12, at=T0 + 2_005, sent=T0 + 2_001)
         assert broken(story) == set()
 
-    def test_tokens_fall_from_attempt_to_attempt(self, story: Story) -> None:
+    def test_decreasing_tokens_across_attempts_are_a_violation(self, story: Story) -> None:
         view = story.executions[0]
         turned = msgspec.structs.replace(view, attempts=view.attempts[::-1])
         story.executions[0] = turned
         assert broken(story) == {"tokens"}
 
-    def test_a_later_grant_has_a_lower_token(self, story: Story) -> None:
+    def test_later_lease_with_a_lower_token_is_a_violation(self, story: Story) -> None:
         one_shot(story, "3", T0 + 10_000, 5)
         story.change(5, claim_sent_us=(T0 + 9_000) * 1000)
         assert broken(story) == {"tokens"}
 
-    def test_an_older_grant_whose_answer_came_late(self, story: Story) -> None:
+    def test_lower_token_in_a_delayed_claim_response_is_not_a_violation(self, story: Story) -> None:
         one_shot(story, "3", T0 + 10_000, 5)  # its claim had been sent before all others
         assert broken(story) == set()
 
 
 class TestUndelivered:
-    def test_due_long_ago_and_still_scheduled(self, story: Story) -> None:
+    def test_overdue_execution_that_is_still_scheduled_is_reported_as_undelivered(
+        self, story: Story
+    ) -> None:
         story.acknowledged("3", schedule=At(T0 + 20_000))
         story.job("3", state="active")
         story.execution("3", T0 + 20_000, state="scheduled")
         assert broken(story) == {"undelivered"}
 
-    def test_visibly_scheduled_for_later(self, story: Story) -> None:
+    def test_execution_scheduled_after_the_run_is_not_reported_as_undelivered(
+        self, story: Story
+    ) -> None:
         story.acknowledged("3", schedule=At(END + 20_000))
         story.job("3", state="active")
         story.execution("3", END + 20_000, state="scheduled")
         assert broken(story) == set()
 
-    def test_still_leased_when_all_is_over(self, story: Story) -> None:
+    def test_execution_still_leased_at_the_end_is_reported_as_undelivered(
+        self, story: Story
+    ) -> None:
         story.acknowledged("3")
         story.job("3", state="active")
         story.execution("3", T0 + 1, state="running")
         assert broken(story) == {"undelivered"}
 
-    def test_succeeded_without_a_worker(self, story: Story) -> None:
+    def test_success_that_no_worker_reported_is_a_violation(self, story: Story) -> None:
         story.acknowledged("3")
         story.job("3")
         story.execution("3", T0 + 1, state="succeeded")
@@ -611,19 +633,19 @@ class TestUndelivered:
 
 
 class TestReplicas:
-    def test_digests_differ(self, story: Story) -> None:
+    def test_differing_replica_digests_are_a_violation(self, story: Story) -> None:
         story.nodes[2] = node("n3", 90, "d2")
         assert broken(story) == {"replicas"}
 
-    def test_a_node_lags(self, story: Story) -> None:
+    def test_lagging_replica_at_the_end_is_a_violation(self, story: Story) -> None:
         story.nodes[2] = node("n3", 89, "d1")
         assert broken(story) == {"replicas"}
 
-    def test_a_node_does_not_answer(self, story: Story) -> None:
+    def test_unreachable_replica_at_the_end_is_a_violation(self, story: Story) -> None:
         story.nodes.pop()
         assert broken(story) == {"replicas"}
 
-    def test_a_node_keeps_its_digest_to_itself(self, story: Story) -> None:
+    def test_replica_without_a_digest_is_a_violation(self, story: Story) -> None:
         story.nodes = [
             msgspec.structs.replace(view, state_digest=msgspec.UNSET) for view in story.nodes
         ]

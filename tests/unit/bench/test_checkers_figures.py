@@ -79,13 +79,13 @@ def run_of(*events: AnyEvent) -> Run:
     return Run(sorted(events, key=lambda event: event.at_us), final)
 
 
-def test_percentiles_are_nearest_ranks() -> None:
+def test_percentiles_use_the_nearest_rank() -> None:
     assert lag_of([delivered(lag) for lag in range(1, 201)]) == Lag(100.0, 198.0, 200.0, 200)
     assert lag_of([delivered(2.5)]) == Lag(2.5, 2.5, 2.5, 1)
     assert lag_of([]) == Lag(0.0, 0.0, 0.0, 0)
 
 
-def test_lag_counts_first_attempts_and_steady_leaves_out_what_a_fault_disturbed() -> None:
+def test_lag_counts_first_attempts_and_steady_lag_excludes_fault_windows() -> None:
     run = run_of(
         delivered(2, due=749),
         delivered(800, due=750),
@@ -102,7 +102,7 @@ def test_lag_counts_first_attempts_and_steady_leaves_out_what_a_fault_disturbed(
     assert figures.fault_windows == [Window("stop w2", T0 + 750, T0 + 4_000)]
 
 
-def test_the_failover_gap_is_the_longest_silence_around_the_leaders_death() -> None:
+def test_failover_gap_is_the_longest_delivery_pause_around_the_leader_kill() -> None:
     kill = signalled("a", "kill", 1_000, led=True)
     quiet_before = [delivered(0, due=due) for due in (0, 900)]
     around = [delivered(0, due=due) for due in (990, 1_005, 1_400, 1_410)]
@@ -115,13 +115,13 @@ def test_the_failover_gap_is_the_longest_silence_around_the_leaders_death() -> N
     assert failover_gap(late, kill) == ((T0 + 1_410) * 1000, (T0 + 11_050) * 1000)
 
 
-def test_silence_for_ever_is_no_gap_and_no_failover() -> None:
+def test_deliveries_that_never_resume_count_as_neither_gap_nor_failover() -> None:
     kill = signalled("a", "kill", 1_000, led=True)
     figures = measure(run_of(leads("a", 1, 0), delivered(0), kill, leads("a", 1, 2_000)))
     assert (figures.failovers, figures.failover_gap_ms) == (0, None)
 
 
-def test_a_redelivery_after_a_reported_failure_is_a_retry_and_any_other_is_not() -> None:
+def test_only_a_redelivery_after_a_reported_failure_counts_as_a_retry() -> None:
     figures = measure(
         run_of(
             delivered(0, token=1),
@@ -138,14 +138,14 @@ def test_a_redelivery_after_a_reported_failure_is_a_retry_and_any_other_is_not()
     assert (figures.stale_refused, figures.duplicates_suppressed) == (1, 1)
 
 
-def test_a_create_answered_with_an_earlier_job_is_a_duplicate_suppressed() -> None:
+def test_create_that_returns_an_earlier_job_counts_as_a_suppressed_duplicate() -> None:
     ack = JobAcknowledged(
         at_us=1, source="client", request_id="r", job_id="1", status="duplicate", sent_us=0
     )
     assert measure(run_of(ack)).duplicates_suppressed == 1
 
 
-def test_no_planned_failure_is_believed_without_evidence() -> None:
+def test_planned_demo_failure_is_not_counted_as_survived_without_evidence() -> None:
     planned = judge(run_of())
     assert len(planned) == 10
     assert not any(each.survived for each in planned)
@@ -166,7 +166,7 @@ def outcome(**changes: Any) -> Outcome:
     return msgspec.structs.replace(good, **changes)
 
 
-def test_a_demo_that_went_well() -> None:
+def test_successful_demo_reports_ok_and_zero_violations() -> None:
     assert outcome().failures == []
     report = json.loads(outcome().as_json())
     zeros = ("lost", "early", "double_accepted", "missed_occurrences", "duplicate_occurrences")
@@ -178,7 +178,7 @@ def test_a_demo_that_went_well() -> None:
 
 
 @pytest.mark.parametrize("rule", list(CHECKERS))
-def test_a_broken_rule_or_one_that_saw_nothing_fails_the_demo(rule: str) -> None:
+def test_demo_fails_if_a_checker_finds_a_violation_or_examines_nothing(rule: str) -> None:
     good = outcome().findings
     broken = {**good, rule: Finding(rule, 3, [Violation(rule, "1-1", "why")])}
     failed = outcome(findings=broken)
@@ -188,7 +188,7 @@ def test_a_broken_rule_or_one_that_saw_nothing_fails_the_demo(rule: str) -> None
     assert "examined nothing" in reason
 
 
-def test_a_failure_that_did_not_happen_fails_the_demo() -> None:
+def test_demo_fails_if_a_planned_failure_did_not_happen() -> None:
     (reason,) = outcome(planned=[Expectation("x", "Worker killed", False, "nobody died")]).failures
     assert "nobody died" in reason
 
@@ -204,7 +204,7 @@ def test_too_few_executions_or_too_slow_a_failover_fails_the_demo(
     assert len(outcome(figures=figures).failures) == 1
 
 
-def test_the_table_shows_every_promise_and_says_why_a_demo_failed() -> None:
+def test_demo_table_shows_every_guarantee_and_the_reasons_for_failure() -> None:
     text = io.StringIO()
     render(outcome(), Console(file=text, width=120))
     assert all(promise in text.getvalue() for promise, _ in PROMISES.values())

@@ -25,7 +25,7 @@ def started(at_us: int, source: str = "w1") -> HandlerStarted:
     return HandlerStarted(at_us=at_us, source=source, execution_id="1-1", token=7)
 
 
-def test_files_are_merged_by_time_and_keep_every_field(tmp_path: Path) -> None:
+def test_history_files_are_merged_by_time_and_keep_every_field(tmp_path: Path) -> None:
     ack = JobAcknowledged(
         at_us=2,
         source="client",
@@ -42,7 +42,7 @@ def test_files_are_merged_by_time_and_keep_every_field(tmp_path: Path) -> None:
     assert read_history([tmp_path / "b", tmp_path / "a"]) == [started(1), ack, started(3)]
 
 
-def test_a_torn_last_line_is_left_out_and_any_other_damage_is_not(tmp_path: Path) -> None:
+def test_history_ignores_a_torn_last_line_but_rejects_other_corruption(tmp_path: Path) -> None:
     path = tmp_path / "a"
     with Recorder(path, "w1") as recorder:
         recorder.record(started(1))
@@ -54,7 +54,7 @@ def test_a_torn_last_line_is_left_out_and_any_other_damage_is_not(tmp_path: Path
         read_history([path])
 
 
-def test_a_reader_returns_only_what_is_new_and_whole(tmp_path: Path) -> None:
+def test_history_reader_returns_only_new_complete_events(tmp_path: Path) -> None:
     path = tmp_path / "a"
     reader = HistoryReader(path)
     assert reader.read() == []
@@ -66,7 +66,7 @@ def test_a_reader_returns_only_what_is_new_and_whole(tmp_path: Path) -> None:
         assert reader.read() == [started(2)]
 
 
-def test_an_event_is_in_the_file_before_record_returns(tmp_path: Path) -> None:
+def test_history_event_is_written_before_record_returns(tmp_path: Path) -> None:
     recorder = Recorder(tmp_path / "a", "w1")
     recorder.record(started(1))
     assert read_history([tmp_path / "a"]) == [started(1)]
@@ -102,11 +102,13 @@ def creation(
         (Cron("* * * * *", "Asia/Kathmandu"), T0, T0 + 130_000, [60_000, 120_000]),
     ],
 )
-def test_nominal_times(schedule: Schedule, sent: int, until: int, expected: list[int]) -> None:
+def test_nominal_times_are_enumerated_for_each_schedule_type(
+    schedule: Schedule, sent: int, until: int, expected: list[int]
+) -> None:
     assert [n - T0 for n in nominal_times(creation(schedule, sent), until)] == expected
 
 
-def test_an_interval_without_an_anchor_starts_where_the_cluster_said() -> None:
+def test_interval_without_an_anchor_starts_at_the_time_the_cluster_returned() -> None:
     job = creation(Every(500), fires=["2025-11-30T05:20:00.507Z"])
     assert [n - T0 for n in nominal_times(job, T0 + 1_600)] == [507, 1_007, 1_507]
 
@@ -124,12 +126,12 @@ def test_an_interval_without_an_anchor_starts_where_the_cluster_said() -> None:
         Cron("* * * * * *", exclude=[DatesExcluded(["2025-11-30"])]),
     ],
 )
-def test_what_is_not_understood_is_refused(schedule: Schedule | None) -> None:
+def test_unsupported_schedule_raises_not_enumerable(schedule: Schedule | None) -> None:
     with pytest.raises(NotEnumerable):
         list(nominal_times(creation(schedule), T0 + 1_000))
 
 
-def test_an_instant_needs_an_offset() -> None:
+def test_timestamp_without_a_utc_offset_is_rejected() -> None:
     assert instant_ms("2025-11-30T05:20:00.507+00:00") == T0 + 507
     with pytest.raises(ValueError, match="no offset"):
         instant_ms("2025-11-30T05:20:00")

@@ -27,7 +27,7 @@ GOOD = Report(
 )
 
 
-def test_a_good_trial_breaks_nothing() -> None:
+def test_good_hangup_trial_has_no_violations() -> None:
     assert GOOD.violations == []
 
 
@@ -46,6 +46,8 @@ def test_a_good_trial_breaks_nothing() -> None:
         ({"rss_mb": {"c": Memory(60.0, 90.0)}}, "node c grew from 60.0 to 90.0 MiB"),
     ],
 )
-def test_what_must_not_be_is_said(bad: dict[str, Any], said: str) -> None:
+def test_each_bad_hangup_observation_is_reported_as_a_violation(
+    bad: dict[str, Any], said: str
+) -> None:
     (reason,) = msgspec.structs.replace(GOOD, **bad).violations
     assert said in reason

@@ -63,7 +63,7 @@ def printed(report: Report, done: RoundResult) -> list[str]:
     return text.getvalue().rstrip().splitlines()
 
 
-def test_lags_are_told_by_the_fault_that_stood() -> None:
+def test_timetable_report_groups_lags_by_the_active_fault() -> None:
     report, done = summed_up()
     assert report.lags.keys() == {"none", "kill_leader"}
     killed = report.lags["kill_leader"]
@@ -77,7 +77,7 @@ def test_lags_are_told_by_the_fault_that_stood() -> None:
     assert not any("kept" in line for line in lines)
 
 
-def test_a_violation_is_shown_with_its_evidence_and_where_to_look() -> None:
+def test_timetable_report_shows_a_violation_with_its_evidence_and_location() -> None:
     report, done = summed_up(Violation("once", "1-2000", "ran as 2 executions"))
     lines = printed(report, done)
     assert lines[-1] == "violations: 1"

@@ -235,60 +235,62 @@ def story() -> Story:
     return Story()
 
 
-def test_a_good_run_breaks_no_rule_and_every_nominal_time_was_looked_at(story: Story) -> None:
+def test_good_timetable_run_passes_and_every_nominal_time_is_examined(story: Story) -> None:
     assert broken(story) == set()
     findings = TRIAL.judge(story.run())
     assert [findings[rule].examined for rule in RULES] == [65 + 65 + 1] * 3
 
 
 class TestDoubled:
-    def test_a_nominal_time_runs_as_two_executions(self, story: Story) -> None:
+    def test_nominal_time_that_ran_as_two_executions_is_a_violation(self, story: Story) -> None:
         story.fires("1", 7_000, late=40, name="twin")
         assert broken(story) == {"duplicate_occurrences", "once"}
         assert "ran as 2 executions" in told(story, "once")
 
     @pytest.mark.parametrize("verdict", ["accepted", "duplicate"])
-    def test_a_second_token_counts_as_well(
+    def test_completions_accepted_for_two_tokens_are_a_violation(
         self, story: Story, verdict: Literal["accepted", "duplicate"]
     ) -> None:
         story.completed("1-7000", 999, 7_500, verdict)
         assert "once" in broken(story)
         assert "accepted for several tokens" in told(story, "once")
 
-    def test_a_twin_that_only_a_worker_saw(self, story: Story) -> None:
+    def test_duplicate_execution_seen_only_by_a_worker_is_a_violation(self, story: Story) -> None:
         story.delivered("1", 7_000, "twin", 7_040)
         assert broken(story) == {"duplicate_occurrences", "once"}
 
-    def test_a_minute_runs_twice_as_if_it_were_two(self, story: Story) -> None:
+    def test_second_run_of_a_minute_under_another_nominal_time_is_a_violation(
+        self, story: Story
+    ) -> None:
         story.fires("3", 60_100, name="twin")
         assert broken(story) == {"duplicate_occurrences", "accounted"}
         assert "not in its schedule" in told(story, "accounted")
 
-    def test_a_repeat_whose_first_answer_was_lost_is_none(self, story: Story) -> None:
+    def test_retried_completion_with_the_same_token_is_not_a_violation(self, story: Story) -> None:
         (view,) = story.executions["1", 7_000]
         story.completed("1-7000", view.attempts[0].token, 7_500, "duplicate")
         assert broken(story) == set()
 
 
 class TestMissing:
-    def test_nobody_counts_it(self, story: Story) -> None:
+    def test_nominal_time_neither_run_nor_counted_is_a_violation(self, story: Story) -> None:
         story.forget("1", 7_000)
         assert broken(story) == {"accounted", "missed_occurrences", "folded"}
         assert f"missing: {T0 + 7_000}" in told(story, "accounted")
 
-    def test_a_minute_that_nobody_counts(self, story: Story) -> None:
+    def test_missing_run_of_a_minutely_timetable_is_a_violation(self, story: Story) -> None:
         story.forget("3", 60_000)
         assert {"accounted", "missed_occurrences"} <= broken(story)
 
-    def test_it_was_skipped(self, story: Story) -> None:
+    def test_skipped_occurrence_is_a_violation(self, story: Story) -> None:
         story.change_execution("1", 7_000, state="skipped", attempts=[])
         assert "accounted" in broken(story)
 
-    def test_it_never_ran_to_its_end(self, story: Story) -> None:
+    def test_occurrence_that_never_succeeded_is_a_violation(self, story: Story) -> None:
         story.change_execution("1", 7_000, state="dead", attempts=[])
         assert "once" in broken(story)
 
-    def test_it_succeeded_by_a_report_that_nobody_sent(self, story: Story) -> None:
+    def test_success_without_a_worker_report_is_a_violation(self, story: Story) -> None:
         story.events = [
             event
             for event in story.events
@@ -298,7 +300,7 @@ class TestMissing:
         ]
         assert broken(story) == {"once"}
 
-    def test_an_answer_that_never_came_is_no_loss(self, story: Story) -> None:
+    def test_completion_with_a_lost_response_is_not_a_violation(self, story: Story) -> None:
         story.events = [
             event
             for event in story.events
@@ -306,13 +308,13 @@ class TestMissing:
         ]
         assert broken(story) == set()
 
-    def test_the_timetable_stands_still_before_its_end(self, story: Story) -> None:
+    def test_timetable_that_stops_firing_before_its_end_is_a_violation(self, story: Story) -> None:
         story.forget("1", 63_000, 64_000, 65_000)
         story.change_job("1", state="active", next_fires=[rfc(63_000)])
         assert "accounted" in broken(story)
         assert "its schedule has ended" in told(story, "accounted")
 
-    def test_a_beat_between_the_create_and_its_answer_counts_if_it_ran(self, story: Story) -> None:
+    def test_nominal_time_during_the_create_request_may_run_or_not(self, story: Story) -> None:
         """The create came to the leader before the beat, or after it: both are right."""
         story.events = [
             msgspec.structs.replace(event, at_us=(T0 + 1_100) * 1000)
@@ -327,7 +329,7 @@ class TestMissing:
         story.forget("1", 2_000)
         assert "accounted" in broken(story)
 
-    def test_a_late_creation_hides_nothing(self, story: Story) -> None:
+    def test_wrong_creation_time_does_not_hide_a_missing_occurrence(self, story: Story) -> None:
         story.forget("1", 1_000)
         story.change_job("1", created_at=rfc(1_100))
         assert "accounted" in broken(story)
@@ -335,36 +337,42 @@ class TestMissing:
 
 
 class TestEarly:
-    def test_a_worker_has_it_before_its_nominal_time(self, story: Story) -> None:
+    def test_delivery_before_the_nominal_time_is_a_violation(self, story: Story) -> None:
         story.forget("1", 7_000)
         story.fires("1", 7_000, late=-1)
         assert broken(story) == {"early"}
 
-    def test_it_was_delivered_as_of_an_earlier_time_than_it_is_listed(self, story: Story) -> None:
+    def test_delivered_nominal_time_that_differs_from_the_listed_one_is_a_violation(
+        self, story: Story
+    ) -> None:
         story.delivered("1", 6_000, "1-7000", 6_500)
         assert {"once", "duplicate_occurrences"} <= broken(story)
         assert "nominal time delivered" in told(story, "once")
 
 
 class TestFolded:
-    def test_a_silence_longer_than_the_grace_folds_into_the_last(self, story: Story) -> None:
+    def test_coalescing_after_an_outage_longer_than_the_grace_is_not_a_violation(
+        self, story: Story
+    ) -> None:
         story.silent(20_500, 33_100)
         assert broken(story) == set()
         assert story.jobs["1"].timetable.coalesced == 12
 
-    def test_the_cluster_fired_within_the_grace(self, story: Story) -> None:
+    def test_coalescing_while_the_cluster_fired_within_the_grace_is_a_violation(
+        self, story: Story
+    ) -> None:
         story.forget("1", 21_000)
         story.change_timetable("1", coalesced=1)
         assert broken(story) == {"folded"}
         assert "within the grace" in told(story, "folded")
 
-    def test_another_timetable_ran_through_the_silence(self, story: Story) -> None:
+    def test_coalescing_while_another_timetable_ran_is_a_violation(self, story: Story) -> None:
         story.silent(20_500, 33_100)
         story.fires("2", 22_000, late=50)
         story.change_timetable("2", coalesced=11)
         assert broken(story) == {"folded"}
 
-    def test_the_last_one_did_not_run(self, story: Story) -> None:
+    def test_coalescing_without_a_catch_up_run_is_a_violation(self, story: Story) -> None:
         story.forget("1", *range(54_000, 66_000, 1_000))
         story.forget("2", *range(54_000, 66_000, 1_000))
         story.forget("3", 60_000)
@@ -374,22 +382,22 @@ class TestFolded:
         assert broken(story) == {"folded"}
         assert "no catch-up run followed" in told(story, "folded")
 
-    def test_too_few_are_counted(self, story: Story) -> None:
+    def test_coalesced_count_below_the_missing_runs_is_a_violation(self, story: Story) -> None:
         story.silent(20_500, 33_100)
         story.change_timetable("1", coalesced=11)
         assert broken(story) == {"accounted", "missed_occurrences"}
 
-    def test_more_are_counted_than_are_missing(self, story: Story) -> None:
+    def test_coalesced_count_above_the_missing_runs_is_a_violation(self, story: Story) -> None:
         story.change_timetable("1", coalesced=1)
         assert broken(story) == {"accounted"}
 
-    def test_one_counts_none_as_missed(self, story: Story) -> None:
+    def test_wrong_missed_count_is_a_violation(self, story: Story) -> None:
         story.silent(20_500, 33_100)
         story.change_timetable("1", missed=1)
         assert broken(story) == {"accounted"}
 
 
-def test_lags_belong_to_the_later_of_the_faults_that_stood(story: Story) -> None:
+def test_lag_during_overlapping_faults_is_attributed_to_the_later_one(story: Story) -> None:
     for number, kind, at, overcome in (
         (1, "freeze_leader", 10_050, 31_000),
         (2, "vanish_leader", 24_900, 31_500),

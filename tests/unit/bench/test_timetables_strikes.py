@@ -35,11 +35,11 @@ def planned(seed: int, minutes: int = 6, **options: Any) -> list[tuple[int, Faul
     return list(strikes(seed, T0 + 1_234, T0 + minutes * MINUTE + 1, **chosen))
 
 
-def test_a_seed_repeats_its_strikes_and_another_has_others() -> None:
+def test_fault_plan_is_reproducible_per_seed_and_differs_between_seeds() -> None:
     assert planned(7) == planned(7) != planned(8)
 
 
-def test_one_strikes_at_every_mark_by_turns_before_it_and_upon_it() -> None:
+def test_faults_alternate_between_just_before_and_exactly_on_each_mark() -> None:
     instants = [at_ms - T0 for at_ms, _ in planned(7)]
     marks = [-(-at // 15_000) * 15_000 for at in instants]
     assert marks == list(range(15_000, 6 * MINUTE + 1, 15_000))
@@ -49,7 +49,7 @@ def test_one_strikes_at_every_mark_by_turns_before_it_and_upon_it() -> None:
 
 
 @pytest.mark.parametrize("spacing_s", [5, 10, 15, 20, 30, 60])
-def test_a_run_of_two_marks_meets_both_sides_whenever_it_begins(spacing_s: int) -> None:
+def test_first_two_faults_cover_both_sides_of_a_mark_at_any_start_time(spacing_s: int) -> None:
     for from_ms in range(T0, T0 + 2 * MINUTE, 500):
         first, second, *_ = strikes(
             1, from_ms, from_ms + 3 * MINUTE, spacing_s=spacing_s, pause_s=6.0
@@ -58,7 +58,7 @@ def test_a_run_of_two_marks_meets_both_sides_whenever_it_begins(spacing_s: int) 
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_recu03_each_kind_meets_the_full_minute_from_both_sides(seed: int) -> None:
+def test_each_fault_kind_occurs_both_before_and_on_a_full_minute(seed: int) -> None:
     met = {
         (fault.kind.replace("vanish", "isolate"), at_ms % MINUTE)
         for at_ms, fault in planned(seed)
@@ -68,7 +68,7 @@ def test_recu03_each_kind_meets_the_full_minute_from_both_sides(seed: int) -> No
     assert met == {(kind, side) for kind in kinds for side in (0, MINUTE - BEFORE_MS)}
 
 
-def test_only_a_paused_leader_still_stands_at_the_next_mark() -> None:
+def test_only_a_leader_pause_lasts_until_the_next_mark() -> None:
     for _, fault in planned(7) + planned(7, spacing_s=5, pause_s=9.0):
         assert fault.kind in KINDS
         if fault.kind != "freeze_leader":
@@ -77,7 +77,7 @@ def test_only_a_paused_leader_still_stands_at_the_next_mark() -> None:
 
 
 @pytest.mark.parametrize("label", PERIODS_MS)
-def test_every_timetable_names_the_multiples_of_its_period_and_nothing_else(label: str) -> None:
+def test_every_bench_timetable_fires_exactly_at_multiples_of_its_period(label: str) -> None:
     """What the reference takes for granted, of every form and zone."""
     until_ms = T0 + 10 * MINUTE + 500
     seen = set()
@@ -95,7 +95,7 @@ def test_every_timetable_names_the_multiples_of_its_period_and_nothing_else(labe
     assert seen == set(ZONES)
 
 
-def test_a_beat_at_the_creation_is_over_and_one_at_the_end_counts() -> None:
+def test_reference_times_exclude_the_creation_time_and_include_the_end() -> None:
     assert list(beats("each-second", T0, T0 + 2_000)) == [T0 + 1_000, T0 + 2_000]
     assert list(beats("each-second", T0 - 1, T0 + 999)) == [T0]
     assert not beats("each-minute", T0, T0 + MINUTE - 1)
@@ -192,7 +192,7 @@ def fault(number: int, kind: str, hold_s: float) -> tuple[int, Fault]:
     return T0, Fault(number=number, kind=kind, hold_s=hold_s, rest_s=0, pick=0)
 
 
-async def test_the_next_strike_does_not_wait_for_a_pause_to_end_and_both_are_overcome() -> None:
+async def test_next_fault_does_not_wait_for_a_pause_to_end_and_both_recover() -> None:
     notes = Notes()
     faults = [fault(1, "freeze_leader", 0.05), fault(2, "isolate_leader", 0.0)]
     await nemesis(Cluster(), Leaders(), notes, print).strike(faults)
@@ -201,7 +201,7 @@ async def test_the_next_strike_does_not_wait_for_a_pause_to_end_and_both_are_ove
     assert sorted(order[4:]) == [("overcome", 1), ("overcome", 2)]
 
 
-async def test_a_cluster_that_has_yet_to_come_round_is_not_struck() -> None:
+async def test_fault_is_skipped_while_the_cluster_has_not_recovered() -> None:
     cluster, notes, told = Cluster(), Notes(), list[str]()
     cluster.ready.clear()
 
@@ -215,7 +215,7 @@ async def test_a_cluster_that_has_yet_to_come_round_is_not_struck() -> None:
     assert told[-1] == "skipping freeze_leader: the cluster has not recovered yet"
 
 
-async def test_a_strike_that_is_late_is_left_out() -> None:
+async def test_fault_whose_time_has_passed_is_skipped() -> None:
     notes, told = Notes(), list[str]()
     early = (T0 - 21, fault(1, "isolate_leader", 0.0)[1])
     await nemesis(Cluster(), Leaders(), notes, told.append).strike([early])
@@ -223,7 +223,7 @@ async def test_a_strike_that_is_late_is_left_out() -> None:
     assert "skipping" in told[-1]
 
 
-async def test_a_cluster_that_does_not_come_round_ends_the_strikes(
+async def test_fault_injection_stops_when_the_cluster_does_not_recover(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("timeball.bench.chaos.nemesis.OVERCOME_S", 0.01)

@@ -109,11 +109,11 @@ async def test_aliases_and_type_parameters_work(define, header):
         module.counts.envelope((0, {}))
 
 
-async def test_a_return_type_may_be_defined_further_down(define):
+async def test_task_return_type_may_be_a_forward_reference(define):
     module = define(LATER)
     assert await run(module.receipts, 2) == [module.Receipt(2)]
 
 
-def test_a_parameter_type_that_is_defined_further_down_is_named(define):
+def test_unresolvable_parameter_type_is_named_in_the_error(define):
     with pytest.raises(TypeError, match="'count' of task 'receipts': cannot resolve 'Receipt'"):
         define(LATER.replace("(count: int)", "(count: Receipt)"))

@@ -29,13 +29,13 @@ def in_india():
     time.tzset()
 
 
-def test_text_has_the_local_time_with_its_offset(in_india):
+def test_text_log_has_the_local_time_with_its_offset(in_india):
     line = "2026-01-01T05:30:00.250+05:30 a WARNING timeball.x: got größe"
     assert TextFormatter("a").format(record("größe")) == line
     assert TextFormatter(None).format(record("größe")) == line.replace(" a ", " ")
 
 
-def test_json_has_the_documented_fields(in_india):
+def test_json_log_has_the_documented_fields(in_india):
     assert json.loads(JsonFormatter("a").format(record("it"))) == {
         "time": "2026-01-01T05:30:00.250+05:30",
         "level": "warning",

@@ -22,7 +22,7 @@ def by_program(jobs):
     return {name.removeprefix("cron.").rpartition("-")[0]: job for name, job in jobs().items()}
 
 
-def test_a_crontab_becomes_jobs_and_what_is_left_out_is_reported(schedule, jobs):
+def test_crontab_import_creates_jobs_and_reports_skipped_lines(schedule, jobs):
     planned = schedule(f"{IMPORT} --dry-run", CRONTAB)
     assert "3 to create" in planned.stdout
     assert not jobs()
@@ -53,7 +53,7 @@ def test_a_crontab_becomes_jobs_and_what_is_left_out_is_reported(schedule, jobs)
     ],
     ids=["same", "bom", "crlf", "no final newline", "letter case", "moved"],
 )
-def test_importing_again_changes_nothing_however_it_was_saved(schedule, jobs, data):
+def test_reimporting_a_crontab_changes_nothing_however_it_was_saved(schedule, jobs, data):
     schedule(IMPORT, CRONTAB)
     before = jobs()
     assert "0 created, 0 changed, 0 removed, 3 unchanged" in schedule(IMPORT, data).stdout
@@ -85,7 +85,7 @@ def test_lines_with_the_same_command_keep_their_own_jobs(schedule, jobs):
     assert "3 unchanged" in schedule(IMPORT).stdout
 
 
-def test_other_crontabs_are_left_alone(schedule, jobs):
+def test_import_leaves_the_jobs_of_other_crontabs_alone(schedule, jobs):
     schedule(IMPORT, "0 1 * * * a\n")
     schedule("import crontab --queue host-b", "0 2 * * * b\n")
     assert "pass another --name" in schedule(IMPORT, "0 3 * * * c\n", code=1).stderr
@@ -121,7 +121,7 @@ def test_a_user_column_decides_which_workers_may_run_the_job(schedule, jobs):
     ],
     ids=ascii,
 )
-def test_a_bad_line_is_named_and_nothing_is_imported(schedule, jobs, line, message):
+def test_invalid_crontab_line_is_named_and_nothing_is_imported(schedule, jobs, line, message):
     error = schedule(IMPORT, f"@daily good\n{line}\n", code=1).stderr
     assert error.startswith(f"Error: crontab{message}")
     assert len(error.splitlines()) == 2
@@ -159,7 +159,9 @@ def test_a_legacy_encoding_is_accepted_only_in_comments(schedule, jobs):
         ("0 0 */40 * mon", None, "cannot express"),
     ],
 )
-def test_times_that_a_cron_accepts_are_imported(schedule, jobs, times, expression, warning):
+def test_time_fields_that_cron_implementations_accept_are_imported(
+    schedule, jobs, times, expression, warning
+):
     result = schedule(IMPORT, f"@daily good\n{times} a\n")
     job = by_program(jobs).get("a")
     assert (job and job.schedule.expression) == expression
@@ -175,13 +177,13 @@ def test_a_random_range_keeps_its_value_and_differs_between_commands(schedule, j
     assert "8 unchanged" in schedule(IMPORT).stdout
 
 
-def test_parking_a_line_removes_its_job(schedule, jobs):
+def test_changing_a_line_to_a_date_that_never_occurs_removes_its_job(schedule, jobs):
     schedule(IMPORT, "0 1 * * * a\n")
     assert "1 removed" in schedule(IMPORT, "0 0 31 2 * a\n").stdout
     assert not jobs()
 
 
-def test_cronies_options_and_busyboxs_continued_lines_are_not_part_of_the_command(schedule, jobs):
+def test_cronie_options_and_busybox_continuations_are_not_part_of_the_command(schedule, jobs):
     result = schedule(IMPORT, "@daily -n a -n\n@daily b \\\n  --all\n")
     commands = {job.payload["args"]["command"] for job in jobs().values()}
     assert commands == {"a -n", "b   --all"}
@@ -197,13 +199,13 @@ def test_cronies_options_and_busyboxs_continued_lines_are_not_part_of_the_comman
         "# m h dom mon dow user\tcommand\n@daily alice rotate-keys",
     ],
 )
-def test_any_user_column_is_refused_without_system(schedule, jobs, text):
+def test_crontab_with_a_user_column_is_rejected_without_the_system_flag(schedule, jobs, text):
     assert "import this file with --system" in schedule(IMPORT, text, code=1).stderr
     assert not jobs()
     assert not schedule(f"{IMPORT} --no-system").stderr
 
 
-def test_a_file_in_cron_d_is_refused_without_system(schedule, tmp_path):
+def test_file_in_cron_d_is_rejected_without_the_system_flag(schedule, tmp_path):
     (tmp_path / "cron.d").mkdir()
     error = schedule("import cron.d/app --queue cron", "@daily node rotate-keys", code=1).stderr
     assert "'node' looks like a user column" in error

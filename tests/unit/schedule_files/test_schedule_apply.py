@@ -65,7 +65,7 @@ def test_a_file_creates_its_jobs_and_applying_it_again_changes_nothing(schedule,
     ],
     ids=["bom", "crlf", "no final newline", "utf-16", "letter case"],
 )
-def test_a_file_means_the_same_however_it_was_saved(schedule, data):
+def test_schedule_file_means_the_same_in_any_encoding_and_line_ending(schedule, data):
     schedule("apply s.toml", FILE)
     assert "0 changed, 0 removed, 2 unchanged" in schedule("apply s.toml", data).stdout
 
@@ -126,7 +126,7 @@ def test_a_job_of_another_owner_is_replaced_only_on_request(schedule, jobs):
     ],
     ids=lambda value: ascii(value[-25:]),
 )
-def test_a_bad_line_is_named_and_nothing_changes(schedule, jobs, text, message):
+def test_invalid_schedule_file_line_is_named_and_nothing_changes(schedule, jobs, text, message):
     error = schedule("apply s.toml", text, code=1).stderr
     assert message in error
     assert error.startswith("Error: s.toml:")
@@ -157,7 +157,7 @@ def test_a_job_that_changes_after_the_check_is_not_overwritten(schedule, jobs, m
     assert jobs()["nightly"].tags == ("managed-by:shop",)
 
 
-def test_a_schedule_that_is_over_does_not_block_the_file(schedule, jobs):
+def test_expired_schedule_does_not_block_the_file(schedule, jobs):
     result = schedule("apply s.toml", HEAD + 'every = "1m"\nuntil = 2001-01-01T00:00:00Z')
     assert "skipped bad: it has no future run time" in result.stdout
     assert list(jobs()) == ["good"]
@@ -175,7 +175,7 @@ def test_a_large_file_shows_progress_and_is_checked_to_its_end(schedule, jobs):
     assert len(jobs()) == 600
 
 
-def test_an_export_applies_without_a_change(schedule, cluster):
+def test_applying_an_exported_file_changes_nothing(schedule, cluster):
     schedule("apply s.toml", FILE)
     schedule("import tab -q cron --system", "A=b\n@daily root cat%x\n")
     client = cluster.client()
@@ -284,7 +284,7 @@ def test_a_file_can_schedule_a_workflow(schedule, cluster):
         ('tags = ["nightly"]', 'command = "x"', ":6: etl: command: `steps` and `command` exclude"),
     ],
 )
-def test_a_bad_step_is_named(schedule, jobs, right, wrong, message):
+def test_invalid_step_in_a_schedule_file_is_named(schedule, jobs, right, wrong, message):
     assert message in schedule("apply s.toml", WORKFLOW.replace(right, wrong), code=1).stderr
     assert not jobs()
 

@@ -37,7 +37,7 @@ def test_recurring_jobs_are_listed_by_name_with_their_last_outcome():
         assert client.preview_schedule(Cron("0 3 * * *")).description == nightly.description
 
 
-def test_the_order_holds_while_jobs_come_and_go(monkeypatch):
+def test_schedule_list_stays_sorted_while_jobs_are_added_and_removed(monkeypatch):
     monkeypatch.setattr(recurring_jobs, "_CHUNK", 2)
     rng, ids = random.Random(1), {}
     with SyncVirtualCluster() as cluster:
@@ -67,7 +67,7 @@ async def test_a_cursor_never_names_a_job_of_another_queue(monkeypatch):
 
 
 @virtual
-async def test_a_check_predicts_each_put_and_changes_nothing():
+async def test_schedule_check_predicts_each_put_and_changes_nothing():
     nodes = await AuthNodes().start()
     job = {"queue": "q", "schedule": HOURLY, "tags": ["managed-by:ops"]}
     await nodes.admin("PUT", "/v1/jobs/by-name/old", job)

@@ -72,7 +72,7 @@ class Etl:
 
 
 @virtual
-async def test_each_occurrence_runs_the_graph_and_lasts_as_long_as_it():
+async def test_each_occurrence_runs_the_workflow_and_ends_when_it_ends():
     etl = await Etl.start()
     assert await etl.runs() == []
     await asyncio.sleep(MINUTE_S)
@@ -130,7 +130,7 @@ async def test_missed_runs_are_caught_up_one_whole_run_at_a_time(catch_up, count
 
 
 @virtual
-async def test_triggers_and_backfills_start_whole_runs_in_turn():
+async def test_triggers_and_backfills_run_their_workflows_one_after_another():
     etl = await Etl.start(overlap="skip", anchor=1)
     now_ms = etl.nodes.true_ms()
     backfill = await etl.post("backfill", {"start": now_ms - 150_000, "until": now_ms - 30_000})
@@ -186,7 +186,7 @@ async def test_cancelling_the_job_or_the_workflow_ends_both_after_the_clean_up()
 
 
 @virtual
-async def test_a_run_takes_no_slot_of_its_queue():
+async def test_workflow_run_uses_no_concurrency_slot_of_its_queue():
     etl = await Etl.start()
     await etl.nodes.admin("PATCH", "/v1/queues/q", {"max_concurrency": 1})
     await asyncio.sleep(MINUTE_S)
@@ -226,7 +226,7 @@ async def test_each_occurrence_has_one_run_across_failovers():
 
 
 @virtual
-async def test_the_state_machine_starts_an_occurrence_once_in_its_turn_and_leases_it_to_no_worker():
+async def test_occurrence_starts_its_workflow_once_in_order_and_is_never_leased():
     etl = await Etl.start(overlap="buffer_one")
     await asyncio.sleep(2 * MINUTE_S)
     state = restored(backup_of(await etl.state()))
@@ -281,7 +281,7 @@ async def test_a_change_of_the_steps_applies_from_the_next_run():
     ids=["cycle", "empty", "many", "large", "fixed time", "timeout", "no steps"],
 )
 @virtual
-async def test_bad_steps_are_refused_by_name(change, status, detail):
+async def test_invalid_scheduled_steps_are_rejected_by_name(change, status, detail):
     etl = await Etl.start()
     reply = await etl.nodes.ask(ADMIN, "PUT", "/v1/jobs/by-name/etl", etl.body | change)
     assert (reply.status, (await etl.state()).named("etl").version) == (status, 1)
@@ -291,7 +291,7 @@ async def test_bad_steps_are_refused_by_name(change, status, detail):
 
 
 @virtual
-async def test_a_key_needs_the_queues_of_all_steps():
+async def test_api_key_needs_access_to_the_queues_of_all_scheduled_steps():
     etl = await Etl.start(steps={"a": {"queue": "other"}})
     key = await etl.nodes.create_key("tenant", "admin", queues=["q"])
     assert (await etl.nodes.ask(key, "PUT", "/v1/jobs/by-name/q.new", etl.body)).status == 403
@@ -315,7 +315,7 @@ async def failed_run_in_another_queue():
 
 
 @virtual
-async def test_a_run_needs_the_queue_of_its_job():
+async def test_reading_a_scheduled_run_requires_access_to_the_queue_of_its_job():
     etl = await failed_run_in_another_queue()
     [run] = await etl.runs()
     partial = await etl.nodes.create_key("partial", "admin", queues=["other"])
@@ -330,7 +330,7 @@ async def test_a_run_needs_the_queue_of_its_job():
 
 
 @virtual
-async def test_the_events_of_a_job_need_the_queues_of_its_steps():
+async def test_job_events_require_access_to_the_queues_of_its_steps():
     etl = await failed_run_in_another_queue()
     await etl.post("pause")
 

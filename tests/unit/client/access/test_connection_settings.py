@@ -21,7 +21,7 @@ def _clean_environment(monkeypatch):
         monkeypatch.delenv(f"TIMEBALL_{name}", raising=False)
 
 
-def test_arguments_override_the_environment(monkeypatch):
+def test_connection_arguments_override_the_environment(monkeypatch):
     assert Client().connection_settings.urls == DEFAULT_URLS
     monkeypatch.setenv("TIMEBALL_URLS", "https://a:1, https://b:2 https://c:3/")
     monkeypatch.setenv("TIMEBALL_API_KEY", KEY)
@@ -35,12 +35,12 @@ def test_arguments_override_the_environment(monkeypatch):
     assert Client(api_key="").connection_settings.api_key is None
 
 
-def test_a_worker_with_a_client_takes_no_key_of_its_own():
+def test_worker_given_a_client_rejects_a_separate_api_key():
     with pytest.raises(TypeError, match="to Client, not Worker"):
         Worker(Client(), api_key=KEY)
 
 
-def test_a_key_is_not_sent_to_the_default_addresses(monkeypatch):
+def test_api_key_is_not_sent_to_the_default_addresses(monkeypatch):
     monkeypatch.setenv("TIMEBALL_API_KEY", KEY)
     monkeypatch.setenv("TIMEBALL_URLS", "")
     with pytest.raises(ValueError, match="no node URL is"):
@@ -58,7 +58,7 @@ def test_a_key_is_not_sent_to_the_default_addresses(monkeypatch):
     ],
     ids=["bare", "newline", "bom-crlf", "utf-16", "comment"],
 )
-def test_a_key_file_is_read_as_people_save_it(tmp_path, monkeypatch, saved):
+def test_key_file_is_read_in_common_encodings_and_line_endings(tmp_path, monkeypatch, saved):
     (file := tmp_path / "admin.key").write_bytes(saved)
     assert resolve(URL, api_key_file=file).api_key == KEY
     monkeypatch.setenv("TIMEBALL_API_KEY_FILE", str(file))
@@ -66,7 +66,7 @@ def test_a_key_file_is_read_as_people_save_it(tmp_path, monkeypatch, saved):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "latin-1"])
-def test_a_ca_file_is_read_as_people_save_it(tmp_path, encoding):
+def test_ca_file_is_read_in_common_encodings(tmp_path, encoding):
     text = "Aussteller: Müller\n" + CERTIFICATE.read_text().strip()
     (file := tmp_path / "ca.pem").write_bytes(text.replace("\n", " \r\n  ").encode(encoding))
     assert resolve(URL, ca_file=file).trust.context().cert_store_stats()["x509"] == 1
@@ -92,7 +92,9 @@ BAD = [
 
 
 @pytest.mark.parametrize(("arguments", "message"), BAD, ids=range(len(BAD)))
-def test_bad_settings_are_explained_without_the_key(tmp_path, monkeypatch, arguments, message):
+def test_connection_setting_errors_do_not_reveal_the_api_key(
+    tmp_path, monkeypatch, arguments, message
+):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "empty").write_text("\n")
     (tmp_path / "two.key").write_text(f"{KEY}\n{KEY}\n")
@@ -108,11 +110,11 @@ def test_bad_settings_are_explained_without_the_key(tmp_path, monkeypatch, argum
     assert KEY not in result.output
 
 
-def test_reprs_hide_the_key():
+def test_reprs_hide_the_api_key():
     assert KEY not in repr(vars(Client(URL, api_key=KEY)))
 
 
-def test_a_key_for_plain_http_beyond_loopback_warns():
+def test_api_key_over_plain_http_to_a_remote_host_warns():
     with pytest.warns(InsecureKeyWarning, match="unencrypted to http://a.test:1, where") as caught:
         SyncClient("http://a.test:1,https://b.test:1", api_key=KEY)
     assert [warning.filename for warning in caught] == [__file__]

@@ -53,7 +53,7 @@ def test_a_rejection_after_a_lost_response_is_an_unknown_outcome(kit):
     kit.run(scenario())
 
 
-def test_the_key_follows_no_redirect_and_no_unconfigured_leader(kit):
+def test_api_key_is_not_sent_to_redirect_targets_or_unconfigured_leaders(kit):
     async def scenario():
         async with kit.peers(2) as (a, other), Client(a.url, api_key=KEY) as client:
             a.then(

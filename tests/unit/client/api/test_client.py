@@ -35,7 +35,7 @@ def created_batch(kit):
     return play
 
 
-def test_a_create_says_what_the_protocol_says(kit) -> None:
+def test_create_sends_the_documented_request(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url) as client:
             peer.then("/v1/jobs", kit.Answer(201, CREATED))
@@ -53,7 +53,7 @@ def test_a_create_says_what_the_protocol_says(kit) -> None:
     kit.run(scenario())
 
 
-def test_a_create_whose_answer_was_lost_is_repeated_elsewhere_under_one_request_id(kit) -> None:
+def test_create_with_a_lost_response_is_retried_on_another_node_with_one_request_id(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(2) as [one, two], Client([one.url, two.url]) as client:
             one.then("/v1/jobs", None)
@@ -66,7 +66,7 @@ def test_a_create_whose_answer_was_lost_is_repeated_elsewhere_under_one_request_
     kit.run(scenario())
 
 
-def test_an_unknown_outcome_is_repeated_and_each_create_has_its_own_id(kit) -> None:
+def test_unknown_outcome_is_retried_and_each_create_has_its_own_request_id(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url) as client:
             unknown = kit.Answer(503, kit.problem("outcome-unknown", 503, outcome="unknown"))
@@ -79,7 +79,7 @@ def test_an_unknown_outcome_is_repeated_and_each_create_has_its_own_id(kit) -> N
     kit.run(scenario())
 
 
-def test_a_dead_node_costs_no_pause_and_is_not_asked_again(kit) -> None:
+def test_unreachable_node_is_skipped_without_a_pause_and_not_tried_again(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(2) as [dead, alive], Client([dead.url, alive.url]) as client:
             await dead.stop()
@@ -93,7 +93,7 @@ def test_a_dead_node_costs_no_pause_and_is_not_asked_again(kit) -> None:
     kit.run(scenario())
 
 
-def test_a_node_that_hangs_is_left_after_the_attempts_time(kit) -> None:
+def test_hanging_node_is_abandoned_after_the_attempt_timeout(kit) -> None:
     async def scenario() -> None:
         async def hang(seen):
             await asyncio.sleep(3_600)
@@ -111,7 +111,7 @@ def test_a_node_that_hangs_is_left_after_the_attempts_time(kit) -> None:
     kit.run(scenario())
 
 
-def test_without_any_node_the_call_ends_at_its_deadline(kit) -> None:
+def test_call_fails_at_its_deadline_when_no_node_is_reachable(kit) -> None:
     async def scenario() -> None:
         with socket.socket() as taken:
             taken.bind(("127.0.0.1", 0))
@@ -125,7 +125,7 @@ def test_without_any_node_the_call_ends_at_its_deadline(kit) -> None:
     kit.run(scenario())
 
 
-def test_a_lost_answer_and_then_no_cluster_is_an_unknown_outcome(kit) -> None:
+def test_lost_response_followed_by_an_outage_raises_outcome_unknown(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url, timeout_ms=1_000) as client:
 
@@ -162,7 +162,7 @@ def test_problems_become_exceptions_that_name_the_field(kit) -> None:
     kit.run(scenario())
 
 
-def test_http_09_a_redirect_is_not_followed(kit) -> None:
+def test_client_does_not_follow_redirects(kit) -> None:
     """A node never redirects; following one could turn a POST into a GET (HTTP-09)."""
 
     async def scenario() -> None:
@@ -176,7 +176,7 @@ def test_http_09_a_redirect_is_not_followed(kit) -> None:
     kit.run(scenario())
 
 
-def test_an_answer_without_end_is_not_read_to_its_end(kit, monkeypatch) -> None:
+def test_endless_response_is_not_read_beyond_the_size_limit(kit, monkeypatch) -> None:
     async def scenario() -> None:
         monkeypatch.setattr(http1, "MAX_RESPONSE_BYTES", 1_000)
         async with kit.peers(1) as [peer], Client(peer.url, timeout_ms=500) as client:
@@ -190,7 +190,7 @@ def test_an_answer_without_end_is_not_read_to_its_end(kit, monkeypatch) -> None:
     kit.run(scenario())
 
 
-def test_many_jobs_go_in_batches_each_under_its_own_request_id(kit) -> None:
+def test_create_many_sends_batches_with_separate_request_ids(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url) as client:
             peer.usual["/v1/jobs/batch"] = created_batch(kit)
@@ -203,7 +203,7 @@ def test_many_jobs_go_in_batches_each_under_its_own_request_id(kit) -> None:
     kit.run(scenario())
 
 
-def test_a_refused_later_batch_tells_what_was_created_before(kit) -> None:
+def test_rejected_later_batch_reports_the_jobs_already_created(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url) as client:
             refused = kit.Answer(400, kit.problem("invalid-request", 400))
@@ -215,7 +215,7 @@ def test_a_refused_later_batch_tells_what_was_created_before(kit) -> None:
     kit.run(scenario())
 
 
-def test_lists_follow_their_cursors(kit) -> None:
+def test_list_calls_follow_pagination_cursors(kit) -> None:
     async def scenario() -> None:
         def page(jobs, cursor):
             return kit.Answer(200, {"executions": jobs, "cursor": cursor, "applied_index": 1})
@@ -238,7 +238,7 @@ def test_lists_follow_their_cursors(kit) -> None:
     kit.run(scenario())
 
 
-def test_a_report_whose_answer_was_lost_is_repeated_as_it_was(kit) -> None:
+def test_report_with_a_lost_response_is_retried_unchanged(kit) -> None:
     async def scenario() -> None:
         path = "/v1/executions/complete"
         async with kit.peers(2) as [one, two], Client([one.url, two.url]) as client:
@@ -255,7 +255,7 @@ def test_a_report_whose_answer_was_lost_is_repeated_as_it_was(kit) -> None:
     kit.run(scenario())
 
 
-def test_a_claim_is_repeated_under_its_request_id(kit) -> None:
+def test_claim_is_retried_with_the_same_request_id(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(2) as [one, two], Client([one.url, two.url]) as client:
             one.then("/v1/claims", None)
@@ -267,7 +267,7 @@ def test_a_claim_is_repeated_under_its_request_id(kit) -> None:
     kit.run(scenario())
 
 
-def test_more_reports_than_a_batch_holds_are_split(kit) -> None:
+def test_reports_beyond_the_batch_limit_are_split_into_several_requests(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url) as client:
             holds = [Hold(execution_id=f"{i}-1", token=i) for i in range(1, MAX_BATCH + 2)]
@@ -278,7 +278,7 @@ def test_more_reports_than_a_batch_holds_are_split(kit) -> None:
     kit.run(scenario())
 
 
-def test_a_closed_client_refuses(kit) -> None:
+def test_closed_async_client_rejects_calls(kit) -> None:
     async def scenario() -> None:
         client = Client("http://127.0.0.1:1")
         await client.close()
@@ -292,12 +292,12 @@ def test_a_closed_client_refuses(kit) -> None:
     "bad",
     ["", ",", [], "127.0.0.1:7001", "ftp://a", "http://", "http://u@a", "http://a?x=1", ["x"] * 40],
 )
-def test_urls_are_checked(bad) -> None:
+def test_invalid_client_urls_are_rejected(bad) -> None:
     with pytest.raises(ValueError, match="URL"):
         parse_urls(bad)
 
 
-def test_urls_may_be_one_string() -> None:
+def test_client_accepts_urls_as_a_single_string() -> None:
     assert parse_urls(" http://a:1/ , http://b:2") == ["http://a:1", "http://b:2"]
 
 
@@ -318,7 +318,7 @@ def at(index: object) -> dict[str, str]:
     return {"Timeball-Applied-Index": str(index)}
 
 
-def test_every_read_asks_for_the_freshness_that_it_is_given(kit) -> None:
+def test_every_read_sends_the_requested_consistency(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url) as client:
             fresh = {"consistency": "strong", "min_index": 9}
@@ -343,7 +343,7 @@ def test_every_read_asks_for_the_freshness_that_it_is_given(kit) -> None:
     kit.run(scenario())
 
 
-def test_a_client_reads_what_it_wrote_and_never_less_than_it_has_seen(kit) -> None:
+def test_client_reads_its_writes_and_its_reads_are_monotonic(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url) as client:
             peer.then("/v1/jobs", kit.Answer(201, CREATED, at(41)))
@@ -365,7 +365,7 @@ def test_a_client_reads_what_it_wrote_and_never_less_than_it_has_seen(kit) -> No
     kit.run(scenario())
 
 
-def test_a_position_that_is_no_number_is_not_believed(kit) -> None:
+def test_non_numeric_log_position_in_a_response_is_ignored(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url) as client:
             for odd in ("", "x", "-1", "1.5", "9" * 40):
@@ -376,7 +376,7 @@ def test_a_position_that_is_no_number_is_not_believed(kit) -> None:
     kit.run(scenario())
 
 
-def test_without_read_your_writes_positions_are_kept_and_not_asked_for(kit) -> None:
+def test_min_index_is_tracked_but_not_sent_without_read_your_writes(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url, read_your_writes=False) as client:
             peer.then("/v1/jobs", kit.Answer(201, CREATED, at(41)))

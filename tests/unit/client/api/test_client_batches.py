@@ -43,7 +43,7 @@ def by_payload(kit):
     return play
 
 
-def test_concurrent_creates_go_as_one_request_and_each_has_its_answer(kit) -> None:
+def test_concurrent_creates_share_one_request_and_each_gets_its_result(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url, gather_creates_ms=1) as client:
             peer.usual[BATCH] = by_payload(kit)
@@ -57,7 +57,7 @@ def test_concurrent_creates_go_as_one_request_and_each_has_its_answer(kit) -> No
     kit.run(scenario())
 
 
-def test_without_the_option_each_create_is_a_request_of_its_own(kit) -> None:
+def test_each_create_is_a_separate_request_when_batching_is_off(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url) as client:
             answers = [kit.Answer(201, {"status": "created", "job_id": "1"})] * 3
@@ -68,7 +68,7 @@ def test_without_the_option_each_create_is_a_request_of_its_own(kit) -> None:
     kit.run(scenario())
 
 
-def test_a_create_with_a_request_id_of_its_own_goes_alone(kit) -> None:
+def test_create_with_an_explicit_request_id_is_not_batched(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url, gather_creates_ms=1) as client:
             peer.then(ONE, kit.Answer(201, {"status": "created", "job_id": "1"}))
@@ -78,7 +78,7 @@ def test_a_create_with_a_request_id_of_its_own_goes_alone(kit) -> None:
     kit.run(scenario())
 
 
-def test_each_refused_job_raises_for_its_own_caller_only(kit) -> None:
+def test_rejected_job_in_a_batch_raises_only_for_its_own_caller(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url, gather_creates_ms=1) as client:
             peer.usual[BATCH] = by_payload(kit)
@@ -101,7 +101,7 @@ def test_each_refused_job_raises_for_its_own_caller_only(kit) -> None:
     kit.run(scenario())
 
 
-def test_idem_04_a_batch_whose_answer_was_lost_is_repeated_under_its_request_id(kit) -> None:
+def test_batch_with_a_lost_response_is_retried_with_the_same_request_id(kit) -> None:
     async def scenario() -> None:
         urls = kit.peers(2)
         async with (
@@ -116,7 +116,7 @@ def test_idem_04_a_batch_whose_answer_was_lost_is_repeated_under_its_request_id(
     kit.run(scenario())
 
 
-def test_an_unknown_outcome_is_every_callers(kit) -> None:
+def test_unknown_outcome_of_a_batch_is_raised_to_every_caller(kit) -> None:
     async def scenario() -> None:
         options = {"gather_creates_ms": 1, "timeout_ms": 500}
         async with kit.peers(1) as [peer], Client(peer.url, **options) as client:
@@ -131,7 +131,7 @@ def test_an_unknown_outcome_is_every_callers(kit) -> None:
     kit.run(scenario())
 
 
-def test_batches_keep_to_the_limits_of_a_request(kit) -> None:
+def test_create_batches_respect_the_request_limits(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url, gather_creates_ms=1) as client:
             peer.usual[BATCH] = by_payload(kit)
@@ -148,7 +148,7 @@ def test_batches_keep_to_the_limits_of_a_request(kit) -> None:
     asyncio.run(scenario())
 
 
-def test_a_close_has_what_is_gathered_sent_and_answered(kit) -> None:
+def test_close_flushes_pending_batched_creates(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url, gather_creates_ms=50) as client:
             peer.usual[BATCH] = by_payload(kit)
@@ -159,6 +159,6 @@ def test_a_close_has_what_is_gathered_sent_and_answered(kit) -> None:
     kit.run(scenario())
 
 
-def test_the_wait_has_a_bound() -> None:
+def test_negative_create_batching_delay_is_rejected() -> None:
     with pytest.raises(ValueError, match="gather_creates_ms"):
         Client(gather_creates_ms=-1)

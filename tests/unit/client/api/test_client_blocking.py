@@ -16,7 +16,7 @@ from timeball.client.api.sync_client import blocking, iterating
 CREATED = {"status": "created", "job_id": "7", "execution_id": "7-1764480000000"}
 
 
-def test_every_call_of_the_client_is_one_of_the_synchronous_client() -> None:
+def test_sync_client_has_every_method_of_the_async_client() -> None:
     public = {
         name: member
         for name, member in inspect.getmembers(Client)
@@ -32,7 +32,7 @@ def test_every_call_of_the_client_is_one_of_the_synchronous_client() -> None:
         assert mine.__doc__ == member.__doc__
 
 
-def test_calls_pages_and_problems(kit) -> None:
+def test_sync_client_makes_calls_follows_pages_and_raises_problems(kit) -> None:
     view = {
         "execution_id": "1-2", "job_id": "1", "queue": "q", "state": "dead", "reason": "",
         "origin": None, "nominal_at": "", "due_at": "", "due": True, "finished_at": None,
@@ -59,7 +59,7 @@ def test_calls_pages_and_problems(kit) -> None:
     assert len(peer.to("/v1/jobs")[0].headers["timeball-request-id"]) == 32
 
 
-def test_a_lost_answer_is_repeated_elsewhere_under_one_request_id(kit) -> None:
+def test_sync_client_retries_a_lost_response_elsewhere_with_the_same_request_id(kit) -> None:
     with kit.serving() as one, kit.serving() as two, SyncClient([one.url, two.url]) as client:
         one.then("/v1/jobs", None)
         two.then("/v1/jobs", kit.Answer(200, CREATED))
@@ -68,7 +68,7 @@ def test_a_lost_answer_is_repeated_elsewhere_under_one_request_id(kit) -> None:
     assert ids[0] == ids[1]
 
 
-def test_connections_are_kept_and_one_that_the_node_closed_is_not_used(kit) -> None:
+def test_sync_client_reuses_connections_but_not_one_that_the_node_closed(kit) -> None:
     """Else a create would be told an unknown outcome because a node tidied up."""
     accepted = []
 
@@ -102,7 +102,7 @@ def test_connections_are_kept_and_one_that_the_node_closed_is_not_used(kit) -> N
     assert len(accepted) == 2
 
 
-def test_a_node_that_drips_its_answer_is_left_when_the_attempts_time_is_over() -> None:
+def test_slowly_trickling_response_is_abandoned_at_the_attempt_timeout() -> None:
     """A timeout of each read alone would wait for ever."""
     stop = threading.Event()
 
@@ -128,7 +128,7 @@ def test_a_node_that_drips_its_answer_is_left_when_the_attempts_time_is_over() -
         dripping.join()
 
 
-def test_pauses_and_deadlines_go_by_the_clock_that_is_handed_in(kit) -> None:
+def test_sync_client_uses_the_injected_clock_for_pauses_and_deadlines(kit) -> None:
     now = [0]
     paused = []
 
@@ -147,7 +147,7 @@ def test_pauses_and_deadlines_go_by_the_clock_that_is_handed_in(kit) -> None:
     assert now[0] <= 60_000
 
 
-def test_threads_share_a_client(kit) -> None:
+def test_sync_client_can_be_shared_between_threads(kit) -> None:
     with kit.serving() as peer:
 
         async def created(seen):
@@ -162,7 +162,7 @@ def test_threads_share_a_client(kit) -> None:
         assert answers == [str(n) for n in range(1, 201)]
 
 
-def test_a_closed_client_refuses(kit) -> None:
+def test_closed_sync_client_rejects_calls(kit) -> None:
     client = SyncClient()
     client.close()
     with pytest.raises(RuntimeError, match="closed"):

@@ -40,7 +40,7 @@ def creates(kit):
 
 
 @pytest.mark.parametrize("waits", [100, 300])
-def test_open_waits_starve_neither_heartbeats_nor_each_other(kit, waits) -> None:
+def test_open_long_polls_starve_neither_heartbeats_nor_each_other(kit, waits) -> None:
     async def scenario() -> None:
         ended = asyncio.Event()
         async with kit.peers(1) as [peer], Client(peer.url) as client, asyncio.timeout(15):
@@ -60,7 +60,7 @@ def test_open_waits_starve_neither_heartbeats_nor_each_other(kit, waits) -> None
     kit.run(scenario())
 
 
-def test_waits_beyond_a_quarter_of_the_descriptors_poll_instead(kit, monkeypatch) -> None:
+def test_waits_beyond_a_quarter_of_the_file_descriptor_limit_poll_instead(kit, monkeypatch) -> None:
     async def scenario() -> None:
         ended = asyncio.Event()
         async with kit.peers(1) as [peer], Client(peer.url) as client:
@@ -76,7 +76,7 @@ def test_waits_beyond_a_quarter_of_the_descriptors_poll_instead(kit, monkeypatch
     kit.run(scenario())
 
 
-def test_calls_queue_for_connections_and_heartbeats_pass_them(kit) -> None:
+def test_calls_queue_for_connections_and_heartbeats_bypass_the_queue(kit) -> None:
     async def scenario() -> None:
         async def slowly(seen):
             await asyncio.sleep(4)
@@ -113,7 +113,7 @@ def test_a_call_that_never_gets_a_connection_is_certainly_not_applied(kit) -> No
 
 
 @pytest.mark.parametrize("end", ["cancel", "close"])
-def test_a_claim_that_is_given_up_closes_its_connection(kit, end) -> None:
+def test_cancelled_claim_closes_its_connection(kit, end) -> None:
     async def scenario() -> None:
         gone = asyncio.Event()
 
@@ -156,7 +156,7 @@ def test_a_client_works_in_successive_loops_and_in_several_threads(kit, gather_c
     gc.collect()  # a socket left open would warn, which fails the test
 
 
-def test_the_wrong_kind_of_client_names_the_right_one() -> None:
+def test_using_the_wrong_kind_of_client_gives_an_error_naming_the_right_one() -> None:
     async def enter() -> None:
         async with SyncClient():
             raise AssertionError("the block must not run")
@@ -187,7 +187,7 @@ def test_middleware_of_a_sync_client_may_not_suspend() -> None:
         client.create()
 
 
-async def test_a_gathered_create_on_a_closed_client_says_so() -> None:
+async def test_batched_create_on_a_closed_client_raises() -> None:
     client = Client("http://127.0.0.1:1", gather_creates_ms=0)
     await client.close()
     with pytest.raises(RuntimeError, match="the client is closed"):

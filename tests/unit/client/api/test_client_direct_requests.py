@@ -49,7 +49,7 @@ def test_reports_and_short_polls_go_to_the_leader_and_long_polls_do_not(kit):
 
 
 @pytest.mark.parametrize("leader_is_first_url", [False, True])
-def test_a_claim_leaves_a_silent_leader_within_half_a_second(kit, leader_is_first_url):
+def test_claim_abandons_a_silent_leader_within_half_a_second(kit, leader_is_first_url):
     async def scenario():
         async with kit.peers(2) as [follower, leader]:
             urls = [follower.url, leader.url]
@@ -65,7 +65,7 @@ def test_a_claim_leaves_a_silent_leader_within_half_a_second(kit, leader_is_firs
     kit.run(scenario())
 
 
-def test_a_slow_leader_gets_more_time_than_a_fast_one(kit):
+def test_slow_leader_gets_a_longer_timeout_than_a_fast_one(kit):
     async def slow(_seen):
         await asyncio.sleep(0.4)
         return kit.Answer(200, {"results": []})
@@ -95,7 +95,7 @@ def test_a_leader_that_stays_silent_is_avoided_for_longer_each_time():
 
 
 @pytest.mark.parametrize("named_leader", ["", "b"])
-def test_retries_leave_out_a_silent_leader_until_an_election_is_long_over(named_leader):
+def test_retries_skip_a_silent_leader_until_an_election_has_had_time_to_finish(named_leader):
     nodes = Nodes(["a", "b", "c"])
     nodes.forwarded_to("b", 0)
     attempts = Attempts(nodes, Backoff(), Random(1), 10**9, direct=True, impatient=True)

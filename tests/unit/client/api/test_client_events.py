@@ -34,7 +34,7 @@ def behind(kit):
     return kit.Answer(503, body, content_type="application/problem+json")
 
 
-def test_frames_are_taken_apart_wherever_they_are_cut() -> None:
+def test_event_frames_are_parsed_wherever_the_stream_is_split() -> None:
     whole = event("7-0") + b": a comment\n\n" + b"id: 9\n\n" + event("9-1")
     for size in range(1, len(whole)):
         frames, ids, lasts = FrameParser(), [], []
@@ -45,14 +45,14 @@ def test_frames_are_taken_apart_wherever_they_are_cut() -> None:
         assert lasts[-1] == "9-1"
 
 
-def test_what_is_no_event_is_refused() -> None:
+def test_malformed_event_frame_is_rejected() -> None:
     with pytest.raises(InternalError, match="not an event"):
         list(FrameParser().feed(b"data: {}\n\n"))
     with pytest.raises(InternalError, match="frame exceeds"):
         list(FrameParser().feed(b"data: " + b"x" * 2**20))
 
 
-def test_another_node_goes_on_where_the_first_broke(kit) -> None:
+def test_broken_event_stream_resumes_on_another_node(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(2) as (one, two), Client([one.url, two.url]) as client:
             one.then("/v1/events", told(kit, event("5-0"), event("5-1")))
@@ -69,7 +69,7 @@ def test_another_node_goes_on_where_the_first_broke(kit) -> None:
     kit.run(scenario())
 
 
-def test_a_node_that_breaks_each_stream_is_asked_at_a_slowing_pace(kit) -> None:
+def test_event_stream_reconnects_with_backoff_when_every_stream_breaks(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as (one,), Client([one.url]) as client:
             one.usual["/v1/events"] = lambda _: answered()
@@ -87,7 +87,7 @@ def test_a_node_that_breaks_each_stream_is_asked_at_a_slowing_pace(kit) -> None:
     kit.run(scenario())
 
 
-def test_events_are_gone_when_no_node_keeps_them(kit) -> None:
+def test_events_gone_is_raised_when_no_node_retains_them(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(2) as (one, two), Client([one.url, two.url]) as client:
             one.then("/v1/events", gone(kit, 90), gone(kit, 90))
@@ -101,7 +101,7 @@ def test_events_are_gone_when_no_node_keeps_them(kit) -> None:
     kit.run(scenario())
 
 
-def test_without_follow_it_ends_only_when_everything_was_told(kit) -> None:
+def test_event_stream_without_follow_ends_only_after_the_last_event(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as (one,), Client([one.url]) as client:
             one.then("/v1/events", None, told(kit, event("5-0"), b"id: 6\n\n"))
@@ -112,7 +112,7 @@ def test_without_follow_it_ends_only_when_everything_was_told(kit) -> None:
     kit.run(scenario())
 
 
-def test_a_refusal_is_raised_and_a_cluster_that_is_away_is_unavailable(kit) -> None:
+def test_event_stream_raises_rejections_and_unavailable_for_an_unreachable_cluster(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as (one,), Client([one.url], timeout_ms=500) as client:
             problem = msgspec.json.encode(kit.problem("invalid-request", 400, detail="queue"))
@@ -129,7 +129,7 @@ def test_a_refusal_is_raised_and_a_cluster_that_is_away_is_unavailable(kit) -> N
     kit.run(scenario())
 
 
-def test_a_node_that_falls_silent_is_left(kit) -> None:
+def test_event_stream_abandons_a_silent_node(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(2) as (one, two), Client([one.url, two.url]) as client:
 
@@ -143,7 +143,7 @@ def test_a_node_that_falls_silent_is_left(kit) -> None:
     kit.run(scenario())
 
 
-def test_the_synchronous_client_follows_too_and_lets_go(kit) -> None:
+def test_sync_client_follows_and_resumes_the_event_stream(kit) -> None:
     with kit.serving() as peer, SyncClient(peer.url) as client:
         peer.then("/v1/events", told(kit, event("5-0"), event("5-1")), told(kit, event("6-0")))
         ids = []
@@ -158,7 +158,7 @@ def test_the_synchronous_client_follows_too_and_lets_go(kit) -> None:
             list(client.events(after=1))
 
 
-def test_the_problem_carries_the_oldest_position() -> None:
+def test_events_gone_error_carries_the_oldest_position() -> None:
     error = EventsGone.before(12, 40)
     problem = error.problem()
     assert (problem.status, problem.oldest_index) == (410, 12)

@@ -35,7 +35,7 @@ def attempts(nodes: Nodes | None = None, rng: Random | None = None, deadline_ms:
     return Attempts(nodes or Nodes([A, B, C]), Backoff(50, 2_000), rng or Highest(), deadline_ms)
 
 
-def test_every_trouble_has_a_rule() -> None:
+def test_every_failure_kind_has_a_failover_rule() -> None:
     assert set(RULES) == set(FailureKind)
 
 
@@ -49,7 +49,7 @@ def test_every_trouble_has_a_rule() -> None:
         FailureKind.BEHIND,
     ],
 )
-def test_http_09_each_node_is_asked_at_once_before_the_first_pause(trouble: FailureKind) -> None:
+def test_each_node_is_tried_once_before_the_first_pause(trouble: FailureKind) -> None:
     call = attempts()
     assert call.url == A
     assert call.after(trouble, 0) == (B, 0)
@@ -61,25 +61,25 @@ def test_http_09_each_node_is_asked_at_once_before_the_first_pause(trouble: Fail
 @pytest.mark.parametrize(
     "trouble", [FailureKind.OUTCOME_UNKNOWN, FailureKind.INTERNAL, FailureKind.OVERLOADED]
 )
-def test_a_node_that_answered_with_trouble_is_given_time(trouble: FailureKind) -> None:
+def test_error_response_causes_a_pause_before_the_next_attempt(trouble: FailureKind) -> None:
     call = attempts()
     assert call.after(trouble, 0) == (B, 50)
     assert call.after(trouble, 50) == (C, 100)
 
 
-def test_http_09_pauses_grow_to_a_cap_and_are_fully_jittered() -> None:
+def test_retry_pauses_grow_to_a_cap_with_full_jitter() -> None:
     longest, shortest = attempts(rng=Highest()), attempts(rng=Lowest())
     pauses = [longest.after(FailureKind.OVERLOADED, 0).pause_ms for _ in range(8)]
     assert pauses == [50, 100, 200, 400, 800, 1_600, 2_000, 2_000]
     assert [shortest.after(FailureKind.OVERLOADED, 0).pause_ms for _ in range(8)] == [0] * 8
 
 
-def test_what_the_cluster_asks_for_is_waited_for_and_the_jitter_comes_on_top() -> None:
+def test_retry_after_is_honoured_with_jitter_added_on_top() -> None:
     assert attempts(rng=Lowest()).after(FailureKind.OVERLOADED, 0, retry_after_ms=700) == (B, 700)
     assert attempts(rng=Highest()).after(FailureKind.OVERLOADED, 0, retry_after_ms=700) == (B, 750)
 
 
-def test_a_round_of_nodes_without_a_leader_waits_for_the_soonest() -> None:
+def test_client_waits_the_shortest_retry_after_when_no_node_has_a_leader() -> None:
     call = attempts(rng=Lowest())
     assert call.after(FailureKind.NO_LEADER, 0, retry_after_ms=900) == (B, 0)
     assert call.after(FailureKind.NO_LEADER, 0, retry_after_ms=300) == (C, 0)
@@ -96,7 +96,7 @@ def test_a_leader_hint_is_followed_only_to_a_configured_node() -> None:
     assert attempts().after(FailureKind.NO_LEADER, 0, leader="http://container:7001") == (B, 0)
 
 
-def test_http_09_two_nodes_that_name_each_other_do_not_make_a_loop() -> None:
+def test_two_nodes_that_name_each_other_as_leader_cause_no_loop() -> None:
     call = attempts()
     hints = {A: B, B: A, C: A}
     asked = [call.url]
@@ -108,7 +108,7 @@ def test_http_09_two_nodes_that_name_each_other_do_not_make_a_loop() -> None:
     assert call.after(FailureKind.NO_LEADER, 0, leader=hints[call.url]).pause_ms > 0
 
 
-def test_later_calls_stay_with_the_node_that_answered() -> None:
+def test_later_calls_stay_with_the_node_that_responded() -> None:
     nodes = Nodes([A, B, C])
     call = attempts(nodes)
     call.after(FailureKind.UNREACHABLE, 0)
@@ -116,7 +116,7 @@ def test_later_calls_stay_with_the_node_that_answered() -> None:
     assert attempts(nodes).url == B
 
 
-def test_a_node_that_answers_late_is_trusted_again() -> None:
+def test_node_that_responds_late_becomes_preferred_again() -> None:
     nodes = Nodes([A, B, C])
     slow = attempts(nodes)
     attempts(nodes).after(FailureKind.TIMED_OUT, 0)
@@ -125,13 +125,13 @@ def test_a_node_that_answers_late_is_trusted_again() -> None:
     assert nodes.preferred == A
 
 
-def test_later_calls_leave_a_node_that_failed_another() -> None:
+def test_later_calls_avoid_a_node_that_failed_an_earlier_call() -> None:
     nodes = Nodes([A, B, C])
     attempts(nodes).after(FailureKind.TIMED_OUT, 0)
     assert attempts(nodes).url == B
 
 
-def test_a_late_failure_does_not_unseat_the_node_that_works() -> None:
+def test_late_failure_does_not_replace_the_preferred_working_node() -> None:
     nodes = Nodes([A, B, C])
     slow = attempts(nodes)
     nodes.answered(C)
@@ -139,7 +139,7 @@ def test_a_late_failure_does_not_unseat_the_node_that_works() -> None:
     assert nodes.preferred == C
 
 
-def test_one_node_alone_is_asked_again_after_a_pause() -> None:
+def test_single_node_is_retried_after_a_pause() -> None:
     call = attempts(Nodes([A]))
     assert call.after(FailureKind.UNREACHABLE, 0) == (A, 50)
 
@@ -153,9 +153,7 @@ def test_one_node_alone_is_asked_again_after_a_pause() -> None:
     seed=st.integers(0, 2**32),
     size=st.integers(1, 5),
 )
-def test_http_09_attempts_are_bounded_and_never_pass_the_deadline(
-    troubles, deadline_ms, seed, size
-):
+def test_attempts_are_bounded_and_never_pass_the_deadline(troubles, deadline_ms, seed, size):
     nodes = Nodes([f"http://n{number}" for number in range(size)])
     call = attempts(nodes, Random(seed), deadline_ms)
     now_ms = 0

@@ -75,7 +75,7 @@ REFUSED = NoReply(FailureKind.UNREACHABLE, "refused")
 SILENT = NoReply(FailureKind.TIMED_OUT, "late")
 
 
-def test_a_repeat_keeps_method_body_and_request_id() -> None:
+def test_retry_keeps_the_method_body_and_request_id() -> None:
     drive = Drive(CREATE, BROKEN, problem("outcome-unknown", 503), SILENT, DONE)
     assert drive.value == JobCancelled(job_id="1", status="cancelled")
     assert len(drive.sent) == 4
@@ -99,7 +99,7 @@ def test_a_repeat_keeps_method_body_and_request_id() -> None:
         ("precondition-failed", 412, errors.PreconditionFailed),
     ],
 )
-def test_a_final_answer_is_raised_and_never_repeated(code, status, kind) -> None:
+def test_permanent_error_is_raised_without_a_retry(code, status, kind) -> None:
     fields = [{"field": "jobs[3].priority", "detail": "Expected `int`"}]
     with pytest.raises(errors.TimeballError) as caught:
         Drive(CREATE, problem(code, status, errors=fields))
@@ -117,11 +117,11 @@ def test_a_final_answer_is_raised_and_never_repeated(code, status, kind) -> None
         ("internal-error", 500),
     ],
 )
-def test_a_passing_trouble_is_repeated(code, status) -> None:
+def test_transient_failure_is_retried(code, status) -> None:
     assert Drive(CREATE, problem(code, status), DONE).value is not None
 
 
-def test_what_may_have_happened_is_never_reported_as_not_done() -> None:
+def test_possibly_applied_write_is_never_reported_as_not_applied() -> None:
     """A reset, then only refusals: the first attempt may have been committed (IDEM-04)."""
     with pytest.raises(errors.OutcomeUnknown):
         Drive(CREATE, BROKEN, REFUSED)
@@ -129,7 +129,7 @@ def test_what_may_have_happened_is_never_reported_as_not_done() -> None:
         Drive(CREATE, SILENT, problem("no-leader", 503))
 
 
-def test_what_certainly_did_not_happen_says_so() -> None:
+def test_write_that_was_certainly_not_applied_is_reported_as_such() -> None:
     with pytest.raises(errors.Unavailable):
         Drive(CREATE, REFUSED)
     with pytest.raises(errors.Unavailable):
@@ -138,81 +138,81 @@ def test_what_certainly_did_not_happen_says_so() -> None:
         Drive(CREATE, problem("overloaded", 429))
 
 
-def test_a_read_has_no_outcome_to_be_unknown() -> None:
+def test_failed_read_never_raises_outcome_unknown() -> None:
     with pytest.raises(errors.Unavailable):
         Drive(READ, SILENT)
     with pytest.raises(errors.Unavailable):
         Drive(READ, Reply(502, "text/html", b"<html>"))
 
 
-def test_a_node_that_hangs_uses_up_half_of_the_time_at_most() -> None:
+def test_hanging_node_uses_at_most_half_of_the_deadline() -> None:
     drive = Drive(CREATE, SILENT, DONE, timeout_ms=1_000)
     assert [send.timeout_ms for send in drive.sent] == [500, 500]
     assert drive.value is not None
 
 
-def test_a_long_poll_may_take_its_wait_on_top() -> None:
+def test_long_poll_wait_is_added_to_the_timeout() -> None:
     poll = Call("POST", "/v1/claims", JobCancelled, b"", wait_ms=4_000)
     drive = Drive(poll, SILENT, DONE, timeout_ms=1_000)
     assert [send.timeout_ms for send in drive.sent] == [4_500, 500]
 
 
-def test_the_whole_call_keeps_to_its_deadline() -> None:
+def test_call_with_retries_respects_its_overall_deadline() -> None:
     with pytest.raises(errors.Unavailable) as caught:
         Drive(CREATE, REFUSED, timeout_ms=3_000)
     assert "attempts)" in str(caught.value)
 
 
-def test_retry_after_in_seconds_is_honoured_and_milliseconds_are_finer() -> None:
+def test_retry_after_header_is_honoured_and_the_millisecond_field_overrides_it() -> None:
     assert Drive(CREATE, problem("overloaded", 503, "2"), DONE).paused[0] >= 2_000
     fine = Drive(CREATE, problem("overloaded", 503, "2", retry_after_ms=300), DONE).paused[0]
     assert 300 <= fine <= 400
 
 
-def test_http_09_a_redirect_is_not_followed() -> None:
+def test_redirect_response_raises_instead_of_being_followed() -> None:
     with pytest.raises(errors.TimeballError, match="302"):
         Drive(CREATE, Reply(302, "text/html", b""))
 
 
-def test_a_gateway_in_between_may_have_passed_the_request_on() -> None:
+def test_gateway_error_on_a_write_is_treated_as_an_unknown_outcome() -> None:
     with pytest.raises(errors.OutcomeUnknown):
         Drive(CREATE, Reply(502, "text/html", b"<html>"))
     assert Drive(CREATE, Reply(504, "text/html", b""), DONE).value is not None
 
 
-def test_a_problem_that_is_not_known_here_is_read_with_caution() -> None:
+def test_unknown_problem_type_is_handled_conservatively_by_its_status() -> None:
     with pytest.raises(errors.OutcomeUnknown):
         Drive(CREATE, problem("newer-than-this-client", 507))
     with pytest.raises(errors.TimeballError, match="t"):
         Drive(CREATE, problem("newer-than-this-client", 451))
 
 
-def test_an_unreadable_answer_is_named() -> None:
+def test_undecodable_response_raises_a_descriptive_error() -> None:
     with pytest.raises(errors.InternalError, match="JobCancelled"):
         Drive(CREATE, Reply(200, "application/msgpack", b"\xc1"))
     with pytest.raises(errors.OutcomeUnknown, match="problem document"):
         Drive(CREATE, Reply(500, "application/problem+msgpack", b"\xc1"))
 
 
-def test_json_is_understood() -> None:
+def test_json_response_is_decoded() -> None:
     answer = Reply(200, "application/json", b'{"job_id": "1", "status": "finished", "new": 1}')
     assert Drive(CREATE, answer).value.status == "finished"
 
 
-def test_batches_keep_to_the_number_of_items() -> None:
+def test_batches_respect_the_item_limit() -> None:
     sizes = [len(batch) for batch in in_batches(range(2 * MAX_BATCH + 1))]
     assert sizes == [MAX_BATCH, MAX_BATCH, 1]
     assert list(in_batches([])) == []
 
 
-def test_batches_keep_to_the_size_of_a_body() -> None:
+def test_batches_respect_the_body_size_limit() -> None:
     batches = list(in_batches(b"x" * 60_000 for _ in range(300)))
     assert sum(map(len, batches)) == 300
     assert all(len(encode_request({"items": batch})) <= MAX_BODY_BYTES for batch in batches)
     assert len(batches) == 5
 
 
-def test_what_cannot_be_encoded_is_an_invalid_request() -> None:
+def test_unencodable_body_raises_invalid_request() -> None:
     for bad in (object(), "\ud800", 2**80, {1.5: object()}):
         with pytest.raises(
             errors.InvalidRequest, match=r"cannot be encoded|lone surrogate|64 bits"
@@ -220,7 +220,7 @@ def test_what_cannot_be_encoded_is_an_invalid_request() -> None:
             encode_request(bad)
 
 
-def test_a_node_that_is_behind_is_left_for_another_at_once() -> None:
+def test_lagging_node_is_skipped_for_another_without_a_pause() -> None:
     behind = problem("not-caught-up", 503, retry_after="1")
     drive = Drive(READ._replace(response_type=JobCancelled), behind, DONE)
     assert [send.url for send in drive.sent] == ["http://a", "http://b"]
@@ -233,30 +233,30 @@ UPDATE = Call("PATCH", "/v1/jobs/1", JobCancelled, b"body", if_version=7)
 OTHER_VERSION = problem("precondition-failed", 412, detail="the job is at version 8")
 
 
-def test_a_change_names_the_version_that_it_is_meant_for_on_every_attempt() -> None:
+def test_conditional_update_sends_its_expected_version_on_every_attempt() -> None:
     drive = Drive(UPDATE, BROKEN, REFUSED, DONE)
     assert [s.headers["If-Match"] for s in drive.sent] == ['"7"'] * 3
     assert "If-Match" not in Drive(CREATE, DONE).sent[0].headers
 
 
-def test_another_version_is_a_failed_precondition_at_the_first_answer() -> None:
+def test_version_mismatch_on_the_first_attempt_raises_precondition_failed() -> None:
     with pytest.raises(errors.PreconditionFailed, match="at version 8") as caught:
         Drive(UPDATE, REFUSED, problem("overloaded", 503), OTHER_VERSION)
     assert (caught.value.http_status, caught.value.outcome) == (412, "not_applied")
 
 
 @pytest.mark.parametrize("lost", [BROKEN, SILENT, problem("outcome-unknown", 503)])
-def test_another_version_after_a_lost_answer_may_be_by_that_attempt(lost: object) -> None:
+def test_version_mismatch_after_a_lost_response_raises_outcome_unknown(lost: object) -> None:
     with pytest.raises(errors.OutcomeUnknown, match="at version 8") as caught:
         Drive(UPDATE, lost, OTHER_VERSION)
     assert isinstance(caught.value.__cause__, errors.PreconditionFailed)
 
 
-def test_an_attempt_that_the_deadline_cuts_short_does_not_hide_the_cause() -> None:
+def test_attempt_cut_short_by_the_deadline_does_not_hide_the_earlier_error() -> None:
     with pytest.raises(errors.Overloaded):
         Drive(READ, SILENT, problem("overloaded", 429), SILENT, timeout_ms=1_000)
 
 
-def test_a_refusal_of_a_repeat_is_believed_if_the_cluster_recognised_the_repeat() -> None:
+def test_rejection_of_a_retry_is_final_if_the_cluster_deduplicates_the_request() -> None:
     with pytest.raises(errors.PreconditionFailed):
         Drive(UPDATE, BROKEN, OTHER_VERSION._replace(idempotent=True))

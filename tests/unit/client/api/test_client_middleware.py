@@ -28,7 +28,7 @@ async def tell_trace() -> str:
     return f"{trace.get_current_span().get_span_context().trace_id:x}"
 
 
-def test_the_first_is_outermost_and_may_change_what_goes_in_and_comes_out(kit) -> None:
+def test_first_middleware_is_outermost_and_can_change_input_and_output(kit) -> None:
     async def scenario() -> None:
         order: list[str] = []
 
@@ -59,7 +59,7 @@ def test_the_first_is_outermost_and_may_change_what_goes_in_and_comes_out(kit) -
     asyncio.run(scenario())
 
 
-def test_what_middleware_raises_counts_as_the_handlers(kit) -> None:
+def test_middleware_exception_counts_as_a_handler_failure(kit) -> None:
     async def scenario() -> None:
         async def refuse(context, call_next):
             raise NonRetryable("not on my watch")
@@ -78,7 +78,7 @@ def test_what_middleware_raises_counts_as_the_handlers(kit) -> None:
 
 
 @pytest.mark.parametrize("gather_creates_ms", [None, 1])
-def test_middleware_of_a_client_is_around_each_create(kit, gather_creates_ms) -> None:
+def test_client_middleware_wraps_each_create(kit, gather_creates_ms) -> None:
     async def scenario() -> None:
         seen_by = []
 
@@ -102,7 +102,7 @@ def test_middleware_of_a_client_is_around_each_create(kit, gather_creates_ms) ->
     kit.run(scenario())
 
 
-def test_a_trace_travels_in_a_tasks_envelope_from_the_submit_to_the_handler(kit) -> None:
+def test_trace_context_travels_from_submit_to_the_handler(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url, middleware=[trace_create]) as client:
             peer.then("/v1/jobs", *[kit.Answer(201, CREATED)] * 3)

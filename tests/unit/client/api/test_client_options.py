@@ -31,7 +31,7 @@ def call(kit, words: str, path: str, answer, *, method: str = ""):
         return peer.seen[-1], result.stdout
 
 
-def test_a_create_carries_them_and_leaves_out_what_is_not_given(kit) -> None:
+def test_create_sends_the_given_job_options_and_omits_the_others(kit) -> None:
     @task(queue="mail", requires=["gpu"], tags=["t"], expires_after_ms=5)
     def send(to: str) -> None: ...
 
@@ -49,7 +49,7 @@ def test_a_create_carries_them_and_leaves_out_what_is_not_given(kit) -> None:
     kit.run(scenario())
 
 
-def test_one_text_is_no_sequence_of_tags(kit) -> None:
+def test_plain_string_as_tags_raises_type_error(kit) -> None:
     async def scenario() -> None:
         async with Client("http://127.0.0.1:1") as client:
             for field in ("requires", "tags"):
@@ -61,7 +61,7 @@ def test_one_text_is_no_sequence_of_tags(kit) -> None:
     kit.run(scenario())
 
 
-def test_changes_name_what_they_change(kit) -> None:
+def test_update_sends_only_the_changed_job_options(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url) as client:
             peer.then("/v1/jobs/7", *[kit.Answer(200, CHANGED)] * 2)
@@ -76,7 +76,7 @@ def test_changes_name_what_they_change(kit) -> None:
     kit.run(scenario())
 
 
-def test_a_worker_offers_its_tags_with_every_claim(kit) -> None:
+def test_worker_sends_its_tags_with_every_claim(kit) -> None:
     async def scenario() -> None:
         async with (
             kit.peers(1) as [peer],
@@ -89,7 +89,7 @@ def test_a_worker_offers_its_tags_with_every_claim(kit) -> None:
     kit.run(scenario())
 
 
-def test_lists_are_restricted_to_a_tag(kit) -> None:
+def test_lists_can_be_filtered_by_tag(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url) as client:
             peer.then("/v1/jobs", kit.Answer(200, {"jobs": [], "cursor": None, "applied_index": 1}))
@@ -102,7 +102,7 @@ def test_lists_are_restricted_to_a_tag(kit) -> None:
     kit.run(scenario())
 
 
-def test_the_command_line_creates_with_them(kit) -> None:
+def test_cli_create_sends_job_options(kit) -> None:
     words = (
         "job create --concurrency-key ann --requires gpu --requires eu --tag t --expires-after 90s"
     )
@@ -123,7 +123,7 @@ def test_the_command_line_creates_with_them(kit) -> None:
         ("--no-expiry", {"expires_at": None, "expires_after_ms": None}),
     ],
 )
-def test_the_command_line_changes_them(kit, words: str, body) -> None:
+def test_cli_update_changes_job_options(kit, words: str, body) -> None:
     seen, _ = call(kit, f"job update 7 {words}", "/v1/jobs/7", kit.Answer(200, CHANGED))
     assert (seen.method, seen.body) == ("PATCH", body)
 
@@ -137,13 +137,13 @@ def test_the_command_line_changes_them(kit, words: str, body) -> None:
         ("job create --name n --every 1m --expires-at 17", "--expires-at"),
     ],
 )
-def test_options_that_contradict_each_other_are_named(words: str, named: str) -> None:
+def test_contradictory_job_options_are_named_in_the_error(words: str, named: str) -> None:
     result = CliRunner().invoke(main, words.split())
     assert result.exit_code == 2
     assert named in result.stderr
 
 
-def test_the_command_line_shows_them_and_lists_by_tag(kit) -> None:
+def test_cli_shows_job_options_and_lists_by_tag(kit) -> None:
     _, told = call(kit, "job get 7", "/v1/jobs/7", kit.Answer(200, JOB))
     for words in ("concurrency key  ann", "eu", "gpu", "2026-01-02T00:00:00Z", "90s"):
         assert words in told

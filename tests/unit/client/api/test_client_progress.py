@@ -29,7 +29,7 @@ def told(peer):
 
 
 @pytest.mark.parametrize("value", [40, 0.5, "half", {"rows": 12_000, "of": [1, None]}, True, []])
-def test_what_json_has_is_packed(value) -> None:
+def test_json_compatible_progress_values_are_encoded(value) -> None:
     assert msgspec.msgpack.decode(pack_progress(value)) == value
 
 
@@ -47,12 +47,12 @@ def test_what_json_has_is_packed(value) -> None:
     ],
     ids=lambda value: type(value).__name__ if not isinstance(value, str) else value[:12],
 )
-def test_what_the_node_would_refuse_is_refused_in_the_handler(value, error, said) -> None:
+def test_invalid_progress_value_raises_in_the_handler(value, error, said) -> None:
     with pytest.raises(error, match=said):
         pack_progress(value)
 
 
-def test_progress_rides_on_a_heartbeat_a_second_at_most_and_on_all_that_follow(kit) -> None:
+def test_progress_is_sent_at_most_once_a_second_and_with_every_later_heartbeat(kit) -> None:
     async def scenario() -> None:
         async def handler(context):
             for number in range(40):
@@ -80,7 +80,7 @@ def test_progress_rides_on_a_heartbeat_a_second_at_most_and_on_all_that_follow(k
     kit.run(scenario())
 
 
-def test_progress_that_a_failed_heartbeat_carried_is_told_again(kit) -> None:
+def test_progress_of_a_failed_heartbeat_is_resent(kit) -> None:
     async def scenario() -> None:
         async def handler(context):
             context.progress({"done": 7})
@@ -102,7 +102,7 @@ def test_progress_that_a_failed_heartbeat_carried_is_told_again(kit) -> None:
 
 
 @pytest.mark.parametrize("run_in", ["thread", "process"])
-async def test_threads_and_processes_tell_progress_too(kit, run_in) -> None:
+async def test_thread_and_process_handlers_can_report_progress(kit, run_in) -> None:
     async with kit.peers(1) as [peer], Client(peer.url) as client:
         peer.then(CLAIMS, kit.granted(kit.delivery(1, lease_ms=60_000)))
         peer.usual[BEAT] = extending(kit, 60_000)

@@ -33,7 +33,7 @@ def peer(kit):
         yield peer
 
 
-def test_a_queue_is_read_and_queues_are_iterated_over(kit) -> None:
+def test_client_gets_a_queue_and_iterates_over_queues(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url) as client:
             peer.then(PATH, kit.Answer(200, QUEUE))
@@ -50,7 +50,7 @@ def test_a_queue_is_read_and_queues_are_iterated_over(kit) -> None:
     kit.run(scenario())
 
 
-def test_a_change_says_what_it_changes_and_nothing_else(kit) -> None:
+def test_queue_update_sends_only_the_changed_settings(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url) as client:
             peer.then(PATH, *[kit.Answer(200, QUEUE)] * 2)
@@ -73,7 +73,7 @@ def test_a_change_says_what_it_changes_and_nothing_else(kit) -> None:
     kit.run(scenario())
 
 
-def test_problems_of_queues_are_exceptions_of_their_own(kit) -> None:
+def test_queue_problems_raise_specific_exceptions(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(2) as [one, two], Client([one.url, two.url]) as client:
             draining = kit.problem("queue-draining", 409, detail="queue: this queue is draining")
@@ -91,7 +91,7 @@ def test_problems_of_queues_are_exceptions_of_their_own(kit) -> None:
     kit.run(scenario())
 
 
-def test_a_program_without_a_loop_configures_queues_too(peer, kit) -> None:
+def test_sync_client_configures_queues(peer, kit) -> None:
     peer.then(f"{PATH}/pause", kit.Answer(200, QUEUE))
     with SyncClient(peer.url) as client:
         assert client.pause_queue("mail").name == "mail"
@@ -103,7 +103,7 @@ def run(peer, *words, code=0):
     return result.output
 
 
-def test_show_and_list_say_how_a_queue_stands(peer, kit) -> None:
+def test_queue_show_and_list_print_the_queue_status(peer, kit) -> None:
     peer.then(PATH, *[kit.Answer(200, QUEUE)] * 2)
     shown = run(peer, "show", "mail")
     assert "100/1m, burst 5" in shown
@@ -115,7 +115,7 @@ def test_show_and_list_say_how_a_queue_stands(peer, kit) -> None:
 
 
 @pytest.mark.parametrize("verb", ["pause", "drain", "resume"])
-def test_a_queue_is_paused_drained_and_resumed(peer, kit, verb) -> None:
+def test_cli_pauses_drains_and_resumes_a_queue(peer, kit, verb) -> None:
     peer.then(f"{PATH}/{verb}", kit.Answer(200, QUEUE))
     run(peer, verb, "mail", "--if-version", "3")
     assert peer.seen[0].headers["if-match"] == '"3"'
@@ -133,7 +133,7 @@ def test_a_queue_is_paused_drained_and_resumed(peer, kit, verb) -> None:
         (["--rate", "none"], {"rate_limit": None}),
     ],
 )
-def test_limits_are_set_one_by_one(peer, kit, words, body) -> None:
+def test_cli_sets_queue_limits_individually(peer, kit, words, body) -> None:
     peer.then(PATH, kit.Answer(200, QUEUE))
     run(peer, "set", "mail", *words)
     assert peer.seen[0].body == body
@@ -153,6 +153,6 @@ def test_limits_are_set_one_by_one(peer, kit, words, body) -> None:
         ["--rate", "none", "--burst", "3"],
     ],
 )
-def test_limits_that_mean_nothing_are_usage_errors(peer, words) -> None:
+def test_invalid_queue_limits_are_usage_errors(peer, words) -> None:
     run(peer, "set", "mail", *words, code=2)
     assert peer.seen == []

@@ -6,7 +6,7 @@ from timeball.client.messages import Hold, NewJob, Success
 from timeball.client.testing import VirtualCluster
 
 
-async def test_of_a_minimal_answer_each_report_has_its_own() -> None:
+async def test_minimal_response_is_expanded_to_one_result_per_report() -> None:
     async with VirtualCluster() as cluster, cluster.client() as client:
         await client.create_many([NewJob(queue="q")] * 3)
         claimed = await client.claim(queue="q", worker="w", max_executions=3)

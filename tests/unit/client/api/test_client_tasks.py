@@ -45,7 +45,7 @@ def bring(where: Address, raw: bytes = b"") -> object:
     return [type(where).__name__, where.zip_code, raw]
 
 
-def test_a_submit_is_a_create_with_the_tasks_options_and_the_arguments_by_name(kit) -> None:
+def test_submit_creates_a_job_with_the_task_options_and_named_arguments(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url) as client:
             peer.then("/v1/jobs", *[kit.Answer(201, CREATED)] * 2)
@@ -66,7 +66,7 @@ def test_a_submit_is_a_create_with_the_tasks_options_and_the_arguments_by_name(k
     kit.run(scenario())
 
 
-def test_the_synchronous_client_submits_too(kit) -> None:
+def test_task_can_be_submitted_with_the_sync_client(kit) -> None:
     with kit.serving() as peer, SyncClient(peer.url) as client:
         peer.then("/v1/jobs", kit.Answer(201, CREATED))
         assert bring.submit(client, Address("Elm", 12)).job_id == "7"
@@ -88,20 +88,20 @@ def test_the_synchronous_client_submits_too(kit) -> None:
         (("ann",), {"copies": object()}, InvalidRequest, "send.copies"),
     ],
 )
-def test_what_does_not_fit_is_refused_by_name_before_anything_is_sent(
+def test_invalid_argument_is_rejected_by_name_before_anything_is_sent(
     args, kwargs, kind, says
 ) -> None:
     with pytest.raises(kind, match=says):
         send.envelope(*args, **kwargs)
 
 
-def test_a_nested_argument_is_refused_by_its_place() -> None:
+def test_invalid_nested_argument_is_reported_with_its_path() -> None:
     with pytest.raises(InvalidRequest) as caught:
         bring.envelope(Address("Elm", "12"))  # type: ignore[arg-type]
     assert [error.field for error in caught.value.errors] == ["deliver.where.zip_code"]
 
 
-def test_a_worker_dispatches_by_name_with_typed_arguments(kit) -> None:
+def test_worker_dispatches_by_task_name_with_typed_arguments(kit) -> None:
     async def scenario() -> None:
         payloads = [
             {"task": "send", "args": {"to": "ann", "at": "2026-01-02T00:00:00Z"}},
@@ -134,7 +134,7 @@ def test_a_worker_dispatches_by_name_with_typed_arguments(kit) -> None:
         (["send"], "InvalidArguments", "not a task call"),
     ],
 )
-def test_a_payload_that_does_not_fit_fails_its_attempt_with_the_reason(
+def test_payload_that_does_not_match_the_signature_fails_the_attempt(
     kit, payload, kind, says
 ) -> None:
     async def scenario() -> None:
@@ -166,13 +166,13 @@ def test_a_task_can_run_in_a_process(kit) -> None:
     asyncio.run(scenario())
 
 
-def test_a_task_is_called_like_its_function() -> None:
+def test_task_can_be_called_directly_like_its_function() -> None:
     assert square(3)[0] == 9
     assert send.__doc__ == "Send a letter."
     assert (send.queue, send.name, bring.name) == ("mail", "send", "deliver")
 
 
-def test_functions_that_can_not_be_tasks_are_refused_by_parameter() -> None:
+def test_unsupported_task_signature_is_rejected_with_the_parameter_name() -> None:
     def many(*xs: int): ...
     def odd(x: int): ...
     def ahead(x: int, /): ...
@@ -185,7 +185,7 @@ def test_functions_that_can_not_be_tasks_are_refused_by_parameter() -> None:
         task(ahead)
 
 
-def test_tasks_of_one_queue_have_different_names_and_handlers_are_no_tasks(kit) -> None:
+def test_worker_rejects_duplicate_task_names_and_mixing_up_tasks_and_handlers(kit) -> None:
     async def scenario() -> None:
         async with Client() as client:
             with pytest.raises(ValueError, match="'mail' are named 'send'"):
@@ -198,7 +198,7 @@ def test_tasks_of_one_queue_have_different_names_and_handlers_are_no_tasks(kit) 
     kit.run(scenario())
 
 
-def test_arguments_are_made_of_a_payload_with_the_functions_own_defaults() -> None:
+def test_payload_arguments_are_validated_and_omit_parameters_with_defaults() -> None:
     assert send.arguments({"to": "ann"}) == {"to": "ann"}
     with pytest.raises(InvalidArguments):
         send.arguments({})

@@ -56,7 +56,7 @@ ALL = Union(
 )
 
 
-def test_a_create_takes_a_timetable_with_everything(kit) -> None:
+def test_create_sends_every_timetable_setting(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url) as client:
             peer.then("/v1/jobs", kit.Answer(201, {"status": "created", "job_id": "7"}))
@@ -69,7 +69,7 @@ def test_a_create_takes_a_timetable_with_everything(kit) -> None:
     kit.run(scenario())
 
 
-def test_an_update_sends_only_what_it_changes_and_for_which_version(kit) -> None:
+def test_update_sends_only_the_changed_fields_and_the_expected_version(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url) as client:
             peer.then("/v1/jobs/7", *[kit.Answer(200, CHANGED)] * 3)
@@ -87,7 +87,7 @@ def test_an_update_sends_only_what_it_changes_and_for_which_version(kit) -> None
     kit.run(scenario())
 
 
-def test_a_change_of_another_version_raises(kit) -> None:
+def test_update_with_a_stale_version_raises(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url) as client:
             refused = kit.problem("precondition-failed", 412, detail="the job is at version 4")
@@ -102,7 +102,7 @@ def test_a_change_of_another_version_raises(kit) -> None:
     kit.run(scenario())
 
 
-def test_after_a_lost_answer_another_version_is_no_proof_of_failure(kit) -> None:
+def test_stale_version_after_a_lost_update_response_raises_outcome_unknown(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(2) as [one, two], Client([one.url, two.url]) as client:
             refused = kit.problem("precondition-failed", 412, detail="the job is at version 4")
@@ -114,7 +114,7 @@ def test_after_a_lost_answer_another_version_is_no_proof_of_failure(kit) -> None
     kit.run(scenario())
 
 
-def test_a_put_names_the_job_and_says_it_all(kit) -> None:
+def test_put_sends_the_job_name_and_its_full_definition(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url) as client:
             path = "/v1/jobs/by-name/nightly.report"
@@ -132,7 +132,7 @@ def test_a_put_names_the_job_and_says_it_all(kit) -> None:
     kit.run(scenario())
 
 
-def test_pause_and_resume_say_why_and_what_of_the_missed(kit) -> None:
+def test_pause_sends_its_reason_and_resume_its_catch_up_rule(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url) as client:
             peer.then("/v1/jobs/7/pause", kit.Answer(200, CHANGED))
@@ -149,7 +149,7 @@ def test_pause_and_resume_say_why_and_what_of_the_missed(kit) -> None:
     kit.run(scenario())
 
 
-def test_a_trigger_is_repeated_under_one_request_id(kit) -> None:
+def test_trigger_is_retried_with_the_same_request_id(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(2) as [one, two], Client([one.url, two.url]) as client:
             path = "/v1/jobs/7/trigger"
@@ -166,7 +166,7 @@ def test_a_trigger_is_repeated_under_one_request_id(kit) -> None:
 
 
 @pytest.mark.parametrize("verb", ["pause", "resume"])
-def test_a_change_whose_answer_was_lost_is_repeated_as_it_was(kit, verb) -> None:
+def test_job_change_with_a_lost_response_is_retried_unchanged(kit, verb) -> None:
     async def scenario() -> None:
         async with kit.peers(2) as [one, two], Client([one.url, two.url]) as client:
             path = f"/v1/jobs/7/{verb}"
@@ -179,7 +179,7 @@ def test_a_change_whose_answer_was_lost_is_repeated_as_it_was(kit, verb) -> None
     kit.run(scenario())
 
 
-def test_a_backfill_names_its_range(kit) -> None:
+def test_backfill_sends_its_time_range(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url) as client:
             filled = {"job_id": "7", "created": ["7-1", "7-2"], "existing": ["7-3"]}
@@ -191,7 +191,7 @@ def test_a_backfill_names_its_range(kit) -> None:
     kit.run(scenario())
 
 
-def test_explain_is_a_read_like_any_other(kit) -> None:
+def test_explain_accepts_the_same_options_as_other_reads(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url) as client:
             peer.then("/v1/jobs/7/explain", *[kit.Answer(200, EXPLAINED)] * 2)
@@ -218,7 +218,7 @@ def test_a_job_is_read_by_its_name(kit) -> None:
     kit.run(scenario())
 
 
-def test_a_preview_creates_nothing_and_says_so_when_it_fails(kit) -> None:
+def test_preview_sends_the_schedule_count_and_start_time(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url, timeout_ms=500) as client:
             path = "/v1/schedules/preview"
@@ -232,7 +232,7 @@ def test_a_preview_creates_nothing_and_says_so_when_it_fails(kit) -> None:
     kit.run(scenario())
 
 
-def test_what_the_state_of_a_job_forbids_is_a_conflict(kit) -> None:
+def test_operation_forbidden_by_the_job_state_raises_conflict(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url) as client:
             peer.then("/v1/jobs/7/pause", kit.Answer(409, kit.problem("conflict", 409)))

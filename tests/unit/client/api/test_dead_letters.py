@@ -36,7 +36,7 @@ def call(*arguments, url, typed=None):
     return CliRunner().invoke(main, [*arguments], input=typed, env={"TIMEBALL_URLS": url})
 
 
-def test_what_dies_while_dead_letters_are_moved_is_left_alone(kit) -> None:
+def test_bulk_replay_ignores_dead_letters_created_after_it_started(kit) -> None:
     """The newest of now is looked up first; what is dead later is out of every page."""
 
     async def scenario() -> None:
@@ -55,7 +55,7 @@ def test_what_dies_while_dead_letters_are_moved_is_left_alone(kit) -> None:
     kit.run(scenario())
 
 
-def test_a_limit_bounds_all_pages_together(kit) -> None:
+def test_bulk_replay_limit_applies_across_all_pages(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url) as client:
             peer.then("/v1/dead", kit.Answer(200, page(LETTER)))
@@ -69,7 +69,7 @@ def test_a_limit_bounds_all_pages_together(kit) -> None:
     kit.run(scenario())
 
 
-def test_nothing_is_moved_where_nothing_is_dead(kit) -> None:
+def test_bulk_replay_does_nothing_without_dead_letters(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url) as client:
             peer.then("/v1/dead", *(kit.Answer(200, page(cursor=c)) for c in ("more", None)))
@@ -79,7 +79,7 @@ def test_nothing_is_moved_where_nothing_is_dead(kit) -> None:
     kit.run(scenario())
 
 
-def test_what_was_moved_before_an_error_is_noted(kit) -> None:
+def test_error_in_a_bulk_replay_notes_how_many_were_already_processed(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url, timeout_ms=1_000) as client:
             peer.then("/v1/dead", kit.Answer(200, page(LETTER)))
@@ -97,7 +97,7 @@ def test_what_was_moved_before_an_error_is_noted(kit) -> None:
     kit.run(scenario())
 
 
-def test_dead_letters_are_listed_by_what_they_died_of(kit) -> None:
+def test_dead_letters_are_listed_by_failure_reason(kit) -> None:
     with kit.serving() as peer:
         peer.then("/v1/dead", kit.Answer(200, page(LETTER)))
         words = ["--queue", "mail", "--error-type", "", "--reason", "non_retryable"]
@@ -115,7 +115,7 @@ def test_dead_letters_are_listed_by_what_they_died_of(kit) -> None:
 
 
 @pytest.mark.parametrize(("command", "verb"), [("replay", "Replay"), ("purge", "Purge")])
-def test_many_are_moved_once_that_is_confirmed(kit, command, verb) -> None:
+def test_bulk_dead_letter_command_runs_after_confirmation(kit, command, verb) -> None:
     path = f"/v1/dead/{command}-matching"
     with kit.serving() as peer:
         peer.then("/v1/dead", *[kit.Answer(200, page(LETTER))] * 3)
@@ -150,14 +150,16 @@ def test_many_are_moved_once_that_is_confirmed(kit, command, verb) -> None:
         ["--yes", "--limit", "0", "--all"],
     ],
 )
-def test_what_chooses_nothing_or_two_things_is_a_usage_error(kit, command, words) -> None:
+def test_dead_letter_command_with_no_or_conflicting_selectors_is_a_usage_error(
+    kit, command, words
+) -> None:
     with kit.serving() as peer:
         result = call("dead", command, *words, url=peer.url)
         assert result.exit_code == 2, result.output
         assert peer.seen == []
 
 
-def test_those_that_are_named_are_purged_without_a_question(kit) -> None:
+def test_dead_letters_given_by_id_are_purged_without_confirmation(kit) -> None:
     with kit.serving() as peer:
         answers = [
             {"execution_id": "7-2", "status": "purged"},

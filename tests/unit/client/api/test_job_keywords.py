@@ -10,7 +10,7 @@ from timeball.client.api.job_keywords import CreateKeywords, JobKeywords
 from timeball.client.messages import JobPut
 
 
-def test_every_field_of_a_request_is_a_keyword():
+def test_every_job_request_field_is_a_keyword_argument():
     assert {*CreateKeywords.__annotations__, "payload"} == set(NewJob.__struct_fields__)
     explicit = {"payload", "schedule", "steps"}
     assert explicit <= set(inspect.signature(Client.put_job).parameters)

@@ -45,16 +45,16 @@ def exported(text, *, for_terminal=False):
         *("007", "1e5", "3/4", "2026-01-01", "12:30", "50%", "$5", "TRUE", "12345678901234567890"),
     ],
 )
-def test_text_that_a_spreadsheet_would_evaluate_or_convert_stays_text(text):
+def test_csv_export_escapes_text_that_a_spreadsheet_would_evaluate_or_convert(text):
     assert exported(text) == {f"'{text}"}
 
 
 @pytest.mark.parametrize("text", ["", "send", 'a,"b";=1\r\n=2', "é 漢", "404 Not Found", "\x1b[2J"])
-def test_other_text_is_exported_unchanged(text):
+def test_csv_export_leaves_ordinary_text_unchanged(text):
     assert exported(text) == {text}
 
 
-def test_a_terminal_gets_no_control_characters():
+def test_csv_export_to_a_terminal_has_no_control_characters():
     assert "\x1b" not in exported("\x1b[2J", for_terminal=True).pop()
 
 
@@ -63,7 +63,7 @@ def test_a_terminal_gets_no_control_characters():
     [("1d", 86_400_000), ("90m", 5_400_000), ("2 hours ago", 7_200_000), ("PT5M", 300_000),
      ("1500ms", 1_500), ("now", 0)],
 )  # fmt: skip
-def test_a_duration_counts_back_from_now(text, ago_ms, monkeypatch):
+def test_duration_as_a_time_filter_counts_back_from_now(text, ago_ms, monkeypatch):
     monkeypatch.setattr(time, "time_ns", lambda: 10**18)
     assert PAST_TIME.convert(text, None, None) == 10**12 - ago_ms
 
@@ -76,7 +76,7 @@ def test_a_duration_counts_back_from_now(text, ago_ms, monkeypatch):
         ("2026-01-05", "2026-01-05T00:00+01:00"),
     ],
 )
-def test_a_day_starts_at_local_midnight(text, start, monkeypatch):
+def test_date_as_a_time_filter_starts_at_local_midnight(text, start, monkeypatch):
     now = int(datetime.fromisoformat("2026-03-30T00:30+02:00").timestamp())
     with monkeypatch.context() as patch:
         patch.setattr(time, "time_ns", lambda: now * 10**9)
@@ -99,7 +99,7 @@ def test_a_day_starts_at_local_midnight(text, start, monkeypatch):
         ("1d", "2001-01-01T00:00:00Z"),
     ],
 )
-def test_a_reversed_range_is_a_usage_error(command, since, until, monkeypatch):
+def test_reversed_time_range_is_a_usage_error(command, since, until, monkeypatch):
     monkeypatch.setattr(history.CliContext, "call", lambda *_: pytest.fail("sent a request"))
     result = CliRunner().invoke(command, ["--since", since, "--until", until])
     assert result.exit_code == 2
@@ -109,11 +109,11 @@ def test_a_reversed_range_is_a_usage_error(command, since, until, monkeypatch):
 @pytest.mark.parametrize(
     "since", ["2020-01-01T10:00:00+02:00", "2030-01-01T09:00", "2030-13", None]
 )
-def test_a_range_that_is_not_known_to_be_reversed_is_left_to_the_server(since):
+def test_time_range_of_unknown_order_is_left_to_the_server(since):
     assert require_order(since, "2020-01-01T09:00:00Z") is None
 
 
-def test_a_timestamp_is_passed_on():
+def test_timestamp_filter_is_passed_to_the_server():
     assert PAST_TIME.convert("2026-01-01T03:00+01:00", None, None) == "2026-01-01T03:00+01:00"
     assert PAST_TIME.convert("1767225600000", None, None) == 1_767_225_600_000
 
@@ -127,6 +127,6 @@ def test_a_timestamp_is_passed_on():
         ("2026-02-30", "not a valid date"),
     ],
 )
-def test_any_other_time_is_a_usage_error(text, why):
+def test_unrecognised_time_filter_is_a_usage_error(text, why):
     with pytest.raises(click.UsageError, match=why):
         PAST_TIME.convert(text, None, None)

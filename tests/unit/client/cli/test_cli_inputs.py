@@ -29,7 +29,7 @@ def create(kit, *arguments, stdin=None):
         ("1m30s500ms", 90_500), (".5h", 1_800_000), ("1.1s", 1_100), ("0.1ms", 1), ("0", 0),
     ],
 )  # fmt: skip
-def test_durations(text, ms):
+def test_durations_are_accepted_in_common_spellings(text, ms):
     assert DURATION.convert(text, None, None) == ms
 
 
@@ -65,7 +65,7 @@ def test_a_payload_comes_from_a_file_or_standard_input(kit, tmp_path, encoding):
         assert body["payload"] == {"to": "Zoë"}
 
 
-def test_a_quartz_expression_is_warned_of_on_standard_error(kit):
+def test_quartz_cron_expression_prints_a_warning_to_stderr(kit):
     result, [_] = create(kit, "--cron", "0 0 12 ? * 2-6", "--json")
     assert result.stderr.startswith("Warning: schedule.expression: this looks like a Quartz")
     assert (result.exit_code, result.stdout[0]) == (0, "{")

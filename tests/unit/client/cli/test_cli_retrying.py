@@ -41,7 +41,7 @@ def policy_of(words, former=None):
         ("--retry-jitter 0 --retry-cap 0ms", Retry(max_ms=0, jitter_pct=0)),
     ],
 )
-def test_options_make_a_policy(words, retry) -> None:
+def test_retry_options_build_a_retry_policy(words, retry) -> None:
     made, result = policy_of(words.split())
     assert result.exit_code == 0, result.output
     assert made == retry
@@ -60,11 +60,11 @@ def test_options_make_a_policy(words, retry) -> None:
         ("--retry-delay 2s", Retry(max_ms=9_000_000), Retry(initial_ms=2_000, max_ms=9_000_000)),
     ],
 )
-def test_options_change_a_policy_and_leave_the_rest(words, former, retry) -> None:
+def test_retry_options_change_only_the_given_policy_fields(words, former, retry) -> None:
     assert policy_of(words.split(), former)[0] == retry
 
 
-def test_several_delays_are_no_other_backoff() -> None:
+def test_several_retry_delays_with_a_non_list_backoff_are_a_usage_error() -> None:
     made, result = policy_of(["--backoff", "fixed", "--retry-delay", "1s", "--retry-delay", "2s"])
     assert (made, result.exit_code) == (None, 2)
     assert "require --backoff list, not --backoff fixed" in result.output
@@ -80,14 +80,14 @@ def test_several_delays_are_no_other_backoff() -> None:
         (Retry(backoff="list", delays_ms=(0, 60_000)), "0s, 1m; at most 1h"),
     ],
 )
-def test_a_policy_is_told_in_words(retry, told) -> None:
+def test_retry_policy_is_described_in_words(retry, told) -> None:
     key_values = dict(describe_retry(retry))
     assert key_values["retry after"] == told
     assert key_values["attempts"] == "at most 5"
     assert "retry after" not in dict(describe_retry(Retry(1)))
 
 
-def test_a_created_job_has_the_policy_that_was_asked_for(kit) -> None:
+def test_create_command_sends_the_requested_retry_policy(kit) -> None:
     created = {"status": "created", "job_id": "7"}
     with kit.serving() as peer:
         peer.then("/v1/jobs", kit.Answer(201, created))

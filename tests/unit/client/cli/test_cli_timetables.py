@@ -105,7 +105,7 @@ def answered(kit, path, answer, *arguments, status=200):
          {"type": "every", "interval_ms": 500, "max_runs": 2}),
     ],
 )  # fmt: skip
-def test_the_options_of_a_schedule(kit, words, schedule) -> None:
+def test_schedule_options_build_the_matching_schedule(kit, words, schedule) -> None:
     result, seen = answered(kit, "/v1/jobs", CREATED, "job", "create", *words, status=201)
     assert result.exit_code == 0, result.output
     assert schedule.items() <= seen[0].body["schedule"].items()
@@ -129,7 +129,7 @@ def test_the_options_of_a_schedule(kit, words, schedule) -> None:
         (["--name", "x", "--every", "1s", "--key", "k"], "--name and --key"),
     ],
 )
-def test_options_that_say_nothing_together_are_a_usage_error(words, named) -> None:
+def test_incompatible_schedule_options_are_a_usage_error(words, named) -> None:
     result = call("job", "create", *words)
     assert result.exit_code == 2, result.output
     assert named in result.stderr
@@ -146,7 +146,7 @@ def test_a_create_with_a_name_puts_the_whole_definition(kit) -> None:
     assert "payload" not in seen.body, "a put gives omitted fields their defaults"
 
 
-def test_an_update_sends_what_was_given_and_no_more(kit) -> None:
+def test_update_command_sends_only_the_given_options(kit) -> None:
     words = ["--payload", "null", "--every", "5s", "--priority", "1", "--no-attempt-timeout"]
     result, [seen] = answered(
         kit, "/v1/jobs/7", CHANGED, "job", "update", "7", *words, "--if-version", "2"
@@ -157,7 +157,7 @@ def test_an_update_sends_what_was_given_and_no_more(kit) -> None:
     assert (seen.body["payload"], seen.body["timeout_ms"]) == (None, None)
 
 
-def test_one_number_of_the_retry_policy_changes_and_the_others_stay(kit) -> None:
+def test_updating_one_retry_setting_keeps_the_others(kit) -> None:
     with kit.serving() as peer:
         peer.then("/v1/jobs/7", kit.Answer(200, JOB), kit.Answer(200, CHANGED))
         result = call("job", "update", "7", "--max-attempts", "9", url=peer.url)
@@ -177,13 +177,13 @@ def test_one_number_of_the_retry_policy_changes_and_the_others_stay(kit) -> None
         (["--if-version", "0", "--priority", "1"], "--if-version"),
     ],
 )
-def test_an_update_that_says_nothing_is_a_usage_error(words, named) -> None:
+def test_update_command_without_options_is_a_usage_error(words, named) -> None:
     result = call("job", "update", "7", *words)
     assert result.exit_code == 2
     assert named in result.stderr
 
 
-def test_another_version_is_one_line(kit) -> None:
+def test_version_conflict_is_reported_in_one_line(kit) -> None:
     refused = kit.problem("precondition-failed", 412, detail="the job is at version 4")
     result, _ = answered(
         kit, "/v1/jobs/7", refused, "job", "update", "7", "--priority", "1", status=412
@@ -200,7 +200,7 @@ def test_another_version_is_one_line(kit) -> None:
         (["resume", "7", "--missed", "catch_up"], {"missed": "catch_up"}),
     ],
 )
-def test_pause_and_resume(kit, words, body) -> None:
+def test_pause_and_resume_commands_send_their_options(kit, words, body) -> None:
     result, [seen] = answered(kit, f"/v1/jobs/7/{words[0]}", CHANGED, "job", *words)
     assert result.exit_code == 0, result.output
     assert seen.body == body
@@ -210,14 +210,14 @@ def test_pause_and_resume(kit, words, body) -> None:
 @pytest.mark.parametrize(
     ("status", "told"), [("created", "7-5"), ("duplicate", "already"), ("skipped", "overlap rule")]
 )
-def test_a_trigger_tells_what_it_did(kit, status, told) -> None:
+def test_trigger_command_prints_its_outcome(kit, status, told) -> None:
     answer = {"status": status, "job_id": "7", "execution_id": "7-5"}
     result, [seen] = answered(kit, "/v1/jobs/7/trigger", answer, "job", "trigger", "7")
     assert told in result.stdout
     assert len(seen.headers["timeball-request-id"]) == 32
 
 
-def test_a_backfill_lists_what_it_made_and_found(kit) -> None:
+def test_backfill_command_lists_created_and_existing_executions(kit) -> None:
     answer = {"job_id": "7", "created": ["7-1", "7-2"], "existing": ["7-3"]}
     words = ["job", "backfill", "7", "--start", "1", "--until", NOON]
     result, [seen] = answered(kit, "/v1/jobs/7/backfill", answer, *words)
@@ -229,7 +229,7 @@ def test_a_backfill_lists_what_it_made_and_found(kit) -> None:
     assert result.stdout == "job 7: 0 created, 0 existing\n"
 
 
-def test_explain_tells_how_it_stands_what_was_and_what_comes(kit) -> None:
+def test_explain_command_shows_status_history_and_upcoming_runs(kit) -> None:
     words = ["job", "explain", "7", "--limit", "3", "--fires", "2", "--consistency", "strong"]
     result, [seen] = answered(kit, "/v1/jobs/7/explain", EXPLAINED, *words)
     assert result.exit_code == 0, result.output
@@ -248,18 +248,18 @@ def test_explain_tells_how_it_stands_what_was_and_what_comes(kit) -> None:
     assert [line.split()[4] for line in coming.splitlines() if line[0] == "2"] == ["yes", "no"]
 
 
-def test_explain_of_what_has_neither_past_nor_future(kit) -> None:
+def test_explain_command_handles_a_job_without_history_or_upcoming_runs(kit) -> None:
     answer = {**EXPLAINED, "past": [], "next": []}
     result, _ = answered(kit, "/v1/jobs/7/explain", answer, "job", "explain", "7")
     assert result.stdout.split("\n\n")[1:] == ["no history yet", "no upcoming runs\n"]
 
 
-def test_explain_in_json_is_the_answer(kit) -> None:
+def test_explain_with_json_flag_prints_the_server_response(kit) -> None:
     result, _ = answered(kit, "/v1/jobs/7/explain", EXPLAINED, "job", "explain", "7", "--json")
     assert json.loads(result.stdout)["next"] == FIRES
 
 
-def test_a_preview_shows_local_and_utc_time_and_why(kit) -> None:
+def test_preview_shows_local_time_utc_time_and_notes(kit) -> None:
     answer = {"schedule": JOB["schedule"], "fires": FIRES}
     words = ["--cron", "30 2 * * *", "--tz", "America/New_York", "--count", "10", "--from", NOON]
     result, [seen] = answered(kit, "/v1/schedules/preview", answer, "schedule", "preview", *words)
@@ -275,13 +275,13 @@ def test_a_preview_shows_local_and_utc_time_and_why(kit) -> None:
     ]  # fmt: skip
 
 
-def test_a_preview_of_nothing() -> None:
+def test_preview_without_a_schedule_is_a_usage_error() -> None:
     result = call("schedule", "preview")
     assert result.exit_code == 2
     assert "--cron" in result.stderr
 
 
-def test_a_preview_that_never_fires(kit) -> None:
+def test_preview_reports_a_schedule_that_never_fires(kit) -> None:
     answer = {"schedule": {"type": "at", "time": 5}, "fires": []}
     words = ["schedule", "preview", "--at", "5"]
     result, _ = answered(kit, "/v1/schedules/preview", answer, *words)
@@ -297,7 +297,7 @@ def test_a_preview_that_never_fires(kit) -> None:
         ("explain --consistency strong", {"consistency": "strong"}),
     ],
 )
-def test_a_job_may_be_named(kit, words, fresh) -> None:
+def test_job_commands_accept_a_job_name(kit, words, fresh) -> None:
     """What acts finds the job that has the name now, a read as fresh a one as it asks for."""
     with kit.serving() as peer:
         peer.then("/v1/jobs/by-name/nightly", kit.Answer(200, JOB))
@@ -307,7 +307,7 @@ def test_a_job_may_be_named(kit, words, fresh) -> None:
     assert then.path.startswith("/v1/jobs/7")
 
 
-def test_a_job_is_told_by_id_or_name_and_not_by_both() -> None:
+def test_job_is_selected_by_id_or_name_but_not_both() -> None:
     for words in ([], ["7", "--name", "nightly"]):
         result = call("job", "pause", *words)
         assert result.exit_code == 2
@@ -322,7 +322,7 @@ def test_a_job_is_shown_with_its_timetable(kit) -> None:
         assert fact in lines
 
 
-def test_a_list_tells_names_and_what_is_paused(kit) -> None:
+def test_job_list_shows_names_and_paused_jobs(kit) -> None:
     parked = {**JOB, "timetable": {**TIMETABLE, "paused": None, "parked": "no such zone"}}
     page = {"jobs": [JOB, parked], "cursor": None, "applied_index": 1}
     result, _ = answered(kit, "/v1/jobs", page, "job", "list")
@@ -331,7 +331,7 @@ def test_a_list_tells_names_and_what_is_paused(kit) -> None:
     assert "nightly" in result.stdout
 
 
-def test_schedules_in_words() -> None:
+def test_schedules_are_described_in_words() -> None:
     rules = [EveryRule(60_000), CronRule("0 9 * * *"), AtRule([5]), AtRule([1, 2, 3])]
     for schedule, words in (
         (None, "immediately"),
@@ -344,7 +344,7 @@ def test_schedules_in_words() -> None:
         assert describe(schedule) == words
 
 
-def test_what_a_timetable_asks_for_in_facts() -> None:
+def test_timetable_settings_are_listed_as_details() -> None:
     assert details(After(5)) == []
     given = Every(
         500,
@@ -366,5 +366,5 @@ def test_what_a_timetable_asks_for_in_facts() -> None:
     ("length_ms", "words"),
     [(0, "0s"), (1, "1ms"), (1_000, "1s"), (90_000, "90s"), (7_200_000, "2h"), (864 * 10**5, "1d")],
 )
-def test_lengths_in_words(length_ms, words) -> None:
+def test_durations_are_formatted_in_readable_units(length_ms, words) -> None:
     assert format_duration(length_ms) == words

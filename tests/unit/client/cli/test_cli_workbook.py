@@ -75,7 +75,7 @@ def fail_all(client, jobs: list[NewJob], messages: list[str]) -> None:
     client.fail(failures)
 
 
-def test_text_stays_text(client, export):
+def test_excel_export_keeps_text_values_as_text(client, export):
     fail_all(client, [NewJob()] * len(TEXTS), TEXTS)
     (rows,) = export()
     assert sorted(row["message"] for row in rows) == sorted(TEXTS)
@@ -83,13 +83,13 @@ def test_text_stays_text(client, export):
 
 
 @pytest.mark.parametrize("payload", ["x" * 60_000, "😀" * 15_000 + "x" * 5_000], ids=["x", "emoji"])
-def test_a_long_value_continues_in_further_columns(client, export, payload):
+def test_long_value_continues_in_further_excel_columns(client, export, payload):
     fail_all(client, [NewJob(payload=payload)], [""])
     ((row,),) = export()
     assert row["payload"] + row["payload_2"] == f'"{payload}"'
 
 
-def test_rows_beyond_a_sheet_go_on_the_next(client, export, monkeypatch):
+def test_rows_beyond_the_excel_sheet_limit_continue_on_the_next_sheet(client, export, monkeypatch):
     monkeypatch.setattr("timeball.client.cli.workbook.MAX_ROWS", 3)
     assert export() == [[]]
     fail_all(client, [NewJob()] * 5, list("abcde"))

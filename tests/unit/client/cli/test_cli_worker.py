@@ -44,7 +44,7 @@ HTTP = ("--http", "http://127.0.0.1:1/")
         ((*HTTP, "--ca", "/there/is/none"), "No such file"),
     ],
 )
-def test_wrong_options_are_clear_errors(arguments, message) -> None:
+def test_invalid_worker_options_give_clear_errors(arguments, message) -> None:
     result = call(*arguments)
     assert result.exit_code == 2
     assert message in " ".join(result.stderr.split())
@@ -52,14 +52,16 @@ def test_wrong_options_are_clear_errors(arguments, message) -> None:
 
 
 @pytest.mark.parametrize("text", [b"A: b", b"A: b\n"])
-def test_a_false_utf16_byte_order_mark_is_named(tmp_path: Path, text: bytes) -> None:
+def test_file_with_a_false_utf16_byte_order_mark_gets_a_clear_error(
+    tmp_path: Path, text: bytes
+) -> None:
     (tmp_path / "headers").write_bytes(b"\xff\xfe" + text)
     result = call(*HTTP, "--headers-file", str(tmp_path / "headers"))
     assert result.exit_code == 2
     assert "not UTF-16 text; save the file as UTF-8" in " ".join(result.stderr.split())
 
 
-def test_a_queue_that_is_not_served_ends_it(kit) -> None:
+def test_worker_command_exits_when_its_queue_is_not_served(kit) -> None:
     with kit.serving() as peer:
         missing = kit.problem("not-found", 404, detail="queue: 'nightly' is not served here")
         peer.then("/v1/claims", kit.Answer(404, missing))

@@ -15,7 +15,7 @@ from timeball.client.fencing import StaleToken, sqlite
 GUIDE = Path(__file__).resolve().parents[4] / "docs" / "guides/idempotent-handlers.md"
 
 
-def test_the_examples_of_the_guide_run(tmp_path: Path) -> None:
+def test_examples_of_the_idempotent_handlers_guide_run(tmp_path: Path) -> None:
     names: dict[str, Any] = {}
     for block in re.findall(r"^```python\n(.*?)^```$", GUIDE.read_text("utf-8"), re.M | re.S):
         exec(compile(block, str(GUIDE), "exec"), names)

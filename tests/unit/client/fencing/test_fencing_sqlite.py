@@ -31,7 +31,7 @@ def write(connection: sqlite3.Connection, resource: str, token: int, text: str) 
         connection.execute("INSERT INTO notes VALUES (?)", (text,))
 
 
-def test_an_older_token_is_refused_and_writes_nothing(store) -> None:
+def test_sqlite_write_with_an_older_fencing_token_is_rejected(store) -> None:
     write(store, "r", 5, "first")
     write(store, "r", 5, "the same holder again")
     write(store, "r", 9, "the next holder")
@@ -45,14 +45,14 @@ def test_an_older_token_is_refused_and_writes_nothing(store) -> None:
     ]  # fmt: skip
 
 
-def test_a_block_that_raises_leaves_neither_write_nor_fence(store) -> None:
+def test_exception_in_a_fenced_sqlite_block_rolls_back_the_write_and_the_fence(store) -> None:
     with pytest.raises(sqlite3.IntegrityError), sqlite.fenced(store, "r", 9):
         store.execute("INSERT INTO notes VALUES ('lost'), (NULL)")
     write(store, "r", 5, "an older one may still")
     assert notes(store) == ["an older one may still"]
 
 
-def test_an_effect_is_done_once(store) -> None:
+def test_sqlite_once_block_applies_its_effect_only_once(store) -> None:
     done = []
     for _ in range(3):
         with sqlite.once(store, "7-1") as first:
@@ -63,14 +63,16 @@ def test_an_effect_is_done_once(store) -> None:
     assert notes(store) == ["paid"]
 
 
-def test_an_effect_that_failed_is_done_by_the_next(store) -> None:
+def test_failed_effect_is_applied_by_the_next_attempt(store) -> None:
     with pytest.raises(sqlite3.IntegrityError), sqlite.once(store, "7-1"):
         store.execute("INSERT INTO notes VALUES (NULL)")
     with sqlite.once(store, "7-1") as first:
         assert first
 
 
-def test_another_connection_sees_the_write_and_waits_for_its_turn(store, tmp_path: Path) -> None:
+def test_second_connection_is_locked_out_during_a_fenced_block_and_sees_its_write(
+    store, tmp_path: Path
+) -> None:
     other = sqlite3.connect(tmp_path / "store.db", timeout=0)
     try:
         with sqlite.fenced(store, "r", 9):
@@ -85,14 +87,14 @@ def test_another_connection_sees_the_write_and_waits_for_its_turn(store, tmp_pat
         other.close()
 
 
-def test_a_transaction_that_is_open_already_is_refused(store) -> None:
+def test_fenced_block_rejects_an_already_open_transaction(store) -> None:
     store.execute("BEGIN")
     with pytest.raises(ValueError, match="commit or roll back first"):
         write(store, "r", 5, "a")
     assert store.in_transaction, "it is not ours to end"
 
 
-def test_a_block_that_ends_the_transaction_is_told_so(store) -> None:
+def test_commit_inside_a_fenced_block_raises(store) -> None:
     with pytest.raises(RuntimeError, match="not fenced"), sqlite.fenced(store, "r", 5):
         store.commit()
 
@@ -104,7 +106,7 @@ def test_creating_the_tables_again_keeps_the_fences(store) -> None:
         write(store, "r", 5, "zombie")
 
 
-def test_old_marks_are_forgotten(store) -> None:
+def test_forget_deletes_old_sqlite_fencing_records(store) -> None:
     write(store, "old", 9, "a")
     with sqlite.once(store, "old"):
         pass
@@ -117,7 +119,7 @@ def test_old_marks_are_forgotten(store) -> None:
     assert store.execute("SELECT resource FROM timeball_fences").fetchall() == [("new",)]
 
 
-def test_a_write_renews_a_fence(store) -> None:
+def test_write_refreshes_the_age_of_its_fence(store) -> None:
     write(store, "r", 9, "a")
     store.execute("UPDATE timeball_fences SET at = at - 1000")
     store.commit()
@@ -125,7 +127,7 @@ def test_a_write_renews_a_fence(store) -> None:
     assert sqlite.forget(store, older_than_s=500) == 0
 
 
-def test_a_fence_in_a_table_of_ones_own(store) -> None:
+def test_fence_column_in_a_user_table_rejects_a_stale_token(store) -> None:
     store.execute("CREATE TABLE reports (id TEXT PRIMARY KEY, body TEXT, fence INTEGER NOT NULL)")
     store.execute("INSERT INTO reports VALUES ('r', '', 0)")
 
@@ -139,7 +141,7 @@ def test_a_fence_in_a_table_of_ones_own(store) -> None:
     assert store.execute("SELECT body FROM reports").fetchone() == ("new",)
 
 
-def test_an_unknown_number_of_rows_is_no_success() -> None:
+def test_fence_check_rejects_an_unknown_row_count() -> None:
     with pytest.raises(ValueError, match="did not report"):
         check(-1, "r", 5)
 

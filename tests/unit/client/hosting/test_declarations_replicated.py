@@ -31,7 +31,7 @@ def operation(name, fingerprint, expected=None, job_id=0):
 
 
 @virtual
-async def test_a_decision_on_outdated_state_is_not_applied():
+async def test_declaration_based_on_outdated_state_is_not_applied():
     group = (await (await AuthNodes().start()).serving()).group
     job = (await group.commit.propose(operation("n", "a"))).job
     await group.commit.propose(operation("n", "b", "a", job))
@@ -42,7 +42,7 @@ async def test_a_decision_on_outdated_state_is_not_applied():
 
 
 @virtual
-async def test_a_full_table_forgets_only_names_without_a_job(monkeypatch):
+async def test_full_declaration_table_evicts_only_names_without_a_job(monkeypatch):
     monkeypatch.setattr(declarations, "MAX_DECLARATIONS", 2)
     group = (await (await AuthNodes().start()).serving()).group
     propose = group.commit.propose
@@ -55,7 +55,7 @@ async def test_a_full_table_forgets_only_names_without_a_job(monkeypatch):
 
 
 @virtual
-async def test_a_new_leader_assumes_that_the_newer_code_still_runs():
+async def test_new_leader_rejects_declarations_from_older_code_as_superseded():
     nodes = await AuthNodes("abc").start()
     await nodes.admin("POST", PATH, body(1))
     await nodes.admin("POST", PATH, body(2))
@@ -66,7 +66,7 @@ async def test_a_new_leader_assumes_that_the_newer_code_still_runs():
 
 
 @virtual
-async def test_a_key_changes_only_what_its_role_and_queues_allow():
+async def test_api_key_declares_only_what_its_role_and_queues_allow():
     nodes = await AuthNodes().start()
     work = await nodes.create_key("work", "work")
     limited = await nodes.create_key("limited", "submit", queues=["mine"])

@@ -68,7 +68,9 @@ async def declare(cluster, tasks, **flags):
 
 
 @pytest.mark.parametrize("schedule", [HOURLY, Every(timedelta(hours=1))])
-async def test_workers_that_start_together_leave_one_job_and_write_no_more(cluster, schedule):
+async def test_workers_that_start_together_declare_one_job_and_write_nothing_more(
+    cluster, schedule
+):
     await start(cluster, *(release(schedule, timeout_ms=timedelta(minutes=1)) for _ in range(8)))
     (view,) = await schedules(cluster)
     assert (view.name, view.owner, view.job.version) == (NAME, "code", 1)
@@ -78,7 +80,7 @@ async def test_workers_that_start_together_leave_one_job_and_write_no_more(clust
     assert (await cluster.api.cluster()).applied_index == index
 
 
-async def test_a_rolling_deploy_loses_no_attempt_and_no_occurrence(cluster):
+async def test_rolling_deploy_loses_no_attempt_and_no_occurrence(cluster):
     ran = []
     began_ms = cluster.now_ms
     old = release(Cron("*/20 * * * * *"), ran)
@@ -110,7 +112,7 @@ async def test_a_rolling_deploy_loses_no_attempt_and_no_occurrence(cluster):
     assert [view.job.version for view in await schedules(cluster)] == [2]
 
 
-async def test_an_old_worker_does_not_undo_a_change_but_a_rollback_does(cluster, caplog):
+async def test_old_worker_does_not_undo_a_schedule_change_but_a_rollback_does(cluster, caplog):
     await (await start(cluster, release(HOURLY))).stop()
     await cluster.advance(minutes=5)
     new = await start(cluster, release(DAILY))
@@ -144,7 +146,7 @@ async def test_a_pause_survives_a_deploy_and_an_edit_survives_a_restart(cluster)
     ]
 
 
-async def test_removal_is_explicit_and_holds_until_the_new_workers_are_gone(cluster, caplog):
+async def test_pruned_schedule_stays_removed_until_the_new_workers_are_gone(cluster, caplog):
     await declare(cluster, release(HOURLY))
     await declare(cluster, release(HOURLY, module="crm.tasks", queue="crm"))
     new = await start(cluster, release(None))
@@ -170,7 +172,7 @@ async def test_a_worker_for_part_of_a_module_does_not_disown_the_rest(cluster, m
     assert await declare(cluster, [module.other], prune=True) == []
 
 
-async def test_a_job_that_has_ended_is_not_started_again(cluster, caplog):
+async def test_ended_periodic_job_is_not_restarted_by_a_declaration(cluster, caplog):
     ran = []
     await start(cluster, release(Every(1_000, max_runs=2), ran))
     await cluster.advance(minutes=3)
@@ -178,7 +180,7 @@ async def test_a_job_that_has_ended_is_not_started_again(cluster, caplog):
     assert "is ended: its job was cancelled or has ended; to create it again" in caplog.text
 
 
-async def test_jobs_that_others_manage_are_left_alone(cluster):
+async def test_declarations_leave_jobs_of_other_owners_alone(cluster):
     tasks = release(HOURLY)
     await cluster.api.put_job(NAME, schedule=DAILY, tags=["managed-by:billing"])
     assert await declare(cluster, tasks, force=True) == [(NAME, "refused")]
@@ -193,7 +195,9 @@ async def test_jobs_that_others_manage_are_left_alone(cluster):
 @pytest.mark.parametrize("key", [None, "nightly"])
 @pytest.mark.parametrize("order", ["before the upgrade", "first", "together", "last"])
 @pytest.mark.parametrize("schedule", [Cron("* * * * *"), Every(timedelta(minutes=1))])
-async def test_a_submit_and_workers_leave_one_job(cluster, caplog, schedule, order, key):
+async def test_periodic_task_both_submitted_and_declared_has_one_job(
+    cluster, caplog, schedule, order, key
+):
     ran = []
     tasks = release(schedule, ran)
     submit = tasks[0].with_options(idempotency_key=key).submit
@@ -224,7 +228,7 @@ async def test_a_submit_and_workers_leave_one_job(cluster, caplog, schedule, ord
 
 
 @pytest.mark.parametrize(("args", "schedule"), [({}, DAILY), ({"region": "us"}, HOURLY)])
-async def test_a_submitted_job_that_differs_stands_in_until_it_is_cancelled(
+async def test_differing_submitted_job_blocks_the_declaration_until_it_is_cancelled(
     cluster, caplog, args, schedule
 ):
     for _ in range(250):
@@ -238,7 +242,7 @@ async def test_a_submitted_job_that_differs_stands_in_until_it_is_cancelled(
     assert [view.name for view in await schedules(cluster) if view.name] == [NAME]
 
 
-async def test_a_submit_changes_no_job_but_replaces_a_cancelled_one(cluster):
+async def test_periodic_submit_changes_no_job_but_replaces_a_cancelled_one(cluster):
     await start(cluster, release(DAILY))
     job = await release(HOURLY)[0].submit(cluster.api)
     assert await expression(cluster) == DAILY.expression
@@ -249,7 +253,9 @@ async def test_a_submit_changes_no_job_but_replaces_a_cancelled_one(cluster):
 @pytest.mark.parametrize(
     "options", [{"schedule": DAILY}, {"schedule": None}, {"queue": "b"}, {"partition_key": "b"}]
 )
-async def test_a_submit_for_other_times_or_places_is_a_job_of_its_own(cluster, options):
+async def test_periodic_submit_with_another_schedule_or_queue_creates_a_separate_job(
+    cluster, options
+):
     report = release(HOURLY)[0]
     first = await report.with_options(**options).submit(cluster.api)
     await cluster.api.cancel(first.job_id)
@@ -257,7 +263,7 @@ async def test_a_submit_for_other_times_or_places_is_a_job_of_its_own(cluster, o
     assert (await report.with_options(**options).submit(cluster.api)).status == "created"
 
 
-async def test_a_submit_passes_middleware_and_keeps_its_options(cluster):
+async def test_periodic_submit_passes_through_middleware_and_keeps_its_options(cluster):
     async def tagged(job, call_next):
         return await call_next(replace(job, tags=("seen",)))
 
@@ -268,13 +274,15 @@ async def test_a_submit_passes_middleware_and_keeps_its_options(cluster):
     assert (view.name, view.job.priority, "seen" in view.job.tags) == (NAME, 9, True)
 
 
-def test_blocking_submits_leave_one_job(timeball_sync_cluster):
+def test_repeated_sync_submits_of_a_periodic_task_leave_one_job(timeball_sync_cluster):
     client = timeball_sync_cluster.client()
     assert [release(HOURLY)[0].submit(client).status for _ in range(2)] == ["created", "duplicate"]
 
 
 @pytest.mark.parametrize("error", [NotFound, Conflict])
-async def test_a_submit_to_a_cluster_that_is_not_upgraded_is_a_create(cluster, monkeypatch, error):
+async def test_periodic_submit_to_an_older_cluster_falls_back_to_a_plain_create(
+    cluster, monkeypatch, error
+):
     async def refuse(_):
         raise error("not in this release")
 
@@ -284,7 +292,7 @@ async def test_a_submit_to_a_cluster_that_is_not_upgraded_is_a_create(cluster, m
     assert [(view.job_id, view.name) for view in await schedules(cluster)] == [(job.job_id, None)]
 
 
-async def test_only_the_decorators_schedule_of_a_call_without_arguments_is_declared(
+async def test_only_decorator_schedules_of_tasks_without_required_arguments_are_declared(
     cluster, caplog
 ):
     @task(schedule=HOURLY)
@@ -295,7 +303,7 @@ async def test_only_the_decorators_schedule_of_a_call_without_arguments_is_decla
     assert "'greet' is not scheduled by workers: it needs arguments" in caplog.text
 
 
-async def test_one_invalid_schedule_declares_none(cluster, caplog):
+async def test_one_invalid_schedule_prevents_all_declarations(cluster, caplog):
     broken = release(Cron("61 * * * *"), queue="b")[0]
     await start(cluster, [*release(HOURLY), broken])
     await cluster.advance(minutes=1)
@@ -304,7 +312,7 @@ async def test_one_invalid_schedule_declares_none(cluster, caplog):
     assert "the periodic task 'report' is invalid: schedule.expression" in error
 
 
-async def test_a_worker_that_starts_during_an_outage_declares_afterwards(cluster):
+async def test_worker_that_starts_during_an_outage_declares_its_schedules_afterwards(cluster):
     with cluster.unreachable():
         await start(cluster, release(HOURLY))
         await cluster.advance(minutes=1)
@@ -312,7 +320,7 @@ async def test_a_worker_that_starts_during_an_outage_declares_afterwards(cluster
     assert await expression(cluster) == HOURLY.expression
 
 
-async def test_any_task_name_gives_a_distinct_job(cluster):
+async def test_every_task_name_maps_to_a_distinct_job_name(cluster):
     names = ["größe", "grüße", "x" * 100, "x" * 101]
     tasks = [task(name=name, schedule=HOURLY)(lambda: None) for name in names]
     assert await declare(cluster, tasks) == [(job_name(each), "created") for each in tasks]
@@ -330,7 +338,9 @@ def application(queue, *, periodic=True):
 
 
 @pytest.mark.parametrize("periodic", [True, False])
-async def test_applications_with_one_module_name_leave_each_other_alone(cluster, caplog, periodic):
+async def test_applications_with_the_same_module_name_do_not_affect_each_others_schedules(
+    cluster, caplog, periodic
+):
     shop, crm = application("shop"), application("crm", periodic=periodic)
     await start(cluster, shop)
     await start(cluster, crm)
@@ -381,7 +391,7 @@ async def test_a_declaration_leaves_out_queues_for_a_node_that_rejects_them(clus
     assert await declare(cluster, release(HOURLY)) == [(NAME, "created")]
 
 
-async def test_a_submit_warns_that_nothing_runs_now_and_names_what_does(cluster):
+async def test_submit_of_a_periodic_task_warns_that_it_does_not_run_now(cluster):
     @task(schedule=DAILY)
     async def sync(full: bool = False) -> bool:
         return full

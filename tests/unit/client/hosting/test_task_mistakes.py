@@ -15,13 +15,13 @@ def reject():
     raise NonRetryable("no such user")
 
 
-def test_a_submit_without_a_client_says_so():
+def test_submit_without_a_client_raises_a_clear_error():
     with pytest.raises(TypeError, match=r"got int; write add\.submit\(client, "):
         add.submit(1, 2)
 
 
 @pytest.mark.timeball(tasks=[reject])
-def test_a_final_failure_says_so_and_its_traceback_begins_in_the_task(
+def test_final_failure_is_logged_as_final_with_a_traceback_starting_in_the_task(
     timeball_sync_cluster, caplog
 ):
     with pytest.raises(TaskFailed) as failure:

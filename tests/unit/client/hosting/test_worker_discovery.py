@@ -54,7 +54,7 @@ def worker(*arguments):
         ),
     ],
 )
-def test_a_broken_module_gets_one_line_with_its_place(write, text, message):
+def test_broken_task_module_is_reported_in_one_line_with_its_location(write, text, message):
     write("tasks", text)
     result = worker("shop.tasks")
     assert result.exit_code == 1
@@ -78,7 +78,7 @@ def test_a_broken_module_gets_one_line_with_its_place(write, text, message):
         ("--exec true --processes 2", "--processes requires a module with tasks"),
     ],
 )
-def test_wrong_arguments_are_named(write, arguments, message):
+def test_invalid_worker_arguments_are_named_in_the_error(write, arguments, message):
     write("a", SEND)
     write("b", SEND)
     result = worker(*arguments.split())

@@ -33,7 +33,7 @@ async def test_a_command_gets_the_environment_of_cron_and_none_of_the_workers(mo
     assert await run(Command(shown)) == f"/bin/sh /usr/bin:/bin {home} {home} {name} {name} 7 []"
 
 
-async def test_a_job_sets_shell_home_variables_and_input_but_not_its_user_name(tmp_path):
+async def test_job_sets_shell_home_variables_and_stdin_but_not_its_user_name(tmp_path):
     env = {"SHELL": "/bin/bash", "HOME": str(tmp_path), "A": "$B c", "LOGNAME": "other"}
     command = Command('echo "$0 $PWD $A $LOGNAME"; cat', ME.pw_name, env, "größe\n")
     assert await run(command) == f"/bin/bash {tmp_path} $B c {ME.pw_name}\ngröße"
@@ -47,7 +47,9 @@ async def test_a_job_sets_shell_home_variables_and_input_but_not_its_user_name(t
         ({"env": {"SHELL": "/nonexistent"}}, "cannot start '/nonexistent'"),
     ],
 )
-async def test_a_command_is_not_run_in_any_other_way_than_its_job_says(tmp_path, fields, message):
+async def test_command_is_refused_rather_than_run_differently_from_its_job_settings(
+    tmp_path, fields, message
+):
     with pytest.raises(CommandNotStarted, match=message):
         await run(Command(f"touch {tmp_path}/ran", **fields))
     assert not list(tmp_path.iterdir())
@@ -60,7 +62,7 @@ def _either_watcher(request, monkeypatch):
 
 
 @pytest.mark.usefixtures("_either_watcher")
-async def test_background_work_continues_as_under_cron(tmp_path):
+async def test_background_processes_of_a_command_keep_running_as_under_cron(tmp_path):
     assert await run(Command("(sleep 0.05; echo late) &")) == "late"
     wait = "for _ in $(seq 3000); do test -e go && break; sleep 0.01; done"
     await run(Command(f"({wait}; touch done) >/dev/null 2>&1 &", env={"HOME": str(tmp_path)}))
@@ -77,7 +79,9 @@ async def test_a_time_limit_stops_background_work_that_holds_the_output():
             await run(Command("sleep 30 &"), timeout_ms=100)
 
 
-async def test_an_account_without_a_home_directory_starts_in_the_root(monkeypatch):
+async def test_command_for_a_user_without_a_home_directory_starts_in_the_root_directory(
+    monkeypatch,
+):
     homeless = pwd.struct_passwd((*ME[:5], "/nonexistent", ME.pw_shell))
     monkeypatch.setattr(job_command, "_own_account", lambda: homeless)
     assert await run(Command("echo $PWD $HOME")) == "/ /nonexistent"

@@ -82,7 +82,7 @@ def is_gone(pid: int) -> bool:
     return state_of(pid) in "ZX"
 
 
-async def test_the_payload_is_json_on_the_standard_input() -> None:
+async def test_command_receives_the_payload_as_json_on_stdin() -> None:
     assert await CommandRunner("cat")(context({"to": "ann", "n": [1, None]})) == {
         "to": "ann",
         "n": [1, None],
@@ -99,19 +99,21 @@ async def test_a_command_need_not_read_a_payload_larger_than_a_pipe() -> None:
     assert await CommandRunner("wc -c")(context(large)) == 60_000 * 6 + 3
 
 
-async def test_the_environment_tells_the_execution_and_holds_the_workers_own(monkeypatch) -> None:
+async def test_command_environment_has_the_execution_details_and_the_workers_variables(
+    monkeypatch,
+) -> None:
     monkeypatch.setenv("OF_THE_WORKER", "kept")
     told = 'echo "$TIMEBALL_TOKEN $TIMEBALL_ATTEMPT $TIMEBALL_IDEMPOTENCY_KEY $OF_THE_WORKER"'
     assert await CommandRunner(told)(context()) == "4097 2 night-7 kept"
 
 
-async def test_the_payload_is_never_part_of_the_command(tmp_path: Path) -> None:
+async def test_payload_is_never_interpolated_into_the_command(tmp_path: Path) -> None:
     evil = f"$(touch {tmp_path}/x); `touch {tmp_path}/x`; '; touch {tmp_path}/x; '"
     assert await CommandRunner("cat")(context(evil, idempotency_key=evil)) == evil
     assert not is_there(tmp_path / "x")
 
 
-async def test_output_without_end_is_bounded() -> None:
+async def test_endless_command_output_is_bounded() -> None:
     result = await CommandRunner("yes | head -c 3000000; echo last")(context())
     assert isinstance(result, str)
     assert result.startswith("[")
@@ -131,7 +133,7 @@ async def test_output_without_end_is_bounded() -> None:
         ("/there/is/no/such/program", CommandFailed, "exit code 127: "),
     ],
 )
-async def test_exit_codes_are_outcomes(script, kind, message) -> None:
+async def test_command_exit_codes_map_to_attempt_outcomes(script, kind, message) -> None:
     with pytest.raises(kind) as raised:
         await CommandRunner(script, retry_after_ms=777)(context())
     assert str(raised.value).startswith(message)
@@ -140,7 +142,7 @@ async def test_exit_codes_are_outcomes(script, kind, message) -> None:
         assert raised.value.after_ms == 777
 
 
-async def test_chosen_codes_are_for_good_and_replace_65() -> None:
+async def test_custom_fatal_exit_codes_replace_the_default_65() -> None:
     runner = CommandRunner('exit "$TIMEBALL_ATTEMPT"', fatal={3, 4})
     with pytest.raises(CommandRefused):
         await runner(context(attempt=4))
@@ -148,7 +150,7 @@ async def test_chosen_codes_are_for_good_and_replace_65() -> None:
         await runner(context(attempt=65))
 
 
-async def test_a_message_ends_with_the_last_words_of_a_long_complaint() -> None:
+async def test_failure_message_keeps_the_end_of_long_stderr_output() -> None:
     script = "yes no | head -c 3000000 >&2; echo at last >&2; exit 9"
     with pytest.raises(CommandFailed) as raised:
         await CommandRunner(script)(context())
@@ -157,7 +159,7 @@ async def test_a_message_ends_with_the_last_words_of_a_long_complaint() -> None:
     assert len(str(raised.value)) < 2_000
 
 
-async def test_what_can_not_be_told_starts_nothing(tmp_path: Path) -> None:
+async def test_unencodable_payload_or_key_fails_before_the_command_starts(tmp_path: Path) -> None:
     runner = CommandRunner(f"touch {tmp_path}/started")
     for wrong in (context({(1, 2): 3}), context(idempotency_key="a\0b")):
         with pytest.raises(NotTold):
@@ -165,19 +167,21 @@ async def test_what_can_not_be_told_starts_nothing(tmp_path: Path) -> None:
     assert not is_there(tmp_path / "started")
 
 
-async def test_a_command_out_of_time_is_ended_and_may_say_something(tmp_path: Path) -> None:
+async def test_timed_out_command_is_terminated_and_its_output_is_reported(tmp_path: Path) -> None:
     script = f"trap 'echo interrupted >&2; exit 0' TERM; echo $$ > {tmp_path}/pid; sleep 600 & wait"
     with pytest.raises(CommandTimedOut, match=r"timed out after 300 ms.*: interrupted"):
         await CommandRunner(script, timeout_ms=300, grace_ms=20_000)(context())
     assert is_gone(int(text_of(tmp_path / "pid")))
 
 
-async def test_the_jobs_own_timeout_counts_too() -> None:
+async def test_job_timeout_also_limits_the_command() -> None:
     with pytest.raises(CommandTimedOut, match="timed out after 400 ms"):
         await CommandRunner("sleep 600", grace_ms=20_000)(context(timeout_ms=500))
 
 
-async def test_who_ignores_sigterm_is_killed_with_its_whole_group(tmp_path: Path) -> None:
+async def test_command_that_ignores_sigterm_is_killed_with_its_process_group(
+    tmp_path: Path,
+) -> None:
     script = (
         f"trap '' TERM; sleep 600 & echo $! > {tmp_path}/other; echo $$ > {tmp_path}/first; wait"
     )
@@ -189,7 +193,7 @@ async def test_who_ignores_sigterm_is_killed_with_its_whole_group(tmp_path: Path
     await until(lambda: all(map(is_gone, pids)))
 
 
-async def test_a_stopped_command_hears_sigterm(tmp_path: Path) -> None:
+async def test_stopped_command_receives_sigterm(tmp_path: Path) -> None:
     script = (
         f"trap 'echo told > {tmp_path}/told; exit' TERM; echo $$ > {tmp_path}/pid; "
         "kill -STOP $$; sleep 600"
@@ -206,7 +210,9 @@ async def test_a_stopped_command_hears_sigterm(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("why", ["lost", "cancelled"])
-async def test_a_lost_or_cancelled_execution_gets_the_whole_grace(tmp_path: Path, why) -> None:
+async def test_command_of_a_lost_or_cancelled_execution_gets_the_full_grace_period(
+    tmp_path: Path, why
+) -> None:
     """With the grace for a stop, this command would be killed before it has cleaned up."""
     script = (
         f"trap 'sleep 1.2; echo clean > {tmp_path}/clean; exit' TERM; echo > {tmp_path}/up; "
@@ -226,11 +232,11 @@ async def test_a_lost_or_cancelled_execution_gets_the_whole_grace(tmp_path: Path
     assert is_there(tmp_path / "clean")
 
 
-def test_the_grace_for_a_stop_fits_into_the_workers() -> None:
+def test_command_stop_grace_is_shorter_than_the_worker_cancel_grace() -> None:
     assert command.STOP_GRACE_MS < CANCEL_GRACE_MS
 
 
-async def test_a_second_cancellation_ends_everything_at_once(tmp_path: Path) -> None:
+async def test_second_cancellation_kills_the_command_at_once(tmp_path: Path) -> None:
     script = f"trap '' TERM; echo $$ > {tmp_path}/pid; while :; do sleep 0.05; done"
     state = context()
     state.cancelled.set()
@@ -245,14 +251,16 @@ async def test_a_second_cancellation_ends_everything_at_once(tmp_path: Path) -> 
     assert is_gone(pid)
 
 
-async def test_what_a_command_leaves_in_the_background_ends_with_it(tmp_path: Path) -> None:
+async def test_background_processes_are_killed_when_the_command_ends(tmp_path: Path) -> None:
     script = f"sleep 600 & echo $! > {tmp_path}/left; echo done"
     assert await CommandRunner(script)(context()) == "done"
     left = int(text_of(tmp_path / "left"))
     await until(lambda: is_gone(left))
 
 
-async def test_who_leaves_the_group_holds_nothing_up(tmp_path: Path, monkeypatch) -> None:
+async def test_process_that_leaves_the_group_does_not_block_the_result(
+    tmp_path: Path, monkeypatch
+) -> None:
     """It has the output in its hands, for ever; what was written before is the result."""
     monkeypatch.setattr(process_group, "OUTPUT_DRAIN_S", 0.2)
     leaves = (
@@ -287,7 +295,7 @@ def started(monkeypatch) -> list[subprocess.Popen[bytes]]:
     return processes
 
 
-async def test_nothing_stays_open_or_unreaped(started) -> None:
+async def test_command_leaves_no_open_descriptor_or_zombie_process(started) -> None:
     before = open_files()
     for script in ("true", "exit 3", "kill -KILL $$"):
         for _ in range(5):
@@ -298,7 +306,7 @@ async def test_nothing_stays_open_or_unreaped(started) -> None:
     assert all(state_of(process.pid) == "X" for process in started)
 
 
-async def test_a_command_that_can_not_start_leaves_nothing(monkeypatch, started) -> None:
+async def test_command_that_cannot_start_leaks_nothing(monkeypatch, started) -> None:
     before = open_files()
     with monkeypatch.context() as patched:
         patched.setattr(process_group, "SHELL", "/there/is/no/shell")
@@ -341,6 +349,6 @@ async def test_many_commands_run_at_once() -> None:
         ("true", {"fatal": [75]}, "and not 75"),
     ],
 )
-def test_wrong_settings_are_refused(text, options, message) -> None:
+def test_invalid_command_runner_settings_are_rejected(text, options, message) -> None:
     with pytest.raises(ValueError, match=message):
         CommandRunner(text, **options)

@@ -27,7 +27,7 @@ def delivery(**fields) -> Delivery:
 # --- facts -----------------------------------------------------------------------------------
 
 
-def test_the_environment_tells_every_fact() -> None:
+def test_environment_variables_include_every_execution_detail() -> None:
     assert execution_env.environment(delivery()) == {
         "TIMEBALL_EXECUTION_ID": "7-1764480000000",
         "TIMEBALL_JOB_ID": "7",
@@ -56,7 +56,7 @@ def test_a_step_gets_its_workflow_and_the_time_of_a_scheduled_run() -> None:
     ]
 
 
-def test_headers_tell_every_fact() -> None:
+def test_webhook_headers_include_every_execution_detail() -> None:
     told = execution_env.headers(delivery(idempotency_key="night 7"))
     assert told["Idempotency-Key"] == "night%207"
     assert told["Timeball-Execution-Id"] == "7-1764480000000"
@@ -64,19 +64,19 @@ def test_headers_tell_every_fact() -> None:
     assert len(told) == len(execution_env.FIELDS)
 
 
-def test_a_fact_that_no_environment_can_hold_is_named() -> None:
+def test_value_invalid_in_an_environment_variable_is_named_in_the_error() -> None:
     with pytest.raises(execution_env.NotTold, match="TIMEBALL_IDEMPOTENCY_KEY"):
         execution_env.environment(delivery(idempotency_key="a\0b"))
 
 
-def test_no_two_keys_become_one_header() -> None:
+def test_header_encoding_of_idempotency_keys_is_collision_free() -> None:
     keys = ["é", "%C3%A9", "a b", "a%20b", "a+b", "a\r\nb", "a", "A", "a\0"]
     told = [execution_env.encode_header_value(key) for key in keys]
     assert len(set(told)) == len(keys)
     assert all(text.isascii() and text.isprintable() and " " not in text for text in told)
 
 
-def test_a_payload_without_json_is_refused_for_good() -> None:
+def test_payload_without_a_json_form_fails_permanently() -> None:
     assert execution_env.payload_json({"a": [1, None, b"x"]}) == b'{"a":[1,null,"eA=="]}'
     with pytest.raises(execution_env.NotTold, match="cannot be encoded as JSON"):
         execution_env.payload_json({(1, 2): 3})
@@ -102,12 +102,12 @@ def test_a_payload_without_json_is_refused_for_good() -> None:
         (b"[" * 5_000, "[" * 5_000),
     ],
 )
-def test_an_output_becomes_json_or_text(output, result) -> None:
+def test_command_output_is_parsed_as_json_or_kept_as_text(output, result) -> None:
     assert result_of(output) == result
 
 
 @pytest.mark.parametrize("output", [b"x" * 70_000, b"\xff" * 65_000, b"\xe2\x82\xac" * 30_000])
-def test_a_long_output_keeps_its_end_and_says_so(output) -> None:
+def test_long_output_keeps_its_end_and_is_marked_as_truncated(output) -> None:
     tail = Tail(MAX_OUTPUT_BYTES)
     for start in range(0, len(output), 997):
         tail.add(output[start : start + 997])
@@ -118,7 +118,7 @@ def test_a_long_output_keeps_its_end_and_says_so(output) -> None:
     assert "bytes left out] " in result
 
 
-def test_json_of_which_a_part_is_missing_is_no_json() -> None:
+def test_truncated_json_output_is_kept_as_text() -> None:
     assert result_of(b"17", dropped=5) == "[5 bytes left out] 17"
 
 
@@ -129,14 +129,14 @@ def test_json_that_grows_over_the_limit_becomes_text() -> None:
     assert isinstance(result, str)
 
 
-def test_a_tail_is_bounded() -> None:
+def test_output_tail_keeps_only_the_last_bytes() -> None:
     tail = Tail(4)
     for part in (b"ab", b"cde", b"", b"fghijkl"):
         tail.add(part)
     assert (tail.kept, tail.dropped) == (b"ijkl", 8)
 
 
-def test_last_words() -> None:
+def test_tail_text_strips_whitespace_and_keeps_the_end() -> None:
     assert tail_text(b"  no such file \n", 80) == "no such file"
     assert tail_text(b"0123456789", 4) == "…789"
 
@@ -155,14 +155,18 @@ def test_last_words() -> None:
         (2_000, None, 5_000, Timeouts(1_600, 200)),
     ],
 )
-def test_limits(timeout_ms, own_ms, grace_ms, expected) -> None:
+def test_attempt_timeouts_combine_the_job_and_runner_limits(
+    timeout_ms, own_ms, grace_ms, expected
+) -> None:
     assert attempt_timeouts(timeout_ms, own_ms, grace_ms) == expected
 
 
 @pytest.mark.parametrize("timeout_ms", [100, 1_000, 5_000, 7_000, 60_000, 3_600_000])
 @pytest.mark.parametrize("own_ms", [None, 1, 950, 5_500, 53_999, 54_001])
 @pytest.mark.parametrize("grace_ms", [0, 500, 5_000, 100_000])
-def test_an_attempt_is_over_before_the_cluster_ends_it(timeout_ms, own_ms, grace_ms) -> None:
+def test_runner_timeout_plus_grace_ends_before_the_job_timeout(
+    timeout_ms, own_ms, grace_ms
+) -> None:
     bound = attempt_timeouts(timeout_ms, own_ms, grace_ms)
     assert bound.run_ms is not None
     assert bound.run_ms > 0
@@ -174,7 +178,7 @@ def test_an_attempt_is_over_before_the_cluster_ends_it(timeout_ms, own_ms, grace
 # --- pace ------------------------------------------------------------------------------------
 
 
-def test_a_busy_server_is_left_alone_and_then_asked_less() -> None:
+def test_throttle_pauses_for_a_busy_server_and_halves_its_window() -> None:
     pace = Throttle(8)
     for _ in range(8):
         assert pace.wait_ms(0) == 0
@@ -195,7 +199,7 @@ def test_a_busy_server_is_left_alone_and_then_asked_less() -> None:
     assert pace.window == 8
 
 
-def test_there_is_always_one_request_and_no_pause_without_end() -> None:
+def test_throttle_keeps_a_window_of_one_and_caps_its_pause() -> None:
     pace = Throttle(1)
     pace.back_off(0, 10**9)
     assert pace.window == 1
@@ -224,7 +228,7 @@ WALL_MS = 1_764_480_000_000
         ("Sun, 99 Nov 2025 05:19:00 GMT", 777),
     ],
 )
-def test_retry_after(header, expected) -> None:
+def test_retry_after_header_is_parsed_to_a_delay(header, expected) -> None:
     assert http_status.retry_after(header, WALL_MS, 777) == expected
 
 
@@ -246,7 +250,7 @@ def outcome_of(status, body=b"", *, cut=False, location="", fatal=http_status.FA
     )
 
 
-def test_a_success_gives_its_body() -> None:
+def test_successful_response_body_becomes_the_result() -> None:
     assert outcome_of(200, b'{"id": 3}') == {"id": 3}
     assert outcome_of(204) is None
     assert outcome_of(202, b"done") == "done"
@@ -254,31 +258,31 @@ def test_a_success_gives_its_body() -> None:
 
 
 @pytest.mark.parametrize("status", [429, 503])
-def test_a_busy_server_sets_the_next_attempt(status) -> None:
+def test_busy_response_sets_the_delay_of_the_next_attempt(status) -> None:
     with pytest.raises(http_status.ServerBusy, match=f"status {status}: no") as raised:
         outcome_of(status, b"no")
     assert raised.value.after_ms == 5
 
 
 @pytest.mark.parametrize("status", sorted(http_status.FATAL_STATUSES))
-def test_what_is_wrong_with_the_request_is_for_good(status) -> None:
+def test_client_error_status_fails_the_job_permanently(status) -> None:
     with pytest.raises(http_status.RequestRefused):
         outcome_of(status)
 
 
 @pytest.mark.parametrize("status", [401, 403, 404, 408, 409, 423, 500, 501, 502, 504])
-def test_what_may_pass_is_a_failure(status) -> None:
+def test_transient_error_status_is_a_retryable_failure(status) -> None:
     with pytest.raises(http_status.RequestFailed, match=f"status {status}: why"):
         outcome_of(status, b"why")
 
 
-def test_the_user_chooses_what_is_for_good() -> None:
+def test_custom_fatal_statuses_replace_the_defaults() -> None:
     with pytest.raises(http_status.RequestRefused):
         outcome_of(404, fatal={404})
     with pytest.raises(http_status.RequestFailed):
         outcome_of(400, fatal={404})
 
 
-def test_a_redirect_is_named_and_not_followed() -> None:
+def test_redirect_status_is_reported_and_not_followed() -> None:
     with pytest.raises(http_status.RequestFailed, match="redirect to /there"):
         outcome_of(302, location="/there")

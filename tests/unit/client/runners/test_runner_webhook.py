@@ -50,7 +50,7 @@ def now() -> float:
     return asyncio.get_running_loop().time()
 
 
-def test_the_payload_is_the_body_and_the_facts_are_headers(kit) -> None:
+def test_webhook_sends_the_payload_as_body_and_execution_details_as_headers(kit) -> None:
     seen = []
 
     async def handle(request):
@@ -72,7 +72,7 @@ def test_the_payload_is_the_body_and_the_facts_are_headers(kit) -> None:
     kit.run(scenario())
 
 
-def test_http_09_a_redirect_is_not_followed(kit) -> None:
+def test_webhook_does_not_follow_redirects(kit) -> None:
     paths = []
 
     async def handle(request):
@@ -88,7 +88,7 @@ def test_http_09_a_redirect_is_not_followed(kit) -> None:
     kit.run(scenario())
 
 
-def test_statuses_become_outcomes(kit) -> None:
+def test_webhook_statuses_map_to_attempt_outcomes(kit) -> None:
     async def handle(request):
         return web.Response(status=int(request.headers["Timeball-Attempt"]), text="so it is")
 
@@ -106,7 +106,7 @@ def test_statuses_become_outcomes(kit) -> None:
     kit.run(scenario())
 
 
-def test_a_busy_server_is_left_alone_for_as_long_as_it_says(kit) -> None:
+def test_webhook_pauses_for_the_retry_after_of_a_busy_server(kit) -> None:
     arrived = []
 
     async def handle(request):
@@ -127,7 +127,7 @@ def test_a_busy_server_is_left_alone_for_as_long_as_it_says(kit) -> None:
     kit.run(scenario())
 
 
-def test_after_it_was_busy_fewer_requests_are_under_way(kit) -> None:
+def test_webhook_lowers_its_concurrency_after_a_busy_response(kit) -> None:
     in_flight, most = 0, []
 
     async def handle(request):
@@ -150,7 +150,7 @@ def test_after_it_was_busy_fewer_requests_are_under_way(kit) -> None:
     kit.run(scenario())
 
 
-def test_who_can_not_wait_for_a_busy_server_is_tried_again_later(kit) -> None:
+def test_execution_that_cannot_wait_for_a_busy_server_is_retried_later(kit) -> None:
     async def handle(request):
         return web.Response(status=503, headers={"Retry-After": "30"})
 
@@ -167,7 +167,7 @@ def test_who_can_not_wait_for_a_busy_server_is_tried_again_later(kit) -> None:
     kit.run(scenario())
 
 
-def test_a_waiting_execution_can_be_cancelled(kit) -> None:
+def test_execution_waiting_for_a_busy_server_can_be_cancelled(kit) -> None:
     async def handle(request):
         return web.Response(status=503, headers={"Retry-After": "30"})
 
@@ -193,7 +193,7 @@ def test_a_waiting_execution_can_be_cancelled(kit) -> None:
         ({}, {}, 30_000),
     ],
 )
-def test_a_server_that_hangs(kit, options, fields, run_ms) -> None:
+def test_webhook_request_to_a_hanging_server_times_out(kit, options, fields, run_ms) -> None:
     async def handle(request):
         await asyncio.Event().wait()
 
@@ -208,7 +208,7 @@ def test_a_server_that_hangs(kit, options, fields, run_ms) -> None:
     kit.run(scenario())
 
 
-def test_a_body_without_end_is_cut(kit) -> None:
+def test_endless_webhook_response_body_is_truncated(kit) -> None:
     async def handle(request):
         response = web.StreamResponse()
         await response.prepare(request)
@@ -225,7 +225,7 @@ def test_a_body_without_end_is_cut(kit) -> None:
     kit.run(scenario())
 
 
-def test_connections_that_break_or_are_refused(kit) -> None:
+def test_broken_or_refused_webhook_connection_raises_request_broken(kit) -> None:
     async def handle(request):
         request.transport.abort()
         return web.Response()
@@ -242,7 +242,7 @@ def test_connections_that_break_or_are_refused(kit) -> None:
 
 
 @pytest.mark.parametrize("trusted", [True, False])
-def test_a_server_is_verified(kit, trusted) -> None:
+def test_webhook_verifies_the_server_certificate(kit, trusted) -> None:
     async def handle(request):
         return web.Response(text="in confidence")
 
@@ -295,10 +295,10 @@ def test_a_payload_without_json_is_not_sent(kit) -> None:
         ("http://a/", {"extra_headers": {"idempotency-key": "x"}}, "Idempotency-Key is set"),
     ],
 )
-def test_wrong_settings_are_refused(url, options, message) -> None:
+def test_invalid_webhook_settings_are_rejected(url, options, message) -> None:
     with pytest.raises(ValueError, match=message):
         WebhookRunner(url, most=1, **options)
 
 
-def test_headers_of_ones_own() -> None:
+def test_valid_custom_headers_are_accepted() -> None:
     check_headers({"Authorization": "Bearer abc.def", "X-Empty": ""})

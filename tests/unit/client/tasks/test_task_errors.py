@@ -36,17 +36,17 @@ async def test_a_non_retryable_error_covers_its_subclasses(listed, reason):
 
 
 @pytest.mark.slow
-async def test_a_subclass_is_recognised_in_a_process():
+async def test_non_retryable_subclass_is_recognised_in_a_process_handler():
     failure = await failure_of(errors.decline_in_process, ("Declined",))
     assert (failure.error_type, len(failure.execution.attempts)) == ("CardDeclined", 1)
 
 
-async def test_a_base_class_does_not_cover_retry_later():
+async def test_non_retryable_base_class_does_not_match_retry_later():
     failure = await failure_of(errors.postpone, (Exception,))
     assert len(failure.execution.attempts) == 2
 
 
-async def test_middleware_does_not_change_the_type_of_an_exit():
+async def test_middleware_does_not_change_the_error_type_of_system_exit():
     @task
     def leave():
         raise SystemExit(3)
@@ -57,6 +57,6 @@ async def test_middleware_does_not_change_the_type_of_an_exit():
     assert (await failure_of(leave, (), middleware=[passing])).error_type == "SystemExit"
 
 
-async def test_a_class_that_is_no_exception_is_rejected():
+async def test_non_exception_class_in_non_retryable_errors_is_rejected():
     with pytest.raises(InvalidRequest, match=r"non_retryable_errors\[0\]: int is not an exception"):
         await failure_of(errors.postpone, (int,))

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from timeball.client import task
 
 
-def test_an_ordinary_job_makes_no_call_between_its_handler_and_its_function():
+def test_ordinary_job_adds_no_call_between_its_handler_and_the_task_function():
     @task
     def double(n: int) -> int:
         return 2 * n

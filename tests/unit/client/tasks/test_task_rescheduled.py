@@ -52,7 +52,7 @@ async def test_the_handle_of_a_recurring_job_follows_its_new_schedule(client, ma
     assert await job.result() == 42
 
 
-async def test_following_a_job_does_not_extend_the_wait(client):
+async def test_following_a_rescheduled_job_does_not_extend_the_result_wait(client):
     job = await answer.with_options(schedule=After(HOUR)).submit(client)
     waiting = asyncio.ensure_future(client.wait(job.execution_id, wait_ms=10_000))
     await asyncio.sleep(8)

@@ -78,7 +78,7 @@ def test_a_sync_client_gives_results_and_remote_tracebacks():
     assert len(error.execution.attempts) == 2
 
 
-def test_a_job_without_a_result_says_why():
+def test_result_of_a_job_that_did_not_succeed_raises_with_the_reason():
     with SyncVirtualCluster() as cluster:
         client = cluster.client()
         job = divide.submit(client, 1, 1)
@@ -92,7 +92,7 @@ def test_a_job_without_a_result_says_why():
             divide.result(client, "99" + job.execution_id)
 
 
-def test_a_duplicate_gives_the_result_of_the_first_job():
+def test_duplicate_submit_returns_the_result_of_the_first_job():
     once = divide.with_options(idempotency_key="k")
     with SyncVirtualCluster() as cluster, cluster.working(lambda c: Worker(c, tasks=[divide])):
         client = cluster.client()
@@ -119,7 +119,7 @@ async def test_a_wrong_return_annotation_fails_only_the_typed_result(annotation,
         assert (await client.execution(job.execution_id)).result == "seven"
 
 
-async def test_it_still_works_as_a_job_created():
+async def test_job_handle_still_behaves_like_job_created():
     async with VirtualCluster() as cluster:
         job = await asyncio.create_task(divide.submit(cluster.client(), 1, 1))
     plain = JobCreated(*msgspec.structs.astuple(job))
@@ -143,7 +143,7 @@ async def test_it_still_works_as_a_job_created():
         job.job_id = "9"
 
 
-async def test_a_test_double_can_stand_in_for_the_client():
+async def test_submit_accepts_a_test_double_as_the_client():
     for client in (Mock(), Mock(spec=SyncClient)):
         assert divide.submit(client, 1, 2) is client.create.return_value
     for client in (AsyncMock(), AsyncMock(spec=Client)):

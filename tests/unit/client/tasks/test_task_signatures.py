@@ -85,13 +85,13 @@ async def run(chosen, *args, **kwargs):
         (list[Annotated[Order | Line, Field(discriminator="kind")]], [LINE, ORDER]),
     ],
 )
-async def test_models_arrive_and_return_equal(annotation, value):
+async def test_pydantic_models_round_trip_as_arguments_and_results(annotation, value):
     seen = []
     assert await run(echoing(annotation, seen), value) == value
     assert seen == [value]
 
 
-async def test_a_model_keeps_its_unset_fields_and_the_types_in_untyped_ones():
+async def test_pydantic_model_keeps_unset_fields_and_the_types_of_untyped_fields():
     seen, order = [], Order(notes={"at": (datetime(2026, 1, 1, tzinfo=UTC), 2)})
     await run(echoing(Order, seen), order)
     assert (seen[0].id, seen[0].notes) == (order.id, order.notes)
@@ -109,7 +109,7 @@ async def test_a_model_keeps_its_unset_fields_and_the_types_in_untyped_ones():
         (Order | Line, 5, "echo.value: .*Order"),
     ],
 )
-def test_a_model_that_would_change_is_rejected_by_name(annotation, value, says):
+def test_model_that_would_not_round_trip_is_rejected_by_name(annotation, value, says):
     with pytest.raises(InvalidRequest, match=says):
         echoing(annotation).envelope(value)
 
@@ -155,7 +155,7 @@ def test_tasks_work_without_importing_pydantic():
 
 
 @pytest.mark.parametrize("method", ["delay", "apply_async"])
-def test_a_celery_method_points_to_submit(method):
+def test_celery_style_method_raises_an_error_that_points_to_submit(method):
     @task
     def send(to: str) -> None: ...
 

@@ -160,7 +160,7 @@ async def test_a_value_arrives_equal_as_an_argument_a_result_and_an_output(annot
     ],
     ids=lambda parameter: str(parameter)[:30],
 )
-async def test_a_result_that_would_change_raises_for_each_reader(annotation, value, says):
+async def test_result_that_would_not_round_trip_raises_for_each_reader(annotation, value, says):
     give = giving(value, annotation)
     with pytest.raises(TypeError, match=f"task 'give'.*{says}"):
         await result_of(give)
@@ -180,7 +180,7 @@ async def test_a_result_that_would_change_raises_for_each_reader(annotation, val
         (Dog, Dog("a"), Cat | Dog),
     ],
 )
-async def test_an_output_arrives_equal_under_another_annotation(returned, value, wanted):
+async def test_step_output_arrives_equal_under_a_different_annotation(returned, value, wanted):
     assert await output_of(giving(value, returned), wanted) == value
     assert await output_of(giving(value, returned), list[wanted], listed=True) == [value] * 2
 
@@ -199,7 +199,7 @@ async def test_the_annotation_chooses_the_container_of_a_list_of_outputs(wanted,
         (int, -1, PositiveInt, "greater than 0"),
     ],
 )
-async def test_an_output_is_checked_like_any_argument(returned, value, wanted, says):
+async def test_step_output_is_validated_like_any_argument(returned, value, wanted, says):
     with pytest.raises(WorkflowFailed, match=rf"take\.value: .*{says}"):
         await output_of(giving(value, returned), wanted)
 
@@ -243,7 +243,7 @@ async def test_an_unchecked_result_is_converted_to_the_annotation_of_its_reader(
     ],
     ids=lambda parameter: str(parameter)[:30],
 )
-def test_a_constraint_is_checked_at_the_submit(annotation, good, bad, says):
+def test_argument_constraint_is_checked_at_submit(annotation, good, bad, says):
     take = taking(annotation)
     call = take.envelope(good)
     assert take.arguments(call.args, call.types) == {"value": good}
@@ -256,7 +256,7 @@ def test_a_worker_checks_constraints_too():
         taking(PositiveInt).arguments({"value": -1})
 
 
-async def test_the_stored_result_is_plain_for_other_readers():
+async def test_stored_result_is_plain_data_for_untyped_readers():
     give = giving((DAY, 1))
     async with VirtualCluster() as cluster, Worker(client := cluster.client(), tasks=[give]):
         run = await Workflow(give.step()).submit(client)
@@ -266,7 +266,7 @@ async def test_the_stored_result_is_plain_for_other_readers():
     assert step.result == execution.result == ["2030-01-02", 1]
 
 
-async def test_a_result_is_restored_from_a_node_that_returns_it_as_it_was_reported(kit):
+async def test_typed_result_is_restored_when_a_node_returns_it_as_reported(kit):
     reported = {"$types": {"hints": [["date", "result"]]}, "value": "2030-01-02"}
     step = {"workflow_id": "wf-1", "name": "take"}
     step["parents"] = [{"step": "give", "state": "succeeded", "result": reported}]

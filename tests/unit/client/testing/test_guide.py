@@ -16,7 +16,7 @@ filterwarnings = error
 """
 
 
-def test_the_examples_of_the_guide_pass_as_written(tmp_path: Path) -> None:
+def test_examples_of_the_testing_guide_pass_as_written(tmp_path: Path) -> None:
     blocks = re.findall(r"^```python\n(.*?)^```", PAGE.read_text("utf-8"), re.DOTALL | re.MULTILINE)
     assert len(blocks) == 4
     (tmp_path / "pytest.ini").write_text(CONFIGURATION)

@@ -55,14 +55,14 @@ def client(cluster):
         (Union([AtRule([NOON])]), "01T12:00:00.000"),
     ],
 )
-def test_schedules(client, schedule, first):
+def test_schedules_accept_datetime_timedelta_and_zoneinfo_values(client, schedule, first):
     expected = f"2030-01-{first}Z"
     fires = client.preview_schedule(schedule, after=START).fires
     assert next(fire for fire in fires if not fire.excluded).nominal_at == expected
     assert client.create_many([NewJob(schedule=schedule)])[0].next_fires[0] == expected
 
 
-def test_options_filters_and_the_worker_protocol(cluster, client):
+def test_job_options_filters_and_worker_calls_accept_python_time_types(cluster, client):
     job = client.create(
         retry=Retry(max_attempts=2, backoff="list", delays_ms=(MINUTE,), max_ms=MINUTE),
         timeout_ms=MINUTE,
@@ -89,7 +89,7 @@ def test_options_filters_and_the_worker_protocol(cluster, client):
     assert len(client.backfill_job(put.job_id, start=START - MINUTE, until=START).created) == 1
 
 
-def test_an_aware_datetime_in_a_payload_a_progress_and_a_result(cluster, client):
+def test_aware_datetime_round_trips_in_payload_progress_and_result(cluster, client):
     async def later(context):
         context.progress({"at": NOON})
         return [context.payload["at"] + MINUTE, context.payload["zone"]]
@@ -118,20 +118,20 @@ def test_an_aware_datetime_in_a_payload_a_progress_and_a_result(cluster, client)
         ({"payload": {"a": [object()]}}, r"payload.a\[0\]: a value of type object"),
     ],
 )
-def test_what_is_ambiguous_is_refused_with_a_hint(client, options, says):
+def test_ambiguous_time_value_is_rejected_with_a_hint(client, options, says):
     with pytest.raises(InvalidRequest, match=says):
         client.create(**options)
     assert list(client.jobs()) == []
 
 
-def test_filters_refuse_epoch_seconds(client):
+def test_time_filters_reject_epoch_seconds(client):
     with pytest.raises(InvalidRequest, match=r"created_after: .*epoch seconds"):
         list(client.jobs(created_after=SECONDS))
     with pytest.raises(InvalidRequest, match=r"died_after: .*epoch seconds"):
         client.purge_matching(died_after=SECONDS)
 
 
-def test_the_client_warns_of_a_quartz_expression_where_it_is_called(client):
+def test_quartz_expression_warning_points_at_the_calling_line(client):
     with pytest.warns(UserWarning, match="Quartz.*mon-fri.*tue-sat") as caught:
         created = client.create(schedule=Cron("0 0 12 ? * 2-6"))
     assert [warning.filename for warning in caught] == [__file__]

@@ -39,7 +39,7 @@ async def send(to: str) -> str:
     return f"sent to {to}"
 
 
-def test_a_plain_test_creates_lets_time_pass_and_reads(cluster, client) -> None:
+def test_sync_virtual_cluster_creates_a_job_advances_time_and_reads_it(cluster, client) -> None:
     job = send.with_options(schedule=After(delay_ms=3_600_000)).submit(client, "ann")
     with cluster.working(lambda client: Worker(client, tasks=[send])) as worker:
         cluster.advance(minutes=59)
@@ -50,7 +50,7 @@ def test_a_plain_test_creates_lets_time_pass_and_reads(cluster, client) -> None:
     assert cluster.now.isoformat() == "2026-03-08T07:00:00+00:00"
 
 
-def test_retries_and_dead_letters(cluster, client) -> None:
+def test_sync_virtual_cluster_runs_retries_until_the_job_is_dead(cluster, client) -> None:
     job = send.submit(client, "nobody")
     with cluster.working(lambda client: Worker(client, tasks=[send])):
         assert cluster.run_due() == timedelta()
@@ -62,7 +62,7 @@ def test_retries_and_dead_letters(cluster, client) -> None:
         cluster.run_due(within=timedelta(seconds=1))
 
 
-def test_a_long_poll_of_the_test_lets_time_pass(cluster, client) -> None:
+def test_long_poll_in_a_sync_test_advances_virtual_time(cluster, client) -> None:
     client.create(schedule=Cron("0 * * * *"))
     cluster.advance_to("2026-03-08T06:59:40Z")
     [delivery] = client.claim(worker="w", wait_ms=60_000).executions
@@ -84,18 +84,18 @@ def test_a_handler_in_a_thread_uses_the_clusters_client(cluster, client) -> None
     assert threading.current_thread().name not in results
 
 
-def test_the_network_can_be_cut(cluster, client) -> None:
+def test_sync_virtual_cluster_network_can_be_cut(cluster, client) -> None:
     with cluster.unreachable(), pytest.raises(Unavailable, match="the network is disconnected"):
         client.create()
     client.create()
 
 
-async def test_it_refuses_to_run_within_a_loop() -> None:
+async def test_sync_virtual_cluster_refuses_to_run_inside_an_event_loop() -> None:
     with pytest.raises(RuntimeError, match="cannot be called from a running event loop"):
         SyncVirtualCluster().__enter__()
 
 
-def test_it_has_what_the_asynchronous_one_has() -> None:
+def test_sync_virtual_cluster_has_every_method_of_the_async_one() -> None:
     def public(kind: type) -> set[str]:
         return {name for name in vars(kind) if not name.startswith("_")}
 
@@ -106,7 +106,7 @@ def test_it_has_what_the_asynchronous_one_has() -> None:
         assert ours == theirs, name
 
 
-def test_events_are_told_to_plain_tests(client) -> None:
+def test_sync_virtual_cluster_streams_events(client) -> None:
     job = client.create()
     events = client.events(after="oldest")
     assert next(events).execution_id == job.execution_id

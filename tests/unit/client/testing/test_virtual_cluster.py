@@ -65,7 +65,9 @@ async def fail(_context: ExecutionContext) -> None:
 # --- time --------------------------------------------------------------------------------------
 
 
-async def test_time_begins_where_it_is_told_and_stands_until_it_is_moved(cluster, client) -> None:
+async def test_virtual_time_begins_at_the_given_start_and_moves_only_when_advanced(
+    cluster, client
+) -> None:
     assert cluster.now == at("2026-03-08T06:00:00+00:00")
     for _ in range(3):
         await client.create(payload=1)
@@ -81,20 +83,20 @@ async def test_time_begins_where_it_is_told_and_stands_until_it_is_moved(cluster
     assert cluster.now == at("2028-03-01T00:00:00+00:00")
 
 
-async def test_time_does_not_go_back(cluster) -> None:
+async def test_virtual_time_cannot_be_moved_backward(cluster) -> None:
     with pytest.raises(ValueError, match="cannot go back in time: 2026-03-08T05:59Z is before"):
         await cluster.advance_to("2026-03-08T05:59Z")
     with pytest.raises(ValueError, match="negative duration"):
         await cluster.advance(hours=-1)
 
 
-def test_a_start_that_is_no_instant_is_refused() -> None:
+def test_invalid_virtual_start_time_is_rejected() -> None:
     for start in ("yesterday", "2026-03-08T06:00", datetime(2026, 3, 8), -1):
         with pytest.raises(InvalidRequest, match="start"):
             VirtualCluster(start=start)
 
 
-async def test_time_passes_while_the_test_waits(cluster, client) -> None:
+async def test_virtual_time_passes_while_the_test_sleeps(cluster, client) -> None:
     async def call(at: datetime) -> None:
         await asyncio.sleep(7.5)
         assert cluster.now == at
@@ -108,7 +110,7 @@ async def test_time_passes_while_the_test_waits(cluster, client) -> None:
     assert time.monotonic() - began < 60
 
 
-async def test_a_timeout_ends_at_its_instant(cluster) -> None:
+async def test_timeout_expires_at_its_exact_virtual_time(cluster) -> None:
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(86_000):
             await asyncio.Event().wait()
@@ -118,7 +120,7 @@ async def test_a_timeout_ends_at_its_instant(cluster) -> None:
 # --- executions --------------------------------------------------------------------------------
 
 
-async def test_a_job_runs_at_its_instant_and_not_before(cluster, client) -> None:
+async def test_job_runs_at_its_due_time_and_not_before(cluster, client) -> None:
     seen: list[datetime] = []
 
     async def handler(context: ExecutionContext) -> object:
@@ -140,7 +142,7 @@ async def test_a_job_runs_at_its_instant_and_not_before(cluster, client) -> None
     assert attempt.claimed_at == attempt.finished_at == "2026-03-08T07:00:00.000Z"
 
 
-async def test_what_is_due_is_run_and_not_what_is_due_in_a_moment(cluster, client) -> None:
+async def test_run_due_runs_only_executions_that_are_already_due(cluster, client) -> None:
     job = await client.create(schedule=After(delay_ms=1_000))
     # With claims to spare, a cluster grants a lease shortly before the due time: not this one.
     async with Worker(client, "default", succeed), Worker(client, "default", succeed):
@@ -149,7 +151,7 @@ async def test_what_is_due_is_run_and_not_what_is_due_in_a_moment(cluster, clien
         assert (await client.execution(job.execution_id)).state == "scheduled"
 
 
-async def test_a_handler_that_sleeps_keeps_its_lease_and_costs_no_time(cluster, client) -> None:
+async def test_sleeping_handler_keeps_its_lease_and_takes_no_real_time(cluster, client) -> None:
     async def slow(_context: ExecutionContext) -> str:
         await asyncio.sleep(3_600)
         return "slept"
@@ -181,7 +183,7 @@ async def test_retries_come_after_their_backoff(cluster, client) -> None:
     assert {attempt.error_type for attempt in dead.attempts} == {"ValueError"}
 
 
-async def test_what_a_handler_raises_steers_the_next_attempt(cluster, client) -> None:
+async def test_handler_exception_controls_the_next_attempt(cluster, client) -> None:
     async def handler(context: ExecutionContext) -> str:
         if context.payload == "never":
             raise NonRetryable("no use")
@@ -199,7 +201,7 @@ async def test_what_a_handler_raises_steers_the_next_attempt(cluster, client) ->
         await cluster.run_until_idle(within=timedelta(minutes=1))
 
 
-async def test_a_timetable_keeps_wall_clock_time_over_the_change(cluster, client) -> None:
+async def test_timetable_keeps_wall_clock_time_across_a_dst_change(cluster, client) -> None:
     ran: list[str] = []
 
     async def nightly(_context: ExecutionContext) -> None:
@@ -220,14 +222,14 @@ async def test_a_timetable_keeps_wall_clock_time_over_the_change(cluster, client
     assert states == ["succeeded", "succeeded", "succeeded", "scheduled"]
 
 
-async def test_what_a_timetable_has_planned_keeps_nobody_from_being_idle(cluster, client) -> None:
+async def test_run_until_idle_ignores_future_occurrences_of_a_timetable(cluster, client) -> None:
     await client.create(schedule=Every(interval_ms=60_000))
     await client.create(queue="q", schedule=At(time="2026-03-08T06:00:30Z"))
     async with Worker(client, "q", succeed):
         assert await cluster.run_until_idle() == timedelta(seconds=30)
 
 
-async def test_what_a_timetable_repeats_is_waited_for(cluster, client) -> None:
+async def test_run_until_idle_waits_for_the_retry_of_an_occurrence(cluster, client) -> None:
     async def handler(context: ExecutionContext) -> None:
         if context.attempt == 1:
             raise RetryLater(60_000)
@@ -238,7 +240,7 @@ async def test_what_a_timetable_repeats_is_waited_for(cluster, client) -> None:
         assert await cluster.run_until_idle() == timedelta(minutes=1)
 
 
-async def test_the_lease_of_a_worker_that_says_nothing_runs_out(cluster, client) -> None:
+async def test_lease_of_a_silent_worker_expires(cluster, client) -> None:
     retry = Retry(max_attempts=2, initial_ms=1_000, jitter_pct=0)
     job = await client.create(retry=retry)
     [first] = (await client.claim(worker="gone", lease_ms=10_000)).executions
@@ -281,7 +283,7 @@ async def test_a_worker_without_a_network_loses_its_lease(cluster, client) -> No
     assert [attempt.outcome for attempt in execution.attempts] == ["lease_expired", "succeeded"]
 
 
-async def test_a_poll_that_the_network_cuts_leaves_no_lease(cluster, client) -> None:
+async def test_poll_interrupted_by_a_network_cut_leaves_no_lease(cluster, client) -> None:
     job = await client.create(schedule=After(delay_ms=2_000))
     claim = asyncio.create_task(client.claim(worker="w", wait_ms=60_000, timeout_ms=1))
     await cluster.advance(seconds=1)
@@ -292,7 +294,7 @@ async def test_a_poll_that_the_network_cuts_leaves_no_lease(cluster, client) -> 
     assert (await client.execution(job.execution_id)).state == "scheduled"
 
 
-async def test_a_cancelled_job_ends_its_handler(cluster, client) -> None:
+async def test_cancelling_a_job_stops_its_handler(cluster, client) -> None:
     ended: list[bool] = []
 
     async def handler(context: ExecutionContext) -> None:
@@ -347,7 +349,7 @@ async def test_a_worker_stops_in_virtual_time(cluster, client) -> None:
 # --- what is left, and who says so -------------------------------------------------------------
 
 
-async def test_what_is_left_is_told(cluster, client) -> None:
+async def test_not_idle_error_lists_the_unfinished_executions(cluster, client) -> None:
     async def endless(_context: ExecutionContext) -> None:
         await asyncio.Event().wait()
 
@@ -367,7 +369,7 @@ async def test_what_is_left_is_told(cluster, client) -> None:
             await cluster.run_due(within=timedelta(minutes=1))
 
 
-async def test_queues_can_be_a_closed_list() -> None:
+async def test_virtual_cluster_can_restrict_the_allowed_queues() -> None:
     async with VirtualCluster(queues=["mail"]) as cluster:
         client = cluster.client()
         await client.create(queue="mail")
@@ -375,7 +377,7 @@ async def test_queues_can_be_a_closed_list() -> None:
             await client.create(queue="post")
 
 
-async def test_every_request_of_the_protocol_reaches_the_node(cluster, client) -> None:
+async def test_virtual_cluster_serves_status_snapshot_and_preview_requests(cluster, client) -> None:
     view = await client.cluster(digest=True, consistency="strong")
     assert (view.role, view.serving, view.leader) == ("leader", True, "virtual")
     assert view.feature_level == view.nodes[0].supported_level
@@ -389,7 +391,9 @@ async def test_every_request_of_the_protocol_reaches_the_node(cluster, client) -
     ]
 
 
-async def test_a_lost_claim_gives_back_what_it_was_granted(cluster, client) -> None:
+async def test_cancelled_claim_leaves_its_execution_scheduled_with_no_attempt_used(
+    cluster, client
+) -> None:
     job = await client.create(schedule=After(delay_ms=1_000))
     claim = asyncio.create_task(client.claim(worker="w", wait_ms=60_000))
     await cluster.advance(milliseconds=500)
@@ -417,7 +421,7 @@ async def test_two_runs_of_one_test_are_the_same_to_the_millisecond() -> None:
     assert len(first) == 22
 
 
-async def test_events_are_followed_also_over_a_cut_of_the_network(cluster, client) -> None:
+async def test_event_stream_resumes_after_a_network_cut(cluster, client) -> None:
     """What happens meanwhile is told afterwards, once."""
     told: list[str] = []
 
@@ -441,7 +445,7 @@ async def test_events_are_followed_also_over_a_cut_of_the_network(cluster, clien
     following.cancel()
 
 
-async def test_an_end_is_waited_for(cluster, client) -> None:
+async def test_wait_returns_when_the_execution_ends(cluster, client) -> None:
     job = await client.create(schedule=After(delay_ms=45_000))
     waiting = asyncio.create_task(client.wait(job.execution_id, wait_ms=3_600_000))
     hasty = asyncio.create_task(client.wait(job.execution_id, wait_ms=2_000))

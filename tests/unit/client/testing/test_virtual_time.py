@@ -22,7 +22,7 @@ REAL_S = 0.2
 """Longer than any of these takes without its sleep, and than what a test may wait by mistake."""
 
 
-async def test_timers_fire_in_their_order_each_at_its_instant() -> None:
+async def test_timers_fire_in_order_each_at_its_exact_time() -> None:
     loop = asyncio.get_running_loop()
     virtual = VirtualTime(1_000, patience_s=0)
     seen: list[tuple[str, int]] = []
@@ -44,7 +44,7 @@ class Young(asyncio.SelectorEventLoop):
         return 0.5
 
 
-def test_who_truncates_the_loops_time_reads_each_millisecond() -> None:
+def test_truncated_loop_time_matches_virtual_time_at_each_millisecond() -> None:
     async def story() -> None:
         loop = asyncio.get_running_loop()
         virtual = VirtualTime(0, patience_s=0)
@@ -70,7 +70,7 @@ async def test_a_year_of_short_sleeps_does_not_drift() -> None:
         virtual.release()
 
 
-async def test_after_it_real_time_passes_and_the_clock_has_not_gone_back() -> None:
+async def test_real_time_resumes_after_virtual_time_without_going_backward() -> None:
     loop = asyncio.get_running_loop()
     before_s = loop.time()
     for _ in range(2):
@@ -85,7 +85,7 @@ async def test_after_it_real_time_passes_and_the_clock_has_not_gone_back() -> No
     assert loop._clock_resolution == time.get_clock_info("monotonic").resolution
 
 
-async def test_one_cluster_at_a_time_has_the_loop() -> None:
+async def test_only_one_virtual_cluster_at_a_time_can_use_a_loop() -> None:
     async with VirtualCluster() as cluster:
         with pytest.raises(RuntimeError, match="one cluster at a time"):
             await VirtualCluster().__aenter__()
@@ -96,7 +96,7 @@ async def test_one_cluster_at_a_time_has_the_loop() -> None:
         VirtualCluster().client()
 
 
-def test_a_loop_that_is_not_asyncios_is_refused() -> None:
+def test_non_asyncio_event_loop_is_rejected() -> None:
     async def story() -> None:
         with pytest.raises(RuntimeError, match=r"not uvloop\.Loop: run these tests without uvloop"):
             async with VirtualCluster():
@@ -106,7 +106,7 @@ def test_a_loop_that_is_not_asyncios_is_refused() -> None:
         runner.run(story())
 
 
-def test_a_test_that_waits_for_what_does_not_come_is_ended() -> None:
+def test_test_that_waits_forever_in_virtual_time_is_aborted() -> None:
     async def story() -> None:
         async with VirtualCluster() as cluster:
             worker = Worker(cluster.client(), "q", pid, lease_ms=120_000, wait_ms=60_000)
@@ -133,7 +133,7 @@ def test_a_blocking_call_that_waits_too_long_leaves_no_task_behind(caplog, monke
     assert [record.getMessage() for record in caplog.records if record.name == "asyncio"] == []
 
 
-async def test_after_the_cluster_its_clients_are_told_at_once() -> None:
+async def test_client_calls_fail_at_once_after_the_virtual_cluster_shuts_down() -> None:
     async with VirtualCluster() as cluster:
         client = cluster.client()
         waiting = asyncio.create_task(client.claim(worker="w", wait_ms=60_000))
@@ -175,7 +175,7 @@ async def test_time_stands_still_while_a_handler_runs_in_a_process() -> None:
     assert execution.result != os.getpid()
 
 
-async def test_a_thread_that_does_not_end_holds_time_no_longer_than_patience() -> None:
+async def test_stuck_thread_holds_virtual_time_only_up_to_the_patience_limit() -> None:
     def until_told(context: ExecutionContext) -> None:
         context.interrupted.wait_in_thread()
         context.raise_if_cancelled()
@@ -193,7 +193,7 @@ async def test_a_thread_that_does_not_end_holds_time_no_longer_than_patience() -
         assert (await client.execution(job.execution_id)).state == "cancelled"
 
 
-async def test_time_stands_still_for_what_is_run_in_a_thread_or_covered() -> None:
+async def test_time_stands_still_during_executor_calls_and_elsewhere_blocks() -> None:
     async with VirtualCluster() as cluster:
         async with asyncio.timeout(60):
             await asyncio.to_thread(time.sleep, REAL_S)
@@ -210,7 +210,7 @@ async def test_time_stands_still_for_what_is_run_in_a_thread_or_covered() -> Non
         assert cluster.now.isoformat() == "2026-01-01T00:00:00+00:00"
 
 
-async def test_what_is_covered_for_longer_than_patience_lets_time_pass() -> None:
+async def test_elsewhere_block_longer_than_the_patience_limit_lets_time_pass() -> None:
     async with VirtualCluster(patience_s=0.01) as cluster:
         with cluster.elsewhere(), pytest.raises(TimeoutError):
             async with asyncio.timeout(60):
@@ -221,7 +221,7 @@ async def test_what_is_covered_for_longer_than_patience_lets_time_pass() -> None
 # --- what users import -------------------------------------------------------------------------
 
 
-def test_the_client_does_not_import_its_tests() -> None:
+def test_importing_the_client_does_not_import_its_testing_helpers() -> None:
     program = (
         "import sys, timeball.client, timeball.client.cli\n"
         "assert not [m for m in sys.modules if m.startswith('timeball.client.testing')]\n"
@@ -230,7 +230,7 @@ def test_the_client_does_not_import_its_tests() -> None:
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
 
 
-def test_pytest_does_not_collect_it(pytestconfig: pytest.Config) -> None:
+def test_pytest_does_not_collect_the_testing_helper_classes(pytestconfig: pytest.Config) -> None:
     patterns = pytestconfig.getini("python_classes")
     for kind in (VirtualCluster, Client, TimeStood):
         assert not any(kind.__name__.startswith(pattern) for pattern in patterns)

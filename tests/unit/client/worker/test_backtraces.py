@@ -13,7 +13,7 @@ def raised(error):
         return caught
 
 
-def test_what_was_not_raised_has_none():
+def test_exception_that_was_never_raised_has_no_traceback():
     assert backtrace_of(ValueError("new")) == ""
 
 
@@ -37,7 +37,7 @@ def test_long_causes_notes_and_members_of_a_group_keep_their_frames():
     assert all(f"{name}: " in text for name in ("KeyError", "OSError", "ValueError"))
 
 
-def test_of_a_deep_recursion_the_innermost_calls_are_told():
+def test_deep_recursion_traceback_keeps_the_innermost_frames():
     def descend(depth):
         if depth == 0:
             raise ValueError("bottom")
@@ -51,7 +51,7 @@ def test_of_a_deep_recursion_the_innermost_calls_are_told():
     assert 'raise ValueError("bottom")' in text
 
 
-def test_an_error_that_can_not_be_rendered_and_text_that_is_no_utf_8_do_not_hinder_the_report():
+def test_unprintable_error_or_invalid_utf8_does_not_prevent_the_report():
     class Broken(Exception):
         def __str__(self):
             raise RuntimeError("no words")

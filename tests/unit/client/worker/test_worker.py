@@ -36,7 +36,7 @@ async def endless(context) -> None:
     await asyncio.Event().wait()
 
 
-def test_a_result_is_reported_with_the_token_and_the_workers_stamp(kit) -> None:
+def test_result_is_reported_with_the_token_and_the_start_time(kit) -> None:
     async def scenario() -> None:
         async def handler(context):
             assert (context.attempt, context.queue) == (1, "default")
@@ -55,7 +55,7 @@ def test_a_result_is_reported_with_the_token_and_the_workers_stamp(kit) -> None:
     kit.run(scenario())
 
 
-def test_claims_ask_for_the_free_slots_only(kit) -> None:
+def test_worker_claims_only_as_many_jobs_as_it_has_free_slots(kit) -> None:
     async def scenario() -> None:
         grant = kit.granted(*[kit.delivery(n) for n in range(3)])
         async with working(kit, endless, grant, concurrency=5) as (peer, worker):
@@ -68,7 +68,7 @@ def test_claims_ask_for_the_free_slots_only(kit) -> None:
     kit.run(scenario())
 
 
-def test_more_than_was_asked_for_is_released(kit) -> None:
+def test_deliveries_beyond_the_requested_number_are_released(kit) -> None:
     async def scenario() -> None:
         grant = kit.granted(kit.delivery(1), kit.delivery(2))
         async with working(kit, endless, grant, concurrency=1) as (peer, worker):
@@ -89,7 +89,7 @@ def test_a_full_worker_does_not_claim(kit) -> None:
     kit.run(scenario())
 
 
-def test_completions_are_gathered_into_one_request(kit) -> None:
+def test_completions_are_batched_into_one_request(kit) -> None:
     async def scenario() -> None:
         async def handler(context):
             await asyncio.sleep(context.payload["number"] / 200_000)
@@ -136,7 +136,7 @@ def test_more_completions_than_a_batch_holds_are_all_reported(kit) -> None:
         (asyncio.CancelledError(), {"error_type": "CancelledError"}),
     ],
 )
-def test_an_exception_is_a_failed_attempt(kit, caplog, error, expected) -> None:
+def test_handler_exception_is_reported_as_a_failed_attempt(kit, caplog, error, expected) -> None:
     caplog.set_level("CRITICAL", "timeball.worker")  # xdist cannot report a lone surrogate
 
     async def scenario() -> None:
@@ -152,7 +152,7 @@ def test_an_exception_is_a_failed_attempt(kit, caplog, error, expected) -> None:
     kit.run(scenario())
 
 
-def test_a_failed_attempt_tells_where_its_error_was_raised(kit) -> None:
+def test_failure_report_includes_where_the_error_was_raised(kit) -> None:
     async def scenario() -> None:
         async def handler(context):
             try:
@@ -171,7 +171,7 @@ def test_a_failed_attempt_tells_where_its_error_was_raised(kit) -> None:
 
 
 @pytest.mark.parametrize("result", [object(), "x" * 70_000])
-def test_a_result_that_cannot_be_kept_is_a_failed_attempt_of_its_own(kit, result) -> None:
+def test_unstorable_result_is_reported_as_a_failed_attempt(kit, result) -> None:
     async def scenario() -> None:
         async def handler(context):
             return result if context.payload["number"] == 1 else "good"
@@ -205,7 +205,7 @@ def test_one_refused_report_does_not_hold_up_the_others(kit) -> None:
     kit.run(scenario())
 
 
-def test_heartbeats_go_at_a_third_of_the_lease_in_one_batch(kit) -> None:
+def test_heartbeats_are_sent_in_one_batch_every_third_of_the_lease(kit) -> None:
     async def scenario() -> None:
         grant = kit.granted(kit.delivery(1), kit.delivery(2))
         began = now()
@@ -220,7 +220,7 @@ def test_heartbeats_go_at_a_third_of_the_lease_in_one_batch(kit) -> None:
     kit.run(scenario())
 
 
-def test_leas_11_a_lease_is_lost_at_its_local_deadline_without_any_network(kit) -> None:
+def test_lease_is_lost_at_its_local_deadline_without_any_network(kit) -> None:
     """LEAS-11: nobody says so, the worker's own clock does."""
 
     async def scenario() -> None:
@@ -277,7 +277,7 @@ def test_the_lease_counts_from_the_moment_that_the_claim_was_sent(kit) -> None:
 
 
 @pytest.mark.parametrize("verdict", ["lost", "finished", "unknown"])
-def test_a_heartbeat_that_says_so_ends_the_handler_and_nothing_is_reported(kit, verdict) -> None:
+def test_lease_lost_in_a_heartbeat_stops_the_handler_without_a_report(kit, verdict) -> None:
     async def scenario() -> None:
         contexts = []
 
@@ -325,7 +325,7 @@ def test_a_cancelled_job_is_released_so_that_it_ends_cancelled(kit) -> None:
     kit.run(scenario())
 
 
-def test_a_handler_that_finishes_although_cancelled_has_done_the_work(kit) -> None:
+def test_handler_that_finishes_despite_cancellation_is_reported_as_completed(kit) -> None:
     async def scenario() -> None:
         async def handler(context):
             try:
@@ -365,7 +365,7 @@ def test_heartbeats_continue_until_the_report_is_answered(kit) -> None:
 
 
 @pytest.mark.parametrize(("verdict", "status"), [("finished", 409), ("unknown", 404)])
-def test_leas_03_an_execution_that_ended_before_is_not_a_failure(kit, verdict, status) -> None:
+def test_report_for_an_already_finished_execution_is_not_a_failure(kit, verdict, status) -> None:
     """LEAS-03: the first answer was lost, the repeat finds the execution ended, or trimmed."""
 
     async def scenario() -> None:
@@ -403,7 +403,7 @@ def test_a_stale_report_is_counted(kit) -> None:
     kit.run(scenario())
 
 
-def test_a_worker_outlives_an_outage(kit) -> None:
+def test_worker_keeps_running_through_a_cluster_outage(kit) -> None:
     async def scenario() -> None:
         async def handler(context):
             return None
@@ -420,7 +420,9 @@ def test_a_worker_outlives_an_outage(kit) -> None:
     kit.run(scenario())
 
 
-def test_reports_outlive_an_outage_and_too_many_of_them_stop_the_claims(kit, monkeypatch) -> None:
+def test_reports_are_retried_through_an_outage_and_their_backlog_stops_claims(
+    kit, monkeypatch
+) -> None:
     monkeypatch.setattr("timeball.client.worker.reporter.MAX_UNACKNOWLEDGED", 3)
 
     async def scenario() -> None:
@@ -439,7 +441,7 @@ def test_reports_outlive_an_outage_and_too_many_of_them_stop_the_claims(kit, mon
     kit.run(scenario())
 
 
-def test_leas_05_a_stop_cuts_the_poll_and_withdraws_what_it_was_granted(kit) -> None:
+def test_stop_cancels_the_long_poll_and_releases_what_it_was_granted(kit) -> None:
     """LEAS-05: the answer may be under way when the poll is cut."""
 
     async def scenario() -> None:
@@ -488,7 +490,7 @@ def test_a_stop_lets_handlers_finish_within_the_grace_and_releases_the_rest(kit)
     kit.run(scenario())
 
 
-def test_a_handler_that_ignores_its_cancellation_is_left_not_released(kit) -> None:
+def test_job_of_a_handler_that_ignores_cancellation_is_not_released(kit) -> None:
     async def scenario() -> None:
         stubborn = asyncio.Event()
 
@@ -508,7 +510,7 @@ def test_a_handler_that_ignores_its_cancellation_is_left_not_released(kit) -> No
     kit.run(scenario())
 
 
-def test_a_stop_without_a_cluster_ends_too(kit) -> None:
+def test_worker_stop_finishes_when_the_cluster_is_unreachable(kit) -> None:
     async def scenario() -> None:
         async with working(kit, endless, kit.granted(kit.delivery(1))) as (peer, worker):
             await peer.until(lambda: len(peer.to(CLAIMS)) >= 2)
@@ -537,7 +539,7 @@ def test_run_ends_quietly_on_a_signal_with_everything_reported(kit, number) -> N
     kit.run(scenario())
 
 
-def test_a_second_signal_ends_the_grace(kit) -> None:
+def test_second_signal_ends_the_grace_period(kit) -> None:
     async def scenario() -> None:
         async def handler(context):
             os.kill(os.getpid(), signal.SIGTERM)
@@ -556,7 +558,7 @@ def test_a_second_signal_ends_the_grace(kit) -> None:
     kit.run(scenario())
 
 
-def test_a_queue_that_is_not_served_ends_the_worker(kit) -> None:
+def test_worker_exits_when_its_queue_is_not_served(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url) as client:
             peer.then(CLAIMS, kit.Answer(404, kit.problem("not-found", 404, detail="queue: x")))
@@ -566,7 +568,7 @@ def test_a_queue_that_is_not_served_ends_the_worker(kit) -> None:
     kit.run(scenario())
 
 
-def test_what_can_not_work_is_refused(kit) -> None:
+def test_invalid_worker_configuration_is_rejected(kit) -> None:
     async def scenario() -> None:
         async with Client() as client:
             refused = [

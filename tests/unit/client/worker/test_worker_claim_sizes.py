@@ -199,7 +199,7 @@ async def test_a_stopping_worker_releases_jobs_that_were_delivered_ahead(cluster
 
 
 @pytest.mark.parametrize("options", [{}, {"prefetch": True}, {"ahead": True}])
-async def test_a_claim_gets_nothing_before_it_is_due_unless_it_asks_for_that(cluster, options):
+async def test_claim_gets_nothing_early_unless_it_requests_delivery_ahead(cluster, options):
     await stream(cluster, 50)
     claimed = await cluster.client().claim(worker="w", max_executions=50, wait_ms=500, **options)
     assert claimed.now_ms == 0

@@ -46,7 +46,7 @@ async def nothing(context) -> None:
     """Succeed."""
 
 
-def test_a_quiet_worker_asks_seldom_and_works_again_when_it_is_resumed(kit, caplog) -> None:
+def test_quiet_worker_polls_rarely_and_claims_again_when_resumed(kit, caplog) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url) as client:
             peer.then(CLAIMS, *[telling(kit, "quiet")] * 3, kit.granted(kit.delivery(1)))
@@ -60,7 +60,7 @@ def test_a_quiet_worker_asks_seldom_and_works_again_when_it_is_resumed(kit, capl
     assert said == ["worker w received instruction: quiet", "worker w received instruction: resume"]
 
 
-def test_a_quiet_worker_finishes_what_it_has(kit) -> None:
+def test_quiet_worker_finishes_its_running_jobs(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url) as client:
             go_on = asyncio.Event()
@@ -83,7 +83,7 @@ def test_a_quiet_worker_finishes_what_it_has(kit) -> None:
 
 
 @pytest.mark.parametrize("by", ["claim", "heartbeat"])
-def test_a_worker_that_is_told_to_end_drains_and_returns(kit, by) -> None:
+def test_terminate_instruction_drains_the_worker_and_returns(kit, by) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url) as client:
             go_on = asyncio.Event()
@@ -115,7 +115,7 @@ def test_a_worker_that_is_told_to_end_drains_and_returns(kit, by) -> None:
     kit.run(scenario())
 
 
-def test_a_handler_that_goes_on_beyond_the_grace_is_told_to_end(kit) -> None:
+def test_terminate_instruction_cancels_a_handler_that_outlasts_the_grace(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url) as client:
 
@@ -133,7 +133,7 @@ def test_a_handler_that_goes_on_beyond_the_grace_is_told_to_end(kit) -> None:
     kit.run(scenario())
 
 
-def test_the_calls_name_the_worker_and_what_it_is_told(kit) -> None:
+def test_instruction_calls_send_the_worker_name_and_the_instruction(kit) -> None:
     with kit.serving() as peer:
         path = "/v1/workers/w%201"
         peer.then(path, kit.Answer(200, {**TOLD, "instruction": None, "instructed_at": None}))
@@ -151,7 +151,7 @@ def test_the_calls_name_the_worker_and_what_it_is_told(kit) -> None:
 
 
 @pytest.mark.parametrize("verb", ["show", "quiet", "terminate", "resume"])
-def test_workers_on_the_command_line(kit, verb) -> None:
+def test_cli_sends_worker_instructions_and_shows_them(kit, verb) -> None:
     with kit.serving() as peer:
         path = "/v1/workers/w%201" + ("" if verb == "show" else f"/{verb}")
         peer.then(path, *[kit.Answer(200, TOLD)] * 2)

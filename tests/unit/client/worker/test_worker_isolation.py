@@ -30,7 +30,9 @@ async def nothing(context):
     [(object(), "object"), ("x" * 70_000, "70005 bytes"), ({"a": float("nan")}, "rejected")],
     ids=["object", "large", "nan"],
 )
-async def test_work_whose_result_cannot_be_stored_runs_once(cluster, caplog, run_in, result, cause):
+async def test_job_whose_result_cannot_be_stored_is_not_retried(
+    cluster, caplog, run_in, result, cause
+):
     client, runs = cluster.client(), []
 
     def plain(context):
@@ -108,7 +110,7 @@ async def test_a_failure_is_logged_with_task_execution_attempt_and_traceback(clu
     assert (await client.execution(postponed.execution_id)).attempts[0].outcome == "failed"
 
 
-def test_misuse_is_answered_with_the_remedy():
+def test_worker_misuse_raises_an_error_with_the_remedy():
     def generator(context):
         yield
 

@@ -67,7 +67,7 @@ async def test_a_plain_function_runs_in_threads_of_a_bounded_pool(kit) -> None:
     assert sorted(payload["number"] for _, _, payload, *_ in results) == list(range(9))
 
 
-async def test_processes_are_others_and_are_kept_for_the_next(kit) -> None:
+async def test_process_handlers_run_in_separate_reused_processes(kit) -> None:
     grant = kit.granted(*[kit.delivery(n) for n in range(6)])
     peer, _ = await work(
         kit, describe, grant, then=seen(COMPLETE, 6), concurrency=2, prefetch=4, run_in="process"
@@ -80,7 +80,7 @@ async def test_processes_are_others_and_are_kept_for_the_next(kit) -> None:
 
 
 @pytest.mark.parametrize("run_in", ["thread", "process"])
-async def test_exceptions_steer_the_next_attempt_from_anywhere(kit, run_in) -> None:
+async def test_exceptions_control_the_next_attempt_from_threads_and_processes(kit, run_in) -> None:
     payloads = ["later", "poison", "leaves", "unkept", "fine"]
     grant = kit.granted(*[kit.delivery(n, payload=what) for n, what in enumerate(payloads)])
 
@@ -99,9 +99,7 @@ async def test_exceptions_steer_the_next_attempt_from_anywhere(kit, run_in) -> N
 
 
 @pytest.mark.parametrize(("what", "how"), [("dies", "SIGKILL"), ("exits", "exit code 139")])
-async def test_retr_03_a_handler_that_kills_its_process_fails_and_the_worker_lives(
-    kit, what, how
-) -> None:
+async def test_handler_that_kills_its_process_fails_and_the_worker_survives(kit, what, how) -> None:
     first, second = (
         kit.granted(kit.delivery(1, payload=what)),
         kit.granted(kit.delivery(2, payload="fine")),
@@ -117,7 +115,7 @@ async def test_retr_03_a_handler_that_kills_its_process_fails_and_the_worker_liv
 
 
 @pytest.mark.parametrize("run_in", ["thread", "process"])
-async def test_leas_11_a_lost_lease_is_told_in_threads_and_processes(kit, run_in) -> None:
+async def test_thread_and_process_handlers_are_notified_of_a_lost_lease(kit, run_in) -> None:
     """Heartbeats have no answer; LeaseLost is raised at the local deadline all the same."""
 
     async def silent(seen):
@@ -134,7 +132,7 @@ async def test_leas_11_a_lost_lease_is_told_in_threads_and_processes(kit, run_in
 
 
 @pytest.mark.parametrize("run_in", ["thread", "process"])
-async def test_a_cancelled_job_is_told_in_threads_and_processes(kit, run_in) -> None:
+async def test_thread_and_process_handlers_are_notified_of_a_cancel(kit, run_in) -> None:
     async def cancel(seen):
         return kit.beats(seen, "cancel_requested")
 
@@ -148,7 +146,7 @@ async def test_a_cancelled_job_is_told_in_threads_and_processes(kit, run_in) -> 
     assert worker.counts["released"] == 1
 
 
-async def test_a_process_that_does_not_end_when_told_to_is_ended(kit, tmp_path) -> None:
+async def test_handler_process_that_ignores_cancellation_is_killed(kit, tmp_path) -> None:
     mark = tmp_path / "pid"
 
     async def cancel(seen):
@@ -165,14 +163,14 @@ async def test_a_process_that_does_not_end_when_told_to_is_ended(kit, tmp_path) 
         os.kill(int(mark.read_text()), 0)
 
 
-async def test_a_signal_to_the_whole_group_ends_no_handler(kit) -> None:
+async def test_signal_to_the_process_group_kills_no_handler(kit) -> None:
     """The worker drains: its processes must not die of the same SIGTERM."""
     grant = kit.granted(kit.delivery(1))
     peer, _ = await work(kit, outlive_a_signal, grant, then=seen(COMPLETE), run_in="process")
     assert items(peer, COMPLETE)[0]["result"] == "drained"
 
 
-async def test_a_stopping_worker_releases_what_its_processes_leave_undone(kit) -> None:
+async def test_stopping_worker_releases_the_unfinished_jobs_of_its_processes(kit) -> None:
     async def then(peer, worker):
         await peer.until(lambda: peer.to(BEAT))
 
@@ -182,7 +180,7 @@ async def test_a_stopping_worker_releases_what_its_processes_leave_undone(kit) -
     assert worker.counts["released"] == 1
 
 
-async def test_a_thread_that_hangs_is_left_and_its_lease_is_not_released(kit) -> None:
+async def test_hanging_thread_is_abandoned_and_its_lease_is_not_released(kit) -> None:
     async def then(peer, worker):
         await peer.until(lambda: peer.to(BEAT))
 
@@ -193,7 +191,7 @@ async def test_a_thread_that_hangs_is_left_and_its_lease_is_not_released(kit) ->
     assert not peer.to(RELEASE)
 
 
-async def test_a_slot_is_free_only_once_its_thread_is(kit) -> None:
+async def test_slot_is_freed_only_when_its_thread_returns(kit) -> None:
     """A lost lease does not end a thread: another handler must not run beyond the bound."""
     go, told = threading.Event(), asyncio.Event()
     loop = asyncio.get_running_loop()
@@ -222,7 +220,7 @@ async def test_a_slot_is_free_only_once_its_thread_is(kit) -> None:
     assert worker.counts["lost"] == 1
 
 
-async def test_a_plain_function_that_makes_a_coroutine_is_told_so(kit) -> None:
+async def test_sync_handler_that_returns_a_coroutine_fails_with_a_hint(kit) -> None:
     async def meant(context):
         return 1
 

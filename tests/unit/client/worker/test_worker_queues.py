@@ -72,7 +72,7 @@ def test_each_queue_has_its_own_slots_and_its_own_handler(kit) -> None:
     kit.run(scenario())
 
 
-def test_what_is_prefetched_is_kept_by_heartbeats_and_runs_when_a_slot_is_free(kit) -> None:
+def test_prefetched_job_is_kept_by_heartbeats_and_runs_when_a_slot_is_free(kit) -> None:
     async def scenario() -> None:
         ran = []
 
@@ -95,7 +95,7 @@ def test_what_is_prefetched_is_kept_by_heartbeats_and_runs_when_a_slot_is_free(k
     kit.run(scenario())
 
 
-def test_leas_05_what_is_prefetched_is_released_at_once_by_a_stop(kit) -> None:
+def test_stop_releases_prefetched_jobs_at_once(kit) -> None:
     async def scenario() -> None:
         started = []
 
@@ -119,7 +119,7 @@ def test_leas_05_what_is_prefetched_is_released_at_once_by_a_stop(kit) -> None:
 
 
 @pytest.mark.parametrize(("verdict", "given_back"), [("lost", False), ("cancel_requested", True)])
-def test_what_is_prefetched_and_then_lost_or_cancelled_never_runs(kit, verdict, given_back) -> None:
+def test_prefetched_job_that_is_lost_or_cancelled_never_runs(kit, verdict, given_back) -> None:
     async def scenario() -> None:
         started = []
 
@@ -145,7 +145,7 @@ def test_what_is_prefetched_and_then_lost_or_cancelled_never_runs(kit, verdict, 
     kit.run(scenario())
 
 
-def test_leas_05_what_an_unanswered_claim_was_granted_is_asked_for_by_the_next(kit) -> None:
+def test_leases_of_an_unanswered_claim_are_recovered_by_its_retry(kit) -> None:
     """The node granted, but no answer came within the patience: one request id more."""
 
     async def scenario() -> None:
@@ -172,7 +172,7 @@ def test_leas_05_what_an_unanswered_claim_was_granted_is_asked_for_by_the_next(k
     kit.run(scenario())
 
 
-def test_an_unanswered_claim_is_given_up_after_a_second_patience(kit) -> None:
+def test_unanswered_claim_is_abandoned_after_a_second_timeout(kit) -> None:
     async def scenario() -> None:
         async def silent(seen):
             await asyncio.sleep(3_600)
@@ -190,7 +190,7 @@ def test_an_unanswered_claim_is_given_up_after_a_second_patience(kit) -> None:
     kit.run(scenario())
 
 
-def test_leas_11_the_timeout_of_an_attempt_is_honoured_here_too(kit) -> None:
+def test_worker_enforces_the_attempt_timeout_locally(kit) -> None:
     """The cluster clips what it extends; when it is silent, the worker's own clock counts."""
 
     async def scenario() -> None:
@@ -223,7 +223,7 @@ def test_leas_11_the_timeout_of_an_attempt_is_honoured_here_too(kit) -> None:
 
 
 @pytest.mark.parametrize("off_ms", [-3_600_000, 3_600_000])
-def test_leas_08_the_clock_of_a_worker_has_no_say_in_its_leases(kit, off_ms) -> None:
+def test_worker_wall_clock_does_not_affect_its_leases(kit, off_ms) -> None:
     """Deliveries tell a length, which is measured on the monotonic clock."""
 
     async def scenario() -> None:
@@ -248,7 +248,7 @@ def test_leas_08_the_clock_of_a_worker_has_no_say_in_its_leases(kit, off_ms) -> 
     kit.run(scenario())
 
 
-def test_leas_11_a_timeout_holds_although_heartbeats_are_extended_for_ever(kit) -> None:
+def test_attempt_times_out_even_while_heartbeats_extend_its_lease(kit) -> None:
     """A new leader may not know how long an attempt has run."""
 
     async def scenario() -> None:
@@ -269,7 +269,7 @@ def test_leas_11_a_timeout_holds_although_heartbeats_are_extended_for_ever(kit) 
     kit.run(scenario())
 
 
-def test_leas_11_a_timeout_shorter_than_the_lease_counts_from_the_claim(kit) -> None:
+def test_timeout_shorter_than_the_lease_counts_from_the_claim(kit) -> None:
     """When the cluster began to count is not known here; not before the claim was sent."""
 
     async def scenario() -> None:
@@ -298,7 +298,7 @@ def test_leas_11_a_timeout_shorter_than_the_lease_counts_from_the_claim(kit) -> 
     kit.run(scenario())
 
 
-def test_a_short_timeout_counts_from_the_claim_until_the_cluster_says_more(kit) -> None:
+def test_heartbeat_corrects_a_short_timeout_that_was_counted_from_a_long_poll(kit) -> None:
     """A long poll spends the attempt's time on this worker's clock; a heartbeat tells the truth."""
 
     async def scenario() -> None:
@@ -321,7 +321,7 @@ def test_a_short_timeout_counts_from_the_claim_until_the_cluster_says_more(kit) 
     kit.run(scenario())
 
 
-def test_leas_04_a_heartbeat_that_meets_the_completion_ends_quietly(kit, caplog) -> None:
+def test_heartbeat_that_races_the_completion_causes_no_failure(kit, caplog) -> None:
     """The execution is finished by the report under way: no more beats, no failure."""
 
     async def scenario() -> None:
@@ -347,7 +347,7 @@ def test_leas_04_a_heartbeat_that_meets_the_completion_ends_quietly(kit, caplog)
     kit.run(scenario())
 
 
-def test_the_task_of_a_lost_lease_ends_with_lease_lost_for_middleware_to_see(kit) -> None:
+def test_middleware_sees_lease_lost_when_the_lease_of_a_task_is_lost(kit) -> None:
     async def scenario() -> None:
         ends = []
 

@@ -66,7 +66,7 @@ def cycle():
         (lambda: square.step(1).output.real, AttributeError, "does not exist until"),
     ],
 )
-def test_mistakes_are_reported_with_the_remedy(mistake, kind, says):
+def test_workflow_composition_mistakes_are_reported_with_the_remedy(mistake, kind, says):
     with pytest.raises(kind, match=says):
         mistake()
 

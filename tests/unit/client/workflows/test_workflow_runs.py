@@ -66,7 +66,7 @@ async def test_typed_results_flow_through_a_graph(timeball_cluster):
     assert (await (await Workflow(made).submit(client)).result()).day == date(2026, 1, 2)
 
 
-def test_groups_and_the_methods_of_the_sync_client(timeball_sync_cluster):
+def test_sync_client_submits_a_step_group_and_reads_and_lists_workflows(timeball_sync_cluster):
     client = timeball_sync_cluster.client()
     flow = Workflow((square.step(n) for n in range(1_100)), name="squares")
     run = flow.submit(client, idempotency_key="k")
@@ -87,7 +87,9 @@ def test_groups_and_the_methods_of_the_sync_client(timeball_sync_cluster):
         flow.result(client, empty.workflow_id)
 
 
-async def test_a_failure_runs_failure_and_clean_up_steps_and_has_the_traceback(timeball_cluster):
+async def test_failed_step_triggers_failure_and_cleanup_steps_and_keeps_its_traceback(
+    timeball_cluster,
+):
     good, bad = square.step(3), fail.step("no disk")
     flow = Workflow(
         total.step([good.output, bad.output]),
@@ -109,7 +111,7 @@ async def test_a_failure_runs_failure_and_clean_up_steps_and_has_the_traceback(t
     assert "step 'fail' is dead, so its output is None" in steps["square:strict"].error
 
 
-async def test_a_retry_keeps_finished_work(timeball_cluster):
+async def test_workflow_retry_keeps_finished_steps(timeball_cluster):
     calls = []
 
     @task(queue="flaky", retry=Retry(max_attempts=1))
@@ -128,7 +130,9 @@ async def test_a_retry_keeps_finished_work(timeball_cluster):
 
 
 @pytest.mark.parametrize(("force", "clean_up"), [(False, "succeeded"), (True, "cancelled")])
-async def test_a_cancel(timeball_cluster, force, clean_up):
+async def test_workflow_cancel_cancels_its_steps_and_runs_cleanup_unless_forced(
+    timeball_cluster, force, clean_up
+):
     client = timeball_cluster.client()
     later = square.with_options(schedule=After(3_600_000)).step(1)
     run = await Workflow(later, note.step(1).after(later, when="always")).submit(client)
@@ -149,7 +153,7 @@ async def test_an_invalid_step_is_named_and_nothing_is_created(timeball_cluster)
 
 
 @pytest.mark.parametrize("kind", ["loop", "thread", "process"])
-async def test_map_and_reduce_with_every_kind_of_handler(kind):
+async def test_map_and_reduce_work_with_every_kind_of_handler(kind):
     """The first attempt of the split fails after adding its work, which must then not exist."""
     split, echo = (getattr(composed, f"{name}_in_{kind}") for name in ("split", "echo"))
     async with VirtualCluster(patience_s=60) as cluster:
@@ -163,13 +167,13 @@ async def test_map_and_reduce_with_every_kind_of_handler(kind):
 
 
 @pytest.mark.slow
-async def test_a_fan_in_of_ten_thousand(timeball_cluster):
+async def test_workflow_with_a_fan_in_of_ten_thousand_steps_completes(timeball_cluster):
     flow = Workflow(total.step([square.step(n).output for n in range(10_000)]))
     run = await flow.submit(timeball_cluster.client())
     assert await run.result() == sum(n * n for n in range(10_000))
 
 
-async def test_a_plain_handler_outside_a_workflow_starts_one(timeball_cluster):
+async def test_plain_handler_outside_a_workflow_can_start_one(timeball_cluster):
     async def handler(context):
         assert context.step is None
         context.add_steps({"raw": NewStep(payload=square.envelope(5))}, square.step(6))
@@ -203,7 +207,7 @@ async def test_a_cancelled_step_is_described_without_an_empty_reason(timeball_cl
         await run.result()
 
 
-async def test_a_schedule_that_is_given_a_workflow_asks_for_its_steps(timeball_cluster):
+async def test_workflow_object_passed_as_schedule_steps_raises_with_a_hint(timeball_cluster):
     flow = Workflow(square.step(1))
     with pytest.raises(TypeError, match="pass its `steps`"):
         await timeball_cluster.client().put_job("n", schedule=Cron("0 3 * * *"), steps=flow)

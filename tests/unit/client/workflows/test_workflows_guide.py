@@ -7,7 +7,7 @@ from support.building import ROOT
 from timeball.client import Task, Worker
 
 
-def test_the_examples_of_the_workflows_guide(timeball_sync_cluster, capsys):
+def test_examples_of_the_workflows_guide_run(timeball_sync_cluster, capsys):
     cluster = timeball_sync_cluster
     page = (ROOT / "docs/guides/workflows.md").read_text("utf-8")
     blocks = re.findall(r"^```python\n(.*?)^```", page, re.DOTALL | re.MULTILINE)
