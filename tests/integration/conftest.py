@@ -1,5 +1,7 @@
-"""Lets these tests import what lies beside them; and a real PostgreSQL server for tests, from the
-binaries that a package of the dev extra brings."""
+"""Lets these tests import their neighbours, and runs a real PostgreSQL server for them.
+
+The server's binaries come from a package of the dev extra.
+"""
 
 from __future__ import annotations
 

@@ -39,7 +39,7 @@ async def test_event_stream_has_no_gap_or_duplicate_when_a_node_is_killed(tmp_pa
     async with cluster, Client(cluster.urls) as client:
         leader = await cluster.leader()
         follower = next(name for name in cluster.names if name != leader)
-        # It asks the follower first; the other one is to go on.
+        # The stream starts at the follower, and must resume on the other node.
         urls = [cluster.url(follower)] + [u for u in cluster.urls if u != cluster.url(follower)]
         async with Client(urls) as reader:
             living = asyncio.create_task(lives(client))
@@ -63,7 +63,7 @@ async def test_event_stream_has_no_gap_or_duplicate_when_a_node_is_killed(tmp_pa
         life = ["execution.created", "execution.leased", "execution.succeeded"]
         assert all(types == life for types in by_execution.values())
 
-        # Every node tells the same under the same ids, the restarted one of what came since.
+        # All nodes return the same events and ids; the restarted one only the later ones.
         last = seen[-1].id
         await cluster.start_node(follower)
         await client.create(queue="told")
@@ -87,7 +87,7 @@ async def test_event_stream_reports_trimmed_events_as_gone_and_enforces_its_limi
         await cluster.leader()
         for _ in range(10):
             await client.create()
-        await cluster.caught_up()  # one that is behind would still keep what is asked for
+        await cluster.caught_up()  # a lagging node would still retain the requested events
         with pytest.raises(EventsGone):
             await anext(client.events(after=1))
         kept = client.events(after="oldest", follow=False)

@@ -1,4 +1,4 @@
-"""HTTP against three real nodes: bad input, forwarding, limits, clients that go away."""
+"""HTTP against three real nodes: bad input, forwarding, limits, and client disconnects."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ FAILURE_WINDOWS = Path(__file__).parents[3] / "docs" / "internals/failure-window
 
 @pytest_asyncio.fixture(loop_scope="session")
 async def session() -> AsyncIterator[aiohttp.ClientSession]:
-    """One connection at most: a connection that breaks shows."""
+    """A session with a single connection, so that a broken connection is noticed."""
     connector = aiohttp.TCPConnector(limit=1)
     async with aiohttp.ClientSession(connector=connector) as session:
         yield session
 
 
 async def eventually(condition: Callable[[], Awaitable[bool]]) -> None:
-    """Wait for a condition of the cluster, within a bound that only a failure reaches."""
+    """Wait for a condition of the cluster, with a generous timeout."""
     async with asyncio.timeout(LIMIT_S):
         while not await condition():  # noqa: ASYNC110 — the condition lives in other processes
             await asyncio.sleep(0.02)
@@ -270,7 +270,7 @@ async def test_every_node_serves_reads_of_its_own_state(
 
         async def served(path: str = path) -> bool:
             async with session.get(path) as answer:
-                # Also told by a node that has not got as far as the job.
+                # A node that has not applied the job yet reports this too.
                 assert int(answer.headers["Timeball-Applied-Index"]) > 0
                 return answer.status == 200
 
@@ -341,7 +341,7 @@ async def test_long_polls_that_disconnect_leave_no_lease(shared_cluster: LocalCl
         ) + body
         while not stop.is_set():
             _, writer = await asyncio.open_connection(host, int(port))
-            # A ghost reads nothing, or it would have taken an answer that comes in time.
+            # The poller must not read, or it would consume a timely response.
             writer.transport.pause_reading()
             writer.write(request)
             await writer.drain()

@@ -1,4 +1,4 @@
-"""What RFC 9110, RFC 9112 and the Idempotency-Key draft ask, of a leader and through a follower."""
+"""Conformance with RFC 9110, RFC 9112 and the Idempotency-Key draft, on leader and follower."""
 
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ LONG_LEASE_MS = 600_000
 
 
 async def until(condition: Callable[[], Awaitable[bool]]) -> None:
-    """Wait for a condition of the cluster, within a bound that only a failure reaches."""
+    """Wait for a condition of the cluster, with a generous timeout."""
     async with asyncio.timeout(60):
         while not await condition():  # noqa: ASYNC110 (the condition lives in other processes)
             await asyncio.sleep(0.02)
@@ -73,7 +73,7 @@ async def test_request_of_a_disconnecting_client_is_applied_fully_or_not_at_all(
             send_and_leave(ports[place // 3 % 3], "/v1/executions/complete", body, reset=reset)
 
         async def as_many_as_before() -> bool:
-            """Nothing comes any more of what was sent."""
+            """Wait until the requests that were sent have no further effects."""
             nonlocal done
             before, done = done, (await client.cluster(consistency="strong")).totals["succeeded"]
             await asyncio.sleep(0.3)
@@ -114,7 +114,7 @@ async def test_calls_without_a_leader_fail_by_their_deadline_after_few_retries(
             await until(refused_at_once)
             async with asyncio.timeout(60):
                 errors = await asyncio.gather(*map(create, clients))
-            # What the deadline cut off, the last time, may have been taken for all that is known.
+            # The last attempt was cut off by the deadline, and may have been applied.
             assert {type(error) for error in errors} <= {Unavailable, OutcomeUnknown}
             metrics = f"{cluster.url(left)}/metrics"
             async with aiohttp.ClientSession() as session, session.get(metrics) as answer:

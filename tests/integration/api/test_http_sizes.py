@@ -28,7 +28,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 KIB, MIB = 1024, 1024 * 1024
 HEADER_BYTES = 5
-"""Of a text of more than 65,535 bytes as MessagePack; of one that is shorter, three."""
+"""The MessagePack header of a string over 65,535 bytes. A shorter string's has three."""
 LIMIT_S = 20.0
 JSON = {"Content-Type": "application/json"}
 LATER = b'"schedule": {"type": "after", "delay_ms": 3600000}'
@@ -102,7 +102,7 @@ def head(length: int | None, *more: str) -> bytes:
 
 
 async def speak(cluster: LocalCluster, url: str, *sent: bytes) -> tuple[int, dict[str, str], bytes]:
-    """Send bytes as they are, and take one answer; the server may well close meanwhile."""
+    """Send raw bytes and read one response. The server may close the connection meanwhile."""
     host, port = url.removeprefix("http://").split(":")
     reader, writer = await asyncio.open_connection(host, int(port))
 
@@ -156,7 +156,7 @@ async def test_chunked_body_is_cut_off_with_413_at_the_size_limit(
 async def test_content_length_that_does_not_match_the_body_gives_400(
     shared_cluster: LocalCluster, announced: Any, field: str
 ) -> None:
-    """Less: the body ends amid its document. More: the next request's bytes belong to it."""
+    """Too short: the body ends inside its document. Too long: it takes in the next request."""
     body = b'{"queue": "sizes", %s}' % LATER
     status, _, raw = await speak(
         shared_cluster, shared_cluster.urls[0], head(announced(len(body))) + body + b"GET "

@@ -46,12 +46,12 @@ async def test_idempotent_creates_make_one_job_each_when_the_leader_is_killed(
                 for kind in ("none", "plain", "unique", "once")
                 for part in range(EACH)
             ]
-            await asyncio.sleep(delay_ms / 1_000)  # the moment of the kill is what is tried
+            await asyncio.sleep(delay_ms / 1_000)  # the test varies the moment of the kill
             await cluster.kill(leader)
             await asyncio.gather(*creating)
             await cluster.restart(leader)
 
-        # Who asks again later, in another process, is told of the same job.
+        # A later create with the same key, from another process, returns the same job.
         again = await client.create(
             payload=["plain", 0, 0], schedule=LATER, idempotency_key="plain-0-0"
         )

@@ -54,7 +54,7 @@ asyncio.run(main())
 
 
 async def until(condition: Callable[[], Awaitable[bool]]) -> None:
-    """Wait for a condition of the cluster, within a bound that only a failure reaches."""
+    """Wait for a condition of the cluster, with a generous timeout."""
     async with asyncio.timeout(60):
         while not await condition():  # noqa: ASYNC110 (the condition lives in other processes)
             await asyncio.sleep(0.02)
@@ -108,11 +108,13 @@ async def test_requests_with_an_expired_lease_are_rejected_and_change_nothing(
 async def test_completion_with_a_lost_response_can_be_retried_on_any_node(
     tmp_path: Path,
 ) -> None:
-    """The connection goes after the commit; then another result; then after the trimming."""
+    """Retry after a lost response, then with another result, then after retention drops it."""
     limits = {"keep_finished": 1}
     cluster = LocalCluster.in_directory(tmp_path, limits=limits)
     async with cluster, Client(cluster.urls, read_your_writes=True) as client:
-        for node in cluster.settings.nodes:  # one of them leads, the others pass it on
+        for node in (
+            cluster.settings.nodes
+        ):  # one of them is the leader, and the others forward the request
             await client.create(queue="repeats")
             held = await claim(client, "repeats", lease_ms=LONG_LEASE_MS)
             item = Success(held.execution_id, held.token, result={"n": 1})
@@ -156,7 +158,7 @@ async def test_job_of_a_worker_killed_after_its_claim_is_redelivered_on_lease_ex
         finally:
             worker.kill()
             await worker.wait()
-        # Sooner than by its lease nobody can know; by then the backoff has begun, and ends.
+        # The death is noticed only when the lease expires. The backoff follows.
         again = await claim(client, "killed")
         assert again.execution_id == created.execution_id
         assert again.token > token

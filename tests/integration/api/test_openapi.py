@@ -1,10 +1,11 @@
-"""The whole described interface, fuzzed against three real nodes: what is described holds.
+"""Fuzzes the whole OpenAPI description against three real nodes.
 
-Schemathesis makes requests from the document, good and bad ones, in both forms. Each answer has to
-have a described status, media type, headers and schema; no status is 500 or more, but for a 503
-that is described and does not last; what the schema forbids is refused with the name of the field;
-and each kind of request succeeds at least once. The seed is fixed.
-`TIMEBALL_OPENAPI_EXAMPLES` asks for a larger run (the suite's is small), and counts are printed.
+Schemathesis generates valid and invalid requests, in JSON and MessagePack. Each response must have
+a documented status, media type, headers and schema. No status may be 500 or above, except a
+documented and transient 503. A request that the schema forbids must be rejected with the name of
+the field. Each operation must succeed at least once. The seed is fixed.
+
+Set `TIMEBALL_OPENAPI_EXAMPLES` for a larger run than the suite's. Counts are printed.
 """
 
 from __future__ import annotations
@@ -127,13 +128,13 @@ def unpack(ctx: schemathesis.DeserializationContext, response: schemathesis.Resp
 
 
 class Fuzzed:
-    """The cluster, and things in it that requests can be about: anew for every kind of request."""
+    """The cluster, and resources for requests to refer to. Renewed for every operation."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         self.nodes, self.node = cluster.urls, cluster.names[0]
         self.urls = itertools.cycle(self.nodes)
         self.session = requests.Session()
-        self.session.trust_env = False  # to look for proxies takes longer than to ask
+        self.session.trust_env = False  # looking for proxies takes longer than the request
         self.counts: Counter[tuple[str, int]] = Counter()
         self.asked_well: set[str] = set()
         self.paths: dict[str, list[str]] = {}
@@ -142,7 +143,7 @@ class Fuzzed:
         self.step = ""
 
     def judge(self, case: schemathesis.Case) -> None:
-        """Make one request, of each node in turn, and hold the answer against the document."""
+        """Send one request, to each node in turn, and validate the response against the document."""
         label = case.operation.label
         positive = case.meta is not None and case.meta.generation.mode.is_positive
         self._aim(case)
@@ -210,7 +211,7 @@ class Fuzzed:
         return answer.json()
 
     def _aim(self, case: schemathesis.Case) -> None:
-        """Let every other request be about something that is there, and none wait long."""
+        """Point every other request at an existing resource, and keep all waits short."""
         for name, found in self.paths.items():
             value = (case.path_parameters or {}).get(name)
             if isinstance(value, str) and sum(value.encode()) % 2:
@@ -218,8 +219,8 @@ class Fuzzed:
         query = case.query or {}
         index = str(query.get("min_index"))
         if re.fullmatch(r"\d{1,16}", index, re.ASCII) and int(index) < 2**53:
-            query["min_index"] = int(index) % 2  # a position to come is refused by 503
-        if case.path == "/v1/events":  # it would be told for ever, or of what is still to come
+            query["min_index"] = int(index) % 2  # a future position is rejected with 503
+        if case.path == "/v1/events":  # the stream would never end, or would wait for future events
             case.query = query = {"follow": "false", **query}
             for part, name in ((query, "after"), (case.headers, "Last-Event-ID")):
                 if part and re.match(r"\d{1,16}(-|\Z)", str(part.get(name))):
@@ -231,7 +232,7 @@ class Fuzzed:
             case.body["wait_ms"] = wait % 10
 
     def _mend(self, case: schemathesis.Case) -> None:
-        """Make a request good by the rules that no schema tells, and about what is there."""
+        """Make a request satisfy the rules beyond the schema, and refer to existing resources."""
         for name in CONDITIONS:
             case.headers.pop(name, None)
         for name in UNGUESSABLE:
@@ -340,10 +341,7 @@ if LARGE in os.environ:  # to make these requests takes long, even where none is
 
 
 def check_problem(response: schemathesis.Response, *, positive: bool) -> None:
-    """A problem document says what its answer says, and a bad request names a field.
-
-    What the schema admits is refused for rules that no schema can tell, and no others.
-    """
+    """A problem document matches its response, and a bad request names a field."""
     (kind,) = response.headers["content-type"]
     decode = msgspec.msgpack.decode if kind.endswith("msgpack") else msgspec.json.decode
     problem = decode(response.content, type=Problem)

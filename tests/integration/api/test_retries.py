@@ -32,7 +32,7 @@ asyncio.run(main())
 
 
 async def until(condition: Callable[[], Awaitable[bool]]) -> None:
-    """Wait for a condition of the cluster, within a bound that only a failure reaches."""
+    """Wait for a condition of the cluster, with a generous timeout."""
     async with asyncio.timeout(60):
         while not await condition():  # noqa: ASYNC110 (the condition lives in other processes)
             await asyncio.sleep(0.05)

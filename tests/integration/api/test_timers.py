@@ -17,7 +17,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
 async def ask(session: aiohttp.ClientSession, method: str, url: str, body: Any = None) -> Any:
-    """An answer that is none of an error of the node."""
+    """Return a response that is not a server error."""
     data = None if body is None else msgspec.json.encode(body)
     headers = {"Content-Type": "application/json"}
     async with session.request(method, url, data=data, headers=headers) as answer:
@@ -29,7 +29,7 @@ async def ask(session: aiohttp.ClientSession, method: str, url: str, body: Any =
 async def test_job_cancelled_around_its_due_time_is_never_both_cancelled_and_delivered(
     shared_cluster: LocalCluster,
 ) -> None:
-    """Each job is cancelled or handed out, and who was told `cancelled` is right."""
+    """Each job is cancelled or delivered, and a `cancelled` response means no delivery."""
     rng = random.Random(10)
     urls = shared_cluster.urls
     start_ms = time.time_ns() // 1_000_000 + 1_500

@@ -35,13 +35,13 @@ TIMEBALL = str(Path(sys.executable).parent / "timeball")
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[LocalCluster]:
-    """Nodes for the benches that end none of them; what they leave pending is nobody else's."""
+    """Shared nodes for the benchmarks that kill none. Leftover jobs affect no other test."""
     async with LocalCluster.in_directory(tmp_path_factory.mktemp("bench")) as cluster:
         yield cluster
 
 
 def show(_text: str, _share: float) -> None:
-    """Nobody looks."""
+    """Discard progress output."""
 
 
 def tiny(cluster: LocalCluster, **other: Any) -> Options:

@@ -1,4 +1,4 @@
-"""A tiny `timeball bench hangups`: what must hold in the end holds; no speed is asserted."""
+"""A tiny `timeball bench hangups` leaves nothing behind. No speed is asserted."""
 
 from __future__ import annotations
 

@@ -30,7 +30,7 @@ LATER = After(delay_ms=3_600_000)
 
 
 async def until(client: Client, job_id: str, state: str) -> None:
-    """Wait until a job's only execution is in a state, as the cluster tells it."""
+    """Wait until the cluster reports a job's only execution in a state."""
     async with asyncio.timeout(30):
         while True:
             async for execution in client.executions(job=job_id):

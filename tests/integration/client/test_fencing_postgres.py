@@ -69,7 +69,7 @@ def test_once_block_applies_its_effect_only_once(store) -> None:
 
 
 def test_older_token_holder_waits_for_a_newer_one_and_is_rejected(store, database) -> None:
-    """Both write at the same moment: whoever waits is judged by what the other has committed."""
+    """Both write at the same time. The one that waits is checked against the other's commit."""
     outcome: list[BaseException] = []
 
     def be_a_zombie() -> None:

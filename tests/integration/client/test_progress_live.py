@@ -16,7 +16,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 async def test_progress_of_a_handler_is_in_the_views_of_its_execution(
     shared_cluster: LocalCluster,
 ) -> None:
-    """Told in the handler, read from every node while it runs; the last of an attempt stays."""
+    """Progress is readable on every node while the job runs. An attempt keeps its last value."""
     go_on = asyncio.Event()
 
     async def handler(context: ExecutionContext) -> None:

@@ -137,7 +137,7 @@ async def test_stopping_worker_waits_for_commands_and_releases_unfinished_jobs(
             assert process.returncode == 0, told.decode()
         view = await ended(client, short.execution_id or "")
         assert view.state == "succeeded"
-        # The worker was told that it is released, not this client.
+        # The release was acknowledged to the worker, not to this client.
         view = await client.execution(long.execution_id or "", consistency="strong")
         assert view.attempts[-1].outcome == "released", view
 

@@ -1,4 +1,4 @@
-"""Nodes that are killed, stopped, damaged or wrongly configured: what clients see, what stays."""
+"""Nodes that are killed, suspended, corrupted or misconfigured, as clients see them."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ async def post(session: aiohttp.ClientSession, url: str, body: Any) -> tuple[int
 async def post_until_answered(
     session: aiohttp.ClientSession, urls: list[str], path: str, body: Any
 ) -> tuple[int, Any]:
-    """Ask node after node until one answers something definite, as a client does."""
+    """Try one node after another until one gives a definite response, as a client does."""
     async with asyncio.timeout(LIMIT_S):
         while True:
             for url in urls:
@@ -132,7 +132,7 @@ async def digests_agree(cluster: LocalCluster) -> None:
 async def test_one_idempotency_key_makes_one_job_while_the_leader_is_killed(
     cluster: LocalCluster, rule: dict[str, Any]
 ) -> None:
-    """200 parallel creates with one key, spread over the nodes; a 503 is asked again."""
+    """200 parallel creates with one key, spread over the nodes. A 503 is retried."""
     leader = await cluster.leader()
     job = {"queue": "one-key", "payload": 1, "idempotency_key": "only-one", **rule}
     answered = 0
@@ -225,7 +225,7 @@ async def get(session: aiohttp.ClientSession, url: str) -> tuple[int, int, Any]:
 async def test_leader_without_followers_serves_no_strong_reads_and_grants_no_leases(
     cluster: LocalCluster,
 ) -> None:
-    """It believes for a while that it leads: nobody gets more from it than an old state, marked."""
+    """It still believes that it leads, but serves only stale reads, marked with their index."""
     leader = await cluster.leader()
     url = cluster.url(leader)
     followers = [name for name in cluster.names if name != leader]
@@ -248,7 +248,7 @@ async def test_leader_without_followers_serves_no_strong_reads_and_grants_no_lea
         assert (by_default[0], by_default[2]["state"]) == (200, "active")
         assert [status for status, _ in claims] == [503, 503]
         kinds = [problem["type"].rsplit(":", 1)[1] for _, problem in claims]
-        # The grant was written, and may yet be committed; of the other nothing was.
+        # The first claim's grant was written and may still commit. The other wrote nothing.
         assert kinds == ["outcome-unknown", "no-leader"]
         # Now it knows.
         assert (await get(session, f"{job}?consistency=strong"))[0] == 503
@@ -266,7 +266,7 @@ async def test_leader_without_followers_serves_no_strong_reads_and_grants_no_lea
             target = f"{each}/v1/jobs/{created['job_id']}?consistency=strong"
 
             async def shows_the_lease(target: str = target) -> bool:
-                # Those that were away may call an election yet, and have nobody to ask meanwhile.
+                # The resumed followers may still start an election, and have no leader meanwhile.
                 status, _, view = await get(session, target)
                 assert status in (200, 503)
                 return status == 200 and bool(view["execution_counts"]["leased"] == 1)

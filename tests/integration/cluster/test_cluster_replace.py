@@ -1,4 +1,4 @@
-"""Disks that are emptied under real nodes: one is filled again, two found no new cluster."""
+"""Wiped disks on real nodes: one is refilled, and two do not bootstrap a new cluster."""
 
 from __future__ import annotations
 

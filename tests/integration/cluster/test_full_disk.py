@@ -27,7 +27,7 @@ NAMES = ("a", "b", "c")
 
 @pytest.fixture
 def small_disks(tmp_path: Path) -> Iterator[Path]:
-    """A folder whose folders `a`, `b` and `c` are file systems of their own."""
+    """A directory whose subdirectories `a`, `b` and `c` are separate file systems."""
     mounted: list[Path] = []
     try:
         for name in NAMES:
@@ -91,7 +91,7 @@ async def full(session: aiohttp.ClientSession, url: str) -> None:
 async def create_until(
     session: aiohttp.ClientSession, urls: list[str], wanted: int
 ) -> tuple[str, Any, Any]:
-    """Create jobs until each node in turn has answered with a status; the last answer."""
+    """Create jobs until each node has responded with a status. Return the last response."""
     async with asyncio.timeout(LIMIT_S):
         for url in urls:
             found = await create(session, url, "again")
@@ -120,7 +120,7 @@ async def test_full_disks_return_507_and_nodes_recover_when_space_is_freed(
             jobs.append(job["job_id"])
         await cluster.caught_up()  # what a node has not received it cannot take once it is full
 
-        # One is low: another leads, and nobody but who looks at its readiness notices.
+        # One disk is low: another node leads, and only the readiness check shows it.
         fill(small_disks / leader, MARK // 2)
         async with asyncio.timeout(LIMIT_S):
             while await cluster.leader() == leader:  # noqa: ASYNC110 — another process
@@ -164,7 +164,7 @@ async def test_full_disks_return_507_and_nodes_recover_when_space_is_freed(
 async def test_disk_that_fills_during_a_write_loses_nothing_acknowledged(
     small_disks: Path,
 ) -> None:
-    """Nobody has time to notice: the disk is full between two looks at it."""
+    """The disk fills between two checks of its free space, so a write is the first to notice."""
     options = {"names": ("a",), "process": {"min_free_mib": 1}}
     payload = "x" * 20_000
     timeout = aiohttp.ClientTimeout(total=10)

@@ -79,7 +79,7 @@ class Asking:
 
 
 class Load:
-    """Jobs at a steady rate, and workers that complete them; what was promised to whom."""
+    """Creates jobs at a steady rate, completes them, and records what was acknowledged."""
 
     def __init__(self, urls: list[str], session: aiohttp.ClientSession) -> None:
         self._urls = urls
@@ -262,8 +262,10 @@ async def test_stopping_all_nodes_during_commits_and_snapshots_loses_no_job(
 
 SPACING_MS, ENTRY_ITEMS = 250, 250
 RATE = 2_500
-"""Jobs a second that a node commits whose full entries are 100 ms apart and hold 250, whatever
-the machine: fewer they never hold."""
+"""The commit rate in jobs a second: full entries hold 250 and are 100 ms apart.
+
+It does not depend on the machine, because the entry size never drops below 250.
+"""
 BATCH = 124
 """A batch is not divided: two of them and a report fill an entry."""
 
@@ -271,7 +273,7 @@ BATCH = 124
 async def test_overload_rejects_new_jobs_early_but_accepts_heartbeats_and_completions(
     tmp_path: Path,
 ) -> None:
-    """Five times what the node can do, for some seconds, by clients that repeat after 2 s."""
+    """Clients that retry after 2 s offer five times the node's capacity for some seconds."""
     slow = {"commit_spacing_ms": SPACING_MS, "commit_entry_items": ENTRY_ITEMS}
     one = LocalCluster.in_directory(tmp_path, names=("solo",), process=slow)
     async with one, aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as session:
@@ -349,7 +351,7 @@ LATER = {"type": "after", "delay_ms": 3_600_000}
 async def test_workers_keep_their_leases_through_a_quorum_outage(
     cluster: LocalCluster,
 ) -> None:
-    """Leases of 4 s, nobody leads for 6 s: all heartbeats that come back find their leases."""
+    """Leases last 4 s and there is no leader for 6 s. Every later heartbeat is accepted."""
     leader = await cluster.leader()
     others = [name for name in cluster.names if name != leader]
     async with aiohttp.ClientSession() as session:
