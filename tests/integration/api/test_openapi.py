@@ -143,7 +143,7 @@ class Fuzzed:
         self.step = ""
 
     def judge(self, case: schemathesis.Case) -> None:
-        """Send one request, to each node in turn, and validate the response against the document."""
+        """Send one request, to each node in turn, and check the response against the document."""
         label = case.operation.label
         positive = case.meta is not None and case.meta.generation.mode.is_positive
         self._aim(case)
@@ -341,7 +341,10 @@ if LARGE in os.environ:  # to make these requests takes long, even where none is
 
 
 def check_problem(response: schemathesis.Response, *, positive: bool) -> None:
-    """A problem document matches its response, and a bad request names a field."""
+    """A problem document matches its response, and a bad request names a field.
+
+    A request that the schema allows is rejected only for rules that no schema can express.
+    """
     (kind,) = response.headers["content-type"]
     decode = msgspec.msgpack.decode if kind.endswith("msgpack") else msgspec.json.decode
     problem = decode(response.content, type=Problem)
