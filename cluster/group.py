@@ -172,7 +172,7 @@ class RaftGroup(Observer):
             state=self.state,
             replica=self.consensus,
             catch_up=catch_up,
-            history=self.event_log,
+            event_log=self.event_log,
             completion_waiters=self.completion_waiters,
             dispatcher=self.dispatcher,
             propose=Proposals(self.commit, clock, metrics.commit.observe_ms).propose,

@@ -6,6 +6,7 @@ line in `ENDPOINTS`.
 
 from __future__ import annotations
 
+from timeball.cluster.api.archive import dead_groups, search, statistics
 from timeball.cluster.api.call import BoundHandler
 from timeball.cluster.api.consistency import confirming_not_found
 from timeball.cluster.api.declarations import endpoint as declarations
@@ -29,7 +30,6 @@ from timeball.cluster.api.endpoints import (
     workers,
     workflows,
 )
-from timeball.cluster.api.endpoints.history import dead_groups, search, statistics
 from timeball.cluster.api.handler import Handler
 from timeball.cluster.api.idempotency import marking_idempotent
 from timeball.cluster.api.parameters import all_parameters

@@ -41,7 +41,7 @@ class Services:
     me: NodeSettings
     state: StateMachine
     replica: Replica
-    history: EventLog
+    event_log: EventLog
     """Recent events, for the event stream."""
     completion_waiters: CompletionWaiters
     """Requests that wait for an execution to end."""
@@ -79,7 +79,7 @@ class Services:
     digest_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Allows one state digest at a time: each open snapshot makes every change more expensive."""
     dead_letter_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
-    """Allows one replay or purge at a time (see `history.dead_moves`)."""
+    """Allows one replay or purge at a time (see `archive.dead_moves`)."""
 
     @property
     def applied_index(self) -> int:

@@ -496,11 +496,11 @@ class _NodeCollector(Collector):
         )
 
     def _events(self) -> Iterator[Metric]:
-        history = self._node.group.event_log
-        counts = history.counts
+        event_log = self._node.group.event_log
+        counts = event_log.counts
         gauges = {
             "event_streams": ("Open event streams", counts.open),
-            "event_history_events": ("Events kept in memory", history.events),
+            "event_history_events": ("Events kept in memory", event_log.events),
         }
         counters = {
             "events_sent": ("Events sent to event streams", counts.sent),

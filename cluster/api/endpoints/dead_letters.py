@@ -7,16 +7,16 @@ from typing import TypeVar
 
 from timeball.client import messages
 from timeball.client.messages.warnings import warnings_for
+from timeball.cluster.api.archive.dead_moves import Action, move_by_id, move_matching
+from timeball.cluster.api.archive.dead_pages import dead_page, parse_dead_cursor, some_left_memory
+from timeball.cluster.api.archive.filters import DEAD_FILTERS, parse_dead_filter, parse_death_range
+from timeball.cluster.api.archive.lookups import history_status
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.codec import check_queue_name
 from timeball.cluster.api.encoding.ids import decode_execution_id
 from timeball.cluster.api.endpoints.executions import limit_page_by_size, render_page
 from timeball.cluster.api.handler import HandlerResult
-from timeball.cluster.api.history.dead_moves import Action, move_by_id, move_matching
-from timeball.cluster.api.history.dead_pages import dead_page, parse_dead_cursor, some_left_memory
-from timeball.cluster.api.history.filters import DEAD_FILTERS, parse_dead_filter, parse_death_range
-from timeball.cluster.api.history.lookups import history_status
 from timeball.cluster.api.job_errors import MAX_ID_SHOWN
 from timeball.cluster.api.pagination import (
     PagePosition,

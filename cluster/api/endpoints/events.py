@@ -145,7 +145,7 @@ def _headers(services: Services) -> dict[str, str]:
 
 async def _start_position(call: Call) -> Position:
     """Return where the stream starts. Like a read, wait until the node has applied that far."""
-    event_log, replica = call.services.history, call.services.replica
+    event_log, replica = call.services.event_log, call.services.replica
     # A browser repeats its first URL when it reconnects, and sends its position in the header.
     last = call.request.headers.get(LAST_EVENT_ID, "")
     text = last or call.query.get("after")
@@ -166,7 +166,7 @@ async def _start_position(call: Call) -> Position:
 def _open(call: Call, position: Position, wanted: EventFilter, follow: bool) -> Response:
     services = call.services
     limit = services.settings.process.event_streams
-    if services.history.counts.open >= limit:
+    if services.event_log.counts.open >= limit:
         raise Overloaded(
             f"this node has reached its limit of {limit} event streams: use another node, or"
             " raise `event_streams`",
@@ -181,7 +181,7 @@ class _Subscription:
     """One client's position in the event log, and its filter."""
 
     def __init__(self, call: Call, position: Position, wanted: EventFilter) -> None:
-        self._event_log = call.services.history
+        self._event_log = call.services.event_log
         self._reader = Reader(self._event_log, position)
         self._wanted = wanted
         self._principal, self._visible = call.principal, call.visible

@@ -9,11 +9,7 @@ from typing import Final
 
 from timeball.client import messages
 from timeball.client.errors import NotFound
-from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import Call
-from timeball.cluster.api.encoding.ids import decode_execution_id, encode_execution_id
-from timeball.cluster.api.handler import HandlerResult
-from timeball.cluster.api.history.lookups import (
+from timeball.cluster.api.archive.lookups import (
     find_execution,
     find_job,
     history_status,
@@ -22,6 +18,10 @@ from timeball.cluster.api.history.lookups import (
     required,
     with_archived,
 )
+from timeball.cluster.api.auth import permissions
+from timeball.cluster.api.call import Call
+from timeball.cluster.api.encoding.ids import decode_execution_id, encode_execution_id
+from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.job_errors import MAY_BE_GONE, no_such_execution
 from timeball.cluster.api.pagination import count_fitting, encode_cursor, parse_cursor, parse_limit
 from timeball.cluster.api.parameters import CURSOR, JOB, LIMIT, QUEUE, TAG, TASK
@@ -36,15 +36,12 @@ from timeball.cluster.api.query import (
     query_warnings,
 )
 from timeball.cluster.api.spec import NOT_FOUND, Endpoints, Parameter, Reply
-from timeball.cluster.api.views.executions import EXECUTION_STATES, execution_state
+from timeball.cluster.api.views.executions import EXECUTION_STATES, execution_state, rendered_size
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.schema.limits import HISTORY_KEPT
 
 endpoints: Final = Endpoints("executions")
-
-_ATTEMPT_BYTES: Final = 256
-"""The size of an attempt's view without its error, progress and output."""
 
 
 @endpoints.declare(
@@ -145,15 +142,6 @@ async def _executions_of(
 def limit_page_by_size(found: list[Execution]) -> list[Execution]:
     """Return the leading executions whose results, errors, progress and output fit in a page."""
     return found[: count_fitting(map(rendered_size, found))]
-
-
-def rendered_size(execution: Execution) -> int:
-    """Estimate the size of an execution's view."""
-    attempts = execution.attempts
-    errors = [attempt.error for attempt in attempts if attempt.error is not None]
-    texts = sum(len(one.error_type) + len(one.message) + len(one.backtrace) for one in errors)
-    rest = sum(_ATTEMPT_BYTES + len(one.progress) + len(one.output) for one in attempts)
-    return len(execution.result) + texts + rest
 
 
 def render_page(

@@ -10,11 +10,11 @@ from msgspec import Meta
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages.warnings import warnings_for
+from timeball.cluster.api.archive.lookups import find_job, history_status, not_found, with_archived
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.timestamps import parse_timestamp, render_timestamp
 from timeball.cluster.api.handler import HandlerResult
-from timeball.cluster.api.history.lookups import find_job, history_status, not_found, with_archived
 from timeball.cluster.api.job_errors import no_such_job, not_recurring
 from timeball.cluster.api.pagination import parse_limit
 from timeball.cluster.api.parameters import LIMIT

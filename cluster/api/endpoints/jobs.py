@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
+from timeball.cluster.api.archive.lookups import find_job, not_found, required, with_archived
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.ids import encode_execution_id
@@ -21,7 +22,6 @@ from timeball.cluster.api.handler import (
     parse_idempotency_key,
     parse_request_id,
 )
-from timeball.cluster.api.history.lookups import find_job, not_found, required, with_archived
 from timeball.cluster.api.job_errors import create_error, no_such_job, request_id_reused
 from timeball.cluster.api.pagination import count_fitting, encode_cursor, parse_cursor, parse_limit
 from timeball.cluster.api.parameters import (

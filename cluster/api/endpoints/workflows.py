@@ -8,6 +8,7 @@ from msgspec import Meta
 
 from timeball.client import messages
 from timeball.client.errors import Conflict, InvalidRequest, NotFound
+from timeball.cluster.api.archive.workflows import find_workflow, with_results, workflows_page
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.codec import fingerprint
@@ -17,7 +18,6 @@ from timeball.cluster.api.encoding.ids import (
     encode_workflow_id,
 )
 from timeball.cluster.api.handler import HandlerResult, parse_idempotency_key
-from timeball.cluster.api.history.workflows import find_workflow, with_results, workflows_page
 from timeball.cluster.api.idempotency import Write
 from timeball.cluster.api.job_errors import no_such_execution
 from timeball.cluster.api.pagination import (

@@ -63,6 +63,9 @@ _ORIGIN_NAMES: Final[dict[Origin, OriginName]] = {
     Origin.BACKFILL: "backfill",
 }
 
+_ATTEMPT_BYTES: Final = 256
+"""The size of an attempt's view without its error, progress and output."""
+
 
 def execution_state(execution: Execution) -> messages.ExecutionStateName:
     """Return the API name of an execution's state: `retry` if it is scheduled after an attempt."""
@@ -191,3 +194,12 @@ def render_expiry(expires_ms: int) -> str | None:
     if not 0 < expires_ms <= messages.MAX_INSTANT_MS:
         return None
     return render_timestamp(expires_ms)
+
+
+def rendered_size(execution: Execution) -> int:
+    """Estimate the size of an execution's view."""
+    attempts = execution.attempts
+    errors = [attempt.error for attempt in attempts if attempt.error is not None]
+    texts = sum(len(one.error_type) + len(one.message) + len(one.backtrace) for one in errors)
+    rest = sum(_ATTEMPT_BYTES + len(one.progress) + len(one.output) for one in attempts)
+    return len(execution.result) + texts + rest

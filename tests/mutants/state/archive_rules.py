@@ -133,7 +133,7 @@ RULES = (
     Mutant(
         "evicted-record-is-not-found",
         "A node that has evicted records does not deny that one exists.",
-        "cluster/api/history/lookups.py::not_found",
+        "cluster/api/archive/lookups.py::not_found",
         " or status.partial",
         "",
         ["test_a_node_defers_to_its_peers_and_copies_evicted_records_back"],

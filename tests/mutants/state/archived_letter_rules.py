@@ -3,7 +3,7 @@
 from mutants.mutant import Mutant
 
 LETTERS = "cluster/state/archived_letters.py"
-MOVES = "cluster/api/history/dead_moves.py"
+MOVES = "cluster/api/archive/dead_moves.py"
 FOREIGN = ["test_another_queues_key_finds_nothing_in_the_archive"]
 ONCE = ["test_a_second_replay_from_the_same_read_does_nothing"]
 REPLAY_RULES = ["test_the_rules_of_a_replay_hold_for_archived_letters"]
@@ -134,7 +134,7 @@ RULES = (
     Mutant(
         "archived-execution-of-another-queue",
         "A key reads only the archived executions of its own queues.",
-        "cluster/api/history/lookups.py::find_execution",
+        "cluster/api/archive/lookups.py::find_execution",
         "may_see(call, execution.job)",
         "True",
         FOREIGN,
@@ -142,7 +142,7 @@ RULES = (
     Mutant(
         "archived-letters-listed-twice",
         "The archive does not repeat the letters that were listed from memory.",
-        "cluster/api/history/dead_pages.py::_from_archive",
+        "cluster/api/archive/dead_pages.py::_from_archive",
         "(execution.finished_ms, execution.token) < (last_ms, token)",
         "True",
         ["test_the_list_has_each_letter_once_while_letters_leave_memory"],

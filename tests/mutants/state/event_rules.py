@@ -52,7 +52,7 @@ RULES = (
         "streams-are-not-limited",
         "A node tells events to so many clients and no more.",
         f"{EVENTS}::_open",
-        "if services.history.counts.open >= limit:",
+        "if services.event_log.counts.open >= limit:",
         "if False:",
         ["test_one_more_stream_than_the_limit_is_refused"],
     ),

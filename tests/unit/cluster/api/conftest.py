@@ -87,7 +87,7 @@ class Desk:
             me=SimpleNamespace(name="n1"),  # type: ignore[arg-type]
             state=log.machine,
             replica=self.replica,  # type: ignore[arg-type]
-            history=None,  # type: ignore[arg-type]
+            event_log=None,  # type: ignore[arg-type]
             completion_waiters=self.completion_waiters,
             dispatcher=Dispatch(),
             propose=self._propose,

@@ -9,7 +9,7 @@ import pytest
 from support.auth_nodes import ADMIN
 from support.raft_harness import virtual
 from timeball.client import IncompleteHistoryWarning, NotFound, Overloaded, Unavailable
-from timeball.cluster.api.history import dead_moves
+from timeball.cluster.api.archive import dead_moves
 from timeball.cluster.archive.interface import Status
 
 

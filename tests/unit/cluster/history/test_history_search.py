@@ -17,7 +17,7 @@ from timeball.client import (
     NewJob,
     Retry,
 )
-from timeball.cluster.api.history import memory
+from timeball.cluster.api.archive import memory
 from timeball.cluster.archive.interface import ArchiveUnavailable
 
 ARCHIVE_OFF = "enabled = false"

@@ -42,18 +42,18 @@ class Stage:
 
     def __init__(self, log: Any, *, events: int = 1_000, streams: int = 4) -> None:
         self.log = log
-        self.history = EventLog(log.machine, events, 10**9)
+        self.event_log = EventLog(log.machine, events, 10**9)
         apply = log.machine.apply
 
         def applying(index: int, entry: bytes) -> Any:
             applied = apply(index, entry)
-            self.history.on_applied(index, 1, entry, applied)
+            self.event_log.on_applied(index, 1, entry, applied)
             return applied
 
         log.machine.apply = applying
         services = make_services(
             replica=Replica(log),
-            history=self.history,
+            event_log=self.event_log,
             settings=SimpleNamespace(process=SimpleNamespace(event_streams=streams)),
         )
         self.application = ApiApplication(
@@ -142,7 +142,7 @@ async def test_without_a_position_only_what_comes_is_told(stage):
     hold = stage.log.create()
     assert (await first)["job_id"] == str(hold[0])
     await response.stream.parts.aclose()
-    assert stage.history.counts.open == 0
+    assert stage.event_log.counts.open == 0
 
 
 async def test_filters_let_through_what_all_of_them_admit(stage):
@@ -212,26 +212,26 @@ async def test_what_is_not_kept_is_gone_by_name(log):
     assert problem["type"] == "urn:timeball:problem:events-gone"
     assert len(await stage.told(f"after={problem['oldest_index']}")) == 3
     assert len(await stage.told("after=oldest")) == 3
-    assert stage.history.events == 3
+    assert stage.event_log.events == 3
 
 
 async def test_the_history_is_bounded_by_bytes_too(log):
     stage = Stage(log)
     log.create()
-    bytes_each = stage.history.bytes
-    stage.history._max_bytes = 3 * bytes_each + 20
+    bytes_each = stage.event_log.bytes
+    stage.event_log._max_bytes = 3 * bytes_each + 20
     for _ in range(9):
         log.create()
-    assert stage.history.events == 3
-    assert stage.history.bytes <= stage.history._max_bytes
+    assert stage.event_log.events == 3
+    assert stage.event_log.bytes <= stage.event_log._max_bytes
     log.create(queue="q" * 60)
-    assert stage.history.events == 2, "its texts count"
+    assert stage.event_log.events == 2, "its texts count"
 
 
 async def test_nothing_of_the_history_is_walked_by_the_collector(log):
     stage = Stage(log)
     log.create()
-    batch = stage.history.batch(stage.history.next - 1)
+    batch = stage.event_log.batch(stage.event_log.next - 1)
     assert batch is not None
     assert not gc.is_tracked(batch)
     assert not gc.is_tracked(batch.packed)
@@ -254,7 +254,7 @@ async def test_a_client_that_is_slower_than_the_log_is_cut_off(log):
         log.create()
     with pytest.raises(StreamBroken):
         await anext(coming)
-    assert (stage.history.counts.cut_off, stage.history.counts.open) == (1, 0)
+    assert (stage.event_log.counts.cut_off, stage.event_log.counts.open) == (1, 0)
 
 
 async def test_one_more_stream_than_the_limit_is_refused(log):
@@ -285,7 +285,7 @@ async def test_a_node_that_stops_breaks_its_streams(stage):
     await anext(response.stream.parts)
     waiting = asyncio.ensure_future(anext(response.stream.parts))
     await asyncio.sleep(0)
-    stage.history.close()
+    stage.event_log.close()
     with pytest.raises(StreamBroken):
         await waiting
 
@@ -320,7 +320,7 @@ async def test_a_snapshot_that_takes_the_state_on_leaves_a_gap_that_is_told(stag
     ahead.settings()
     ahead.create()
     log.machine.load(list(ahead.machine.dump()))
-    stage.history.on_installed(ahead.index)
+    stage.event_log.on_installed(ahead.index)
     with pytest.raises(StreamBroken):
         await waiting
     begun, log.index = log.index, ahead.index

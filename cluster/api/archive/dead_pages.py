@@ -14,14 +14,14 @@ from typing import Final, NamedTuple
 
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
-from timeball.cluster.api.call import Call
-from timeball.cluster.api.history.lookups import (
+from timeball.cluster.api.archive.lookups import (
     executions_in,
     history_status,
     may_see,
     required,
     scope_of,
 )
+from timeball.cluster.api.call import Call
 from timeball.cluster.api.pagination import PagePosition, decode_cursor, encode_cursor
 from timeball.cluster.archive.interface import Archived, ArchiveUnavailable
 from timeball.cluster.archive.queries import END_MS, Filter

@@ -1,4 +1,4 @@
-"""The query parameters that the lists of history and of dead letters share."""
+"""The query parameters that searches, statistics and the lists of dead letters share."""
 
 from __future__ import annotations
 

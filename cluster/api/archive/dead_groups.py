@@ -5,15 +5,15 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from timeball.client import messages
+from timeball.cluster.api.archive.dead_pages import archive_filter, archive_has, some_left_memory
+from timeball.cluster.api.archive.filters import DEAD_FILTERS, parse_dead_filter
+from timeball.cluster.api.archive.lookups import history_status
+from timeball.cluster.api.archive.memory import in_chunks
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.ids import encode_execution_id
 from timeball.cluster.api.encoding.timestamps import render_timestamp
 from timeball.cluster.api.handler import HandlerResult
-from timeball.cluster.api.history.dead_pages import archive_filter, archive_has, some_left_memory
-from timeball.cluster.api.history.filters import DEAD_FILTERS, parse_dead_filter
-from timeball.cluster.api.history.lookups import history_status
-from timeball.cluster.api.history.memory import in_chunks
 from timeball.cluster.api.pagination import parse_limit
 from timeball.cluster.api.parameters import LIMIT
 from timeball.cluster.api.query import query_warnings

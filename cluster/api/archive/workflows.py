@@ -5,14 +5,14 @@ from __future__ import annotations
 from itertools import islice
 
 from timeball.client import messages
-from timeball.cluster.api.call import Call
-from timeball.cluster.api.encoding.ids import decode_workflow_id
-from timeball.cluster.api.history.lookups import (
+from timeball.cluster.api.archive.lookups import (
     history_status,
     may_be_archived,
     not_found,
     required,
 )
+from timeball.cluster.api.call import Call
+from timeball.cluster.api.encoding.ids import decode_workflow_id
 from timeball.cluster.api.views.workflows import Step
 from timeball.cluster.api.workflows.errors import no_such_workflow
 from timeball.cluster.archive.interface import ArchiveUnavailable

@@ -8,10 +8,10 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple, cast
 
 from timeball.client.errors import OutcomeUnknown, Overloaded, TimeballError, Unavailable
+from timeball.cluster.api.archive.dead_pages import dead_page, some_left_memory
+from timeball.cluster.api.archive.lookups import find_execution, may_be_archived, may_see, required
+from timeball.cluster.api.archive.workflows import may_see_workflow
 from timeball.cluster.api.call import NO_JOB, Call
-from timeball.cluster.api.history.dead_pages import dead_page, some_left_memory
-from timeball.cluster.api.history.lookups import find_execution, may_be_archived, may_see, required
-from timeball.cluster.api.history.workflows import may_see_workflow
 from timeball.cluster.api.idempotency import Write
 from timeball.cluster.api.job_errors import no_room
 from timeball.cluster.api.pagination import PagePosition

@@ -8,12 +8,12 @@ from msgspec import Meta
 
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
+from timeball.cluster.api.archive.filters import TASK, parse_text
+from timeball.cluster.api.archive.lookups import history_status, scope_of
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.timestamps import render_timestamp
 from timeball.cluster.api.handler import HandlerResult
-from timeball.cluster.api.history.filters import TASK, parse_text
-from timeball.cluster.api.history.lookups import history_status, scope_of
 from timeball.cluster.api.parameters import QUEUE
 from timeball.cluster.api.query import (
     parse_choice,

@@ -10,15 +10,9 @@ import msgspec
 
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
-from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import Call
-from timeball.cluster.api.encoding.ids import decode_workflow_id
-from timeball.cluster.api.encoding.payloads import render_value
-from timeball.cluster.api.endpoints.executions import rendered_size
-from timeball.cluster.api.handler import HandlerResult
-from timeball.cluster.api.history import memory
-from timeball.cluster.api.history.filters import ERROR_TYPE, TASK, parse_text, text_filter
-from timeball.cluster.api.history.lookups import (
+from timeball.cluster.api.archive import memory
+from timeball.cluster.api.archive.filters import ERROR_TYPE, TASK, parse_text, text_filter
+from timeball.cluster.api.archive.lookups import (
     executions_in,
     history_status,
     may_see,
@@ -26,6 +20,11 @@ from timeball.cluster.api.history.lookups import (
     required,
     scope_of,
 )
+from timeball.cluster.api.auth import permissions
+from timeball.cluster.api.call import Call
+from timeball.cluster.api.encoding.ids import decode_workflow_id
+from timeball.cluster.api.encoding.payloads import render_value
+from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.pagination import (
     PagePosition,
     count_fitting,
@@ -43,7 +42,7 @@ from timeball.cluster.api.query import (
     query_warnings,
 )
 from timeball.cluster.api.spec import Endpoints, Parameter, Reply
-from timeball.cluster.api.views.executions import EXECUTION_STATES
+from timeball.cluster.api.views.executions import EXECUTION_STATES, rendered_size
 from timeball.cluster.archive.interface import ArchiveUnavailable, Page
 from timeball.cluster.archive.queries import Filter
 from timeball.cluster.archive.rows import workflow_label

@@ -1,1 +1,0 @@
-"""Endpoints that search executions, group dead letters and report statistics."""

@@ -1,1 +1,0 @@
-"""Reads that combine the replicated state in memory with the node's archive."""
