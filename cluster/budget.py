@@ -8,8 +8,8 @@ from collections.abc import Callable
 
 from timeball.cluster.raft.interface import Replica
 from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.budget import Budget, SetBudget
-from timeball.cluster.state.schema.feature_levels import FIFTH_LEVEL
 from timeball.cluster.state.schema.operations import Operation
 
 _log = logging.getLogger(__name__)
@@ -57,7 +57,7 @@ class BudgetKeeper:
         differs = wanted != self._state.memory.budget
         if differs or self._reported:
             self._timer = asyncio.get_running_loop().call_later(CHECK_INTERVAL_S, self._check)
-        if differs and self._proposed is None and self._state.level >= FIFTH_LEVEL:
+        if differs and self._proposed is None and self._state.level >= feature_levels.MEMORY_BUDGET:
             self._proposed = self._propose(SetBudget(wanted))
             self._proposed.add_done_callback(self._done)
 

@@ -18,7 +18,7 @@ from timeball.cluster.raft.guarded_clock import GuardedClock
 from timeball.cluster.raft.interface import Replica
 from timeball.cluster.runtime.eager_task import shielded
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.schema.feature_levels import SECOND_LEVEL
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.operations import RewindLogTime
 
 _log = logging.getLogger(__name__)
@@ -73,7 +73,8 @@ class LogTime:
         ahead_ms = self.ahead_ms
         if ahead_ms <= MAX_AHEAD_MS:
             return None
-        first = "" if self._state.level >= SECOND_LEVEL else "upgrade every node, then "
+        can_repair = self._state.level >= feature_levels.TIME_REPAIR
+        first = "" if can_repair else "upgrade every node, then "
         return (
             f"log time is {_duration(ahead_ms)} ahead of the clock, so recurring and delayed jobs"
             f" do not come due; if the clocks are right now, {first}run"
@@ -111,8 +112,8 @@ class LogTime:
         if self._repairing_term != term:
             if self.ahead_ms <= 2 * MAX_SKEW_MS:
                 return 0
-            if self._state.level < SECOND_LEVEL:
-                raise LevelTooLow(RewindLogTime.__name__, SECOND_LEVEL, self._state.level)
+            if self._state.level < RewindLogTime.LEVEL:
+                raise LevelTooLow(RewindLogTime.__name__, RewindLogTime.LEVEL, self._state.level)
             if not self._clock.confirmed or abs(self.clock_skew_ms) > MAX_SKEW_MS:
                 raise ClocksDisagree
             self._repairing_term = term

@@ -18,7 +18,7 @@ from timeball.bench.history.checks import QUEUE, NodeReport
 from timeball.client import Client, Conflict
 from timeball.client.messages import MAX_BATCH, Failure, Success
 from timeball.cluster.dev.local_cluster import LocalCluster
-from timeball.cluster.state.schema.feature_levels import FOURTH_LEVEL
+from timeball.cluster.state.schema import feature_levels
 
 MAX_BACKLOG = 20_000
 STEP_LIMIT_S = 900.0
@@ -99,7 +99,8 @@ class Trial:
     async def _load(self, client: Client) -> None:
         """Submit the jobs in quarters. A fault happens during each quarter after the first."""
         jobs = self._report.jobs
-        while (await client.cluster(consistency="strong")).feature_level < FOURTH_LEVEL:  # noqa: ASYNC110
+        needed = feature_levels.ARCHIVED_DEAD_LETTERS
+        while (await client.cluster(consistency="strong")).feature_level < needed:  # noqa: ASYNC110
             await asyncio.sleep(_POLL_S)
         self._progress(f"Running {jobs:,} jobs")
         await asyncio.wait_for(self._submit(client, jobs // 4), STEP_LIMIT_S)

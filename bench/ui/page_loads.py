@@ -15,7 +15,7 @@ from timeball.bench.load.driver import RunFailed
 from timeball.bench.ui.browser import LOADED, chromium, until_loaded
 from timeball.client.messages import MAX_BATCH
 from timeball.cluster.dev.local_cluster import LocalCluster
-from timeball.cluster.state.schema.feature_levels import FOURTH_LEVEL
+from timeball.cluster.state.schema import feature_levels
 
 if TYPE_CHECKING:
     from playwright.async_api import Page
@@ -75,7 +75,8 @@ class _Filler:
         """A new cluster accepts tasks and workflows only once it has raised its level."""
         async with asyncio.timeout(LEVEL_TIMEOUT_S):
             while True:
-                if (await self._call("GET", "/v1/cluster"))["feature_level"] >= FOURTH_LEVEL:
+                cluster = await self._call("GET", "/v1/cluster")
+                if cluster["feature_level"] >= feature_levels.WORKFLOWS:
                     return
                 await asyncio.sleep(0.1)
 

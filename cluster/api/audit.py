@@ -9,7 +9,7 @@ import logging
 
 from timeball.cluster.api.call import Call
 from timeball.cluster.raft.errors import ConsensusError
-from timeball.cluster.state.schema.feature_levels import THIRD_LEVEL
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.operations import (
     AdminOperation,
     Audited,
@@ -26,7 +26,8 @@ def audited(call: Call, operation: AdminOperation) -> AdminOperation:
     A cluster that requires no keys records only changes to keys.
     """
     of_keys = isinstance(operation, CreateApiKey | RevokeApiKey)
-    if not (call.action and (call.key_name or of_keys)) or call.services.state.level < THIRD_LEVEL:
+    is_audited = call.action and (call.key_name or of_keys)
+    if not is_audited or call.services.state.level < feature_levels.ADMIN_EVENTS:
         return operation
     parameters = call.request.parameters
     target = next(iter(parameters.values()), "")
@@ -44,7 +45,7 @@ async def record_action(call: Call, target: str = "") -> None:
     if not call.key_name:
         return
     _log.info("API key %r requested %s on node %s", call.key_name, call.action, services.me.name)
-    if services.serving() and services.state.level >= THIRD_LEVEL:
+    if services.serving() and services.state.level >= feature_levels.ADMIN_EVENTS:
         try:
             await services.propose(Audited(call.key_name, call.action, target))
         except ConsensusError as error:

@@ -33,7 +33,7 @@ from timeball.cluster.api.parsing.preconditions import IF_MATCH, IF_NONE_MATCH
 from timeball.cluster.api.problems import problem_response
 from timeball.cluster.api.services import Services
 from timeball.cluster.http.messages import Request, Response
-from timeball.cluster.state.schema.feature_levels import SECOND_LEVEL
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.operations import AdminOperation, Idempotent
 from timeball.cluster.state.schema.results import Recorded
 
@@ -129,7 +129,7 @@ class Write(Generic[T]):
 def _request_id(services: Services, request: Request) -> str:
     """Return the id under which the request gets a receipt, or "" if it gets none."""
     request_id = parse_request_id(request)
-    return request_id if request_id and services.state.level >= SECOND_LEVEL else ""
+    return request_id if request_id and services.state.level >= feature_levels.RECEIPTS else ""
 
 
 def _fingerprint(request: Request) -> bytes:

@@ -21,7 +21,7 @@ from timeball.cluster.dispatch.workflows import WorkflowDriver
 from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.runtime.timers import LoopTimers, Timers
 from timeball.cluster.state.machine import ApplyResult, StateMachine
-from timeball.cluster.state.schema.feature_levels import SECOND_LEVEL
+from timeball.cluster.state.schema import feature_levels
 
 __all__ = ["ClaimRequest", "Dispatcher", "Heartbeat", "Lease"]
 
@@ -145,7 +145,8 @@ class Dispatcher:
 
     def allows_prefetch(self, queue: str) -> bool:
         """Whether workers should prefetch: leases can be reserved and the queue has no limits."""
-        return self._state.level >= SECOND_LEVEL and queue not in self._state.configured
+        state = self._state
+        return state.level >= feature_levels.RESERVED_LEASES and queue not in state.configured
 
     def ready_depth(self, queue: str) -> int:
         """Due executions of a queue that no claim has taken."""

@@ -27,8 +27,8 @@ from timeball.cluster.state.model.records import (
 from timeball.cluster.state.model.sizes import execution_bytes, kept_bytes
 from timeball.cluster.state.model.timetable_history import outcome_of, record_outcome
 from timeball.cluster.state.model.transitions import TERMINAL, TransitionEvent, move
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
-from timeball.cluster.state.schema.feature_levels import SECOND_LEVEL
 from timeball.cluster.state.store_records import EndedJob, StoreRecords
 
 NO_EXECUTIONS: Final[dict[int, Execution]] = {}
@@ -228,7 +228,7 @@ class Store(StoreRecords):
         """Mark a job's first occurrence as touched, because it may have been blocked until now."""
         # A cancel ends the whole line, and searching it for each occurrence would be quadratic.
         # The level decides because the number of touched records sets the pace of retention.
-        if job.state is JobState.CANCELLED and self.level >= SECOND_LEVEL:
+        if job.state is JobState.CANCELLED and self.level >= feature_levels.LINEAR_CANCEL:
             return
         first = first_in_line(job)
         if first is not None and first.state is _SCHEDULED:

@@ -22,8 +22,8 @@ from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.archive.queries import DeadGroup, DeadGroups
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.queries import DeadFilter
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.definitions import AttemptError
-from timeball.cluster.state.schema.feature_levels import FOURTH_LEVEL
 
 endpoints = Endpoints("dead letters")
 
@@ -66,7 +66,7 @@ async def _count(
     """Count in the archive, and also in memory if the archive may lack some of its letters."""
     state, archive = call.services.state, call.services.archive
     archived, problem = DeadGroups([], 0), ""
-    if state.level >= FOURTH_LEVEL:
+    if state.level >= feature_levels.ARCHIVED_DEAD_LETTERS:
         try:
             archived = await archive.dead_groups(archive_filter(call, wanted), limit)
             oldest = next(iter(state.dead), None)

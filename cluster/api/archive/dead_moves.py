@@ -22,7 +22,7 @@ from timeball.cluster.state.archived_letters import LettersMoved, letters_moved
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.workflows import workflow_id_of
 from timeball.cluster.state.queries import DeadFilter
-from timeball.cluster.state.schema.feature_levels import FOURTH_LEVEL
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.operations import (
     AdminOperation,
     PurgeArchived,
@@ -84,12 +84,18 @@ async def move_by_id(
     return verdicts
 
 
+def _only_memory(call: Call) -> bool:
+    """Whether letters that have left memory are out of reach."""
+    is_off = call.services.archive.status().state == "off"
+    return is_off or call.services.state.level < feature_levels.ARCHIVED_DEAD_LETTERS
+
+
 async def _move_some(
     call: Call, action: Action, named: Sequence[tuple[int, int]], start: int
 ) -> list[ItemResult]:
     services = call.services
     write = _write(call, start)
-    if services.state.level < FOURTH_LEVEL or services.archive.status().state == "off":
+    if _only_memory(call):
         targets = [
             _Target(call.accessible_id(job), at_ms, services.state.execution(job, at_ms))
             for job, at_ms in named
@@ -126,7 +132,7 @@ async def move_matching(
             _Target(one.job.id, one.nominal_ms, one, archived) for one, _, archived in page.letters
         ]
         operation: AdminOperation
-        if services.state.level < FOURTH_LEVEL or services.archive.status().state == "off":
+        if _only_memory(call):
             targets = await _without_foreign_runs(call, action, targets)
             operation = action([_death(one) for one in targets])
         else:

@@ -28,7 +28,7 @@ from timeball.cluster.archive.queries import END_MS, Filter
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.queries import DeadFilter
-from timeball.cluster.state.schema.feature_levels import FOURTH_LEVEL
+from timeball.cluster.state.schema import feature_levels
 
 _LIST: Final = "dead"
 """The name of this list in cursors."""
@@ -105,7 +105,7 @@ async def dead_page(
     if after is not None and len(after) == 3:
         room = min(limit, archive_limit or 1)
         return await required(_from_archive(call, wanted, after, room, []))
-    if state.level < FOURTH_LEVEL or not some_left_memory(state):
+    if state.level < feature_levels.ARCHIVED_DEAD_LETTERS or not some_left_memory(state):
         return _from_memory(state, wanted, after, limit)
     if not archive_limit or call.services.archive.status().state == "off":
         return _from_memory(state, wanted, after, limit)._replace(history=history_status(call))

@@ -9,7 +9,7 @@ from timeball.cluster.api.call import Call
 from timeball.cluster.api.declarations.reconcile import Reconciler, Step
 from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.spec import CONFLICT, NOT_FOUND, Endpoints, Reply
-from timeball.cluster.state.schema.feature_levels import FOURTH_LEVEL
+from timeball.cluster.state.schema import feature_levels
 
 endpoints = Endpoints("timetables")
 
@@ -35,10 +35,10 @@ async def declare_schedules(call: Call) -> HandlerResult:
         raise PermissionDenied(
             "`force`, `prune` and `submit` need an API key with the role `submit`"
         )
-    if services.state.level < FOURTH_LEVEL:
+    if services.state.level < feature_levels.DECLARATIONS:
         raise Conflict(
-            f"declaring jobs in code needs feature level {FOURTH_LEVEL}, and the cluster is at"
-            f" level {services.state.level}: upgrade every node"
+            f"declaring jobs in code needs feature level {feature_levels.DECLARATIONS}, and the"
+            f" cluster is at level {services.state.level}: upgrade every node"
         )
     await services.confirm_current()
     services.declaration_holds.enter(services.replica.term)

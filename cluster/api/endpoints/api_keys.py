@@ -21,9 +21,8 @@ from timeball.cluster.api.parameters import CURSOR, LIMIT
 from timeball.cluster.api.problems import cluster_full
 from timeball.cluster.api.services import Services
 from timeball.cluster.api.spec import CONFLICT, LIMIT_REACHED, NOT_FOUND, Endpoints, Reply
-from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema import feature_levels, limits
 from timeball.cluster.state.schema.api_keys import ROLES, ApiKey
-from timeball.cluster.state.schema.feature_levels import THIRD_LEVEL
 from timeball.cluster.state.schema.operations import CreateApiKey, RevokeApiKey
 from timeball.cluster.state.schema.results import ApiKeyChanged, ChangeStatus
 
@@ -148,10 +147,10 @@ async def revoke_api_key(call: Call) -> HandlerResult:
 
 
 def _require_level(services: Services) -> None:
-    if services.state.level < THIRD_LEVEL:
+    if services.state.level < feature_levels.API_KEYS:
         raise Conflict(
-            f"managing API keys needs feature level {THIRD_LEVEL}, and the cluster is at level"
-            f" {services.state.level}: upgrade every node, then try again"
+            f"managing API keys needs feature level {feature_levels.API_KEYS}, and the cluster"
+            f" is at level {services.state.level}: upgrade every node, then try again"
         )
 
 

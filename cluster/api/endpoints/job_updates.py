@@ -45,9 +45,8 @@ from timeball.cluster.api.workflows.repeated_names import require_unique_names
 from timeball.cluster.api.workflows.scheduled import check_update, parse_put, parse_steps
 from timeball.cluster.http.messages import Request
 from timeball.cluster.state.model.records import Job
-from timeball.cluster.state.schema import operations
+from timeball.cluster.state.schema import feature_levels, operations
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
-from timeball.cluster.state.schema.feature_levels import THIRD_LEVEL
 from timeball.cluster.state.schema.results import CancelStatus, Changed, ChangeStatus
 
 endpoints = Endpoints("jobs")
@@ -163,7 +162,7 @@ async def _replace(
         tags=options.tags,
         expires_after_ms=options.expires_after_ms,
         # The fields above are for older nodes. This one also carries options that are newer.
-        options=options if call.services.state.level >= THIRD_LEVEL else None,
+        options=options if call.services.state.level >= feature_levels.REPLACE_OPTIONS else None,
     )
     return await write.propose(operations.UpdateJob(job.id, version, change))
 

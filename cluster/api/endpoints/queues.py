@@ -34,7 +34,7 @@ from timeball.cluster.api.spec import (
     Reply,
 )
 from timeball.cluster.state.model.records import QueueCounts
-from timeball.cluster.state.schema.feature_levels import FIFTH_LEVEL, FOURTH_LEVEL
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.operations import ConfigureQueue
 from timeball.cluster.state.schema.results import ChangeStatus, QueueConfigured
 from timeball.cluster.state.schema.settings import (
@@ -132,8 +132,8 @@ async def get_queue(call: Call) -> HandlerResult:
 )
 async def put_queue(call: Call) -> HandlerResult:
     body: messages.QueueSettings = call.body()
-    omitted = 0 if call.services.state.level >= FOURTH_LEVEL else -1
-    no_quota = 0 if call.services.state.level >= FIFTH_LEVEL else -1
+    omitted = 0 if call.services.state.level >= feature_levels.ARCHIVE_LIMITS else -1
+    no_quota = 0 if call.services.state.level >= feature_levels.QUEUE_QUOTAS else -1
     change = QueueChange(
         body.state,
         body.max_concurrency or 0,

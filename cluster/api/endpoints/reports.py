@@ -37,8 +37,7 @@ from timeball.cluster.api.workflows.repeated_names import repeated_name_errors
 from timeball.cluster.http.messages import Request
 from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.state.apply.leases import NO_ROOM_FOR_RESULT
-from timeball.cluster.state.schema import operations
-from timeball.cluster.state.schema.feature_levels import FIFTH_LEVEL, FOURTH_LEVEL
+from timeball.cluster.state.schema import feature_levels, operations
 from timeball.cluster.state.schema.results import ItemResult
 
 endpoints: Final = Endpoints("workers")
@@ -178,8 +177,9 @@ async def _awaited(pending: PendingVerdicts) -> Verdicts:
 
 def _fail(call: Call, ids: Ids, items: Items, prefix: str) -> PendingVerdicts:
     def build(job: int, nominal_ms: int, item: Any, place: int) -> operations.Failure:
-        if item.timeout is not None and call.services.state.level < FIFTH_LEVEL:
-            raise InvalidRequest.at(f"{prefix.format(place)}timeout", "needs feature level 5")
+        if item.timeout is not None and not _takes_timeouts(call):
+            why = f"needs feature level {feature_levels.REPORTED_TIMEOUTS}"
+            raise InvalidRequest.at(f"{prefix.format(place)}timeout", why)
         return _failure(job, nominal_ms, item, _pack_output(call, item.output))
 
     return _report(call, ids, items, build, operations.Fail)
@@ -243,7 +243,7 @@ def _heartbeat(call: Call, ids: Ids, items: Items, prefix: str) -> list[messages
             results.append(messages.Heartbeat(text[:MAX_ID_SHOWN], "unknown", 0))
             continue
         job = call.accessible_id(job)
-        reports: bool = item.reports_timeout and call.services.state.level >= FIFTH_LEVEL
+        reports: bool = item.reports_timeout and _takes_timeouts(call)
         beat = dispatcher.heartbeat(job, nominal_ms, item.token, progress, item.buffered, reports)
         instruction = cast("messages.Instruction | None", beat.instruction)
         results.append(
@@ -350,9 +350,13 @@ def _failure(job: int, nominal_ms: int, item: Any, output: bytes) -> operations.
     )
 
 
+def _takes_timeouts(call: Call) -> bool:
+    return call.services.state.level >= feature_levels.REPORTED_TIMEOUTS
+
+
 def _pack_output(call: Call, text: str) -> bytes:
     """Encode the end of an attempt's output. Below level 4 the report counts without it."""
-    if call.services.state.level < FOURTH_LEVEL:
+    if call.services.state.level < feature_levels.ATTEMPT_OUTPUT:
         return b""
     data = text.encode()
     if len(data) <= messages.MAX_ATTEMPT_OUTPUT:

@@ -22,9 +22,8 @@ from timeball.cluster.api.parsing.schedules import SchedulePlan, parse_one_shot,
 from timeball.cluster.api.parsing.tasks import TaskNamer, called_task, check_task, with_task
 from timeball.cluster.api.services import Services
 from timeball.cluster.http.messages import Request
-from timeball.cluster.state.schema import definitions, operations
+from timeball.cluster.state.schema import definitions, feature_levels, operations
 from timeball.cluster.state.schema.defaults import DEFAULT_KEY_RULE, DEFAULT_POLICY, NO_OPTIONS
-from timeball.cluster.state.schema.feature_levels import FIFTH_LEVEL
 
 # Module constants: an attribute of another module would be looked up on each use.
 _NewJob: Final = operations.NewJob
@@ -96,7 +95,7 @@ class JobParser:
         self, services: Services, request_id: str = "", key: str = "", checksummed: bool = False
     ) -> None:
         self.checksum = 0
-        if checksummed and request_id and services.state.level >= FIFTH_LEVEL:
+        if checksummed and request_id and services.state.level >= feature_levels.REQUEST_CHECKSUMS:
             self.checksum = extend_checksum(1, key) if key else 1
         self._services: Final = services
         self._key: Final = key

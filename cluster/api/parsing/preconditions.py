@@ -22,7 +22,7 @@ from timeball.cluster.api.encoding.codec import encode
 from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.http.messages import Request
 from timeball.cluster.state.model.records import Job
-from timeball.cluster.state.schema.feature_levels import SECOND_LEVEL
+from timeball.cluster.state.schema import feature_levels
 
 IF_MATCH = "if-match"
 IF_NONE_MATCH = "if-none-match"
@@ -47,7 +47,7 @@ def with_etag(request: Request, view: object, etag: str, level: int) -> HandlerR
 
     Below feature level 2, the leader may run a release that understands only plain tags.
     """
-    if level >= SECOND_LEVEL:
+    if level >= feature_levels.CONTENT_ETAGS:
         digest = hashlib.blake2b(encode(view, request.response_format), digest_size=8).hexdigest()
         etag = f'{etag[:-1]}.{digest}"'
     return HandlerResult(view, headers={"ETag": etag})

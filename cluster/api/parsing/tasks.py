@@ -18,8 +18,8 @@ from timeball.client.errors import InvalidRequest
 from timeball.client.messages import MAX_TASK_NAME
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Job
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.definitions import Options
-from timeball.cluster.state.schema.feature_levels import FOURTH_LEVEL
 
 MAX_TASKS_PER_QUEUE: Final = 1_000
 """Distinct tasks among a queue's stored jobs. Requests in flight may exceed it slightly."""
@@ -62,7 +62,7 @@ class TaskNamer:
 
     def accepts(self, queue: str, called: str) -> bool:
         """Whether a job gets the name in its payload. If not, it is created without a task."""
-        return self._state.level >= FOURTH_LEVEL and self._admit(queue, called)
+        return self._state.level >= feature_levels.TASKS and self._admit(queue, called)
 
     def _admit(self, queue: str, task: str) -> bool:
         counts = self._state.queues.get(queue)

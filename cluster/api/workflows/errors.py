@@ -21,8 +21,7 @@ from timeball.cluster.api.job_errors import (
 )
 from timeball.cluster.api.problems import RETRY_MS, cluster_full
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.schema import workflows
-from timeball.cluster.state.schema.feature_levels import FOURTH_LEVEL
+from timeball.cluster.state.schema import feature_levels, workflows
 from timeball.cluster.state.schema.limits import max_queues
 from timeball.cluster.state.schema.results import NO_ROOM, ChangeStatus
 from timeball.cluster.state.schema.workflows import WorkflowResult
@@ -30,10 +29,10 @@ from timeball.cluster.state.schema.workflows import WorkflowResult
 
 def require_level(state: StateMachine) -> None:
     """Raise Conflict while a node runs a release without workflows."""
-    if state.level < FOURTH_LEVEL:
+    if state.level < feature_levels.WORKFLOWS:
         raise Conflict(
-            f"workflows and follow-ups need feature level {FOURTH_LEVEL}, and the cluster is at"
-            f" level {state.level}: upgrade every node"
+            f"workflows and follow-ups need feature level {feature_levels.WORKFLOWS}, and the"
+            f" cluster is at level {state.level}: upgrade every node"
         )
 
 

@@ -38,7 +38,7 @@ from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.runtime.timers import Timers
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Execution
-from timeball.cluster.state.schema.feature_levels import FOURTH_LEVEL, SECOND_LEVEL
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.operations import Claim
 
 _LOOKUPS_PER_ENTRY: Final = 50_000
@@ -317,14 +317,14 @@ class ClaimMatcher:
             request.lease_ms,
             [(execution.job.id, execution.nominal_ms) for execution in taken],
             tuple(sorted(request.offered)) if request.offered else (),
-            request.prefetch and self._state.level >= SECOND_LEVEL,
+            request.prefetch and self._state.level >= feature_levels.RESERVED_LEASES,
             None if request.tasks is None else self._tasks_of(taken),
         )
         return operation, len(taken), _BoundClaim(self, waiter, taken, limiter)
 
     def _tasks_of(self, taken: list[Execution]) -> tuple[str, ...] | None:
         """Return the tasks for the log: the state refuses a job whose task changes meanwhile."""
-        if self._state.level < FOURTH_LEVEL:
+        if self._state.level < feature_levels.TASKS:
             return None
         return tuple(sorted({execution.job.options.task for execution in taken}))
 

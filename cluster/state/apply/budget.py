@@ -13,9 +13,9 @@ from typing import Final
 
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.sizes import Usage
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.budget import SetBudget
 from timeball.cluster.state.schema.definitions import AttemptError
-from timeball.cluster.state.schema.feature_levels import FIFTH_LEVEL
 from timeball.cluster.state.schema.results import ChangeStatus
 from timeball.cluster.state.store import Store
 
@@ -46,7 +46,7 @@ def refusal(store: Store, queue: str, jobs: int, size: int) -> ChangeStatus | No
 
 def refusal_of_all(store: Store, demand: dict[str, Usage]) -> ChangeStatus | None:
     """Like `refusal`, for work in several queues that is accepted as a whole."""
-    if store.level < FIFTH_LEVEL:
+    if store.level < feature_levels.MEMORY_BUDGET:
         return None
     memory = store.memory
     free_jobs, free_bytes = store.settings.max_pending - store.backlog, memory.new_work_limit

@@ -32,11 +32,10 @@ from timeball.cluster.state.model.records import (
 )
 from timeball.cluster.state.model.sizes import definition_bytes
 from timeball.cluster.state.model.transitions import TERMINAL, TransitionEvent
-from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema import feature_levels, limits
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
 from timeball.cluster.state.schema.definitions import Definition, Options, Timetable
-from timeball.cluster.state.schema.feature_levels import SECOND_LEVEL
 from timeball.cluster.state.schema.operations import Change, NewJob, PutJob, UpdateJob
 from timeball.cluster.state.schema.results import Changed, ChangeStatus
 from timeball.cluster.state.schema.validation import is_valid_options, is_valid_timetable
@@ -200,7 +199,7 @@ def _change_one_shot(
     if nominal_ms != before_ms:  # the nominal time is part of the execution's identity
         store.events.of_execution(execution, EventKind.WITHDRAWN)
         execution.nominal_ms = execution.due_ms = nominal_ms
-        if store.level >= SECOND_LEVEL:
+        if store.level >= feature_levels.TIME_REPAIR:
             job.delay_ms = change.delay_ms if change.delay_ms >= 0 else AT_INSTANT
     store.pending.add(execution.due_ms, execution)
     store.touched.append(execution)

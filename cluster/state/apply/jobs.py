@@ -29,11 +29,10 @@ from timeball.cluster.state.model.records import (
 )
 from timeball.cluster.state.model.sizes import EXECUTION_BYTES, definition_bytes
 from timeball.cluster.state.model.transitions import TransitionEvent
-from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema import feature_levels, limits
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
 from timeball.cluster.state.schema.defaults import DEFAULT_KEY_RULE, DEFAULT_POLICY, NO_OPTIONS
 from timeball.cluster.state.schema.definitions import KeyRule, Options, RetryPolicy, Timetable
-from timeball.cluster.state.schema.feature_levels import SECOND_LEVEL
 from timeball.cluster.state.schema.operations import CancelJobs, CreateJobs, NewJob
 from timeball.cluster.state.schema.results import CancelStatus, JobsCreated
 from timeball.cluster.state.schema.validation import (
@@ -139,7 +138,11 @@ def create(store: Store, new: NewJob, name: str = "", has_room: bool = False) ->
         return Created(CreateStatus[refusal.name], 0, 0)
     nominal_ms = _nominal_ms(store, first_ms, delay_ms)
     job = _add_job(store, fields, policy, nominal_ms, name, size)
-    if (first_ms or delay_ms) and job.recurrence is None and store.level >= SECOND_LEVEL:
+    if (
+        (first_ms or delay_ms)
+        and job.recurrence is None
+        and store.level >= feature_levels.TIME_REPAIR
+    ):
         job.delay_ms = AT_INSTANT if first_ms else delay_ms
     if key:
         _hold_key(store, new, rule, job, nominal_ms)

@@ -25,10 +25,9 @@ from timeball.cluster.state.model.records import (
 from timeball.cluster.state.model.sizes import EXECUTION_BYTES
 from timeball.cluster.state.model.timetable_history import record_outcome
 from timeball.cluster.state.model.transitions import TransitionEvent
-from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema import feature_levels, limits
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
 from timeball.cluster.state.schema.definitions import ALLOW, BUFFER_ONE, SKIP
-from timeball.cluster.state.schema.feature_levels import SECOND_LEVEL
 from timeball.cluster.state.schema.operations import (
     Advance,
     AdvanceTimetables,
@@ -125,7 +124,8 @@ def _create_occurrences(store: Store, job: Job, item: Advance) -> list[Execution
     assert isinstance(executions, dict)
     made: list[Execution] = []
     pending = executions.get(item.after_ms)
-    if store.level >= SECOND_LEVEL and recurrence.asked.get(item.after_ms) is Origin.BACKFILL:
+    is_backfill = recurrence.asked.get(item.after_ms) is Origin.BACKFILL
+    if is_backfill and store.level >= feature_levels.PROTECTED_BACKFILLS:
         pending = None  # a backfill made it before the timetable did: no rule may skip it
     if pending is not None and pending.state is _SCHEDULED and not pending.token:
         if item.pending is not None:

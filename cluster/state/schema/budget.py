@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from timeball.cluster.state.schema.feature_levels import FIFTH_LEVEL
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.limits import MAX_SETTING
 from timeball.cluster.state.schema.operation_base import Operation
 
@@ -31,6 +31,6 @@ DEFAULT_BUDGET: Final = Budget()
 class SetBudget(Operation, frozen=True, tag=40):
     """Replace the memory budget. Result: whether it is valid."""
 
-    LEVEL = FIFTH_LEVEL
+    LEVEL = feature_levels.MEMORY_BUDGET
 
     budget: Budget

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import msgspec
 
-from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, FOURTH_LEVEL
+from timeball.cluster.state.schema import feature_levels
 
 EXPONENTIAL, LINEAR, FIXED, LIST = BACKOFFS = ("exponential", "linear", "fixed", "list")
 """How the delay grows from one attempt to the next (see `backoff`)."""
@@ -117,7 +117,7 @@ class StoredWorkflow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 _FIRST_LEVEL_OPTIONS = 5
-OPTION_LEVELS: dict[str, int] = {"task": FOURTH_LEVEL, "workflow": FOURTH_LEVEL}
+OPTION_LEVELS: dict[str, int] = {"task": feature_levels.TASKS, "workflow": feature_levels.WORKFLOWS}
 """The feature level of each field of `Options` that was added after level 1."""
 
 
@@ -153,7 +153,8 @@ class Options(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def required_level(self) -> int:
         """Return the feature level of the newest field that is set."""
-        return OPTION_LEVELS.get(self.__struct_fields__[len(self.stored()) - 1], FIRST_LEVEL)
+        newest = self.__struct_fields__[len(self.stored()) - 1]
+        return OPTION_LEVELS.get(newest, feature_levels.FIRST_LEVEL)
 
 
 class KeyRule(msgspec.Struct, frozen=True, array_like=True, gc=False):

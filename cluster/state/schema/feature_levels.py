@@ -3,6 +3,9 @@
 A release supports all levels up to `SUPPORTED_LEVEL`. The state is at one of them, and only
 `RaiseLevel` raises it. An operation above the state's level (see `Operation.required_level`) is
 never proposed or applied.
+
+This table gives the level that introduced each feature. Code checks for the feature, as in
+`level >= feature_levels.WORKFLOWS`, and otherwise works as before.
 """
 
 # Compiled with mypyc.
@@ -11,12 +14,29 @@ from __future__ import annotations
 
 from typing import Final
 
-FIRST_LEVEL: Final = 1
-"""The level of an empty state."""
-SECOND_LEVEL: Final = 2
-"""Code that is new at this level checks `level >= SECOND_LEVEL` and otherwise works as before."""
-THIRD_LEVEL: Final = 3
-FOURTH_LEVEL: Final = 4
-FIFTH_LEVEL: Final = 5
-SUPPORTED_LEVEL: Final = FIFTH_LEVEL
-"""The highest level that this release supports."""
+FIRST_LEVEL: Final = 1  # the level of an empty state
+SUPPORTED_LEVEL: Final = 5
+
+RECEIPTS: Final = 2  # of administrative writes
+RESERVED_LEASES: Final = 2
+TIME_REPAIR: Final = 2
+HIGHER_LIMITS: Final = 2
+CONTENT_ETAGS: Final = 2
+PROTECTED_BACKFILLS: Final = 2  # no timetable rule skips a backfilled occurrence
+LINEAR_CANCEL: Final = 2  # of a recurring job with many occurrences
+
+API_KEYS: Final = 3
+ADMIN_EVENTS: Final = 3
+REPLACE_OPTIONS: Final = 3  # an update replaces a job's options as one value
+
+TASKS: Final = 4
+DECLARATIONS: Final = 4  # of recurring jobs, in code
+ATTEMPT_OUTPUT: Final = 4
+WORKFLOWS: Final = 4  # and follow-ups
+ARCHIVED_DEAD_LETTERS: Final = 4
+ARCHIVE_LIMITS: Final = 4  # per queue
+
+MEMORY_BUDGET: Final = 5
+QUEUE_QUOTAS: Final = 5
+REPORTED_TIMEOUTS: Final = 5
+REQUEST_CHECKSUMS: Final = 5

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from timeball.cluster.state.schema.feature_levels import SECOND_LEVEL
+from timeball.cluster.state.schema import feature_levels
 
 MAX_TIME_MS: Final = 253_402_300_799_999
 """The end of the year 9999 (UTC). No timestamp in the state is later."""
@@ -112,4 +112,4 @@ def max_requirements(level: int) -> int:
 
 
 def _at_level(level: int, limit: int, at_first_level: int) -> int:
-    return limit if level >= SECOND_LEVEL else min(limit, at_first_level)
+    return limit if level >= feature_levels.HIGHER_LIMITS else min(limit, at_first_level)

@@ -20,15 +20,10 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.api_keys import ApiKey
 from timeball.cluster.state.schema.budget import SetBudget as SetBudget
 from timeball.cluster.state.schema.declarations import Declaration
-from timeball.cluster.state.schema.feature_levels import (
-    FIFTH_LEVEL,
-    FOURTH_LEVEL,
-    SECOND_LEVEL,
-    THIRD_LEVEL,
-)
 from timeball.cluster.state.schema.operation_base import AdminOperation as AdminOperation
 from timeball.cluster.state.schema.operation_base import Operation as Operation
 from timeball.cluster.state.schema.operation_items import Advance as Advance
@@ -65,7 +60,7 @@ class CreateJobs(Operation, frozen=True, tag=1):
 
     def required_level(self) -> int:
         """Return the highest level that the checksum or one of the jobs needs."""
-        level = FIFTH_LEVEL if self.checksum else self.LEVEL
+        level = feature_levels.REQUEST_CHECKSUMS if self.checksum else self.LEVEL
         return max(level, max((job.required_level() for job in self.jobs), default=level))
 
 
@@ -98,10 +93,10 @@ class Claim(Operation, frozen=True, tag=3):
     tasks: tuple[str, ...] | None = None
 
     def required_level(self) -> int:
-        """Return level 2 for reserved leases, and level 4 for tasks."""
+        """Return the level of tasks or of reserved leases, if the claim uses them."""
         if self.tasks is not None:
-            return FOURTH_LEVEL
-        return SECOND_LEVEL if self.reserve else self.LEVEL
+            return feature_levels.TASKS
+        return feature_levels.RESERVED_LEASES if self.reserve else self.LEVEL
 
 
 class Start(Operation, frozen=True, tag=4):
@@ -120,8 +115,9 @@ class Succeed(Operation, frozen=True, tag=5):
     items: Sequence[Success]
 
     def required_level(self) -> int:
-        """Return level 4 if an attempt has output."""
-        return FOURTH_LEVEL if any(item.output for item in self.items) else self.LEVEL
+        """Return the level of attempt output, if an attempt has any."""
+        has_output = any(item.output for item in self.items)
+        return feature_levels.ATTEMPT_OUTPUT if has_output else self.LEVEL
 
 
 class Fail(Operation, frozen=True, tag=6):
@@ -132,10 +128,11 @@ class Fail(Operation, frozen=True, tag=6):
     items: Sequence[Failure]
 
     def required_level(self) -> int:
-        """Return level 5 if an attempt has timed out, or level 4 if one has output."""
+        """Return the level of reported timeouts or of attempt output, if an attempt uses them."""
         if any(item.timed_out for item in self.items):
-            return FIFTH_LEVEL
-        return FOURTH_LEVEL if any(item.output for item in self.items) else self.LEVEL
+            return feature_levels.REPORTED_TIMEOUTS
+        has_output = any(item.output for item in self.items)
+        return feature_levels.ATTEMPT_OUTPUT if has_output else self.LEVEL
 
 
 class Release(Operation, frozen=True, tag=7):
@@ -260,11 +257,13 @@ class UpdateJob(AdminOperation, frozen=True, tag=17):
     change: Change
 
     def required_level(self) -> int:
-        """Return level 3 or more if the change replaces all options, and 4 if it sets a task."""
+        """Return the level that a new task or the replacement of all options needs."""
         if self.change.task is not None:
-            return FOURTH_LEVEL
+            return feature_levels.TASKS
         options = self.change.options
-        return self.LEVEL if options is None else max(THIRD_LEVEL, options.required_level())
+        if options is None:
+            return self.LEVEL
+        return max(feature_levels.REPLACE_OPTIONS, options.required_level())
 
 
 class PutJob(AdminOperation, frozen=True, tag=18):
@@ -355,7 +354,7 @@ class Idempotent(Operation, frozen=True, tag=25):
     `fingerprint` identifies the request. `context` holds anything else that its response needs.
     """
 
-    LEVEL = SECOND_LEVEL
+    LEVEL = feature_levels.RECEIPTS
 
     request_id: str
     fingerprint: bytes
@@ -381,7 +380,7 @@ class RewindLogTime(Operation, frozen=True, tag=26):
     Result: how far it went back, in milliseconds; 0 if it was not ahead.
     """
 
-    LEVEL = SECOND_LEVEL
+    LEVEL = feature_levels.TIME_REPAIR
 
     to_ms: int
 
@@ -389,7 +388,7 @@ class RewindLogTime(Operation, frozen=True, tag=26):
 class CreateApiKey(AdminOperation, frozen=True, tag=27):
     """Store an API key. Result: `ApiKeyChanged`."""
 
-    LEVEL = THIRD_LEVEL
+    LEVEL = feature_levels.API_KEYS
 
     key: ApiKey
 
@@ -397,7 +396,7 @@ class CreateApiKey(AdminOperation, frozen=True, tag=27):
 class RevokeApiKey(AdminOperation, frozen=True, tag=28):
     """Revoke the API key with this name. Result: `ApiKeyChanged`."""
 
-    LEVEL = THIRD_LEVEL
+    LEVEL = feature_levels.API_KEYS
 
     name: str
 
@@ -408,7 +407,7 @@ class Audited(AdminOperation, frozen=True, tag=29):
     Without an operation, this only records an `action` that took place outside the log.
     """
 
-    LEVEL = THIRD_LEVEL
+    LEVEL = feature_levels.ADMIN_EVENTS
 
     key_name: str
     action: str
@@ -433,7 +432,7 @@ class ReplayArchived(AdminOperation, frozen=True, tag=30):
     `archived_letters.letters_moved` before any of them was read.
     """
 
-    LEVEL = FOURTH_LEVEL
+    LEVEL = feature_levels.ARCHIVED_DEAD_LETTERS
     ITEMS = "executions"
 
     moved: int
@@ -447,7 +446,7 @@ class PurgeArchived(AdminOperation, frozen=True, tag=31):
     dead. `moved` is as in `ReplayArchived`.
     """
 
-    LEVEL = FOURTH_LEVEL
+    LEVEL = feature_levels.ARCHIVED_DEAD_LETTERS
     ITEMS = "executions"
 
     moved: int
@@ -457,7 +456,7 @@ class PurgeArchived(AdminOperation, frozen=True, tag=31):
 class UploadGraph(Operation, frozen=True, tag=32):
     """Start or extend the draft of a graph that exceeds one entry. Result: `WorkflowResult`."""
 
-    LEVEL = FOURTH_LEVEL
+    LEVEL = feature_levels.WORKFLOWS
     NEW_WORK = True
 
     part: GraphPart
@@ -473,7 +472,7 @@ class CreateWorkflow(AdminOperation, frozen=True, tag=33):
     `key` is its idempotency key ("": none), which is unique within `key_scope`.
     """
 
-    LEVEL = FOURTH_LEVEL
+    LEVEL = feature_levels.WORKFLOWS
     NEW_WORK = True
 
     part: GraphPart
@@ -490,7 +489,7 @@ class CreateWorkflow(AdminOperation, frozen=True, tag=33):
 class CancelWorkflow(AdminOperation, frozen=True, tag=34):
     """Cancel a workflow; with `force`, its clean-up steps too. Result: `WorkflowResult`."""
 
-    LEVEL = FOURTH_LEVEL
+    LEVEL = feature_levels.WORKFLOWS
 
     workflow: int
     force: bool = False
@@ -499,7 +498,7 @@ class CancelWorkflow(AdminOperation, frozen=True, tag=34):
 class RetryWorkflow(AdminOperation, frozen=True, tag=35):
     """Run an ended workflow again, from its failed steps. Result: `WorkflowResult`."""
 
-    LEVEL = FOURTH_LEVEL
+    LEVEL = feature_levels.WORKFLOWS
 
     workflow: int
 
@@ -507,7 +506,7 @@ class RetryWorkflow(AdminOperation, frozen=True, tag=35):
 class ContinueWorkflows(Operation, frozen=True, tag=36):
     """Fill an entry, at whose end workflows do the work that they have left. Result: None."""
 
-    LEVEL = FOURTH_LEVEL
+    LEVEL = feature_levels.WORKFLOWS
 
 
 class SucceedWithFollowUps(Operation, frozen=True, tag=37):
@@ -516,7 +515,7 @@ class SucceedWithFollowUps(Operation, frozen=True, tag=37):
     Result: the `ItemResult` of the success, or the `WorkflowResult` that refuses the follow-ups.
     """
 
-    LEVEL = FOURTH_LEVEL
+    LEVEL = feature_levels.WORKFLOWS
 
     success: Success
     jobs: Sequence[NewJob] = ()
@@ -530,7 +529,7 @@ class SucceedWithFollowUps(Operation, frozen=True, tag=37):
 class StartWorkflowRuns(Operation, frozen=True, tag=38):
     """Start the workflow of each due occurrence (job, nominal_ms). Result: a bool each."""
 
-    LEVEL = FOURTH_LEVEL
+    LEVEL = feature_levels.WORKFLOWS
 
     executions: Sequence[tuple[int, int]]
 
@@ -542,7 +541,7 @@ class StartWorkflowRuns(Operation, frozen=True, tag=38):
 class DeclareJob(Operation, frozen=True, tag=39):
     """Put a job that is declared in code, or cancel it if `job` is None. Result: `Changed`."""
 
-    LEVEL = FOURTH_LEVEL
+    LEVEL = feature_levels.DECLARATIONS
 
     declaration: Declaration
     job: NewJob | None

@@ -9,7 +9,7 @@ from typing import Final
 
 import msgspec
 
-from timeball.cluster.state.schema.feature_levels import FIFTH_LEVEL, FIRST_LEVEL, FOURTH_LEVEL
+from timeball.cluster.state.schema import feature_levels
 
 
 class ClusterSettings(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -97,7 +97,9 @@ class QueueChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
     max_bytes: int = -1
 
     def required_level(self) -> int:
-        """Return level 4 if the change concerns the archive, and 5 if it concerns a quota."""
+        """Return the level of quotas or of archive limits, if the change sets them."""
         if not self.max_pending == self.max_bytes == -1:
-            return FIFTH_LEVEL
-        return FIRST_LEVEL if self.archive_keep_ms == self.archive_max_bytes == -1 else FOURTH_LEVEL
+            return feature_levels.QUEUE_QUOTAS
+        if not self.archive_keep_ms == self.archive_max_bytes == -1:
+            return feature_levels.ARCHIVE_LIMITS
+        return feature_levels.FIRST_LEVEL

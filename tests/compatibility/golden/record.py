@@ -21,6 +21,7 @@ from timeball.cluster.state.archived_letters import letters_moved
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import Job
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.api_keys import ROLES, ApiKey
 from timeball.cluster.state.schema.budget import Budget, SetBudget
 from timeball.cluster.state.schema.declarations import Declaration
@@ -36,12 +37,7 @@ from timeball.cluster.state.schema.definitions import (
     Timetable,
     Window,
 )
-from timeball.cluster.state.schema.feature_levels import (
-    FIFTH_LEVEL,
-    FIRST_LEVEL,
-    FOURTH_LEVEL,
-    SUPPORTED_LEVEL,
-)
+from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, SUPPORTED_LEVEL
 from timeball.cluster.state.schema.operations import (
     INSTRUCTIONS,
     AdminOperation,
@@ -276,7 +272,7 @@ class Recorder:
             case 0 | 1 | 2 | 3 | 4:
                 jobs = [self.job() for _ in range(rng.randint(0, 4))]
                 request_id = rng.choice(["", f"r{rng.randrange(200)}"])
-                if self.machine.level < FIFTH_LEVEL:
+                if self.machine.level < feature_levels.REQUEST_CHECKSUMS:
                     return CreateJobs(request_id, jobs)
                 first_part = rng.choice(["", f"r{rng.randrange(200)}"])
                 return CreateJobs(request_id, jobs, rng.randrange(3), first_part)
@@ -288,7 +284,9 @@ class Recorder:
                 worker = f"w{rng.randrange(3)}"
                 offered = rng.choice([(), ("gpu", "linux"), ("gpu", "linux")])
                 request_id = rng.choice(["", f"c{rng.randrange(99)}"])
-                reserve = self.machine.level > FIRST_LEVEL and rng.random() < 0.5
+                reserve = (
+                    self.machine.level >= feature_levels.RESERVED_LEASES and rng.random() < 0.5
+                )
                 tasks = rng.choice([None, None, ("send",)]) if reserve else None
                 return Claim(worker, request_id, 5_000, named, offered, reserve, tasks)
             case 10 | 11:
@@ -416,12 +414,12 @@ class Recorder:
             rng.choice([-1, 0, 1]),
             rng.choice([None, RateLimit(0, 0, 0), RateLimit(5, 1_000, 3)]),
         )
-        if self.machine.level >= FOURTH_LEVEL:
+        if self.machine.level >= feature_levels.ARCHIVE_LIMITS:
             keep_ms, max_bytes = rng.choice([-1, 0, 60_000]), rng.choice([-1, 0, 1_000_000])
             change = msgspec.structs.replace(
                 change, archive_keep_ms=keep_ms, archive_max_bytes=max_bytes
             )
-        if self.machine.level >= FIFTH_LEVEL:
+        if self.machine.level >= feature_levels.QUEUE_QUOTAS:
             jobs, size = rng.choice([-1, 0, 0, 20]), rng.choice([-1, 0, 0, 30_000])
             change = msgspec.structs.replace(change, max_pending=jobs, max_bytes=size)
         version = rng.choice([-1, -1, 0, self.machine.counters.configured])
@@ -509,12 +507,19 @@ class Recorder:
             non_retryable=rng.random() < 0.1,
             backtrace=rng.choice(["", "", "line 1\nline 2", "é" * 9_000]),
             output=self.output(),
-            timed_out=(timed_out := self.machine.level > FOURTH_LEVEL and rng.random() < 0.3),
+            timed_out=(
+                timed_out := self.machine.level >= feature_levels.REPORTED_TIMEOUTS
+                and rng.random() < 0.3
+            ),
             running=timed_out and rng.random() < 0.5,
         )
 
     def output(self) -> bytes:
-        return blob(self.rng, 0, 0, 30, 9_000) if self.machine.level > FIRST_LEVEL else b""
+        return (
+            blob(self.rng, 0, 0, 30, 9_000)
+            if self.machine.level >= feature_levels.ATTEMPT_OUTPUT
+            else b""
+        )
 
     def advances(self) -> Iterator[Advance]:
         for job in self.some(upto(self.machine.timetables, self.now_ms + 5_000), 3):

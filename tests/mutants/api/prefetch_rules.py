@@ -111,7 +111,7 @@ RULES = (
         "reservations-at-level-one",
         "A leader grants reserved leases only from feature level 2 on.",
         "cluster/dispatch/claims/matcher.py::ClaimMatcher._bind_claim",
-        "request.prefetch and self._state.level >= SECOND_LEVEL",
+        "request.prefetch and self._state.level >= feature_levels.RESERVED_LEASES",
         "request.prefetch",
         ["test_leases_are_reserved_only_from_level_two_on"],
     ),

@@ -83,7 +83,7 @@ RULES = (
         "admin-event-below-level-3",
         "Below feature level 3, admin actions are proposed without an event.",
         "cluster/api/audit.py::audited",
-        " or call.services.state.level < THIRD_LEVEL",
+        " or call.services.state.level < feature_levels.ADMIN_EVENTS",
         "",
         ["test_before_all_nodes_are_upgraded_admin_actions_work_and_keys_wait"],
     ),

@@ -60,7 +60,7 @@ RULES = (
         "limits-rise-before-the-level",
         "A limit stays what older nodes enforce until the feature level is raised.",
         "cluster/state/schema/limits.py::_at_level",
-        "level >= SECOND_LEVEL",
+        "level >= feature_levels.HIGHER_LIMITS",
         "True",
         ["test_a_limit_rises_with_the_feature_level_and_not_before"],
     ),

@@ -59,7 +59,7 @@ RULES = (
         "receipts-below-their-level",
         "No receipt is proposed, or promised, below feature level 2.",
         "cluster/api/idempotency.py::_request_id",
-        " and services.state.level >= SECOND_LEVEL",
+        " and services.state.level >= feature_levels.RECEIPTS",
         "",
         ["test_below_level_two_a_write_is_proposed_as_before_and_not_marked"],
     ),

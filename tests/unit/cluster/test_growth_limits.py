@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema import feature_levels, limits
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.definitions import Options
 from timeball.cluster.state.schema.operations import (
@@ -62,7 +62,7 @@ def test_a_limit_rises_with_the_feature_level_and_not_before(
 ):
     assert add(log, range(at_level_1))
     assert not add(log, [at_level_1])
-    log.apply(RaiseLevel(1, 2))
+    log.apply(RaiseLevel(1, feature_levels.HIGHER_LIMITS))
     assert add(log, [at_level_1])
     loaded = StateMachine()
     loaded.load(log.machine.dump())

@@ -11,6 +11,7 @@ from timeball.client import Every, InvalidRequest, NewJob, Retry, Worker, task
 from timeball.client.errors import Conflict
 from timeball.client.testing import VirtualCluster
 from timeball.cluster.api.parsing.tasks import MAX_TASKS_PER_QUEUE
+from timeball.cluster.state.schema import feature_levels
 
 ONCE = Retry(max_attempts=1)
 
@@ -125,7 +126,7 @@ async def test_the_tasks_of_a_queue_are_limited_without_rejecting_a_payload(clus
 
 async def test_below_level_4_tasks_run_and_keys_survive_the_raise(cluster):
     client, store = cluster.client(), cluster._node.group.state._store
-    store.level = 3
+    store.level = feature_levels.TASKS - 1
     keyed = old.with_options(idempotency_key="k")
     first = await keyed.submit(client)
     with pytest.raises(Conflict, match="level 4"):
@@ -133,7 +134,7 @@ async def test_below_level_4_tasks_run_and_keys_survive_the_raise(cluster):
     async with Worker(client, tasks=[old]):
         view = await client.wait(first.execution_id)
     assert (view.task, view.result) == ("", "old")
-    store.level = 4
+    store.level = feature_levels.TASKS
     assert (await keyed.submit(client)).job_id == first.job_id
 
 

@@ -21,6 +21,7 @@ from timeball.client.runners.command import CommandRunner
 from timeball.client.testing import VirtualCluster
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.sizes import KEPT_RECORD
+from timeball.cluster.state.schema import feature_levels
 
 ONCE = Retry(max_attempts=1)
 
@@ -190,7 +191,7 @@ async def test_an_old_server_gets_the_reports_without_output(cluster):
 
 
 async def test_below_level_4_a_report_counts_without_its_output(cluster):
-    cluster._node.group.state._store.level = 3
+    cluster._node.group.state._store.level = feature_levels.ATTEMPT_OUTPUT - 1
     payloads = [("a", "fail"), ("b", "succeed")]
     attempts = await run(cluster.client(), log_and_end, payloads, keep_logs="all")
     assert [(one.outcome, one.output) for one in attempts] == [("failed", ""), ("succeeded", "")]

@@ -11,6 +11,7 @@ import pytest
 
 from timeball.client import InvalidRequest, Retry, Worker
 from timeball.client.testing import VirtualCluster
+from timeball.cluster.state.schema import feature_levels
 
 log = logging.getLogger("app")
 THRICE = Retry(max_attempts=3, backoff="list", delays_ms=(10,))
@@ -116,7 +117,7 @@ async def test_a_retry_waits_in_its_worker_if_the_cluster_ends_the_lease(cluster
         return await heartbeat(items, **options)
 
     if why == "level 4":
-        cluster._node.group.state._store.level = 4
+        cluster._node.group.state._store.level = feature_levels.REPORTED_TIMEOUTS - 1
     elif why == "old server":
         client.heartbeat = of_old_server
     options = {"hold_timeouts": False} if why == "option" else {}

@@ -3,6 +3,7 @@
 import pytest
 
 from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.definitions import RetryPolicy
 from timeball.cluster.state.schema.operations import (
     BackfillJob,
@@ -19,7 +20,7 @@ MARK = "Timeball-Idempotent"
 
 @pytest.fixture
 def desk(desk):
-    desk.log.apply(RaiseLevel(1, 2))
+    desk.log.apply(RaiseLevel(1, feature_levels.RECEIPTS))
     return desk
 
 
@@ -171,7 +172,7 @@ async def test_a_leader_that_is_behind_looks_for_a_receipt_before_it_refuses(des
     await send(desk, all_writes["cancel"], "r2")
     current = list(machine.dump())
     machine.load(list(StateMachine().dump()))
-    desk.log.apply(RaiseLevel(1, 2))
+    desk.log.apply(RaiseLevel(1, feature_levels.RECEIPTS))
     reads = []
 
     async def read(_index, *, strong):

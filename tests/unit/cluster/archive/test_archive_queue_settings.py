@@ -9,6 +9,7 @@ from timeball.client.errors import InvalidRequest
 from timeball.client.messages import QueueSettings
 from timeball.client.testing import VirtualCluster
 from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.operations import ConfigureQueue, Idempotent, RaiseLevel
 from timeball.cluster.state.schema.settings import QueueChange
 
@@ -33,7 +34,7 @@ def test_they_need_level_4_and_survive_a_snapshot(log):
     operation = ConfigureQueue("mail", -1, QueueChange(archive_keep_ms=5_000))
     assert operation.required_level() == 4
     assert ConfigureQueue("mail", -1, QueueChange("paused")).required_level() == 1
-    log.apply(RaiseLevel(1, 4))
+    log.apply(RaiseLevel(1, feature_levels.ARCHIVE_LIMITS))
     log.apply(operation)
     copy = StateMachine()
     copy.load(log.machine.dump())
@@ -41,7 +42,7 @@ def test_they_need_level_4_and_survive_a_snapshot(log):
 
 
 def test_a_receipt_without_them_is_stored_as_older_releases_store_it(log):
-    log.apply(RaiseLevel(1, 3))
+    log.apply(RaiseLevel(1, feature_levels.ARCHIVE_LIMITS - 1))
     pause = ConfigureQueue("mail", -1, QueueChange("paused"))
     (recorded,) = log.apply(Idempotent(request_id="r", fingerprint=b"f", operation=pause))
     assert msgspec.msgpack.decode(msgspec.structs.astuple(recorded)[1])[2] == ["paused", 0, 0, None]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from timeball.cluster.dispatch.dispatcher import ClaimRequest
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import ExecutionState, Outcome
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.definitions import RetryPolicy
 from timeball.cluster.state.schema.operations import RaiseLevel
 
@@ -28,13 +29,13 @@ def beat(world, lease, *, buffered):
 async def test_leases_are_reserved_only_from_level_two_on(world):
     assert not (await reserve(world)).execution.latest.reserved
     assert not world.dispatcher.allows_prefetch("q")
-    await world.write(RaiseLevel(1, 2))
+    await world.write(RaiseLevel(1, feature_levels.RESERVED_LEASES))
     assert (await reserve(world)).execution.latest.reserved
     assert world.dispatcher.allows_prefetch("q")
 
 
 async def test_a_reservation_survives_a_snapshot_and_a_change_of_leader(world):
-    await world.write(RaiseLevel(1, 2))
+    await world.write(RaiseLevel(1, feature_levels.RESERVED_LEASES))
     lease = await reserve(world, timeout_ms=1_000, retry=RetryPolicy(1))
     restored = StateMachine()
     restored.load(world.state.dump())

@@ -8,8 +8,8 @@ import pytest
 
 from timeball.cluster.dispatch import worker_registry
 from timeball.cluster.dispatch.worker_registry import LISTED_MS, WorkerRegistry
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.definitions import Options
-from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, FOURTH_LEVEL
 from timeball.cluster.state.schema.operations import (
     Change,
     Claim,
@@ -23,7 +23,7 @@ from timeball.cluster.state.schema.settings import QueueChange
 
 @pytest.fixture(autouse=True)
 async def _at_level_4(world):
-    await world.write(RaiseLevel(FIRST_LEVEL, FOURTH_LEVEL))
+    await world.write(RaiseLevel(feature_levels.FIRST_LEVEL, feature_levels.TASKS))
 
 
 def job(task, *, key="", requires=(), **rest):

@@ -11,7 +11,7 @@ from support.archive.nodes import ArchiveNodes
 from support.auth_nodes import ADMIN, AuthNodes, auth_table
 from timeball.client import Client, Failure, NewJob, Retry, Success
 from timeball.client.testing.transport import DirectTransport, VirtualNetwork
-from timeball.cluster.state.schema.feature_levels import FOURTH_LEVEL
+from timeball.cluster.state.schema import feature_levels
 
 
 class HistoryNodes(ArchiveNodes):
@@ -26,7 +26,10 @@ class HistoryNodes(ArchiveNodes):
     async def ready(self):
         await self.start()
         await self.wait(
-            lambda: all(n.group.state.level >= FOURTH_LEVEL for n in self.nodes.values())
+            lambda: all(
+                n.group.state.level >= feature_levels.ARCHIVED_DEAD_LETTERS
+                for n in self.nodes.values()
+            )
         )
         return self.client()
 

@@ -10,8 +10,8 @@ from timeball.cluster.dispatch.recurring.catchup import plan
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import ExecutionState, JobState, payload_of
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.definitions import Every, KeyRule, Options, Timetable
-from timeball.cluster.state.schema.feature_levels import FOURTH_LEVEL
 from timeball.cluster.state.schema.operations import (
     AdvanceTimetables,
     Idempotent,
@@ -28,7 +28,7 @@ class Letters(DeadLetterArchive):
     def __init__(self, log):
         super().__init__(log.machine)
         self.log = log
-        log.apply(RaiseLevel(log.machine.level, FOURTH_LEVEL))
+        log.apply(RaiseLevel(log.machine.level, feature_levels.ARCHIVED_DEAD_LETTERS))
 
     def kill(self, hold, **limits):
         """Let an execution die and leave memory."""

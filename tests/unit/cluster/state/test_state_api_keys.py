@@ -7,7 +7,7 @@ import pytest
 
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.events import EventKind
-from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema import feature_levels, limits
 from timeball.cluster.state.schema.api_keys import ApiKey
 from timeball.cluster.state.schema.operations import (
     Audited,
@@ -23,7 +23,7 @@ from timeball.cluster.state.snapshot.format import API_KEYS
 
 @pytest.fixture
 def log(log):
-    log.apply(RaiseLevel(1, 3))
+    log.apply(RaiseLevel(1, feature_levels.API_KEYS))
     return log
 
 
@@ -142,7 +142,7 @@ def test_a_rewind_of_log_time_keeps_revocations_and_expiry_times(log):
 )
 def test_keys_and_admin_events_need_feature_level_3(operation):
     machine = StateMachine()
-    machine.apply(1, encode_entry(1, [RaiseLevel(1, 2)]))
+    machine.apply(1, encode_entry(1, [RaiseLevel(1, feature_levels.API_KEYS - 1)]))
     assert "needs feature level 3" in machine.apply(2, encode_entry(1, [operation])).halt
 
 

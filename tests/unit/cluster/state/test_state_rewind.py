@@ -7,6 +7,7 @@ import pytest
 from timeball.cluster.dispatch.recurring import catchup
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import ExecutionState, JobState
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.definitions import Cron, Every, KeyRule, Options, Timetable
 from timeball.cluster.state.schema.operations import (
@@ -34,7 +35,7 @@ DECADE_MS = 3_650 * DAY_MS
 
 
 def upgrade(log):
-    log.apply(RaiseLevel(1, 2))
+    log.apply(RaiseLevel(1, feature_levels.TIME_REPAIR))
 
 
 def jump(log, by_ms=DECADE_MS):
