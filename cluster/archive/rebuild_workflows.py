@@ -6,8 +6,7 @@ import msgspec
 
 from timeball.cluster.archive.rows import Row
 from timeball.cluster.state.model.workflows import Graph, Subgraph, Workflow, WorkflowState
-from timeball.cluster.state.schema.definitions import Options
-from timeball.cluster.state.schema.operation_items import NewJob
+from timeball.cluster.state.schema.definitions import NewJob, Options
 from timeball.cluster.state.schema.workflows import StepDefinition, StepEnd
 
 

@@ -34,8 +34,7 @@ from timeball.cluster.state.schema.operations import (
 )
 from timeball.cluster.state.schema.results import ChangeStatus, ItemResult
 from timeball.cluster.state.snapshot.dead_letter import DeadLetter, decode_letter
-from timeball.cluster.state.store import Store
-from timeball.cluster.state.store_records import EndedJob
+from timeball.cluster.state.store import EndedJob, Store
 
 LettersMoved = list[ItemResult] | ChangeStatus
 """One result per letter; or `OUTDATED` or one of `NO_ROOM`, which change nothing."""

@@ -1,54 +1,179 @@
-"""Changes to the replicated records and to the indexes derived from them.
+"""All replicated records, the indexes derived from them, and lookups.
 
-The store keeps records and indexes consistent. The rules of the operations are in `apply`, and
-change records only through the store.
+The rules that change them are in `apply`.
 """
 
 # Compiled with mypyc.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from typing import Final
 
-from timeball.cluster.state.model.events import EventKind
-from timeball.cluster.state.model.expiry import EXPIRED, expires_by
-from timeball.cluster.state.model.overlap import first_in_line
+from mypy_extensions import mypyc_attr
+
+from timeball.cluster.state.indexes.api_keys import ApiKeys
+from timeball.cluster.state.indexes.declarations import Declarations
+from timeball.cluster.state.indexes.dedup import (
+    DedupCache,
+    Receipt,
+    RememberedClaim,
+    RememberedRequest,
+)
+from timeball.cluster.state.indexes.fifo import Fifo
+from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
+from timeball.cluster.state.indexes.job_map import JobMap
+from timeball.cluster.state.indexes.memory import MemoryAccount
+from timeball.cluster.state.indexes.recurring_jobs import RecurringJobs
+from timeball.cluster.state.indexes.sorted_names import SortedNames
+from timeball.cluster.state.indexes.workflows import Workflows
+from timeball.cluster.state.model.events import EventBatch
 from timeball.cluster.state.model.records import (
+    ConfiguredQueue,
+    Counters,
     Execution,
     ExecutionState,
     Job,
-    JobState,
-    Origin,
-    OutcomeKind,
     QueueCounts,
-    Recurrence,
-    origin_of,
 )
-from timeball.cluster.state.model.sizes import execution_bytes, kept_bytes
-from timeball.cluster.state.model.timetable_history import outcome_of, record_outcome
-from timeball.cluster.state.model.transitions import TERMINAL, TransitionEvent, move
-from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.model.sizes import OUTCOME_BYTES, execution_bytes, job_bytes, kept_bytes
+from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
-from timeball.cluster.state.store_records import EndedJob, StoreRecords
+from timeball.cluster.state.schema.definitions import Options, RetryPolicy
+from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL
+from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
+from timeball.cluster.state.schema.settings import ClusterSettings
+from timeball.wheel import TimeBuckets
 
 NO_EXECUTIONS: Final[dict[int, Execution]] = {}
 """Shared by one-shot jobs before and after they have an execution. Never modified."""
 
-# Module constants: reading an enum member from its class takes ten times as long.
-_SCHEDULED: Final = ExecutionState.SCHEDULED
-_LEASED: Final = ExecutionState.LEASED
-_RUNNING: Final = ExecutionState.RUNNING
-_SUCCEEDED: Final = ExecutionState.SUCCEEDED
+_BUCKET_MS: Final = 1_000
+_POLICIES_SHARED: Final = 1_024
+_OPTIONS_SHARED: Final = 4_096
+_QUEUE_BYTES: Final = 2_000
+"""Includes what the leader and the metrics keep for a queue."""
+_SETTING_BYTES: Final = 600
+"""The settings of a queue, or the instruction for a worker."""
 _DEAD: Final = ExecutionState.DEAD
-_SKIPPED: Final = ExecutionState.SKIPPED
-_ACTIVE: Final = JobState.ACTIVE
-_COMPLETED: Final = JobState.COMPLETED
-_CLAIM: Final = TransitionEvent.CLAIM
-_CREATED: Final = EventKind.CREATED
 
 
-class Store(StoreRecords):
-    """The whole replicated state, with the changes that keep its indexes consistent."""
+@mypyc_attr(acyclic=True)
+class EndedJob:
+    """A recurring job that ended without executions. Retention treats it like an execution."""
+
+    __slots__ = ("finished_ms", "job")
+
+    def __init__(self, job: Job, finished_ms: int) -> None:
+        self.job = job
+        self.finished_ms = finished_ms
+
+
+class ChangeListener:
+    """A snapshot in progress, as the store sees it: it is notified before a record changes.
+
+    This is a base class and not a protocol, so that compiled code calls it directly.
+    """
+
+    def __init__(self) -> None:
+        self.older: ChangeListener | None = None
+        """The next listener in the chain that starts at `Store.dump`."""
+
+    def keep_job(self, job: Job) -> None:
+        """A job's record is about to change."""
+        raise NotImplementedError
+
+    def keep_execution(self, execution: Execution) -> None:
+        """An execution is about to change, and possibly its job."""
+        raise NotImplementedError
+
+    def leave_out(self, job_id: int) -> None:
+        """A job that was removed earlier is about to be put back."""
+        raise NotImplementedError
+
+    def read_ahead(self) -> None:
+        """Any record may change without further notice."""
+        raise NotImplementedError
+
+
+class Store:
+    """The whole replicated state."""
+
+    def __init__(self) -> None:
+        self.settings = ClusterSettings()
+        self.level = FIRST_LEVEL
+        """The feature level of the cluster."""
+        self.applied_index = 0
+        self.log_time_ms = 0
+        self.counters = Counters()
+        self.jobs = JobMap()
+        self.keys = IdempotencyKeys()
+        self.requests: DedupCache[RememberedRequest] = DedupCache()
+        self.claims: DedupCache[RememberedClaim] = DedupCache()
+        self.receipts: DedupCache[Receipt] = DedupCache()
+        self.finished: Fifo[Execution | EndedJob] = Fifo()
+        """Finished records in the order in which they ended, for retention. Excludes dead ones."""
+        self.dead: OrderedDict[Execution, None] = OrderedDict()
+        """Dead executions in the order in which they died."""
+        self.finished_bytes = self.dead_bytes = 0
+        """The sizes of `finished` and `dead`, by `sizes.kept_bytes`."""
+        self.catch_up_us = 0
+        """When the catch-up budget will be full again, in microseconds of log time."""
+        self.configured: dict[str, ConfiguredQueue] = {}
+        """The queues whose settings are not the default."""
+        self.instructions: OrderedDict[str, tuple[str, int]] = OrderedDict()
+        """Each worker's instruction and the log time at which it was given, oldest first."""
+        self.api_keys = ApiKeys()
+        self.declarations = Declarations()
+        self.memory = MemoryAccount()
+        self.workflows = Workflows(self.memory)
+        # Derived from the records:
+        self.pending: TimeBuckets[Execution] = TimeBuckets(_BUCKET_MS)
+        self.timetables: TimeBuckets[Job] = TimeBuckets(_BUCKET_MS)
+        self.leased: dict[int, Execution] = {}
+        """Leased and running executions by token, that is, in the order of their grants."""
+        self.retrying: dict[Execution, None] = {}
+        """The pending executions that have used an attempt."""
+        self.names: dict[str, Job] = {}
+        """Recurring jobs by name, until their timetable ends."""
+        self.recurring = RecurringJobs()
+        self.paused = self.parked = 0
+        """The numbers of paused and of parked timetables. One timetable can be both."""
+        self.queues: dict[str, QueueCounts] = {}
+        self.queue_names = SortedNames()
+        self.configured_names = SortedNames()
+        """The keys of `queues` and of `configured`."""
+        self.policies: dict[RetryPolicy, RetryPolicy] = {}
+        """Interned retry policies. Most jobs use one of a few."""
+        self._options: dict[Options, Options] = {}
+        self.dump: ChangeListener | None = None
+        """The newest snapshot in progress. It is notified before each change, and notifies older
+        ones.
+        """
+        # Only within one entry:
+        self.touched: list[Execution | Job] = []
+        self.reconfigured: list[str] = []
+        """Queues whose settings changed."""
+        self.instructed: list[str] = []
+        """Workers whose instruction changed."""
+        self.ended_workflows: list[Workflow] = []
+        self.events = EventBatch()
+        self._next_job = 0
+        self._next_token = 0
+        self._next_occurrence = 0
+
+    def begin_entry(self, index: int, log_time_ms: int) -> None:
+        """Start applying the entry at `index`. Log time never decreases here."""
+        self.applied_index = index
+        self.log_time_ms = max(self.log_time_ms, log_time_ms)
+        self.touched = []
+        self.reconfigured = []
+        self.instructed = []
+        self.ended_workflows = []
+        self.events = EventBatch()
+        self._next_job = self._next_token = index * NUMBERED_PER_ENTRY
+        self._next_occurrence = self._next_job
 
     def add_job(self, job: Job) -> None:
         """Add a job without executions, creating its queue if necessary. Its size is set."""
@@ -90,235 +215,6 @@ class Store(StoreRecords):
             self.paused += one if recurrence.paused_ms else 0
             self.parked += one if recurrence.parked else 0
 
-    def add_execution(
-        self, job: Job, nominal_ms: int, due_ms: int, sequence: int, *, in_order: bool = True
-    ) -> Execution:
-        """Create the occurrence of `job` at `nominal_ms`, scheduled for `due_ms`.
-
-        To add many past occurrences, pass `in_order=False` and call `put_in_order` afterwards.
-        """
-        execution = Execution(job, nominal_ms, due_ms, sequence)
-        recurrence = job.recurrence
-        if recurrence is None:
-            job.executions = execution
-        else:
-            assert isinstance(job.executions, dict)
-            if in_order:
-                _insert(job.executions, execution)
-            else:
-                job.executions[nominal_ms] = execution
-            recurrence.live[nominal_ms] = execution
-        self.pending.add(execution.due_ms, execution)
-        counts = self.queues[job.queue]
-        self._charge_unfinished(execution, counts)
-        counts.scheduled += 1
-        counts.total_created += 1
-        self.counters.created += 1
-        self.touched.append(execution)
-        self.events.add(_CREATED, 0, job.queue, job.id, nominal_ms, 0, 0, execution.due_ms, "", "")
-        if job.options is not NO_OPTIONS:
-            self.events.note_task(job)
-            if expires_by(execution, execution.due_ms):
-                self.skip_expired(execution, TransitionEvent.SKIP)
-        return execution
-
-    def _charge_unfinished(self, execution: Execution, counts: QueueCounts) -> None:
-        """Do what `charge` does, without its lookups."""
-        size = execution.size = execution_bytes(execution)
-        counts.size += size
-        self.memory.jobs += size
-
-    def put_in_order(self, job: Job) -> None:
-        """Sort a recurring job's executions by nominal time."""
-        executions = job.executions
-        assert isinstance(executions, dict)
-        in_order = sorted(executions.items())
-        executions.clear()
-        executions.update(in_order)
-
-    def lease(self, execution: Execution, token: int) -> None:
-        """Move a scheduled execution to leased. The caller adds the attempt with this token."""
-        move(execution, _CLAIM, _LEASED)
-        self.pending.discard(execution.due_ms, execution)
-        if execution.attempts_used:
-            self.retrying.pop(execution, None)
-        self.leased[token] = execution
-        job = execution.job
-        counts = self.queues[job.queue]
-        counts.scheduled -= 1
-        counts.leased += 1
-        if job.options is not NO_OPTIONS:
-            count_key(counts, job, 1)
-            self.events.note_task(job)
-        self.touched.append(execution)
-
-    def reschedule(self, execution: Execution, event: TransitionEvent, due_ms: int) -> None:
-        """Schedule an execution again for `due_ms`, but not before its previous due time.
-
-        If it would have expired by then, it is skipped instead.
-        """
-        if execution.state is not _SCHEDULED:  # a late report may shorten a backoff
-            due_ms = max(due_ms, execution.due_ms)
-        if expires_by(execution, due_ms):
-            self.skip_expired(execution, event)
-            return
-        counts = self.queues[execution.job.queue]
-        self._leave(execution, counts)
-        move(execution, event, _SCHEDULED)
-        execution.due_ms = due_ms
-        self.pending.add(due_ms, execution)
-        if execution.attempts_used:
-            self.retrying[execution] = None
-        self._charge_unfinished(execution, counts)
-        counts.scheduled += 1
-        self.touched.append(execution)
-        self.events.moved(execution, event, "")
-        recurrence = execution.job.recurrence
-        if recurrence is not None:
-            if event is TransitionEvent.REPLAY:
-                recurrence.live[execution.nominal_ms] = execution
-            self._touch_first_in_line(execution.job)
-
-    def finish(self, execution: Execution, event: TransitionEvent, target: ExecutionState) -> None:
-        """Move an execution to a terminal state, and complete its job if nothing remains."""
-        job = execution.job
-        counts = self.queues[job.queue]
-        self._leave(execution, counts)
-        move(execution, event, target)
-        execution.finished_ms = self.log_time_ms
-        if job.recurrence is not None:
-            self._leave_line(job, job.recurrence, execution)
-        execution.size = execution_bytes(execution)
-        if target is _DEAD:
-            self.memory.dead += execution.size
-            self.dead[execution] = None
-            self.dead_bytes += kept_bytes(execution)
-            counts.dead += 1
-            counts.total_dead += 1
-        else:
-            self.memory.finished += execution.size
-            self.finished.append(execution)
-            self.finished_bytes += kept_bytes(execution)
-            if target is _SUCCEEDED:
-                counts.succeeded += 1
-                counts.total_succeeded += 1
-            elif target is _SKIPPED:
-                counts.skipped += 1
-                counts.total_skipped += 1
-            else:
-                counts.cancelled += 1
-                counts.total_cancelled += 1
-        self.touched.append(execution)
-        self.events.moved(execution, event, execution.reason)
-        if self.workflows.running:
-            self.workflows.execution_ended(execution, self.events)
-        if job.state is _ACTIVE:
-            self.complete_if_idle(job)
-        else:
-            self.free_key_if_idle(job)
-
-    def _leave_line(self, job: Job, recurrence: Recurrence, execution: Execution) -> None:
-        """Remove an ended occurrence from its job's line, which may unblock the next."""
-        del recurrence.live[execution.nominal_ms]
-        if execution.state is not _DEAD:  # which may be replayed
-            recurrence.begun.pop(execution.nominal_ms, None)
-        self._touch_first_in_line(job)
-
-    def _touch_first_in_line(self, job: Job) -> None:
-        """Mark a job's first occurrence as touched, because it may have been blocked until now."""
-        # A cancel ends the whole line, and searching it for each occurrence would be quadratic.
-        # The level decides because the number of touched records sets the pace of retention.
-        if job.state is JobState.CANCELLED and self.level >= feature_levels.LINEAR_CANCEL:
-            return
-        first = first_in_line(job)
-        if first is not None and first.state is _SCHEDULED:
-            self.touched.append(first)
-
-    def request_cancel(self, execution: Execution, why: str = "") -> None:
-        """Ask the worker or the workflow that holds an execution to stop."""
-        execution.cancel_requested = True
-        self.events.of_execution(execution, EventKind.CANCEL_REQUESTED, why=why)
-        self.touched.append(execution)
-        if execution.job.options.workflow is not None:
-            self.workflows.stopping.append(execution)
-
-    def skip(self, execution: Execution, kind: OutcomeKind, reason: str) -> None:
-        """Skip a scheduled occurrence, and record that in its reason and in the totals."""
-        self.will_change(execution)
-        recurrence = execution.job.recurrence
-        assert recurrence is not None
-        execution.reason = f"{kind.name.lower()}:{reason}"
-        self.finish(execution, TransitionEvent.SKIP, _SKIPPED)
-        if origin_of(execution) is Origin.TIMETABLE:
-            recurrence.fired -= 1
-            self.count_outcomes(recurrence, kind, 1)
-
-    def skip_expired(self, execution: Execution, event: TransitionEvent) -> None:
-        """Skip an execution that has expired, or will expire before its next attempt."""
-        self.will_change(execution)
-        execution.reason = EXPIRED
-        self.finish(execution, event, _SKIPPED)
-        self.counters.skipped_expired += 1
-        recurrence = execution.job.recurrence
-        if recurrence is not None and origin_of(execution) is Origin.TIMETABLE:
-            recurrence.fired -= 1
-            self.count_outcomes(recurrence, OutcomeKind.SKIPPED, 1)
-
-    def count_outcomes(self, recurrence: Recurrence, kind: OutcomeKind, count: int) -> None:
-        """Add nominal times that get no run to the job's and the cluster's totals."""
-        if kind is OutcomeKind.COALESCED:
-            recurrence.coalesced += count
-            self.counters.coalesced += count
-        elif kind is OutcomeKind.SKIPPED:
-            recurrence.skipped += count
-            self.counters.skipped += count
-        else:
-            assert kind is OutcomeKind.MISSED
-            recurrence.missed += count
-            self.counters.missed += count
-
-    def withdraw(self, execution: Execution) -> None:
-        """Remove an occurrence that is not yet due, as if it had never been created."""
-        self.will_change(execution)
-        job = execution.job
-        recurrence, executions = job.recurrence, job.executions
-        assert recurrence is not None
-        assert isinstance(executions, dict)
-        counts = self.queues[job.queue]
-        self._leave(execution, counts)
-        move(execution, TransitionEvent.WITHDRAW, _SKIPPED)
-        counts.total_skipped += 1
-        self.counters.withdrawn += 1
-        recurrence.made -= 1
-        recurrence.fired -= 1
-        del recurrence.live[execution.nominal_ms]
-        del executions[execution.nominal_ms]
-        self.touched.append(execution)
-        self.events.moved(execution, TransitionEvent.WITHDRAW, "")
-
-    def _leave(self, execution: Execution, counts: QueueCounts) -> None:
-        """Take an execution out of the index of the state that it is about to leave."""
-        state = execution.state
-        if state is _SCHEDULED:
-            self.pending.discard(execution.due_ms, execution)
-            self.retrying.pop(execution, None)
-            counts.scheduled -= 1
-        elif state is _LEASED or state is _RUNNING:
-            del self.leased[execution.token]
-            counts.leased -= 1
-            if execution.job.options is not NO_OPTIONS:
-                count_key(counts, execution.job, -1)
-        else:
-            assert state is _DEAD, "only a dead execution leaves a terminal state"
-            del self.dead[execution]
-            self.dead_bytes -= kept_bytes(execution)
-            self.memory.dead -= execution.size
-            counts.dead -= 1
-            execution.finished_ms = 0
-            return
-        counts.size -= execution.size
-        self.memory.jobs -= execution.size
-
     def end_timetable(self, job: Job) -> None:
         """End a job's timetable, so that it creates no further occurrence."""
         recurrence = job.recurrence
@@ -334,81 +230,159 @@ class Store(StoreRecords):
                 self.finished_bytes += kept_bytes(job)
                 self.memory.finished += job.size
 
-    def complete_if_idle(self, job: Job) -> None:
-        """Complete an active job that has no current or future execution."""
-        if is_idle(job):
-            job.state = _COMPLETED
-            if job.recurrence is not None:
-                self.events.of_job(job, EventKind.JOB_COMPLETED)
-            if job.idempotency_key:
-                self.keys.release(job.id)
+    def put_in_order(self, job: Job) -> None:
+        """Sort a recurring job's executions by nominal time."""
+        executions = job.executions
+        assert isinstance(executions, dict)
+        in_order = sorted(executions.items())
+        executions.clear()
+        executions.update(in_order)
 
-    def free_key_if_idle(self, job: Job) -> None:
-        """Release a cancelled job's held idempotency key once its last execution has ended."""
-        if job.idempotency_key and is_idle(job):
-            self.keys.release(job.id)
+    def count_other_bytes(self) -> None:
+        """Update `memory.other`. Call it at the end of an entry, and after loading a snapshot."""
+        self.memory.other = (
+            self.keys.size
+            + self.requests.size
+            + self.claims.size
+            + self.receipts.size
+            + self.declarations.size
+            + self.api_keys.size
+            + _QUEUE_BYTES * len(self.queues)
+            + _SETTING_BYTES * (len(self.configured) + len(self.instructions))
+        )
 
-    def purge_dead(self, execution: Execution, reason: str) -> None:
-        """Delete a dead execution."""
-        self.events.of_execution(execution, EventKind.PURGED, why=reason)
-        del self.dead[execution]
-        self.dead_bytes -= kept_bytes(execution)
-        self.drop_execution(execution)
+    def charge(self, execution: Execution) -> None:
+        """Measure an execution, and add it to the total for its state."""
+        execution.size = execution_bytes(execution)
+        self._add_bytes(execution, execution.size)
 
-    def drop_execution(self, execution: Execution) -> None:
-        """Delete a terminal execution that has been removed from `finished` or `dead`.
+    def refund(self, execution: Execution) -> None:
+        """Undo `charge`. Call it before the execution changes its state."""
+        self._add_bytes(execution, -execution.size)
 
-        An ended job is deleted with its last execution. Job and execution refer to each other and
-        are invisible to the garbage collector, so the cycle is broken here.
+    def recharge(self, execution: Execution) -> None:
+        """Measure an execution again after its content has changed."""
+        self.refund(execution)
+        self.charge(execution)
+
+    def _add_bytes(self, execution: Execution, size: int) -> None:
+        if execution.state not in TERMINAL:
+            self.queues[execution.job.queue].size += size
+            self.memory.jobs += size
+        elif execution.state is _DEAD:
+            self.memory.dead += size
+        else:
+            self.memory.finished += size
+
+    def recharge_schedule(self, job: Job) -> None:
+        """Measure a schedule again after its history has changed."""
+        recurrence = job.recurrence
+        assert recurrence is not None
+        size = 0 if recurrence.ended else job.size + OUTCOME_BYTES * len(recurrence.history)
+        self.queues[job.queue].size += size - recurrence.size
+        self.memory.jobs += size - recurrence.size
+        recurrence.size = size
+
+    def recharge_job(self, job: Job) -> None:
+        """Measure a job and its executions again after an edit, or when its timetable ends."""
+        job.size = job_bytes(job)
+        if job.recurrence is not None:
+            self.recharge_schedule(job)
+        for execution in self.executions_of(job):
+            self.recharge(execution)
+
+    def number_job(self) -> int:
+        """Allocate a job id."""
+        self._next_job += 1
+        return self._next_job - 1
+
+    @property
+    def job_ids_left(self) -> int:
+        """How many more job ids this entry can allocate."""
+        return (self.applied_index + 1) * NUMBERED_PER_ENTRY - self._next_job
+
+    @property
+    def backlog(self) -> int:
+        """What `max_pending` limits: scheduled executions, and steps that workflows hold."""
+        return len(self.pending) + self.workflows.held
+
+    def number_occurrence(self) -> int:
+        """Allocate a sequence number for an occurrence of a recurring job.
+
+        It only breaks ties between due times, so occurrences beyond an entry's range share its last
+        number.
         """
+        highest = (self.applied_index + 1) * NUMBERED_PER_ENTRY - 1
+        self._next_occurrence = min(self._next_occurrence + 1, highest)
+        return self._next_occurrence
+
+    def number_tokens(self, count: int) -> int:
+        """Allocate `count` consecutive fencing tokens and return the first."""
+        first = self._next_token
+        self._next_token += count
+        return first
+
+    def share_policy(self, policy: RetryPolicy) -> RetryPolicy:
+        """Intern a retry policy and return the shared instance."""
+        if len(self.policies) >= _POLICIES_SHARED:
+            self.policies.clear()
+        return self.policies.setdefault(policy, policy)
+
+    def share_options(self, options: Options) -> Options:
+        """Intern the options of a task's job, unless they probably differ from job to job."""
+        if not options.task or options.concurrency_key or options.expires_ms:
+            return options
+        if len(self._options) >= _OPTIONS_SHARED:
+            self._options.clear()
+        return self._options.setdefault(options, options)
+
+    def execution(self, job_id: int, nominal_ms: int) -> Execution | None:
+        """Look up an execution for reading."""
+        job = self.jobs.get(job_id)
+        if job is None:
+            return None
+        executions = job.executions
+        if type(executions) is Execution:
+            return executions if executions.nominal_ms == nominal_ms else None
+        assert isinstance(executions, dict)
+        return executions.get(nominal_ms)
+
+    def job_to_change(self, job_id: int) -> Job | None:
+        """Look up a job whose own record is about to change."""
+        job = self.jobs.get(job_id)
+        if self.dump is not None and job is not None:
+            self.dump.keep_job(job)
+        return job
+
+    def execution_to_change(self, job_id: int, nominal_ms: int) -> Execution | None:
+        """Look up an execution that is about to change, together with its job."""
+        execution = self.execution(job_id, nominal_ms)
+        if self.dump is not None and execution is not None:
+            self.dump.keep_execution(execution)
+        return execution
+
+    def will_change(self, execution: Execution) -> None:
+        """Call this before changing an execution that was not looked up for a change."""
         if self.dump is not None:
             self.dump.keep_execution(execution)
-        job = execution.job
-        counts = self.queues[job.queue]
-        state = execution.state
-        if state is _DEAD:
-            self.memory.dead -= execution.size
-        else:
-            self.memory.finished -= execution.size
-        if state is _SUCCEEDED:
-            counts.succeeded -= 1
-        elif state is _DEAD:
-            counts.dead -= 1
-        elif state is _SKIPPED:
-            counts.skipped -= 1
-        else:
-            counts.cancelled -= 1
-        executions, recurrence = job.executions, job.recurrence
-        if recurrence is None:
-            job.executions = executions = NO_EXECUTIONS
-        else:
-            assert isinstance(executions, dict)
-            del executions[execution.nominal_ms]
-            recurrence.begun.pop(execution.nominal_ms, None)
-            if recurrence.asked.pop(execution.nominal_ms, Origin.TIMETABLE) is Origin.TIMETABLE:
-                record_outcome(recurrence, outcome_of(execution))
-                self.recharge_schedule(job)
-        if not executions and job.state is not _ACTIVE:
-            self.drop_job(job)
 
-    def drop_job(self, job: Job) -> None:
-        """Delete an ended job that has no execution."""
-        assert not job.executions
-        assert job.state is not _ACTIVE
-        if self.dump is not None:
-            self.dump.keep_job(job)
-        if job.idempotency_key:
-            self.keys.drop(job.id)
-        if self.workflows.steps_by_job:
-            self.workflows.job_dropped(job.id)
-        self.jobs.remove(job)
-        counts = self.queues[job.queue]
-        counts.jobs -= 1
-        if job.options is not NO_OPTIONS:
-            counts.count_options(job.options, -1)
-        if counts.jobs == 0:
-            del self.queues[job.queue]
-            self.queue_names.remove(job.queue)
+    def held(self, job_id: int, nominal_ms: int, token: int) -> Execution | None:
+        """Look up an execution for a change, if it is currently leased under `token`."""
+        execution = self.leased.get(token)
+        if (
+            execution is not None
+            and execution.nominal_ms == nominal_ms
+            and execution.job.id == job_id
+        ):
+            if self.dump is not None:
+                self.dump.keep_execution(execution)
+            return execution
+        return None
+
+    def executions_of(self, job: Job) -> list[Execution]:
+        """Return a job's stored executions by nominal time."""
+        executions = job.executions
+        return list(executions.values()) if isinstance(executions, dict) else [executions]
 
 
 def count_key(counts: QueueCounts, job: Job, one: int) -> None:
@@ -432,12 +406,3 @@ def is_idle(job: Job) -> bool:
     recurrence = job.recurrence
     assert recurrence is not None
     return recurrence.ended and not recurrence.live
-
-
-def _insert(executions: dict[int, Execution], execution: Execution) -> None:
-    """Insert an execution by nominal time. The cost is linear in the few later ones."""
-    later: list[Execution] = []
-    while executions and next(reversed(executions)) > execution.nominal_ms:
-        later.append(executions.popitem()[1])
-    executions[execution.nominal_ms] = execution
-    executions.update([(one.nominal_ms, one) for one in reversed(later)])

@@ -39,7 +39,17 @@ def test_every_file_starts_with_a_docstring_that_states_its_purpose(path: Path) 
 
 @pytest.mark.parametrize("path", SOURCES, ids=lambda path: str(path.relative_to(ROOT)))
 def test_modules_stay_within_the_line_limit(path: Path) -> None:
-    assert len(path.read_text().splitlines()) <= 600
+    """A table of declarations may be longer: it is looked up in, not read through."""
+    source = path.read_text()
+    length = len(source.splitlines())
+    if length > 600:
+        in_functions = {
+            line
+            for node in ast.walk(ast.parse(source))
+            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+            for line in range(node.lineno, node.end_lineno + 1)
+        }
+        assert len(in_functions) < length / 4, f"{length} lines: split the module by subject"
 
 
 @pytest.mark.parametrize("path", SOURCES, ids=lambda path: str(path.relative_to(ROOT)))

@@ -78,7 +78,7 @@ from timeball.cluster.state.schema.results import (
     JobsCreated,
 )
 from timeball.cluster.state.schema.settings import QueueChange, RateLimit
-from timeball.cluster.state.store_records import EndedJob
+from timeball.cluster.state.store import EndedJob
 
 
 class Driver:

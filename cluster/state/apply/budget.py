@@ -14,8 +14,8 @@ from typing import Final
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.sizes import Usage
 from timeball.cluster.state.schema import feature_levels
-from timeball.cluster.state.schema.budget import SetBudget
 from timeball.cluster.state.schema.definitions import AttemptError
+from timeball.cluster.state.schema.operations import SetBudget
 from timeball.cluster.state.schema.results import ChangeStatus
 from timeball.cluster.state.store import Store
 

@@ -10,6 +10,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from timeball.cluster.state.apply.executions import reschedule
+from timeball.cluster.state.apply.retention import delete_dead
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import expires_by
 from timeball.cluster.state.model.records import Execution, ExecutionState, JobState
@@ -50,7 +52,7 @@ def replay_dead(store: Store, execution: Execution) -> ItemResult:
     job.state = JobState.ACTIVE
     execution.attempts_used = 0
     execution.reason = ""
-    store.reschedule(execution, TransitionEvent.REPLAY, store.log_time_ms)
+    reschedule(store, execution, TransitionEvent.REPLAY, store.log_time_ms)
     store.counters.replayed += 1
     return ItemResult.ACCEPTED
 
@@ -64,7 +66,7 @@ def _purge(store: Store, job_id: int, nominal_ms: int, token: int) -> ItemResult
     execution = _dead(store, job_id, nominal_ms, token)
     if not isinstance(execution, Execution):
         return execution
-    store.purge_dead(execution, REQUESTED)
+    delete_dead(store, execution, REQUESTED)
     store.counters.purged += 1
     return ItemResult.ACCEPTED
 

@@ -13,6 +13,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply import budget
+from timeball.cluster.state.apply.executions import skip_as_expired
 from timeball.cluster.state.apply.jobs import create, shared_policy
 from timeball.cluster.state.apply.timetables import (
     find_timetable,
@@ -208,7 +209,7 @@ def _change_one_shot(
     _define(store, job, definition, options)
     store.recharge_job(job)
     if expires_by(execution, max(execution.due_ms, store.log_time_ms)):
-        store.skip_expired(execution, TransitionEvent.SKIP)
+        skip_as_expired(store, execution, TransitionEvent.SKIP)
     return ChangeStatus.CHANGED
 
 

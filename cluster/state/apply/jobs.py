@@ -9,6 +9,12 @@ from typing import Final, TypeAlias
 from msgspec.structs import astuple
 
 from timeball.cluster.state.apply import budget
+from timeball.cluster.state.apply.executions import (
+    add_execution,
+    finish,
+    free_key_if_idle,
+    request_cancel,
+)
 from timeball.cluster.state.apply.queues import is_draining
 from timeball.cluster.state.indexes.dedup import RememberedRequest
 from timeball.cluster.state.indexes.idempotency_keys import (
@@ -262,7 +268,7 @@ def _add_job(
         store.touched.append(job)
         store.events.of_job(job, EventKind.JOB_CREATED)
     store.add_job(job)
-    store.add_execution(job, nominal_ms, due_ms, job.id)
+    add_execution(store, job, nominal_ms, due_ms, job.id)
     return job
 
 
@@ -327,11 +333,11 @@ def cancel_job(store: Store, job_id: int) -> CancelStatus:
         for execution in store.executions_of(job):
             store.will_change(execution)
             if execution.state is ExecutionState.SCHEDULED:
-                store.finish(execution, TransitionEvent.CANCEL, ExecutionState.CANCELLED)
+                finish(store, execution, TransitionEvent.CANCEL, ExecutionState.CANCELLED)
                 store.counters.cancelled += 1
             elif _held(execution):
-                store.request_cancel(execution)
-        store.free_key_if_idle(job)
+                request_cancel(store, execution)
+        free_key_if_idle(store, job)
     return _cancel_status(store, job)
 
 

@@ -22,6 +22,7 @@ from typing import Final
 from msgspec.structs import astuple, replace
 
 from timeball.cluster.state.apply.budget import shed_details
+from timeball.cluster.state.apply.executions import finish, lease_execution, reschedule
 from timeball.cluster.state.apply.queues import admit
 from timeball.cluster.state.apply.timetables import died
 from timeball.cluster.state.indexes.dedup import RememberedClaim
@@ -145,7 +146,7 @@ def _lease(
         return False
     if store.configured and not admit(store, execution):
         return False
-    store.lease(execution, token)
+    lease_execution(store, execution, token)
     execution.attempts_used += 1
     if execution.tries is None:
         number = 1
@@ -241,7 +242,7 @@ def succeed_one(store: Store, item: Success, has_room: bool = False) -> ItemResu
     execution.result = result
     if len(output) > 0:
         _keep_output(execution, output)
-    store.finish(execution, _SUCCEED, _DONE)
+    finish(store, execution, _SUCCEED, _DONE)
     store.counters.succeeded += 1
     return _ACCEPTED
 
@@ -376,10 +377,10 @@ def _release_attempt(store: Store, execution: Execution) -> None:
     execution.attempts_used = max(execution.attempts_used - 1, 0)
     store.counters.released += 1
     if execution.cancel_requested:
-        store.finish(execution, TransitionEvent.RELEASE, ExecutionState.CANCELLED)
+        finish(store, execution, TransitionEvent.RELEASE, ExecutionState.CANCELLED)
         store.counters.cancelled += 1
     else:
-        store.reschedule(execution, TransitionEvent.RELEASE, due_ms)
+        reschedule(store, execution, TransitionEvent.RELEASE, due_ms)
         shed_details(store, execution)
 
 
@@ -451,11 +452,11 @@ def _retry_or_die(
     """Retry, dead-letter or cancel an execution after a failed or expired attempt."""
     policy = retry_of(execution)
     if execution.cancel_requested:
-        store.finish(execution, event, ExecutionState.CANCELLED)
+        finish(store, execution, event, ExecutionState.CANCELLED)
         store.counters.cancelled += 1
     elif reason := _dead_reason(policy, execution, attempt, non_retryable):
         execution.reason = reason
-        store.finish(execution, event, ExecutionState.DEAD)
+        finish(store, execution, event, ExecutionState.DEAD)
         store.counters.died += 1
         died(store, execution)
     else:
@@ -465,7 +466,7 @@ def _retry_or_die(
         delay_ms = min(retry_after_ms, limits.MAX_DURATION_MS)
         held = execution.state is not _SCHEDULED
         due_ms = min(store.log_time_ms + delay_ms, limits.MAX_TIME_MS)
-        store.reschedule(execution, event, due_ms)
+        reschedule(store, execution, event, due_ms)
         shed_details(store, execution)
         if held and execution.state is _SCHEDULED:
             store.counters.retried += 1

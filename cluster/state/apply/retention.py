@@ -1,6 +1,6 @@
-"""Retention: finished records are removed by age, count and total size.
+"""Deletes finished records: by age, count and total size, or on request.
 
-It runs as part of every entry, by log time and in small steps. Every node therefore removes the
+Retention runs as part of every entry, by log time and in small steps. Every node therefore removes the
 same records at the same entry, and no entry stalls.
 
 While the state takes more than half of its memory budget, each kind of record is also cut down to
@@ -13,11 +13,13 @@ from __future__ import annotations
 
 from typing import Final
 
-from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.model.events import EventKind
+from timeball.cluster.state.model.records import Execution, ExecutionState, Job, JobState, Origin
 from timeball.cluster.state.model.sizes import kept_bytes
+from timeball.cluster.state.model.timetable_history import outcome_of, record_outcome
+from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.limits import INSTRUCTION_KEPT_MS, TRIM_STEP
-from timeball.cluster.state.store import Store
-from timeball.cluster.state.store_records import EndedJob
+from timeball.cluster.state.store import NO_EXECUTIONS, EndedJob, Store
 
 RETENTION: Final = "retention"
 """The event reason for a dead execution that retention removed."""
@@ -28,6 +30,9 @@ _RECEIPTS_PART: Final = 32
 _KEYS_PART: Final = 8
 _DEAD_PART: Final = 8
 """Each kind may always keep the budget divided by this."""
+_SUCCEEDED: Final = ExecutionState.SUCCEEDED
+_DEAD: Final = ExecutionState.DEAD
+_ACTIVE: Final = JobState.ACTIVE
 
 
 def trim(store: Store) -> None:
@@ -75,7 +80,7 @@ def _trim_to_budget(store: Store, steps: int) -> None:
     for _ in range(min(steps, len(store.dead))):
         if memory.dead <= allowed:
             break
-        store.purge_dead(next(iter(store.dead)), RETENTION)
+        delete_dead(store, next(iter(store.dead)), RETENTION)
     allowed = allowed_bytes(store, store.keys.size, _KEYS_PART)
     store.counters.keys_forgotten += store.keys.shrink(allowed, steps)
     store.count_other_bytes()
@@ -100,10 +105,10 @@ def _drop(store: Store, records: list[Execution | EndedJob]) -> None:
         store.finished_bytes -= kept_bytes(ended if isinstance(ended, Execution) else ended.job)
     for ended in records:
         if isinstance(ended, Execution):
-            store.drop_execution(ended)
+            _drop_execution(store, ended)
         else:
             store.memory.finished -= ended.job.size
-            store.drop_job(ended.job)
+            _drop_job(store, ended.job)
 
 
 def _trim_instructions(store: Store, steps: int) -> None:
@@ -121,4 +126,69 @@ def _trim_dead(store: Store, steps: int) -> None:
     for _ in range(min(steps, len(dead))):
         if len(dead) <= settings.keep_dead and store.dead_bytes <= settings.keep_dead_bytes:
             return
-        store.purge_dead(next(iter(dead)), RETENTION)
+        delete_dead(store, next(iter(dead)), RETENTION)
+
+
+def delete_dead(store: Store, execution: Execution, reason: str) -> None:
+    """Delete a dead execution."""
+    store.events.of_execution(execution, EventKind.PURGED, why=reason)
+    del store.dead[execution]
+    store.dead_bytes -= kept_bytes(execution)
+    _drop_execution(store, execution)
+
+
+def _drop_execution(store: Store, execution: Execution) -> None:
+    """Delete a terminal execution that has been removed from `finished` or `dead`.
+
+    An ended job is deleted with its last execution. Job and execution refer to each other and
+    are invisible to the garbage collector, so the cycle is broken here.
+    """
+    if store.dump is not None:
+        store.dump.keep_execution(execution)
+    job = execution.job
+    counts = store.queues[job.queue]
+    state = execution.state
+    if state is _DEAD:
+        store.memory.dead -= execution.size
+    else:
+        store.memory.finished -= execution.size
+    if state is _SUCCEEDED:
+        counts.succeeded -= 1
+    elif state is _DEAD:
+        counts.dead -= 1
+    elif state is ExecutionState.SKIPPED:
+        counts.skipped -= 1
+    else:
+        counts.cancelled -= 1
+    executions, recurrence = job.executions, job.recurrence
+    if recurrence is None:
+        job.executions = executions = NO_EXECUTIONS
+    else:
+        assert isinstance(executions, dict)
+        del executions[execution.nominal_ms]
+        recurrence.begun.pop(execution.nominal_ms, None)
+        if recurrence.asked.pop(execution.nominal_ms, Origin.TIMETABLE) is Origin.TIMETABLE:
+            record_outcome(recurrence, outcome_of(execution))
+            store.recharge_schedule(job)
+    if not executions and job.state is not _ACTIVE:
+        _drop_job(store, job)
+
+
+def _drop_job(store: Store, job: Job) -> None:
+    """Delete an ended job that has no execution."""
+    assert not job.executions
+    assert job.state is not _ACTIVE
+    if store.dump is not None:
+        store.dump.keep_job(job)
+    if job.idempotency_key:
+        store.keys.drop(job.id)
+    if store.workflows.steps_by_job:
+        store.workflows.job_dropped(job.id)
+    store.jobs.remove(job)
+    counts = store.queues[job.queue]
+    counts.jobs -= 1
+    if job.options is not NO_OPTIONS:
+        counts.count_options(job.options, -1)
+    if counts.jobs == 0:
+        del store.queues[job.queue]
+        store.queue_names.remove(job.queue)

@@ -14,6 +14,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from timeball.cluster.state.apply.executions import withdraw
 from timeball.cluster.state.indexes.fifo import Fifo
 from timeball.cluster.state.model.jitter import jitter_offset
 from timeball.cluster.state.model.records import (
@@ -31,8 +32,7 @@ from timeball.cluster.state.model.timetable_history import outcome_of
 from timeball.cluster.state.schema.definitions import At, Cron, Every
 from timeball.cluster.state.schema.limits import HISTORY_KEPT
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
-from timeball.cluster.state.store import Store
-from timeball.cluster.state.store_records import EndedJob
+from timeball.cluster.state.store import EndedJob, Store
 
 _ANCHOR_SLACK_MS: Final = 10_000
 """A default anchor is read from the leader's clock at most this long before its entry."""
@@ -64,7 +64,7 @@ def rewind_timetable(store: Store, job: Job, from_ms: int, forgotten: list[Execu
         if execution.token or origin is Origin.BACKFILL:
             ran.append((nominal_ms, nominal_ms))
         elif execution.state is ExecutionState.SCHEDULED:
-            store.withdraw(execution)
+            withdraw(store, execution)
         else:
             forgotten.append(execution)
     for outcome in recurrence.history:

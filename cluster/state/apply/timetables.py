@@ -7,6 +7,16 @@ from __future__ import annotations
 from typing import Final
 
 from timeball.cluster.state.apply import budget, catchup_budget
+from timeball.cluster.state.apply.executions import (
+    add_execution,
+    complete_if_idle,
+    count_outcomes,
+    finish,
+    request_cancel,
+    skip_as_expired,
+    skip_occurrence,
+    withdraw,
+)
 from timeball.cluster.state.indexes.dedup import RememberedRequest
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import expires_by
@@ -87,7 +97,7 @@ def _advance(store: Store, item: Advance) -> AdvanceResult:
     came_due = _create_occurrences(store, job, item)
     for outcome in item.outcomes:
         kind = OutcomeKind(outcome.kind)
-        store.count_outcomes(recurrence, kind, outcome.count)
+        count_outcomes(store, recurrence, kind, outcome.count)
         store.events.of_outcome(
             job, kind, outcome.count, outcome.first_ms, outcome.last_ms, outcome.reason
         )
@@ -101,7 +111,7 @@ def _advance(store: Store, item: Advance) -> AdvanceResult:
     store.touched.append(job)
     if item.ended:
         store.end_timetable(job)
-        store.complete_if_idle(job)
+        complete_if_idle(store, job)
     return AdvanceResult.MOVED
 
 
@@ -114,7 +124,7 @@ def _skip_if_full(store: Store, recurrence: Recurrence, came_due: list[Execution
         if budget.refusal(store, execution.job.queue, 1, EXECUTION_BYTES) is None:
             return
         if execution.state is _SCHEDULED:
-            store.skip(execution, OutcomeKind.SKIPPED, QUEUE_FULL)
+            skip_occurrence(store, execution, OutcomeKind.SKIPPED, QUEUE_FULL)
 
 
 def _create_occurrences(store: Store, job: Job, item: Advance) -> list[Execution]:
@@ -129,7 +139,7 @@ def _create_occurrences(store: Store, job: Job, item: Advance) -> list[Execution
         pending = None  # a backfill made it before the timetable did: no rule may skip it
     if pending is not None and pending.state is _SCHEDULED and not pending.token:
         if item.pending is not None:
-            store.skip(pending, OutcomeKind(item.pending.kind), item.pending.reason)
+            skip_occurrence(store, pending, OutcomeKind(item.pending.kind), item.pending.reason)
             recurrence.made -= 1
         else:
             made.append(pending)
@@ -145,7 +155,7 @@ def _create_occurrences(store: Store, job: Job, item: Advance) -> list[Execution
         if present is None:
             due_ms = min(nominal_ms + offset_ms, limits.MAX_TIME_MS)
             sequence = store.number_occurrence()
-            made.append(store.add_execution(job, nominal_ms, due_ms, sequence))
+            made.append(add_execution(store, job, nominal_ms, due_ms, sequence))
         elif origin_of(present) is Origin.TRIGGER:  # triggered in the same millisecond
             del recurrence.asked[nominal_ms]
     return [execution for execution in made if execution.due_ms <= store.log_time_ms]
@@ -203,10 +213,10 @@ def apply_overlap_rule(store: Store, execution: Execution) -> None:
     if not ahead:
         return
     if rule == SKIP:
-        store.skip(execution, OutcomeKind.SKIPPED, OVERLAP)
+        skip_occurrence(store, execution, OutcomeKind.SKIPPED, OVERLAP)
     elif rule == BUFFER_ONE:
         if any(origin_of(other) is not Origin.BACKFILL for other in ahead[1:]):
-            store.skip(execution, OutcomeKind.SKIPPED, OVERLAP)
+            skip_occurrence(store, execution, OutcomeKind.SKIPPED, OVERLAP)
     else:
         for other in ahead:
             _supersede(store, other)
@@ -217,7 +227,7 @@ def skip_expired_of(store: Store, recurrence: Recurrence) -> None:
     for _, execution in sorted(recurrence.live.items()):
         at_ms = max(execution.due_ms, store.log_time_ms)
         if execution.state is _SCHEDULED and expires_by(execution, at_ms):
-            store.skip_expired(execution, TransitionEvent.SKIP)
+            skip_as_expired(store, execution, TransitionEvent.SKIP)
 
 
 def _supersede(store: Store, execution: Execution) -> None:
@@ -227,14 +237,14 @@ def _supersede(store: Store, execution: Execution) -> None:
     if execution.state is not _SCHEDULED:
         if not execution.cancel_requested:
             store.will_change(execution)
-            store.request_cancel(execution, SUPERSEDED)
+            request_cancel(store, execution, SUPERSEDED)
     elif execution.token:
         store.will_change(execution)
         execution.reason = SUPERSEDED
-        store.finish(execution, TransitionEvent.CANCEL, ExecutionState.CANCELLED)
+        finish(store, execution, TransitionEvent.CANCEL, ExecutionState.CANCELLED)
         store.counters.cancelled += 1
     else:
-        store.skip(execution, OutcomeKind.SKIPPED, SUPERSEDED)
+        skip_occurrence(store, execution, OutcomeKind.SKIPPED, SUPERSEDED)
 
 
 def reset_to_present(store: Store, job: Job, recurrence: Recurrence, offset_ms: int) -> None:
@@ -252,7 +262,7 @@ def reset_to_present(store: Store, job: Job, recurrence: Recurrence, offset_ms: 
         and pending.due_ms > store.log_time_ms
         and origin_of(pending) is Origin.TIMETABLE
     ):
-        store.withdraw(pending)
+        withdraw(store, pending)
         before_ms = min(pending.nominal_ms - 1, store.log_time_ms - offset_ms)
         recurrence.planned_ms = max(recurrence.passed_ms, before_ms)
 
@@ -427,4 +437,4 @@ def _add_requested(
     due_ms = max(nominal_ms, store.log_time_ms)
     sequence = store.number_occurrence()
     in_order = origin is not Origin.BACKFILL
-    return store.add_execution(job, nominal_ms, due_ms, sequence, in_order=in_order)
+    return add_execution(store, job, nominal_ms, due_ms, sequence, in_order=in_order)

@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+from timeball.cluster.state.apply.executions import skip_as_expired
 from timeball.cluster.state.model.expiry import expires_by
 from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.model.transitions import TransitionEvent
@@ -25,5 +26,5 @@ def _skip(store: Store, job_id: int, nominal_ms: int) -> ItemResult:
         execution, store.log_time_ms
     ):
         return ItemResult.STALE
-    store.skip_expired(execution, TransitionEvent.SKIP)
+    skip_as_expired(store, execution, TransitionEvent.SKIP)
     return ItemResult.ACCEPTED

@@ -17,11 +17,11 @@ from timeball.cluster.state.schema.definitions import (
     At,
     Cron,
     Dates,
+    NewJob,
     Options,
     RetryPolicy,
     Timetable,
 )
-from timeball.cluster.state.schema.operation_items import NewJob
 
 KEPT_RECORD: Final = 400
 """The size of a record without payload, result and errors."""

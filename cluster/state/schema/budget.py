@@ -6,9 +6,7 @@ from typing import Final
 
 import msgspec
 
-from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.limits import MAX_SETTING
-from timeball.cluster.state.schema.operation_base import Operation
 
 
 class Budget(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -26,11 +24,3 @@ class Budget(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 DEFAULT_BUDGET: Final = Budget()
-
-
-class SetBudget(Operation, frozen=True, tag=40):
-    """Replace the memory budget. Result: whether it is valid."""
-
-    LEVEL = feature_levels.MEMORY_BUDGET
-
-    budget: Budget

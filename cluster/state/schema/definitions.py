@@ -187,3 +187,33 @@ class Definition(msgspec.Struct, array_like=True, frozen=True, gc=False):
     retry: RetryPolicy
     priority: int
     timeout_ms: int
+
+
+class NewJob(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """One job to create.
+
+    `payload` is MessagePack. The first nominal time is `first_ms` (epoch ms) or, if that is 0, the
+    entry's log time plus `delay_ms`. `timetable` is None for a one-shot job. `retry`, `options` and
+    `key_rule` are None for the defaults, so most jobs neither carry nor compare them.
+    `idempotency_key` is "" for none; the last 60 bits of `fingerprint` identify the request that
+    used it.
+    """
+
+    queue: str
+    payload: bytes
+    first_ms: int = 0
+    delay_ms: int = 0
+    timetable: Timetable | None = None
+    priority: int = 5
+    partition_key: str = ""
+    retry: RetryPolicy | None = None
+    timeout_ms: int = 0
+    idempotency_key: str = ""
+    fingerprint: bytes = b""
+    options: Options | None = None
+    key_rule: KeyRule | None = None
+
+    def required_level(self) -> int:
+        """Return the feature level that its options need."""
+        options = self.options
+        return feature_levels.FIRST_LEVEL if options is None else options.required_level()

@@ -7,8 +7,8 @@ added only at the end with a default, so an old journal replays to the same stat
 An operation contains everything that its effect depends on. Time comes from the entry's log time,
 and the leader evaluates timetables and logs the resulting times.
 
-Each class below is the only declaration of its operation. `machine._RULES` maps it to the function
-that applies it.
+Operations are declared in the order of their tags, each after the items that it carries.
+`machine._RULES` maps an operation to the function that applies it.
 """
 
 from __future__ import annotations
@@ -16,22 +16,16 @@ from __future__ import annotations
 import functools
 import operator
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, ClassVar
 
 import msgspec
 
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.api_keys import ApiKey
-from timeball.cluster.state.schema.budget import SetBudget as SetBudget
+from timeball.cluster.state.schema.budget import Budget
 from timeball.cluster.state.schema.declarations import Declaration
-from timeball.cluster.state.schema.operation_base import AdminOperation as AdminOperation
-from timeball.cluster.state.schema.operation_base import Operation as Operation
-from timeball.cluster.state.schema.operation_items import Advance as Advance
-from timeball.cluster.state.schema.operation_items import Change as Change
-from timeball.cluster.state.schema.operation_items import Failure as Failure
-from timeball.cluster.state.schema.operation_items import NewJob as NewJob
-from timeball.cluster.state.schema.operation_items import OccurrenceOutcome as OccurrenceOutcome
-from timeball.cluster.state.schema.operation_items import Success as Success
+from timeball.cluster.state.schema.definitions import NewJob as NewJob
+from timeball.cluster.state.schema.definitions import Options, RetryPolicy, Timetable
 from timeball.cluster.state.schema.settings import ClusterSettings, QueueChange
 from timeball.cluster.state.schema.workflows import GraphPart
 
@@ -41,6 +35,36 @@ NUMBERED_PER_ENTRY = 4096
 A job id or fencing token is ``index * NUMBERED_PER_ENTRY + position``. It is unique in the cluster,
 increases strictly with the log, and stays below 2**53 (safe in JSON) for two trillion entries.
 """
+
+
+class Operation(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=True):
+    """Base class of all operations: a frozen, positional, tagged record."""
+
+    LEVEL: ClassVar[int] = feature_levels.FIRST_LEVEL
+    """The feature level that introduced the operation."""
+    ITEMS: ClassVar[str] = ""
+    """The field that lists the jobs or executions of a batch operation."""
+    NEW_WORK: ClassVar[bool] = False
+    """Whether it adds work for a client. Under load, operations on existing work go first."""
+
+    def required_level(self) -> int:
+        """Return the feature level needed to propose and apply this operation.
+
+        Override this for a field added at a later level: older releases would ignore the field.
+        """
+        return self.LEVEL
+
+    def item_count(self) -> int:
+        """Return the number of jobs or executions. Group commit limits entries by it."""
+        return len(getattr(self, self.ITEMS)) if self.ITEMS else 1
+
+    def is_new_work(self) -> bool:
+        """Return whether the operation adds work; see `NEW_WORK`."""
+        return self.NEW_WORK
+
+
+class AdminOperation(Operation, frozen=True):
+    """Base class of client writes that have no request id or token. `Idempotent` wraps them."""
 
 
 class CreateJobs(Operation, frozen=True, tag=1):
@@ -107,6 +131,18 @@ class Start(Operation, frozen=True, tag=4):
     holds: Sequence[tuple[int, int, int]]
 
 
+class Success(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A successful attempt: its `result` (MessagePack) and start time (0: unknown)."""
+
+    job: int
+    nominal_ms: int
+    token: int
+    result: bytes = b""
+    started_ms: int = 0
+    output: bytes = b""
+    """UTF-8. Level 4."""
+
+
 class Succeed(Operation, frozen=True, tag=5):
     """Complete executions. Result: one `ItemResult` each."""
 
@@ -118,6 +154,26 @@ class Succeed(Operation, frozen=True, tag=5):
         """Return the level of attempt output, if an attempt has any."""
         has_output = any(item.output for item in self.items)
         return feature_levels.ATTEMPT_OUTPUT if has_output else self.LEVEL
+
+
+class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A failed attempt. A `retry_after_ms` of -1 leaves the delay to the retry policy."""
+
+    job: int
+    nominal_ms: int
+    token: int
+    error_type: str = ""
+    message: str = ""
+    retry_after_ms: int = -1
+    non_retryable: bool = False
+    started_ms: int = 0
+    backtrace: str = ""
+    output: bytes = b""
+    """UTF-8. Level 4."""
+    timed_out: bool = False
+    """The attempt exceeded its timeout. Level 5."""
+    running: bool = False
+    """With `timed_out`: its handler has not stopped, so the lease continues. Level 5."""
 
 
 class Fail(Operation, frozen=True, tag=6):
@@ -156,6 +212,41 @@ class Expire(Operation, frozen=True, tag=8):
     ITEMS = "holds"
 
     holds: Sequence[tuple[int, int, int, bool]]
+
+
+class OccurrenceOutcome(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What happened to `count` nominal times, from first to last, that have no execution.
+
+    `kind` is a `records.OutcomeKind`.
+    """
+
+    first_ms: int
+    last_ms: int
+    count: int
+    kind: int
+    reason: str = ""
+
+
+class Advance(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """One step of a timetable, conditional on the job's version and planned time.
+
+    If the job is still at `version` and its latest planned nominal time is `after_ms`: create
+    occurrences at `nominals` (ascending, all after `after_ms`), record the `outcomes` of the other
+    times, and set the planned time to `planned_ms`. `ended` means that the timetable has no further
+    time. `pending` is the outcome of the occurrence at `after_ms` itself, if the catch-up rule
+    drops it. `caught_up` of the occurrences are catch-up runs, which are charged to the cluster's
+    budget.
+    """
+
+    job: int
+    version: int
+    after_ms: int
+    nominals: Sequence[int]
+    planned_ms: int
+    outcomes: Sequence[OccurrenceOutcome] = ()
+    pending: OccurrenceOutcome | None = None
+    caught_up: int = 0
+    ended: bool = False
 
 
 class AdvanceTimetables(Operation, frozen=True, tag=9):
@@ -244,6 +335,30 @@ class BackfillJob(AdminOperation, frozen=True, tag=16):
     job: int
     version: int
     nominals: Sequence[int]
+
+
+class Change(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A partial job definition. None or -1 leaves a field unchanged.
+
+    `timetable` is for recurring jobs. A one-shot job is rescheduled to `first_ms` (epoch ms; 0:
+    unchanged) or to `delay_ms` after the entry's log time.
+    """
+
+    payload: bytes | None = None
+    retry: RetryPolicy | None = None
+    priority: int = -1
+    timeout_ms: int = -1
+    timetable: Timetable | None = None
+    first_ms: int = 0
+    delay_ms: int = -1
+    requires: tuple[str, ...] | None = None
+    tags: tuple[str, ...] | None = None
+    expires_ms: int = -1
+    expires_after_ms: int = -1
+    options: Options | None = None
+    """Replaces all options but the concurrency key, instead of the four fields above. Level 3."""
+    task: str | None = None
+    """Level 4. Ignored if `options` is set."""
 
 
 class UpdateJob(AdminOperation, frozen=True, tag=17):
@@ -547,6 +662,14 @@ class DeclareJob(Operation, frozen=True, tag=39):
     job: NewJob | None
     expected: str | None  # the fingerprint in effect, and the job, that the leader saw
     expected_job: int
+
+
+class SetBudget(Operation, frozen=True, tag=40):
+    """Replace the memory budget. Result: whether it is valid."""
+
+    LEVEL = feature_levels.MEMORY_BUDGET
+
+    budget: Budget
 
 
 def _tagged(base: type[Operation]) -> Iterator[type[Operation]]:

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from timeball.cluster.state.schema.operation_items import NewJob
+from timeball.cluster.state.schema.definitions import NewJob
 from timeball.cluster.state.schema.results import ChangeStatus
 
 MAX_GRAPH_STEPS = 20_000

@@ -75,8 +75,7 @@ from timeball.cluster.state.snapshot.format import (
 )
 from timeball.cluster.state.snapshot.job_loader import JobLoader, refuse
 from timeball.cluster.state.snapshot.workflow_loader import WorkflowLoader, dismantle_workflows
-from timeball.cluster.state.store import NO_EXECUTIONS, Store
-from timeball.cluster.state.store_records import EndedJob
+from timeball.cluster.state.store import NO_EXECUTIONS, EndedJob, Store
 
 _DISMANTLED_AT_ONCE: Final = 500
 

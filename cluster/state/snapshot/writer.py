@@ -62,8 +62,7 @@ from timeball.cluster.state.snapshot.format import (
     sections_at,
 )
 from timeball.cluster.state.snapshot.workflow_writer import workflow_records
-from timeball.cluster.state.store import NO_EXECUTIONS, Store
-from timeball.cluster.state.store_records import ChangeListener, EndedJob
+from timeball.cluster.state.store import NO_EXECUTIONS, ChangeListener, EndedJob, Store
 
 RECORDS_PER_CHUNK = 250
 BYTES_PER_CHUNK = 262_144

@@ -23,7 +23,7 @@ from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.api_keys import ROLES, ApiKey
-from timeball.cluster.state.schema.budget import Budget, SetBudget
+from timeball.cluster.state.schema.budget import Budget
 from timeball.cluster.state.schema.declarations import Declaration
 from timeball.cluster.state.schema.definitions import (
     At,
@@ -78,6 +78,7 @@ from timeball.cluster.state.schema.operations import (
     RetryWorkflow,
     RevokeApiKey,
     RewindLogTime,
+    SetBudget,
     SkipExpired,
     Start,
     StartWorkflowRuns,

@@ -60,7 +60,7 @@ LIMITS = (
     Mutant(
         "a-key-is-not-freed",
         "Whatever ends a lease makes room for another of its key.",
-        f"{STORE}::Store._leave",
+        "cluster/state/apply/executions.py::_leave",
         "count_key(counts, execution.job, -1)",
         "pass",
         [BY_KEY, "test_a_lease_that_expired_is_not_counted_off_twice"],
@@ -68,9 +68,9 @@ LIMITS = (
     Mutant(
         "keys-are-counted-with-their-limit",
         "Keys are counted whether there is a limit or not, since one may come.",
-        f"{STORE}::Store.lease",
+        "cluster/state/apply/executions.py::lease_execution",
         "if job.options is not NO_OPTIONS:",
-        "if job.options is not NO_OPTIONS and job.queue in self.configured:",
+        "if job.options is not NO_OPTIONS and job.queue in store.configured:",
         ["test_keys_are_counted_before_there_is_a_limit"],
     ),
     Mutant(

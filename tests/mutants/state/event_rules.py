@@ -5,7 +5,6 @@ from mutants.mutant import Mutant
 HISTORY = "cluster/event_log.py"
 EVENTS = "cluster/api/endpoints/events.py"
 WAITING = "cluster/api/completion_waiters.py"
-STORE = "cluster/state/store.py"
 
 RULES = (
     Mutant(
@@ -59,8 +58,8 @@ RULES = (
     Mutant(
         "end-is-not-told",
         "Each end of an execution is told.",
-        f"{STORE}::Store.finish",
-        "self.events.moved(execution, event, execution.reason)",
+        "cluster/state/apply/executions.py::finish",
+        "store.events.moved(execution, event, execution.reason)",
         "pass",
         ["test_a_life_is_told_step_by_step"],
     ),

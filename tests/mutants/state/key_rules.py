@@ -3,7 +3,6 @@
 from mutants.mutant import Mutant
 
 JOBS = "cluster/state/apply/jobs.py"
-STORE = "cluster/state/store.py"
 KEYS = "cluster/state/indexes/idempotency_keys.py"
 
 RULES = (
@@ -26,7 +25,7 @@ RULES = (
     Mutant(
         "ended-job-holds-its-key",
         "A key that holds until its job has ended is free then.",
-        f"{STORE}::Store.complete_if_idle",
+        "cluster/state/apply/executions.py::complete_if_idle",
         "if job.idempotency_key:",
         "if False:",
         ["test_a_key_holds_until_its_job_has_ended_and_is_free_at_once"],
@@ -34,7 +33,7 @@ RULES = (
     Mutant(
         "cancel-frees-the-key-of-what-runs",
         "A cancelled job holds its key while a worker holds its execution.",
-        f"{STORE}::Store.free_key_if_idle",
+        "cluster/state/apply/executions.py::free_key_if_idle",
         "if job.idempotency_key and is_idle(job):",
         "if job.idempotency_key:",
         ["test_a_cancelled_job_holds_its_key_until_its_worker_is_done"],

@@ -3,7 +3,6 @@
 from mutants.mutant import Mutant
 
 LEASES = "cluster/state/apply/leases.py"
-STORE = "cluster/state/store.py"
 SKIPS = "cluster/state/apply/unclaimed_expiry.py"
 DEAD = "cluster/state/apply/dead_letters.py"
 EXPIRY = "cluster/state/model/expiry.py"
@@ -37,7 +36,7 @@ RULES = (
     Mutant(
         "retries-what-will-have-expired",
         "What would be due again at or after its expiry is skipped at once.",
-        f"{STORE}::Store.reschedule",
+        "cluster/state/apply/executions.py::reschedule",
         "if expires_by(execution, due_ms):",
         "if False:",
         ["test_a_retry_that_would_come_too_late_is_skipped_with_its_attempts_kept"],
@@ -45,7 +44,7 @@ RULES = (
     Mutant(
         "makes-what-has-expired",
         "What expires before it is due is skipped as soon as it is made.",
-        f"{STORE}::Store.add_execution",
+        "cluster/state/apply/executions.py::add_execution",
         "expires_by(execution, execution.due_ms)",
         "False",
         ["test_what_expires_before_it_is_due_is_made_and_skipped_at_once"],
@@ -101,7 +100,7 @@ RULES = (
     Mutant(
         "requirements-counted-for-ever",
         "A job that is forgotten requires nothing any more.",
-        f"{STORE}::Store.drop_job",
+        "cluster/state/apply/retention.py::_drop_job",
         "counts.count_options(job.options, -1)",
         "pass",
         ["test_the_jobs_of_a_queue_require_a_bounded_number_of_different_sets"],

@@ -52,8 +52,8 @@ RULES = (
     Mutant(
         "run-ignores-a-cancel",
         "Cancelling or superseding an occurrence cancels its workflow.",
-        "cluster/state/store.py::Store.request_cancel",
-        "self.workflows.stopping.append(execution)",
+        "cluster/state/apply/executions.py::request_cancel",
+        "store.workflows.stopping.append(execution)",
         "pass",
         OVERLAP,
     ),

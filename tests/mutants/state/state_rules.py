@@ -6,7 +6,6 @@ JOBS = "cluster/state/apply/jobs.py"
 LEASES = "cluster/state/apply/leases.py"
 MACHINE = "cluster/state/machine.py"
 STORE = "cluster/state/store.py"
-RECORDS = "cluster/state/store_records.py"
 KEYS = "cluster/state/indexes/idempotency_keys.py"
 
 REPORTS = (
@@ -128,7 +127,7 @@ GRANTS = (
     Mutant(
         "backoff-is-cut-short",
         "What is given back is not due before it was.",
-        f"{STORE}::Store.reschedule",
+        "cluster/state/apply/executions.py::reschedule",
         "due_ms = max(due_ms, execution.due_ms)",
         "pass",
         ["test_what_is_leased_ahead_of_time_and_released_is_not_due_any_sooner"],
@@ -144,7 +143,7 @@ GRANTS = (
     Mutant(
         "tokens-repeat-within-an-entry",
         "Every grant of an entry has a number of its own.",
-        f"{RECORDS}::StoreRecords.number_tokens",
+        f"{STORE}::Store.number_tokens",
         "self._next_token += count",
         "pass",
         ["test_tokens_are_numbered_over_the_whole_entry"],
@@ -152,7 +151,7 @@ GRANTS = (
     Mutant(
         "tokens-overlap-between-entries",
         "Tokens rise with the log: the numbers of an entry end where the next one's begin.",
-        f"{RECORDS}::StoreRecords.begin_entry",
+        f"{STORE}::Store.begin_entry",
         "self._next_job = self._next_token = index * NUMBERED_PER_ENTRY",
         "self._next_job = self._next_token = index",
         ["test_a_claim_leases_and_grants_the_token_of_its_place_in_the_log"],
@@ -227,7 +226,7 @@ ONCE = (
     Mutant(
         "log-time-falls",
         "Log-time never goes back.",
-        f"{RECORDS}::StoreRecords.begin_entry",
+        f"{STORE}::Store.begin_entry",
         "self.log_time_ms = max(self.log_time_ms, log_time_ms)",
         "self.log_time_ms = log_time_ms",
         ["test_log_time_is_clamped_to_the_latest"],
@@ -239,7 +238,7 @@ CANCELS = (
         "cancel-leaves-what-waits",
         "What is scheduled when its job is cancelled is delivered to nobody.",
         f"{JOBS}::cancel_job",
-        "store.finish(execution, TransitionEvent.CANCEL, ExecutionState.CANCELLED)",
+        "finish(store, execution, TransitionEvent.CANCEL, ExecutionState.CANCELLED)",
         "pass",
         ["test_cancelling_a_scheduled_job_ends_it"],
     ),
@@ -247,7 +246,7 @@ CANCELS = (
         "cancel-forgets-what-runs",
         "What is leased when its job is cancelled is not tried again.",
         f"{JOBS}::cancel_job",
-        "store.request_cancel(execution)",
+        "request_cancel(store, execution)",
         "pass",
         ["test_after_a_cancel_any_other_end_of_the_attempt_cancels"],
     ),

@@ -149,7 +149,7 @@ RULES = (
     Mutant(
         "workflow-steps-exceed-max-pending",
         "Waiting steps count toward max_pending.",
-        "cluster/state/store_records.py::StoreRecords.backlog",
+        "cluster/state/store.py::Store.backlog",
         " + self.workflows.held",
         "",
         ["test_steps_count_toward_max_pending_but_a_release_is_never_refused"],

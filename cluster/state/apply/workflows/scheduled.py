@@ -12,6 +12,7 @@ import msgspec
 
 from timeball.cluster.state.apply import leases
 from timeball.cluster.state.apply.dead_letters import replay_dead
+from timeball.cluster.state.apply.executions import lease_execution
 from timeball.cluster.state.apply.workflows import lifecycle
 from timeball.cluster.state.apply.workflows.graphs import refusal_of_graph, take_graph
 from timeball.cluster.state.model.events import EventKind
@@ -105,7 +106,7 @@ def _hold(store: Store, execution: Execution, workflow: Workflow | None) -> None
     job, token = execution.job, store.number_tokens(1)
     holder = _NO_WORKFLOW if workflow is None else f"{ID_PREFIX}{workflow.id}"
     number = execution.latest.number + 1 if execution.token else 1
-    store.lease(execution, token)
+    lease_execution(store, execution, token)
     execution.attempts_used += 1
     attempt = Attempt(token, holder, limits.MAX_DURATION_MS, store.log_time_ms, number)
     earlier = execution.attempts[1 - limits.ATTEMPTS_KEPT :]

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from timeball.cluster.state.apply.dead_letters import replay_dead
 from timeball.cluster.state.apply.jobs import cancel_job, create_accepted
-from timeball.cluster.state.apply.retention import RETENTION
+from timeball.cluster.state.apply.retention import RETENTION, delete_dead
 from timeball.cluster.state.indexes.workflows import step_event
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import Execution, ExecutionState, JobState
@@ -117,7 +117,7 @@ def _unlink(store: Store, subgraph: Subgraph, place: int, reason: str) -> None:
         if execution is not None and reason == RETENTION:
             execution.job.state = JobState.CANCELLED
         elif execution is not None:
-            store.purge_dead(execution, reason)
+            delete_dead(store, execution, reason)
             store.counters.purged += 1
         store.workflows.steps_by_job.pop(job_id, None)
         subgraph.jobs[place] = 0

@@ -8,7 +8,7 @@ from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.model.sizes import OUTCOME_BYTES, execution_bytes, job_bytes
 from timeball.cluster.state.model.transitions import TERMINAL
-from timeball.cluster.state.store_records import EndedJob
+from timeball.cluster.state.store import EndedJob
 
 
 def totals(machine: StateMachine) -> dict[str, object]:

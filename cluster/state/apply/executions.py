@@ -1,0 +1,303 @@
+"""Moves executions from state to state, and keeps the store's indexes and counts in step.
+
+The rules of the operations decide which move to make. They change an execution's state only here.
+"""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from typing import Final
+
+from timeball.cluster.state.model.events import EventKind
+from timeball.cluster.state.model.expiry import EXPIRED, expires_by
+from timeball.cluster.state.model.overlap import first_in_line
+from timeball.cluster.state.model.records import (
+    Execution,
+    ExecutionState,
+    Job,
+    JobState,
+    Origin,
+    OutcomeKind,
+    QueueCounts,
+    Recurrence,
+    origin_of,
+)
+from timeball.cluster.state.model.sizes import execution_bytes, kept_bytes
+from timeball.cluster.state.model.transitions import TransitionEvent, move
+from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.defaults import NO_OPTIONS
+from timeball.cluster.state.store import Store, count_key, is_idle
+
+# Module constants: reading an enum member from its class takes ten times as long.
+_SCHEDULED: Final = ExecutionState.SCHEDULED
+_LEASED: Final = ExecutionState.LEASED
+_RUNNING: Final = ExecutionState.RUNNING
+_SUCCEEDED: Final = ExecutionState.SUCCEEDED
+_DEAD: Final = ExecutionState.DEAD
+_SKIPPED: Final = ExecutionState.SKIPPED
+_ACTIVE: Final = JobState.ACTIVE
+_COMPLETED: Final = JobState.COMPLETED
+_CLAIM: Final = TransitionEvent.CLAIM
+_CREATED: Final = EventKind.CREATED
+
+
+def add_execution(
+    store: Store, job: Job, nominal_ms: int, due_ms: int, sequence: int, *, in_order: bool = True
+) -> Execution:
+    """Create the occurrence of `job` at `nominal_ms`, scheduled for `due_ms`.
+
+    To add many past occurrences, pass `in_order=False` and call `Store.put_in_order` afterwards.
+    """
+    execution = Execution(job, nominal_ms, due_ms, sequence)
+    recurrence = job.recurrence
+    if recurrence is None:
+        job.executions = execution
+    else:
+        assert isinstance(job.executions, dict)
+        if in_order:
+            _insert(job.executions, execution)
+        else:
+            job.executions[nominal_ms] = execution
+        recurrence.live[nominal_ms] = execution
+    store.pending.add(execution.due_ms, execution)
+    counts = store.queues[job.queue]
+    _charge_unfinished(store, execution, counts)
+    counts.scheduled += 1
+    counts.total_created += 1
+    store.counters.created += 1
+    store.touched.append(execution)
+    store.events.add(_CREATED, 0, job.queue, job.id, nominal_ms, 0, 0, execution.due_ms, "", "")
+    if job.options is not NO_OPTIONS:
+        store.events.note_task(job)
+        if expires_by(execution, execution.due_ms):
+            skip_as_expired(store, execution, TransitionEvent.SKIP)
+    return execution
+
+
+def _charge_unfinished(store: Store, execution: Execution, counts: QueueCounts) -> None:
+    """Do what `Store.charge` does, without its lookups."""
+    size = execution.size = execution_bytes(execution)
+    counts.size += size
+    store.memory.jobs += size
+
+
+def lease_execution(store: Store, execution: Execution, token: int) -> None:
+    """Move a scheduled execution to leased. The caller adds the attempt with this token."""
+    move(execution, _CLAIM, _LEASED)
+    store.pending.discard(execution.due_ms, execution)
+    if execution.attempts_used:
+        store.retrying.pop(execution, None)
+    store.leased[token] = execution
+    job = execution.job
+    counts = store.queues[job.queue]
+    counts.scheduled -= 1
+    counts.leased += 1
+    if job.options is not NO_OPTIONS:
+        count_key(counts, job, 1)
+        store.events.note_task(job)
+    store.touched.append(execution)
+
+
+def reschedule(store: Store, execution: Execution, event: TransitionEvent, due_ms: int) -> None:
+    """Schedule an execution again for `due_ms`, but not before its previous due time.
+
+    If it would have expired by then, it is skipped instead.
+    """
+    if execution.state is not _SCHEDULED:  # a late report may shorten a backoff
+        due_ms = max(due_ms, execution.due_ms)
+    if expires_by(execution, due_ms):
+        skip_as_expired(store, execution, event)
+        return
+    counts = store.queues[execution.job.queue]
+    _leave(store, execution, counts)
+    move(execution, event, _SCHEDULED)
+    execution.due_ms = due_ms
+    store.pending.add(due_ms, execution)
+    if execution.attempts_used:
+        store.retrying[execution] = None
+    _charge_unfinished(store, execution, counts)
+    counts.scheduled += 1
+    store.touched.append(execution)
+    store.events.moved(execution, event, "")
+    recurrence = execution.job.recurrence
+    if recurrence is not None:
+        if event is TransitionEvent.REPLAY:
+            recurrence.live[execution.nominal_ms] = execution
+        _touch_first_in_line(store, execution.job)
+
+
+def finish(
+    store: Store, execution: Execution, event: TransitionEvent, target: ExecutionState
+) -> None:
+    """Move an execution to a terminal state, and complete its job if nothing remains."""
+    job = execution.job
+    counts = store.queues[job.queue]
+    _leave(store, execution, counts)
+    move(execution, event, target)
+    execution.finished_ms = store.log_time_ms
+    if job.recurrence is not None:
+        _leave_line(store, job, job.recurrence, execution)
+    execution.size = execution_bytes(execution)
+    if target is _DEAD:
+        store.memory.dead += execution.size
+        store.dead[execution] = None
+        store.dead_bytes += kept_bytes(execution)
+        counts.dead += 1
+        counts.total_dead += 1
+    else:
+        store.memory.finished += execution.size
+        store.finished.append(execution)
+        store.finished_bytes += kept_bytes(execution)
+        if target is _SUCCEEDED:
+            counts.succeeded += 1
+            counts.total_succeeded += 1
+        elif target is _SKIPPED:
+            counts.skipped += 1
+            counts.total_skipped += 1
+        else:
+            counts.cancelled += 1
+            counts.total_cancelled += 1
+    store.touched.append(execution)
+    store.events.moved(execution, event, execution.reason)
+    if store.workflows.running:
+        store.workflows.execution_ended(execution, store.events)
+    if job.state is _ACTIVE:
+        complete_if_idle(store, job)
+    else:
+        free_key_if_idle(store, job)
+
+
+def _leave_line(store: Store, job: Job, recurrence: Recurrence, execution: Execution) -> None:
+    """Remove an ended occurrence from its job's line, which may unblock the next."""
+    del recurrence.live[execution.nominal_ms]
+    if execution.state is not _DEAD:  # which may be replayed
+        recurrence.begun.pop(execution.nominal_ms, None)
+    _touch_first_in_line(store, job)
+
+
+def _touch_first_in_line(store: Store, job: Job) -> None:
+    """Mark a job's first occurrence as touched, because it may have been blocked until now."""
+    # A cancel ends the whole line, and searching it for each occurrence would be quadratic.
+    # The level decides because the number of touched records sets the pace of retention.
+    if job.state is JobState.CANCELLED and store.level >= feature_levels.LINEAR_CANCEL:
+        return
+    first = first_in_line(job)
+    if first is not None and first.state is _SCHEDULED:
+        store.touched.append(first)
+
+
+def request_cancel(store: Store, execution: Execution, why: str = "") -> None:
+    """Ask the worker or the workflow that holds an execution to stop."""
+    execution.cancel_requested = True
+    store.events.of_execution(execution, EventKind.CANCEL_REQUESTED, why=why)
+    store.touched.append(execution)
+    if execution.job.options.workflow is not None:
+        store.workflows.stopping.append(execution)
+
+
+def skip_occurrence(store: Store, execution: Execution, kind: OutcomeKind, reason: str) -> None:
+    """Skip a scheduled occurrence, and record that in its reason and in the totals."""
+    store.will_change(execution)
+    recurrence = execution.job.recurrence
+    assert recurrence is not None
+    execution.reason = f"{kind.name.lower()}:{reason}"
+    finish(store, execution, TransitionEvent.SKIP, _SKIPPED)
+    if origin_of(execution) is Origin.TIMETABLE:
+        recurrence.fired -= 1
+        count_outcomes(store, recurrence, kind, 1)
+
+
+def skip_as_expired(store: Store, execution: Execution, event: TransitionEvent) -> None:
+    """Skip an execution that has expired, or will expire before its next attempt."""
+    store.will_change(execution)
+    execution.reason = EXPIRED
+    finish(store, execution, event, _SKIPPED)
+    store.counters.skipped_expired += 1
+    recurrence = execution.job.recurrence
+    if recurrence is not None and origin_of(execution) is Origin.TIMETABLE:
+        recurrence.fired -= 1
+        count_outcomes(store, recurrence, OutcomeKind.SKIPPED, 1)
+
+
+def count_outcomes(store: Store, recurrence: Recurrence, kind: OutcomeKind, count: int) -> None:
+    """Add nominal times that get no run to the job's and the cluster's totals."""
+    if kind is OutcomeKind.COALESCED:
+        recurrence.coalesced += count
+        store.counters.coalesced += count
+    elif kind is OutcomeKind.SKIPPED:
+        recurrence.skipped += count
+        store.counters.skipped += count
+    else:
+        assert kind is OutcomeKind.MISSED
+        recurrence.missed += count
+        store.counters.missed += count
+
+
+def withdraw(store: Store, execution: Execution) -> None:
+    """Remove an occurrence that is not yet due, as if it had never been created."""
+    store.will_change(execution)
+    job = execution.job
+    recurrence, executions = job.recurrence, job.executions
+    assert recurrence is not None
+    assert isinstance(executions, dict)
+    counts = store.queues[job.queue]
+    _leave(store, execution, counts)
+    move(execution, TransitionEvent.WITHDRAW, _SKIPPED)
+    counts.total_skipped += 1
+    store.counters.withdrawn += 1
+    recurrence.made -= 1
+    recurrence.fired -= 1
+    del recurrence.live[execution.nominal_ms]
+    del executions[execution.nominal_ms]
+    store.touched.append(execution)
+    store.events.moved(execution, TransitionEvent.WITHDRAW, "")
+
+
+def _leave(store: Store, execution: Execution, counts: QueueCounts) -> None:
+    """Take an execution out of the index of the state that it is about to leave."""
+    state = execution.state
+    if state is _SCHEDULED:
+        store.pending.discard(execution.due_ms, execution)
+        store.retrying.pop(execution, None)
+        counts.scheduled -= 1
+    elif state is _LEASED or state is _RUNNING:
+        del store.leased[execution.token]
+        counts.leased -= 1
+        if execution.job.options is not NO_OPTIONS:
+            count_key(counts, execution.job, -1)
+    else:
+        assert state is _DEAD, "only a dead execution leaves a terminal state"
+        del store.dead[execution]
+        store.dead_bytes -= kept_bytes(execution)
+        store.memory.dead -= execution.size
+        counts.dead -= 1
+        execution.finished_ms = 0
+        return
+    counts.size -= execution.size
+    store.memory.jobs -= execution.size
+
+
+def complete_if_idle(store: Store, job: Job) -> None:
+    """Complete an active job that has no current or future execution."""
+    if is_idle(job):
+        job.state = _COMPLETED
+        if job.recurrence is not None:
+            store.events.of_job(job, EventKind.JOB_COMPLETED)
+        if job.idempotency_key:
+            store.keys.release(job.id)
+
+
+def free_key_if_idle(store: Store, job: Job) -> None:
+    """Release a cancelled job's held idempotency key once its last execution has ended."""
+    if job.idempotency_key and is_idle(job):
+        store.keys.release(job.id)
+
+
+def _insert(executions: dict[int, Execution], execution: Execution) -> None:
+    """Insert an execution by nominal time. The cost is linear in the few later ones."""
+    later: list[Execution] = []
+    while executions and next(reversed(executions)) > execution.nominal_ms:
+        later.append(executions.popitem()[1])
+    executions[execution.nominal_ms] = execution
+    executions.update([(one.nominal_ms, one) for one in reversed(later)])
