@@ -9,14 +9,17 @@ next, however many there are.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Final
 
+from timeball.cluster.state.apply.queues import is_draining
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.sizes import Usage
-from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema import feature_levels, limits, workflows
 from timeball.cluster.state.schema.definitions import AttemptError
 from timeball.cluster.state.schema.operations import SetBudget
 from timeball.cluster.state.schema.results import ChangeStatus
+from timeball.cluster.state.schema.workflows import WorkflowResult
 from timeball.cluster.state.store import Store
 
 DETAILS_DROPPED: Final = " [details dropped: the cluster is low on memory]"
@@ -29,6 +32,45 @@ def set_budget(store: Store, operation: SetBudget) -> bool:
         return False
     store.memory.set_budget(operation.budget)
     return True
+
+
+def has_room(store: Store, count: int) -> bool:
+    """Return whether `max_pending` allows this many more jobs or steps."""
+    return store.backlog + count <= store.settings.max_pending
+
+
+def capacity_refusal(store: Store, queue: str, requires: tuple[str, ...]) -> WorkflowResult | None:
+    """Return why a queue can take no further job, whatever its size; None if it can."""
+    is_ordinary = queue in store.queues and not (store.configured and queue in store.configured)
+    if is_ordinary and not requires and store.backlog < store.settings.max_pending:
+        return None
+    return capacity_refusal_of_all(store, 1, [queue], [(queue, requires)] if requires else [])
+
+
+def capacity_refusal_of_all(
+    store: Store,
+    count: int,
+    queues: Collection[str],
+    requirements: Collection[tuple[str, tuple[str, ...]]],
+) -> WorkflowResult | None:
+    """Like `capacity_refusal`, for jobs and steps that are accepted as a whole."""
+    for queue in sorted(queues):
+        if is_draining(store, queue):
+            return WorkflowResult(ChangeStatus.DRAINING, 0, queue)
+    if not has_room(store, count):
+        return WorkflowResult(ChangeStatus.FULL, 0, workflows.PENDING)
+    new_queues = len([queue for queue in queues if queue not in store.queues])
+    if new_queues and len(store.queues) + new_queues > limits.max_queues(store.level):
+        return WorkflowResult(ChangeStatus.FULL, 0, workflows.QUEUES)
+    new_sets: dict[str, int] = {}
+    for queue, requires in sorted(requirements):
+        counts = store.queues.get(queue)
+        known = {} if counts is None else counts.requirements
+        if requires not in known:
+            new_sets[queue] = new_sets.get(queue, 0) + 1
+            if len(known) + new_sets[queue] > limits.max_requirements(store.level):
+                return WorkflowResult(ChangeStatus.TOO_MANY_REQUIREMENTS, 0, queue)
+    return None
 
 
 def refusal(store: Store, queue: str, jobs: int, size: int) -> ChangeStatus | None:

@@ -15,11 +15,11 @@ from timeball.cluster.state.apply.executions import (
     free_key_if_idle,
     request_cancel,
 )
-from timeball.cluster.state.apply.queues import is_draining
 from timeball.cluster.state.indexes.dedup import RememberedRequest
 from timeball.cluster.state.indexes.idempotency_keys import (
     UNTIL_ENDED,
     IdempotencyKey,
+    KeyName,
     key_name,
     short_fingerprint,
 )
@@ -52,9 +52,6 @@ from timeball.wheel import PRIORITIES
 
 _CREATED: Final = CreateStatus.CREATED
 _INVALID: Final = Created(CreateStatus.INVALID, 0, 0)
-_FULL: Final = Created(CreateStatus.FULL, 0, 0)
-_DRAINING: Final = Created(CreateStatus.DRAINING, 0, 0)
-_TOO_MANY: Final = Created(CreateStatus.TOO_MANY_REQUIREMENTS, 0, 0)
 _KEYS_FULL: Final = Created(CreateStatus.KEYS_FULL, 0, 0)
 _Fields: TypeAlias = tuple[
     str,
@@ -107,111 +104,96 @@ def create_jobs(store: Store, operation: CreateJobs) -> JobsCreated:
     return JobsCreated(answer)
 
 
-def create(store: Store, new: NewJob, name: str = "", has_room: bool = False) -> Created:
-    """Create one job, or return the job that holds its idempotency key.
-
-    `has_room` means that the caller has checked the budget and the quotas.
-    """
-    settings = store.settings
+def create(store: Store, new: NewJob, name: str = "") -> Created:
+    """Check and create one job, or return the job that holds its idempotency key."""
     fields: _Fields = astuple(new)
-    queue, _, first_ms, delay_ms, _, _, _, retry, _, key, _, options, key_rule = fields
-    rule = key_rule or DEFAULT_KEY_RULE
+    queue, _, first_ms, delay_ms, _, _, _, _, _, key, _, options, key_rule = fields
     if key:
-        known_as = key_name(key, queue, within_queue=rule.within_queue)
-        known = store.keys.find(known_as, store.log_time_ms)
+        known = holder_of_key(store, new)
         if known is not None:
-            return _known(store, new, rule, known)
-    policy = shared_policy(store, retry)
-    if policy is None or not _within_limits(fields):
+            return _known(store, new, known)
+    policy = _validate(store, fields)
+    if policy is None:
         return _INVALID
-    if key_rule is not None and not (
-        key and is_valid_key_rule(key_rule, settings.idempotency_max_window_ms)
-    ):
-        return _INVALID
-    if store.configured and is_draining(store, queue):
-        return _DRAINING
-    if store.backlog >= settings.max_pending or (
-        queue not in store.queues and len(store.queues) >= limits.max_queues(store.level)
-    ):
-        return _FULL
-    if options is not None and not _may_require(store, queue, options.requires):
-        return _TOO_MANY
-    if key and rule.until_ended and store.keys.held >= settings.idempotency_keys_held:
+    no_capacity = budget.capacity_refusal(store, queue, () if options is None else options.requires)
+    if no_capacity is not None:
+        return Created(CreateStatus[no_capacity.status.name], 0, 0)
+    if key_rule is not None and key_rule.until_ended and not can_hold_keys(store, 1):
         return _KEYS_FULL
     size = _size_of(fields, policy)
-    refusal = None if has_room else budget.refusal(store, queue, 1, size + EXECUTION_BYTES)
+    refusal = budget.refusal(store, queue, 1, size + EXECUTION_BYTES)
     if refusal is not None:
         return Created(CreateStatus[refusal.name], 0, 0)
     nominal_ms = _nominal_ms(store, first_ms, delay_ms)
-    job = _add_job(store, fields, policy, nominal_ms, name, size)
-    if (
-        (first_ms or delay_ms)
-        and job.recurrence is None
-        and store.level >= feature_levels.TIME_REPAIR
-    ):
-        job.delay_ms = AT_INSTANT if first_ms else delay_ms
-    if key:
-        _hold_key(store, new, rule, job, nominal_ms)
-        if job.state is not JobState.ACTIVE:  # it expires before it is due
-            store.keys.release(job.id)
-    return Created(_CREATED, job.id, nominal_ms)
-
-
-def is_valid_one_shot(store: Store, new: NewJob) -> bool:
-    """Return whether a job runs once, and `create` would not find it invalid."""
-    rule, max_window_ms = new.key_rule, store.settings.idempotency_max_window_ms
-    if rule is not None and not (new.idempotency_key and is_valid_key_rule(rule, max_window_ms)):
-        return False
-    return (
-        new.timetable is None
-        and shared_policy(store, new.retry) is not None
-        and _within_limits(astuple(new))
-    )
+    return Created(_CREATED, _add_job(store, fields, policy, nominal_ms, name, size).id, nominal_ms)
 
 
 def create_accepted(store: Store, new: NewJob) -> Execution:
-    """Create a valid one-shot job without a key that the cluster has accepted earlier."""
+    """Create a step's or follow-up's job, which was checked earlier and cannot be refused now."""
     fields: _Fields = astuple(new)
     _, _, first_ms, delay_ms, _, _, _, retry, _, _, _, _, _ = fields
     policy = shared_policy(store, retry)
     assert policy is not None
     nominal_ms = _nominal_ms(store, first_ms, delay_ms)
     job = _add_job(store, fields, policy, nominal_ms, "", _size_of(fields, policy))
-    if first_ms or delay_ms:
-        job.delay_ms = AT_INSTANT if first_ms else delay_ms
     assert isinstance(job.executions, Execution)
     return job.executions
+
+
+def is_valid_one_shot(store: Store, new: NewJob) -> bool:
+    """Return whether a job is valid and runs once."""
+    return new.timetable is None and _validate(store, astuple(new)) is not None
+
+
+def name_of_key(new: NewJob) -> KeyName:
+    """Return the lookup name of a job's idempotency key."""
+    rule = new.key_rule
+    within_queue = rule is not None and rule.within_queue
+    return key_name(new.idempotency_key, new.queue, within_queue=within_queue)
+
+
+def holder_of_key(store: Store, new: NewJob) -> IdempotencyKey | None:
+    """Return the record that holds a job's idempotency key; None if the key is free."""
+    return store.keys.find(name_of_key(new), store.log_time_ms)
+
+
+def status_of_repeat(new: NewJob, fingerprint: int) -> CreateStatus:
+    """Return the outcome for a job whose key is held by a request with this fingerprint."""
+    if fingerprint != short_fingerprint(new.fingerprint):
+        return CreateStatus.KEY_REUSED
+    if new.key_rule is not None and new.key_rule.reject:
+        return CreateStatus.REJECTED
+    return CreateStatus.DUPLICATE
+
+
+def can_hold_keys(store: Store, count: int) -> bool:
+    """Return whether this many more keys may be held until their jobs end."""
+    return store.keys.held + count <= store.settings.idempotency_keys_held
 
 
 def _nominal_ms(store: Store, first_ms: int, delay_ms: int) -> int:
     return first_ms or min(store.log_time_ms + delay_ms, limits.MAX_TIME_MS)
 
 
-def _may_require(store: Store, queue: str, requires: tuple[str, ...]) -> bool:
-    counts = store.queues.get(queue)
-    return counts is None or counts.can_add_requirements(requires, store.level)
-
-
-def _known(store: Store, new: NewJob, rule: KeyRule, known: IdempotencyKey) -> Created:
+def _known(store: Store, new: NewJob, known: IdempotencyKey) -> Created:
     """Return the result of a create whose idempotency key is already held."""
-    if known.fingerprint != short_fingerprint(new.fingerprint):
-        return Created(CreateStatus.KEY_REUSED, 0, 0, known.job)
-    if rule.reject:
+    status = status_of_repeat(new, known.fingerprint)
+    if status is CreateStatus.KEY_REUSED:
+        return Created(status, 0, 0, known.job)
+    if status is CreateStatus.REJECTED:
         store.counters.rejected += 1
-        status = CreateStatus.REJECTED
     else:
         store.counters.duplicates += 1
-        status = CreateStatus.DUPLICATE
     return Created(status, known.job, _first_nominal(store, known))
 
 
-def _hold_key(store: Store, new: NewJob, rule: KeyRule, job: Job, nominal_ms: int) -> None:
+def _hold_key(store: Store, job: Job, fingerprint: bytes, rule: KeyRule, nominal_ms: int) -> None:
     # A window of 0 would mean UNTIL_ENDED.
     window_ms = rule.window_ms or store.settings.idempotency_window_ms or 1
     record = IdempotencyKey(
         key_name(job.idempotency_key, job.queue, within_queue=rule.within_queue),
         job.created_ms,
-        short_fingerprint(new.fingerprint),
+        short_fingerprint(fingerprint),
         job.id,
         nominal_ms,
         UNTIL_ENDED if rule.until_ended else window_ms,
@@ -221,6 +203,8 @@ def _hold_key(store: Store, new: NewJob, rule: KeyRule, job: Job, nominal_ms: in
         store.keys.hold(record)
     else:
         store.keys.add(record)
+    if job.state is not JobState.ACTIVE:  # it expires before it is due
+        store.keys.release(job.id)
 
 
 def _first_nominal(store: Store, known: IdempotencyKey) -> int:
@@ -239,9 +223,21 @@ def _size_of(fields: _Fields, policy: RetryPolicy) -> int:
 def _add_job(
     store: Store, fields: _Fields, policy: RetryPolicy, nominal_ms: int, name: str, size: int
 ) -> Job:
-    queue, payload, _, _, timetable, priority, partition_key, _, timeout_ms, key, _, options, _ = (
-        fields
-    )
+    (
+        queue,
+        payload,
+        first_ms,
+        delay_ms,
+        timetable,
+        priority,
+        partition_key,
+        _,
+        timeout_ms,
+        key,
+        fingerprint,
+        options,
+        key_rule,
+    ) = fields
     due_ms = nominal_ms
     job = Job(
         store.number_job(),
@@ -269,6 +265,10 @@ def _add_job(
         store.events.of_job(job, EventKind.JOB_CREATED)
     store.add_job(job)
     add_execution(store, job, nominal_ms, due_ms, job.id)
+    if (first_ms or delay_ms) and timetable is None and store.level >= feature_levels.TIME_REPAIR:
+        job.delay_ms = AT_INSTANT if first_ms else delay_ms
+    if key:
+        _hold_key(store, job, fingerprint, key_rule or DEFAULT_KEY_RULE, nominal_ms)
     return job
 
 
@@ -282,7 +282,8 @@ def shared_policy(store: Store, retry: RetryPolicy | None) -> RetryPolicy | None
     return known
 
 
-def _within_limits(fields: _Fields) -> bool:
+def _validate(store: Store, fields: _Fields) -> RetryPolicy | None:
+    """Check a definition. Return its interned retry policy, or None if anything is invalid."""
     (
         queue,
         payload,
@@ -291,14 +292,18 @@ def _within_limits(fields: _Fields) -> bool:
         timetable,
         priority,
         partition_key,
-        _,
+        retry,
         timeout_ms,
         key,
         fingerprint,
         options,
-        _,
+        key_rule,
     ) = fields
-    return (
+    if key_rule is not None and not (
+        key and is_valid_key_rule(key_rule, store.settings.idempotency_max_window_ms)
+    ):
+        return None
+    within_limits = (
         0 < len(queue) <= limits.MAX_QUEUE_CHARS
         and len(payload) <= limits.MAX_PAYLOAD_BYTES
         and 0 <= first_ms <= limits.MAX_TIME_MS
@@ -312,6 +317,7 @@ def _within_limits(fields: _Fields) -> bool:
         and (options is None or is_valid_options(options))
         and (timetable is None or is_valid_timetable(timetable))
     )
+    return shared_policy(store, retry) if within_limits else None
 
 
 def cancel_jobs(store: Store, operation: CancelJobs) -> list[CancelStatus]:

@@ -1,7 +1,7 @@
 """Deletes finished records: by age, count and total size, or on request.
 
-Retention runs as part of every entry, by log time and in small steps. Every node therefore removes the
-same records at the same entry, and no entry stalls.
+Retention runs as part of every entry, by log time and in small steps. Every node therefore
+removes the same records at the same entry, and no entry stalls.
 
 While the state takes more than half of its memory budget, each kind of record is also cut down to
 its part of the budget. The parts add up to about that half, so they cannot keep new work out.

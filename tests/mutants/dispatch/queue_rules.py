@@ -6,7 +6,6 @@ ADMISSION = "cluster/dispatch/claims/queue_limits.py"
 ASIDE = "cluster/dispatch/claims/key_blocked.py"
 CLAIMS = "cluster/dispatch/claims/matcher.py"
 DUTY = "cluster/dispatch/scheduler.py"
-JOBS = "cluster/state/apply/jobs.py"
 LEASES = "cluster/state/apply/leases.py"
 QUEUES = "cluster/state/apply/queues.py"
 RESTORE = "cluster/state/snapshot/job_loader.py"
@@ -84,8 +83,8 @@ LIMITS = (
     Mutant(
         "a-draining-queue-takes-jobs",
         "A draining queue takes no new jobs.",
-        f"{JOBS}::create",
-        "if store.configured and is_draining(store, queue):",
+        "cluster/state/apply/budget.py::capacity_refusal_of_all",
+        "if is_draining(store, queue):",
         "if False:",
         ["test_a_draining_queue_takes_no_job_and_works_off_what_is_there"],
     ),

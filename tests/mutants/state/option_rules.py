@@ -92,9 +92,9 @@ RULES = (
     Mutant(
         "requirements-without-end",
         "The jobs of a queue require a bounded number of different sets of tags.",
-        "cluster/state/model/records.py::QueueCounts.can_add_requirements",
-        "known or len(self.requirements) < max_requirements(level)",
-        "True",
+        "cluster/state/apply/budget.py::capacity_refusal_of_all",
+        "len(known) + new_sets[queue] > limits.max_requirements(store.level)",
+        "False",
         ["test_the_jobs_of_a_queue_require_a_bounded_number_of_different_sets"],
     ),
     Mutant(
@@ -108,7 +108,7 @@ RULES = (
     Mutant(
         "expired-job-holds-its-key",
         "A key that holds until its job has ended is not held by one that expires at once.",
-        "cluster/state/apply/jobs.py::create",
+        "cluster/state/apply/jobs.py::_hold_key",
         "if job.state is not JobState.ACTIVE:",
         "if False:",
         ["test_a_key_that_holds_until_its_job_has_ended_is_free_when_the_job_expires"],

@@ -186,8 +186,8 @@ ONCE = (
     Mutant(
         "key-of-another-request-answers",
         "A key that stands for another request is refused.",
-        f"{JOBS}::_known",
-        "if known.fingerprint != short_fingerprint(new.fingerprint):",
+        f"{JOBS}::status_of_repeat",
+        "if fingerprint != short_fingerprint(new.fingerprint):",
         "if False:",
         ["test_the_same_key_for_another_request_is_refused"],
     ),

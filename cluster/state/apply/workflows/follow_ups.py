@@ -1,7 +1,8 @@
 """Completions that create jobs or steps.
 
 The follow-ups and the success are one operation under one fencing token. Either all of them are
-applied or none is, so follow-ups exist exactly once for an accepted completion.
+applied or none is, so follow-ups exist exactly once for an accepted completion. They
+pass the checks of `jobs.create` once, together, before anything changes.
 """
 
 # Compiled with mypyc.
@@ -10,17 +11,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from timeball.cluster.state.apply import jobs, leases
-from timeball.cluster.state.apply.workflows.graphs import refusal_of, refusal_of_budget, take_graph
+from timeball.cluster.state.apply import budget, jobs, leases
+from timeball.cluster.state.apply.workflows.graphs import refusal_of_budget, take_graph
 from timeball.cluster.state.apply.workflows.lifecycle import add_subgraph, start_workflow
-from timeball.cluster.state.indexes.idempotency_keys import KeyName, key_name, short_fingerprint
+from timeball.cluster.state.indexes.idempotency_keys import KeyName, short_fingerprint
 from timeball.cluster.state.indexes.workflows import step_event
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.sizes import Usage, add_usage, new_job_bytes
 from timeball.cluster.state.model.workflows import Graph, Subgraph
 from timeball.cluster.state.schema import workflows
 from timeball.cluster.state.schema.create_result import CreateStatus
-from timeball.cluster.state.schema.defaults import DEFAULT_KEY_RULE
 from timeball.cluster.state.schema.operations import NewJob, SucceedWithFollowUps
 from timeball.cluster.state.schema.results import ChangeStatus, ItemResult
 from timeball.cluster.state.schema.workflows import WorkflowResult
@@ -54,8 +54,10 @@ def succeed_with_follow_ups(
         step_event(store.events, kind, subgraph, place, success.job, success.nominal_ms)
     verdict = leases.succeed_one(store, success, has_room=True)
     for new in operation.jobs:
-        status = jobs.create(store, new, has_room=True).status
-        assert status is CreateStatus.CREATED or status is CreateStatus.DUPLICATE
+        if new.idempotency_key and jobs.holder_of_key(store, new) is not None:
+            store.counters.duplicates += 1
+        else:
+            jobs.create_accepted(store, new)
     if graph is not None and step is None:
         start_workflow(store, graph, "", (success.job, success.nominal_ms))
     return verdict
@@ -64,7 +66,7 @@ def succeed_with_follow_ups(
 def _refusal_of_jobs(
     store: Store, new_jobs: Sequence[NewJob], job_id: int
 ) -> WorkflowResult | None:
-    """Check what `jobs.create` will check about each job and its key, once `job_id` has succeeded.
+    """Check each job and its key, as if `job_id` had succeeded and the earlier jobs existed.
 
     A job may pass a key that it holds until its end to its own follow-up.
     """
@@ -73,25 +75,22 @@ def _refusal_of_jobs(
     assert job is not None
     is_last = job.recurrence is None or (job.recurrence.ended and len(job.recurrence.live) == 1)
     freed = store.keys.kept(job_id) if is_last else None
-    held = store.keys.held - int(freed is not None)
+    more_held = 0 if freed is None else -1
     for new in new_jobs:
         if not jobs.is_valid_one_shot(store, new):
             return WorkflowResult(ChangeStatus.INVALID)
         if not new.idempotency_key:
             continue
-        rule, fingerprint = new.key_rule or DEFAULT_KEY_RULE, short_fingerprint(new.fingerprint)
-        name = key_name(new.idempotency_key, new.queue, within_queue=rule.within_queue)
-        known = store.keys.find(name, store.log_time_ms)
-        if known is freed:
-            known = None
-        earlier = fingerprints.get(name) if known is None else known.fingerprint
-        if earlier is not None and (earlier != fingerprint or rule.reject):
-            return WorkflowResult(ChangeStatus.TAKEN, 0, new.idempotency_key)
-        fingerprints[name] = fingerprint
-        if earlier is None and rule.until_ended:
-            held += 1
-            if held > store.settings.idempotency_keys_held:
+        name, known = jobs.name_of_key(new), jobs.holder_of_key(store, new)
+        earlier = fingerprints.get(name) if known is None or known is freed else known.fingerprint
+        if earlier is not None:
+            if jobs.status_of_repeat(new, earlier) is not CreateStatus.DUPLICATE:
+                return WorkflowResult(ChangeStatus.TAKEN, 0, new.idempotency_key)
+        elif new.key_rule is not None and new.key_rule.until_ended:
+            more_held += 1
+            if not jobs.can_hold_keys(store, more_held):
                 return WorkflowResult(ChangeStatus.FULL, 0, workflows.KEYS)
+        fingerprints[name] = short_fingerprint(new.fingerprint)
     return None
 
 
@@ -139,7 +138,8 @@ def _refusal_of_cluster(
         if new.options is not None and new.options.requires:
             requirements.add((new.queue, new.options.requires))
     count = len(new_jobs) + extra
-    if graph is None:
-        return refusal_of(store, count, queues, requirements)
-    count += len(graph.steps)
-    return refusal_of(store, count, queues | graph.queues, requirements | graph.requirements)
+    if graph is not None:
+        count += len(graph.steps)
+        queues |= graph.queues
+        requirements |= graph.requirements
+    return budget.capacity_refusal_of_all(store, count, queues, requirements)

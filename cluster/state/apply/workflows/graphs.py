@@ -8,14 +8,11 @@ brings the last part creates everything or nothing. A refusal deletes the draft,
 
 from __future__ import annotations
 
-from collections.abc import Collection
-
 from timeball.cluster.state.apply import budget
 from timeball.cluster.state.apply.jobs import is_valid_one_shot
-from timeball.cluster.state.apply.queues import is_draining
 from timeball.cluster.state.model.sizes import Usage
 from timeball.cluster.state.model.workflows import Graph
-from timeball.cluster.state.schema import limits, workflows
+from timeball.cluster.state.schema import workflows
 from timeball.cluster.state.schema.operations import UploadGraph
 from timeball.cluster.state.schema.results import ChangeStatus
 from timeball.cluster.state.schema.workflows import GraphPart, StepDefinition, WorkflowResult
@@ -27,7 +24,7 @@ def upload_graph(store: Store, operation: UploadGraph) -> WorkflowResult:
     graph = take_graph(store, operation.part)
     if isinstance(graph, WorkflowResult):
         return graph
-    if not has_room(store, len(graph.steps)):
+    if not budget.has_room(store, len(graph.steps)):
         return WorkflowResult(ChangeStatus.FULL, 0, workflows.PENDING)
     refusal = refusal_of_budget(store, graph.usage)
     if refusal is not None:
@@ -83,11 +80,6 @@ def is_valid_step(store: Store, graph: Graph, step: StepDefinition) -> bool:
     )
 
 
-def has_room(store: Store, count: int) -> bool:
-    """Return whether `max_pending` allows this many more jobs or steps."""
-    return store.backlog + count <= store.settings.max_pending
-
-
 def refusal_of_budget(store: Store, demand: dict[str, Usage]) -> WorkflowResult | None:
     """Return why the memory budget or a queue's quota has no room for new work, if it has none."""
     status = budget.refusal_of_all(store, demand)
@@ -95,35 +87,11 @@ def refusal_of_budget(store: Store, demand: dict[str, Usage]) -> WorkflowResult 
 
 
 def refusal_of_graph(store: Store, graph: Graph) -> WorkflowResult | None:
-    """Return why the cluster does not accept a new workflow, if it does not."""
-    refusal = refusal_of(store, len(graph.steps), graph.queues, graph.requirements)
-    return refusal or refusal_of_budget(store, graph.usage)
-
-
-def refusal_of(
-    store: Store,
-    count: int,
-    queues: Collection[str],
-    requirements: Collection[tuple[str, tuple[str, ...]]],
-) -> WorkflowResult | None:
-    """Return why the cluster does not accept new jobs or steps in these queues, if it does not.
+    """Return why the cluster does not accept a new workflow, if it does not.
 
     A step is checked only here. Its job is created whatever holds later, so it is never stranded.
     """
-    for queue in sorted(queues):
-        if is_draining(store, queue):
-            return WorkflowResult(ChangeStatus.DRAINING, 0, queue)
-    if not has_room(store, count):
-        return WorkflowResult(ChangeStatus.FULL, 0, workflows.PENDING)
-    new_queues = len([queue for queue in queues if queue not in store.queues])
-    if new_queues and len(store.queues) + new_queues > limits.max_queues(store.level):
-        return WorkflowResult(ChangeStatus.FULL, 0, workflows.QUEUES)
-    new_sets: dict[str, int] = {}
-    for queue, requires in sorted(requirements):
-        counts = store.queues.get(queue)
-        known = {} if counts is None else counts.requirements
-        if requires not in known:
-            new_sets[queue] = new_sets.get(queue, 0) + 1
-            if len(known) + new_sets[queue] > limits.max_requirements(store.level):
-                return WorkflowResult(ChangeStatus.TOO_MANY_REQUIREMENTS, 0, queue)
-    return None
+    refusal = budget.capacity_refusal_of_all(
+        store, len(graph.steps), graph.queues, graph.requirements
+    )
+    return refusal or refusal_of_budget(store, graph.usage)

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from typing import Final
 
+from timeball.cluster.state.apply import budget
 from timeball.cluster.state.apply.retention import allowed_bytes
 from timeball.cluster.state.apply.workflows.graphs import (
-    has_room,
     refusal_of_budget,
     refusal_of_graph,
     take_draft,
@@ -148,7 +148,7 @@ def retry_workflow(store: Store, operation: RetryWorkflow) -> WorkflowResult:
         return WorkflowResult(ChangeStatus.BEGUN, workflow.id)
     if workflow.state is WorkflowState.SUCCEEDED:
         return WorkflowResult(ChangeStatus.UNCHANGED, workflow.id)
-    if not has_room(store, workflow.step_count):
+    if not budget.has_room(store, workflow.step_count):
         return WorkflowResult(ChangeStatus.FULL, workflow.id, workflows.PENDING)
     demand = {
         queue: Usage(usage.jobs, usage.jobs * EXECUTION_BYTES)
