@@ -216,11 +216,13 @@ class Summarize(Message, frozen=True):
     query: StatisticsQuery
 
 
-class Export(Message, frozen=True):
+class Export(Message, frozen=True, omit_defaults=True):
     """Asks for a `Piece` that begins after `after`, and ends at `through` or earlier."""
 
     after: int
     through: int
+    for_backup: bool = False
+    """Fail rather than leave out a letter that was still dead at `through`."""
 
 
 class ExportStatistics(Message, frozen=True):

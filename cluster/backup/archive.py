@@ -28,7 +28,7 @@ async def archive_frames(archive: Archive, index: int) -> AsyncIterator[bytes]:
     """Yield the archive up to a log index, and its statistics. Raises ArchiveUnavailable."""
     after = end_of(0)
     while after < end_of(index):
-        piece = await archive.export(commands.Export(after, end_of(index)))
+        piece = await archive.export(commands.Export(after, end_of(index), for_backup=True))
         assert isinstance(piece, Piece)
         if piece.source == "missing" or piece.through == after:
             raise ArchiveUnavailable("the archive has a gap")

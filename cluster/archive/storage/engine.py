@@ -14,6 +14,7 @@ import msgspec
 
 from timeball.cluster.archive import commands
 from timeball.cluster.archive.commands import LONG, READERS, SHORT, Failure, Summary
+from timeball.cluster.archive.rows import end_of
 from timeball.cluster.archive.storage import database
 from timeball.cluster.archive.storage.blocks import DamagedBlock
 from timeball.cluster.archive.storage.disk import Disk
@@ -39,7 +40,6 @@ class Engine:
         self._resources = ExitStack()
         self._reading = [threading.Lock() for _ in READERS]
         self._disk: Disk | None = None
-        self._replayed = Replayed()
         self.writer: Writer | None = None
         self._readers: list[Reader] = []
 
@@ -97,16 +97,18 @@ class Engine:
             if command.reset:
                 database.delete_files(directory)
         db = self._resources.enter_context(closing(database.open_for_writing(directory)))
-        writer = Writer(db, self._disk, command.limits, self._replayed)
+        replayed = Replayed()
+        writer = Writer(db, self._disk, command.limits, replayed)
         foreign = writer.progress.incarnation not in (0, command.incarnation)
         if foreign and command.last_index == 0:  # the log was deleted, and may be another cluster's
             return self._open(msgspec.structs.replace(command, reset=True))
         summary = writer.adopt(command.incarnation, command.last_index)
+        replayed.forgotten = max(writer.progress.position, end_of(writer.progress.index))
         readers = []
         for _ in READERS:
             if directory is not None:
                 db = self._resources.enter_context(closing(database.open_for_reading(directory)))
-            readers.append(Reader(db, self._replayed))
+            readers.append(Reader(db, replayed))
         self.writer, self._readers = writer, readers
         return summary
 

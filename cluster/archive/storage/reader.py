@@ -33,6 +33,11 @@ _MAX_OUTLINED = 8
 _HIGHEST = 2**63 - 1
 _segment_of = attrgetter("segment")
 
+_REPLAYS_FORGOTTEN = (
+    "too many dead letters were replayed during the backup, or the archive restarted; take the"
+    " backup again"
+)
+
 
 class Reader:
     """A reading connection."""
@@ -61,7 +66,10 @@ class Reader:
                 case commands.Summarize():
                     return commands.Summarized(statistics.summarize(self.db, command.query))
                 case commands.Export():
-                    return self._export(command.after, command.through)
+                    piece = self._export(command.after, command.through)
+                    if command.for_backup and self._replayed.forgotten > command.through:
+                        return commands.Failure("error", _REPLAYS_FORGOTTEN)
+                    return piece
                 case commands.ExportStatistics():
                     return self._export_statistics(command.after)
 

@@ -1,7 +1,8 @@
 """The dead letters that were replayed recently, which the archive no longer stores.
 
 A backup holds the state at one log index, and reads the archive afterwards. A letter that is
-replayed in between would be in neither, so an export up to that index still includes it.
+replayed in between would be in neither, so an export up to that index still includes it. If
+the letter may have been forgotten, the export fails instead.
 """
 
 from __future__ import annotations
@@ -22,6 +23,8 @@ class Replayed:
         self._rows: deque[tuple[Row, Row]] = deque()
         """The row of each replay, and of its letter."""
         self._bytes = 0
+        self.forgotten = 0
+        """The position up to which replays may be missing. Read it after `as_of`."""
 
     def add(self, replay: Row, letter: Row) -> None:
         """Remember a letter. Call this before its removal is committed."""
@@ -33,6 +36,7 @@ class Replayed:
         """Forget the oldest letters."""
         rows = self._rows
         while rows and (self._bytes > _MAX_BYTES or rows[0][0].finished_ms + _KEEP_MS < now_ms):
+            self.forgotten = max(self.forgotten, rows[0][0].position)
             self._bytes -= _ROW_BYTES + len(rows.popleft()[1].body)
 
     def as_of(self, position: int, after: int) -> list[Row]:
