@@ -12,7 +12,7 @@ from mypy_extensions import mypyc_attr
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest
 from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.dispatch.errors import NotServing
-from timeball.cluster.dispatch.interfaces import Commit, Instruments
+from timeball.cluster.dispatch.interfaces import Commit, Context, Instruments
 from timeball.cluster.dispatch.leases.heartbeat import Heartbeat
 from timeball.cluster.dispatch.leases.tracker import Lease
 from timeball.cluster.dispatch.scheduler import Scheduler
@@ -46,12 +46,11 @@ class Dispatcher:
     ) -> None:
         """Raises ValueError for inconsistent settings."""
         self._state = state
-        self._commit = commit
         self._wall_clock_ms = wall_clock_ms
-        self._timers = timers or LoopTimers()
-        self._settings = settings or DispatchSettings()
-        self._settings.validate()
         self._instruments = instruments or Instruments()
+        settings = settings or DispatchSettings()
+        settings.validate()
+        self._context = Context(state, commit, timers or LoopTimers(), settings, self._instruments)
         self._scheduler: Scheduler | None = None
         self._workflows: WorkflowDriver | None = None
         self.term: int | None = None
@@ -62,18 +61,9 @@ class Dispatcher:
         """Start serving as leader of `term`, rebuilding everything from the applied state."""
         self.stop()
         self.term = term
-        self._scheduler = Scheduler(
-            self._state,
-            self._commit,
-            self._wall_clock_ms,
-            self._timers,
-            self._settings,
-            self._instruments,
-        )
+        self._scheduler = Scheduler(self._context, self._wall_clock_ms)
         self._scheduler.start()
-        self._workflows = WorkflowDriver(
-            self._state, self._commit, self._timers, self._settings, self._instruments
-        )
+        self._workflows = WorkflowDriver(self._context)
         self._workflows.check()
 
     def stop(self) -> None:

@@ -8,9 +8,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from typing import Any, Protocol
 
+from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.raft.interface import Proposer
+from timeball.cluster.runtime.timers import Timers
+from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.events import TaskTransitions, Transitions
 
 Source = Callable[[int, int], Iterable[tuple[Any, int, Proposer]]]
@@ -66,3 +70,14 @@ class Instruments:
 
     def proposal_failed(self, kind: str, items: int) -> None:
         """An operation proposed by dispatch failed. It is retried if still needed."""
+
+
+@dataclass(frozen=True)
+class Context:
+    """What every part of dispatch works with. A part copies what it reads for each execution."""
+
+    state: StateMachine
+    commit: Commit
+    timers: Timers
+    settings: DispatchSettings
+    instruments: Instruments

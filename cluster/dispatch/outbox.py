@@ -12,9 +12,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, Generic, TypeVar
 
-from timeball.cluster.dispatch.config import DispatchSettings
-from timeball.cluster.dispatch.interfaces import Commit, Instruments
-from timeball.cluster.runtime.timers import Timers
+from timeball.cluster.dispatch.interfaces import Context
 
 T = TypeVar("T")
 
@@ -44,10 +42,7 @@ class Outbox(Generic[T]):
     def __init__(
         self,
         kind: str,
-        commit: Commit,
-        timers: Timers,
-        settings: DispatchSettings,
-        instruments: Instruments,
+        context: Context,
         *,
         build: Callable[[Sequence[T]], object],
         wanted: Callable[[T], bool],
@@ -57,10 +52,7 @@ class Outbox(Generic[T]):
         as_of: Callable[[], int] = _at_any_time,
     ) -> None:
         self._kind = kind
-        self._commit = commit
-        self._timers = timers
-        self._settings = settings
-        self._instruments = instruments
+        self._context = context
         self._build = build
         self._wanted = wanted
         self._settled = settled
@@ -76,7 +68,7 @@ class Outbox(Generic[T]):
         self._items.append(item)
         if not self._scheduled:
             self._scheduled = True
-            self._timers.call_soon(self._flush)
+            self._context.timers.call_soon(self._flush)
 
     def close(self) -> None:
         """Forget everything; nothing is proposed any more."""
@@ -89,7 +81,7 @@ class Outbox(Generic[T]):
             batch, weight = self._next_batch()
             if not batch:
                 return
-            verdict = self._commit.propose(
+            verdict = self._context.commit.propose(
                 self._build(batch),
                 weight=weight,
                 size=64 + BYTES_PER_ITEM * weight,
@@ -106,7 +98,7 @@ class Outbox(Generic[T]):
                 self._items.popleft()
                 continue
             weight = self._weigh(item)
-            if batch and total + weight > self._settings.items_per_operation:
+            if batch and total + weight > self._context.settings.items_per_operation:
                 break
             batch.append(self._items.popleft())
             total += weight
@@ -125,8 +117,9 @@ class Outbox(Generic[T]):
                 assert len(answers) == len(batch), "one verdict for each item"
                 self._settled(batch, answers)
             return
-        self._instruments.proposal_failed(self._kind, len(batch))
-        self._timers.call_later(self._settings.retry_ms, partial(self._retry, batch))
+        context = self._context
+        context.instruments.proposal_failed(self._kind, len(batch))
+        context.timers.call_later(context.settings.retry_ms, partial(self._retry, batch))
 
     def _retry(self, batch: list[T]) -> None:
         if self._closed:

@@ -17,9 +17,8 @@ from typing import Any, Final, TypeAlias
 from timeball.cluster.dispatch.claims.matcher import ClaimMatcher
 from timeball.cluster.dispatch.claims.queue_limits import QueueLimits
 from timeball.cluster.dispatch.claims.ready import ReadyWork
-from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.dispatch.hooks import SchedulerHooks
-from timeball.cluster.dispatch.interfaces import Commit, Instruments
+from timeball.cluster.dispatch.interfaces import Context
 from timeball.cluster.dispatch.lag import count_by_lag
 from timeball.cluster.dispatch.leases.tracker import HELD, LeaseTracker
 from timeball.cluster.dispatch.recurring.catchup import is_undecided
@@ -27,8 +26,7 @@ from timeball.cluster.dispatch.recurring.planner import Planner
 from timeball.cluster.dispatch.recurring.workflow_runs import RunStarter
 from timeball.cluster.dispatch.unclaimed_expiry import Expirer
 from timeball.cluster.dispatch.worker_registry import WorkerRegistry
-from timeball.cluster.runtime.timers import Handle, Timers
-from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.runtime.timers import Handle
 from timeball.cluster.state.model.overlap import waits
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
@@ -45,21 +43,13 @@ _FEW_RECORDS: Final = 4
 class Scheduler(SchedulerHooks):
     """The dispatch state of one leader term, from `start` to `close`."""
 
-    def __init__(
-        self,
-        state: StateMachine,
-        commit: Commit,
-        wall_clock_ms: Callable[[], int],
-        timers: Timers,
-        settings: DispatchSettings,
-        instruments: Instruments,
-    ) -> None:
-        self._state = state
-        self._commit = commit
+    def __init__(self, context: Context, wall_clock_ms: Callable[[], int]) -> None:
+        self._state = context.state
+        self._commit = context.commit
         self._wall_clock_ms = wall_clock_ms
-        self._timers = timers
-        self._settings = settings
-        self._instruments = instruments
+        self._timers = context.timers
+        self._settings = context.settings
+        self._instruments = context.instruments
         self._wheel: TimingWheel[Item] = TimingWheel(max(self.now_ms(), 0))
         self._places: dict[Item, Timer | None] = {}
         """Each scheduled execution and timetable loaded from its bucket, with its timer in the
@@ -83,25 +73,22 @@ class Scheduler(SchedulerHooks):
         self._wakeup: Handle | None = None
         self._wake_at_ms = 0
         self._closed = False
-        self.workers = WorkerRegistry(timers.monotonic_ms)
-        self.ready = ReadyWork(settings.partitions)
-        self.leases = LeaseTracker(state, commit, timers, settings, instruments)
+        self.workers = WorkerRegistry(context.timers.monotonic_ms)
+        self.ready = ReadyWork(context.settings.partitions)
+        self.leases = LeaseTracker(context)
         self.limits = QueueLimits(
-            state, self.ready, step=settings.step, now_ms=self.now_ms,
+            context.state, self.ready, step=context.settings.step, now_ms=self.now_ms,
             on_work_ready=self._on_work_ready, earlier=self._wake_at, wake=self._wake_now,
         )  # fmt: skip
-        self.claims = ClaimMatcher(
-            state, self.ready, self.limits, self.leases, commit, timers, settings, instruments, self
-        )
+        self.claims = ClaimMatcher(self.ready, self.limits, self.leases, context, self)
         self.expirer = Expirer(
-            commit, timers, settings, instruments,
-            now_ms=max(self.now_ms(), 0), remove=self._remove_expired, reschedule=self.reschedule,
-        )  # fmt: skip
-        self.planner = Planner(
-            state, commit, timers, settings, instruments,
-            reschedule=self._schedule_timetable, wake=self._wake_now,
-        )  # fmt: skip
-        self._runs = RunStarter(commit, timers, settings, instruments, reschedule=self.reschedule)
+            context,
+            now_ms=max(self.now_ms(), 0),
+            remove=self._remove_expired,
+            reschedule=self.reschedule,
+        )
+        self.planner = Planner(context, reschedule=self._schedule_timetable, wake=self._wake_now)
+        self._runs = RunStarter(context, reschedule=self.reschedule)
 
     def now_ms(self) -> int:
         """Return the time for due checks: the wall clock, but never earlier than log time."""

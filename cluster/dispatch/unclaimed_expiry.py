@@ -11,10 +11,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from timeball.cluster.dispatch.config import DispatchSettings
-from timeball.cluster.dispatch.interfaces import Commit, Instruments
+from timeball.cluster.dispatch.interfaces import Context
 from timeball.cluster.dispatch.outbox import Outbox
-from timeball.cluster.runtime.timers import Timers
 from timeball.cluster.state.model.expiry import NEVER_MS, expires_ms
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.schema.operations import SkipExpired
@@ -26,10 +24,7 @@ class Expirer:
 
     def __init__(
         self,
-        commit: Commit,
-        timers: Timers,
-        settings: DispatchSettings,
-        instruments: Instruments,
+        context: Context,
         *,
         now_ms: int,
         remove: Callable[[Execution], bool],
@@ -43,7 +38,7 @@ class Expirer:
         self._wheel: TimingWheel[Execution] = TimingWheel(now_ms)
         self._watched: dict[Execution, Timer] = {}
         self._skips: Outbox[Execution] = Outbox(
-            "skip", commit, timers, settings, instruments,
+            "skip", context,
             build=lambda executions: SkipExpired(
                 [(execution.job.id, execution.nominal_ms) for execution in executions]
             ),

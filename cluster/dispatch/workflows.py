@@ -4,37 +4,23 @@ from __future__ import annotations
 
 import asyncio
 
-from timeball.cluster.dispatch.config import DispatchSettings
-from timeball.cluster.dispatch.interfaces import Commit, Instruments
-from timeball.cluster.runtime.timers import Timers
-from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.dispatch.interfaces import Context
 from timeball.cluster.state.schema.operations import ContinueWorkflows
 
 
 class WorkflowDriver:
     """Proposes one `ContinueWorkflows` at a time, for one leader term."""
 
-    def __init__(
-        self,
-        state: StateMachine,
-        commit: Commit,
-        timers: Timers,
-        settings: DispatchSettings,
-        instruments: Instruments,
-    ) -> None:
-        self._state = state
-        self._commit = commit
-        self._timers = timers
-        self._settings = settings
-        self._instruments = instruments
+    def __init__(self, context: Context) -> None:
+        self._context = context
         self._proposed = False
         self._closed = False
 
     def check(self) -> None:
         """Propose an entry if there is work and none is on its way."""
-        if self._state.workflows.busy and not (self._proposed or self._closed):
+        if self._context.state.workflows.busy and not (self._proposed or self._closed):
             self._proposed = True
-            self._commit.propose(ContinueWorkflows()).add_done_callback(self._on_result)
+            self._context.commit.propose(ContinueWorkflows()).add_done_callback(self._on_result)
 
     def close(self) -> None:
         """Stop at the end of the term."""
@@ -44,8 +30,8 @@ class WorkflowDriver:
         if result.exception() is None:
             self._check_again()
         elif not self._closed:
-            self._instruments.proposal_failed("workflows", 1)
-            self._timers.call_later(self._settings.retry_ms, self._check_again)
+            self._context.instruments.proposal_failed("workflows", 1)
+            self._context.timers.call_later(self._context.settings.retry_ms, self._check_again)
 
     def _check_again(self) -> None:
         self._proposed = False

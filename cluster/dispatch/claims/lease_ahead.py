@@ -28,11 +28,9 @@ from timeball.cluster.dispatch.claims.queue_limits import QueueLimiter, QueueLim
 from timeball.cluster.dispatch.claims.ready import MAX_CLAIM_BYTES, ReadyWork
 from timeball.cluster.dispatch.claims.waiter_queue import WaiterQueue
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest, Waiter
-from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.dispatch.hooks import SchedulerHooks
-from timeball.cluster.dispatch.interfaces import Commit
+from timeball.cluster.dispatch.interfaces import Context
 from timeball.cluster.dispatch.leases.tracker import HELD, Lease, LeaseTracker
-from timeball.cluster.runtime.timers import Timers
 from timeball.cluster.state.model.records import Execution, payload_of
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.limits import MAX_LOOKAHEAD_MS
@@ -242,18 +240,16 @@ class LeaseAhead:
         ready: ReadyWork,
         limits: QueueLimits,
         leases: LeaseTracker,
-        commit: Commit,
-        timers: Timers,
-        settings: DispatchSettings,
+        context: Context,
         scheduler: SchedulerHooks,
     ) -> None:
         self._waiters = waiters
         self._ready = ready
         self._limits = limits
         self._leases = leases
-        self._commit = commit
-        self._timers = timers
-        self._settings = settings
+        self._commit = context.commit
+        self._timers = context.timers
+        self._settings = context.settings
         self._scheduler = scheduler
         self.lone = LoneClaims()
         self.held = HeldResponses()

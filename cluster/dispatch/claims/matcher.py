@@ -26,17 +26,14 @@ from timeball.cluster.dispatch.claims.queue_limits import QueueLimiter, QueueLim
 from timeball.cluster.dispatch.claims.ready import ReadyWork
 from timeball.cluster.dispatch.claims.waiter_queue import WaiterQueue
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest, Listener, Waiter
-from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.dispatch.errors import NotServing, TooManyClaims
 from timeball.cluster.dispatch.hooks import SchedulerHooks
-from timeball.cluster.dispatch.interfaces import Commit, Instruments
+from timeball.cluster.dispatch.interfaces import Context
 from timeball.cluster.dispatch.lag import count_by_lag
 from timeball.cluster.dispatch.leases.tracker import HELD, Lease, LeaseTracker
 from timeball.cluster.raft.errors import Expired, NotLeader, OutcomeUnknown, Overloaded
 from timeball.cluster.raft.interface import Proposer
 from timeball.cluster.runtime.promise import Promise
-from timeball.cluster.runtime.timers import Timers
-from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.operations import Claim
@@ -109,29 +106,23 @@ class ClaimMatcher:
 
     def __init__(
         self,
-        state: StateMachine,
         ready: ReadyWork,
         limits: QueueLimits,
         leases: LeaseTracker,
-        commit: Commit,
-        timers: Timers,
-        settings: DispatchSettings,
-        instruments: Instruments,
+        context: Context,
         scheduler: SchedulerHooks,
     ) -> None:
-        self._state = state
+        self._state = context.state
         self._ready = ready
         self._limits = limits
         self._leases = leases
-        self._commit = commit
-        self._timers = timers
-        self._settings = settings
-        self._instruments = instruments
+        self._commit = context.commit
+        self._timers = context.timers
+        self._settings = context.settings
+        self._instruments = context.instruments
         self._scheduler = scheduler
-        self._waiters = WaiterQueue(timers.monotonic_ms(), scheduler.wake_by)
-        self.ahead = LeaseAhead(
-            self._waiters, ready, limits, leases, commit, timers, settings, scheduler
-        )
+        self._waiters = WaiterQueue(context.timers.monotonic_ms(), scheduler.wake_by)
+        self.ahead = LeaseAhead(self._waiters, ready, limits, leases, context, scheduler)
         self._by_request: dict[str, Waiter] = {}
         """Unanswered claims by request id, so that a retry joins the original."""
         self._matched: OrderedDict[str, None] = OrderedDict()

@@ -10,10 +10,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Sequence
 
-from timeball.cluster.dispatch.config import DispatchSettings
-from timeball.cluster.dispatch.interfaces import Commit, Instruments
+from timeball.cluster.dispatch.interfaces import Context
 from timeball.cluster.dispatch.outbox import BYTES_PER_ITEM, Outbox
-from timeball.cluster.runtime.timers import Handle, Timers
+from timeball.cluster.runtime.timers import Handle
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.schema.operations import ReportProgress
 
@@ -24,18 +23,10 @@ LeaseId = tuple[int, int, int]
 class ProgressReports:
     """Progress reports not yet in the state. There is at most one per live lease."""
 
-    def __init__(
-        self,
-        commit: Commit,
-        timers: Timers,
-        settings: DispatchSettings,
-        instruments: Instruments,
-        *,
-        holder: Callable[[LeaseId], Execution | None],
-    ) -> None:
+    def __init__(self, context: Context, *, holder: Callable[[LeaseId], Execution | None]) -> None:
         """`holder` returns the execution of a lease, or None if the lease has ended."""
-        self._timers = timers
-        self._every_ms = settings.progress_ms
+        self._timers = context.timers
+        self._every_ms = context.settings.progress_ms
         self._holder = holder
         self._latest: dict[LeaseId, bytes] = {}
         """Reports that are not known to be in the state."""
@@ -43,11 +34,11 @@ class ProgressReports:
         """Leases with a report since the last write, in arrival order."""
         self._in_flight: Counter[LeaseId] = Counter()
         """Writes in flight, which may still change the state."""
-        self._next_ms = timers.monotonic_ms()
+        self._next_ms = context.timers.monotonic_ms()
         self._timer: Handle | None = None
         self._closed = False
         self._outbox: Outbox[LeaseId] = Outbox(
-            "progress", commit, timers, settings, instruments,
+            "progress", context,
             build=self._operation, wanted=self._needs_write, ended=self._ended,
             settled=self._settled, weigh=self._weigh,
         )  # fmt: skip

@@ -16,14 +16,11 @@ from typing import Final
 
 from mypy_extensions import mypyc_attr
 
-from timeball.cluster.dispatch.config import DispatchSettings
-from timeball.cluster.dispatch.interfaces import Commit, Instruments
+from timeball.cluster.dispatch.interfaces import Context
 from timeball.cluster.dispatch.leases.heartbeat import Heartbeat
 from timeball.cluster.dispatch.leases.progress import LeaseId, ProgressReports
 from timeball.cluster.dispatch.outbox import Outbox
-from timeball.cluster.runtime.timers import Timers
 from timeball.cluster.state.apply.leases import is_unstarted_reservation
-from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Execution, ExecutionState, timeout_of
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.operations import Expire, Release, Start
@@ -110,39 +107,32 @@ class _DeadlineGroup:
 class LeaseTracker:
     """The live leases of the cluster, as their leader sees them."""
 
-    def __init__(
-        self,
-        state: StateMachine,
-        commit: Commit,
-        timers: Timers,
-        settings: DispatchSettings,
-        instruments: Instruments,
-    ) -> None:
-        self._state = state
-        self._timers = timers
-        self._instruments = instruments
+    def __init__(self, context: Context) -> None:
+        self._state = context.state
+        self._timers = context.timers
+        self._instruments = context.instruments
         self._live: dict[Execution, Lease] = {}
         self._groups: dict[int, _DeadlineGroup] = {}
         """Leases by the time at which to check them."""
-        self._wheel: TimingWheel[int] = TimingWheel(timers.monotonic_ms())
+        self._wheel: TimingWheel[int] = TimingWheel(context.timers.monotonic_ms())
         """The keys of `_groups`."""
         self._expiries: Outbox[Lease] = Outbox(
-            "expire", commit, timers, settings, instruments,
+            "expire", context,
             build=self._expire, wanted=self._is_live,
         )  # fmt: skip
         self._starts: Outbox[Lease] = Outbox(
-            "start", commit, timers, settings, instruments,
+            "start", context,
             build=lambda leases: Start([lease.name() for lease in leases]),
             wanted=lambda lease: (
                 self._is_live(lease) and lease.execution.state is ExecutionState.LEASED
             ),
         )  # fmt: skip
         self._releases: Outbox[Lease] = Outbox(
-            "release", commit, timers, settings, instruments,
+            "release", context,
             build=lambda leases: Release([lease.name() for lease in leases]),
             wanted=self._is_live,
         )  # fmt: skip
-        self.progress = ProgressReports(commit, timers, settings, instruments, holder=self._holder)
+        self.progress = ProgressReports(context, holder=self._holder)
 
     def __len__(self) -> int:
         """Live leases known so far."""

@@ -11,12 +11,10 @@ import logging
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 
-from timeball.cluster.dispatch.config import DispatchSettings
-from timeball.cluster.dispatch.interfaces import Commit, Instruments
+from timeball.cluster.dispatch.interfaces import Context
 from timeball.cluster.dispatch.outbox import Outbox
 from timeball.cluster.dispatch.recurring import catchup
-from timeball.cluster.runtime.timers import Handle, Timers
-from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.runtime.timers import Handle
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema.operations import Advance, AdvanceTimetables, ParkTimetables
 from timeball.cluster.state.schema.results import AdvanceResult
@@ -31,21 +29,11 @@ class Planner:
     """Advances the timetables whose planned time has come."""
 
     def __init__(
-        self,
-        state: StateMachine,
-        commit: Commit,
-        timers: Timers,
-        settings: DispatchSettings,
-        instruments: Instruments,
-        *,
-        reschedule: Callable[[Job], None],
-        wake: Callable[[], None],
+        self, context: Context, *, reschedule: Callable[[Job], None], wake: Callable[[], None]
     ) -> None:
         """`reschedule` receives jobs to schedule again. `wake` requests a call of `step`."""
-        self._state = state
-        self._timers = timers
-        self._settings = settings
-        self._instruments = instruments
+        self._context = context
+        self._state = context.state
         self._reschedule = reschedule
         self._wake = wake
         self._due: OrderedDict[Job, None] = OrderedDict()
@@ -64,12 +52,12 @@ class Planner:
         step, would skip it.
         """
         self._advances: Outbox[Advance] = Outbox(
-            "advance", commit, timers, settings, instruments,
+            "advance", context,
             build=AdvanceTimetables, wanted=self._may_move, settled=self._settled,
             weigh=lambda advance: max(len(advance.nominals), 1), as_of=lambda: self._planned_by_ms,
         )  # fmt: skip
         self._parkings: Outbox[_Parking] = Outbox(
-            "park", commit, timers, settings, instruments,
+            "park", context,
             build=ParkTimetables, wanted=self._may_park, settled=self._parked,
         )  # fmt: skip
 
@@ -98,12 +86,12 @@ class Planner:
 
     def step(self, now_ms: int) -> None:
         """Plan some due jobs, then waiting jobs as far as the budget allows."""
-        turn = left = self._settings.plans_per_tick
+        turn = left = self._context.settings.plans_per_tick
         room = self._free_budget(now_ms) if self._due or self._waiting else 0
         early: list[Job] = []
         while queue := self._due or (self._waiting if room > 0 else None):
             job = next(iter(queue))
-            weight = catchup.weight(job, now_ms, self._settings.catch_up_grace_ms)
+            weight = catchup.weight(job, now_ms, self._context.settings.catch_up_grace_ms)
             if weight > left and left < turn:
                 break
             left -= weight
@@ -131,7 +119,8 @@ class Planner:
 
     def _wait_for_budget(self) -> None:
         if self._budget_timer is None:
-            self._budget_timer = self._timers.call_later(self._settings.retry_ms, self._wake_up)
+            retry_ms = self._context.settings.retry_ms
+            self._budget_timer = self._context.timers.call_later(retry_ms, self._wake_up)
 
     def _wake_up(self) -> None:
         self._budget_timer = None
@@ -142,7 +131,7 @@ class Planner:
 
         A job whose time has not come after all is appended to `early`.
         """
-        settings = self._settings
+        settings = self._context.settings
         # One failing timetable must not stop the others. Parking makes the error visible.
         try:
             advance = catchup.plan(
@@ -169,7 +158,7 @@ class Planner:
 
     def _park(self, job: Job, why: str) -> None:
         _log.error("job %d: schedule parked until it is resumed or edited: %s", job.id, why)
-        self._instruments.timetable_parked(job.id)
+        self._context.instruments.timetable_parked(job.id)
         parking = (job.id, job.version, why)
         self._steps[job] = parking
         self._parkings.put(parking)

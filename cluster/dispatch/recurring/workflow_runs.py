@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from timeball.cluster.dispatch.config import DispatchSettings
-from timeball.cluster.dispatch.interfaces import Commit, Instruments
+from timeball.cluster.dispatch.interfaces import Context
 from timeball.cluster.dispatch.outbox import Outbox
-from timeball.cluster.runtime.timers import Timers
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.schema.operations import StartWorkflowRuns
 
@@ -18,19 +16,13 @@ class RunStarter:
     """Takes the place of a worker's claim. The state machine ignores a repeated start."""
 
     def __init__(
-        self,
-        commit: Commit,
-        timers: Timers,
-        settings: DispatchSettings,
-        instruments: Instruments,
-        *,
-        reschedule: Callable[[Sequence[Execution]], None],
+        self, context: Context, *, reschedule: Callable[[Sequence[Execution]], None]
     ) -> None:
         """`reschedule` receives the occurrences that are still scheduled after their entry."""
         self._reschedule = reschedule
         self._proposed: set[Execution] = set()
         self._starts: Outbox[Execution] = Outbox(
-            "workflows", commit, timers, settings, instruments,
+            "workflows", context,
             build=lambda executions: StartWorkflowRuns(
                 [(execution.job.id, execution.nominal_ms) for execution in executions]
             ),
