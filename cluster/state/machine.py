@@ -54,53 +54,10 @@ from timeball.cluster.state.model.records import (
 )
 from timeball.cluster.state.model.sizes import Usage
 from timeball.cluster.state.model.workflows import Workflow
-from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema import limits, operations
 from timeball.cluster.state.schema.api_keys import ApiKey
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
-from timeball.cluster.state.schema.operations import (
-    AdvanceTimetables,
-    Audited,
-    BackfillJob,
-    CancelJobs,
-    CancelWorkflow,
-    Claim,
-    ConfigureQueue,
-    ContinueWorkflows,
-    CreateApiKey,
-    CreateJobs,
-    CreateWorkflow,
-    DeclareJob,
-    Entry,
-    Expire,
-    Fail,
-    Idempotent,
-    InstructWorker,
-    Lead,
-    ParkTimetables,
-    PauseJob,
-    PurgeArchived,
-    PurgeDead,
-    PutJob,
-    RaiseLevel,
-    Release,
-    Replay,
-    ReplayArchived,
-    ReportProgress,
-    ResumeJob,
-    RetryWorkflow,
-    RevokeApiKey,
-    RewindLogTime,
-    SetBudget,
-    SkipExpired,
-    Start,
-    StartWorkflowRuns,
-    Succeed,
-    SucceedWithFollowUps,
-    TriggerJob,
-    UpdateJob,
-    UploadGraph,
-    decode_entry,
-)
+from timeball.cluster.state.schema.operations import Entry, decode_entry
 from timeball.cluster.state.schema.results import ChangeStatus, Recorded
 from timeball.cluster.state.schema.settings import ClusterSettings
 from timeball.cluster.state.schema.workflows import WorkflowResult
@@ -134,7 +91,7 @@ class ApplyResult:
     """The workflows that ended. They are intact until the next entry is applied."""
 
 
-def _lead(store: Store, operation: Lead) -> str | None:
+def _lead(store: Store, operation: operations.Lead) -> str | None:
     settings = operation.settings
     for name in ClusterSettings.__struct_fields__:
         if not 0 <= getattr(settings, name) <= limits.MAX_SETTING:
@@ -143,62 +100,62 @@ def _lead(store: Store, operation: Lead) -> str | None:
     return None
 
 
-def _raise_level(store: Store, operation: RaiseLevel) -> bool:
+def _raise_level(store: Store, operation: operations.RaiseLevel) -> bool:
     if store.level != operation.current or operation.level <= store.level:
         return False
     store.level = operation.level
     return True
 
 
-def _apply_once(store: Store, operation: Idempotent) -> Recorded:
+def _apply_once(store: Store, operation: operations.Idempotent) -> Recorded:
     return receipts.apply_once(store, operation, _RULES[type(operation.operation)])
 
 
-def _apply_audited(store: Store, operation: Audited) -> object:
+def _apply_audited(store: Store, operation: operations.Audited) -> object:
     return audit.apply_audited(store, operation, _RULES)
 
 
 _RULES: Final[dict[type, Callable[[Store, Any], object]]] = {
-    CreateJobs: jobs.create_jobs,
-    CancelJobs: jobs.cancel_jobs,
-    Claim: leases.claim,
-    Start: leases.start,
-    ReportProgress: leases.report_progress,
-    Succeed: leases.succeed,
-    Fail: leases.fail,
-    Release: leases.release,
-    Expire: leases.expire,
-    AdvanceTimetables: timetables.advance_timetables,
-    Replay: dead_letters.replay,
-    Lead: _lead,
-    SetBudget: budget.set_budget,
-    RaiseLevel: _raise_level,
-    PauseJob: timetables.pause_job,
-    ResumeJob: timetables.resume_job,
-    TriggerJob: timetables.trigger_job,
-    BackfillJob: timetables.backfill_job,
-    UpdateJob: job_updates.update_job,
-    PutJob: job_updates.put_job,
-    ParkTimetables: timetables.park_timetables,
-    PurgeDead: dead_letters.purge_dead,
-    ConfigureQueue: queues.configure_queue,
-    SkipExpired: unclaimed_expiry.skip_expired,
-    InstructWorker: workers.instruct_worker,
-    RewindLogTime: rewind.rewind_log_time,
-    Idempotent: _apply_once,
-    Audited: _apply_audited,
-    DeclareJob: declare_job,
-    CreateApiKey: api_keys.create_api_key,
-    RevokeApiKey: api_keys.revoke_api_key,
-    UploadGraph: graphs.upload_graph,
-    CreateWorkflow: lifecycle.create_workflow,
-    CancelWorkflow: lifecycle.cancel_workflow,
-    RetryWorkflow: scheduled.retry_workflow,
-    StartWorkflowRuns: scheduled.start_runs,
-    ContinueWorkflows: agenda.continue_workflows,
-    SucceedWithFollowUps: follow_ups.succeed_with_follow_ups,
-    ReplayArchived: archived_letters.replay_archived,
-    PurgeArchived: archived_letters.purge_archived,
+    operations.CreateJobs: jobs.create_jobs,
+    operations.CancelJobs: jobs.cancel_jobs,
+    operations.Claim: leases.claim,
+    operations.Start: leases.start,
+    operations.ReportProgress: leases.report_progress,
+    operations.Succeed: leases.succeed,
+    operations.Fail: leases.fail,
+    operations.Release: leases.release,
+    operations.Expire: leases.expire,
+    operations.AdvanceTimetables: timetables.advance_timetables,
+    operations.Replay: dead_letters.replay,
+    operations.Lead: _lead,
+    operations.SetBudget: budget.set_budget,
+    operations.RaiseLevel: _raise_level,
+    operations.PauseJob: timetables.pause_job,
+    operations.ResumeJob: timetables.resume_job,
+    operations.TriggerJob: timetables.trigger_job,
+    operations.BackfillJob: timetables.backfill_job,
+    operations.UpdateJob: job_updates.update_job,
+    operations.PutJob: job_updates.put_job,
+    operations.ParkTimetables: timetables.park_timetables,
+    operations.PurgeDead: dead_letters.purge_dead,
+    operations.ConfigureQueue: queues.configure_queue,
+    operations.SkipExpired: unclaimed_expiry.skip_expired,
+    operations.InstructWorker: workers.instruct_worker,
+    operations.RewindLogTime: rewind.rewind_log_time,
+    operations.Idempotent: _apply_once,
+    operations.Audited: _apply_audited,
+    operations.DeclareJob: declare_job,
+    operations.CreateApiKey: api_keys.create_api_key,
+    operations.RevokeApiKey: api_keys.revoke_api_key,
+    operations.UploadGraph: graphs.upload_graph,
+    operations.CreateWorkflow: lifecycle.create_workflow,
+    operations.CancelWorkflow: lifecycle.cancel_workflow,
+    operations.RetryWorkflow: scheduled.retry_workflow,
+    operations.StartWorkflowRuns: scheduled.start_runs,
+    operations.ContinueWorkflows: agenda.continue_workflows,
+    operations.SucceedWithFollowUps: follow_ups.succeed_with_follow_ups,
+    operations.ReplayArchived: archived_letters.replay_archived,
+    operations.PurgeArchived: archived_letters.purge_archived,
 }
 
 

@@ -80,13 +80,10 @@ class Batch(NamedTuple):
 class _Segment:
     """One segment file and what is known of it."""
 
-    def __init__(
-        self, path: Path, file: PreallocatedFile, first_index: int, previous_term: int
-    ) -> None:
+    def __init__(self, path: Path, file: PreallocatedFile, first_index: int) -> None:
         self.path = path
         self.file = file
         self.first_index = first_index
-        self.previous_term = previous_term
         self.offsets = array("Q")
         """Where each of its durable records begins."""
         self.corrupted = False
@@ -321,7 +318,7 @@ class Journal:
     def _open_segment(self, path: Path) -> _Segment:
         """Open a segment without reading it."""
         file = PreallocatedFile(self._disk.open(path), self._step_bytes)
-        segment = _Segment(path, file, 0, 0)
+        segment = _Segment(path, file, 0)
         self._segments.append(segment)
         return segment
 
@@ -341,7 +338,7 @@ class Journal:
                 path,
                 f"it does not continue from entry {log.last_index}",
             )
-        segment.first_index, segment.previous_term = first_index, previous_term
+        segment.first_index = first_index
         file.end = _SEGMENT.size
         for entry in _valid_records(file, first_index, previous_term):
             segment.offsets.append(file.end)
@@ -425,7 +422,7 @@ class Journal:
             self._disk.remove(path)
             raise
         self._disk.sync_directory(self._directory)
-        segment = _Segment(path, file, first_index, previous_term)
+        segment = _Segment(path, file, first_index)
         self._segments.append(segment)
         return segment
 
