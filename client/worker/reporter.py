@@ -160,7 +160,8 @@ class Reporter:
         self._keep_logs = keep_logs
         self._waiters: dict[Callable[[], None], None] = {}
         settle, rng = self._settle, client.rng
-        self._starts = ReportQueue[Hold](client.start, self._settle_starts, 0, rng)
+        self._client = client
+        self._starts = ReportQueue[Hold](self._send_starts, self._settle_starts, 0, rng)
         self._successes = ReportQueue[Success](
             OutputFallback[Success](client.complete), self._settle_successes, gather_ms, rng
         )
@@ -252,6 +253,16 @@ class Reporter:
         waiters, self._waiters = self._waiters, {}
         for callback in waiters:
             callback()
+
+    async def _send_starts(self, holds: Sequence[Hold]) -> list[Report]:
+        """Take over the timeouts first. The cluster would count them from the start's commit, and
+        a slow response or a blocked event loop could then end a last attempt that never ran."""
+        keeper = self._keeper
+        leases = (keeper.leases.get(hold.token) for hold in holds)
+        timed = [lease for lease in leases if lease is not None and lease.delivery.timeout_ms]
+        if timed and keeper.holds_timeouts is not False:
+            await keeper.beat(timed, self._client)
+        return await self._client.start(holds)
 
     def _settle_starts(self, leases: list[Lease], responses: Responses) -> None:
         for place, lease in enumerate(leases):

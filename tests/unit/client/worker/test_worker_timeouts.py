@@ -106,6 +106,23 @@ async def test_the_timeout_of_an_async_handler_is_stored_with_its_stack(cluster)
     assert "await asyncio.sleep(3_600)" in view.attempts[0].backtrace
 
 
+async def test_a_last_attempt_does_not_time_out_while_its_start_is_in_flight(cluster):
+    async def handler(context):
+        return "ran"
+
+    async def slow_start(holds):
+        reports = await start(holds)
+        await asyncio.sleep(2)
+        return reports
+
+    client = cluster.client()
+    start, client.start = client.start, slow_start
+    job = await client.create(timeout_ms=1_000, retry=Retry(max_attempts=1))
+    async with Worker(client, "default", handler):
+        view = await client.wait(job.execution_id)
+    assert [attempt.outcome for attempt in view.attempts] == ["succeeded"]
+
+
 @pytest.mark.parametrize("why", ["level 4", "old server", "option"])
 async def test_a_retry_waits_in_its_worker_if_the_cluster_ends_the_lease(cluster, hanging, why):
     client = cluster.client()
