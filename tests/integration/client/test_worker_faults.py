@@ -33,7 +33,7 @@ def enter():
     return lock
 
 @task
-def sound(name: str = ""):
+def healthy(name: str = ""):
     with enter():
         time.sleep(0.02)
         while name and not os.path.exists(name):
@@ -103,10 +103,10 @@ def has_ended(pid):
 async def test_a_stuck_task_is_shown_and_its_process_is_replaced(project):
     client, name = project.client, project.queue
     worker = await project.run(f"worker tasks --name {name} --kill-grace 0s")
-    long, hung = await project.call("sound", "go"), await project.call("hang", timeout_ms=500)
+    long, hung = await project.call("healthy", "go"), await project.call("hang", timeout_ms=500)
     await worker.expect(rf"ERROR .*{hung}.* failed: AttemptTimedOut: .* \(at tasks.py:\d+\)")
     first, second = await worker.ready(2)
-    assert await project.result(await project.call("sound")) == second
+    assert await project.result(await project.call("healthy")) == second
     [listed] = [one async for one in client.workers(queue=name)]
     assert (listed.running, listed.stuck) == (2, 1)
     (project.directory / "go").touch()
@@ -115,7 +115,7 @@ async def test_a_stuck_task_is_shown_and_its_process_is_replaced(project):
     assert (attempt.outcome, attempt.error_type) == ("timed_out", "AttemptTimedOut")
     assert "time.sleep(600)" in attempt.backtrace
     assert "calling the bank" in attempt.output
-    assert await project.result(await project.call("sound")) == second
+    assert await project.result(await project.call("healthy")) == second
     worker.process.terminate()
     assert await worker.exit_code() == 0
 
@@ -183,25 +183,25 @@ async def test_the_logging_configuration_of_the_tasks_wins_and_failures_are_logg
     assert re.search(rf"own format: task 'fail' \(execution {job}.* no such user", worker.output)
 
 
-async def test_chaos(project):
+async def test_hanging_and_crashing_tasks_are_logged_and_leave_every_slot_usable(project):
     """Set TIMEBALL_CHAOS_SEED and TIMEBALL_CHAOS_ROUNDS for other and longer runs."""
     rng = random.Random(int(os.environ.get("TIMEBALL_CHAOS_SEED", "1")))
     client, slots = project.client, 4
     options = f"--concurrency {slots} --processes 2 --lease 2s --kill-grace 0s --drain 1s"
     worker = await project.run(f"worker tasks {options}")
     reading = asyncio.create_task(worker.process.stdout.read())
-    kinds = ["sound"] * 30 + ["hang", "block", "slow", "crash", "leak", "fail"]
+    kinds = ["healthy"] * 30 + ["hang", "block", "slow", "crash", "leak", "fail"]
     kinds *= int(os.environ.get("TIMEBALL_CHAOS_ROUNDS", "1"))
     rng.shuffle(kinds)
     jobs = {}
     for kind in kinds:
         timeout_ms = 200 if kind in ("hang", "block", "slow") else None
-        attempts = {"sound": 10, "leak": 10, "slow": 2, "crash": 2}.get(kind, 1)
+        attempts = {"healthy": 10, "leak": 10, "slow": 2, "crash": 2}.get(kind, 1)
         jobs[await project.call(kind, attempts=attempts, timeout_ms=timeout_ms)] = kind
         await asyncio.sleep(rng.random() / 50)
     views = {job: await project.ended(job) for job in jobs}
     for job, kind in jobs.items():
-        assert views[job].state == ("succeeded" if kind in ("sound", "leak") else "dead"), kind
+        assert views[job].state == ("succeeded" if kind in ("healthy", "leak") else "dead"), kind
 
     probes = [await project.call("probe", attempts=10) for _ in range(2 * slots)]
 
