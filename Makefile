@@ -1,7 +1,6 @@
 # Every target needs only python3 and make, and `test`, `wheel` and `core` a C compiler too.
 # `lint`, `types`, `format` and `test` need Node.js and npm, to check the web UI.
-# `test` needs Chromium on PATH, which .ci/run installs.
-# `test` also installs `programs`, with the package managers that tests/support/programs.py names.
+# `test` installs everything else that it needs: see `setup`.
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
@@ -29,15 +28,20 @@ REMOVE_COMPILED := find client wheel cluster bench -name '*.so' -delete
 
 PYTEST := $(BIN)/python -m pytest
 PARALLEL := --numprocesses auto --dist worksteal
-# Tests of code that is never compiled, which `make test` therefore runs only once.
-SAME_ON_BOTH_CORES := tests/unit/client tests/unit/bench tests/project tests/mutants
+# The quick tests of the compiled modules, which `make test` runs on both cores.
+CORE_TESTS := tests/unit/wheel tests/compatibility/golden \
+	$(addprefix tests/unit/cluster/,api dispatch http runtime state workflows)
+# Where the tests marked `realtime` are. Each phase collects only its own tests.
+REALTIME_TESTS := tests/integration tests/compatibility/transcripts tests/project/test_distribution.py
+# Makes targets side by side: most of them use one CPU, or wait for a download.
+TOGETHER := --no-print-directory --jobs=3
 
 # Seeds of the simulator (docs/internals/testing.md): how many, and the first one.
 SEEDS ?= 200
 FIRST ?= 0
 
 .PHONY: demo wheel core core-0 core-1 test test-fast test-all test-lowest test-newest check lint types layers \
-	format simulate chaos timetables mutants cost screenshot record-release pins programs node_modules clean
+	precheck setup system-packages fuzz format simulate chaos timetables mutants cost screenshot record-release pins programs node_modules clean
 
 demo: $(SERVER) $(EVERYDAY_CORE)
 	$(BIN)/timeball demo
@@ -51,22 +55,35 @@ wheel: $(TOOLS)
 core: core-1
 
 test:
+	$(MAKE) $(TOGETHER) setup
 ifeq ($(TIMEBALL_COMPILE),)
-	$(MAKE) test-fast TIMEBALL_COMPILE=0 IGNORED="$(SAME_ON_BOTH_CORES)"
+	$(MAKE) test-fast TIMEBALL_COMPILE=0 TESTS="$(CORE_TESTS)"
 	$(MAKE) test-all TIMEBALL_COMPILE=1
 else
 	$(MAKE) test-all
 endif
 
 test-fast: $(TOOLS) $(EVERYDAY_CORE)
-	$(PYTEST) $(PARALLEL) -m "not slow" $(addprefix --ignore=,$(IGNORED))
+	$(PYTEST) $(PARALLEL) -m "not slow" $(TESTS)
 
-# CPU-bound tests; then tests in real time, which mostly wait; then those that generate load.
-test-all: $(TOOLS) $(NODE_TOOLS) $(FAST_CORE) programs
+# Tests in virtual time; then those of real processes; then those that generate load.
+test-all: setup $(FAST_CORE)
 	node --test tests/ui/*.test.js
-	$(PYTEST) $(PARALLEL) -m "not realtime$(if $(filter core-0,$(FAST_CORE)), and not compiles)"
-	$(PYTEST) --numprocesses 3 --dist loadfile -m "realtime and not alone"
-	$(PYTEST) -m alone
+	$(PYTEST) $(PARALLEL) $(addprefix --ignore=,$(REALTIME_TESTS)) \
+		$(if $(filter core-0,$(FAST_CORE)),-m "not compiles")
+	$(PYTEST) --numprocesses 3 --dist loadfile -m "not load" $(REALTIME_TESTS)
+	$(PYTEST) --numprocesses 2 --dist loadfile -m load $(REALTIME_TESTS)
+
+# The property tests with new random examples. Elsewhere they repeat the same ones.
+fuzz: $(TOOLS) $(FAST_CORE)
+	$(PYTEST) $(PARALLEL) -m hypothesis --hypothesis-profile=random \
+		$(addprefix --ignore=,$(REALTIME_TESTS))
+
+setup: $(TOOLS) $(NODE_TOOLS) programs system-packages
+
+# Chromium and a few tools, if they are missing. This alone needs root or sudo.
+system-packages:
+	$(PYTHON) tests/support/system_packages.py
 
 # External programs that slow tests run, such as Prometheus: pinned, and cached in build/programs.
 programs: | $(BIN)/python
@@ -89,14 +106,21 @@ NEWEST_TESTS ?= $(addprefix tests/unit/client/,api tasks workflows new_syntax.py
 test-newest: $(NEWEST)/.installed
 	$(NEWEST)/bin/python -m pytest $(PARALLEL) -m "not slow" $(NEWEST_TESTS)
 
-$(NEWEST)/.installed: pyproject.toml constraints.txt
+# After the main environment, because both installations write timeball.egg-info.
+$(NEWEST)/.installed: pyproject.toml constraints.txt | $(TOOLS)
 	rm -rf $(NEWEST)
 	python="$(or $(NEWEST_PYTHON),$$($(PYTHON) tests/support/programs.py python3.14))" && "$$python" -m venv $(NEWEST)
 	TIMEBALL_COMPILE=0 $(PINNED) $(NEWEST)/bin/python $(INSTALL) --no-compile --editable '.[otel,pydantic,server]' \
 		anyio django hypothesis 'psycopg[binary]' pytest pytest-asyncio pytest-timeout pytest-xdist
 	touch $@
 
-check: lint types layers test-newest test
+# What CI runs.
+check: precheck
+	$(MAKE) test
+
+# Everything but `make test`.
+precheck:
+	$(MAKE) $(TOGETHER) setup test-newest types lint layers
 
 lint: $(TOOLS) $(NODE_TOOLS)
 	$(BIN)/ruff check .
@@ -164,7 +188,7 @@ $(SERVER): pyproject.toml constraints.txt | $(BIN)/python
 	touch $@
 
 $(TOOLS): pyproject.toml constraints.txt | $(BIN)/python
-	TIMEBALL_COMPILE=0 $(PINNED) $(BIN)/python $(INSTALL) --editable '.[dev]'
+	TIMEBALL_COMPILE=0 $(PINNED) $(BIN)/python $(INSTALL) --no-compile --editable '.[dev]'
 	touch $(SERVER) $@
 
 node_modules: $(NODE_TOOLS)

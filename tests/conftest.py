@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import gc
 import importlib.util
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Generator
 from pathlib import Path
 
 import pytest
@@ -25,8 +26,8 @@ MARKED = {
         "simulation/test_simulation_unsafe.py",
         "unit/cluster/dispatch/test_dispatch_nights.py",
     ),
-    "realtime": ("integration/", "compatibility/transcripts/"),
-    "alone": (
+    "realtime": ("integration/", "compatibility/transcripts/", "project/test_distribution.py"),
+    "load": (
         "integration/bench/test_bench_",
         "integration/bench/test_chaos.py",
         "integration/bench/test_demo.py",
@@ -41,22 +42,34 @@ MARKED = {
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(TESTS)]))
 
 # A busy machine must not fail a property; pytest-timeout still ends a test that hangs.
-settings.register_profile("patient", deadline=None, suppress_health_check=[HealthCheck.too_slow])
-if not os.environ.get("CI"):  # where Hypothesis selects its `ci` profile, which does the same
-    settings.load_profile("patient")
+_PATIENT = {"deadline": None, "suppress_health_check": [HealthCheck.too_slow]}
+settings.register_profile("random", derandomize=False, **_PATIENT)  # `make fuzz`
+settings.register_profile("repeatable", derandomize=True, database=None, **_PATIENT)
+settings.load_profile("repeatable")
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Apply `MARKED`. A test that runs `alone` is `realtime`, and one that is `realtime` `slow`."""
+    """Apply `MARKED`. A test that is `realtime` or `compiles` is also `slow`."""
     for item in items:
         name = f"{item.path.relative_to(TESTS).as_posix()}::{item.name}"
         for marker, prefixes in MARKED.items():
             if name.startswith(prefixes):
                 item.add_marker(marker)
-        for marker, implied in (("alone", "realtime"), ("realtime", "slow"), ("compiles", "slow")):
-            if item.get_closest_marker(marker):
-                item.add_marker(implied)
+        if item.get_closest_marker("realtime") or item.get_closest_marker("compiles"):
+            item.add_marker("slow")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the garbage collector from scanning thousands of collected tests again and again."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
 
 
 def pytest_configure(config: pytest.Config) -> None:

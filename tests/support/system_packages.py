@@ -1,0 +1,47 @@
+"""Installs the Debian packages that slow tests need, if their commands are missing.
+
+Unlike those of `programs.py`, these depend on many libraries. So they are installed system-wide,
+with `sudo` unless this runs as root.
+"""
+
+import os
+import shutil
+import subprocess
+import sys
+
+PACKAGES = {
+    "chromium": ["chromium", "fonts-dejavu-core"],
+    "ip": ["iproute2"],
+    "curl": ["curl"],
+    "openssl": ["openssl"],
+    "systemd-analyze": ["systemd"],
+}
+"""By the command that they provide."""
+OTHER_BROWSERS = ("chromium-browser", "google-chrome")
+
+
+def missing():
+    path = os.pathsep.join([os.environ["PATH"], "/usr/sbin", "/sbin"])
+    commands = [command for command in PACKAGES if not shutil.which(command, path=path)]
+    if "TIMEBALL_CHROMIUM" in os.environ or any(map(shutil.which, OTHER_BROWSERS)):
+        return [command for command in commands if command != "chromium"]
+    return commands
+
+
+def install(commands):
+    """Install the packages of these commands. Return whether that has worked."""
+    packages = [package for command in commands for package in PACKAGES[command]]
+    sudo = ["sudo"] if os.geteuid() else []
+    if not all(map(shutil.which, [*sudo, "apt-get"])):
+        return False
+    print(f"installing {', '.join(packages)} with apt-get", flush=True)
+    apt = [*sudo, "env", "DEBIAN_FRONTEND=noninteractive", "apt-get", "--quiet"]
+    steps = (["update"], ["install", "--yes", "--no-install-recommends", *packages])
+    return all(subprocess.run([*apt, *step], check=False).returncode == 0 for step in steps)
+
+
+if __name__ == "__main__" and (commands := missing()) and not install(commands):
+    sys.exit(
+        f"the tests need {', '.join(commands)}, which apt-get could not install. "
+        "Install them yourself, or run `make test-fast`, which does not need them."
+    )
