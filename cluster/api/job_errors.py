@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from timeball.client.errors import (
     Conflict,
     DuplicateJob,
@@ -37,16 +39,16 @@ _NO_ROOM = {
         " or give the nodes more memory"
     ),
     ChangeStatus.OVER_QUOTA: (
-        "the queue has reached its quota (its `max_pending` or `max_bytes`): let workers catch up,"
+        "{} has reached its quota (its `max_pending` or `max_bytes`): let workers catch up,"
         " cancel jobs, or raise the quota"
     ),
     ChangeStatus.OVER_PENDING_SHARE: (
-        "the queue has reached its share of the cluster's limit of pending executions"
+        "{} has reached its share of the cluster's limit of pending executions"
         " (`max_pending`), and the rest is kept for other queues: let workers catch up, cancel"
         " jobs, or raise `max_pending`"
     ),
     ChangeStatus.OVER_MEMORY_SHARE: (
-        "the queue has reached its share of the cluster's memory budget, and the rest is kept for"
+        "{} has reached its share of the cluster's memory budget, and the rest is kept for"
         " other queues: let workers catch up, cancel jobs, or give the nodes more memory"
     ),
 }
@@ -84,11 +86,13 @@ def create_error(
         case CreateStatus.INVALID:
             return over or InvalidRequest.at(prefix.rstrip(".") or "body", BEYOND_LIMITS)
         case status:
-            return no_room(ChangeStatus[status.name])
+            return no_room(ChangeStatus[status.name], rejected.queue)
 
 
-def change_error(changed: Changed, request: Request, job: Job | None) -> TimeballError:
-    """Return the error for a rejected change of `job`."""
+def change_error(
+    changed: Changed, request: Request, job: Job | None, queue: str = ""
+) -> TimeballError:
+    """Return the error for a rejected change of `job`, or for a rejected put into `queue`."""
     match changed.status:
         case ChangeStatus.UNKNOWN:
             return no_such_job(request)
@@ -110,7 +114,7 @@ def change_error(changed: Changed, request: Request, job: Job | None) -> Timebal
         case ChangeStatus.FIXED:
             return _immutable_fields(job)
         case status if status in NO_ROOM:
-            return no_room(status)
+            return no_room(status, queue if job is None else job.queue)
         case ChangeStatus.DRAINING:
             return QueueDraining.at("queue", _DRAINING)
         case ChangeStatus.TOO_MANY_REQUIREMENTS:
@@ -120,9 +124,20 @@ def change_error(changed: Changed, request: Request, job: Job | None) -> Timebal
             return InvalidRequest.at("body", BEYOND_LIMITS)
 
 
-def no_room(status: ChangeStatus) -> Overloaded:
-    """Return the error for work that was refused with one of `NO_ROOM`."""
-    return cluster_full(_NO_ROOM[status])
+def no_room(status: ChangeStatus, queue: str = "") -> Overloaded:
+    """Return the error for work in one queue that was refused with one of `NO_ROOM`."""
+    return cluster_full(_NO_ROOM[status].format(f"queue {queue!r}" if queue else "the queue"))
+
+
+def no_room_among(state: StateMachine, status: ChangeStatus, queues: Iterable[str]) -> Overloaded:
+    """Like `no_room`, for work in several queues. The result does not say which one is full."""
+    names = sorted(set(queues))
+    if status is ChangeStatus.OVER_QUOTA:
+        settings = {name: one.settings for name in names if (one := state.configured.get(name))}
+        names = [name for name, one in settings.items() if one.max_pending or one.max_bytes]
+    if len(names) < 2:
+        return no_room(status, *names)
+    return cluster_full(_NO_ROOM[status].format(f"one of the queues {', '.join(map(repr, names))}"))
 
 
 def no_capacity(state: StateMachine) -> Overloaded:

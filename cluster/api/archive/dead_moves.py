@@ -13,7 +13,7 @@ from timeball.cluster.api.archive.lookups import find_execution, may_be_archived
 from timeball.cluster.api.archive.workflows import may_see_workflow
 from timeball.cluster.api.call import NO_JOB, Call
 from timeball.cluster.api.idempotency import Write
-from timeball.cluster.api.job_errors import no_room
+from timeball.cluster.api.job_errors import no_room_among
 from timeball.cluster.api.pagination import PagePosition
 from timeball.cluster.api.services import PARTLY_APPLIED
 from timeball.cluster.archive.interface import Archived
@@ -95,6 +95,7 @@ async def _move_some(
 ) -> list[ItemResult]:
     services = call.services
     write = _write(call, start)
+    read: list[_Target] = []
     if _only_memory(call):
         targets = [
             _Target(call.accessible_id(job), at_ms, services.state.execution(job, at_ms))
@@ -102,16 +103,16 @@ async def _move_some(
         ]
         targets = await _without_foreign_runs(call, action, targets)
         operation = action([(one.job_id, one.nominal_ms, 0) for one in targets])
-        return _verdicts(await write.propose(operation))
+        return _verdicts(call, await write.propose(operation), targets)
 
     async def propose(again: bool) -> LettersMoved:
         await services.confirm_current()
         moved = letters_moved(services.state.counters)
-        targets = await _look_up(call, named, again)
-        operation, _ = await _operation(call, action, moved, targets)
+        read[:] = await _look_up(call, named, again)
+        operation, _ = await _operation(call, action, moved, read)
         return await write.propose(operation)
 
-    return await _until_current(call, write, propose)
+    return await _until_current(call, write, propose, read)
 
 
 async def move_matching(
@@ -120,6 +121,7 @@ async def move_matching(
     """Act on one page of the leader's dead letters. Returns the results and the next cursor."""
     services = call.services
     write = _write(call, 0)
+    read: list[_Target] = []
 
     async def propose(again: bool) -> LettersMoved:
         await services.confirm_current()
@@ -139,6 +141,7 @@ async def move_matching(
             if again and targets:
                 targets = await _with_records(call, targets[:MAX_ARCHIVED])
             operation, count = await _operation(call, action, moved, targets)
+            read[:] = targets[:count]
             page = page.first(max(count, 1))
         write.context = page.cursor or ""
         # An empty page needs a receipt too: a delayed attempt must not move anything later.
@@ -146,7 +149,7 @@ async def move_matching(
             return []
         return await write.propose(operation)
 
-    verdicts = await _until_current(call, write, propose)
+    verdicts = await _until_current(call, write, propose, read)
     return verdicts, write.context or None
 
 
@@ -155,20 +158,25 @@ def _write(call: Call, part: int) -> Write[LettersMoved]:
 
 
 async def _until_current(
-    call: Call, write: Write[LettersMoved], propose: _Propose
+    call: Call, write: Write[LettersMoved], propose: _Propose, read: list[_Target]
 ) -> list[ItemResult]:
-    """Propose until the read was current. Requests take turns, or they would outdate each other."""
+    """Propose until the read was current. Requests take turns, or they would outdate each other.
+
+    `propose` leaves its targets in `read`.
+    """
     async with call.services.dead_letter_lock:
         for attempt in range(_READS):
             result = await write.run(lambda: propose(attempt > 0))  # noqa: B023 — awaited here
             if result is not ChangeStatus.OUTDATED:
-                return _verdicts(result)
+                return _verdicts(call, result, read)
     raise Overloaded("the dead letters kept changing during this request: retry", status=503)
 
 
-def _verdicts(result: LettersMoved) -> list[ItemResult]:
+def _verdicts(call: Call, result: LettersMoved, targets: Sequence[_Target]) -> list[ItemResult]:
     if not isinstance(result, list):
-        raise no_room(result if result in NO_ROOM else ChangeStatus.FULL)
+        queues = [one.dead.job.queue for one in targets if one.dead and may_see(call, one.dead.job)]
+        status = result if result in NO_ROOM else ChangeStatus.FULL
+        raise no_room_among(call.services.state, status, queues)
     return result
 
 

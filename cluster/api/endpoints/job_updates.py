@@ -315,7 +315,8 @@ def _render_change(
     status = _CHANGE_STATUSES.get(changed.status)
     job = call.job(changed.job)
     if status is None:
-        raise change_error(changed, call.request, job)
+        queue = body.queue if isinstance(body, messages.JobPut) else ""
+        raise change_error(changed, call.request, job, queue)
     fires = [] if job is None else render_fires(job, call.services.now_ms())
     message = messages.JobChanged(
         status, str(changed.job), changed.version, fires, warnings_for(body)

@@ -93,7 +93,7 @@ async def trigger_job(call: Call) -> HandlerResult:
     triggered: Triggered = await services.propose(operation)
     status = _STATUSES.get(triggered.status)
     if status is None:
-        raise _trigger_error(triggered.status, request)
+        raise _trigger_error(triggered.status, request, call.job(job_id))
     execution = services.state.execution(job_id, triggered.nominal_ms)
     if execution is not None and execution.reason == _SKIPPED_BY_OVERLAP:
         status = "skipped"  # also for a retry, whose caller may have missed the first response
@@ -104,7 +104,7 @@ async def trigger_job(call: Call) -> HandlerResult:
     return HandlerResult(message, 201, {"Location": f"/v1/executions/{execution_id}"})
 
 
-def _trigger_error(status: TriggerStatus, request: Request) -> Exception:
+def _trigger_error(status: TriggerStatus, request: Request, job: Job | None) -> Exception:
     match status:
         case TriggerStatus.UNKNOWN:
             return no_such_job(request)
@@ -115,7 +115,7 @@ def _trigger_error(status: TriggerStatus, request: Request) -> Exception:
         case TriggerStatus.KEY_REUSED:
             return request_id_reused()
         case _:
-            return no_room(ChangeStatus[status.name])
+            return no_room(ChangeStatus[status.name], "" if job is None else job.queue)
 
 
 @endpoints.declare(

@@ -88,7 +88,7 @@ async def create_workflow(call: Call) -> HandlerResult:
     write = Write(call, WorkflowResult)
     result = await write.run(lambda: _create(call, write, body))
     if result.status not in (ChangeStatus.CREATED, ChangeStatus.UNCHANGED):
-        raise refusal_error(call.services.state, result)
+        raise refusal_error(call.services.state, result, [one.queue for one in body.steps.values()])
     is_new, workflow_id = result.status is ChangeStatus.CREATED, encode_workflow_id(result.id)
     message = messages.WorkflowCreated("created" if is_new else "duplicate", workflow_id)
     headers = {"Location": f"/v1/workflows/{workflow_id}"}
@@ -332,7 +332,9 @@ def _render_change(call: Call, result: WorkflowResult) -> HandlerResult:
         case ChangeStatus.BEGUN:
             raise Conflict(f"workflow {workflow_id} is running: wait for its end, or cancel it")
         case _:
-            raise refusal_error(call.services.state, result)
+            state = call.services.state
+            workflow = state.workflows.get(result.id)
+            raise refusal_error(state, result, () if workflow is None else workflow.queues)
 
 
 @endpoints.declare(

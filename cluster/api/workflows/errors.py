@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from timeball.client.errors import (
     Conflict,
     InvalidRequest,
@@ -16,7 +18,7 @@ from timeball.cluster.api.job_errors import (
     BEYOND_LIMITS,
     KEYS_FULL,
     MAY_BE_GONE,
-    no_room,
+    no_room_among,
     too_many_requirements,
 )
 from timeball.cluster.api.problems import RETRY_MS, cluster_full
@@ -41,8 +43,10 @@ def no_such_workflow(text: str) -> NotFound:
     return NotFound.at("workflow_id", f"no workflow {text[:80]!r}; {MAY_BE_GONE}")
 
 
-def refusal_error(state: StateMachine, result: WorkflowResult) -> TimeballError:
-    """Return the error for jobs or steps that were not created."""
+def refusal_error(
+    state: StateMachine, result: WorkflowResult, queues: Iterable[str]
+) -> TimeballError:
+    """Return the error for jobs or steps in `queues` that were not created."""
     subject = result.subject
     match result.status:
         case ChangeStatus.TAKEN:
@@ -55,7 +59,7 @@ def refusal_error(state: StateMachine, result: WorkflowResult) -> TimeballError:
         case ChangeStatus.FULL:
             return _no_capacity(state, subject)
         case status if status in NO_ROOM:
-            return no_room(status)
+            return no_room_among(state, status, queues)
         case _:
             return _over_limit(subject)
 

@@ -65,7 +65,8 @@ async def complete_with_follow_ups(
         result = await services.propose(operation)
         if isinstance(result, ItemResult):
             return _earlier_refusal(services, success) or result
-        refusal = refusal_error(services.state, result)
+        specs = [*(item.jobs or ()), *(item.steps or {}).values()]
+        refusal = refusal_error(services.state, result, [spec.queue for spec in specs])
     return await _fail(services, success, refusal)
 
 

@@ -243,6 +243,7 @@ async def upload_draft(services: Services, graph: ParsedGraph) -> GraphPart:
         results: list[WorkflowResult] = await all_results(proposed)
         for result in results:
             if result.status is not ChangeStatus.CREATED:
-                raise refusal_error(services.state, result)
+                queues = [step.job.queue for part in graph.parts for step in part]
+                raise refusal_error(services.state, result, queues)
             draft = result.id
     return GraphPart(graph.parts[-1], draft, start)

@@ -123,7 +123,7 @@ def create(store: Store, new: NewJob, name: str = "") -> Created:
     size = _size_of(fields, policy)
     refusal = budget.refusal(store, queue, 1, size + EXECUTION_BYTES)
     if refusal is not None:
-        return Created(CreateStatus[refusal.name], 0, 0)
+        return Created(CreateStatus[refusal.name], 0, 0, queue=queue)
     nominal_ms = _nominal_ms(store, first_ms, delay_ms)
     return Created(_CREATED, _add_job(store, fields, policy, nominal_ms, name, size).id, nominal_ms)
 

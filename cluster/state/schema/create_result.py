@@ -43,11 +43,15 @@ class CreateStatus(enum.IntEnum):
 class Created:
     """The result for one job: status, job id and first nominal time (0 if none)."""
 
-    __slots__ = ("holder", "job", "nominal_ms", "status")
+    __slots__ = ("holder", "job", "nominal_ms", "queue", "status")
 
-    def __init__(self, status: CreateStatus, job: int, nominal_ms: int, holder: int = 0) -> None:
+    def __init__(
+        self, status: CreateStatus, job: int, nominal_ms: int, holder: int = 0, queue: str = ""
+    ) -> None:
         self.holder: Final = holder
         """The first job of a key or request id that was reused. Only error messages need it."""
+        self.queue: Final = queue
+        """The queue that had no room. Only error messages need it."""
         self.status: Final = status
         self.job: Final = job
         self.nominal_ms: Final = nominal_ms

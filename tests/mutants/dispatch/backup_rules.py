@@ -112,4 +112,12 @@ RULES = (
         "False",
         ["test_restored_node_ignores_founders_from_another_backup"],
     ),
+    Mutant(
+        "backup-omits-forgotten-letters",
+        "A backup is aborted if the archive has forgotten a letter that was replayed meanwhile.",
+        "cluster/backup/archive.py::archive_frames",
+        "for_backup=True",
+        "for_backup=False",
+        ["test_a_backup_starts_again_if_the_archive_has_forgotten_a_replayed_letter"],
+    ),
 )
