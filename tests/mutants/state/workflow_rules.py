@@ -207,7 +207,7 @@ RULES = (
         "A completion and its follow-ups are applied together or not at all.",
         f"{FOLLOW_UPS}::succeed_with_follow_ups",
         "if refusal is not None:",
-        "if False:",
+        "if refusal is not None and leases.succeed_one(store, success) is not None:",
         ["test_one_refused_follow_up_refuses_the_whole_completion"],
     ),
     Mutant(
