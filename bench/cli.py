@@ -18,7 +18,7 @@ from timeball.bench.demo.report import render
 from timeball.bench.demo.run import Outcome, run_demo
 from timeball.bench.growth.commands import capacity, growth
 from timeball.bench.hangups.commands import hangups
-from timeball.bench.harness.console import leaf_exceptions, progress_printer, until_signalled
+from timeball.bench.harness.console import EXIT_BROKEN, prepare_keep, progress_printer, run_or_exit
 from timeball.bench.harness.polling import WaitTimedOut
 from timeball.bench.history.commands import history
 from timeball.bench.load.commands import bench
@@ -45,10 +45,8 @@ bench.add_command(workflow)
 
 LIMIT_S = 60.0
 """A demo that takes longer is stopped: the machine is too slow, or something hangs."""
-EXIT_BROKEN = 1
-EXIT_INTERRUPTED = 130
 
-_FORESEEN = (WaitTimedOut, NodeFailed, TimeballError)
+_EXPECTED_ERRORS = (WaitTimedOut, NodeFailed, TimeballError)
 """Errors that are reported in one line, because they are not bugs in the demo."""
 
 
@@ -65,12 +63,9 @@ def demo(as_json: bool, keep: Path | None) -> None:
     Takes under a minute. Exits with 0 if every guarantee held and every planned failure occurred,
     and with 1 otherwise.
     """
-    if keep is not None:
-        keep.mkdir(parents=True, exist_ok=True)
-        if any(keep.iterdir()):
-            raise click.BadParameter(f"{keep} is not empty", param_hint="--keep")
-    with _folder(keep) as folder, progress_printer() as tell:
-        outcome = _run(folder, tell)
+    keep = prepare_keep(keep)
+    with _folder(keep) as folder, progress_printer() as show:
+        outcome = run_or_exit(_in_time(folder, show), _EXPECTED_ERRORS)
     if as_json:
         click.echo(outcome.as_json())
     else:
@@ -78,26 +73,11 @@ def demo(as_json: bool, keep: Path | None) -> None:
     sys.exit(EXIT_BROKEN if outcome.failures else 0)
 
 
-def _run(folder: Path, tell: Callable[[str], None]) -> Outcome:
-    try:
-        return asyncio.run(until_signalled(_in_time(folder, tell)))
-    except (asyncio.CancelledError, KeyboardInterrupt):
-        click.echo("Interrupted; all processes have been stopped.", err=True)
-        sys.exit(EXIT_INTERRUPTED)
-    except (ExceptionGroup, *_FORESEEN) as error:
-        foreseen = list(leaf_exceptions(error))
-        if not all(isinstance(leaf, _FORESEEN) for leaf in foreseen):
-            raise
-        for leaf in foreseen:
-            click.echo(f"FAILED: {type(leaf).__name__}: {leaf}", err=True)
-        sys.exit(EXIT_BROKEN)
-
-
-async def _in_time(folder: Path, tell: Callable[[str], None]) -> Outcome:
+async def _in_time(folder: Path, show: Callable[[str], None]) -> Outcome:
     limit = asyncio.timeout(LIMIT_S)
     try:
         async with limit:
-            return await run_demo(folder, tell)
+            return await run_demo(folder, show)
     except TimeoutError as error:
         what = f"the end of the demo within {LIMIT_S:g} s" if limit.expired() else "a ready cluster"
         raise WaitTimedOut(f"timed out waiting for {what}") from error
@@ -106,7 +86,7 @@ async def _in_time(folder: Path, tell: Callable[[str], None]) -> Outcome:
 @contextmanager
 def _folder(keep: Path | None) -> Iterator[Path]:
     if keep is not None:
-        yield keep.absolute()
+        yield keep
         return
     with tempfile.TemporaryDirectory(prefix="timeball-demo-") as folder:
         yield Path(folder)

@@ -90,10 +90,8 @@ def search(executions: int) -> None:
 
 
 def _report(measure: Callable[[Path, Show], Coroutine[Any, Any, Figures]]) -> None:
-    foreseen = (RunFailed, GeneratorFailed, NodeFailed, TimeoutError)
+    expected = (RunFailed, GeneratorFailed, NodeFailed, TimeoutError)
     with tempfile.TemporaryDirectory(prefix="timeball-bench-") as path, progress_display() as show:
-        figures = run_or_exit(
-            measure(Path(path), show), foreseen, lambda line: click.echo(line, err=True)
-        )
+        figures = run_or_exit(measure(Path(path), show), expected)
     click.echo(msgspec.json.encode(figures))
     sys.exit(EXIT_BROKEN if figures["violations"] else 0)

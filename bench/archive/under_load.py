@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from timeball.bench.harness.probes import children_of, read_usage
 from timeball.bench.load import scenarios
 from timeball.bench.load.driver import Driver, Show
-from timeball.bench.load.results import MUST_NOT_BE, Figures, fire_lag_figures
+from timeball.bench.load.results import MUST_BE_ZERO, Figures, fire_lag_figures
 from timeball.cluster.archive.interface import DIRECTORY
 from timeball.cluster.dev.local_cluster import LocalCluster
 
@@ -35,7 +35,7 @@ async def overhead(folder: Path, options: scenarios.Options, pairs: int, show: S
         runs[archive].append(figures)
         shutil.rmtree(directory)
     every = runs[False] + runs[True]
-    violations = [name for name in MUST_NOT_BE if any(run[name] for run in every)]
+    violations = [name for name in MUST_BE_ZERO if any(run[name] for run in every)]
     report: Figures = {"rate": options.rate, "core": every[0]["versions"]["core"]}
     for name, group, key, limit in (
         ("p99_fire_lag_ms", "fire_lag_ms", "p99", MAX_LAG_RATIO),
@@ -62,7 +62,7 @@ async def soak(folder: Path, options: scenarios.Options, max_mib: int, show: Sho
             sampling.cancel()
         figures, view = fire_lag_figures(observed, driver), (await driver.view()).archive
     assert view is not None
-    violations = [name for name in MUST_NOT_BE if figures[name]]
+    violations = [name for name in MUST_BE_ZERO if figures[name]]
     if view.state != "complete" or view.detail:
         violations.append(f"the archive is {view.state}: {view.detail}")
     third = len(samples) // 3

@@ -6,11 +6,11 @@ from collections import defaultdict
 
 from timeball.bench.verify.checkers import Case, Checker, Finding
 from timeball.bench.verify.history import (
-    FaultOvercome,
-    FaultStruck,
+    FaultInjected,
+    FaultRecovered,
     JobAcknowledged,
-    NodeComplained,
     NodeEnded,
+    NodeLoggedError,
     StatusRead,
 )
 from timeball.bench.verify.run import Run
@@ -22,13 +22,13 @@ FINAL_STATES = frozenset(("succeeded", "cancelled", "skipped"))
 def check_recovery(run: Run) -> Finding:
     """After every fault, all nodes become ready again and a leader is serving."""
     case = Case("overcome")
-    overcome = {event.number for event in run.of(FaultOvercome)}
-    for struck in run.of(FaultStruck):
+    recovered = {event.number for event in run.of(FaultRecovered)}
+    for injected in run.of(FaultInjected):
         case.examined += 1
-        if struck.number not in overcome:
+        if injected.number not in recovered:
             case.violated(
-                f"fault {struck.number}",
-                f"{struck.kind} of {', '.join(struck.targets)} at {struck.at_us} us, and the "
+                f"fault {injected.number}",
+                f"{injected.kind} of {', '.join(injected.targets)} at {injected.at_us} us, and the "
                 "cluster did not recover",
             )
     return case.finding()
@@ -52,8 +52,8 @@ def check_logged_errors(run: Run) -> Finding:
     """No node logs an error: an external fault is not a bug in the node."""
     case = Case("complaints")
     case.examined = len(run.final.nodes)
-    for complaint in run.of(NodeComplained):
-        case.violated(complaint.node, complaint.line)
+    for logged in run.of(NodeLoggedError):
+        case.violated(logged.node, logged.line)
     return case.finding()
 
 
@@ -83,16 +83,16 @@ def check_reads(run: Run) -> Finding:
 def _compare(case: Case, before: StatusRead, read: StatusRead) -> None:
     if read.state == before.state:
         return
-    told = (
+    evidence = (
         f"{before.node} at {before.applied_index}: {before.state};"
         f" {read.node} at {read.applied_index}: {read.state}"
     )
     if read.applied_index == before.applied_index:
-        case.violated(read.job_id, f"different states at the same log index: {told}")
+        case.violated(read.job_id, f"different states at the same log index: {evidence}")
     elif read.state is None:
-        case.violated(read.job_id, f"a later read no longer found the job: {told}")
+        case.violated(read.job_id, f"a later read no longer found the job: {evidence}")
     elif before.state in FINAL_STATES:
-        case.violated(read.job_id, f"a later read showed a finished job as unfinished: {told}")
+        case.violated(read.job_id, f"a later read showed a finished job as unfinished: {evidence}")
 
 
 RULES: dict[str, Checker] = {
@@ -101,9 +101,9 @@ RULES: dict[str, Checker] = {
     "complaints": check_logged_errors,
     "reads": check_reads,
 }
-"""Every checker by the rule that it guards."""
+"""The checkers, by rule name."""
 
 
-def check_conduct(run: Run) -> dict[str, Finding]:
+def check_nodes(run: Run) -> dict[str, Finding]:
     """Run all chaos checkers, and return the findings by rule."""
     return {rule: checker(run) for rule, checker in RULES.items()}

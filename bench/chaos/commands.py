@@ -18,13 +18,11 @@ from timeball.bench.chaos.mixed_trial import MixedTrial
 from timeball.bench.chaos.plan import KINDS, schedule
 from timeball.bench.chaos.report import render, summarise
 from timeball.bench.chaos.round import RoundResult, RoundRunner
-from timeball.bench.harness.console import progress_printer, until_signalled
+from timeball.bench.harness.console import EXIT_BROKEN, prepare_keep, progress_printer, run_or_exit
 from timeball.cluster.dev.local_cluster import NodeFailed
 
 ROUND_S = 180.0
 """Maximum length of a round. Long runs use several, to bound the recorded history."""
-EXIT_BROKEN = 1
-EXIT_INTERRUPTED = 130
 WIDTH = 140
 
 
@@ -76,15 +74,12 @@ def chaos(
             )
     if not kinds:
         raise click.BadParameter("specify at least one fault kind", param_hint="--faults")
-    if keep is not None:
-        keep = keep.absolute()
-        keep.mkdir(parents=True, exist_ok=True)
-        if any(keep.iterdir()):
-            raise click.BadParameter(f"{keep} is not empty", param_hint="--keep")
+    keep = prepare_keep(keep)
     chosen = random.SystemRandom().randrange(10**6) if seed is None else seed
     click.echo(f"seed {chosen}", err=True)
-    with progress_printer() as tell:
-        rounds = _run(minutes * 60, chosen, rate, kinds, keep, tell)
+    with progress_printer() as show:
+        running = _rounds(minutes * 60, chosen, rate, kinds, keep, show)
+        rounds = run_or_exit(running, (NodeFailed, TimeoutError))
     report = summarise(chosen, rounds)
     if as_json:
         click.echo(msgspec.json.encode(report))
@@ -93,31 +88,13 @@ def chaos(
     sys.exit(EXIT_BROKEN if report.violations else 0)
 
 
-def _run(
-    seconds: float,
-    seed: int,
-    rate: float,
-    kinds: list[str],
-    keep: Path | None,
-    tell: Callable[[str], None],
-) -> list[RoundResult]:
-    try:
-        return asyncio.run(until_signalled(_rounds(seconds, seed, rate, kinds, keep, tell)))
-    except (asyncio.CancelledError, KeyboardInterrupt):
-        click.echo("Interrupted; all processes have been stopped.", err=True)
-        sys.exit(EXIT_INTERRUPTED)
-    except (NodeFailed, TimeoutError) as error:
-        click.echo(f"FAILED: {type(error).__name__}: {error}", err=True)
-        sys.exit(EXIT_BROKEN)
-
-
 async def _rounds(
     seconds: float,
     seed: int,
     rate: float,
     kinds: list[str],
     keep: Path | None,
-    tell: Callable[[str], None],
+    show: Callable[[str], None],
 ) -> list[RoundResult]:
     """Run rounds until the time is up or an invariant is violated."""
     faults = schedule(seed, kinds)
@@ -131,9 +108,9 @@ async def _rounds(
             folder = base / f"round-{number}"
             folder.mkdir()
             length = min(left, ROUND_S)
-            tell(f"round {number}: {length:g} s of faults")
+            show(f"round {number}: {length:g} s of faults")
             trial = MixedTrial(random.Random(rng.random()), rate, faults, length)
-            rounds.append(await RoundRunner(folder, trial, tell).execute(number))
+            rounds.append(await RoundRunner(folder, trial, show).execute(number))
             if keep is None and not rounds[-1].violations:
                 await asyncio.to_thread(shutil.rmtree, folder)
             left -= length

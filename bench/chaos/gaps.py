@@ -13,7 +13,7 @@ from bisect import bisect_right
 import msgspec
 
 from timeball.bench.chaos.plan import KINDS
-from timeball.bench.verify.history import Delivered, FaultHealed, FaultOvercome, FaultStruck
+from timeball.bench.verify.history import Delivered, FaultHealed, FaultInjected, FaultRecovered
 from timeball.bench.verify.run import Run
 
 AHEAD_US = 25_000
@@ -34,14 +34,14 @@ def gaps(run: Run) -> list[Gap]:
     received = sorted(run.of(Delivered), key=lambda delivery: delivery.at_us)
     instants = [delivery.at_us for delivery in received]
     healed = {event.number: event.at_us for event in run.of(FaultHealed)}
-    overcome = {event.number: event.at_us for event in run.of(FaultOvercome)}
+    recovered = {event.number: event.at_us for event in run.of(FaultRecovered)}
     found = []
-    for struck in run.of(FaultStruck):
-        if struck.number not in overcome:
+    for injected in run.of(FaultInjected):
+        if injected.number not in recovered:
             continue
-        since = struck.at_us
-        if KINDS[struck.kind].gap_from == "healing":
-            since = healed[struck.number]
+        since = injected.at_us
+        if KINDS[injected.kind].gap_from == "healing":
+            since = healed[injected.number]
         first = next(
             (
                 delivery.at_us - since
@@ -51,14 +51,16 @@ def gaps(run: Run) -> list[Gap]:
             None,
         )
         inside = instants[
-            bisect_right(instants, struck.at_us) : bisect_right(instants, overcome[struck.number])
+            bisect_right(instants, injected.at_us) : bisect_right(
+                instants, recovered[injected.number]
+            )
             + 1
         ]
         silence = max(
-            (later - earlier for earlier, later in itertools.pairwise([struck.at_us, *inside])),
+            (later - earlier for earlier, later in itertools.pairwise([injected.at_us, *inside])),
             default=None,
         )
-        found.append(Gap(struck.kind, struck.number, _ms(first), _ms(silence)))
+        found.append(Gap(injected.kind, injected.number, _ms(first), _ms(silence)))
     return found
 
 

@@ -59,7 +59,7 @@ LAST_CREATES_S = 60.0
 """How long to wait for outstanding creates when the load ends."""
 TIMEOUT_MS = 2_500
 """Timeout of a submitter's call, including retries. Short, to produce unknown outcomes."""
-CREW_REST_S = (3.0, 8.0)
+WORKER_FAULT_PAUSE_S = (3.0, 8.0)
 WORKER_FROZEN_S = (2.5, 4.0)
 SIDECAR_REST_S = 0.1
 SIDECAR_TIMEOUT_MS = 1_000
@@ -229,24 +229,24 @@ class WorkerPool:
         self._recorder = recorder
         self._rng = rng
         self._workers: list[WorkerProcess] = []
-        self._hired = 0
+        self._started = 0
         self.histories: list[Path] = []
 
     async def start(self) -> None:
-        """Start the workers, each of which prefers another node; raises WaitTimedOut."""
+        """Start the workers, each preferring a different node. Raises `WaitTimedOut`."""
         watch = Watch()
         for _ in range(WORKERS):
-            await self._hire()
+            await self._add_worker()
         for worker in self._workers:
             watch.follow(worker.history)
             await watch.event(
                 f"{worker.name} to start working", WorkerReady, _ready(worker.name), START_S
             )
 
-    async def _hire(self) -> None:
-        self._hired += 1
-        first = self._hired % len(self._urls)
-        worker = WorkerProcess(f"worker-{self._hired}", self._folder, self._recorder)
+    async def _add_worker(self) -> None:
+        self._started += 1
+        first = self._started % len(self._urls)
+        worker = WorkerProcess(f"worker-{self._started}", self._folder, self._recorder)
         self._workers.append(worker)
         self.histories.append(worker.history)
         urls = self._urls[first:] + self._urls[:first]
@@ -256,20 +256,20 @@ class WorkerPool:
         """Kill or freeze one worker after another until `stop`."""
         rng = self._rng
         while not stop.is_set():
-            await asyncio.sleep(rng.uniform(*CREW_REST_S))
+            await asyncio.sleep(rng.uniform(*WORKER_FAULT_PAUSE_S))
             worker = self._workers[rng.randrange(len(self._workers))]
             if rng.random() < 0.5:
                 worker.send("kill")
                 await worker.wait()
                 self._workers.remove(worker)
-                await self._hire()
+                await self._add_worker()
             else:
                 worker.send("stop")
                 await asyncio.sleep(rng.uniform(*WORKER_FROZEN_S))
                 worker.send("continue")
 
     async def end(self) -> None:
-        """End every worker; safe to repeat."""
+        """Stop every worker. Safe to call again."""
         await asyncio.gather(*(worker.end() for worker in self._workers))
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from timeball.bench.chaos import load
-from timeball.bench.chaos.checkers import check_conduct
+from timeball.bench.chaos.checkers import check_nodes
 from timeball.bench.chaos.nemesis import Nemesis
 from timeball.bench.chaos.plan import Fault
 from timeball.bench.chaos.proxied_cluster import ProxiedCluster
@@ -37,16 +37,16 @@ class MixedLoad:
         self._recorder = recorder
         self._rng = rng
         self._rate = rate
-        self._crew = load.WorkerPool(self._urls, folder, recorder, self._child())
+        self._workers = load.WorkerPool(self._urls, folder, recorder, self._child())
 
     @property
     def histories(self) -> list[Path]:
         """Return the histories recorded by the worker processes."""
-        return self._crew.histories
+        return self._workers.histories
 
     async def start(self) -> None:
         """Start the worker processes; raises WaitTimedOut."""
-        await self._crew.start()
+        await self._workers.start()
 
     async def parts(
         self, stop: asyncio.Event, stack: AsyncExitStack
@@ -54,7 +54,7 @@ class MixedLoad:
         """Return all parts of the load, each to run as a task until `stop`."""
         urls, recorder = self._urls, self._recorder
         remembered: deque[str] = deque(maxlen=load.REMEMBERED)
-        parts: list[Coroutine[Any, Any, None]] = [self._crew.inject_faults(stop)]
+        parts: list[Coroutine[Any, Any, None]] = [self._workers.inject_faults(stop)]
         for place in range(load.SUBMITTERS):
             client = RecordingClient(
                 urls[place % 3 :] + urls[: place % 3],
@@ -77,8 +77,8 @@ class MixedLoad:
         return parts
 
     async def end(self) -> None:
-        """End every worker."""
-        await self._crew.end()
+        """Stop every worker."""
+        await self._workers.end()
 
     def _child(self) -> random.Random:
         return random.Random(self._rng.random())
@@ -100,10 +100,10 @@ class MixedTrial:
         """Build the mixed load from the trial's seed."""
         return MixedLoad(cluster, folder, recorder, self._rng, self._rate)
 
-    async def strike(self, nemesis: Nemesis) -> None:
-        """One fault after another; raises NotRecovered."""
+    async def inject_faults(self, nemesis: Nemesis) -> None:
+        """Inject one fault after another. Raises `NotRecovered`."""
         await nemesis.run_faults(self._faults, asyncio.get_running_loop().time() + self._seconds)
 
     def judge(self, run: Run) -> dict[str, Finding]:
         """Check the general invariants and those for runs with faults."""
-        return check(run) | check_conduct(run)
+        return check(run) | check_nodes(run)

@@ -20,8 +20,8 @@ from timeball.bench.chaos.proxy import REFUSED, SILENT, Rule
 from timeball.bench.harness.polling import Nodes
 from timeball.bench.verify.history import (
     FaultHealed,
-    FaultOvercome,
-    FaultStruck,
+    FaultInjected,
+    FaultRecovered,
     NodeEnded,
     ProcessSignalled,
     Recorder,
@@ -33,7 +33,7 @@ LOOK_S = 0.7
 """How long before a fault the leader is looked up. Exceeds the timeout for a silent node."""
 LATE_MS = 20
 """A fault that would start later than planned by more than this is skipped."""
-OVERCOME_S = 30.0
+RECOVERY_S = 30.0
 """How long the cluster may take to recover after a fault is healed."""
 SLOW = Rule(delay_ms=20, jitter_ms=40)
 LOSSY = Rule(delay_ms=1, jitter_ms=4, lost=0.03, repeat_ms=200, broken=0.001)
@@ -46,20 +46,20 @@ class NotRecovered(Exception):
 
 
 class Nemesis:
-    """Injects scheduled faults into a cluster, and reports each through `tell`."""
+    """Injects scheduled faults into a cluster, and reports each through `show`."""
 
     def __init__(
         self,
         cluster: ProxiedCluster,
         nodes: Nodes,
         recorder: Recorder,
-        tell: Callable[[str], None],
+        show: Callable[[str], None],
     ) -> None:
         self._cluster = cluster
         self._nodes = nodes
         self._recorder = recorder
-        self._tell = tell
-        self._standing = 0
+        self._show = show
+        self._active = 0
         """Number of active faults."""
         self._recovering = 0
         """Number of healed faults that the cluster has not yet recovered from."""
@@ -71,10 +71,10 @@ class Nemesis:
         clock = asyncio.get_running_loop().time
         while clock() < until_s:
             fault = next(faults)
-            await self._inflict(fault, (await self._nodes.leader()).node)
+            await self._inject(fault, (await self._nodes.leader()).node)
             await asyncio.sleep(fault.rest_s)
 
-    async def strike(self, faults: Iterable[tuple[int, Fault]]) -> None:
+    async def inject_at(self, faults: Iterable[tuple[int, Fault]]) -> None:
         """Inject each fault at its time (epoch ms), even if another is still active.
 
         A fault is skipped if none is active but the cluster has not recovered yet, because a
@@ -92,9 +92,9 @@ class Nemesis:
                 await self._until(at_ms)
                 late = self._recorder.clock_us() // 1000 > at_ms + LATE_MS
                 if leader is None or self._recovering or late:
-                    self._tell(f"skipping {fault.kind}: the cluster has not recovered yet")
+                    self._show(f"skipping {fault.kind}: the cluster has not recovered yet")
                     continue
-                tasks.add(asyncio.create_task(self._inflict(fault, leader)))
+                tasks.add(asyncio.create_task(self._inject(fault, leader)))
             await asyncio.gather(*tasks)
         finally:
             for task in tasks:
@@ -102,11 +102,11 @@ class Nemesis:
             await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _until(self, at_ms: int) -> None:
-        """Sleep until the recorder's clock shows an instant."""
+        """Sleep until the recorder's clock reaches `at_ms`."""
         while (left_us := at_ms * 1000 - self._recorder.clock_us()) > 0:  # noqa: ASYNC110
             await asyncio.sleep(left_us / 1e6)
 
-    async def _inflict(self, fault: Fault, leader: str) -> None:
+    async def _inject(self, fault: Fault, leader: str) -> None:
         followers = sorted(set(self._cluster.names) - {leader})
         chosen = followers[fault.pick % 2]
         names = self._cluster.names
@@ -134,22 +134,22 @@ class Nemesis:
                 first = fault.pick % len(names)
                 await self._stop(fault, leader, names[first:] + names[:first])
             case "slow_links":
-                await self._govern(fault, leader, names, _among(names), SLOW)
+                await self._apply_rule(fault, leader, names, _among(names), SLOW)
             case "lossy_links":
-                await self._govern(fault, leader, names, _among(names), LOSSY)
+                await self._apply_rule(fault, leader, names, _among(names), LOSSY)
             case "refuse_leader":
                 ways = _between(leader, followers)
-                await self._govern(fault, leader, [leader], ways, REFUSED)
+                await self._apply_rule(fault, leader, [leader], ways, REFUSED)
             case _:
                 targets, ways = _cut_by(fault, leader, followers)
-                await self._govern(fault, leader, targets, ways, SILENT)
+                await self._apply_rule(fault, leader, targets, ways, SILENT)
 
     # --- processes -----------------------------------------------------------------------------
 
     async def _kill(self, fault: Fault, leader: str, targets: list[str]) -> None:
         for name in targets:
             self._signal(name, "kill", leader)
-        self._struck(fault, targets, leader)
+        self._record_injected(fault, targets, leader)
         await asyncio.gather(*(self._ended(name, "kill") for name in targets))
         await asyncio.sleep(fault.hold_s)
         for name in targets:
@@ -158,7 +158,7 @@ class Nemesis:
 
     async def _pause(self, fault: Fault, leader: str, target: str) -> None:
         self._signal(target, "stop", leader)
-        self._struck(fault, [target], leader)
+        self._record_injected(fault, [target], leader)
         await asyncio.sleep(fault.hold_s)
         self._signal(target, "continue", leader)
         await self._healed(fault)
@@ -168,12 +168,12 @@ class Nemesis:
         for place, name in enumerate(targets):
             self._signal(name, "terminate", leader)
             if not place:
-                self._struck(fault, targets, leader)
+                self._record_injected(fault, targets, leader)
             await self._ended(name, "terminate")
             await asyncio.sleep(fault.hold_s)
             await self._start(name)
             if place + 1 < len(targets):
-                await self._overcome(f"{name} restarted")
+                await self._await_recovery(f"{name} restarted")
         await self._healed(fault)
 
     def _signal(self, name: str, what: Signal, leader: str) -> None:
@@ -187,7 +187,7 @@ class Nemesis:
 
     async def _ended(self, name: str, asked: Literal["kill", "terminate"]) -> None:
         try:
-            async with asyncio.timeout(OVERCOME_S):
+            async with asyncio.timeout(RECOVERY_S):
                 code = await self._cluster.wait(name)
         except TimeoutError:
             raise NotRecovered(f"{name} did not exit after SIGTERM") from None
@@ -201,21 +201,21 @@ class Nemesis:
 
     # --- links ---------------------------------------------------------------------------------
 
-    async def _govern(
+    async def _apply_rule(
         self, fault: Fault, leader: str, targets: list[str], ways: Iterable[Direction], rule: Rule
     ) -> None:
         self._cluster.links.set_rule(ways, rule)
-        self._struck(fault, targets, leader)
+        self._record_injected(fault, targets, leader)
         await asyncio.sleep(fault.hold_s)
         self._cluster.links.clear()
         await self._healed(fault)
 
-    # --- coming round --------------------------------------------------------------------------
+    # --- recovery ------------------------------------------------------------------------------
 
-    def _struck(self, fault: Fault, targets: list[str], leader: str) -> None:
-        self._standing += 1
+    def _record_injected(self, fault: Fault, targets: list[str], leader: str) -> None:
+        self._active += 1
         self._whole.clear()
-        event = FaultStruck(
+        event = FaultInjected(
             **self._recorder.stamp(),
             number=fault.number,
             kind=fault.kind,
@@ -223,24 +223,24 @@ class Nemesis:
             leader=leader,
         )
         self._recorder.record(event)
-        self._tell(f"{fault.kind} {', '.join(targets)} for {fault.hold_s:g} s (leader: {leader})")
+        self._show(f"{fault.kind} {', '.join(targets)} for {fault.hold_s:g} s (leader: {leader})")
 
     async def _healed(self, fault: Fault) -> None:
         self._recorder.record(FaultHealed(**self._recorder.stamp(), number=fault.number))
-        self._standing -= 1
-        if not self._standing:
+        self._active -= 1
+        if not self._active:
             self._whole.set()
         await self._whole.wait()
         self._recovering += 1
-        await self._overcome("healed")
+        await self._await_recovery("healed")
         self._recovering -= 1
-        self._recorder.record(FaultOvercome(**self._recorder.stamp(), number=fault.number))
+        self._recorder.record(FaultRecovered(**self._recorder.stamp(), number=fault.number))
 
-    async def _overcome(self, since: str) -> None:
+    async def _await_recovery(self, since: str) -> None:
         try:
-            await self._cluster.wait_ready(timeout_s=OVERCOME_S)
+            await self._cluster.wait_ready(timeout_s=RECOVERY_S)
         except TimeoutError:
-            text = f"not all nodes are ready {OVERCOME_S:g} s after: {since}"
+            text = f"not all nodes are ready {RECOVERY_S:g} s after: {since}"
             raise NotRecovered(text) from None
         except NodeFailed as failure:
             code = -1 if failure.code is None else failure.code

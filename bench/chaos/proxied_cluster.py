@@ -56,7 +56,7 @@ class ProxiedCluster(LocalCluster):
         await super().start()
 
     async def close(self) -> None:
-        """End every node, then the proxies."""
+        """Stop every node, then the proxies."""
         try:
             await super().close()
         finally:

@@ -86,11 +86,13 @@ class Direction:
 class Proxy:
     """Accepts connections from `source` and forwards them to `target`."""
 
-    def __init__(self, port: int, target_port: int, forth: Direction, back: Direction) -> None:
+    def __init__(
+        self, port: int, target_port: int, outbound: Direction, inbound: Direction
+    ) -> None:
         self.port = port
         self._target_port = target_port
-        self._forth = forth
-        self._back = back
+        self._outbound = outbound
+        self._inbound = inbound
         self._server: asyncio.Server | None = None
         self._connections: set[asyncio.Task[None]] = set()
 
@@ -116,22 +118,22 @@ class Proxy:
         full = len(self._connections) >= MAX_CONNECTIONS
         self._connections.add(task)
         try:
-            if not (full or self._forth.rule.refusing or self._back.rule.refusing):
-                await self._carry(reader, writer)
+            if not (full or self._outbound.rule.refusing or self._inbound.rule.refusing):
+                await self._forward(reader, writer)
         except (OSError, asyncio.CancelledError):
-            pass  # a broken connection is what a proxy passes on
+            pass  # the proxy passes a broken connection on by closing
         finally:
             self._connections.discard(task)
             writer.transport.abort()
 
-    async def _carry(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await self._forth.passable()
-        await self._back.passable()
+    async def _forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await self._outbound.passable()
+        await self._inbound.passable()
         onward_reader, onward_writer = await asyncio.open_connection(HOST, self._target_port)
-        streams = [(reader, onward_writer, self._forth), (onward_reader, writer, self._back)]
+        streams = [(reader, onward_writer, self._outbound), (onward_reader, writer, self._inbound)]
         pumps = [asyncio.create_task(_pump(*stream)) for stream in streams]
         try:
-            # The end of one direction is the end of both: nothing here half-closes.
+            # Close both directions when one ends: no peer here half-closes.
             done, _ = await asyncio.wait(pumps, return_when=asyncio.FIRST_COMPLETED)
             for pump in done:
                 pump.result()
@@ -146,11 +148,13 @@ class Proxy:
             onward_writer.transport.abort()
 
 
-async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, way: Direction) -> None:
+async def _pump(
+    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, direction: Direction
+) -> None:
     """Forward one direction until it ends."""
     held: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(HELD_CHUNKS)
-    reading = asyncio.create_task(_read(reader, held, way))
-    writing = asyncio.create_task(_write(writer, held, way))
+    reading = asyncio.create_task(_read(reader, held, direction))
+    writing = asyncio.create_task(_write(writer, held, direction))
     try:
         done, _ = await asyncio.wait((reading, writing), return_when=asyncio.FIRST_EXCEPTION)
         for task in done:
@@ -162,28 +166,28 @@ async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, way:
 
 
 async def _read(
-    reader: asyncio.StreamReader, held: asyncio.Queue[tuple[float, bytes]], way: Direction
+    reader: asyncio.StreamReader, held: asyncio.Queue[tuple[float, bytes]], direction: Direction
 ) -> None:
     """Read chunks and queue them in order, each with its release time."""
     clock = asyncio.get_running_loop().time
     due = 0.0
     while True:
         data = await reader.read(CHUNK_BYTES)
-        due = max(due, clock() + way.draw_delay_s())
+        due = max(due, clock() + direction.draw_delay_s())
         await held.put((due, data))
         if not data:
             return
 
 
 async def _write(
-    writer: asyncio.StreamWriter, held: asyncio.Queue[tuple[float, bytes]], way: Direction
+    writer: asyncio.StreamWriter, held: asyncio.Queue[tuple[float, bytes]], direction: Direction
 ) -> None:
     clock = asyncio.get_running_loop().time
     while True:
         due, data = await held.get()
         if due > clock():
             await asyncio.sleep(due - clock())
-        await way.passable()
+        await direction.passable()
         if not data:
             return
         writer.write(data)
@@ -195,18 +199,18 @@ class Links:
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
-        self._ways: dict[tuple[str, str], Direction] = {}
+        self._directions: dict[tuple[str, str], Direction] = {}
         self._proxies: list[tuple[str, str, Proxy]] = []
 
     def add(self, source: str, target: str, port: int, target_port: int) -> None:
         """Add a proxy at `port` for connections from `source` to `target_port` of `target`."""
-        forth, back = self._way(source, target), self._way(target, source)
-        self._proxies.append((source, target, Proxy(port, target_port, forth, back)))
+        outbound, inbound = self._direction(source, target), self._direction(target, source)
+        self._proxies.append((source, target, Proxy(port, target_port, outbound, inbound)))
 
-    def _way(self, source: str, target: str) -> Direction:
-        if (source, target) not in self._ways:
-            self._ways[source, target] = Direction(random.Random(self._rng.random()))
-        return self._ways[source, target]
+    def _direction(self, source: str, target: str) -> Direction:
+        if (source, target) not in self._directions:
+            self._directions[source, target] = Direction(random.Random(self._rng.random()))
+        return self._directions[source, target]
 
     async def start(self) -> None:
         """Start every proxy; raises OSError when a port is taken."""
@@ -214,20 +218,20 @@ class Links:
             await proxy.start()
 
     async def close(self) -> None:
-        """End every proxy."""
+        """Stop every proxy."""
         await asyncio.gather(*(proxy.close() for _, _, proxy in self._proxies))
 
-    def set_rule(self, ways: Iterable[tuple[str, str]], rule: Rule) -> None:
+    def set_rule(self, directions: Iterable[tuple[str, str]], rule: Rule) -> None:
         """Apply a rule to directions, given as (from, to)."""
-        governed = set(ways)
-        for way in governed:
-            self._ways[way].set_rule(rule)
+        affected = set(directions)
+        for direction in affected:
+            self._directions[direction].set_rule(rule)
         if rule.refusing:
             for source, target, proxy in self._proxies:
-                if (source, target) in governed or (target, source) in governed:
+                if (source, target) in affected or (target, source) in affected:
                     proxy.break_connections()
 
     def clear(self) -> None:
-        """Let everything pass everywhere."""
-        for way in self._ways.values():
-            way.set_rule(CLEAR)
+        """Remove all fault rules."""
+        for direction in self._directions.values():
+            direction.set_rule(CLEAR)

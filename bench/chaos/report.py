@@ -57,7 +57,7 @@ def spread(values: Sequence[float]) -> Spread | None:
 
 
 def summarise(seed: int, rounds: Sequence[RoundResult]) -> Report:
-    """Sum up the rounds of a run."""
+    """Summarise the rounds of a run."""
     all_gaps = [gap for each in rounds for gap in each.gaps]
     broken: Counter[str] = Counter()
     examined: Counter[str] = Counter()
@@ -131,9 +131,9 @@ def _faults_table(found: Sequence[Gap]) -> Table:
     for name in ("p50", "p99", "max", "silence p50", "max"):
         table.add_column(name, justify="right")
     table.add_column("fault", style="dim")
-    for kind, those in _by_kind(found).items():
-        fires = spread(_first_fires(those))
-        silences = spread([gap.silence_ms for gap in those if gap.silence_ms is not None])
+    for kind, of_kind in _by_kind(found).items():
+        fires = spread(_first_fires(of_kind))
+        silences = spread([gap.silence_ms for gap in of_kind if gap.silence_ms is not None])
         figures = ["–"] * 5
         if fires is not None:
             figures[:3] = [f"{ms:.0f}" for ms in (fires.p50_ms, fires.p99_ms, fires.max_ms)]
@@ -141,7 +141,7 @@ def _faults_table(found: Sequence[Gap]) -> Table:
             figures[3:] = [f"{ms:.0f}" for ms in (silences.p50_ms, silences.max_ms)]
         healing = KINDS[kind].gap_from == "healing"
         what = KINDS[kind].what + (" (first fire counted from the repair)" if healing else "")
-        table.add_row(kind, str(len(those)), *figures, what)
+        table.add_row(kind, str(len(of_kind)), *figures, what)
     return table
 
 

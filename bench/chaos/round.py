@@ -14,16 +14,16 @@ from typing import Any, Protocol
 
 import msgspec
 
-from timeball.bench.chaos.checkers import check_conduct
+from timeball.bench.chaos.checkers import check_nodes
 from timeball.bench.chaos.gaps import Gap, gaps
 from timeball.bench.chaos.nemesis import Nemesis, NotRecovered
 from timeball.bench.chaos.proxied_cluster import ProxiedCluster
-from timeball.bench.harness.polling import Nodes, WaitTimedOut, final_answers, node_observer
+from timeball.bench.harness.polling import Nodes, WaitTimedOut, node_observer, read_final_state
 from timeball.bench.harness.recording_client import RecordingClient
 from timeball.bench.verify.checkers import Finding, Violation
 from timeball.bench.verify.history import (
-    FinalAnswers,
-    NodeComplained,
+    FinalState,
+    NodeLoggedError,
     Recorder,
     read_history,
     wall_clock_us,
@@ -86,7 +86,7 @@ class Trial(Protocol):
     def load(self, cluster: ProxiedCluster, folder: Path, recorder: Recorder) -> Load:
         """Create the round's clients."""
 
-    async def strike(self, nemesis: Nemesis) -> None:
+    async def inject_faults(self, nemesis: Nemesis) -> None:
         """Inject faults for the duration of the round. Raises `NotRecovered`."""
 
     def judge(self, run: Run) -> dict[str, Finding]:
@@ -96,10 +96,10 @@ class Trial(Protocol):
 class RoundRunner:
     """Runs one round."""
 
-    def __init__(self, folder: Path, trial: Trial, tell: Callable[[str], None]) -> None:
+    def __init__(self, folder: Path, trial: Trial, show: Callable[[str], None]) -> None:
         self._folder = folder
         self._trial = trial
-        self._tell = tell
+        self._show = show
         self._history = folder / f"{CLIENT}.history.jsonl"
         self.run: Run | None = None
         """The recorded run, available after the round for further measurements."""
@@ -108,7 +108,7 @@ class RoundRunner:
         """Run the round. No process outlives it; start-up errors propagate."""
         began = wall_clock_us()
         stuck: str | None = None
-        final = FinalAnswers(asked_us=0, jobs=[], executions=[], nodes=[], expected_nodes=3)
+        final = FinalState(asked_us=0, jobs=[], executions=[], nodes=[], expected_nodes=3)
         async with AsyncExitStack() as stack:
             recorder = stack.enter_context(Recorder(self._history, CLIENT))
             cluster = ProxiedCluster.in_directory(self._folder, cluster="chaos", limits=LIMITS)
@@ -118,13 +118,15 @@ class RoundRunner:
             client = await stack.enter_async_context(RecordingClient(cluster.urls, recorder))
             load = self._trial.load(cluster, self._folder, recorder)
             stack.push_async_callback(load.end)
-            nemesis = Nemesis(cluster, nodes, recorder, self._tell)
+            nemesis = Nemesis(cluster, nodes, recorder, self._show)
             try:
                 await load.start()
                 await self._inject_faults(nemesis, load)
                 await self._settle(nodes)
                 await load.end()
-                final = await final_answers(client, nodes, len(urls), recorder.clock_us(), AGREE_S)
+                final = await read_final_state(
+                    client, nodes, len(urls), recorder.clock_us(), AGREE_S
+                )
             except (NotRecovered, WaitTimedOut) as error:
                 stuck = str(error)
         return self._judge(number, load.histories, final, stuck, wall_clock_us() - began)
@@ -135,13 +137,13 @@ class RoundRunner:
         async with AsyncExitStack() as stack:
             tasks = [asyncio.create_task(part) for part in await load.parts(stop, stack)]
             try:
-                raging = asyncio.create_task(self._trial.strike(nemesis))
-                tasks.append(raging)
+                injecting = asyncio.create_task(self._trial.inject_faults(nemesis))
+                tasks.append(injecting)
                 # A load that ends before it is stopped has failed, so end the round.
                 await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
                 stop.set()
-                if raging.done():
-                    raging.result()
+                if injecting.done():
+                    injecting.result()
                 await self._ended(tasks)
             finally:
                 for task in tasks:
@@ -156,24 +158,24 @@ class RoundRunner:
             raise NotRecovered("the load did not stop: a request never got a response") from error
 
     async def _settle(self, nodes: Nodes) -> None:
-        self._tell("waiting for the last executions")
+        self._show("waiting for the last executions")
         try:
             await nodes.idle(IDLE_S)
         except WaitTimedOut as error:
-            self._tell(str(error))  # the checkers report the unfinished work
+            self._show(str(error))  # the checkers report the unfinished work
 
     def _judge(
         self,
         number: int,
         workers: list[Path],
-        final: FinalAnswers,
+        final: FinalState,
         stuck: str | None,
         took_us: int,
     ) -> RoundResult:
-        self._tell("checking the recorded history")
+        self._show("checking the recorded history")
         events = read_history([self._history, *workers])
         events += [
-            NodeComplained(at_us=0, source=CLIENT, node=path.stem, line=line)
+            NodeLoggedError(at_us=0, source=CLIENT, node=path.stem, line=line)
             for path in sorted(self._folder.glob("[abc].log"))
             for line in path.read_text("utf-8", "replace").splitlines()
             if any(mark in line for mark in LOGGED_ERRORS)
@@ -182,11 +184,11 @@ class RoundRunner:
         if stuck is None:
             findings = self._trial.judge(run)
         else:  # the final state is unknown, so check only the recorded history
-            findings = check_conduct(run)
-            stuck_there = Violation("overcome", "run", stuck)
+            findings = check_nodes(run)
+            not_recovered = Violation("overcome", "run", stuck)
             known = findings["overcome"]
             findings["overcome"] = Finding(
-                known.rule, known.examined, [stuck_there, *known.violations]
+                known.rule, known.examined, [not_recovered, *known.violations]
             )
         counts = Counter(type(event).__name__ for event in events)
         counts["executions"] = len(final.executions)

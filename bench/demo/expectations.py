@@ -37,7 +37,7 @@ class Expectation(msgspec.Struct, frozen=True):
 
 
 def judge(run: Run) -> list[Expectation]:
-    """Judge every planned failure."""
+    """Check every planned failure."""
     planned = []
     for name, (what, judgement) in _PLAN.items():
         survived, seen = judgement(run)

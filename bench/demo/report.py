@@ -12,7 +12,7 @@ from timeball.bench.demo.run import FAILOVER_LIMIT_MS, Outcome
 from timeball.bench.harness.machine import machine, versions
 from timeball.bench.verify.metrics import Lag
 
-PROMISES = {
+GUARANTEES = {
     "lost": ("Nothing acknowledged is lost", "jobs and reports"),
     "early": ("Nothing is delivered before its time", "deliveries"),
     "double_accepted": ("One accepted completion per execution", "completions"),
@@ -84,11 +84,11 @@ def _safety(outcome: Outcome) -> Table:
     table.add_column(justify="right", width=10)
     table.add_column(style="dim", ratio=1)
     for rule, finding in outcome.findings.items():
-        promise, counted = PROMISES[rule]
+        guarantee, counted = GUARANTEES[rule]
         broken = len(finding.violations)
         table.add_row(
             _mark(not broken and finding.examined > 0),
-            promise,
+            guarantee,
             Text(f"{broken} broken", "bold red" if broken else "green"),
             f"of {finding.examined} {counted}",
         )

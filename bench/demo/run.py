@@ -16,7 +16,7 @@ import msgspec
 from timeball.bench.demo.expectations import Expectation, judge
 from timeball.bench.demo.scenario import Scenario
 from timeball.bench.harness.machine import machine, versions
-from timeball.bench.harness.polling import final_answers, node_observer
+from timeball.bench.harness.polling import node_observer, read_final_state
 from timeball.bench.harness.recording_client import RecordingClient
 from timeball.bench.verify.checkers import Finding, check
 from timeball.bench.verify.history import Recorder, read_history
@@ -84,7 +84,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.json.encode(report)
 
 
-async def run_demo(folder: Path, tell: Callable[[str], None]) -> Outcome:
+async def run_demo(folder: Path, show: Callable[[str], None]) -> Outcome:
     """Run the demo with all its files in `folder`. No process outlives the call.
 
     Raises `WaitTimedOut` if a step does not have its expected effect. Start-up errors propagate.
@@ -93,18 +93,18 @@ async def run_demo(folder: Path, tell: Callable[[str], None]) -> Outcome:
     async with AsyncExitStack() as stack:
         history = folder / f"{CLIENT}.history.jsonl"
         recorder = stack.enter_context(Recorder(history, CLIENT))
-        tell("Starting three nodes")
+        show("Starting three nodes")
         cluster = await stack.enter_async_context(LocalCluster.in_directory(folder, cluster="demo"))
         urls = {name: cluster.url(name) for name in cluster.names}
         nodes = await stack.enter_async_context(node_observer(urls, recorder))
         client = await stack.enter_async_context(RecordingClient(cluster.urls, recorder))
-        scenario = Scenario(cluster, nodes, client, folder, tell)
+        scenario = Scenario(cluster, nodes, client, folder, show)
         stack.push_async_callback(scenario.end)
         await scenario.run()
-        tell("Stopping the workers, comparing the nodes")
+        show("Stopping the workers, comparing the nodes")
         await scenario.end()
-        final = await final_answers(client, nodes, len(urls), recorder.clock_us(), AGREE_S)
-    tell("Checking the recorded history")
+        final = await read_final_state(client, nodes, len(urls), recorder.clock_us(), AGREE_S)
+    show("Checking the recorded history")
     run = Run(read_history([history, *scenario.histories()]), final)
     return Outcome(
         findings=check(run),

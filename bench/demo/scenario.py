@@ -37,7 +37,7 @@ STREAM_AFTER_RETURN_S = 1.0
 
 
 class Scenario:
-    """Runs the scenario once, and reports progress through `tell`."""
+    """Runs the scenario once, and reports progress through `show`."""
 
     def __init__(
         self,
@@ -45,7 +45,7 @@ class Scenario:
         nodes: Nodes,
         client: RecordingClient,
         folder: Path,
-        tell: Callable[[str], None],
+        show: Callable[[str], None],
     ) -> None:
         self.watch = Watch()
         self.workers: dict[str, WorkerProcess] = {}
@@ -54,18 +54,18 @@ class Scenario:
         self._client = client
         self._recorder: Recorder = client.recorder
         self._folder = folder
-        self._tell = tell
+        self._show = show
         self._cure = folder / "poison-cured"
 
     async def run(self) -> None:
         """Run the whole scenario. Raises `WaitTimedOut` if a step fails."""
-        self._tell("Waiting for a first leader")
+        self._show("Waiting for a first leader")
         await self._nodes.leader()
         await asyncio.gather(*(self._add_worker() for _ in range(WORKERS)))
         stop = asyncio.Event()
         async with asyncio.TaskGroup() as group:
             begin_ms = self._now_ms()
-            self._tell("Submitting immediate, delayed, interval and every-second jobs")
+            self._show("Submitting immediate, delayed, interval and every-second jobs")
             await workload.submit_base_load(self._client, begin_ms, begin_ms + LOAD_MS)
             group.create_task(workload.submit_stream(self._client, stop))
             await self._submit_specials()
@@ -76,22 +76,22 @@ class Scenario:
             await self._kill_leader()
             await asyncio.sleep(STREAM_AFTER_RETURN_S)
             stop.set()
-        self._tell("Waiting for the last executions")
+        self._show("Waiting for the last executions")
         await asyncio.sleep(max(0, begin_ms + LOAD_MS - self._now_ms()) / 1000)
         await self._nodes.idle(STEP_S)
 
     async def end(self) -> None:
-        """End every worker process; safe to repeat."""
+        """Stop every worker process. Safe to call again."""
         await asyncio.gather(*(worker.end() for worker in self.workers.values()))
 
     def histories(self) -> list[Path]:
-        """The files that all workers recorded in."""
+        """The history files of all workers."""
         return [worker.history for worker in self.workers.values()]
 
     # --- steps -------------------------------------------------------------------------------
 
     async def _submit_specials(self) -> None:
-        self._tell("Creating one job twice, and cancelling another")
+        self._show("Creating one job twice, and cancelling another")
         retry = Retry(max_attempts=workload.POISON_ATTEMPTS, initial_ms=200, max_ms=400)
         await self._one(workload.POISON, workload.job(workload.POISON, retry=retry))
         keyed = NewJob(payload={"label": workload.KEYED}, idempotency_key=workload.KEY)
@@ -101,13 +101,13 @@ class Scenario:
         await self._client.cancel(await self._one(workload.UNWANTED, later))
 
     async def _fail_twice(self) -> None:
-        self._tell("Waiting for the job that fails twice")
+        self._show("Waiting for the job that fails twice")
         execution, _ = await self._started(workload.FLAKY)
         await self._succeeded(execution)
 
     async def _kill_worker(self) -> None:
         execution, victim = await self._started(workload.CRASH)
-        self._tell(f"SIGKILL to {victim.name} during a job")
+        self._show(f"SIGKILL to {victim.name} during a job")
         victim.send("kill")
         await victim.wait()
         await self._add_worker()
@@ -115,7 +115,7 @@ class Scenario:
 
     async def _stop_worker(self) -> None:
         execution, victim = await self._started(workload.ZOMBIE)
-        self._tell(f"SIGSTOP to {victim.name}, past its lease")
+        self._show(f"SIGSTOP to {victim.name}, past its lease")
         victim.send("stop")
         again = await self.watch.event(
             "another worker with the execution",
@@ -123,7 +123,7 @@ class Scenario:
             lambda e: e.execution_id == execution and e.source != victim.name,
             STEP_S,
         )
-        self._tell(f"{again.source} works on it; SIGCONT to {victim.name}, which completes it late")
+        self._show(f"{again.source} works on it; SIGCONT to {victim.name}, which completes it late")
         victim.send("continue")
         await self.watch.event(
             "the response to the late report",
@@ -134,9 +134,9 @@ class Scenario:
         await self._succeeded(execution)
 
     async def _replay_poison(self) -> None:
-        self._tell("Waiting for the poison job to die")
+        self._show("Waiting for the poison job to die")
         dead = await self._first_dead()
-        self._tell("Fixing the handler and replaying the dead letter")
+        self._show("Fixing the handler and replaying the dead letter")
         self._cure.touch()
         (answer,) = await self._client.replay([dead.execution_id])
         if answer.status != "replayed":
@@ -145,7 +145,7 @@ class Scenario:
 
     async def _kill_leader(self) -> None:
         leader = await self._nodes.leader()
-        self._tell("Starting a workflow")
+        self._show("Starting a workflow")
         workflow_id = await workload.submit_workflow(self._client)
         await self.watch.event(
             "the workflow's first step", HandlerStarted, lambda e: e.label == workload.STEP, STEP_S
@@ -157,7 +157,7 @@ class Scenario:
             lambda e: e.label == workload.WAVE,
             STEP_S,
         )
-        self._tell(f"SIGKILL to the leader, {leader.node}, under load")
+        self._show(f"SIGKILL to the leader, {leader.node}, under load")
         self._signalled(leader.node, "kill", led=True)
         await self._cluster.kill(leader.node)
         following = await self._nodes.leader(above_term=leader.term)
@@ -168,13 +168,13 @@ class Scenario:
             lambda e: e.claim_sent_us > killed_us,
             STEP_S,
         )
-        self._tell(f"{following.node} leads; restarting {leader.node}")
+        self._show(f"{following.node} leads; restarting {leader.node}")
         self._signalled(leader.node, "start")
         await self._cluster.restart(leader.node)
         await self._nodes.caught_up(leader.node, STEP_S)
         await self._client.wait_for_workflow(workflow_id, wait_ms=int(STEP_S * 1_000))
 
-    # --- what steps are made of --------------------------------------------------------------
+    # --- helpers -----------------------------------------------------------------------------
 
     async def _add_worker(self) -> None:
         name = f"worker-{len(self.workers) + 1}"

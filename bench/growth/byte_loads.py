@@ -14,7 +14,7 @@ ITEMS: Final = 50
 ROUNDS: Final = 20
 _FAILURES: Final = 4
 _CLAIM: Final = 500
-_PATIENCE_MS: Final = 10_000
+_WAIT_MS: Final = 10_000
 _OBJECT_BYTES: Final = len('{"id":1000,"v":"abcdefg"},')
 
 
@@ -103,7 +103,7 @@ class ByteLoad:
             raise Refused(refusal)
 
     async def _claim(self, queue: str, count: int) -> list[Json]:
-        body = {"queue": queue, "worker": "w", "max_executions": count, "wait_ms": _PATIENCE_MS}
+        body = {"queue": queue, "worker": "w", "max_executions": count, "wait_ms": _WAIT_MS}
         held: list[Json] = (await self.session.request("POST", "/v1/claims", body))["executions"]
         return held
 

@@ -61,7 +61,7 @@ async def fill(dimension: str, memory_mib: int) -> Filled:
                 async with asyncio.timeout(_LIMIT_S):
                     return await _fill(cluster, http, dimension, memory_mib * _MIB)
             except (TimeoutError, WorkloadFailed) as error:
-                _peak_mib(cluster)  # a node that has died explains more
+                _peak_mib(cluster)  # report a dead node rather than its symptom
                 raise WorkloadFailed(f"{dimension}: {error or 'timed out'}") from error
 
 
@@ -93,7 +93,7 @@ async def _fill(
     await cluster.wait_ready(timeout_s=_RESTART_S)
     load.session = session_with(http, cluster.url(await cluster.leader()))
     lost = await load.drain()
-    await load.payloads()  # there is room again
+    await load.payloads()  # creates are accepted again
     await cluster.caught_up()
     return Filled(
         dimension=dimension,

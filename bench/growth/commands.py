@@ -44,9 +44,9 @@ def growth(dimensions: Sequence[str], count: int | None, as_json: bool) -> None:
     meanwhile.
     """
     raise_open_files_limit()
-    with progress_printer() as tell:
-        measuring = _measure_all(dimensions or [*DIMENSIONS, *BYTE_DIMENSIONS], count, tell)
-        results = run_or_exit(measuring, (WorkloadFailed, NodeFailed, TimeoutError), tell)
+    with progress_printer() as show:
+        measuring = _measure_all(dimensions or [*DIMENSIONS, *BYTE_DIMENSIONS], count, show)
+        results = run_or_exit(measuring, (WorkloadFailed, NodeFailed, TimeoutError))
     violations = [line for result in results for line in result.violations]
     if as_json:
         rows = [
@@ -63,7 +63,7 @@ def growth(dimensions: Sequence[str], count: int | None, as_json: bool) -> None:
 
 
 async def _measure_all(
-    dimensions: Sequence[str], count: int | None, tell: Callable[[str], None]
+    dimensions: Sequence[str], count: int | None, show: Callable[[str], None]
 ) -> list[Growth]:
     results = []
     for name in dimensions:
@@ -73,7 +73,7 @@ async def _measure_all(
         else:
             large = count or DIMENSIONS[name].default_count
         small = large // FACTOR
-        tell(f"{name}: {small:,} and {large:,}")
+        show(f"{name}: {small:,} and {large:,}")
         results.append(Growth(name, await measure(name, small), await measure(name, large)))
     return results
 
@@ -123,15 +123,15 @@ def capacity(dimensions: Sequence[str], memory_mib: int, as_json: bool) -> None:
     acknowledged was lost.
     """
 
-    async def fill_each(tell: Callable[[str], None]) -> list[Filled]:
+    async def fill_each(show: Callable[[str], None]) -> list[Filled]:
         results = []
         for name in dimensions or BYTE_DIMENSIONS:
-            tell(f"{name}: filling three nodes of {memory_mib} MiB")
+            show(f"{name}: filling three nodes of {memory_mib} MiB")
             results.append(await fill(name, memory_mib))
         return results
 
-    with progress_printer() as tell:
-        results = run_or_exit(fill_each(tell), (WorkloadFailed, NodeFailed, TimeoutError), tell)
+    with progress_printer() as show:
+        results = run_or_exit(fill_each(show), (WorkloadFailed, NodeFailed, TimeoutError))
     violations = [line for result in results for line in result.violations]
     if as_json:
         click.echo(msgspec.json.encode({"dimensions": results, "violations": violations}))

@@ -9,7 +9,7 @@ from timeball.bench.growth.session import QUEUE, Session
 
 
 async def queues(session: Session, count: int) -> None:
-    """One job in each queue, all due together; the queues are listed, then worked off."""
+    """One job in each queue, all due together; the queues are listed, then drained."""
     each = [{"queue": f"tenant-{number}"} for number in range(count)]
     await session.come_due_together(each)
     await session.read_pages("/v1/queues?limit=100")

@@ -20,7 +20,7 @@ IN_FLIGHT: Final = 100
 _CLAIMS_PER_WAVE: Final = 500
 """Waiting claims opened together: less than the listen backlog of a node."""
 _POLL_S: Final = 0.1
-_LONGEST_MS: Final = 60_000
+_MAX_MS: Final = 60_000
 
 
 class WorkloadFailed(Exception):
@@ -28,7 +28,7 @@ class WorkloadFailed(Exception):
 
 
 class Refused(WorkloadFailed):
-    """The cluster has no room for new work."""
+    """The cluster has no capacity for new work."""
 
 
 class Session:
@@ -86,7 +86,7 @@ class Session:
 
     async def claim(self, **fields: Any) -> list[Json]:
         """Claim at least one execution."""
-        body = {"queue": QUEUE, "worker": "w", "wait_ms": _LONGEST_MS, "lease_ms": _LONGEST_MS}
+        body = {"queue": QUEUE, "worker": "w", "wait_ms": _MAX_MS, "lease_ms": _MAX_MS}
         claimed = await self.request("POST", "/v1/claims", body | fields)
         deliveries: list[Json] = claimed["executions"]
         if not deliveries:

@@ -14,7 +14,7 @@ from timeball.bench.harness.console import EXIT_BROKEN, progress_printer, run_or
 from timeball.client.errors import TimeballError
 from timeball.cluster.dev.local_cluster import NodeFailed
 
-_FORESEEN = (NodeFailed, TimeballError, TimeoutError)
+_EXPECTED_ERRORS = (NodeFailed, TimeballError, TimeoutError)
 
 
 @click.command()
@@ -47,9 +47,11 @@ def hangups(pollers: int, seconds: int, jobs: int) -> None:
     """
     with (
         tempfile.TemporaryDirectory(prefix="timeball-hangups-") as folder,
-        progress_printer() as tell,
+        progress_printer() as show,
     ):
-        report = run_or_exit(Trial(pollers, seconds, jobs, tell).run(Path(folder)), _FORESEEN, tell)
+        report = run_or_exit(
+            Trial(pollers, seconds, jobs, show).run(Path(folder)), _EXPECTED_ERRORS
+        )
     violations = report.violations
     click.echo(msgspec.json.encode({**msgspec.structs.asdict(report), "violations": violations}))
     sys.exit(EXIT_BROKEN if violations else 0)

@@ -23,7 +23,7 @@ HangupMode = Literal["reset", "close", "half"]
 closes it after the first bytes of a response, if one arrives.
 """
 
-MANNERS: tuple[HangupMode, ...] = get_args(HangupMode)
+MODES: tuple[HangupMode, ...] = get_args(HangupMode)
 QUEUE = "hangups"
 WAIT_MS = 30_000
 LEASE_MS = 600_000
@@ -32,8 +32,8 @@ MAX_EXECUTIONS = 3
 """Maximum executions per claim."""
 SPREAD_S = 1.0
 """The period over which a wave's pollers arrive evenly. The next wave follows at once."""
-SHORTEST_S = 0.02
-LONGEST_S = 0.5
+MIN_HOLD_S = 0.02
+MAX_HOLD_S = 0.5
 """Maximum of the random time from a claim to its disconnect."""
 IN_TIME_S = 0.9
 """A poller that disconnects later than this, because the machine was slow, proves nothing: a client
@@ -51,7 +51,7 @@ class HangupPollers:
         self._random = random.Random(seed)
         self.hung_up: Counter[HangupMode] = Counter()
         self.overslept: set[str] = set()
-        """Those that did not hang up in time, by their worker's name."""
+        """Worker names of the pollers that disconnected too late."""
         self.refused = 0
         """Connections that a node did not accept."""
 
@@ -64,27 +64,27 @@ class HangupPollers:
     async def _poll_and_hang_up(self, name: str, place: int, count: int) -> None:
         worker = f"{name}-{place}"
         address = self._addresses[place % len(self._addresses)]
-        manner = MANNERS[place // len(self._addresses) % len(MANNERS)]
-        hold_s = self._random.uniform(SHORTEST_S, LONGEST_S)
+        mode = MODES[place // len(self._addresses) % len(MODES)]
+        hold_s = self._random.uniform(MIN_HOLD_S, MAX_HOLD_S)
         loop = asyncio.get_running_loop()
         await asyncio.sleep(SPREAD_S * place / count)
         with socket.socket() as connection:
             connection.setblocking(False)
             try:
                 await loop.sock_connect(connection, (address.host, address.port))
-                asked_s = loop.time()
+                sent_s = loop.time()
                 await loop.sock_sendall(connection, _claim(address, worker))
             except OSError:
                 self.refused += 1
                 return
             await asyncio.sleep(hold_s)
-            if manner == "reset":
+            if mode == "reset":
                 connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
-            elif manner == "half":
+            elif mode == "half":
                 with contextlib.suppress(BlockingIOError):  # no response yet
                     connection.recv(FIRST_BYTES)
-        self.hung_up[manner] += 1
-        if loop.time() - asked_s > IN_TIME_S:
+        self.hung_up[mode] += 1
+        if loop.time() - sent_s > IN_TIME_S:
             self.overslept.add(worker)
 
 

@@ -38,7 +38,7 @@ first share of the waves to the end of the last: allocators take and return it i
 LIMITS = {"claim_memory_ms": 5_000, "keep_finished": 2_000, "request_memory": 1_000}
 """Short retention, so that a node's memory use settles early in the warm-up."""
 
-Tell = Callable[[str], None]
+Progress = Callable[[str], None]
 
 
 class Memory(msgspec.Struct, frozen=True):
@@ -111,22 +111,21 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
 class Trial:
     """One run against three nodes of its own."""
 
-    def __init__(self, pollers: int, waves: int, jobs_per_s: int, tell: Tell) -> None:
+    def __init__(self, pollers: int, waves: int, jobs_per_s: int, show: Progress) -> None:
         self._pollers = pollers
         self._waves = waves
         self._jobs_per_s = jobs_per_s
-        self._tell = tell
+        self._show = show
         self._left: dict[str, int] = {}
         self._rss: dict[str, list[float]] = {}
         self._created = 0
         self._done: set[str] = set()
-        self._burnt = 0
+        self._attempts_used = 0
 
     async def run(self, folder: Path) -> Report:
-        """Run it with all files in `folder`; raises what the cluster does when it cannot start,
-        and what its clients do when it cannot serve."""
+        """Run the trial with all its files in `folder`. Cluster and client errors propagate."""
         async with AsyncExitStack() as stack:
-            self._tell("Starting three nodes")
+            self._show("Starting three nodes")
             cluster = await stack.enter_async_context(
                 LocalCluster.in_directory(folder, cluster="hangups", limits=LIMITS)
             )
@@ -149,7 +148,7 @@ class Trial:
             completed=len(self._done),
             given_back=_grown("timeball_released_total", before, after),
             left_by_wave={wave: left for wave, left in self._left.items() if left},
-            attempts_burnt=self._burnt,
+            attempts_burnt=self._attempts_used,
             expired=_grown("timeball_expired_total", before, after),
             waiting_claims=sum(round(one.get("timeball_waiting_claims", 0)) for one in at_end),
             leased=max(round(one["timeball_leased_executions"]) for one in at_end),
@@ -169,8 +168,8 @@ class Trial:
                 for wave in range(self._waves):
                     waves.create_task(self._wave(client, pollers, f"ghost-{wave}"))
                     await asyncio.sleep(WAVE_S)
-                    self._weigh(cluster)
-                    self._tell(f"Wave {wave + 1}: {len(self._done)} of {self._created} jobs done")
+                    self._sample_memory(cluster)
+                    self._show(f"Wave {wave + 1}: {len(self._done)} of {self._created} jobs done")
             stop.set()
             await asyncio.sleep(AFTER_S)
             held = await _held_by(client, "ghost-")  # leases left after their wave
@@ -190,9 +189,9 @@ class Trial:
         begin_s = loop.time()
         while not stop.is_set():
             await asyncio.sleep(CREATES_S)
-            owed = round((loop.time() - begin_s) * self._jobs_per_s) - self._created
-            if owed > 0:
-                jobs = [NewJob(queue=QUEUE) for _ in range(owed)]
+            missing = round((loop.time() - begin_s) * self._jobs_per_s) - self._created
+            if missing > 0:
+                jobs = [NewJob(queue=QUEUE) for _ in range(missing)]
                 self._created += len(await client.create_many(jobs))
 
     async def _work(
@@ -209,14 +208,14 @@ class Trial:
             claimed = await client.claim(
                 worker=name, queue=QUEUE, max_executions=WORKERS_TAKE, wait_ms=500
             )
-            self._burnt += sum(one.attempt - 1 for one in claimed.executions)
+            self._attempts_used += sum(one.attempt - 1 for one in claimed.executions)
             if claimed.executions:
                 await client.complete(
                     [Success(one.execution_id, one.token) for one in claimed.executions]
                 )
                 self._done.update(one.execution_id for one in claimed.executions)
 
-    def _weigh(self, cluster: LocalCluster) -> None:
+    def _sample_memory(self, cluster: LocalCluster) -> None:
         for name in cluster.names:
             usage = read_usage(cluster.pid(name))
             if usage is not None:

@@ -7,6 +7,7 @@ import signal
 import sys
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any, TypeVar
 
 import click
@@ -17,6 +18,16 @@ T = TypeVar("T")
 
 EXIT_BROKEN = 1
 EXIT_INTERRUPTED = 130
+
+
+def prepare_keep(keep: Path | None) -> Path | None:
+    """Create the directory given as `--keep`, which must be empty, and return its absolute path."""
+    if keep is None:
+        return None
+    keep.mkdir(parents=True, exist_ok=True)
+    if any(keep.iterdir()):
+        raise click.BadParameter(f"{keep} is not empty", param_hint="--keep")
+    return keep.absolute()
 
 
 @contextmanager
@@ -30,14 +41,14 @@ def progress_printer() -> Iterator[Callable[[str], None]]:
     with Progress(*columns, console=console, transient=True) as progress:
         task = progress.add_task("Starting")
 
-        def tell(text: str) -> None:
+        def show(text: str) -> None:
             progress.update(task, description=text)
             progress.console.print(f"[dim]{text}[/]")
 
-        yield tell
+        yield show
 
 
-async def until_signalled(running: Coroutine[Any, Any, T]) -> T:
+async def _until_signalled(running: Coroutine[Any, Any, T]) -> T:
     """Await `running`. SIGINT, SIGTERM or SIGHUP cancels it; a second signal cuts cleanup short."""
     main = asyncio.current_task()
     assert main is not None
@@ -46,30 +57,26 @@ async def until_signalled(running: Coroutine[Any, Any, T]) -> T:
     return await running
 
 
-def run_or_exit(
-    running: Coroutine[Any, Any, T],
-    foreseen: tuple[type[Exception], ...],
-    tell: Callable[[str], None],
-) -> T:
-    """Run to the end; on an interrupt or a `foreseen` error, report it and exit the process."""
+def run_or_exit(running: Coroutine[Any, Any, T], expected: tuple[type[Exception], ...]) -> T:
+    """Run to the end; on an interrupt or an `expected` error, report it and exit the process."""
     try:
-        return asyncio.run(until_signalled(running))
+        return asyncio.run(_until_signalled(running))
     except (asyncio.CancelledError, KeyboardInterrupt):
-        tell("Interrupted; all processes have been stopped.")
+        click.echo("Interrupted; all processes have been stopped.", err=True)
         sys.exit(EXIT_INTERRUPTED)
     except Exception as error:
-        errors = list(leaf_exceptions(error))
-        if not all(isinstance(leaf, foreseen) for leaf in errors):
+        errors = list(_leaf_exceptions(error))
+        if not all(isinstance(leaf, expected) for leaf in errors):
             raise
         for line in dict.fromkeys(f"FAILED: {type(leaf).__name__}: {leaf}" for leaf in errors):
             click.echo(line, err=True)
         sys.exit(EXIT_BROKEN)
 
 
-def leaf_exceptions(error: BaseException) -> Iterator[BaseException]:
+def _leaf_exceptions(error: BaseException) -> Iterator[BaseException]:
     """Yield the exceptions in a group, recursively, or the error itself if it is not a group."""
     if isinstance(error, BaseExceptionGroup):
         for inner in error.exceptions:
-            yield from leaf_exceptions(inner)
+            yield from _leaf_exceptions(inner)
     else:
         yield error

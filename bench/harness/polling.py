@@ -12,7 +12,7 @@ from typing import TypeVar
 from timeball.bench.verify.history import (
     AnyEvent,
     Event,
-    FinalAnswers,
+    FinalState,
     HistoryReader,
     LeaderObserved,
     Recorder,
@@ -48,11 +48,11 @@ async def poll_until(what: str, look: Callable[[], T | None], timeout_s: float) 
         raise WaitTimedOut(f"timed out after {timeout_s:g} s waiting for {what}") from None
 
 
-async def in_time(what: str, seeing: Awaitable[T], timeout_s: float) -> T:
+async def in_time(what: str, awaitable: Awaitable[T], timeout_s: float) -> T:
     """Await a result. Raises `WaitTimedOut`, naming `what`, after `timeout_s`."""
     try:
         async with asyncio.timeout(timeout_s):
-            return await seeing
+            return await awaitable
     except TimeoutError:
         raise WaitTimedOut(f"timed out after {timeout_s:g} s waiting for {what}") from None
 
@@ -125,15 +125,15 @@ class Nodes:
 
     async def _first_leader(self, above_term: int) -> ClusterView | None:
         """Query all nodes at once and return the first leader, so a dead node causes no delay."""
-        asked = [asyncio.create_task(self.view(name)) for name in self._clients]
+        queries = [asyncio.create_task(self.view(name)) for name in self._clients]
         try:
-            for answer in asyncio.as_completed(asked):
+            for answer in asyncio.as_completed(queries):
                 view = await answer
                 if view and view.role == "leader" and view.serving and view.term > above_term:
                     return view
             return None
         finally:
-            for task in asked:
+            for task in queries:
                 task.cancel()
 
     async def agreed(self, timeout_s: float) -> list[ClusterView]:
@@ -143,8 +143,8 @@ class Nodes:
             async with asyncio.timeout(timeout_s):
                 while True:
                     views = await self.views(digest=True)
-                    standing = {view.applied_index for view in views}
-                    if len(views) == len(self._clients) and len(standing) == 1:
+                    indexes = {view.applied_index for view in views}
+                    if len(views) == len(self._clients) and len(indexes) == 1:
                         return views
                     await asyncio.sleep(POLL_S)
         except TimeoutError:
@@ -199,12 +199,12 @@ async def node_observer(urls: Mapping[str, str], recorder: Recorder) -> AsyncIte
         yield Nodes(clients, recorder)
 
 
-async def final_answers(
+async def read_final_state(
     client: Client, nodes: Nodes, expected: int, asked_us: int, agree_s: float
-) -> FinalAnswers:
+) -> FinalState:
     """Read the cluster's final state. Nodes get `agree_s` to reach the same index."""
     views = await nodes.agreed(agree_s)
-    return FinalAnswers(
+    return FinalState(
         asked_us=asked_us,
         jobs=[job async for job in client.jobs(page_size=PAGE_SIZE)],
         executions=[e async for e in client.executions(page_size=PAGE_SIZE)],

@@ -27,14 +27,14 @@ Samples = Mapping[str, float]
 
 
 class Usage(msgspec.Struct, frozen=True):
-    """A process so far: user and system CPU time, and resident memory now."""
+    """A process's cumulative user and system CPU time, and its current resident memory."""
 
     cpu_s: float
     rss_mb: float
 
 
 def read_usage(pid: int) -> Usage | None:
-    """Read it from /proc; None when the process is gone. Its CPU time counts in steps of 10 ms."""
+    """Read usage from /proc; None if the process has exited. CPU time has 10 ms resolution."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_text("utf-8")
         status = Path(f"/proc/{pid}/status").read_text("utf-8")
@@ -119,7 +119,7 @@ class Buckets:
         return round(self.count - dict(self._cumulated).get(bound_s, 0.0))
 
     def interpolated_ms(self, percentile: float) -> float | None:
-        """The percentile as if the observations lay evenly within their bucket."""
+        """Estimate the percentile by linear interpolation within its bucket."""
         place = self._place(percentile)
         if place is None:
             return None

@@ -37,7 +37,7 @@ class WorkerProcess:
         self._process: asyncio.subprocess.Process | None = None
 
     async def start(self, urls: Sequence[str], cure: Path, lease_ms: int) -> None:
-        """Start it."""
+        """Start the process."""
         arguments = [
             *("--urls", ",".join(urls)),
             *("--name", self.name),
@@ -61,13 +61,13 @@ class WorkerProcess:
         return self._process is not None and self._process.returncode is None
 
     def send(self, what: Signal) -> None:
-        """Send it a signal, recorded before it is sent."""
+        """Record a signal, then send it."""
         assert self._process is not None
         self._record(what)
         os.kill(self._process.pid, _NUMBERS[what])
 
     async def wait(self) -> int:
-        """Wait for its end; the exit code."""
+        """Wait for the process to exit, and return its exit code."""
         assert self._process is not None
         return await self._process.wait()
 

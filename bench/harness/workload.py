@@ -50,7 +50,7 @@ BRANCH_SPACING_MS = 150
 
 
 def job(label: str, schedule: Schedule | None = None, retry: Retry = QUICK_RETRY) -> NewJob:
-    """Make a job of that label."""
+    """Build a job with this label."""
     return NewJob(payload={"label": label}, schedule=schedule, retry=retry)
 
 

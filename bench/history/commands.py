@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 import msgspec
 
-from timeball.bench.harness.console import EXIT_BROKEN, progress_printer, run_or_exit
+from timeball.bench.harness.console import EXIT_BROKEN, prepare_keep, progress_printer, run_or_exit
 from timeball.bench.history.trial import Trial
 from timeball.client.errors import TimeballError
 from timeball.cluster.dev.local_cluster import NodeFailed
@@ -42,13 +42,12 @@ def history(jobs: int, sample: int, seed: int | None, keep: Path | None) -> None
     Prints one JSON object. Exits with 1 if a node returns a sampled execution wrongly or not at
     all, or if its statistics or dead letters do not add up to exactly what was submitted.
     """
-    if keep is not None and keep.exists() and any(keep.iterdir()):
-        raise click.BadParameter(f"{keep} is not empty", param_hint="--keep")
+    keep = prepare_keep(keep)
     with (
         tempfile.TemporaryDirectory(prefix="timeball-history-") as path,
         progress_printer() as show,
     ):
-        trial = Trial(jobs, min(sample, jobs), seed, (keep or Path(path)).absolute(), show)
-        report = run_or_exit(trial.run(), (NodeFailed, TimeballError, TimeoutError), show)
+        trial = Trial(jobs, min(sample, jobs), seed, keep or Path(path), show)
+        report = run_or_exit(trial.run(), (NodeFailed, TimeballError, TimeoutError))
     click.echo(msgspec.json.encode(msgspec.to_builtins(report) | {"violations": report.violations}))
     sys.exit(EXIT_BROKEN if report.violations else 0)

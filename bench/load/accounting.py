@@ -44,7 +44,7 @@ class Account(msgspec.Struct, frozen=True, kw_only=True):
     double_accepted: int
     """Executions with more than one accepted completion."""
     duplicates: int
-    """Numbers that came with more than one job: a repeated create made a second one."""
+    """Sequence numbers delivered with more than one job id: a retried create added a job."""
     redelivered: int
     """Repeated deliveries of an execution, to any worker."""
     later_attempts: int
@@ -88,7 +88,7 @@ class Merged(msgspec.Struct, frozen=True, kw_only=True):
     account: Account
     arrivals: Arrivals
     lags_us: array[int]
-    """uint32 by execution: due instant to the first delivery; `NEVER`: none."""
+    """uint32 by execution: due time to the first delivery; `NEVER`: none."""
     jobs: array[int]
     tokens: array[int]
 

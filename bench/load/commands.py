@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import sys
 import tempfile
 from collections.abc import Callable, Coroutine
@@ -13,7 +12,7 @@ from typing import Any, TypeVar
 import click
 import msgspec
 
-from timeball.bench.harness.console import until_signalled
+from timeball.bench.harness.console import EXIT_BROKEN, run_or_exit
 from timeball.bench.load import scenarios
 from timeball.bench.load.driver import Observed, RunFailed, Show
 from timeball.bench.load.generator_process import GeneratorFailed
@@ -26,13 +25,10 @@ from timeball.bench.load.scale import scale as measure_scale
 from timeball.bench.load.wheel_benchmark import compare_wheels
 from timeball.cluster.dev.local_cluster import NodeFailed
 
-EXIT_BROKEN = 1
-EXIT_INTERRUPTED = 130
-
 T = TypeVar("T")
 Command = Callable[..., None]
 
-_FORESEEN = (RunFailed, GeneratorFailed, NodeFailed, PlotUnavailable, TimeoutError)
+_EXPECTED_ERRORS = (RunFailed, GeneratorFailed, NodeFailed, PlotUnavailable, TimeoutError)
 
 
 @click.group()
@@ -335,18 +331,11 @@ def _run(
         raise click.UsageError("--claim requires --client raw: a Worker sizes its own claims")
     if options.client == "raw" and options.concurrency is not None:
         raise click.UsageError("--concurrency requires --client library")
-    try:
-        with (
-            tempfile.TemporaryDirectory(prefix="timeball-bench-") as folder,
-            progress_display() as show,
-        ):
-            return asyncio.run(until_signalled(measure(Path(folder), options, show)))
-    except (asyncio.CancelledError, KeyboardInterrupt):
-        click.echo("Interrupted; all processes have been stopped.", err=True)
-        sys.exit(EXIT_INTERRUPTED)
-    except _FORESEEN as error:
-        click.echo(f"FAILED: {type(error).__name__}: {error}", err=True)
-        sys.exit(EXIT_BROKEN)
+    with (
+        tempfile.TemporaryDirectory(prefix="timeball-bench-") as folder,
+        progress_display() as show,
+    ):
+        return run_or_exit(measure(Path(folder), options, show), _EXPECTED_ERRORS)
 
 
 def _finish(title: str, figures: Figures, json_path: Path | None) -> None:

@@ -48,7 +48,7 @@ LEAD_MS = 1_000
 LOOK_S = 0.05
 REQUEST_S = 5.0
 VIEW_S = 30.0
-"""How long a leader is looked for."""
+"""Timeout for finding a leader."""
 SCRAPE_AHEAD_S = 0.4
 """Metrics are read this long outside the window, because a scrape takes time on the node."""
 RESTART_S = 600.0
@@ -77,7 +77,7 @@ class Kill(msgspec.Struct, frozen=True):
 
 
 class Moment(msgspec.Struct, frozen=True):
-    """The processes at one instant, by name; generators of a role summed up."""
+    """Resource usage at one time, by process name. Generators are summed per role."""
 
     nodes: dict[str, Usage]
     generators: dict[str, Usage]
@@ -230,7 +230,7 @@ class Driver:
         await self.cluster.wait_ready(names, RESTART_S)
 
     async def begin_snapshot(self, url: str) -> bool:
-        """Ask a node to take a snapshot; whether it begins one."""
+        """Request a snapshot from a node. Return whether it started one."""
         try:
             async with self._session.post(f"{url}/v1/cluster/snapshot") as answer:
                 return answer.status == ACCEPTED
@@ -322,7 +322,7 @@ class _Run:
         go_ms = await self._begin_work(start_ms, hold_workers_ms)
         await self._until(first - SCRAPE_AHEAD_S * 1000, start_ms, last)
         # An overloaded cluster responds late, which must not shift the window.
-        sampling = asyncio.create_task(self._ask())
+        sampling = asyncio.create_task(self._read_cluster())
         beside = [asyncio.create_task(self._kill_leaders(kill_leader_every_s, first, last))]
         if snapshots:
             beside.append(asyncio.create_task(self._take_snapshots(sampling, first, last)))
@@ -358,7 +358,7 @@ class _Run:
             terms=after.term - before.term,
         )
 
-    async def _ask(self) -> tuple[ClusterView, dict[str, Samples]]:
+    async def _read_cluster(self) -> tuple[ClusterView, dict[str, Samples]]:
         return await self._driver.view(), await self._driver.metrics()
 
     async def _begin_work(self, start_ms: int, hold_workers_ms: int) -> int:

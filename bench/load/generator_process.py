@@ -17,7 +17,7 @@ END_S = 5.0
 
 
 class GeneratorFailed(Exception):
-    """A load generator ended by itself: a defect of the harness, or a cluster out of reach."""
+    """A load generator exited unexpectedly: a harness bug, or an unreachable cluster."""
 
 
 class Generator:
@@ -40,7 +40,7 @@ class Generator:
         self._ready = asyncio.Event()
         self._finished = asyncio.Event()
         self.progress = 0
-        """Executions acknowledged or completed, as it last said."""
+        """Executions acknowledged or completed, as last reported."""
         self.sent = False
         """Whether a submitter's last create has a response."""
         self.done = False
@@ -68,11 +68,11 @@ class Generator:
 
     def go(self, start_ms: int) -> None:
         """Start the load. The first execution is due at `start_ms`."""
-        self._tell(f"go {start_ms}")
+        self._write_line(f"go {start_ms}")
 
     def stop(self) -> None:
         """Make the process finish its requests in flight and write its record."""
-        self._tell("stop")
+        self._write_line("stop")
 
     async def wait(self) -> None:
         """Wait until its record is written; raises GeneratorFailed."""
@@ -104,7 +104,7 @@ class Generator:
             if self._reading is not None:
                 await self._reading
 
-    def _tell(self, line: str) -> None:
+    def _write_line(self, line: str) -> None:
         assert self._process is not None
         assert self._process.stdin is not None
         self._process.stdin.write(line.encode() + b"\n")

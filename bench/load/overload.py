@@ -6,7 +6,7 @@ from collections import Counter
 from pathlib import Path
 
 from timeball.bench.load.driver import Observed, RunFailed, Show
-from timeball.bench.load.results import MUST_NOT_BE, Figures
+from timeball.bench.load.results import MUST_BE_ZERO, Figures
 from timeball.bench.load.scenarios import Options, peak, probe
 
 FACTORS = (0.5, 1.0, 2.0, 4.0)
@@ -18,14 +18,14 @@ async def overload(folder: Path, options: Options, show: Show, *, held: float | 
     broken: Counter[str] = Counter()
     if held is None:
         found, _ = await peak(folder, options, show)
-        broken.update({name: found[name] for name in MUST_NOT_BE})
+        broken.update({name: found[name] for name in MUST_BE_ZERO})
         held = found["rate_held"]
         if held is None:
             raise RunFailed(f"not even {options.lowest:,.0f} a second was held; lower --from")
     points = []
     for factor in FACTORS:
         figures, observed = await probe(folder, options, held * factor, show)
-        broken.update({name: figures[name] for name in MUST_NOT_BE})
+        broken.update({name: figures[name] for name in MUST_BE_ZERO})
         points.append(_point(figures, observed, held))
     return {
         "client": options.client,

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import msgspec
 
-from timeball.bench.load.results import MUST_NOT_BE, Figures
+from timeball.bench.load.results import MUST_BE_ZERO, Figures
 
 GROWTH = 1.5
 """Factor between successive rates while the rate is rising."""
@@ -19,7 +19,7 @@ RESOLUTION = 0.03
 """Bisection ends when the interval is this fraction of the rate."""
 MIN_ACHIEVED = 0.995
 
-NONE_OF = ("refused", "unanswered", *MUST_NOT_BE)
+NONE_OF = ("refused", "unanswered", *MUST_BE_ZERO)
 """A rate is not sustained if any of these occurred."""
 
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 from hdrh.histogram import HdrHistogram
 
-LONGEST_US = 3_600_000_000
+MAX_US = 3_600_000_000
 DIGITS = 3
 
 
@@ -15,9 +15,9 @@ class Lags:
     """A histogram of microseconds, read in milliseconds."""
 
     def __init__(self, values_us: Iterable[int] = ()) -> None:
-        self._histogram = HdrHistogram(1, LONGEST_US, DIGITS)
+        self._histogram = HdrHistogram(1, MAX_US, DIGITS)
         for value, count in Counter(values_us).items():
-            self._histogram.record_value(min(value, LONGEST_US), count)
+            self._histogram.record_value(min(value, MAX_US), count)
 
     @property
     def count(self) -> int:

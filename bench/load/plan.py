@@ -40,7 +40,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     secure: bool = False
     """Whether the cluster uses TLS and API keys."""
     concurrency: int | None = None
-    """Of a library worker; None: its default."""
+    """Concurrency of a library worker. None means its default."""
     keyed: bool = False
     """Whether each job has an idempotency key, of 36 characters."""
     partition_key: str = ""
@@ -48,7 +48,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     total: int
     """Executions, warm-up included."""
     rate: float
-    """Executions due in a second; 0: all at one instant."""
+    """Executions due in a second; 0 means all at the same time."""
     mode: Mode
     """Steady: each batch is sent `ahead_ms` before its first is due. Preloaded: all at once."""
     ahead_ms: int = 250
@@ -72,7 +72,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def batches(self) -> int:
-        """POSTs that create everything."""
+        """Number of create requests in the run."""
         return -(-self.total // self.jobs_per_post)
 
     def due_ms(self, start_ms: int, number: int) -> int:
@@ -80,7 +80,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         return start_ms + int(number * 1000 / self.rate) if self.rate else start_ms
 
     def dues_ms(self, start_ms: int, numbers: Iterable[int]) -> list[int]:
-        """`due_ms` of several."""
+        """Return `due_ms` for several executions."""
         rate = self.rate
         if not rate:
             return [start_ms for _ in numbers]

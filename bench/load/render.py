@@ -10,14 +10,14 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from timeball.bench.load.results import MUST_NOT_BE, Figures
+from timeball.bench.load.results import MUST_BE_ZERO, Figures
 
-_ELSEWHERE = ("settings", "versions", "machine", "account", "fire_lag_hdr")
+_JSON_ONLY = ("settings", "versions", "machine", "account", "fire_lag_hdr")
 
 
 def failures(figures: Figures) -> list[str]:
     """Return one line for each violation."""
-    return [f"{name} = {figures[name]}" for name in MUST_NOT_BE if figures.get(name)]
+    return [f"{name} = {figures[name]}" for name in MUST_BE_ZERO if figures.get(name)]
 
 
 def render(title: str, figures: Figures) -> None:
@@ -37,8 +37,8 @@ def render(title: str, figures: Figures) -> None:
     table.add_column()
     table.add_column(ratio=1)
     for name, value in figures.items():
-        if name not in _ELSEWHERE:
-            broken = name in MUST_NOT_BE and value
+        if name not in _JSON_ONLY:
+            broken = name in MUST_BE_ZERO and value
             text = Text(_text(value), "bold red" if broken else "")
             table.add_row(name.replace("_", " "), text)
     console.print(table)

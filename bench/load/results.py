@@ -34,7 +34,7 @@ STALL_GOAL_S = 0.02
 
 Figures = dict[str, Any]
 
-MUST_NOT_BE = ("early", "lost", "double_accepted", "duplicates")
+MUST_BE_ZERO = ("early", "lost", "double_accepted", "duplicates")
 """Counts that must be zero in every run, even under overload."""
 
 
@@ -89,7 +89,7 @@ def fire_lag_figures(observed: Observed, driver: Driver) -> Figures:
     }
     if observed.kills:
         figures["failover"] = failover_figures(observed.kills, observed.merged.arrivals.at_us)
-    return {**figures, **surroundings(observed, driver)}
+    return {**figures, **run_context(observed, driver)}
 
 
 def node_figures(observed: Observed) -> Figures:
@@ -125,10 +125,10 @@ def _sampled_twice(observed: Observed) -> dict[str, tuple[Samples, Samples]]:
     }
 
 
-def longest_stalls(told: Mapping[str, tuple[Samples, Samples]]) -> dict[str, float]:
+def longest_stalls(samples: Mapping[str, tuple[Samples, Samples]]) -> dict[str, float]:
     """Return each node's longest event loop stall between two readings, in milliseconds."""
     longest: dict[str, float] = {}
-    for name, (before, after) in told.items():
+    for name, (before, after) in samples.items():
         hint_ms = after.get(LONGEST_STALL, 0.0) * 1000
         highest_ms = Buckets(LOOP_STALL, before, after).highest_ms(hint_ms)
         if highest_ms is not None:
@@ -138,9 +138,9 @@ def longest_stalls(told: Mapping[str, tuple[Samples, Samples]]) -> dict[str, flo
 
 def stall_figures(observed: Observed) -> Figures:
     """Return the longest event loop stall in the window and its node; null if none reported."""
-    told = _sampled_twice(observed)
-    longest = longest_stalls(told)
-    over = sum(Buckets(LOOP_STALL, *told[name]).above(STALL_GOAL_S) for name in longest)
+    samples = _sampled_twice(observed)
+    longest = longest_stalls(samples)
+    over = sum(Buckets(LOOP_STALL, *samples[name]).above(STALL_GOAL_S) for name in longest)
     worst = max(longest, key=longest.__getitem__, default=None)
     role = None
     if worst is not None and observed.leader is not None:
@@ -158,9 +158,9 @@ def snapshot_figures(observed: Observed) -> Figures:
     """The snapshots that were completed in the window, of all nodes, and how long one took."""
     taken, seconds = 0, 0.0
     for before, after in _sampled_twice(observed).values():
-        mine = int(after.get(SNAPSHOTS, 0) - before.get(SNAPSHOTS, 0))
-        taken += mine
-        if mine:
+        of_node = int(after.get(SNAPSHOTS, 0) - before.get(SNAPSHOTS, 0))
+        taken += of_node
+        if of_node:
             seconds = max(seconds, after.get(SNAPSHOT_S, 0.0))
     return {"taken": taken, "seconds_max": round(seconds, 3) if taken else None}
 
@@ -257,12 +257,12 @@ def _median(values: list[float]) -> float:
     return sorted(values)[len(values) // 2]
 
 
-def surroundings(observed: Observed, driver: Driver) -> Figures:
+def run_context(observed: Observed, driver: Driver) -> Figures:
     """Return the settings, versions and machine needed to interpret the figures."""
-    told = msgspec.structs.asdict(observed.plan)
+    plan = msgspec.structs.asdict(observed.plan)
     unused = RAW_WORKER_SETTINGS if observed.plan.client == "library" else ("concurrency",)
     omitted = ("urls", "folder", "name", *unused)
-    settings = {name: told[name] for name in told if name not in omitted}
+    settings = {name: plan[name] for name in plan if name not in omitted}
     if driver.cluster is not None:
         configured = driver.cluster.settings
         settings["nodes"] = {

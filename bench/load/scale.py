@@ -22,7 +22,7 @@ async def scale(folder: Path, options: Options, show: Show) -> tuple[Figures, Ob
     """
     plain = msgspec.structs.replace(options, keyed=False)
     async with Driver.opened(folder, show, urls=options.urls, limits=options.limits) as driver:
-        weight = await _weigh(driver, plain)
+        weight = await _measure_memory(driver, plain)
         observed = await observe_fire_lag(driver, plain)
         figures = fire_lag_figures(observed, driver)
         figures["scale"] = weight | await _save_and_restart(driver)
@@ -30,13 +30,13 @@ async def scale(folder: Path, options: Options, show: Show) -> tuple[Figures, Ob
         keyed_folder = folder / "keyed"
         keyed_folder.mkdir()
         async with Driver.opened(keyed_folder, show, limits=options.limits) as driver:
-            figures["scale_with_keys"] = await _weigh(driver, options)
+            figures["scale_with_keys"] = await _measure_memory(driver, options)
             figures["scale_with_keys"] |= await _save_and_restart(driver)
     figures["settings"]["pending"] = options.pending
     return figures, observed
 
 
-async def _weigh(driver: Driver, options: Options) -> Figures:
+async def _measure_memory(driver: Driver, options: Options) -> Figures:
     """Create the pending jobs and report their memory use."""
     if driver.cluster is None:
         raise RunFailed("memory and restarts cannot be measured on an external cluster")

@@ -14,12 +14,12 @@ from timeball.bench.load.driver import Driver, Observed, RunFailed, Show
 from timeball.bench.load.peak import find_peak, probe_figures, shortfalls
 from timeball.bench.load.plan import MAX_EXECUTIONS, ClientKind, Mode, Plan
 from timeball.bench.load.results import (
-    MUST_NOT_BE,
+    MUST_BE_ZERO,
     Figures,
     fire_lag_figures,
     node_figures,
+    run_context,
     submitter_figures,
-    surroundings,
     worker_figures,
 )
 from timeball.client.messages import MAX_BATCH
@@ -85,7 +85,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def limits(self) -> dict[str, int]:
-        """Limits of the cluster under which the run fits."""
+        """Cluster limits that are high enough for the run."""
         return {
             "max_pending": self.pending + self.executions + self.total + HEADROOM,
             "idempotency_keys": self.pending + HEADROOM,
@@ -98,7 +98,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def make_plan(driver: Driver, options: Options, **other: object) -> Plan:
-    """The plan of the options, with a name that no other run has; `other` goes first."""
+    """Build a uniquely named plan from the options. `other` overrides them."""
     claim = options.claim or (1 if options.batch == 1 else CLAIM)
     fields: dict[str, object] = {
         "urls": driver.urls,
@@ -174,7 +174,7 @@ async def observe_fire_lag(driver: Driver, options: Options) -> Observed:
 
 
 async def fire_lag(folder: Path, options: Options, show: Show) -> tuple[Figures, Observed]:
-    """Fire lag of an open loop at a rate, from the due instant to the lease in hand."""
+    """Measure fire lag at a fixed rate, from the due time until a worker has the lease."""
     async with Driver.opened(
         folder,
         show,
@@ -206,7 +206,7 @@ async def probe(
         at_rate = msgspec.structs.replace(options, rate=rate, give_up=True)
         return await fire_lag(own, at_rate, show_rate)
     finally:
-        shutil.rmtree(own)  # a journal of millions
+        shutil.rmtree(own)  # the journal may hold millions of entries
 
 
 async def peak(folder: Path, options: Options, show: Show) -> tuple[Figures, Observed]:
@@ -220,7 +220,7 @@ async def peak(folder: Path, options: Options, show: Show) -> tuple[Figures, Obs
         run = await probe(folder, options, rate, show)
         why = shortfalls(run[0], options.p99_ms)
         probes.append(probe_figures(run[0], why))
-        broken.update({name: run[0][name] for name in MUST_NOT_BE})
+        broken.update({name: run[0][name] for name in MUST_BE_ZERO})
         if kept is None or not why:
             kept = run
         return not why
@@ -259,7 +259,7 @@ async def submit(folder: Path, options: Options, show: Show) -> Figures:
             "seconds": round(seconds, 3),
             "jobs_per_s": round(observed.merged.account.acknowledged / seconds),
             "create_ms": submitter_figures(observed)["create_ms"],
-            **surroundings(observed, driver),
+            **run_context(observed, driver),
         }
 
 
@@ -274,12 +274,12 @@ async def claim(folder: Path, options: Options, show: Show) -> Figures:
             "seconds_to_last_lease": round(seconds, 3),
             "leases_per_s": round(arrivals.count / seconds) if seconds else None,
             "workers": worker_figures(observed),
-            **surroundings(observed, driver),
+            **run_context(observed, driver),
         }
 
 
 async def burst(folder: Path, options: Options, show: Show) -> Figures:
-    """All executions due on one instant, with the claims waiting for it.
+    """Make all executions due at the same time, with claims already waiting.
 
     They share one partition, in which the order is defined: the older job goes first.
     """
@@ -294,7 +294,7 @@ async def burst(folder: Path, options: Options, show: Show) -> Figures:
             "out_of_order": out_of_order(observed.merged),
             "changes_of_term": observed.terms,
             **node_figures(observed),
-            **surroundings(observed, driver),
+            **run_context(observed, driver),
         }
 
 
@@ -323,7 +323,7 @@ def _correctness(observed: Observed) -> Figures:
 
 
 async def failover(folder: Path, options: Options, show: Show) -> tuple[Figures, Observed]:
-    """The open loop while leaders are killed: the gaps that workers see."""
+    """Run the open loop while leaders are killed, and measure the gaps that workers see."""
     if not options.kill_leader_every_s:
         raise RunFailed("the failover benchmark requires --kill-leader-every")
     figures, observed = await fire_lag(folder, options, show)

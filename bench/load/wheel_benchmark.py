@@ -25,7 +25,7 @@ CANCELLED_IN = 5
 """Every fifth timer is cancelled."""
 STEPS = 1_000
 SORTED_LIST_LIMIT = 100_000
-"""Beyond, a sorted list takes minutes: each insert moves half of it."""
+"""Above this size a sorted list takes minutes: each insert moves half of it."""
 
 
 class TimerStore(Protocol):
@@ -59,7 +59,7 @@ class _Wheel:
 
 
 class _Heap:
-    """heapq with cancelled timers left in until they come up, as schedulers do with it."""
+    """A heapq that deletes cancelled timers lazily, as schedulers usually do."""
 
     def __init__(self) -> None:
         self._heap: list[tuple[int, int, int]] = []

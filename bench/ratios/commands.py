@@ -12,7 +12,7 @@ from timeball.client.errors import TimeballError
 from timeball.client.messages import MAX_STEPS
 from timeball.cluster.dev.local_cluster import NodeFailed
 
-_FORESEEN = (ApplyFailed, WorkflowFailed, NodeFailed, TimeballError, TimeoutError)
+_EXPECTED_ERRORS = (ApplyFailed, WorkflowFailed, NodeFailed, TimeballError, TimeoutError)
 
 _rounds = click.option(
     "--rounds",
@@ -47,8 +47,8 @@ def workflow(chain: int, fan: int, rounds: int, as_json: bool) -> None:
     Exits with 1 if a step's delay or the fan-out takes more than 1.5 times as long as with plain
     jobs, or the fan-out more than 15 times as long as a tenth of it.
     """
-    with progress_printer() as tell:
-        results = run_or_exit(measure_workflows(chain, fan, rounds, tell), _FORESEEN, tell)
+    with progress_printer() as show:
+        results = run_or_exit(measure_workflows(chain, fan, rounds, show), _EXPECTED_ERRORS)
     report_and_exit(results, as_json)
 
 
@@ -67,6 +67,6 @@ def schedule_apply(schedules: int, rounds: int, as_json: bool) -> None:
 
     Exits with 1 if the large file takes more than 15 times as long.
     """
-    with progress_printer() as tell:
-        results = run_or_exit(measure_apply(schedules, rounds, tell), _FORESEEN, tell)
+    with progress_printer() as show:
+        results = run_or_exit(measure_apply(schedules, rounds, show), _EXPECTED_ERRORS)
     report_and_exit(results, as_json)

@@ -21,13 +21,13 @@ class ApplyFailed(Exception):
     """The command did not do what the file asked for."""
 
 
-async def measure_apply(count: int, rounds: int, tell: Callable[[str], None]) -> list[Ratio]:
+async def measure_apply(count: int, rounds: int, show: Callable[[str], None]) -> list[Ratio]:
     """Compare `count` schedules with a tenth of them: created, and applied again unchanged."""
     small = count // FACTOR
     created = Ratio(f"create {count:,} against {small:,}", [], [], LIMIT)
     again = Ratio(f"apply {count:,} again against {small:,}", [], [], LIMIT)
     for number in range(1, rounds + 1):
-        tell(f"Round {number} of {rounds}")
+        show(f"Round {number} of {rounds}")
         small_ms, large_ms = await _apply_twice(small), await _apply_twice(count)
         for ratio, baseline_ms, measured_ms in zip(
             (created, again), small_ms, large_ms, strict=True

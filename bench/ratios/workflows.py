@@ -32,7 +32,7 @@ class WorkflowFailed(Exception):
 
 
 async def measure_workflows(
-    chain: int, fan: int, rounds: int, tell: Callable[[str], None]
+    chain: int, fan: int, rounds: int, show: Callable[[str], None]
 ) -> list[Ratio]:
     """Run one round to warm up, and then `rounds` measured ones."""
     small = fan // FACTOR
@@ -48,8 +48,8 @@ async def measure_workflows(
             async with Worker(client, "default", trial.handle, concurrency=_CONCURRENCY):
                 await trial.fan(small)
                 for number in range(1, rounds + 1):
-                    tell(f"Round {number} of {rounds}")
-                    delay.baseline_ms.append(await trial.lone_submits(chain))
+                    show(f"Round {number} of {rounds}")
+                    delay.baseline_ms.append(await trial.single_submits(chain))
                     delay.measured_ms.append(await trial.chain(chain))
                     plain.baseline_ms.append(await trial.plain_jobs(fan))
                     plain.measured_ms.append(await trial.fan(fan))
@@ -72,7 +72,7 @@ class _Trial:
         if len(self._starts_s) == self._expected and self._last is not None:
             self._last.set_result(context.execution_id)
 
-    async def lone_submits(self, count: int) -> float:
+    async def single_submits(self, count: int) -> float:
         """Return the median time from a submit to its job's start, on an idle cluster."""
         await asyncio.sleep(_SETTLE_S)
         delays_s = []

@@ -29,11 +29,11 @@ def restore(jobs: int) -> None:
     Prints one JSON object. Exits with 1 if a job is missing, the new nodes differ, or job ids or
     fencing tokens did not rise.
     """
-    foreseen = (CommandFailed, NodeFailed, TimeballError, TimeoutError)
+    expected = (CommandFailed, NodeFailed, TimeballError, TimeoutError)
     with (
         tempfile.TemporaryDirectory(prefix="timeball-restore-") as path,
         progress_printer() as show,
     ):
-        report = run_or_exit(Trial(jobs, Path(path), show).run(), foreseen, show)
+        report = run_or_exit(Trial(jobs, Path(path), show).run(), expected)
     click.echo(msgspec.json.encode(msgspec.to_builtins(report) | {"violations": report.violations}))
     sys.exit(EXIT_BROKEN if report.violations else 0)

@@ -10,7 +10,7 @@ from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterator
 
-from timeball.bench.timetables.reference import Ledger, ledgers
+from timeball.bench.timetables.reference import TimetableRecord, timetable_records
 from timeball.bench.verify.checkers import Case, Checker, Finding
 from timeball.bench.verify.history import Delivered, ReportAnswered, ReportSent
 from timeball.bench.verify.run import Run, instant_ms
@@ -28,9 +28,9 @@ def check_accounted(run: Run) -> Finding:
     time was lost. If it is too high, the job's history lists times that never existed.
     """
     case = Case("accounted")
-    for ledger in ledgers(run):
-        view, creation, counts = ledger.view, ledger.creation, ledger.timetable
-        case.examined += len(ledger.named)
+    for record in timetable_records(run):
+        view, creation, counts = record.view, record.creation, record.timetable
+        case.examined += len(record.expected)
         created_ms = instant_ms(view.created_at)
         if not creation.sent_us // 1000 <= created_ms <= creation.acked_us // 1000:
             case.violated(
@@ -38,9 +38,9 @@ def check_accounted(run: Run) -> Finding:
                 f"reports creation at {created_ms} ms, but was requested at {creation.sent_us} us "
                 f"and acknowledged at {creation.acked_us} us",
             )
-        for nominal in sorted(set(ledger.ran) - set(ledger.named)):
+        for nominal in sorted(set(record.ran) - set(record.expected)):
             case.violated(f"{view.job_id}-{nominal}", "ran at a time that is not in its schedule")
-        missing = [nominal for nominal in ledger.named if nominal not in ledger.ran]
+        missing = [nominal for nominal in record.expected if nominal not in record.ran]
         if len(missing) != counts.coalesced:
             case.violated(
                 view.job_id,
@@ -72,9 +72,9 @@ def check_once(run: Run) -> Finding:
     for report in run.of(ReportSent):
         if report.kind == "complete":
             sent[report.execution_id].add(report.token)
-    for ledger in ledgers(run):
-        for nominal, views in ledger.ran.items():
-            subject = f"{ledger.view.job_id}-{nominal}"
+    for record in timetable_records(run):
+        for nominal, views in record.ran.items():
+            subject = f"{record.view.job_id}-{nominal}"
             case.examined += 1
             ids = sorted(view.execution_id for view in views)
             if len(ids) > 1:
@@ -116,17 +116,17 @@ def check_folded(run: Run) -> Finding:
     serving while the oldest coalesced time could still have run separately.
     """
     case = Case("folded")
-    heard = sorted((d.at_us, d.nominal_ms) for d in run.of(Delivered))
-    instants = [at_us for at_us, _ in heard]
-    for ledger in ledgers(run):
-        case.examined += len(ledger.named)
-        for oldest, following in _folds(ledger):
-            subject = f"{ledger.view.job_id}-{oldest}"
+    arrivals = sorted((d.at_us, d.nominal_ms) for d in run.of(Delivered))
+    instants = [at_us for at_us, _ in arrivals]
+    for record in timetable_records(run):
+        case.examined += len(record.expected)
+        for oldest, following in _folds(record):
+            subject = f"{record.view.job_id}-{oldest}"
             if following is None:
                 case.violated(subject, "no catch-up run followed, despite catch_up=one")
             until_us = (oldest + GRACE_MS - SLACK_MS) * 1000
             low, high = bisect_right(instants, oldest * 1000), bisect_right(instants, until_us)
-            for at_us, nominal in heard[low:high]:
+            for at_us, nominal in arrivals[low:high]:
                 if nominal > oldest:
                     case.violated(
                         subject,
@@ -137,11 +137,11 @@ def check_folded(run: Run) -> Finding:
     return case.finding()
 
 
-def _folds(ledger: Ledger) -> Iterator[tuple[int, int | None]]:
+def _folds(record: TimetableRecord) -> Iterator[tuple[int, int | None]]:
     """Find the start of each series of missing nominal times, and the next time that ran."""
     oldest: int | None = None
-    for nominal in ledger.named:
-        if nominal not in ledger.ran:
+    for nominal in record.expected:
+        if nominal not in record.ran:
             oldest = nominal if oldest is None else oldest
         elif oldest is not None:
             yield oldest, nominal
@@ -159,9 +159,9 @@ RULES: dict[str, Checker] = {
     "once": check_once,
     "folded": check_folded,
 }
-"""Every checker by the rule that it guards."""
+"""The checkers, by rule name."""
 
 
 def check_occurrences(run: Run) -> dict[str, Finding]:
-    """Run every checker of timetables; the findings by rule."""
+    """Run all timetable checkers, and return the findings by rule."""
     return {rule: checker(run) for rule, checker in RULES.items()}

@@ -2,28 +2,23 @@
 
 from __future__ import annotations
 
-import asyncio
 import random
 import shutil
 import sys
 import tempfile
-from collections.abc import Callable
 from pathlib import Path
 
 import click
 import msgspec
 from rich.console import Console
 
-from timeball.bench.chaos.round import RoundResult, RoundRunner
-from timeball.bench.harness.console import progress_printer, until_signalled
+from timeball.bench.chaos.round import RoundRunner
+from timeball.bench.harness.console import EXIT_BROKEN, prepare_keep, progress_printer, run_or_exit
 from timeball.bench.timetables.fault_plan import PAUSE_S, SPACING_S
 from timeball.bench.timetables.report import render, summarise
 from timeball.bench.timetables.trial import TimetablesTrial
-from timeball.bench.verify.run import Run
 from timeball.cluster.dev.local_cluster import NodeFailed
 
-EXIT_BROKEN = 1
-EXIT_INTERRUPTED = 130
 WIDTH = 140
 
 
@@ -88,19 +83,17 @@ def timetables(
     it. Exits with 1 if an occurrence is missing, duplicated or early, or another guarantee was
     violated, and prints where the logs, data and recorded history are kept.
     """
-    if keep is not None:
-        keep = keep.absolute()
-        keep.mkdir(parents=True, exist_ok=True)
-        if any(keep.iterdir()):
-            raise click.BadParameter(f"{keep} is not empty", param_hint="--keep")
+    keep = prepare_keep(keep)
     chosen = random.SystemRandom().randrange(10**6) if seed is None else seed
     click.echo(f"seed {chosen}", err=True)
     folder = Path(tempfile.mkdtemp(prefix="timeball-timetables-")) if keep is None else keep
     counts = {"each-second": each_second, "each-minute": each_minute}
     trial = TimetablesTrial(chosen, minutes * 60, counts, int(spacing), pause)
-    with progress_printer() as tell:
-        done, run = _run(folder, trial, tell)
-    report = summarise(chosen, done, run)
+    with progress_printer() as show:
+        runner = RoundRunner(folder, trial, show)
+        done = run_or_exit(runner.execute(1), (NodeFailed, TimeoutError))
+    assert runner.run is not None
+    report = summarise(chosen, done, runner.run)
     if as_json:
         click.echo(msgspec.json.encode(report))
     else:
@@ -108,19 +101,3 @@ def timetables(
     if keep is None and not report.violations:
         shutil.rmtree(folder)
     sys.exit(EXIT_BROKEN if report.violations else 0)
-
-
-def _run(
-    folder: Path, trial: TimetablesTrial, tell: Callable[[str], None]
-) -> tuple[RoundResult, Run]:
-    storm = RoundRunner(folder, trial, tell)
-    try:
-        done = asyncio.run(until_signalled(storm.execute(1)))
-    except (asyncio.CancelledError, KeyboardInterrupt):
-        click.echo("Interrupted; all processes have been stopped.", err=True)
-        sys.exit(EXIT_INTERRUPTED)
-    except (NodeFailed, TimeoutError) as error:
-        click.echo(f"FAILED: {type(error).__name__}: {error}", err=True)
-        sys.exit(EXIT_BROKEN)
-    assert storm.run is not None
-    return done, storm.run

@@ -24,7 +24,7 @@ CUTS = ("isolate_leader", "vanish_leader")
 """Partitions from the peers in both directions, with and without access for clients."""
 
 
-def strikes(
+def plan_faults(
     seed: int, from_ms: int, until_ms: int, *, spacing_s: int, pause_s: float
 ) -> Iterator[tuple[int, Fault]]:
     """Yield faults with their times (epoch ms), from the first mark after `from_ms`.

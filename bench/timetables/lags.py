@@ -6,7 +6,7 @@ from bisect import bisect_right
 from collections import defaultdict
 
 from timeball.bench.timetables.fault_plan import BEFORE_MS
-from timeball.bench.verify.history import Delivered, FaultOvercome, FaultStruck
+from timeball.bench.verify.history import Delivered, FaultInjected, FaultRecovered
 from timeball.bench.verify.run import Run
 
 QUIET = "none"
@@ -19,9 +19,9 @@ def lags_ms(run: Run) -> dict[str, list[float]]:
     If two faults overlap, the later one counts. An occurrence due just before a fault counts
     towards that fault, because its grant was in flight.
     """
-    struck = run.of(FaultStruck)
-    starts = [event.at_us - BEFORE_MS * 1000 for event in struck]
-    ends = {event.number: event.at_us for event in run.of(FaultOvercome)}
+    injected = run.of(FaultInjected)
+    starts = [event.at_us - BEFORE_MS * 1000 for event in injected]
+    ends = {event.number: event.at_us for event in run.of(FaultRecovered)}
     first: dict[str, Delivered] = {}
     for delivery in run.of(Delivered):
         first.setdefault(delivery.execution_id, delivery)
@@ -30,7 +30,7 @@ def lags_ms(run: Run) -> dict[str, list[float]]:
         nominal_us = delivery.nominal_ms * 1000
         place = bisect_right(starts, nominal_us) - 1
         kind = QUIET
-        if place >= 0 and nominal_us <= ends.get(struck[place].number, nominal_us):
-            kind = struck[place].kind
+        if place >= 0 and nominal_us <= ends.get(injected[place].number, nominal_us):
+            kind = injected[place].kind
         found[kind].append((delivery.at_us - nominal_us) / 1000)
     return dict(found)

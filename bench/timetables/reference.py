@@ -46,13 +46,13 @@ def timetables(label: str, count: int, until_ms: int) -> list[Schedule]:
     ]
 
 
-def beats(label: str, after_ms: int, until_ms: int) -> range:
+def fire_times(label: str, after_ms: int, until_ms: int) -> range:
     """The nominal times (epoch ms) of such a timetable in `after_ms` < t <= `until_ms`."""
     period_ms = PERIODS_MS[label]
     return range((after_ms // period_ms + 1) * period_ms, until_ms + 1, period_ms)
 
 
-class Ledger(msgspec.Struct, frozen=True):
+class TimetableRecord(msgspec.Struct, frozen=True):
     """A recurring job as it was requested, and its final state in the cluster."""
 
     creation: Creation
@@ -60,12 +60,12 @@ class Ledger(msgspec.Struct, frozen=True):
     timetable: TimetableView
     ran: dict[int, list[ExecutionView]]
     """The executions that ran or should have, by nominal time (epoch ms)."""
-    named: range
+    expected: range
     """Its nominal times, from its creation to its end."""
 
 
-def ledgers(run: Run) -> Iterator[Ledger]:
-    """Return a ledger for every recurring job of a run that the cluster still has.
+def timetable_records(run: Run) -> Iterator[TimetableRecord]:
+    """Return a record for every recurring job of a run that the cluster still has.
 
     A schedule starts when its create reaches the leader, some time between the request and the
     response. A nominal time in that interval belongs to the schedule if it ran.
@@ -83,7 +83,7 @@ def ledgers(run: Run) -> Iterator[Ledger]:
         assert isinstance(until_ms, int)
         sent_ms, acked_ms = creation.sent_us // 1000, creation.acked_us // 1000
         after_ms = next(
-            (beat - 1 for beat in beats(creation.label, sent_ms, acked_ms) if beat in ran), acked_ms
+            (ms - 1 for ms in fire_times(creation.label, sent_ms, acked_ms) if ms in ran), acked_ms
         )
-        named = beats(creation.label, after_ms, until_ms)
-        yield Ledger(creation, view, view.timetable, dict(ran), named)
+        expected = fire_times(creation.label, after_ms, until_ms)
+        yield TimetableRecord(creation, view, view.timetable, dict(ran), expected)

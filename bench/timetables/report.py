@@ -15,8 +15,8 @@ from timeball.bench.chaos.plan import KINDS
 from timeball.bench.chaos.report import SHOWN, Spread, rules_table, spread
 from timeball.bench.chaos.round import RoundResult
 from timeball.bench.timetables.lags import QUIET, lags_ms
-from timeball.bench.timetables.reference import ledgers
-from timeball.bench.verify.history import Delivered, FaultStruck
+from timeball.bench.timetables.reference import timetable_records
+from timeball.bench.verify.history import Delivered, FaultInjected
 from timeball.bench.verify.run import Run
 
 
@@ -61,26 +61,26 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def summarise(seed: int, done: RoundResult, run: Run) -> Report:
-    """Sum up a run."""
-    struck = run.of(FaultStruck)
+    """Summarise a run."""
+    injected = run.of(FaultInjected)
     lags = lags_ms(run)
-    all_ledgers = list(ledgers(run))
-    heard = sorted(delivery.at_us for delivery in run.of(Delivered))
-    silences = [later - earlier for earlier, later in itertools.pairwise(heard)]
+    records = list(timetable_records(run))
+    arrivals = sorted(delivery.at_us for delivery in run.of(Delivered))
+    silences = [later - earlier for earlier, later in itertools.pairwise(arrivals)]
     return Report(
         seed=seed,
         seconds=done.seconds,
         violations=len(done.violations),
-        timetables=len(all_ledgers),
-        nominal_times=sum(len(ledger.named) for ledger in all_ledgers),
-        fired=sum(len(ledger.ran) for ledger in all_ledgers),
-        coalesced=sum(ledger.timetable.coalesced for ledger in all_ledgers),
-        missed=sum(ledger.timetable.missed for ledger in all_ledgers),
-        strikes=len(struck),
-        strikes_before=sum(event.at_us // 1000 % 1000 >= 500 for event in struck),
+        timetables=len(records),
+        nominal_times=sum(len(record.expected) for record in records),
+        fired=sum(len(record.ran) for record in records),
+        coalesced=sum(record.timetable.coalesced for record in records),
+        missed=sum(record.timetable.missed for record in records),
+        strikes=len(injected),
+        strikes_before=sum(event.at_us // 1000 % 1000 >= 500 for event in injected),
         longest_silence_ms=round(max(silences, default=0) / 1000, 1),
-        lag=spread([lag for those in lags.values() for lag in those]),
-        lags=_by_kind(done, struck, lags),
+        lag=spread([lag for of_kind in lags.values() for lag in of_kind]),
+        lags=_by_kind(done, injected, lags),
         broken={rule: len(finding.violations) for rule, finding in done.findings.items()},
         examined={rule: finding.examined for rule, finding in done.findings.items()},
         counts=dict(done.counts),
@@ -88,9 +88,9 @@ def summarise(seed: int, done: RoundResult, run: Run) -> Report:
 
 
 def _by_kind(
-    done: RoundResult, struck: Sequence[FaultStruck], lags: Mapping[str, list[float]]
+    done: RoundResult, injected: Sequence[FaultInjected], lags: Mapping[str, list[float]]
 ) -> dict[str, Lag]:
-    counts = Counter(event.kind for event in struck)
+    counts = Counter(event.kind for event in injected)
     silences: dict[str, float] = {}
     for gap in done.gaps:
         if gap.silence_ms is not None:

@@ -16,8 +16,8 @@ from timeball.bench.chaos.proxied_cluster import ProxiedCluster
 from timeball.bench.harness import workload
 from timeball.bench.harness.recording_client import RecordingClient
 from timeball.bench.timetables.checkers import check_occurrences
-from timeball.bench.timetables.fault_plan import strikes
-from timeball.bench.timetables.reference import beats, timetables
+from timeball.bench.timetables.fault_plan import plan_faults
+from timeball.bench.timetables.reference import fire_times, timetables
 from timeball.bench.verify.checkers import Finding, check
 from timeball.bench.verify.history import Recorder, wall_clock_us
 from timeball.bench.verify.run import Run
@@ -44,21 +44,20 @@ class Timetables:
         self._recorder = recorder
         self._counts = counts
         self._seconds = seconds
-        self._crew = load.WorkerPool(self._urls, folder, recorder, random.Random(0))
+        self._workers = load.WorkerPool(self._urls, folder, recorder, random.Random(0))
 
     @property
     def histories(self) -> list[Path]:
         """Return the histories recorded by the worker processes."""
-        return self._crew.histories
+        return self._workers.histories
 
     async def start(self) -> None:
         """Start the workers and create the timetables; raises WaitTimedOut.
 
-        They end half-way between two full seconds: whether the last one counts is no question.
-        Those that would not beat even once in so short a run are left out: the cluster refuses
-        them.
+        They end halfway between two full seconds, so the last nominal time is unambiguous.
+        Timetables that would never fire in so short a run are left out: the cluster rejects them.
         """
-        await self._crew.start()
+        await self._workers.start()
         now_ms = self._recorder.clock_us() // 1000
         until_ms = (now_ms + round(self._seconds * 1000)) // 1000 * 1000 + 500
         async with RecordingClient(self._urls, self._recorder) as client:
@@ -67,18 +66,18 @@ class Timetables:
                     workload.job(label, schedule, load.RETRY)
                     for schedule in timetables(label, count, until_ms)
                 ]
-                if jobs and beats(label, now_ms + CREATED_WITHIN_MS, until_ms):
+                if jobs and fire_times(label, now_ms + CREATED_WITHIN_MS, until_ms):
                     await client.submit(label, jobs)
 
     async def parts(
         self, stop: asyncio.Event, stack: AsyncExitStack
     ) -> list[Coroutine[Any, Any, None]]:
-        """The sidecars; the workers are processes, and go on by themselves."""
+        """Return the sidecars. The workers are processes and need no task."""
         return await load.sidecars(self._by_name, self._recorder, stop, stack)
 
     async def end(self) -> None:
-        """End every worker."""
-        await self._crew.end()
+        """Stop every worker."""
+        await self._workers.end()
 
 
 class TimetablesTrial:
@@ -98,25 +97,25 @@ class TimetablesTrial:
         """Build the schedules and their workers."""
         return Timetables(cluster, folder, recorder, self._counts, self._seconds)
 
-    async def strike(self, nemesis: Nemesis) -> None:
-        """One strike after another until the timetables end; raises NotRecovered."""
+    async def inject_faults(self, nemesis: Nemesis) -> None:
+        """Inject the planned faults until the timetables end. Raises `NotRecovered`."""
         now_ms = wall_clock_us() // 1000
         until_ms = now_ms + round(self._seconds * 1000)
-        planned = strikes(
+        planned = plan_faults(
             self._seed,
             now_ms + SETTLE_MS,
             until_ms,
             spacing_s=self._spacing_s,
             pause_s=self._pause_s,
         )
-        await nemesis.strike(planned)
+        await nemesis.inject_at(planned)
         await asyncio.sleep(until_ms / 1000 - wall_clock_us() / 1e6)
 
     def judge(self, run: Run) -> dict[str, Finding]:
         """Check the general invariants, those for nodes under faults, and those for schedules."""
-        conduct = {
+        of_nodes = {
             "overcome": check_recovery(run),
             "ended": check_ended(run),
             "complaints": check_logged_errors(run),
         }
-        return check(run) | conduct | check_occurrences(run)
+        return check(run) | of_nodes | check_occurrences(run)

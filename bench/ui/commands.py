@@ -18,7 +18,7 @@ from timeball.bench.ui.open_overviews import compare_fire_lag
 from timeball.bench.ui.page_loads import SMALL, compare_page_loads
 from timeball.cluster.dev.local_cluster import NodeFailed
 
-_FORESEEN = (RunFailed, GeneratorFailed, NodeFailed, TimeoutError)
+_EXPECTED_ERRORS = (RunFailed, GeneratorFailed, NodeFailed, TimeoutError)
 _rounds = click.option(
     "--rounds",
     type=click.IntRange(min=1),
@@ -44,7 +44,7 @@ def ui() -> None:
 @_rounds
 def pages(size: int, rounds: int) -> None:
     """Compare each page's load time on a cluster with 1,000 executions and on a large one."""
-    _run(lambda folder, tell: compare_page_loads(folder, size, rounds, tell))
+    _run(lambda folder, show: compare_page_loads(folder, size, rounds, show))
 
 
 @ui.command()
@@ -66,10 +66,10 @@ def pages(size: int, rounds: int) -> None:
 def overviews(rate: int, seconds: int, rounds: int) -> None:
     """Compare p99 fire lag with and without five open overviews."""
     options = Options(rate=rate, seconds=seconds)
-    _run(lambda folder, tell: compare_fire_lag(folder, options, rounds, tell))
+    _run(lambda folder, show: compare_fire_lag(folder, options, rounds, show))
 
 
 def _run(measure: Callable[[Path, Callable[[str], None]], Coroutine[Any, Any, object]]) -> None:
-    with tempfile.TemporaryDirectory(prefix="timeball-ui-") as path, progress_printer() as tell:
-        figures = run_or_exit(measure(Path(path), tell), _FORESEEN, tell)
+    with tempfile.TemporaryDirectory(prefix="timeball-ui-") as path, progress_printer() as show:
+        figures = run_or_exit(measure(Path(path), show), _EXPECTED_ERRORS)
     click.echo(msgspec.json.encode(figures))

@@ -175,7 +175,7 @@ def check_early(run: Run) -> Finding:
 
 
 def _earliest_ms(creation: Creation) -> int:
-    """The earliest instant at which the creator may see any execution of the job."""
+    """The earliest time at which the creator may see any execution of the job."""
     sent_ms = creation.sent_us // 1000
     match creation.schedule:
         case At(time=int(time_ms)):
@@ -195,8 +195,10 @@ def check_double_accepted(run: Run) -> Finding:
         completions = [a for a in answers if a.kind == "complete" and a.verdict == "accepted"]
         case.examined += len(completions)
         if len(completions) > 1:
-            who = ", ".join(f"{answer.source} with token {answer.token}" for answer in completions)
-            case.violated(execution_id, f"{len(completions)} completions accepted: {who}")
+            holders = ", ".join(
+                f"{answer.source} with token {answer.token}" for answer in completions
+            )
+            case.violated(execution_id, f"{len(completions)} completions accepted: {holders}")
         for completion in completions:
             for delivery in run.deliveries.get(execution_id, []):
                 if delivery.token > completion.token:
@@ -238,7 +240,7 @@ def check_stale_accepted(run: Run) -> Finding:
 def check_missed_occurrences(run: Run) -> Finding:
     """Every nominal time of a recurring job, from its creation to its end, has its execution.
 
-    A job that does not catch up on all may fold nominal times, if it counts them.
+    A job that does not catch up on all may coalesce nominal times, if it counts them.
     """
     case = Case("missed_occurrences")
     for creation, expected in _expected_nominals(run):
@@ -295,16 +297,16 @@ def check_duplicate_occurrences(run: Run) -> Finding:
         if len(executions) > 1:
             case.violated(f"{job_id}-{nominal_ms}", f"executions {sorted(executions)}")
     for creation in run.creations.values():
-        _unasked_occurrences(case, creation, nominals[creation.job_id])
+        _unscheduled_occurrences(case, creation, nominals[creation.job_id])
     return case.finding()
 
 
-def _unasked_occurrences(case: Case, creation: Creation, nominals: list[int]) -> None:
+def _unscheduled_occurrences(case: Case, creation: Creation, nominals: list[int]) -> None:
     if not nominals:
         return
     if isinstance(creation.schedule, Every | Cron):
-        asked = set(nominal_times(creation, max(nominals)))
-        for nominal in sorted(set(nominals) - asked):
+        requested = set(nominal_times(creation, max(nominals)))
+        for nominal in sorted(set(nominals) - requested):
             case.violated(
                 f"{creation.job_id}-{nominal}", "ran at a time that is not in its schedule"
             )
@@ -328,12 +330,12 @@ def check_duplicate_jobs(run: Run) -> Finding:
         if len(jobs) > 1:
             case.violated(subject, f"created several jobs: {sorted(jobs)}")
     answered = {request_id for request_id, _ in by_request}
-    asked = {sent.request_id: sent.jobs for sent in run.of(CreateSent)}
-    unanswered = sum(jobs for request_id, jobs in asked.items() if request_id not in answered)
+    requested = {sent.request_id: sent.jobs for sent in run.of(CreateSent)}
+    unanswered = sum(jobs for request_id, jobs in requested.items() if request_id not in answered)
     of_steps = {step.job_id for one in run.final.workflows for step in one.steps.values()}
-    unasked = sorted(set(run.jobs) - set(run.creations) - of_steps)
-    if len(unasked) > unanswered:
-        for job_id in unasked:
+    unexpected = sorted(set(run.jobs) - set(run.creations) - of_steps)
+    if len(unexpected) > unanswered:
+        for job_id in unexpected:
             case.violated(
                 job_id, f"a job that no client submitted; {unanswered} creates got no response"
             )
@@ -400,8 +402,8 @@ def check_replicas(run: Run) -> Finding:
     if len(nodes) != run.final.expected_nodes:
         case.violated("cluster", f"{len(nodes)} of {run.final.expected_nodes} nodes responded")
     if len({node.applied_index for node in nodes}) > 1:
-        standing = {node.node: node.applied_index for node in nodes}
-        case.violated("cluster", f"applied indexes differ: {standing}")
+        indexes = {node.node: node.applied_index for node in nodes}
+        case.violated("cluster", f"applied indexes differ: {indexes}")
     elif len({node.state_digest for node in nodes}) > 1:
         digests = {node.node: node.state_digest for node in nodes}
         case.violated("cluster", f"state digests differ at one index: {digests}")
@@ -423,9 +425,9 @@ CHECKERS: dict[str, Checker] = {
     "undelivered": check_undelivered,
     "replicas": check_replicas,
 }
-"""Every checker by the rule that it guards."""
+"""The checkers, by rule name."""
 
 
 def check(run: Run) -> dict[str, Finding]:
-    """Run every checker; the findings by rule."""
+    """Run all checkers, and return the findings by rule."""
     return {rule: checker(run) for rule, checker in CHECKERS.items()}

@@ -151,7 +151,7 @@ class LeaderObserved(Event, frozen=True, kw_only=True, tag="leader_observed"):
     term: int
 
 
-class FaultStruck(Event, frozen=True, kw_only=True, tag="fault_struck"):
+class FaultInjected(Event, frozen=True, kw_only=True, tag="fault_struck"):
     """The nemesis has just injected a fault."""
 
     number: int
@@ -169,7 +169,7 @@ class FaultHealed(Event, frozen=True, kw_only=True, tag="fault_healed"):
     number: int
 
 
-class FaultOvercome(Event, frozen=True, kw_only=True, tag="fault_overcome"):
+class FaultRecovered(Event, frozen=True, kw_only=True, tag="fault_overcome"):
     """All nodes are ready again, and a leader is serving."""
 
     number: int
@@ -184,7 +184,7 @@ class NodeEnded(Event, frozen=True, kw_only=True, tag="node_ended"):
     """How the harness ended the process, or None if it exited by itself."""
 
 
-class NodeComplained(Event, frozen=True, kw_only=True, tag="node_complained"):
+class NodeLoggedError(Event, frozen=True, kw_only=True, tag="node_complained"):
     """A node logged an error, which it should do only for a bug."""
 
     node: str
@@ -213,16 +213,16 @@ AnyEvent = (
     | ReportAnswered
     | ProcessSignalled
     | LeaderObserved
-    | FaultStruck
+    | FaultInjected
     | FaultHealed
-    | FaultOvercome
+    | FaultRecovered
     | NodeEnded
-    | NodeComplained
+    | NodeLoggedError
     | StatusRead
 )
 
 
-class FinalAnswers(msgspec.Struct, frozen=True, kw_only=True):
+class FinalState(msgspec.Struct, frozen=True, kw_only=True):
     """The cluster's final state, read over HTTP once nothing was due any more."""
 
     asked_us: int
@@ -306,7 +306,7 @@ def read_history(paths: Iterable[Path]) -> list[AnyEvent]:
     """Merge history files by time; events of one file keep their order.
 
     The last line of a file may be torn by SIGKILL: it recorded something that its process
-    never acted on, and is left out. Raises `msgspec.DecodeError` for any other damage.
+    never acted on, and is left out. Raises `msgspec.DecodeError` for any other corruption.
     """
     events = [event for path in sorted(paths) for event in HistoryReader(path).read()]
     return sorted(events, key=lambda event: event.at_us)

@@ -19,7 +19,7 @@ from timeball.bench.verify.history import (
     CreateSent,
     Delivered,
     Event,
-    FinalAnswers,
+    FinalState,
     JobAcknowledged,
     ReportAnswered,
 )
@@ -29,7 +29,7 @@ E = TypeVar("E", bound=Event)
 
 
 def instant_ms(text: str) -> int:
-    """Convert an RFC 3339 instant to epoch milliseconds; raises ValueError without an offset."""
+    """Convert an RFC 3339 timestamp to epoch milliseconds; raises ValueError without an offset."""
     instant = datetime.fromisoformat(text)
     if instant.tzinfo is None:
         raise ValueError(f"no offset: {text}")
@@ -50,7 +50,7 @@ class Creation(msgspec.Struct, frozen=True):
 class Run:
     """The history and the final state, with the indexes that checkers share."""
 
-    def __init__(self, events: Sequence[AnyEvent], final: FinalAnswers) -> None:
+    def __init__(self, events: Sequence[AnyEvent], final: FinalState) -> None:
         self.events = events
         self.final = final
 

@@ -14,7 +14,7 @@ from support.sim.checks.timetables import RULES, judge_timetables
 from support.sim.faults import plan
 from support.sim.run import Simulation, quiet
 from support.sim.schedules import beats
-from timeball.bench.verify.history import Delivered, FinalAnswers
+from timeball.bench.verify.history import Delivered, FinalState
 from timeball.client.messages import (
     AtRule,
     Cron,
@@ -27,7 +27,7 @@ from timeball.client.messages import (
     WindowExcluded,
 )
 
-Falsify = Callable[[list[Any], FinalAnswers], tuple[list[Any], FinalAnswers]]
+Falsify = Callable[[list[Any], FinalState], tuple[list[Any], FinalState]]
 SEEDS = [seed for seed in range(20) if plan(seed).timekeepers == 4]
 """Timekeepers ask for nearly everything in each of these runs, and for all of it in some."""
 
@@ -44,7 +44,7 @@ def good(seed: int) -> Simulation:
 def _events(kind: type, change: Callable[[Any], Any]) -> Falsify:
     """Change the events of a kind, of which None stays as it is."""
 
-    def falsify(events: list[Any], final: FinalAnswers) -> tuple[list[Any], FinalAnswers]:
+    def falsify(events: list[Any], final: FinalState) -> tuple[list[Any], FinalState]:
         return [
             (change(event) or event) if isinstance(event, kind) else event for event in events
         ], final
@@ -53,7 +53,7 @@ def _events(kind: type, change: Callable[[Any], Any]) -> Falsify:
 
 
 def _views(change: Callable[[ExecutionView], ExecutionView | None]) -> Falsify:
-    def falsify(events: list[Any], final: FinalAnswers) -> tuple[list[Any], FinalAnswers]:
+    def falsify(events: list[Any], final: FinalState) -> tuple[list[Any], FinalState]:
         views = [
             (change(view) or view) if view.queue == QUEUE else view for view in final.executions
         ]
@@ -63,7 +63,7 @@ def _views(change: Callable[[ExecutionView], ExecutionView | None]) -> Falsify:
 
 
 def _without(origin: str) -> Falsify:
-    def falsify(events: list[Any], final: FinalAnswers) -> tuple[list[Any], FinalAnswers]:
+    def falsify(events: list[Any], final: FinalState) -> tuple[list[Any], FinalState]:
         views = [view for view in final.executions if view.origin != origin]
         return events, replace(final, executions=views)
 
@@ -107,7 +107,7 @@ def _early(view: ExecutionView) -> ExecutionView | None:
     return replace(view, due_at=view.due_at.replace("T08:", "T07:"))
 
 
-def _delivered_in_a_pause(events: list[Any], final: FinalAnswers) -> tuple[list[Any], FinalAnswers]:
+def _delivered_in_a_pause(events: list[Any], final: FinalState) -> tuple[list[Any], FinalState]:
     """After each answer to a pause, an occurrence of a later time is delivered."""
 
     def falsified() -> Iterator[Any]:
@@ -134,7 +134,7 @@ def _delivered_in_a_pause(events: list[Any], final: FinalAnswers) -> tuple[list[
     return list(falsified()), final
 
 
-def _goes_on(events: list[Any], final: FinalAnswers) -> tuple[list[Any], FinalAnswers]:
+def _goes_on(events: list[Any], final: FinalState) -> tuple[list[Any], FinalState]:
     return events, replace(final, jobs=[replace(job, state="active") for job in final.jobs])
 
 

@@ -45,8 +45,8 @@ class Control:
 
     async def ready(self) -> int:
         """Signal readiness, and return the start time in epoch milliseconds."""
-        self._tell("ready")
-        words = await self._hear()
+        self._write_line("ready")
+        words = await self._read_words()
         assert words[0] == "go", words
         self._listening = asyncio.get_running_loop().create_task(self._listen())
         return int(words[1])
@@ -59,31 +59,31 @@ class Control:
     async def report(self, count: Callable[[], int]) -> None:
         """Report the count periodically until cancelled."""
         while True:
-            self._tell(f"progress {count()}")
+            self._write_line(f"progress {count()}")
             await asyncio.sleep(PROGRESS_S)
 
     def sent(self, count: int) -> None:
-        """Say that everything is submitted; `stopped` comes next."""
-        self._tell(f"progress {count}")
-        self._tell("sent")
+        """Report that everything is submitted; `stopped` comes next."""
+        self._write_line(f"progress {count}")
+        self._write_line("sent")
 
     def done(self, count: int) -> None:
         """Signal that the record has been written."""
-        self._tell(f"progress {count}")
-        self._tell("done")
+        self._write_line(f"progress {count}")
+        self._write_line("done")
 
     async def _listen(self) -> None:
-        words = await self._hear()
+        words = await self._read_words()
         assert words == ["stop"], words
 
-    async def _hear(self) -> list[str]:
+    async def _read_words(self) -> list[str]:
         line = await self._reader.readline()
         if not line:
             raise DriverGone
         return line.decode().split()
 
     @staticmethod
-    def _tell(line: str) -> None:
+    def _write_line(line: str) -> None:
         sys.stdout.write(line + "\n")
         sys.stdout.flush()
 

@@ -23,7 +23,7 @@ from timeball.client.messages import ClusterView
 from timeball.client.transport.tls import verifying_context
 
 PAUSE_S = 0.02
-"""Between two tries to reach a leader."""
+"""Pause between attempts to reach a leader."""
 STUCK_S = 15.0
 """After this long without a response, the connection is closed and the request is retried."""
 INTERNAL_ERROR = 500
@@ -142,40 +142,40 @@ class Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Handle a whole response (the common case) or a part of one."""
         buffer = self._buffer
-        came: bytes | bytearray = data
+        received: bytes | bytearray = data
         if buffer:
             buffer += data
-            came = buffer
-        if (not self._end and not self._read_head(came)) or len(came) < self._end:
+            received = buffer
+        if (not self._end and not self._read_head(received)) or len(received) < self._end:
             if not buffer:
                 buffer += data
             return
         ended, self._ended = self._ended, None
-        if ended is None or len(came) > self._end:
+        if ended is None or len(received) > self._end:
             self._ended = ended
             self.close()  # unsolicited response
             return
-        body = bytes(came[self._body_at :])
+        body = bytes(received[self._body_at :])
         buffer.clear()
         self._end = 0
         ended((self._status, body))
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
-        """Ended by either side."""
+        """Either side closed the connection."""
         self._transport = None
         ended, self._ended = self._ended, None
         if ended is not None:
             ended(None)
 
-    def _read_head(self, came: bytes | bytearray) -> bool:
-        at = came.find(_HEAD_END)
+    def _read_head(self, received: bytes | bytearray) -> bool:
+        at = received.find(_HEAD_END)
         if at < 0:
             return False
-        length = _LENGTH.search(came, 0, at)
+        length = _LENGTH.search(received, 0, at)
         if length is None:
             self.close()  # no node sends such a response
             return False
-        self._status = int(came[9:12])
+        self._status = int(received[9:12])
         self._body_at = at + len(_HEAD_END)
         self._end = self._body_at + int(length[1])
         return True
@@ -194,7 +194,7 @@ class Leaders:
         while self._current is None:
             async with self._search:
                 if self._current is None:
-                    self._current = await self._ask_all()
+                    self._current = await self._query_all()
             if self._current is None:
                 await asyncio.sleep(PAUSE_S)
         return self._current
@@ -204,9 +204,9 @@ class Leaders:
         if self._current == address:
             self._current = None
 
-    async def _ask_all(self) -> Address | None:
+    async def _query_all(self) -> Address | None:
         for address in self._addresses:
-            view = await _ask(address)
+            view = await _query(address)
             if view is not None and view.serving:
                 return address
         return None
@@ -224,7 +224,7 @@ def _tls_context() -> ssl.SSLContext:
     return verifying_context(os.environ.get("TIMEBALL_CA_FILE") or None)
 
 
-async def _ask(address: Address) -> ClusterView | None:
+async def _query(address: Address) -> ClusterView | None:
     try:
         async with asyncio.timeout(1.0):
             connection = await Connection.open(address)
@@ -269,7 +269,7 @@ class LeaderConnection:
             try:
                 self._connection = await Connection.open(self._address)
             except OSError:
-                await self._elsewhere()
+                await self._reconnect()
 
     def close(self) -> None:
         """Close the connection and abandon any request in flight."""
@@ -305,17 +305,17 @@ class LeaderConnection:
             self.internal_errors += status == INTERNAL_ERROR
         if not self._closed:
             self.repeats += 1
-            self._recovery = self._loop.create_task(self._send_elsewhere())
+            self._recovery = self._loop.create_task(self._reconnect_and_send())
 
     async def _send_connected(self) -> None:
         await self.connect()
         self._send()
 
-    async def _send_elsewhere(self) -> None:
-        await self._elsewhere()
+    async def _reconnect_and_send(self) -> None:
+        await self._reconnect()
         await self._send_connected()
 
-    async def _elsewhere(self) -> None:
+    async def _reconnect(self) -> None:
         if self._connection is not None:
             self._connection.close()
         self._connection = None

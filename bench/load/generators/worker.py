@@ -135,11 +135,11 @@ class LoadWorker:
     async def finish(self) -> None:
         """Claim no more, and wait until everything that was delivered is completed."""
         self._stopping = True
-        self._look_whether_finished()
+        self._check_finished()
         try:
             await self._finished.wait()
         finally:
-            self._write_down()
+            self._record_deliveries()
 
     def _deliver(self, executions: list[_Delivery]) -> None:
         self.log.arrived(time.time_ns(), len(executions))
@@ -148,7 +148,7 @@ class LoadWorker:
             self._gathering = True
             self._call_later(self._plan.gather_ms / 1000, self._report)
 
-    def _write_down(self) -> None:
+    def _record_deliveries(self) -> None:
         executions, self._arrived = self._arrived, []
         numbers = [int(execution.payload[:NUMBER_DIGITS]) for execution in executions]
         self.log.delivered(numbers, executions)
@@ -157,7 +157,7 @@ class LoadWorker:
 
     def _report(self) -> None:
         """Send gathered completions on the free reporters. Busy ones continue when they finish."""
-        self._write_down()
+        self._record_deliveries()
         most = self._plan.completions_per_post
         self._gathering = False
         while self._successes and self._free:
@@ -177,12 +177,12 @@ class LoadWorker:
             self._free.append(line)
             if len(self._free) == 1 and self._gathering:
                 self._report()
-            self._look_whether_finished()
+            self._check_finished()
 
         self.reports += 1
         line.post(b"/v1/executions/complete", body, answered, MINIMAL)
 
-    def _look_whether_finished(self) -> None:
+    def _check_finished(self) -> None:
         unreported = self._arrived or self._successes
         if self._stopping and not unreported and len(self._free) == self._reporters:
             self._finished.set()
@@ -201,14 +201,14 @@ async def work(plan: Plan, number: int, control: Control) -> None:
         await control.ready()
         for line in pollers:
             worker.poll(line)
-        telling = asyncio.create_task(control.report(lambda: worker.log.settled))
+        reporting_progress = asyncio.create_task(control.report(lambda: worker.log.settled))
         try:
             await control.stopped()
             with contextlib.suppress(TimeoutError):  # the accounting reports what is missing
                 async with asyncio.timeout(FINISH_S):
                     await worker.finish()
         finally:
-            telling.cancel()
+            reporting_progress.cancel()
     record = worker.log.record(
         claims=worker.claims,
         reports=worker.reports,

@@ -17,7 +17,7 @@ from timeball.bench.load.driver import RunFailed
 from timeball.bench.load.overload import overload
 from timeball.bench.load.plot import plot, plot_overload
 from timeball.bench.load.render import failures
-from timeball.bench.load.results import MUST_NOT_BE
+from timeball.bench.load.results import MUST_BE_ZERO
 from timeball.bench.load.scale import scale
 from timeball.bench.load.scenarios import Options
 from timeball.cluster.dev.local_cluster import LocalCluster
@@ -138,7 +138,7 @@ async def test_overload_benchmark_measures_multiples_of_the_sustained_rate_and_p
     figures = await overload(tmp_path, tiny(cluster, workers=1, seconds=0.5), show, held=100.0)
     assert [point["offered"] for point in figures["points"]] == [50, 100, 200, 400]
     assert figures["points"][-1]["delivered"] > 0
-    assert [figures[name] for name in MUST_NOT_BE] == [0, 0, 0, 0]
+    assert [figures[name] for name in MUST_BE_ZERO] == [0, 0, 0, 0]
     plot_overload(figures, tmp_path / "overload.png")
     assert (tmp_path / "overload.png").read_bytes().startswith(b"\x89PNG")
 

@@ -33,7 +33,7 @@ from support.sim.net import Network
 from support.sim.node import EPOCH_MS, Place, SimNode, settings_for
 from support.sim.timekeeper import Closing, EarlyPauser, Timekeeper
 from support.sim.workflows import Composer, Scheduler, StepWorker, WorkflowClient, check_at_rest
-from timeball.bench.verify.history import AnyEvent, FinalAnswers
+from timeball.bench.verify.history import AnyEvent, FinalState
 from timeball.client import messages
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.errors import Halted, SnapshotInProgress
@@ -86,7 +86,7 @@ class Simulation:
         self._trace: list[str] = []
         self.events: list[AnyEvent] = []
         """What clients and workers recorded."""
-        self.final: FinalAnswers | None = None
+        self.final: FinalState | None = None
         """What the cluster answered in the end."""
         self._ledger = Ledger()
         self._workflows = WorkflowJudge(self._ledger.violated)
@@ -310,7 +310,7 @@ class Simulation:
         view = await auditor.ask("GET", path, kind=messages.ClusterView, patience_s=0.0)
         return view if isinstance(view, messages.ClusterView) else None
 
-    async def _final_answers(self) -> FinalAnswers | None:
+    async def _final_answers(self) -> FinalState | None:
         asked_us = self._true_ms() * 1000
         nodes = []
         for name in self.places:
@@ -321,7 +321,7 @@ class Simulation:
         executions = await self._all("/v1/executions", messages.ExecutionList)
         if jobs is None or executions is None:
             return None
-        return FinalAnswers(
+        return FinalState(
             asked_us=asked_us,
             jobs=[job for job in jobs if job.queue not in SEPARATE],
             executions=[one for one in executions if one.queue not in SEPARATE],

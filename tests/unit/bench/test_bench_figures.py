@@ -18,7 +18,7 @@ from timeball.bench.harness.probes import (
     read_usage,
 )
 from timeball.bench.load.driver import Kill
-from timeball.bench.load.percentiles import DIGITS, LONGEST_US, Lags
+from timeball.bench.load.percentiles import DIGITS, MAX_US, Lags
 from timeball.bench.load.render import failures
 from timeball.bench.load.results import failover_figures, snapshot_figures, stall_figures
 from timeball.bench.load.wheel_benchmark import compare_wheels
@@ -43,7 +43,7 @@ def test_percentiles_of_no_values_are_all_zero() -> None:
 
 
 def test_encoded_histogram_can_be_decoded_and_merged() -> None:
-    merged = HdrHistogram(1, LONGEST_US, DIGITS)
+    merged = HdrHistogram(1, MAX_US, DIGITS)
     for lags in (Lags([1_000] * 3), Lags([2_000])):
         merged.decode_and_add(lags.encoded())
     assert merged.get_total_count() == 4

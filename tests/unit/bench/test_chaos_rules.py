@@ -6,19 +6,19 @@ from typing import Any
 
 import pytest
 
-from timeball.bench.chaos.checkers import RULES, check_conduct
+from timeball.bench.chaos.checkers import RULES, check_nodes
 from timeball.bench.chaos.gaps import Gap, gaps
 from timeball.bench.verify.history import (
     AnyEvent,
     CreateSent,
     Delivered,
     FaultHealed,
-    FaultOvercome,
-    FaultStruck,
-    FinalAnswers,
+    FaultInjected,
+    FaultRecovered,
+    FinalState,
     JobAcknowledged,
-    NodeComplained,
     NodeEnded,
+    NodeLoggedError,
     StatusRead,
 )
 from timeball.bench.verify.run import Run
@@ -38,9 +38,9 @@ class Story:
         self.events.append(event(at_us=T0 * 1000 + round(at * 1000), source="s", **fields))
 
     def fault(self, number: int, kind: str, at: float, healed: float, overcome: float) -> None:
-        self.add(FaultStruck, at, number=number, kind=kind, targets=["a"], leader="a")
+        self.add(FaultInjected, at, number=number, kind=kind, targets=["a"], leader="a")
         self.add(FaultHealed, healed, number=number)
-        self.add(FaultOvercome, overcome, number=number)
+        self.add(FaultRecovered, overcome, number=number)
 
     def delivered(self, at: float, due: int) -> None:
         self.add(
@@ -75,7 +75,7 @@ class Story:
             queues=[],
             totals={},
         )
-        final = FinalAnswers(asked_us=0, jobs=[], executions=[], nodes=[view] * 3, expected_nodes=3)
+        final = FinalState(asked_us=0, jobs=[], executions=[], nodes=[view] * 3, expected_nodes=3)
         return Run(sorted(self.events, key=lambda event: event.at_us), final)
 
 
@@ -96,19 +96,19 @@ def story() -> Story:
 
 
 def broken(story: Story) -> set[str]:
-    findings = check_conduct(story.run())
+    findings = check_nodes(story.run())
     return {rule for rule, finding in findings.items() if finding.violations}
 
 
 def test_good_chaos_run_passes_and_every_checker_examines_something(story: Story) -> None:
     assert broken(story) == set()
-    findings = check_conduct(story.run())
+    findings = check_nodes(story.run())
     assert findings.keys() == RULES.keys()
     assert all(finding.examined for finding in findings.values())
 
 
 def test_fault_without_recovery_is_a_violation(story: Story) -> None:
-    story.events = [event for event in story.events if not isinstance(event, FaultOvercome)]
+    story.events = [event for event in story.events if not isinstance(event, FaultRecovered)]
     assert broken(story) == {"overcome"}
 
 
@@ -123,7 +123,7 @@ def test_nonzero_exit_after_terminate_is_a_violation(story: Story) -> None:
 
 
 def test_error_in_a_node_log_is_a_violation(story: Story) -> None:
-    story.add(NodeComplained, 0, node="c", line="ERROR apply raised")
+    story.add(NodeLoggedError, 0, node="c", line="ERROR apply raised")
     assert broken(story) == {"complaints"}
 
 

@@ -14,7 +14,7 @@ from timeball.bench.verify.history import (
     CancelAcknowledged,
     CreateSent,
     Delivered,
-    FinalAnswers,
+    FinalState,
     HandlerStarted,
     JobAcknowledged,
     ReplayAcknowledged,
@@ -57,7 +57,7 @@ class Story:
 
     def run(self) -> Run:
         events = sorted(self.events, key=lambda event: event.at_us)
-        final = FinalAnswers(
+        final = FinalState(
             asked_us=END * 1000,
             jobs=list(self.jobs.values()),
             executions=self.executions,

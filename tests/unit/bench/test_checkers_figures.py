@@ -17,7 +17,7 @@ from timeball.bench.verify.checkers import CHECKERS, Finding, Violation, check
 from timeball.bench.verify.history import (
     AnyEvent,
     Delivered,
-    FinalAnswers,
+    FinalState,
     JobAcknowledged,
     LeaderObserved,
     ProcessSignalled,
@@ -73,7 +73,7 @@ def answered(
 
 
 def run_of(*events: AnyEvent) -> Run:
-    final = FinalAnswers(
+    final = FinalState(
         asked_us=(T0 + 60_000) * 1000, jobs=[], executions=[], nodes=[], expected_nodes=3
     )
     return Run(sorted(events, key=lambda event: event.at_us), final)

@@ -12,7 +12,7 @@ from timeball.bench.chaos.gaps import Gap
 from timeball.bench.chaos.round import RoundResult
 from timeball.bench.timetables.report import Report, render, summarise
 from timeball.bench.verify.checkers import Finding, Violation
-from timeball.bench.verify.history import Delivered, FaultOvercome, FaultStruck, FinalAnswers
+from timeball.bench.verify.history import Delivered, FaultInjected, FaultRecovered, FinalState
 from timeball.bench.verify.run import Run
 
 T0 = 1_764_480_000_000
@@ -37,14 +37,14 @@ def summed_up(*violations: Violation) -> tuple[Report, RoundResult]:
     run = Run(
         [
             delivered(1_000, 1_003),
-            FaultStruck(
+            FaultInjected(
                 at_us=(T0 + 1_900) * 1000, kind="kill_leader", targets=["a"], leader="a", **stamp
             ),
             delivered(2_000, 2_700),
-            FaultOvercome(at_us=(T0 + 2_900) * 1000, **stamp),
+            FaultRecovered(at_us=(T0 + 2_900) * 1000, **stamp),
             delivered(3_000, 3_002),
         ],
-        FinalAnswers(asked_us=0, jobs=[], executions=[], nodes=[], expected_nodes=3),
+        FinalState(asked_us=0, jobs=[], executions=[], nodes=[], expected_nodes=3),
     )
     done = RoundResult(
         number=1,

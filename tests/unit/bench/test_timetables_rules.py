@@ -15,9 +15,9 @@ from timeball.bench.timetables.trial import TimetablesTrial
 from timeball.bench.verify.history import (
     AnyEvent,
     Delivered,
-    FaultOvercome,
-    FaultStruck,
-    FinalAnswers,
+    FaultInjected,
+    FaultRecovered,
+    FinalState,
     JobAcknowledged,
     ReportAnswered,
     ReportSent,
@@ -206,7 +206,7 @@ class Story:
             queues=[],
             totals={},
         )
-        final = FinalAnswers(
+        final = FinalState(
             asked_us=(T0 + END + 9_000) * 1000,
             jobs=list(self.jobs.values()),
             executions=[view for views in self.executions.values() for view in views],
@@ -404,8 +404,8 @@ def test_lag_during_overlapping_faults_is_attributed_to_the_later_one(story: Sto
     ):
         fault: Any = {"source": "client", "number": number}
         targets: Any = {"kind": kind, "targets": ["a"], "leader": "a"}
-        story.events.append(FaultStruck(at_us=(T0 + at) * 1000, **fault, **targets))
-        story.events.append(FaultOvercome(at_us=(T0 + overcome) * 1000, **fault))
+        story.events.append(FaultInjected(at_us=(T0 + at) * 1000, **fault, **targets))
+        story.events.append(FaultRecovered(at_us=(T0 + overcome) * 1000, **fault))
     lags = lags_ms(story.run())
     counts = {kind: len(those) for kind, those in lags.items()}
     assert counts == {"none": 131 - 44, "freeze_leader": 2 * 15, "vanish_leader": 2 * 7}

@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from timeball.bench.verify.history import FinalAnswers
+from timeball.bench.verify.history import FinalState
 from timeball.bench.verify.run import instant_ms
 from timeball.client import messages
 
@@ -61,7 +61,7 @@ class Demands:
         """A claim got an execution; its job may not be known yet."""
         self._handed.append((delivery, claim))
 
-    def judge(self, final: FinalAnswers) -> list[str]:
+    def judge(self, final: FinalState) -> list[str]:
         """All that is not as it was asked for."""
         for delivery, claim in self._handed:
             job, offered = self._jobs.get(delivery.job_id), claim.tags

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from support.sim.checks.timetable_events import QUEUE
 from timeball.bench.verify.checkers import check
-from timeball.bench.verify.history import AnyEvent, FinalAnswers
+from timeball.bench.verify.history import AnyEvent, FinalState
 from timeball.bench.verify.run import Run
 
 
@@ -94,7 +94,7 @@ class JudgesClock:
         return self._highest_us
 
 
-def judge(events: list[AnyEvent], final: FinalAnswers) -> list[str]:
+def judge(events: list[AnyEvent], final: FinalState) -> list[str]:
     """What clients saw, against what the cluster says in the end."""
     # Whose creations are judged as requests on timetables is no job that nobody asked for.
     others = [job for job in final.jobs if job.queue != QUEUE]

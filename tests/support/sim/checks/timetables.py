@@ -12,7 +12,7 @@ from functools import cached_property
 
 from support.sim.checks.timetable_events import QUEUE, Asked, Explained, Handed, Told
 from support.sim.schedules import beats
-from timeball.bench.verify.history import AnyEvent, Delivered, FinalAnswers
+from timeball.bench.verify.history import AnyEvent, Delivered, FinalState
 from timeball.bench.verify.run import Run, instant_ms
 from timeball.client.messages import ExecutionView, JobExplained, Timetable
 from timeball.cluster.state.schema.limits import MAX_LOOKAHEAD_MS
@@ -28,7 +28,7 @@ ADVANCES = ("put", "create", "update")
 class Timetables:
     """The evidence, indexed."""
 
-    def __init__(self, events: list[AnyEvent], final: FinalAnswers, *, skewed: bool) -> None:
+    def __init__(self, events: list[AnyEvent], final: FinalState, *, skewed: bool) -> None:
         self.run = Run(events, final)
         self.skewed = skewed
         self.asked = self.run.of(Asked)
@@ -107,7 +107,7 @@ def _is_doubtful(told: Told | None) -> bool:
     return told is None or told.doubtful
 
 
-def judge_timetables(events: list[AnyEvent], final: FinalAnswers, *, skewed: bool) -> list[str]:
+def judge_timetables(events: list[AnyEvent], final: FinalState, *, skewed: bool) -> list[str]:
     """All that is wrong, each as `rule: subject: detail`."""
     seen = Timetables(events, final, skewed=skewed)
     return [f"{rule}: {told}" for rule, judge in RULES.items() for told in judge(seen)]

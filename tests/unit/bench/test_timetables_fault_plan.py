@@ -10,14 +10,14 @@ import pytest
 
 from timeball.bench.chaos.nemesis import Nemesis, NotRecovered
 from timeball.bench.chaos.plan import KINDS, Fault
-from timeball.bench.timetables.fault_plan import BEFORE_MS, strikes
-from timeball.bench.timetables.reference import PERIODS_MS, ZONES, beats, timetables
+from timeball.bench.timetables.fault_plan import BEFORE_MS, plan_faults
+from timeball.bench.timetables.reference import PERIODS_MS, ZONES, fire_times, timetables
 from timeball.bench.verify.history import (
     AnyEvent,
     FaultHealed,
-    FaultOvercome,
-    FaultStruck,
-    FinalAnswers,
+    FaultInjected,
+    FaultRecovered,
+    FinalState,
     Recorder,
 )
 from timeball.bench.verify.run import Run
@@ -32,7 +32,7 @@ MINUTE = 60_000
 
 def planned(seed: int, minutes: int = 6, **options: Any) -> list[tuple[int, Fault]]:
     chosen = {"spacing_s": 15, "pause_s": 20.0} | options
-    return list(strikes(seed, T0 + 1_234, T0 + minutes * MINUTE + 1, **chosen))
+    return list(plan_faults(seed, T0 + 1_234, T0 + minutes * MINUTE + 1, **chosen))
 
 
 def test_fault_plan_is_reproducible_per_seed_and_differs_between_seeds() -> None:
@@ -51,7 +51,7 @@ def test_faults_alternate_between_just_before_and_exactly_on_each_mark() -> None
 @pytest.mark.parametrize("spacing_s", [5, 10, 15, 20, 30, 60])
 def test_first_two_faults_cover_both_sides_of_a_mark_at_any_start_time(spacing_s: int) -> None:
     for from_ms in range(T0, T0 + 2 * MINUTE, 500):
-        first, second, *_ = strikes(
+        first, second, *_ = plan_faults(
             1, from_ms, from_ms + 3 * MINUTE, spacing_s=spacing_s, pause_s=6.0
         )
         assert (-first[0] % 1000, -second[0] % 1000) == (BEFORE_MS, 0)
@@ -96,9 +96,9 @@ def test_every_bench_timetable_fires_exactly_at_multiples_of_its_period(label: s
 
 
 def test_reference_times_exclude_the_creation_time_and_include_the_end() -> None:
-    assert list(beats("each-second", T0, T0 + 2_000)) == [T0 + 1_000, T0 + 2_000]
-    assert list(beats("each-second", T0 - 1, T0 + 999)) == [T0]
-    assert not beats("each-minute", T0, T0 + MINUTE - 1)
+    assert list(fire_times("each-second", T0, T0 + 2_000)) == [T0 + 1_000, T0 + 2_000]
+    assert list(fire_times("each-second", T0 - 1, T0 + 999)) == [T0]
+    assert not fire_times("each-minute", T0, T0 + MINUTE - 1)
 
 
 class Cluster:
@@ -174,11 +174,11 @@ class Notes:
         self.events.append(event)
 
     def faults(self) -> list[tuple[str, int]]:
-        final = FinalAnswers(asked_us=0, jobs=[], executions=[], nodes=[], expected_nodes=3)
+        final = FinalState(asked_us=0, jobs=[], executions=[], nodes=[], expected_nodes=3)
         run = Run(self.events, final)
-        told = {FaultStruck: "struck", FaultHealed: "healed", FaultOvercome: "overcome"}
+        told = {FaultInjected: "struck", FaultHealed: "healed", FaultRecovered: "overcome"}
         return [
-            (told[type(event)], cast("FaultStruck", event).number)
+            (told[type(event)], cast("FaultInjected", event).number)
             for event in run.events
             if type(event) in told
         ]
@@ -195,7 +195,7 @@ def fault(number: int, kind: str, hold_s: float) -> tuple[int, Fault]:
 async def test_next_fault_does_not_wait_for_a_pause_to_end_and_both_recover() -> None:
     notes = Notes()
     faults = [fault(1, "freeze_leader", 0.05), fault(2, "isolate_leader", 0.0)]
-    await nemesis(Cluster(), Leaders(), notes, print).strike(faults)
+    await nemesis(Cluster(), Leaders(), notes, print).inject_at(faults)
     order = notes.faults()
     assert order[:4] == [("struck", 1), ("struck", 2), ("healed", 2), ("healed", 1)]
     assert sorted(order[4:]) == [("overcome", 1), ("overcome", 2)]
@@ -210,7 +210,7 @@ async def test_fault_is_skipped_while_the_cluster_has_not_recovered() -> None:
         yield fault(2, "freeze_leader", 0.0)  # who leads is told only when 1 is healed
         cluster.ready.set()
 
-    await nemesis(cluster, Leaders(cluster.asked), notes, told.append).strike(faults())
+    await nemesis(cluster, Leaders(cluster.asked), notes, told.append).inject_at(faults())
     assert notes.faults() == [("struck", 1), ("healed", 1), ("overcome", 1)]
     assert told[-1] == "skipping freeze_leader: the cluster has not recovered yet"
 
@@ -218,7 +218,7 @@ async def test_fault_is_skipped_while_the_cluster_has_not_recovered() -> None:
 async def test_fault_whose_time_has_passed_is_skipped() -> None:
     notes, told = Notes(), list[str]()
     early = (T0 - 21, fault(1, "isolate_leader", 0.0)[1])
-    await nemesis(Cluster(), Leaders(), notes, told.append).strike([early])
+    await nemesis(Cluster(), Leaders(), notes, told.append).inject_at([early])
     assert notes.faults() == []
     assert "skipping" in told[-1]
 
@@ -226,9 +226,9 @@ async def test_fault_whose_time_has_passed_is_skipped() -> None:
 async def test_fault_injection_stops_when_the_cluster_does_not_recover(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("timeball.bench.chaos.nemesis.OVERCOME_S", 0.01)
+    monkeypatch.setattr("timeball.bench.chaos.nemesis.RECOVERY_S", 0.01)
     cluster, notes = Cluster(), Notes()
     cluster.ready.clear()
     with pytest.raises(NotRecovered):
-        await nemesis(cluster, Leaders(), notes, print).strike([fault(1, "isolate_leader", 0.0)])
+        await nemesis(cluster, Leaders(), notes, print).inject_at([fault(1, "isolate_leader", 0.0)])
     assert notes.faults() == [("struck", 1), ("healed", 1)]
