@@ -68,7 +68,7 @@ RULES = (
     ),
     Mutant(
         "latest-clock-wins",
-        "Of clocks that disagree, none is followed that a majority has not reached.",
+        "When clocks disagree, the node follows no time that a majority has not reached.",
         f"{VOTE}::cautious_clock",
         "[:quorum][-1]",
         "[0]",
@@ -76,7 +76,7 @@ RULES = (
     ),
     Mutant(
         "reset-clock-wins",
-        "Of clocks that disagree, one far behind the log is not followed.",
+        "When clocks disagree, a clock far behind log time is not followed.",
         f"{VOTE}::cautious_clock",
         "if reached.high_ms >= log_time_ms - MAX_SKEW_MS:",
         "if True:",
@@ -108,7 +108,7 @@ RULES = (
     ),
     Mutant(
         "node-without-a-time-stands",
-        "A node that has compared no clock does not stand for election.",
+        "A node that has compared no clock starts no election.",
         f"{MONITOR}::ClockMonitor.may_campaign",
         "if not self._has_time:",
         "if False:",
@@ -124,7 +124,7 @@ RULES = (
     ),
     Mutant(
         "skewed-node-never-stands",
-        "A node with a wrong clock stands if nobody else wins.",
+        "A node with a wrong clock starts an election if no other node wins.",
         f"{MONITOR}::ClockMonitor.may_campaign",
         "return now - self._leaderless_since >=",
         "return False and now >=",
@@ -132,7 +132,7 @@ RULES = (
     ),
     Mutant(
         "skewed-leader-stays",
-        "A leader with a wrong clock hands over.",
+        "A leader with a wrong clock transfers leadership.",
         f"{MONITOR}::ClockMonitor._hand_over_if_skewed",
         "leadership.hand_over()",
         "pass",
@@ -140,7 +140,7 @@ RULES = (
     ),
     Mutant(
         "skewed-node-takes-over",
-        "A node with a wrong clock refuses a hand-over.",
+        "A node with a wrong clock rejects a leadership transfer.",
         f"{CANDIDACY}::Candidacy.receive",
         "if not self._engine.clocks.fit:",
         "if False:",
@@ -148,7 +148,7 @@ RULES = (
     ),
     Mutant(
         "leadership-goes-to-a-wrong-clock",
-        "A leader does not hand over to a wrong clock.",
+        "A leader does not transfer leadership to a node with a wrong clock.",
         f"{LEADING}::Leadership.hand_over",
         " and engine.clocks.peer_is_fit(peer)",
         "",
@@ -204,7 +204,7 @@ RULES = (
     ),
     Mutant(
         "rewind-changes-a-snapshot",
-        "A snapshot under way keeps the state before the repair.",
+        "A snapshot in progress keeps the state from before the repair.",
         f"{REWIND}::rewind_log_time",
         "store.dump.read_ahead()",
         "pass",
@@ -220,7 +220,7 @@ RULES = (
     ),
     Mutant(
         "rewind-revives-a-replaced-key",
-        "Of two records of one key, the earlier stays over.",
+        "Of two records of one idempotency key, the earlier stays expired.",
         f"{KEYS}::IdempotencyKeys.rewind",
         "now_ms if counts else now_ms - record.window_ms",
         "now_ms",
@@ -228,7 +228,7 @@ RULES = (
     ),
     Mutant(
         "rewind-moves-instants",
-        "A job that was given an instant keeps it.",
+        "A job scheduled for a fixed time keeps that time.",
         f"{REWIND}::_delay_while_ahead",
         " or job.delay_ms == AT_INSTANT",
         "",
@@ -276,7 +276,7 @@ RULES = (
     ),
     Mutant(
         "rewind-trusts-every-ledger-line",
-        "A ledger line that spans skipped times does not stand for runs.",
+        "A timetable history line that spans skipped times does not count as runs.",
         f"{TIMETABLES}::_runs_in_history",
         "if complete and not spans else",
         "if True else",

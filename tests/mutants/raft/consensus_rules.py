@@ -11,7 +11,7 @@ PROGRESS = "cluster/raft/core/progress.py"
 LOG = (
     Mutant(
         "matching-entries-are-cut",
-        "A follower leaves entries alone that it holds with the same term (F7).",
+        "A follower keeps entries that it already holds with the same term (F7).",
         f"{FOLLOWING}::Follower._take",
         "if held == term or index <= log.base_index:",
         "if index <= log.base_index:",
@@ -19,7 +19,7 @@ LOG = (
     ),
     Mutant(
         "conflicting-entries-stay",
-        "A follower cuts its log at the first entry that differs from the leader's (F7).",
+        "A follower truncates its log at the first entry that differs from the leader's (F7).",
         f"{FOLLOWING}::Follower._take",
         "if held == term or index <= log.base_index:",
         "if held is not None or index <= log.base_index:",
@@ -27,7 +27,7 @@ LOG = (
     ),
     Mutant(
         "committed-entries-are-cut",
-        "An entry that differs from a committed one stops the node (F7).",
+        "An entry that conflicts with a committed one halts the node (F7).",
         f"{FOLLOWING}::Follower._take",
         "if index <= engine.commit_index:",
         "if False:",
@@ -35,7 +35,7 @@ LOG = (
     ),
     Mutant(
         "committed-entries-are-refused-quietly",
-        "A place before that differs from a committed one stops the node (F7).",
+        "A previous entry that conflicts with a committed one halts the node (F7).",
         f"{FOLLOWING}::Follower._refusal",
         "if prev <= engine.commit_index:",
         "if False:",
@@ -43,7 +43,7 @@ LOG = (
     ),
     Mutant(
         "place-before-is-not-compared",
-        "Entries are taken only behind an entry that both hold with one term (F7).",
+        "Entries are accepted only if the previous index and term match (F7).",
         f"{FOLLOWING}::Follower._refusal",
         "if held is None or held == message.prev_term:",
         "if True:",
@@ -51,7 +51,7 @@ LOG = (
     ),
     Mutant(
         "success-moves-next-back",
-        "A successful answer never makes the leader send again what was sent (F7).",
+        "A successful reply never makes the leader resend entries (F7).",
         f"{PROGRESS}::FollowerProgress.accepted",
         "self.next = max(self.next, self.match + 1)",
         "self.next = self.match + 1",
@@ -83,7 +83,7 @@ LOG = (
     ),
     Mutant(
         "follower-commits-what-was-not-matched",
-        "A follower commits no further than its log was matched with this leader's (F11a).",
+        "A follower commits only as far as its log matches the current leader's (F11).",
         f"{FOLLOWING}::Follower._on_append",
         "engine.commit(min(message.commit_index, matched))",
         "engine.commit(min(message.commit_index, engine.last_index))",
@@ -91,7 +91,7 @@ LOG = (
     ),
     Mutant(
         "commit-index-is-restored",
-        "After a restart the commit index is learnt anew from the next leader (C1).",
+        "After a restart the commit index is learned from the next leader (C1).",
         f"{ENGINE}::Engine.__init__",
         "self._set_commit_index(storage.position.index)",
         "self._set_commit_index(storage.log.last_index)",
@@ -102,7 +102,7 @@ LOG = (
     ),
     Mutant(
         "several-probes-in-flight",
-        "While the place where logs agree is looked for, one message is in flight (L1).",
+        "Only one message is in flight while the leader probes a follower's log (L1).",
         f"{PROGRESS}::FollowerProgress.may_probe",
         "and not self._awaiting",
         "",
@@ -110,7 +110,7 @@ LOG = (
     ),
     Mutant(
         "old-refusals-move-the-probe",
-        "Only the answer to the probe that is out moves the next one (L1).",
+        "Only the reply to the outstanding probe moves the next probe (L1).",
         f"{PROGRESS}::FollowerProgress.refused",
         "if self.state is PROBING and reply.index != self.next - 1:",
         "if False:",
@@ -118,7 +118,7 @@ LOG = (
     ),
     Mutant(
         "probe-walks-entry-by-entry",
-        "A refusal names the first entry of the term that it found (L1).",
+        "A rejection names the first entry of the conflicting term (L1).",
         f"{FOLLOWING}::Follower._refusal",
         "first = log.first_index_of_term(prev, floor=engine.commit_index)",
         "first = prev",
@@ -137,7 +137,7 @@ LOG = (
 SNAPSHOTS = (
     Mutant(
         "older-snapshot-is-installed",
-        "A snapshot that is not ahead of the state is never installed (F11c).",
+        "A snapshot that is not ahead of the state is never installed (F11).",
         f"{FOLLOWING}::Follower._holds",
         "if message.index <= engine.applied_index:",
         "if False:",
@@ -148,7 +148,7 @@ SNAPSHOTS = (
     ),
     Mutant(
         "snapshot-cuts-what-the-log-holds",
-        "A snapshot of an entry that the log holds cuts nothing behind it (F11c).",
+        "A snapshot of an entry that the log holds truncates no later entry (F11).",
         f"{FOLLOWING}::Follower._holds",
         "return engine.log.term_at(message.index) == message.last_term",
         "return False",
@@ -156,7 +156,7 @@ SNAPSHOTS = (
     ),
     Mutant(
         "log-overtakes-a-snapshot-and-is-undone",
-        "What the log brought while a snapshot was loaded is not undone by it (F11c).",
+        "A snapshot does not undo entries that were applied while it was loading (F11).",
         f"{FOLLOWING}::Follower._install",
         "if self._holds(message) or engine.leadership is not None:",
         "if False:",
@@ -164,7 +164,7 @@ SNAPSHOTS = (
     ),
     Mutant(
         "refused-snapshot-is-acknowledged",
-        "A snapshot that does not verify is not acknowledged (F11b).",
+        "A snapshot that does not verify is not acknowledged (F11).",
         f"{FOLLOWING}::Follower._install",
         "self._answer(peer, message, 0)",
         "self._answer(peer, message, message.size, installed=True)",
@@ -172,7 +172,7 @@ SNAPSHOTS = (
     ),
     Mutant(
         "snapshot-of-another-place-is-installed",
-        "A snapshot is installed only at the place that was told of it (F11b).",
+        "A snapshot is installed only at its announced position (F11).",
         f"{FOLLOWING}::Follower._install",
         "if snapshot.position != SnapshotPosition(message.index, message.last_term):",
         "if False:",
@@ -196,7 +196,7 @@ APPLICATION = (
     ),
     Mutant(
         "end-of-a-leadership-is-not-told",
-        "The end of a leadership is told in the same turn (O1).",
+        "The end of a leadership is announced in the same loop iteration (O1).",
         f"{ENGINE}::Engine.step_down",
         "self._notify(lambda observer: observer.on_leadership(None))",
         "pass",
@@ -204,7 +204,7 @@ APPLICATION = (
     ),
     Mutant(
         "applied-after-the-observers",
-        "Application advances before anyone hears of it, so nothing is applied twice (F10).",
+        "The applied index advances before observers run, so nothing is applied twice (F10).",
         f"{ENGINE}::Engine._apply",
         "            self._set_applied_index(entry.index)\n"
         "            self.snapshotter.grown_bytes += len(entry.data)\n"
@@ -220,7 +220,7 @@ APPLICATION = (
     ),
     Mutant(
         "what-cannot-be-applied-is-skipped",
-        "An entry that the state machine cannot apply stops the node (F10).",
+        "An entry that the state machine cannot apply halts the node (F10).",
         f"{ENGINE}::Engine._apply",
         "if applied.halt is not None:",
         "if False:",
@@ -228,7 +228,7 @@ APPLICATION = (
     ),
     Mutant(
         "verdict-goes-to-another-index",
-        "A proposal is told the verdict of its own entry only (F12).",
+        "A proposal gets only the result of its own entry (F12).",
         f"{COMMIT}::GroupCommit.on_applied",
         "if not self._in_flight or self._in_flight[0].index != index:",
         "if not self._in_flight:",
@@ -236,7 +236,7 @@ APPLICATION = (
     ),
     Mutant(
         "verdict-of-another-term",
-        "An entry of another term in its place never tells a proposal its verdict (F12).",
+        "An entry of another term at the same index never resolves a proposal (F12).",
         f"{COMMIT}::GroupCommit.on_applied",
         'assert written.term == term, "another leader overwrote the log entry"',
         "pass",
@@ -244,7 +244,7 @@ APPLICATION = (
     ),
     Mutant(
         "proposals-outlive-the-leadership",
-        "With the leadership ends every proposal that was made in it (F12).",
+        "The end of a leadership fails every proposal made during it (F12).",
         f"{COMMIT}::GroupCommit.on_leadership",
         'self._fail_all("the leadership was lost")',
         "pass",
@@ -252,7 +252,7 @@ APPLICATION = (
     ),
     Mutant(
         "written-is-called-not-done",
-        "What was written and not yet applied is unknown, never certainly not done (F12).",
+        "A proposal that was written but not applied has an unknown outcome (F12).",
         f"{COMMIT}::GroupCommit._fail_all",
         "OutcomeUnknown(reason)",
         "NotLeader(None)",
@@ -260,7 +260,7 @@ APPLICATION = (
     ),
     Mutant(
         "expired-proposals-are-written",
-        "What waited for too long is never written: its caller may have gone on (F12).",
+        "An expired proposal is never written, because its caller may have moved on (F12).",
         f"{COMMIT}::GroupCommit._take",
         "if proposal.waiter.done():",
         "if False:",
@@ -268,7 +268,7 @@ APPLICATION = (
     ),
     Mutant(
         "heavy-operations-leave-sources-nothing",
-        "However heavy what waits, every other entry has room for what sources bind.",
+        "Every other entry has capacity for sources, however heavy the waiting operations.",
         f"{COMMIT}::GroupCommit._reserve",
         "self._share_exceeded = in_progress_exceeds or new_exceeds",
         "pass",
@@ -276,7 +276,7 @@ APPLICATION = (
     ),
     Mutant(
         "proposals-never-expire",
-        "Each proposal ends by its deadline, whatever becomes of the cluster (F12).",
+        "Each proposal ends by its deadline, whatever happens to the cluster (F12).",
         f"{COMMIT}::GroupCommit._sweep",
         "late = [p for p in written.proposals if p.deadline <= now]",
         "late = []",
@@ -292,7 +292,7 @@ APPLICATION = (
     ),
     Mutant(
         "log-time-before-the-decision",
-        "The leader stamps no entry with an earlier time than what is in it was decided by.",
+        "An entry's log time is never earlier than the time its operations were planned.",
         f"{COMMIT}::GroupCommit.submit",
         "max(self._log_time_ms, as_of_ms)",
         "self._log_time_ms",

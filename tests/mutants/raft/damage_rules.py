@@ -13,7 +13,7 @@ STORAGE = "cluster/raft/storage/storage.py"
 RULES = (
     Mutant(
         "journal-cut-short-is-taken",
-        "A journal that was cut short is refused, wherever it was cut.",
+        "A truncated journal is rejected, wherever it was cut.",
         f"{JOURNAL}::Journal._read_last",
         "if _is_cut_short(rest) and not being_cut:",
         "if False:",
@@ -21,7 +21,7 @@ RULES = (
     ),
     Mutant(
         "claimed-length-is-not-looked-at",
-        "A journal cut within a record is refused, though zeros of its own data end it.",
+        "A journal cut within a record is rejected, even if that record's data ends in zeros.",
         f"{JOURNAL}::_is_cut_short",
         "claimed + MARGIN > len(rest) or",
         "",
@@ -29,7 +29,7 @@ RULES = (
     ),
     Mutant(
         "cut-under-way-looks-like-damage",
-        "A crash while a conflict is cut leaves a log that starts (F7).",
+        "A node can start after a crash during the truncation of a conflict (F7).",
         f"{JOURNAL}::Journal._read_last",
         "truncating_from > 0 and log.last_index < truncating_from",
         "False",
@@ -37,7 +37,7 @@ RULES = (
     ),
     Mutant(
         "cut-under-way-is-not-noted",
-        "That a conflict is being cut is on disk before the cut (F7).",
+        "The intent to truncate a conflict is durable before the truncation (F7).",
         f"{STORAGE}::Storage.truncate_from",
         ", truncating_from=truncating_from",
         "",
@@ -45,7 +45,7 @@ RULES = (
     ),
     Mutant(
         "cut-is-not-finished",
-        "A cut that a crash interrupted is finished at the next start (F7).",
+        "A truncation that a crash interrupted is finished at the next start (F7).",
         f"{STORAGE}::Storage.open",
         "if self.log.base_index < self.metadata.truncating_from <= self.log.last_index:",
         "if False:",
@@ -53,7 +53,7 @@ RULES = (
     ),
     Mutant(
         "cut-is-repeated",
-        "A cut that is over is not repeated at the next start: others have taken that place (F7).",
+        "A finished truncation is not repeated at the next start: new entries follow it (F7).",
         f"{STORAGE}::Storage.write",
         "cut_is_over = 0 < metadata.truncating_from <= durable",
         "cut_is_over = False",
@@ -61,7 +61,7 @@ RULES = (
     ),
     Mutant(
         "end-before-the-mark-is-taken",
-        "A journal that ends before the mark is refused.",
+        "A journal that ends before the acked index is rejected.",
         f"{JOURNAL}::Journal._read_last",
         "if log.last_index < acked_index:",
         "if False:",
@@ -69,7 +69,7 @@ RULES = (
     ),
     Mutant(
         "emptied-segment-is-dropped",
-        "A last segment is dropped as never completed only above the mark.",
+        "An incomplete last segment is dropped only above the acked index.",
         f"{JOURNAL}::Journal._drop_incomplete",
         "if segment.path.name <= segment_name(acked_index):",
         "if False:",
@@ -77,7 +77,7 @@ RULES = (
     ),
     Mutant(
         "missing-journal-is-made-anew",
-        "A journal is made anew only if a snapshot covers all that the mark vouches for.",
+        "A missing journal is recreated only if a snapshot covers the acked index.",
         f"{STORAGE}::Storage._join_journal_to_snapshot",
         "if nothing or position.index < self.metadata.acked_index:",
         "if nothing:",
@@ -85,7 +85,7 @@ RULES = (
     ),
     Mutant(
         "voter-without-a-journal-starts",
-        "A disk with a vote and without a journal is refused.",
+        "A disk with a vote and without a journal is rejected.",
         f"{STORAGE}::Storage._join_journal_to_snapshot",
         "if nothing or position.index < self.metadata.acked_index:",
         "if position.index < self.metadata.acked_index:",
@@ -93,7 +93,7 @@ RULES = (
     ),
     Mutant(
         "mark-is-not-saved",
-        "The mark is saved with every term, vote and standing.",
+        "The acked index is saved with every term, vote and member status.",
         f"{STORAGE}::Storage._save",
         "self._replace(msgspec.structs.replace(metadata, acked_index=self.journal.durable_index))",
         "self._replace(metadata)",
@@ -101,7 +101,7 @@ RULES = (
     ),
     Mutant(
         "unsynced-entries-are-marked",
-        "The mark tells of what is durable only.",
+        "The acked index covers only durable entries.",
         f"{STORAGE}::Storage._save",
         "acked_index=self.journal.durable_index",
         "acked_index=self.log.last_index",
@@ -109,7 +109,7 @@ RULES = (
     ),
     Mutant(
         "new-segment-is-not-marked",
-        "A new segment is marked before what it holds is vouched for.",
+        "A new segment is recorded in the metadata before its entries are acknowledged.",
         f"{STORAGE}::Storage.write",
         "if cut_is_over or metadata.acked_index < self.journal.newest_segment <= durable:",
         "if cut_is_over:",
@@ -117,7 +117,7 @@ RULES = (
     ),
     Mutant(
         "cut-leaves-the-mark",
-        "What is cut is vouched for no more (F7).",
+        "A truncation lowers the acked index (F7).",
         f"{STORAGE}::Storage.truncate_from",
         "mark = min(self.metadata.acked_index, index - 1)",
         "mark = self.metadata.acked_index",
@@ -125,7 +125,7 @@ RULES = (
     ),
     Mutant(
         "cut-leaves-what-may-be-vouched-for",
-        "What may be vouched for falls with a cut (F7).",
+        "A truncation lowers the durable index (F7).",
         f"{STORAGE}::Storage._cut_from",
         "self.durable_index = min(self.durable_index, index - 1)",
         "pass",
@@ -133,7 +133,7 @@ RULES = (
     ),
     Mutant(
         "install-leaves-the-mark",
-        "A snapshot that replaces a longer log lowers the mark first (F11).",
+        "A snapshot that replaces a longer log lowers the acked index first (F11).",
         f"{STORAGE}::Storage.lower_mark",
         "if self.metadata.acked_index > index:",
         "if False:",
@@ -141,7 +141,7 @@ RULES = (
     ),
     Mutant(
         "install-lowers-the-mark-late",
-        "The mark is lowered before the state changes: the last that may find no room.",
+        "The acked index is lowered before the state changes, as the disk may be full.",
         f"{FOLLOWING}::Follower._install",
         "storage.lower_mark(snapshot.position.index)",
         "pass",
@@ -149,7 +149,7 @@ RULES = (
     ),
     Mutant(
         "rest-is-not-marked",
-        "A node that rests remembers how far its log goes.",
+        "An idle node saves its acked index.",
         f"{DISKWATCH}::DiskMonitor._mark",
         "if rests or now",
         "if now",
@@ -157,7 +157,7 @@ RULES = (
     ),
     Mutant(
         "busy-node-is-not-marked",
-        "A node that never rests remembers now and then how far its log goes.",
+        "A busy node saves its acked index periodically.",
         f"{DISKWATCH}::DiskMonitor._mark",
         "if rests or now - self._marked_at >= settings.mark_every_s:",
         "if rests:",
@@ -165,7 +165,7 @@ RULES = (
     ),
     Mutant(
         "stop-is-not-marked",
-        "A node that stops remembers how far its log goes.",
+        "A stopping node saves its acked index.",
         f"{CONSENSUS}::Consensus.stop",
         "self._storage.mark()",
         "pass",
@@ -181,7 +181,7 @@ RULES = (
     ),
     Mutant(
         "no-margin",
-        "Zeros always follow the data: without them a file was cut short.",
+        "Zeros always follow the data, so their absence shows that a file was truncated.",
         f"{PADDED}::PreallocatedFile.lacks",
         "self.end + length + MARGIN",
         "self.end + length",
@@ -189,7 +189,7 @@ RULES = (
     ),
     Mutant(
         "unreadable-snapshot-stops-the-node",
-        "A snapshot that cannot be read is damage: others may stand in for it.",
+        "An unreadable snapshot counts as corrupted, so the node can fall back to another.",
         f"{SNAPSHOTS}::_read",
         "except OSError as error:",
         "except ZeroDivisionError as error:",
@@ -197,7 +197,7 @@ RULES = (
     ),
     Mutant(
         "older-segment-ends-early",
-        "All of a segment that others follow was vouched for.",
+        "A segment that other segments follow must be complete.",
         f"{JOURNAL}::Journal._read_segment",
         "if not _only_zeros(segment.file, segment.end):",
         "if False:",

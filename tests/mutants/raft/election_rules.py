@@ -10,7 +10,7 @@ LEADING = "cluster/raft/core/leader.py"
 TERMS = (
     Mutant(
         "acknowledgement-of-an-older-term-counts",
-        "An acknowledgement of an older term counts for nothing (F6).",
+        "An acknowledgement from an older term is ignored (F6).",
         f"{CANDIDACY}::Candidacy.agree_on_term",
         "            return False\n        if not isinstance(message, PreVoteRequest):",
         '            return type(message).__name__ == "AppendReply"\n'
@@ -22,7 +22,7 @@ TERMS = (
     ),
     Mutant(
         "higher-term-is-ignored",
-        "Who hears of a higher term follows in it (F6).",
+        "A node that sees a higher term becomes a follower in it (F6).",
         f"{CANDIDACY}::Candidacy.agree_on_term",
         "engine.step_down(message.term)",
         "pass",
@@ -30,7 +30,7 @@ TERMS = (
     ),
     Mutant(
         "lower-term-gets-no-answer",
-        "Who asks in an older term is told the newer one (F6).",
+        "A request with an older term gets a reply with the current term (F6).",
         f"{CANDIDACY}::Candidacy.agree_on_term",
         "self._answer_lower_term(peer, message)",
         "pass",
@@ -60,7 +60,7 @@ VOTES = (
     ),
     Mutant(
         "log-of-a-candidate-is-not-looked-at",
-        "Nobody votes for a candidate whose log is behind its own (F8).",
+        "No node votes for a candidate whose log is behind its own (F8).",
         f"{ELECTIONS}::log_is_current",
         "return (last_term, last_index) >= (own_term, own_index)",
         "return True",
@@ -71,7 +71,7 @@ VOTES = (
     ),
     Mutant(
         "longer-log-of-an-older-term-wins",
-        "Of two logs the one with the later last term is ahead, however long the other is (F8).",
+        "The log with the later last term is more up to date, whatever the lengths (F8).",
         f"{ELECTIONS}::log_is_current",
         "return (last_term, last_index) >= (own_term, own_index)",
         "return last_index >= own_index",
@@ -82,7 +82,7 @@ VOTES = (
     ),
     Mutant(
         "strangers-votes-count",
-        "The vote of a stranger does not count (F8).",
+        "A vote from a non-member does not count (F8).",
         f"{ELECTIONS}::Ballot.grant",
         "if voter in self._voters:",
         "if True:",
@@ -90,7 +90,7 @@ VOTES = (
     ),
     Mutant(
         "repeated-votes-count",
-        "A member's vote counts once, however often it is heard (F8).",
+        "A member's vote counts once, however often it is received (F8).",
         f"{ELECTIONS}::Ballot.won",
         "return len(self._granted)",
         "self._heard = getattr(self, '_heard', 0) + 1\n        return self._heard",
@@ -106,7 +106,7 @@ VOTES = (
     ),
     Mutant(
         "no-pre-vote",
-        "Who hears no leader asks whether it could win before it raises the term (F8).",
+        "A node without a leader runs a pre-vote before it raises the term (F8).",
         f"{CANDIDACY}::Candidacy._start_pre_vote",
         "        self._count()\n        self._ask()",
         "        self._campaign()",
@@ -114,7 +114,7 @@ VOTES = (
     ),
     Mutant(
         "leader-may-be-disturbed",
-        "Who hears a leader helps nobody to replace it (F8).",
+        "A node with a live leader grants no vote to replace it (F8).",
         f"{ENGINE}::Engine.has_live_leader",
         "return self.timer.hears_leader(now)",
         "return False",
@@ -125,7 +125,7 @@ VOTES = (
     ),
     Mutant(
         "anyone-may-hand-over",
-        "Only the leader may ask a follower to stand for election at once (F8).",
+        "Only the leader may ask a follower to start an election at once (F8).",
         f"{CANDIDACY}::Candidacy.receive",
         "if peer == self._engine.leader and votes:",
         "if votes:",
@@ -133,7 +133,7 @@ VOTES = (
     ),
     Mutant(
         "cut-off-leader-stays",
-        "A leader that no majority answers steps down (F8).",
+        "A leader without replies from a majority steps down (F8).",
         f"{LEADING}::Leadership.tick",
         "if not self.has_quorum(now):",
         "if False:",
@@ -141,7 +141,7 @@ VOTES = (
     ),
     Mutant(
         "two-leaders-of-a-term-go-on",
-        "A leader that meets another of its own term stops itself.",
+        "A leader that meets another leader of its own term halts.",
         f"{ENGINE}::Engine.follow",
         "if self.leadership is not None:",
         "if False:",
@@ -149,7 +149,7 @@ VOTES = (
     ),
     Mutant(
         "stalled-node-stands-at-once",
-        "A node that was stalled reads what is waiting before its deadline counts (T1).",
+        "A stalled node reads waiting messages before its election timeout counts (T1).",
         f"{ELECTIONS}::ElectionTimer.due",
         "if late and not self._excused:",
         "if False:",
@@ -160,7 +160,7 @@ VOTES = (
     ),
     Mutant(
         "broken-link-counts-for-long",
-        "A follower whose link is broken counts for a shorter time (F8).",
+        "A follower with a broken link counts toward the quorum for a shorter time (F8).",
         f"{LEADING}::Leadership.has_quorum",
         "settings.leader_fallback_s if linked else settings.broken_link_max_s",
         "settings.leader_fallback_s",

@@ -14,7 +14,7 @@ OUTLASTS = "test_snapshot_transfer_that_outlasts_newer_snapshots_continues_with_
 RULES = (
     Mutant(
         "chunks-ignore-the-window",
-        "Snapshot chunks are sent only while the window has room.",
+        "Snapshot chunks are sent only while the window has capacity.",
         f"{LEADING}._send_chunks",
         " and window.has_room",
         "",
@@ -22,7 +22,7 @@ RULES = (
     ),
     Mutant(
         "entries-ignore-the-window",
-        "Entries are sent only while the window has room.",
+        "Entries are sent only while the window has capacity.",
         f"{PROGRESS}.may_replicate",
         " and self.window.has_room",
         "",
@@ -54,7 +54,7 @@ RULES = (
     ),
     Mutant(
         "transfer-starts-over",
-        "What a follower has from an earlier connection is not sent again.",
+        "Data that a follower has from an earlier connection is not resent.",
         f"{PROGRESS}.snapshot_advanced",
         "max(self.snapshot_sent, received)",
         "self.snapshot_sent",

@@ -10,7 +10,7 @@ STORAGE = "cluster/raft/storage/storage.py"
 RULES = (
     Mutant(
         "unsynced-entries-are-shed",
-        "Memory lets go of an entry only once the journal holds it durably.",
+        "An entry is evicted from memory only once it is durable in the journal.",
         f"{ENTRY}::MemoryLog.shed",
         "min(durable_index - self._held, len(self._entries))",
         "len(self._entries)",
@@ -34,7 +34,7 @@ RULES = (
     ),
     Mutant(
         "held-index-stays-at-a-cut",
-        "What memory holds is judged anew when the log is cut below it.",
+        "A truncation below the cached entries resets the start of the cache.",
         f"{ENTRY}::MemoryLog.truncate_from",
         "self._held = min(self._held, index - 1)",
         "pass",
@@ -42,7 +42,7 @@ RULES = (
     ),
     Mutant(
         "last-index-stays-at-a-cut",
-        "Terms of a log that is cut go with its entries.",
+        "A truncation removes the terms of the truncated entries.",
         f"{ENTRY}::MemoryLog.truncate_from",
         "while self._run_starts[-1] >= index:",
         "while False:",
@@ -50,7 +50,7 @@ RULES = (
     ),
     Mutant(
         "offsets-stay-at-a-cut",
-        "Where records lay is forgotten when they are cut.",
+        "A truncation removes the offsets of the truncated records.",
         f"{JOURNAL}::_Segment.cut",
         "del self.offsets[position:]",
         "pass",
@@ -58,7 +58,7 @@ RULES = (
     ),
     Mutant(
         "read-ahead-survives-a-cut",
-        "What was read ahead is dropped when the log is cut: others take its place.",
+        "A truncation drops the read-ahead buffer, because new entries replace it.",
         f"{STORAGE}::Storage._cut_from",
         "self._ahead.clear()",
         "pass",
@@ -66,7 +66,7 @@ RULES = (
     ),
     Mutant(
         "record-of-another-place-is-read",
-        "A sound record of another place is never taken for the one that was looked for.",
+        "A valid record with another index is never returned for the requested one.",
         f"{JOURNAL}::_read_record",
         "found_index != index or ",
         "",
@@ -74,7 +74,7 @@ RULES = (
     ),
     Mutant(
         "read-gives-nothing-for-a-bad-record",
-        "A record that was durable and is bad is told as damage, not as the end of the log.",
+        "A bad record that was durable is reported as corruption, not as the end of the log.",
         f"{JOURNAL}::_Segment.read",
         "if not entries:",
         "if False:",
@@ -85,7 +85,7 @@ RULES = (
     ),
     Mutant(
         "unreadable-disk-is-no-damage",
-        "A disk that cannot read a record counts as damage: the rest can be served.",
+        "A read error counts as corruption of that record, so the rest can be served.",
         f"{JOURNAL}::_Segment.read",
         "except OSError as error:",
         "except ZeroDivisionError as error:",
@@ -93,7 +93,7 @@ RULES = (
     ),
     Mutant(
         "damaged-segment-is-appended-to",
-        "A segment that has shown damage gets no further record: it must be able to go as a whole.",
+        "A corrupted segment gets no more records, so that it can be deleted as a whole.",
         f"{JOURNAL}::Journal.write",
         "segment.corrupted or segment.end",
         "segment.end",
@@ -101,7 +101,7 @@ RULES = (
     ),
     Mutant(
         "segment-without-records-is-followed",
-        "A segment without records is filled before another begins: two would have one name.",
+        "An empty segment is reused before another begins: both would have the same name.",
         f"{JOURNAL}::Journal.write",
         "if segment.offsets and (",
         "if (",
@@ -109,7 +109,7 @@ RULES = (
     ),
     Mutant(
         "read-of-the-journal-is-unbounded",
-        "One read of the journal is bounded: the loop waits for it.",
+        "Each journal read is bounded, because it blocks the event loop.",
         f"{STORAGE}::Storage.entries_from",
         "min(max_bytes, _READ_BYTES)",
         "max_bytes",
@@ -117,7 +117,7 @@ RULES = (
     ),
     Mutant(
         "many-reads-in-a-turn",
-        "A follower that lags has one piece of the journal read in a turn.",
+        "One part of the journal is read per loop iteration for a lagging follower.",
         f"{LEADING}::Leadership._replicate",
         "if not in_memory:",
         "if False:",
@@ -125,7 +125,7 @@ RULES = (
     ),
     Mutant(
         "damage-to-apply-goes-on",
-        "A node that cannot read what it has to apply stops itself.",
+        "A node that cannot read an entry that it must apply halts.",
         f"{STORAGE}::Storage.entry",
         "except Corrupted as corruption:",
         "except ZeroDivisionError as corruption:",
@@ -133,7 +133,7 @@ RULES = (
     ),
     Mutant(
         "leader-does-without-what-nobody-applied",
-        "A leader stops itself at damage in an entry that it has not applied.",
+        "A leader halts on corruption in an entry that it has not applied.",
         f"{LEADING}::Leadership._replace_with_snapshot",
         "if index > engine.applied_index:",
         "if False:",
@@ -141,7 +141,7 @@ RULES = (
     ),
     Mutant(
         "damage-brings-no-snapshot",
-        "A snapshot takes the place of what the journal cannot give back.",
+        "A snapshot replaces entries that the journal cannot return.",
         f"{LEADING}::Leadership._replace_with_snapshot",
         "engine.snapshotter.begin(again=True)",
         "pass",
@@ -149,7 +149,7 @@ RULES = (
     ),
     Mutant(
         "damage-is-read-again",
-        "What the journal cannot give back counts as gone from the log.",
+        "Entries that the journal cannot return are treated as compacted.",
         f"{LEADING}::Leadership._replace_with_snapshot",
         "engine.log.forget_to(index)",
         "pass",
@@ -157,7 +157,7 @@ RULES = (
     ),
     Mutant(
         "damaged-segment-is-kept-for-the-fallback",
-        "A damaged segment goes with the first snapshot that covers it, fallback or not.",
+        "The first snapshot that covers a corrupted segment deletes it, despite the fallback.",
         f"{STORAGE}::Storage.adopt",
         "position.index if self.journal.corrupted else self.snapshots.previous_index()",
         "self.snapshots.previous_index()",
@@ -165,7 +165,7 @@ RULES = (
     ),
     Mutant(
         "log-begins-before-its-journal",
-        "The log does not reach back behind the journal that has to give it back.",
+        "The log does not start before the journal that backs it.",
         f"{STORAGE}::Storage.adopt",
         "self.log.forget_to(min(self.journal.first_index - 1, self.log.held_index))",
         "pass",

@@ -13,7 +13,7 @@ TRANSPORT = "cluster/raft/transport/tcp.py"
 RULES = (
     Mutant(
         "joining-disk-votes",
-        "A disk without a vote grants none, and no pre-vote.",
+        "A joining node grants neither votes nor pre-votes.",
         f"{CANDIDACY}::Candidacy._would_vote",
         "return engine.membership.votes and log_is_current(",
         "return log_is_current(",
@@ -21,7 +21,7 @@ RULES = (
     ),
     Mutant(
         "joining-disk-stands",
-        "A disk without a vote never stands for election.",
+        "A joining node never starts an election.",
         f"{CANDIDACY}::Candidacy.tick",
         "if engine.membership.votes:",
         "if True:",
@@ -29,7 +29,7 @@ RULES = (
     ),
     Mutant(
         "joining-disk-takes-over",
-        "A disk without a vote does not stand when it is asked to, either.",
+        "A joining node rejects a leadership transfer.",
         f"{CANDIDACY}::Candidacy.receive",
         "votes = self._engine.membership.votes and not",
         "votes = not",
@@ -37,7 +37,7 @@ RULES = (
     ),
     Mutant(
         "joining-disk-commits",
-        "What a disk without a vote holds commits nothing.",
+        "Entries on a joining node do not count toward a commit.",
         f"{LEADING}::Leadership.count",
         "progress.match if progress.votes else 0",
         "progress.match",
@@ -45,7 +45,7 @@ RULES = (
     ),
     Mutant(
         "joining-disk-makes-a-majority",
-        "A disk without a vote keeps no leader in office and confirms no read.",
+        "A joining node counts toward neither the leader's quorum nor a read.",
         f"{LEADING}::Leadership.majority",
         "progress.votes and counts(peer)",
         "counts(peer)",
@@ -53,7 +53,7 @@ RULES = (
     ),
     Mutant(
         "leadership-goes-to-a-joining-disk",
-        "Leadership is not handed to a disk without a vote.",
+        "Leadership is not transferred to a joining node.",
         f"{LEADING}::Leadership.hand_over",
         "ready = progress.votes and progress",
         "ready = progress",
@@ -61,7 +61,7 @@ RULES = (
     ),
     Mutant(
         "joining-disk-calls-itself-a-voter",
-        "Each answer tells whether the disk that gives it counts.",
+        "Each reply says whether its sender is a voter.",
         f"{MEMBERSHIP}::Membership.append_reply",
         "(self._storage.metadata.incarnation, self.votes,",
         "(self._storage.metadata.incarnation, True,",
@@ -69,7 +69,7 @@ RULES = (
     ),
     Mutant(
         "majority-founds",
-        "A cluster is founded by all its members, not by a majority.",
+        "Bootstrap requires all members, not a majority.",
         f"{MEMBERSHIP}::Membership._try_bootstrap",
         "agreed = all(\n"
         "            peer in self._seen and self._seen[peer].founders == founders\n"
@@ -82,7 +82,7 @@ RULES = (
     ),
     Mutant(
         "founders-need-not-agree",
-        "Who founds a cluster has heard from all that they see the same disks.",
+        "Bootstrap requires all members to report the same disk ids.",
         f"{MEMBERSHIP}::Membership._try_bootstrap",
         "self._seen[peer].founders == founders",
         "True",
@@ -90,7 +90,7 @@ RULES = (
     ),
     Mutant(
         "founded-with-a-disk-that-was-used",
-        "Only blank disks found a cluster.",
+        "Only blank disks bootstrap a cluster.",
         f"{MEMBERSHIP}::Membership._founders",
         "seen.standing == BLANK and ",
         "",
@@ -98,7 +98,7 @@ RULES = (
     ),
     Mutant(
         "joining-disk-founds",
-        "A disk that has met a leader founds no cluster.",
+        "A disk that has met a leader bootstraps no cluster.",
         f"{MEMBERSHIP}::Membership._try_bootstrap",
         "own.standing == BLANK and complete",
         "complete",
@@ -106,7 +106,7 @@ RULES = (
     ),
     Mutant(
         "word-of-the-gone-counts",
-        "The word of a member that is connected no more does not count for a founding.",
+        "The report of a disconnected member does not count for a bootstrap.",
         f"{MEMBERSHIP}::Membership.disconnected",
         "self._seen.pop(peer, None)",
         "pass",
@@ -114,7 +114,7 @@ RULES = (
     ),
     Mutant(
         "metadata-counts-before-it-is-durable",
-        "Term, vote and standing count only once they are durable.",
+        "Term, vote and member status take effect only once they are durable.",
         f"{STORAGE}::Storage._replace",
         "self._metadata_store.save(metadata)\n        self.metadata = metadata",
         "self.metadata = metadata\n        self._metadata_store.save(metadata)",
@@ -122,7 +122,7 @@ RULES = (
     ),
     Mutant(
         "founders-name-makes-a-voter",
-        "A founder is known by its disk, not by its name.",
+        "A founder is identified by its disk id, not by its name.",
         f"{MEMBERSHIP}::Membership._learn",
         "founders.get(own.node) == own.incarnation",
         "own.node in founders",
@@ -130,7 +130,7 @@ RULES = (
     ),
     Mutant(
         "foundings-mix",
-        "A disk of one founding takes nothing from another founding.",
+        "A disk of one bootstrap accepts nothing from another.",
         f"{MEMBERSHIP}::Membership._learn",
         "if own.standing != BLANK and own.founders and own.founders != founders:",
         "if False:",
@@ -138,7 +138,7 @@ RULES = (
     ),
     Mutant(
         "disk-that-met-a-voter-is-blank",
-        "A blank disk that meets a voter, and is no founder, is blank no more.",
+        "A blank disk that meets a voter, and is not a founder, becomes joining.",
         f"{MEMBERSHIP}::Membership._learn",
         "self._storage.save_status(JOINING, founders)",
         "pass",
@@ -146,7 +146,7 @@ RULES = (
     ),
     Mutant(
         "disk-that-met-a-leader-is-blank",
-        "A disk that has met a leader is blank no more.",
+        "A blank disk that meets a leader becomes joining.",
         f"{MEMBERSHIP}::Membership.follow",
         "self._storage.save_status(JOINING, {})",
         "pass",
@@ -170,7 +170,7 @@ RULES = (
     ),
     Mutant(
         "admission-without-the-log",
-        "A disk takes its vote only once it holds durably what it must.",
+        "A disk becomes a voter only once it holds its catch-up entry durably.",
         f"{MEMBERSHIP}::Membership.admitted",
         "mine and held and",
         "mine and",
@@ -178,7 +178,7 @@ RULES = (
     ),
     Mutant(
         "admission-counts-what-is-unsynced",
-        "What is not synced yet does not count as held at an admission.",
+        "Unsynced entries do not count for an admission.",
         f"{MEMBERSHIP}::Membership.admitted",
         "self._storage.durable_index",
         "self._storage.log.last_index",
@@ -186,7 +186,7 @@ RULES = (
     ),
     Mutant(
         "no-entry-to-catch-up-to",
-        "A joining disk has to hold an entry that was written after it came.",
+        "A joining disk must hold an entry that was written after it arrived.",
         f"{LEADING}::Leadership._recognise",
         'progress.join_index = self._write(b"")',
         "progress.join_index = engine.last_index",
@@ -210,7 +210,7 @@ RULES = (
     ),
     Mutant(
         "next-disk-inherits-the-entry",
-        "Each new disk has an entry of its own to catch up to.",
+        "Each new disk has its own catch-up entry.",
         f"{PROGRESS}::FollowerProgress.recognise",
         "self.incarnation, self.votes, self.join_index = incarnation, votes, None",
         "self.incarnation, self.votes = incarnation, votes",
@@ -218,7 +218,7 @@ RULES = (
     ),
     Mutant(
         "former-disk-is-heard",
-        "Late answers of a former disk count for nothing.",
+        "Late replies from a replaced disk are ignored.",
         f"{PROGRESS}::FollowerProgress.recognise",
         "        if incarnation in self._gone:\n            return False\n",
         "",
@@ -226,7 +226,7 @@ RULES = (
     ),
     Mutant(
         "new-disk-inherits-acknowledgements",
-        "What its former disk acknowledged does not count for a new one.",
+        "A new disk does not inherit the acknowledgements of the disk that it replaces.",
         f"{PROGRESS}::FollowerProgress.recognise",
         "self.restart(next_index)",
         "pass",
@@ -234,7 +234,7 @@ RULES = (
     ),
     Mutant(
         "former-disk-votes-again",
-        "A former disk does not come back with its vote after its successor got one.",
+        "A replaced disk cannot vote again once its successor is a voter.",
         f"{PROGRESS}::FollowerProgress.returned",
         "if not (votes and self.votes):",
         "if True:",
@@ -250,7 +250,7 @@ RULES = (
     ),
     Mutant(
         "disown-allows-the-old-number",
-        "A vote is given up only with a new number of the disk.",
+        "A vote is given up only together with a change of the disk id.",
         f"{STORAGE}::Storage.give_up_vote",
         "assert incarnation != self.metadata.incarnation",
         "pass",
@@ -258,7 +258,7 @@ RULES = (
     ),
     Mutant(
         "disk-gets-another-number-at-each-start",
-        "A disk keeps its number for life.",
+        "A disk keeps its id across restarts.",
         f"{STORAGE}::Storage.identify",
         "if self.metadata.incarnation == 0:",
         "if True:",
@@ -266,7 +266,7 @@ RULES = (
     ),
     Mutant(
         "recovery-from-a-disk-without-a-vote",
-        "A cluster is not founded anew from a disk that had no vote.",
+        "A new cluster is not forced from a disk that was not a voter.",
         f"{RECOVERY}::recover_from_survivor",
         "if before.standing != VOTER:",
         "if False:",
@@ -274,7 +274,7 @@ RULES = (
     ),
     Mutant(
         "recovery-over-what-is-there",
-        "A cluster is not founded anew over what a folder holds.",
+        "Forcing a new cluster never overwrites a non-empty directory.",
         f"{RECOVERY}::_check_empty",
         "if held:",
         "if False:",
@@ -282,7 +282,7 @@ RULES = (
     ),
     Mutant(
         "recovery-keeps-the-founding",
-        "A cluster founded anew has new disks for all members.",
+        "A forced new cluster has new disk ids for all members.",
         f"{RECOVERY}::recover_from_survivor",
         "incarnation=founders[name], founders=founders,",
         "incarnation=before.incarnation, founders=before.founders,",
@@ -290,7 +290,7 @@ RULES = (
     ),
     Mutant(
         "recovery-keeps-the-term",
-        "A cluster founded anew begins in a later term.",
+        "A forced new cluster begins in a later term.",
         f"{RECOVERY}::recover_from_survivor",
         "term=before.term + 1",
         "term=before.term",
@@ -322,7 +322,7 @@ RULES = (
     ),
     Mutant(
         "foundings-meet",
-        "Disks of two foundings do not talk to each other.",
+        "Disks of two bootstraps do not connect to each other.",
         f"{TRANSPORT}::TcpNetwork.check_hello",
         "not foundings_agree(self._founding(), hello.founding):",
         "False:",

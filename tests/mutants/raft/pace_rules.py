@@ -21,7 +21,7 @@ RULES = (
     ),
     Mutant(
         "leader-never-syncs",
-        "A busy leader syncs now and then.",
+        "A busy leader syncs periodically.",
         f"{SYNCING}.tick",
         "self.catch_up()",
         "pass",
@@ -45,7 +45,7 @@ RULES = (
     ),
     Mutant(
         "unsynced-bytes-pile-up",
-        "What one sync has to write is bounded.",
+        "The amount of unsynced data is bounded.",
         f"{SYNCING}.written",
         "+= size",
         "= size",
@@ -69,7 +69,7 @@ RULES = (
     ),
     Mutant(
         "former-leader-stays-unsynced",
-        "Who leads no more syncs what was left.",
+        "A leader that steps down syncs its remaining entries.",
         f"{LEADING}.close",
         "self._sync_policy.catch_up()",
         "pass",
@@ -85,7 +85,7 @@ RULES = (
     ),
     Mutant(
         "snapshot-ahead-of-a-full-journal",
-        "No snapshot is published that the journal could not stand in for.",
+        "No snapshot is published ahead of the durable journal.",
         SNAPSHOT,
         "raise DiskFull",
         "DiskFull",
@@ -93,7 +93,7 @@ RULES = (
     ),
     Mutant(
         "rest-puts-off-the-sync",
-        "A resting leader wakes up for its periodic sync.",
+        "An idle leader wakes up for its periodic sync.",
         f"{LEADING}.rest_until",
         "self._sync_policy.due_at()",
         'float("inf")',
@@ -101,7 +101,7 @@ RULES = (
     ),
     Mutant(
         "rest-uses-up-the-excuse",
-        "A follower's planned rest does not count as a stall.",
+        "A follower's planned sleep does not count as a stall.",
         "cluster/raft/core/election.py::ElectionTimer.rest",
         "now + rest_s - settings.tick_s",
         "now",
@@ -109,7 +109,7 @@ RULES = (
     ),
     Mutant(
         "rest-passes-the-deadline",
-        "A follower does not rest past its election timeout.",
+        "A follower does not sleep past its election timeout.",
         "cluster/raft/core/election.py::ElectionTimer.rest",
         "now + rest_s + settings.tick_s >= self.deadline",
         "False",

@@ -8,7 +8,7 @@ TRANSPORT = "cluster/raft/transport/tcp.py"
 RULES = (
     Mutant(
         "proofs-are-not-checked",
-        "Only who knows the cluster's secret is a member (F5).",
+        "A peer must prove that it knows the cluster's secret (F5).",
         f"{HANDSHAKE}::Transcript.check",
         "if not hmac.compare_digest(self.proof(role).mac, proof.mac):",
         "if False:",
@@ -19,7 +19,7 @@ RULES = (
     ),
     Mutant(
         "strangers-may-say-who-they-are",
-        "Only a name of the list of members is let in (F5).",
+        "Only a peer whose name is in the member list is admitted (F5).",
         f"{TRANSPORT}::TcpNetwork.check_hello",
         "if hello.receiver != self.name or hello.sender not in self._connections:",
         "if False:",
@@ -27,7 +27,7 @@ RULES = (
     ),
     Mutant(
         "strangers-may-fill-memory",
-        "Before it has proved itself, nobody may announce a long frame (F5).",
+        "An unauthenticated peer may not announce a long frame (F5).",
         f"{TRANSPORT}::Connection._take_frames",
         "if length > (limit if self.peer is not None else MAX_HANDSHAKE_FRAME):",
         "if length > limit:",
@@ -35,7 +35,7 @@ RULES = (
     ),
     Mutant(
         "crowd-keeps-members-out",
-        "A crowd of strangers that say nothing keeps no member out.",
+        "Idle unauthenticated connections do not lock out a member.",
         f"{TRANSPORT}::TcpNetwork.admit",
         "                waiting[0].abort()\n"
         "                del self._unauthenticated[waiting[0]]\n",
@@ -44,7 +44,7 @@ RULES = (
     ),
     Mutant(
         "strangers-without-number",
-        "Connections that have not proved themselves are bounded in number.",
+        "The number of unauthenticated connections is bounded.",
         f"{TRANSPORT}::TcpNetwork.admit",
         "if len(waiting) >= self.settings.max_unauthenticated:",
         "if False:",
@@ -52,7 +52,7 @@ RULES = (
     ),
     Mutant(
         "frames-are-not-checked",
-        "A frame that is forged, repeated or damaged ends the connection (F5).",
+        "A forged, replayed or corrupted frame closes the connection (F5).",
         f"{TRANSPORT}::Connection._on_frame",
         "if not secrets.compare_digest(self._receive_mac.next(body), content[:MAC_BYTES]):",
         "if False:",

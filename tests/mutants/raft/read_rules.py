@@ -11,7 +11,7 @@ ROUNDS = "cluster/raft/core/read_index.py"
 RULES = (
     Mutant(
         "index-before-the-barrier",
-        "A new leader tells no index before its barrier is applied.",
+        "A new leader returns no read index before its barrier is applied.",
         f"{ROUNDS}::ReadIndex.begin",
         " or not self._leadership.announced",
         "",
@@ -19,7 +19,7 @@ RULES = (
     ),
     Mutant(
         "rounds-share-a-number",
-        "Each round has its own number: earlier answers say nothing of it.",
+        "Each round has its own number, so earlier replies do not count for it.",
         f"{ROUNDS}::ReadIndex.begin",
         "self.number += 1",
         "pass",
@@ -27,7 +27,7 @@ RULES = (
     ),
     Mutant(
         "answers-of-the-round-before-count",
-        "Only answers to messages that were sent in a round, or after it, count for it.",
+        "Only replies to messages sent during or after a round count for it.",
         f"{ROUNDS}::ReadIndex._has_answered",
         ">= self.number",
         ">= self.number - 1",
@@ -35,7 +35,7 @@ RULES = (
     ),
     Mutant(
         "index-of-an-earlier-round",
-        "A round tells the commit index of its own beginning.",
+        "A round returns the commit index at its start.",
         f"{ROUNDS}::ReadIndex.begin",
         "self._index = self._engine.commit_index",
         "self._index = self._index or self._engine.commit_index",
@@ -43,7 +43,7 @@ RULES = (
     ),
     Mutant(
         "reads-join-the-round-under-way",
-        "What comes during a round waits for the next.",
+        "A read that arrives during a round waits for the next.",
         f"{ROUNDS}::ReadIndex.join",
         "self._waiting[member] = number",
         "(self._in_flight or self._waiting)[member] = number",
@@ -51,7 +51,7 @@ RULES = (
     ),
     Mutant(
         "repeated-question-takes-another-round",
-        "A question that is repeated during its round is answered by it.",
+        "A request that is repeated during its round is served by that round.",
         f"{ROUNDS}::ReadIndex.join",
         "if self._in_flight.get(member) != number:",
         "if True:",
@@ -59,7 +59,7 @@ RULES = (
     ),
     Mutant(
         "round-needs-no-majority",
-        "A round is over only when a majority has answered.",
+        "A round ends only when a majority has replied.",
         f"{ROUNDS}::ReadIndex._conclude",
         "if not self._in_flight or not self._leadership.majority(self._has_answered):",
         "if not self._in_flight:",
@@ -67,7 +67,7 @@ RULES = (
     ),
     Mutant(
         "rounds-wait-for-heartbeats",
-        "A round asks at once.",
+        "A round sends its messages at once.",
         f"{ROUNDS}::ReadIndex.begin",
         "self._leadership.beat_all()",
         "pass",
@@ -75,7 +75,7 @@ RULES = (
     ),
     Mutant(
         "next-round-does-not-begin",
-        "A round that is over lets the next begin.",
+        "A finished round starts the next.",
         f"{ROUNDS}::ReadIndex._conclude",
         "        self.begin()\n",
         "        pass\n",
@@ -91,7 +91,7 @@ RULES = (
     ),
     Mutant(
         "entries-carry-an-old-round",
-        "Entries that are put together once carry the latest round.",
+        "An append that is shared between followers carries the latest round.",
         f"{LEADING}::Leadership._entries_from",
         "engine.commit_index, self.read_index.number)",
         "engine.commit_index, 0)",
@@ -99,7 +99,7 @@ RULES = (
     ),
     Mutant(
         "answers-are-not-heard",
-        "Every answer of a follower counts for rounds.",
+        "Every reply from a follower counts for rounds.",
         f"{LEADING}::Leadership._on_append_reply",
         "self.read_index.heard(peer, reply.round)",
         "pass",
@@ -107,7 +107,7 @@ RULES = (
     ),
     Mutant(
         "acknowledgement-repeats-no-round",
-        "An acknowledgement repeats the latest round that it answers.",
+        "An acknowledgement echoes the latest round.",
         f"{FOLLOWING}::Follower._acknowledge",
         "pending.round = max(pending.round, round_number)",
         "pending.round = 1",
@@ -115,7 +115,7 @@ RULES = (
     ),
     Mutant(
         "each-life-asks-by-the-same-number",
-        "A node takes no answer to its former life for one to its own.",
+        "A node ignores replies to requests that it sent before a restart.",
         f"{ENGINE}::Engine.__init__",
         "rng.getrandbits(48)",
         "0",
@@ -123,7 +123,7 @@ RULES = (
     ),
     Mutant(
         "answer-to-an-earlier-question-counts",
-        "Only the answer to the question under way counts.",
+        "Only the reply to the read index request in flight counts.",
         f"{READING}::ReadWaiters._on_answer",
         "if number != self._number:",
         "if False:",
@@ -131,7 +131,7 @@ RULES = (
     ),
     Mutant(
         "questions-share-a-number",
-        "Each question has its own number.",
+        "Each read index request has its own number.",
         f"{READING}::ReadWaiters._ask",
         "self._number += 1",
         "pass",
@@ -139,7 +139,7 @@ RULES = (
     ),
     Mutant(
         "index-of-the-leader-is-ignored",
-        "A strong read waits for what the leader told.",
+        "A strong read waits for the leader's read index.",
         f"{READING}::ReadWaiters._on_answer",
         "read.index = max(read.index, index)",
         "pass",
@@ -147,7 +147,7 @@ RULES = (
     ),
     Mutant(
         "named-index-is-forgotten",
-        "A strong read waits for the index that it names, too.",
+        "A strong read also waits for its minimum index.",
         f"{READING}::ReadWaiters._on_answer",
         "read.index = max(read.index, index)",
         "read.index = index",
@@ -155,7 +155,7 @@ RULES = (
     ),
     Mutant(
         "reads-do-not-wait-until-applied",
-        "A read is answered only once this node has applied what it needs.",
+        "A read is served only once this node has applied the index that it needs.",
         f"{READING}::ReadWaiters.applied",
         "if read.index <= applied:",
         "if True:",
@@ -163,7 +163,7 @@ RULES = (
     ),
     Mutant(
         "unconfirmed-reads-are-answered",
-        "A read that nobody confirmed is never answered.",
+        "An unconfirmed strong read is never served.",
         f"{READING}::ReadWaiters.applied",
         "not read.confirmed or waiter.done()",
         "waiter.done()",
@@ -171,7 +171,7 @@ RULES = (
     ),
     Mutant(
         "deposed-leader-lets-reads-wait",
-        "With a leadership end the reads that it was to confirm.",
+        "The end of a leadership fails the reads that it was to confirm.",
         f"{ENGINE}::Engine.step_down",
         'self.read_waiters.lost("this node is no longer the leader")',
         "pass",
@@ -179,7 +179,7 @@ RULES = (
     ),
     Mutant(
         "next-question-waits-until-the-last-is-applied",
-        "The next question is asked as soon as the last is answered.",
+        "The next read index request is sent as soon as the last has a reply.",
         f"{READING}::ReadWaiters._on_answer",
         "self._ask_soon()",
         "pass",
@@ -187,7 +187,7 @@ RULES = (
     ),
     Mutant(
         "lost-question-is-not-repeated",
-        "A question or an answer that was lost is made up for.",
+        "A lost read index request or reply is retried.",
         f"{READING}::ReadWaiters.tick",
         "self._send()",
         "pass",
@@ -203,7 +203,7 @@ RULES = (
     ),
     Mutant(
         "reads-without-number",
-        "Reads that wait are bounded in number.",
+        "The number of waiting reads is bounded.",
         f"{READING}::ReadWaiters.wait",
         "elif len(self._reads) >= engine.settings.max_waiting_reads:",
         "elif False:",
@@ -211,7 +211,7 @@ RULES = (
     ),
     Mutant(
         "stopped-node-lets-reads-wait",
-        "A node that has stopped itself lets nobody wait.",
+        "A halted node fails all waiting reads.",
         f"{ENGINE}::Engine.halt",
         "self.read_waiters.end()",
         "pass",
@@ -219,7 +219,7 @@ RULES = (
     ),
     Mutant(
         "read-after-the-stop-waits",
-        "Who comes after a node has stopped itself is refused at once.",
+        "A read on a halted node is rejected at once.",
         f"{READING}::ReadWaiters.wait",
         "if engine.halted is not None:",
         "if False:",
@@ -227,7 +227,7 @@ RULES = (
     ),
     Mutant(
         "earlier-release-is-asked",
-        "A leader of a release without strong reads is not asked.",
+        "A leader of a release without strong reads gets no read index request.",
         f"{READING}::ReadWaiters._send",
         "elif not self.leader_answers:",
         "elif False:",
@@ -235,7 +235,7 @@ RULES = (
     ),
     Mutant(
         "installed-snapshot-answers-nobody",
-        "Who waits for what a snapshot covers is answered when it is installed.",
+        "An installed snapshot wakes the reads that wait for an index that it covers.",
         f"{ENGINE}::Engine.install",
         "self.read_waiters.applied()",
         "pass",

@@ -16,7 +16,7 @@ STORAGE = "cluster/raft/storage/storage.py"
 RULES = (
     Mutant(
         "zeros-without-room-stay",
-        "Zeros that are not durable are taken away again.",
+        "Preallocated zeros that are not durable are removed again.",
         f"{PADDED}::PreallocatedFile.reserve",
         "self._file.truncate(size)",
         "pass",
@@ -24,7 +24,7 @@ RULES = (
     ),
     Mutant(
         "part-of-a-batch-stays",
-        "A batch that was written in part is written over, all of it.",
+        "A partially written batch is overwritten completely.",
         f"{PADDED}::PreallocatedFile.append",
         "data + bytes(self._dirty_end - end)",
         "data",
@@ -32,7 +32,7 @@ RULES = (
     ),
     Mutant(
         "failed-sync-of-data-is-no-room",
-        "A sync of data that fails stops the node, whatever the reason: ENOSPC too.",
+        "A failed data sync halts the node, whatever the error, ENOSPC included.",
         f"{PADDED}::PreallocatedFile.sync",
         "self._file.sync()",
         "with raising_disk_full():\n            self._file.sync()",
@@ -40,7 +40,7 @@ RULES = (
     ),
     Mutant(
         "new-segment-without-room-stays",
-        "A new segment that finds no room leaves no file.",
+        "A new segment that hits a full disk leaves no file.",
         f"{JOURNAL}::Journal._start_segment",
         "self._disk.remove(path)",
         "pass",
@@ -48,7 +48,7 @@ RULES = (
     ),
     Mutant(
         "vote-without-room-stops-the-node",
-        "A vote that finds no room is not given, and nobody stops.",
+        "A vote that hits a full disk is not granted, and the node does not halt.",
         f"{METADATA}::MetadataStore.save",
         "with raising_disk_full():",
         "if True:",
@@ -59,7 +59,7 @@ RULES = (
     ),
     Mutant(
         "vote-is-taken-before-it-is-durable",
-        "Without room neither term nor vote is taken.",
+        "On a full disk neither the term nor the vote changes.",
         f"{ENGINE}::Engine.save_term",
         "        self.storage.save_vote(term, vote)\n        self._set_term(term, vote)",
         "        self._set_term(term, vote)\n        self.storage.save_vote(term, vote)",
@@ -67,7 +67,7 @@ RULES = (
     ),
     Mutant(
         "full-disk-stops-the-node",
-        "A write that meets a full disk changes nothing, and nobody stops.",
+        "A write that hits a full disk changes nothing, and the node does not halt.",
         f"{ENGINE}::_FailStopGuard.__exit__",
         "if isinstance(error, DiskFull):",
         "if False:",
@@ -75,7 +75,7 @@ RULES = (
     ),
     Mutant(
         "leader-counts-what-waits-for-its-mark",
-        "A leader counts itself only up to what may be vouched for.",
+        "A leader counts itself only up to the entries that its metadata covers.",
         f"{LEADING}::Leadership.count",
         "engine.storage.durable_index",
         "engine.storage.journal.durable_index",
@@ -83,7 +83,7 @@ RULES = (
     ),
     Mutant(
         "follower-acks-what-waits-for-its-mark",
-        "A follower acknowledges only what may be vouched for.",
+        "A follower acknowledges only entries that its metadata covers.",
         f"{STORAGE}::Storage.unsynced",
         "self.durable_index < self.log.last_index",
         "self.journal.durable_index < self.log.last_index",
@@ -91,7 +91,7 @@ RULES = (
     ),
     Mutant(
         "full-follower-acknowledges",
-        "A full follower takes no entries and acknowledges nothing.",
+        "A follower with a full disk accepts and acknowledges no entries.",
         f"{FOLLOWING}::Follower._on_append",
         "if engine.space.full:",
         "if False:",
@@ -99,7 +99,7 @@ RULES = (
     ),
     Mutant(
         "full-follower-is-silent",
-        "A full follower says that it is alive: its leader stays.",
+        "A follower with a full disk still replies, so its leader keeps the quorum.",
         f"{FOLLOWING}::Follower._on_append",
         "engine.send(peer, engine.membership.append_reply(False, 0, 0, 0, message.round))",
         "pass",
@@ -110,7 +110,7 @@ RULES = (
     ),
     Mutant(
         "full-follower-takes-a-snapshot",
-        "A full follower takes no piece of a snapshot.",
+        "A follower with a full disk accepts no snapshot chunk.",
         f"{FOLLOWING}::Follower._on_chunk",
         "        if engine.space.full:\n            self._drop_incoming()\n            return\n",
         "",
@@ -118,7 +118,7 @@ RULES = (
     ),
     Mutant(
         "pieces-without-room-stay",
-        "Pieces of a snapshot that found no room are dropped: they take what is sought.",
+        "Snapshot chunks that hit a full disk are deleted to free their space.",
         f"{FOLLOWING}::Follower._on_chunk",
         "        except DiskFull:\n            self._drop_incoming()\n",
         "        except DiskFull:\n",
@@ -126,7 +126,7 @@ RULES = (
     ),
     Mutant(
         "full-node-grants-pre-votes",
-        "A full node promises no vote: it could not be made durable.",
+        "A node with a full disk grants no pre-vote, because it could not save the vote.",
         f"{CANDIDACY}::Candidacy._on_pre_vote_request",
         "and not engine.space.full",
         "and True",
@@ -134,7 +134,7 @@ RULES = (
     ),
     Mutant(
         "low-node-stands",
-        "A node under the mark does not stand for election.",
+        "A node low on disk starts no election.",
         f"{CANDIDACY}::Candidacy._start_pre_vote",
         "if engine.space.low:",
         "if False:",
@@ -142,7 +142,7 @@ RULES = (
     ),
     Mutant(
         "low-node-takes-over",
-        "A node under the mark does not stand when it is asked to, either.",
+        "A node low on disk rejects a leadership transfer.",
         f"{CANDIDACY}::Candidacy.receive",
         "and not self._engine.space.low",
         "",
@@ -150,7 +150,7 @@ RULES = (
     ),
     Mutant(
         "low-leader-writes",
-        "A leader under the mark refuses writes.",
+        "A leader low on disk rejects writes.",
         f"{ENGINE}::Engine.append",
         "if self.leadership is not None and self.space.low:",
         "if False:",
@@ -158,7 +158,7 @@ RULES = (
     ),
     Mutant(
         "low-leader-stays",
-        "A leader under the mark gives its leadership away.",
+        "A leader low on disk gives up its leadership.",
         f"{DISKWATCH}::DiskMonitor.tick",
         "if space.low and engine.leadership is not None:",
         "if False:",
@@ -169,7 +169,7 @@ RULES = (
     ),
     Mutant(
         "low-leader-hands-nothing-over",
-        "A leader under the mark hands over to a follower that holds everything.",
+        "A leader low on disk transfers leadership to an up-to-date follower.",
         f"{DISKWATCH}::DiskMonitor._hand_over_leadership",
         "engine.leadership.hand_over()",
         "pass",
@@ -177,7 +177,7 @@ RULES = (
     ),
     Mutant(
         "low-leader-waits-for-ever",
-        "A leader under the mark that can hand over to nobody steps down in time.",
+        "A leader low on disk that finds no successor steps down in time.",
         f"{DISKWATCH}::DiskMonitor._hand_over_leadership",
         "if self.space.full or now >= self._lead_until:",
         "if self.space.full:",
@@ -185,7 +185,7 @@ RULES = (
     ),
     Mutant(
         "full-leader-hands-over-first",
-        "A full leader steps down at once.",
+        "A leader with a full disk steps down at once.",
         f"{DISKWATCH}::DiskMonitor._hand_over_leadership",
         "if self.space.full or now",
         "if now",
@@ -193,7 +193,7 @@ RULES = (
     ),
     Mutant(
         "told-room-ends-full",
-        "After a write that found no room only one that does ends it.",
+        "After a write hits a full disk, only a successful write clears that state.",
         f"{SPACE}::DiskSpace._judge",
         "if self.refused or self._under",
         "if self._under",
@@ -204,7 +204,7 @@ RULES = (
     ),
     Mutant(
         "nothing-is-tried",
-        "A node whose write found no room tries whether there is some.",
+        "A node whose write hit a full disk probes for free space.",
         f"{DISKWATCH}::DiskMonitor.tick",
         "self._probe()",
         "pass",
@@ -212,7 +212,7 @@ RULES = (
     ),
     Mutant(
         "trial-writes-nothing",
-        "The trial whether there is room is a write.",
+        "The probe for free space is a write.",
         f"{DISKWATCH}::DiskMonitor._probe",
         "self._engine.storage.probe()",
         "pass",
@@ -220,7 +220,7 @@ RULES = (
     ),
     Mutant(
         "room-wavers",
-        "The marks to come back lie above those to go.",
+        "The thresholds for recovery are higher than those for low and full.",
         f"{SPACE}::DiskSpace._under",
         "(_RETURN_SHARE if already else 1)",
         "1",
@@ -228,7 +228,7 @@ RULES = (
     ),
     Mutant(
         "batch-is-not-tried-again",
-        "What found no room is written once there is some.",
+        "A batch that hit a full disk is written once space is freed.",
         f"{DISKWATCH}::DiskMonitor._log_change",
         "engine.journal_sync.sync_soon()",
         "pass",
@@ -236,7 +236,7 @@ RULES = (
     ),
     Mutant(
         "snapshot-is-not-tried-again",
-        "A snapshot that found no room is made up for.",
+        "A snapshot that hit a full disk is retried.",
         f"{DISKWATCH}::DiskMonitor._log_change",
         "engine.snapshotter.try_again()",
         "pass",

@@ -50,7 +50,7 @@ RULES = (
     ),
     Mutant(
         "new-segment-has-no-durable-name",
-        "The directory is synced when a segment is made, or its entries go with its name (F1).",
+        "The directory is synced when a segment is created, or a crash could lose it (F1).",
         f"{JOURNAL}::Journal._start_segment",
         "self._disk.sync_directory(self._directory)",
         "pass",
@@ -58,7 +58,7 @@ RULES = (
     ),
     Mutant(
         "cut-of-the-journal-is-not-synced",
-        "What was cut from the journal does not come back after a loss of power (F7).",
+        "Truncated entries do not come back after a power loss (F7).",
         f"{PADDED}::PreallocatedFile.cut",
         "self._file.sync()",
         "pass",
@@ -66,7 +66,7 @@ RULES = (
     ),
     Mutant(
         "failed-disk-goes-on",
-        "An error in a turn stops the node: nothing is acknowledged after a failed sync (F1).",
+        "An error in a loop iteration halts the node, so a failed sync is never acknowledged (F1).",
         "cluster/raft/core/engine.py::_FailStopGuard.__exit__",
         'self._engine.halt(f"{type(error).__name__}: {error}")',
         "pass",
@@ -77,7 +77,7 @@ RULES = (
     ),
     Mutant(
         "vote-is-not-stored",
-        "Term and vote are on disk before a vote leaves (F1).",
+        "Term and vote are on disk before a vote is sent (F1).",
         "cluster/raft/storage/storage.py::Storage._replace",
         "self._metadata_store.save(metadata)",
         "pass",
@@ -96,7 +96,7 @@ RULES = (
     ),
     Mutant(
         "metadata-has-no-durable-name",
-        "The directory is synced before a vote may be spoken of.",
+        "The directory is synced before a vote is sent.",
         f"{METADATA}::MetadataStore.save",
         "self._disk.sync_directory(self._directory)",
         "pass",
@@ -104,7 +104,7 @@ RULES = (
     ),
     Mutant(
         "damaged-record-is-replayed",
-        "A record whose checksum does not match is never taken into the log (F4).",
+        "A record with a wrong checksum is never loaded into the log (F4).",
         f"{JOURNAL}::_read_record",
         "if crc32(memoryview(raw)[offset + 4 : end]) != crc:",
         "if False:",
@@ -112,7 +112,7 @@ RULES = (
     ),
     Mutant(
         "vouched-record-is-cut",
-        "A bad record with a later batch behind it was vouched for: refuse to start.",
+        "A bad record before a later batch was acknowledged, so the node refuses to start.",
         f"{JOURNAL}::Journal._read_last",
         "if _later_batch(rest, 0, log.last_index + 1) is not None:",
         "if False:",
@@ -120,7 +120,7 @@ RULES = (
     ),
     Mutant(
         "torn-tail-stays",
-        "A torn tail is cut before anything is written behind it.",
+        "A torn tail is truncated before anything is written after it.",
         f"{JOURNAL}::Journal._read_last",
         "file.blank(segment.end)",
         "pass",
@@ -137,7 +137,7 @@ RULES = (
     ),
     Mutant(
         "journal-does-not-reach-back-to-the-fallback",
-        "The journal keeps what follows the older snapshot, which stands in for the newer.",
+        "The journal keeps the entries after the older snapshot, which is the fallback.",
         "cluster/raft/storage/storage.py::Storage.adopt",
         "self.snapshots.previous_index()",
         "position.index",
@@ -145,7 +145,7 @@ RULES = (
     ),
     Mutant(
         "snapshot-is-renamed-unsynced",
-        "A snapshot's content is durable before its name is (F11d).",
+        "A snapshot's content is durable before its name is (F11).",
         f"{SNAPSHOTS}::SnapshotStore.publish",
         "writing.sync()",
         "pass",
@@ -164,7 +164,7 @@ RULES = (
     ),
     Mutant(
         "damaged-snapshot-is-loaded",
-        "A chunk of a snapshot whose checksum does not match is damage.",
+        "A snapshot chunk with a wrong checksum is corruption.",
         f"{SNAPSHOTS}::_read_chunks",
         "or crc32(data, crc32(head[:4])) != crc",
         "",
@@ -172,7 +172,7 @@ RULES = (
     ),
     Mutant(
         "received-snapshot-is-not-synced",
-        "A received snapshot is durable before it is acknowledged (F11b).",
+        "A received snapshot is durable before it is acknowledged (F11).",
         f"{SNAPSHOTS}::SnapshotStore.incoming_sync",
         "self._incoming.sync()",
         "pass",

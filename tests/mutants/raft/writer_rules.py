@@ -26,7 +26,7 @@ RULES = (
     ),
     Mutant(
         "writer-failure-is-passed-over",
-        "A sync that failed is never repeated.",
+        "A failed sync is never retried.",
         f"{STORAGE}.wait",
         "raise error",
         "pass",
@@ -34,7 +34,7 @@ RULES = (
     ),
     Mutant(
         "writer-vouches-before-the-mark",
-        "The loop may read the durable index at any step of the work.",
+        "The event loop may read the durable index at any step of the writer's work.",
         f"{STORAGE}.write",
         "cut_is_over = 0",
         "self.durable_index = durable; cut_is_over = 0",
@@ -42,7 +42,7 @@ RULES = (
     ),
     Mutant(
         "writer-drops-what-came-meanwhile",
-        "What is appended during a sync is in the next batch.",
+        "Entries appended during a sync go into the next batch.",
         "cluster/raft/storage/journal.py::Journal.write",
         "[: len(entries)]",
         "[:]",
@@ -50,7 +50,7 @@ RULES = (
     ),
     Mutant(
         "writer-leaves-the-rest-unacknowledged",
-        "What a sync did not cover is acknowledged after the next.",
+        "Entries that a sync did not cover are acknowledged after the next.",
         DURABLE,
         "self._pending = pending\n",
         "pass\n",
@@ -58,7 +58,7 @@ RULES = (
     ),
     Mutant(
         "writer-has-old-news-told",
-        "A part is acknowledged only if it is more than before.",
+        "A partial sync is acknowledged only if it advances the durable index.",
         DURABLE,
         "index <= pending.durable",
         "False",
@@ -66,7 +66,7 @@ RULES = (
     ),
     Mutant(
         "writer-does-not-go-on",
-        "What was asked for meanwhile is begun when the disk is free.",
+        "Work requested during a sync starts when the disk is free.",
         f"{FLUSHING}._ended",
         "self._schedule()",
         "pass",
@@ -74,7 +74,7 @@ RULES = (
     ),
     Mutant(
         "writer-leaves-all-in-memory",
-        "What the writer has made durable may leave memory.",
+        "Entries that the writer has made durable may be evicted from memory.",
         f"{FLUSHING}._ended",
         "storage.log.shed(storage.durable_index)",
         "pass",
@@ -82,7 +82,7 @@ RULES = (
     ),
     Mutant(
         "writer-may-hang-for-ever",
-        "A node does not go on for long without its disk.",
+        "A node does not keep running for long while its disk is stalled.",
         f"{FLUSHING}.tick",
         "self._storage.wait()",
         "pass",
