@@ -1,4 +1,4 @@
-"""A safety rule and how it is taken out of the source: the form of all entries of the table."""
+"""Defines `Mutant`: a safety rule, and the patch that removes it from the source."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 
 class Mutant(NamedTuple):
-    """One rule of the source, with what is left of it when it is removed."""
+    """One safety rule, the patch that removes it, and the tests that must notice."""
 
     name: str
     rule: str
@@ -19,19 +19,19 @@ class Mutant(NamedTuple):
     place: str
     """File and function, `cluster/raft/core/engine.py::Engine.append`."""
     old: str
-    """Stands exactly once in that function."""
+    """The text to replace. It must occur exactly once in that function."""
     new: str
     tests: Sequence[str]
-    """Functions of the test suite: each of them must fail without the rule."""
+    """Names of test functions. Each must fail without the rule."""
     hangs: bool = False
-    """Whether not to end in time counts as failure."""
+    """Whether a timeout counts as a failure of the tests."""
 
     @property
     def file(self) -> str:
         return self.place.partition("::")[0]
 
     def applied_to(self, source: str) -> str:
-        """The source without the rule; ValueError when it does not stand where it is said to."""
+        """Return the source without the rule. Raises ValueError if the patch does not apply."""
         function = self.place.partition("::")[2]
         first, last = _lines_of(source, function)
         lines = source.splitlines(keepends=True)
@@ -45,7 +45,7 @@ class Mutant(NamedTuple):
         return mutated
 
     def node_ids(self, root: Path) -> list[str]:
-        """What pytest calls its tests; ValueError for a name that is no test, or several."""
+        """Return the tests' pytest node ids. Raises ValueError for a missing or ambiguous name."""
         places = _tests_of(root)
         for test in self.tests:
             if len(places.get(test, ())) != 1:
@@ -54,7 +54,7 @@ class Mutant(NamedTuple):
 
 
 def _lines_of(source: str, function: str) -> tuple[int, int]:
-    """Where a function stands, as a slice of the lines."""
+    """Return a function's range of lines, as slice bounds."""
     node = function_in(_parsed(source), function)
     assert node.end_lineno is not None
     return node.lineno - 1, node.end_lineno
@@ -88,7 +88,7 @@ def _child(node: ast.AST, name: str) -> ast.AST:
 
 @cache
 def _tests_of(root: Path) -> dict[str, list[str]]:
-    """The files of each test function."""
+    """Map each test name to the files that define it."""
     places: dict[str, list[str]] = {}
     for path in sorted((root / "tests").rglob("test_*.py")):
         for name in re.findall(r"^(?:async )?def (test_\w+)\(", path.read_text("utf-8"), re.M):

@@ -1,11 +1,11 @@
-"""Remove each safety rule in turn, in a copy of the source, and see that its tests fail.
+"""Removes each safety rule in turn, in a copy of the source, and checks that its tests fail.
 
-    PYTHONPATH=tests python tests/mutants/run.py [--only WORD ...] [--jobs N] [--limit-s S]
+Usage: `PYTHONPATH=tests python tests/mutants/run.py [--only WORD ...] [--jobs N] [--limit-s S]`
 
-First the tests must pass as the source is. A mutant is caught when each of its tests fails: one
-that passes, a run that breaks before its tests (a module that cannot be imported), or one that
-does not end in time is no proof, unless the entry says that it hangs. Neither is a failure with
-NameError, AttributeError or ImportError: that patch is broken. Exits 1 unless all are caught.
+The tests must first pass on the unchanged source. A mutant is caught when each of its tests fails.
+A run that fails before its tests start (a module that cannot be imported) proves nothing. Neither
+does a timeout, unless the mutant is marked `hangs`, nor a NameError, AttributeError or ImportError,
+which means that the patch is broken. Exits with 1 unless all mutants are caught.
 """
 
 from __future__ import annotations
@@ -33,14 +33,14 @@ from mutants.table import MUTANTS
 ROOT = Path(__file__).resolve().parents[2]
 LAYERS = ("client", "wheel", "cluster", "bench")
 MEMORY_BYTES = 4 * 1024**3
-"""What a run may take: a mutant that never ends must not take the machine with it."""
+"""Memory limit of a run, so that a runaway mutant cannot exhaust the machine."""
 
 
 class Run(NamedTuple):
-    """How a run of some tests ended."""
+    """The result of one pytest run."""
 
     code: int | None
-    """The exit code of pytest; None when it did not end in time."""
+    """The exit code of pytest, or None after a timeout."""
     failed: frozenset[str]
     """Test functions that failed."""
     said: str
@@ -49,12 +49,12 @@ class Run(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """What became of a mutant."""
+    """The result for one mutant."""
 
     mutant: Mutant
     caught: bool
     why: str
-    """Which tests failed, or what speaks against the proof."""
+    """The tests that failed, or the reason why the mutant was not caught."""
     took_s: float
 
 
@@ -80,7 +80,7 @@ class Copy:
             "timeball.bench.pytest_plugin",
             "PYTHONPATH": f"{packages.parent}{os.pathsep}{self.root / 'tests'}",
             "PYTHONSAFEPATH": "1",
-            "COLUMNS": "1000",  # names of tests are told whole
+            "COLUMNS": "1000",  # so that test names are not truncated
         }
         self._second = int(time.time())
         self._check_imports()
@@ -94,7 +94,7 @@ class Copy:
             raise RuntimeError(f"not the copy is imported, but {told}")
 
     def test(self, node_ids: Sequence[str], limit_s: float) -> Run:
-        """Run tests here."""
+        """Run tests in this copy."""
         options = ["-q", "--tb=no", "-rfE", "-p", "no:cacheprovider"]
         options += ["--timeout=0", "--hypothesis-profile=ci"]  # the same examples each time
         self._stale_names.write_text("")
@@ -121,12 +121,12 @@ class Copy:
         return [*reported, *re.findall(failures, output, re.MULTILINE)]
 
     def mutated(self, mutant: Mutant) -> str:
-        """The module of a rule, without it."""
+        """Return the source of the mutant's module, without the rule."""
         source = mutant.applied_to((self.root / mutant.file).read_text("utf-8"))
         return broken_patch.watched(source, mutant.place.partition("::")[2])
 
     def judge(self, mutant: Mutant, mutated: str, limit_s: float) -> Outcome:
-        """Run the tests of a rule with `mutated` as its module, and put the real one back."""
+        """Run a mutant's tests with `mutated` as its module, then restore the original."""
         path = self.root / mutant.file
         source = path.read_text("utf-8")
         began = time.monotonic()
@@ -139,15 +139,17 @@ class Copy:
         return Outcome(mutant, caught, why, time.monotonic() - began)
 
     def _write(self, path: Path, source: str) -> None:
-        """Change a module. Python tells a source from the cached one by its size and its second:
-        each gets a second of its own."""
+        """Write a module with a distinct mtime.
+
+        Python validates cached bytecode by the source's size and its mtime in whole seconds.
+        """
         path.write_text(source, "utf-8")
         self._second += 1
         os.utime(path, (self._second, self._second))
 
 
 def verdict(mutant: Mutant, run: Run) -> tuple[bool, str]:
-    """Whether the run proves that the rule is tested, and what speaks for or against it."""
+    """Return whether the run caught the mutant, and the evidence or the reason why not."""
     if run.stale_names:
         return False, f"the patch is broken: {run.stale_names[0]}"
     if run.code is None:
@@ -164,7 +166,7 @@ def verdict(mutant: Mutant, run: Run) -> tuple[bool, str]:
 def judge_all(
     mutants: Sequence[Mutant], copies: Sequence[Copy], limit_s: float
 ) -> Iterable[Outcome]:
-    """The outcomes, in order, as they come; RuntimeError if a test fails as things are."""
+    """Yield the outcomes in order. Raises RuntimeError if a test fails without a mutation."""
     idle: queue.Queue[Copy] = queue.Queue()
     for copy in copies:
         idle.put(copy)
@@ -180,18 +182,18 @@ def judge_all(
     run = copies[0].test(node_ids, limit_s * 10)
     if run.code != 0:
         raise RuntimeError(f"the tests must pass before a rule is removed:\n{run.said}")
-    # Here and not in the pool: `ast.parse` of Python 3.11 counts its depth in one place for all
-    # threads, and raises SystemError when two of them meet in it.
+    # Parse here, not in the pool: in Python 3.11 `ast.parse` shares its depth counter between
+    # threads, and raises SystemError when two of them run it at once.
     modules = [copies[0].mutated(mutant) for mutant in mutants]
     pool = ThreadPoolExecutor(len(copies))
     try:
         yield from pool.map(judge, mutants, modules)
     finally:
-        pool.shutdown(cancel_futures=True)  # who interrupts waits for the runs under way only
+        pool.shutdown(cancel_futures=True)  # an interrupt waits only for the runs in progress
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """The command line; the exit code."""
+    """Run the command line, and return the exit code."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument(
         "--only", nargs="*", default=[""], help="mutants whose name or place holds one of these"

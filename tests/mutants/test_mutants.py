@@ -1,4 +1,4 @@
-"""The table of safety rules fits the source, and the runner can tell a caught mutant from others.
+"""Every mutant applies to the source, and the runner classifies outcomes correctly.
 
 `make mutants` runs all of it; here one mutant of each kind of outcome is enough.
 """

@@ -1,9 +1,8 @@
-"""What a leader does for each execution: `make cost`. Options: `--help`.
+"""Measures the leader's cost per execution: `make cost`. See `--help` for options.
 
-One process holds a leader without sockets, disk and followers, in virtual time, under the load of
-`timeball bench fire-lag`. What it takes is told in processor time, and with `--instructions` in
-instructions, counted by valgrind: those hardly differ from run to run, whatever else the machine
-does.
+One process runs a leader without sockets, disk or followers, in virtual time, under the load of
+`timeball bench fire-lag`. The cost is reported as CPU time, and with `--instructions` as an
+instruction count from valgrind, which barely varies with other load on the machine.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ HEAD_END = b"\r\n\r\n"
 
 
 def make_leader(wall_clock_ms: Callable[[], int]) -> Node:
-    """A node that leads alone, with the settings of a real one."""
+    """Build a single-node leader with production settings."""
     settings = Settings(
         path=Path("leader"),
         name="leader",
@@ -60,7 +59,7 @@ def make_leader(wall_clock_ms: Callable[[], int]) -> Node:
 
 
 class Line(asyncio.Transport):
-    """A load generator's line, and the transport of the node's end of it."""
+    """A load generator's connection, which also acts as the node's transport."""
 
     repeats = internal_errors = 0
 
@@ -81,7 +80,7 @@ class Line(asyncio.Transport):
         asyncio.get_running_loop().call_soon(self._connection.data_received, request)
 
     def write(self, data: Any) -> None:
-        """The whole answer."""
+        """Receive a complete response."""
         status = int(data[len("HTTP/1.1 ") :][:3])
         assert status in (200, 201), data[:200]
         then, self._then = self._then, None
@@ -96,7 +95,7 @@ class Line(asyncio.Transport):
 
 
 class Load(msgspec.Struct):
-    """What a leader is put under: `rate` a second, `batch` of them in a POST and in a claim."""
+    """A load: `rate` jobs a second, in batches of `batch` per create and per claim."""
 
     name: str
     rate: int
@@ -104,7 +103,7 @@ class Load(msgspec.Struct):
     executions_per_claim: int
     short: int
     long: int
-    """Executions of the two runs whose difference leaves out what a run takes as such."""
+    """Sizes of two runs. Their difference excludes the fixed cost of a run."""
 
 
 LOADS = {
@@ -118,7 +117,7 @@ LOADS = {
 
 
 async def run(load: Load, executions: int) -> float:
-    """Put so many executions through a leader; processor time in µs for each."""
+    """Run executions through a leader, and return the CPU time in µs for each."""
     virtual = VirtualTime(START_MS, patience_s=5.0)
     node = make_leader(lambda: virtual.now_ms)
     await node.group.consensus.start()
@@ -149,7 +148,7 @@ async def run(load: Load, executions: int) -> float:
 
 
 def count_instructions(load: Load, executions: int) -> int:
-    """How many instructions a process takes that does no more than that."""
+    """Return the instruction count of a process that runs only this load."""
     command = ["valgrind", "--tool=cachegrind", "--cache-sim=no", "--cachegrind-out-file=/dev/null"]
     program = [sys.executable, __file__, "--load", load.name, "--executions", str(executions)]
     told = subprocess.run(

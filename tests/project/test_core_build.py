@@ -1,5 +1,7 @@
-"""What is compiled ahead of time is what runs, is of today, and holds nothing that would change its
-meaning by it (docs/decisions/0022)."""
+"""The compiled modules are current, are the ones that run, and avoid unsafe constructs.
+
+mypyc changes the meaning of some constructs (docs/decisions/0022).
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,7 @@ from timeball.wheel import timing_wheel
 
 ROOT = Path(cluster.__file__).resolve().parents[1]
 EAGER = {"all", "any", "dict", "frozenset", "list", "max", "min", "set", "sorted", "sum", "tuple"}
-"""What reads all of a generator expression, or stops reading where nothing shows it."""
+"""Functions that consume a whole generator expression, or stop early without effect."""
 
 
 def module_of(source: Path) -> ModuleType:
@@ -28,14 +30,14 @@ def module_of(source: Path) -> ModuleType:
 
 
 def compiled_beside(source: Path) -> list[Path]:
-    """What lies compiled beside a source, and would be imported in its place."""
+    """Return the extension modules that would be imported in place of a source file."""
     stem = ROOT / source.with_suffix("")
     beside = [stem.with_name(stem.name + suffix) for suffix in EXTENSION_SUFFIXES]
     return [path for path in beside if path.exists()]
 
 
 def shared_code() -> list[Path]:
-    """The library that holds the code of all compiled modules; each only leads to it."""
+    """Return the shared library with the code of all compiled modules."""
     return [
         path for suffix in EXTENSION_SUFFIXES for path in (ROOT / "wheel").glob(f"*__mypyc{suffix}")
     ]
@@ -76,7 +78,7 @@ def test_compiled_module_is_imported_instead_of_its_source(compiled_modules: lis
         (expected,) = compiled_beside(source) or [ROOT / source]
         assert found is not None
         assert Path(str(found.origin)).resolve() == expected
-        # What it says of its folder is made up, when it was another module that loaded it.
+        # The directory in `__file__` is unreliable if another compiled module loaded it.
         assert Path(str(module.__file__)).name == expected.name
 
 
@@ -96,7 +98,7 @@ def test_running_core_matches_the_requested_compile_setting() -> None:
 def test_compiled_modules_have_no_lazily_consumed_generator_expression(
     compiled_modules: list[Path],
 ) -> None:
-    """Compiled it is a list: all of it is computed where it stands, and kept."""
+    """mypyc evaluates a generator expression eagerly, as a list."""
     lazy = [
         f"{source}:{node.lineno}: {ast.unparse(node)}"
         for source in compiled_modules
@@ -137,8 +139,10 @@ rest = (lazy for lazy in ones)
 
 
 def test_compiled_modules_do_not_await_inside_an_except_block(compiled_modules: list[Path]) -> None:
-    """A compiled coroutine has no error of its own that is handled: while it waits, all that runs
-    in the loop would seem to handle it."""
+    """A compiled coroutine has no exception state of its own.
+
+    While it waits in an `except` block, all other code on the loop would see its exception.
+    """
     found = [
         f"{source}:{line}"
         for source in compiled_modules
@@ -173,7 +177,7 @@ async def work():
 
 
 def test_compiled_modules_define_no_msgspec_struct(compiled_modules: list[Path]) -> None:
-    """It would lose what its class says of itself in keywords, such as `array_like`."""
+    """A compiled struct would lose its class keywords, such as `array_like`."""
     structs = [
         (module.__name__, name)
         for module in map(module_of, compiled_modules)
@@ -186,18 +190,18 @@ def test_compiled_modules_define_no_msgspec_struct(compiled_modules: list[Path])
 
 
 def test_executable_modules_are_not_compiled(compiled_modules: list[Path]) -> None:
-    """`python -m` finds no code in what is compiled."""
+    """`python -m` cannot run a compiled module."""
     programs = [source for source in compiled_modules if "__main__" in (ROOT / source).read_text()]
     assert programs == []
 
 
 @pytest.mark.parametrize("list_page", ["list_jobs", "list_executions", "list_dead"])
 def test_serving_a_page_creates_no_reference_cycles(log, list_page) -> None:
-    """A node practically never collects what has become old, so rings must not come to be."""
+    """A node rarely collects its oldest generation, so reference cycles would leak."""
     log.create_all(*[NewJob("q", b"")] * 3)
     read = getattr(log.machine, list_page)
     read(limit=2)
-    while gc.collect():  # what other tests have left may take more than one
+    while gc.collect():  # garbage from other tests may take several collections
         pass
     gc.disable()
     try:

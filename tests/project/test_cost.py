@@ -1,4 +1,4 @@
-"""The measure of a leader's work runs, so that it cannot rot."""
+"""`make cost` still runs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Work grows linearly with what users can multiply, and no turn of the loop grows with it.
+"""Work grows linearly with what users can multiply; work per loop iteration does not grow.
 
 Work is counted in executed lines (see `count_work.py`), so a busy machine changes nothing.
 """

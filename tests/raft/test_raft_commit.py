@@ -72,7 +72,7 @@ class Bench:
         self.state_log_time = 0
         self.loop = asyncio.get_running_loop()
         self.stood_s = 0.0
-        """How long the loop has stood still."""
+        """The simulated duration of an event loop stall."""
         self.commit = GroupCommit(
             self.replica,
             encode_entry,
@@ -155,7 +155,7 @@ async def test_entry_spacing_applies_with_several_submitters_or_a_busy_node(load
     ("items", "spacing_s"), [(1, 0.0021), (15, 0.0035), (30, 0.005), (500, 0.005), (700, 0.002)]
 )
 async def test_entry_spacing_depends_on_the_size_of_the_previous_entry(items, spacing_s):
-    """The whole from a busy one; less from one of few items, and from one that was full."""
+    """A busy entry gets the full spacing. A small or a full one gets less."""
     bench = Bench(spacing_s=0.005, entry_weight=700)
     for _ in range(5):
         bench.commit.propose("busy", weight=items)
@@ -397,7 +397,7 @@ async def test_backlog_is_admitted_only_as_far_as_it_can_drain_in_time():
 
 
 async def a_bench_whose_pace_is_known() -> Bench:
-    """Its entries hold 10 and take 0.1 s each; nothing waits any more."""
+    """Return an idle bench whose entries were measured at 10 items and 0.1 s each."""
     bench = Bench(entry_weight=10, max_in_flight=1)
     for _ in range(30):
         bench.commit.propose("create", is_new_work=True)
@@ -443,7 +443,7 @@ async def test_drain_rate_is_not_measured_from_entries_that_leave_no_backlog():
 
 @virtual
 async def test_drain_rate_is_not_measured_from_the_entry_that_ends_a_backlog():
-    """It holds what the others have left, and could have held more."""
+    """That entry holds only the remainder, and could have held more."""
     bench = Bench(entry_weight=10, max_in_flight=1)
     for _ in range(13):
         bench.commit.propose("create", is_new_work=True)
@@ -484,7 +484,7 @@ async def test_burst_on_an_idle_node_is_admitted():
 
 @pytest.mark.parametrize("load", [0.8, 1.5, 3, 5])
 def test_overload_is_rejected_up_front_and_admitted_work_finishes_in_time(load: float):
-    """A node that commits 1,000 operations a second gets 200 reports, and creates for its rest."""
+    """A node that commits 1,000 operations a second gets 200 reports; the rest are creates."""
 
     @virtual
     async def run() -> None:
@@ -1023,8 +1023,10 @@ async def test_cluster_returns_proposal_results_and_fails_those_of_a_deposed_lea
 # Defect F12 of decision 0002.
 @virtual
 async def test_every_proposal_ends_by_its_deadline_while_links_flap():
-    """Also those of a leader that was cut off and then got a snapshot that jumps over them. What
-    was answered is applied, what was definitely refused is not, and no table keeps anything."""
+    """This includes a partitioned leader that then installs a snapshot past its proposals.
+
+    Acknowledged proposals are applied, rejected ones are not, and no table leaks.
+    """
     cluster, commits = await committing_cluster(Cluster(snapshot_entries=30, trailing_entries=1))
     await cluster.elected()
     told: dict[str, object] = {}

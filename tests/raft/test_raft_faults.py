@@ -359,7 +359,7 @@ async def test_candidate_with_a_shorter_log_gets_no_vote():
 
 @virtual
 async def test_leader_that_receives_no_replies_hands_over_to_a_follower_at_once():
-    """Its followers hear it to its last moment: they would begin to wait only then."""
+    """Its followers keep receiving its heartbeats, so their timeouts would start late."""
     cluster = await Cluster().start()
     await cluster.propose(b"one")
     old = cluster.leader
@@ -954,7 +954,7 @@ async def test_backlog_is_sent_with_bounded_message_size_and_messages_in_flight(
     assert sum(len(m.entries) for m in sent) == 20
 
 
-# What lies between the ids.
+# Other faults.
 
 
 @virtual
@@ -964,7 +964,7 @@ async def test_wiped_node_does_not_vote_until_it_has_caught_up():
     leader = cluster.leader.name
     emptied, other = (m.name for m in cluster.followers())
     cluster.kill(other)
-    await cluster.propose(b"two")  # held by the leader and the one that is emptied next
+    await cluster.propose(b"two")  # held by the leader and by the node that is wiped next
     cluster.kill(emptied)
     cluster[emptied].disk.wipe()
     cluster.kill(leader)

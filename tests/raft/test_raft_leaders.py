@@ -22,7 +22,7 @@ CONFIG = "name = 'harbour'\nsecret = '0123456789abcdef'\n" + "".join(
 
 
 class Witness(Recorder):
-    """Notes how far a node had applied its log when it was told to lead, and when it began."""
+    """Records a node's applied index when it is elected, and when it starts serving."""
 
     def __init__(self, node: Node) -> None:
         super().__init__()
@@ -73,7 +73,7 @@ class Nodes(Cluster):
         node.node.group.dispatcher.stop()
 
     async def serving(self) -> Node:
-        """The node that has taken office."""
+        """Return the node that is serving as leader."""
 
         def found() -> Node | None:
             up: list[Any] = [member for member in self.members.values() if member.up]
@@ -102,7 +102,7 @@ async def test_new_leader_knows_every_lease_granted_by_the_killed_leader():
     asked = [
         old.group.dispatcher.claim(_claim(number, f"claim {number}", 1000)) for number in range(500)
     ]
-    granted = await asyncio.gather(*asked)  # this very turn is the last of the leader
+    granted = await asyncio.gather(*asked)  # the leader dies in this loop iteration
     cluster.kill(old.me.name, power_lost=True)
     tokens = [lease.token for (lease,) in granted]
     assert len(set(tokens)) == 500

@@ -56,7 +56,7 @@ def next_release(monkeypatch):
 
 
 class _Duty(Observer):
-    """What a node does with leadership, as far as the level goes."""
+    """The part of a node's leader work that raises the feature level."""
 
     def __init__(self, keeper: FeatureLevelUpgrader) -> None:
         self._keeper = keeper
@@ -71,7 +71,7 @@ class _Duty(Observer):
 
 
 class Fleet(Cluster):
-    """Nodes with a release each, told by the level that it supports."""
+    """Nodes that each run a release, identified by its highest feature level."""
 
     def __init__(self, **settings: Any) -> None:
         super().__init__(**settings)
@@ -97,7 +97,7 @@ class Fleet(Cluster):
         replica.add_observer(_Duty(keeper))
 
     async def restart(self, name: str, supports: int) -> None:
-        """Another release takes the place of the one that runs on this node."""
+        """Restart a node with another release."""
         if self[name].up:
             self.kill(name)
         self.supports[name] = supports
@@ -110,7 +110,7 @@ class Fleet(Cluster):
         await self.settled()
 
     async def ask(self, operation: Operation) -> Any:
-        """Propose at whoever leads, again if its leadership ends."""
+        """Propose at the current leader, and retry if its leadership ends."""
         while True:
             leader = await self.elected()
             try:

@@ -45,7 +45,7 @@ def standings(cluster: Cluster) -> dict[str, str]:
     return {name: member.consensus.standing for name, member in cluster.members.items()}
 
 
-# Founding.
+# Bootstrap.
 
 
 @pytest.mark.parametrize("names", ["a", "abc", "abcde"])
@@ -150,7 +150,7 @@ async def test_disk_that_is_not_among_the_founders_joins_without_a_vote():
     puppet.say("b", Introduction(5, 2, "voter", founders))
     assert on_disk(puppet.node.disk).standing == "joining"
     assert on_disk(puppet.node.disk).founders == founders
-    for peer, incarnation in (("b", 12), ("c", 13)):  # the others were emptied since
+    for peer, incarnation in (("b", 12), ("c", 13)):  # the others were wiped since
         puppet.say(peer, Introduction(0, incarnation, "blank", {"a": own, "b": 12, "c": 13}))
     assert puppet.consensus.standing == "joining", "it knows of a cluster, and founds no other"
     puppet.say("b", Introduction(0, 12, "voter", {"a": own, "b": 12, "c": 13}))
@@ -304,7 +304,7 @@ async def test_each_new_disk_gets_its_own_catch_up_entry():
     await puppet.settle()
     puppet.say("c", ack(term, 2, incarnation=1, votes=True))
     assert puppet.consensus.commit_index == 2
-    puppet.say("b", ack(term, 2, incarnation=3))  # emptied again, and what it was then sent
+    puppet.say("b", ack(term, 2, incarnation=3))  # wiped again; this is what it was sent afterwards
     assert puppet.heard(Admission) == []
     assert puppet.consensus.last_index == 3
 
@@ -509,7 +509,7 @@ async def test_node_that_lost_acknowledged_entries_can_give_up_its_vote_and_rejo
 
 
 class WithEmptiedDisks(Schedule):
-    """Now and then a disk is emptied, though never two that have no vote at the same time."""
+    """Wipes disks at random, but never so that two nodes lack a vote at the same time."""
 
     emptied = 0
 
@@ -551,7 +551,7 @@ async def test_nothing_is_lost_when_disks_are_wiped_one_after_another(seed: int,
     assert schedule.emptied
 
 
-# Too many gone.
+# Loss of a majority of the disks.
 
 
 @virtual
@@ -575,7 +575,7 @@ async def test_two_wiped_nodes_of_three_elect_no_leader_and_report_why(caplog):
         assert "no leader can be elected" in member.consensus.obstacle
         assert all(name in member.consensus.obstacle for name in lost)
     assert cluster[survivor].consensus.obstacle in caplog.text
-    # One of the two disks was only mislaid: with it all is well again.
+    # One of the two disks was only mislaid, and the cluster recovers when it returns.
     cluster.kill(lost[0])
     cluster[lost[0]].disk.files = cluster[lost[0]].disk.durable = kept[lost[0]]
     await cluster.start(lost[0])

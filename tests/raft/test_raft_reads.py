@@ -66,7 +66,7 @@ async def test_strong_read_waits_for_a_majority_round_started_after_it_arrived()
     read = puppet.consensus.read(0, strong=True)
     await puppet.settle()
     assert {message.round for message in puppet.heard(Append)} == {2}
-    for _ in range(2):  # what was asked before, however late and often it is answered
+    for _ in range(2):  # replies to earlier messages, however late or repeated
         puppet.say("b", AppendReply(term, True, 1, round=1))
         puppet.say("c", AppendReply(term, True, 1, round=1))
     puppet.say("c", AppendReply(term, True, 1))  # a release without rounds
@@ -117,7 +117,7 @@ async def test_strong_read_fails_at_once_when_its_leader_is_deposed():
 
 @virtual
 async def test_new_leader_returns_no_read_index_before_its_barrier_is_applied():
-    """Till then it may not know of all that its predecessors committed."""
+    """Until then it may not know all that its predecessors committed."""
     puppet = await Puppet.start()
     term = await puppet.lead()
     read = puppet.consensus.read(0, strong=True)
@@ -153,7 +153,7 @@ async def test_read_that_arrives_during_a_round_waits_for_the_next_round():
     assert not puppet.heard(ReadReply)
     puppet.say("b", AppendReply(term, True, 1, round=3))
     await puppet.settle()
-    if not then[0].done():  # the question of `c` and that of this node may share a round or not
+    if not then[0].done():  # the request of `c` and the local read may or may not share a round
         puppet.say("b", AppendReply(term, True, 1, round=4))
         await puppet.settle()
     assert all(read.done() for read in then)
@@ -320,7 +320,7 @@ async def test_lost_read_index_request_or_reply_is_retried():
     read = puppet.consensus.read(0, strong=True)
     await puppet.settle()
     number = asked(puppet).number
-    for _ in range(6):  # keep it calm for a bit more than the time of a retry
+    for _ in range(6):  # prevent an election for a little longer than the retry interval
         await asyncio.sleep(puppet.cluster.settings.probe_retry_s / 5)
         say_follow(puppet, prev=(2, 3), commit=2)
     assert {message.number for message in puppet.heard(ReadRequest)} == {number}
@@ -407,7 +407,7 @@ def test_raft_messages_are_compatible_with_the_older_release_in_both_directions(
     assert msgspec.msgpack.decode(new, type=OldReply) == OldReply(7, True, 3)
 
 
-# What is known here, and the ends of waiting.
+# Minimum-index reads, deadlines and shutdown.
 
 
 @virtual
@@ -468,7 +468,9 @@ async def test_unconfirmed_strong_read_fails_by_its_deadline():
     read = puppet.consensus.read(0, strong=True)
     for _ in range(40):
         assert not read.done()
-        say_follow(puppet, prev=(2, 3), commit=2)  # it lives, and answers no question
+        say_follow(
+            puppet, prev=(2, 3), commit=2
+        )  # the leader is alive, but ignores read index requests
         await asyncio.sleep(puppet.cluster.settings.read_deadline_s / 39.5)
     assert isinstance(read.exception(), NotConfirmed)
 

@@ -28,8 +28,11 @@ from timeball.cluster.raft.transport.messages import (
 # Defect F6 of decision 0002.
 @virtual
 async def test_acknowledgement_delayed_past_two_elections_commits_nothing():
-    """b acknowledges six entries; the answer is late. The entries are overwritten, and the same
-    node leads again with others at their places, which b does not hold."""
+    """b acknowledges six entries, but its reply is delayed.
+
+    The entries are overwritten, and the same node leads again with new entries at those indexes,
+    which b does not hold.
+    """
     puppet = await Puppet.start("abcde")
     first = await puppet.lead()
     for number in range(5):
@@ -58,7 +61,7 @@ async def test_voter_killed_right_after_voting_does_not_elect_a_second_leader(
     seed: int, power_lost: bool
 ):
     cluster = await Cluster(seed=seed).start()
-    await asyncio.sleep(0.01)  # they are connected, and nobody stands yet
+    await asyncio.sleep(0.01)  # they are connected, and no election has started yet
     winner, voter, other = cluster.rng.sample("abc", 3)
     votes: list[VoteReply] = []
 
@@ -108,7 +111,9 @@ async def test_node_that_lacks_an_acknowledged_entry_is_not_elected():
             for source, _, message in cluster.wire.sent
         )
     )
-    await asyncio.sleep(1)  # whom the holder heard, it has forgotten: only the log can speak
+    await asyncio.sleep(
+        1
+    )  # the holder has forgotten its leader, so only the log comparison can deny the vote
     cluster.resume(holder.name)
     assert await cluster.elected() is holder
     await cluster.settled()
@@ -171,7 +176,7 @@ async def test_delayed_chunks_of_an_old_snapshot_install_nothing():
 
 
 class WatchedDisk(SimDisk):
-    """Keeps how it was before each change, so that a crash of that moment can be tried."""
+    """Keeps a copy from before each change, so that a crash at that moment can be tested."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -254,7 +259,7 @@ async def test_all_nodes_killed_during_their_snapshots_lose_nothing(moment: int)
 # Defect L1 of decision 0002.
 @virtual
 async def test_two_followers_with_divergent_tails_catch_up_with_much_newer_data():
-    """The stock engine stayed down for good: its answers to the one and the other fought."""
+    """Unmodified pysyncobj never recovered from this: its corrections undid each other."""
     cluster = await Cluster().start()
     await cluster.propose(b"one")
     first = cluster.leader
@@ -372,8 +377,10 @@ def _a_third_of_a_second_away(cluster: Cluster, _leader: str, _f: str, _g: str) 
 )
 @virtual
 async def test_cluster_serves_during_link_failures_and_soon_after(fault, flaps, floor):
-    """Of the seconds, something is acknowledged in at least the given share; entries agree
-    throughout; and within ten seconds after the links are mended all is well."""
+    """At least the given share of the seconds has an acknowledged write.
+
+    Entries agree throughout, and the cluster recovers within ten seconds after the links heal.
+    """
     cluster = Cluster(seed=3, snapshot_entries=100, trailing_entries=20)
     checker = Checker()
     for name in "abc":

@@ -126,7 +126,7 @@ async def read_frame(reader: asyncio.StreamReader) -> bytes:
 
 
 async def assert_closed(reader: asyncio.StreamReader) -> None:
-    """The other side hangs up without another word."""
+    """Assert that the other side closes the connection without sending more."""
     async with asyncio.timeout(10):
         try:
             assert await reader.read() == b""
@@ -264,7 +264,7 @@ async def test_unauthenticated_peer_that_sends_garbage_is_disconnected(net: Net,
     ids=["no member", "for another node", "of another cluster", "too long", "2 GiB"],
 )
 async def test_invalid_hello_is_disconnected_at_once_without_a_challenge(net: Net, said: bytes):
-    """It is closed for what it said, not when its time is over."""
+    """The connection is closed for its content, not by the handshake timeout."""
     await net.start("a", settings=RaftSettings(handshake_timeout_s=60))
     reader, writer = await net.dial()
     writer.write(said)
@@ -441,7 +441,7 @@ async def test_oldest_unauthenticated_connections_are_closed_beyond_the_limit(ne
 
 @pytest.mark.parametrize("blind", ["a", "b"])
 async def test_idle_unauthenticated_connections_do_not_lock_out_a_member(net: Net, blind: str):
-    """Not even three hundred, of whom each comes back when it is closed; whoever dials."""
+    """This holds for 300 connections that reconnect when closed, whichever member dials."""
     settings = RaftSettings(handshake_timeout_s=60, max_unauthenticated=5)
     (nowhere,) = free_ports(1)
     other = {"a": "b", "b": "a"}[blind]

@@ -4,7 +4,7 @@ import sys
 
 from support.sim import interpreted as sim_interpreted
 
-if "--unsafe" in sys.argv:  # a rule that is taken out has to be Python
+if "--unsafe" in sys.argv:  # only interpreted code can be patched
     sim_interpreted.install()
 
 from support.sim.command import main

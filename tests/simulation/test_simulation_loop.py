@@ -1,4 +1,4 @@
-"""The simulated world itself: processes die and stop whole, disks forget what was not synced."""
+"""The simulator's loop, disks and network: kills, suspensions, unsynced data and link faults."""
 
 from __future__ import annotations
 
@@ -133,7 +133,7 @@ PATH = Path("/data/journal-1")
 
 
 class Written:
-    """A journal of some batches, of which the first are synced, each when the one before is."""
+    """A journal of several batches, the first of which are synced one after another."""
 
     def __init__(self, world: World, *batches: bytes, synced: int) -> None:
         self.world = world
@@ -246,7 +246,7 @@ class Ear:
 
 
 class Two:
-    """Two places, connected."""
+    """Two connected endpoints."""
 
     def __init__(self, world: World) -> None:
         self.world = world

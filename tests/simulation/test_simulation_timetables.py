@@ -1,4 +1,4 @@
-"""The rules of timetables see what is not so: a good run's evidence, falsified in one place."""
+"""The timetable checkers detect violations: each test falsifies one fact of a good run."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from timeball.client.messages import (
 
 Falsify = Callable[[list[Any], FinalState], tuple[list[Any], FinalState]]
 SEEDS = [seed for seed in range(20) if plan(seed).timekeepers == 4]
-"""Timekeepers ask for nearly everything in each of these runs, and for all of it in some."""
+"""Each of these runs has nearly every kind of timetable request; together they have all."""
 
 
 @cache
@@ -42,7 +42,7 @@ def good(seed: int) -> Simulation:
 
 
 def _events(kind: type, change: Callable[[Any], Any]) -> Falsify:
-    """Change the events of a kind, of which None stays as it is."""
+    """Map the events of a kind. A result of None leaves an event unchanged."""
 
     def falsify(events: list[Any], final: FinalState) -> tuple[list[Any], FinalState]:
         return [
@@ -108,7 +108,7 @@ def _early(view: ExecutionView) -> ExecutionView | None:
 
 
 def _delivered_in_a_pause(events: list[Any], final: FinalState) -> tuple[list[Any], FinalState]:
-    """After each answer to a pause, an occurrence of a later time is delivered."""
+    """Add the delivery of a later occurrence after each acknowledged pause."""
 
     def falsified() -> Iterator[Any]:
         pauses = {

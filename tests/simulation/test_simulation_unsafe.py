@@ -1,4 +1,4 @@
-"""The checkers see what they are for: faults put back into production break seeds."""
+"""The simulator's checkers detect known bugs that are patched into the production code."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ SEEN: dict[str, tuple[tuple[str, ...], set[str]]] = {
     "silence-counts-as-loss": (("slow", "wipe"), {"flow"}),
     **{name: ((), {rule}) for name, (_, rule) in OF_TASKS_AND_WORKFLOWS.items()},
 }
-"""What is put back: the kinds of faults that bring it out (none: any), and the rules it breaks."""
+"""For each bug: the fault kinds that expose it (empty: any), and the rules that it violates."""
 
 BEYOND_RANDOM_SEEDS = {
     "any-log-may-lead": "test_candidate_with_a_shorter_log_gets_no_vote",
@@ -84,7 +84,7 @@ BEYOND_RANDOM_SEEDS = {
     "terms-ignored-on-acks": "test_acknowledgement_from_an_older_term_is_ignored",
     "votes-not-durable": "test_vote_survives_a_power_loss",
 }
-"""Random seeds see these rarely or never: the directed test of each in `tests/raft`."""
+"""Bugs that random seeds rarely find, each with its directed test in `tests/raft`."""
 
 TIMETABLES_BEYOND_RANDOM_SEEDS = {
     "asked-for-and-planned-are-two",
@@ -106,10 +106,11 @@ TIMETABLES_BEYOND_RANDOM_SEEDS = {
     "two-of-a-job-are-leased",
     "withdrawn-though-leased",
 }
-"""These too; their directed tests are in the table of the mutants.
+"""More bugs that random seeds rarely find. The mutant table names their directed tests.
 
-Most are asked for by nobody else: the dispatcher leases no second execution of a job, the planner
-takes no step from where a timetable does not stand. Some cannot be told from outside.
+Most of these rules are a second line of defence: the dispatcher never leases a second execution of
+a job, and the planner never advances a timetable from a stale position. Some violations cannot be
+observed from outside.
 """
 
 

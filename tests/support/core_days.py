@@ -1,6 +1,6 @@
-"""Random days of a leader's dispatch, told so that two builds of it can be compared.
+"""Random dispatcher scenarios ("days"), recorded so that two builds can be compared.
 
-The world is that of dispatch's own tests: real state, wheels and dispatcher in virtual time.
+They use the fixture of the dispatch tests: real state, wheels and dispatcher in virtual time.
 """
 
 from __future__ import annotations
@@ -58,12 +58,12 @@ World = _load_world()
 
 
 def a_day(seed: int) -> list[str]:
-    """What was proposed, answered and told on a day, in the order of its hours."""
+    """Run one scenario, and return its proposals, responses and events in order."""
     return asyncio.run(Day(random.Random(seed)).run())
 
 
 class Day:
-    """One world, and what is under way in it."""
+    """One scenario and its requests in flight."""
 
     def __init__(self, rng: random.Random) -> None:
         self.rng = rng
@@ -135,7 +135,7 @@ class Day:
             self.world.commit.stalled = False
             self.world.commit.commit()
 
-    # What happens.
+    # Actions.
 
     async def create(self) -> None:
         pick = self.rng.choice
@@ -222,12 +222,12 @@ class Day:
         self.world.wall_offset_ms += self.rng.choice([-400, -50, 30, 900])
 
     async def disturb(self) -> None:
-        """Entries are held up, or refused: for as long as that, or but once."""
+        """Delay or reject entries, either for a while or once."""
         self.recover()
         commit = self.world.commit
         commit.stalled = self.rng.random() < 0.3
         commit.error = self.rng.choice([None, None, OutcomeUnknown("who knows"), Overloaded()])
-        if isinstance(commit.error, Overloaded):  # what is refused so is tried again at once
+        if isinstance(commit.error, Overloaded):  # such a rejection is retried at once
             commit.wake()
             self.world.timers.call_soon(self.recover)
 

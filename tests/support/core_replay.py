@@ -1,6 +1,6 @@
-"""What the core makes of given work, told so that two builds of it can be compared.
+"""Replays given work on the core, and records the results so that two builds can be compared.
 
-Run as a program it reads a `Work` from its input and writes what came of it, in MessagePack.
+As a program, it reads a `Work` from stdin and writes the results to stdout, in MessagePack.
 """
 
 from __future__ import annotations
@@ -26,30 +26,30 @@ from timeball.wheel import ReadySets, TimeBuckets, TimingWheel, partition_of, pa
 DIGEST_EVERY = 20
 NUMBERS = [
     *(0, 1, 2, 5, 63, 64, 255, 256, 1_000, 4_095, 2**26, 2**31, 2**53, 10**15),
-    # Where a machine word of the compiled core ends, with the bit that it keeps for itself.
+    # Values at the limits of the compiled core's machine word, which reserves one tag bit.
     *(2**62 - 1, 2**62, 2**62 + 1, 2**63 - 1, 2**63, 2**64 - 1, 2**64, 2**80),
 ]
 
 
 class Life(msgspec.Struct, array_like=True):
-    """A state from its dump (empty: a new one), and the entries that it is to apply."""
+    """A snapshot to start from (empty: a new state), and the entries to apply."""
 
     dump: list[bytes]
     entries: list[tuple[int, bytes]]
 
 
 class Work(msgspec.Struct, array_like=True):
-    """All that is to be done, and which modules are asked whether they are compiled."""
+    """The work to replay, and the modules to check for being compiled."""
 
     modules: list[str]
     lives: list[Life]
     days: list[int]
-    """Seeds of days of dispatch (see `core_days`), and of sums and queues."""
+    """Seeds of dispatcher scenarios (see `core_days`), and of arithmetic and queue workloads."""
     sums: list[int]
 
 
 class Came(msgspec.Struct, array_like=True):
-    """What came of it, in words: what differs is to be read in a report of a test."""
+    """The results as text, so that a failing test shows a readable difference."""
 
     compiled: list[str]
     halts: list[int]
@@ -68,7 +68,7 @@ def _file_of(name: str) -> str:
 
 
 def do(work: Work) -> Came:
-    """All of it in this process."""
+    """Replay all the work in this process."""
     lives = [live(life) for life in work.lives]
     return Came(
         are_compiled(work.modules),
@@ -80,8 +80,7 @@ def do(work: Work) -> Came:
 
 
 def live(life: Life) -> tuple[int, list[str]]:
-    """Apply the entries one after the other: how many halted, what each came to, and the state now
-    and then."""
+    """Apply the entries in order. Return the halt count, each result, and periodic states."""
     machine = StateMachine()
     if life.dump:
         machine.load(life.dump)
@@ -91,7 +90,7 @@ def live(life: Life) -> tuple[int, list[str]]:
         applied = machine.apply(index, entry)
         told.append(tell(applied))
         if applied.halt is not None:
-            # It applies nothing any more; the rest is for one that did not see this entry.
+            # A halted machine applies nothing more, so continue on one that skipped this entry.
             halts += 1
             chunks = list(machine.dump())
             machine = StateMachine()
@@ -102,12 +101,12 @@ def live(life: Life) -> tuple[int, list[str]]:
 
 
 def tell(applied: ApplyResult) -> str:
-    """All that applying an entry says. By `repr`, which tells a member of an enum from a number."""
+    """Describe an entry's results with `repr`, which distinguishes enum members from ints."""
     touched = [
         f"{one.job.id}-{one.nominal_ms}:{one.state!r}" if isinstance(one, Execution) else one.id
         for one in applied.touched
     ]
-    # The numbers of what happened are numbers in one build, and members of enums in the other.
+    # Event kinds are ints in one build, and enum members in the other.
     happened = [[str(part) for part in map(_plain, one)] for one in applied.events]
     encoded = [msgspec.msgpack.encode(verdict, enc_hook=repr) for verdict in applied.results]
     return repr(
@@ -124,7 +123,7 @@ def _plain(part: object) -> object:
 
 
 def tell_state(machine: StateMachine) -> str:
-    """Everything that a state holds, by its dump, and what derives from it, by its readers."""
+    """Describe a state: its snapshot, and the derived data that its read methods return."""
     chunks = list(machine.dump())
     other = StateMachine()
     other.load(chunks)
@@ -161,7 +160,7 @@ def _name(record: Execution | Job) -> object:
 
 
 def compute(rng: random.Random) -> list[str]:
-    """What the functions on numbers answer, and wheels, buckets and ready queues in use."""
+    """Return the results of the arithmetic functions, wheels, buckets and ready queues."""
     told: list[str] = []
     for _ in range(100):
         policy = RetryPolicy(

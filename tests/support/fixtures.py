@@ -1,4 +1,4 @@
-"""What unit tests share: a log that is applied at once, parts of a node, a measure of memory."""
+"""Shared unit test fixtures: a log that applies at once, parts of a node, a memory probe."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class Log:
         self.applied = ApplyResult(None, [], [])
 
     def apply(self, *operations):
-        """Apply one entry at the present virtual time and return its verdicts."""
+        """Apply one entry at the current virtual time, and return its results."""
         self.index += 1
         self.applied = self.machine.apply(self.index, encode_entry(self.now_ms, operations))
         assert self.applied.halt is None, self.applied.halt
@@ -77,7 +77,7 @@ class Log:
         return self.apply(Claim(worker, request_id, lease_ms, holds))[0]
 
     def claimed(self, **job):
-        """A new execution, leased at once: its hold and token."""
+        """Create and lease an execution. Return its hold and token."""
         hold = self.create(**job)
         (token,) = self.claim(hold)
         assert token
@@ -130,7 +130,7 @@ def log() -> Log:
 
 @pytest.fixture
 def bytes_grown_by():
-    """Tell by how many bytes memory has grown over 5,000 rounds of a traffic that is warm."""
+    """Return the memory growth in bytes over 5,000 rounds of traffic, after a warm-up."""
 
     def measure(traffic):
         traffic(2_000)
@@ -147,7 +147,7 @@ def bytes_grown_by():
 
 
 def absent(kind):
-    """Of the type that compiled code asks for; to use it fails."""
+    """Return a placeholder of the type that compiled code requires. Any use of it fails."""
 
     class Absent(kind):
         def __init__(self):

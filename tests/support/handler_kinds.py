@@ -1,4 +1,4 @@
-"""Handlers that processes of their own can import."""
+"""Handlers that child processes can import."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from timeball.client import NonRetryable, RetryLater, current_execution, task
 
 
 def describe(context):
-    """What a handler can see, in whichever thread or process."""
+    """Return what a handler can observe in its thread or process."""
     assert current_execution() is context
     return [os.getpid(), threading.get_ident(), context.payload, context.token, context.attempt]
 
@@ -34,7 +34,7 @@ def misbehave(context):
 
 
 def obedient(context):
-    """Work in small steps until it is told to end."""
+    """Work in small steps until interrupted."""
     for _ in range(3_000):
         context.raise_if_cancelled()
         context.interrupted.wait_in_thread(10)
@@ -42,7 +42,7 @@ def obedient(context):
 
 
 def tell_and_wait(context):
-    """Tell progress often, and then nothing more until it is told to end."""
+    """Report progress many times, then wait until interrupted."""
     for number in range(2_000):
         context.progress(number)
     context.progress("last")
@@ -55,14 +55,14 @@ def stubborn(context):
 
 
 def mark_then_hang(context):
-    """Write down who runs it, and go on although told to end."""
+    """Record the process id, then hang and ignore interrupts."""
     with open(context.payload, "w") as file:
         file.write(str(os.getpid()))
     time.sleep(30)
 
 
 def outlive_a_signal(context):
-    """As when a terminal or a service manager signals every process of a group."""
+    """Survive a signal that a terminal or service manager sends to the whole group."""
     os.kill(os.getpid(), signal.SIGTERM)
     os.kill(os.getpid(), signal.SIGINT)
     return "drained"
@@ -70,5 +70,5 @@ def outlive_a_signal(context):
 
 @task(run_in="process")
 def square(number: int) -> list[int]:
-    """A task for a process of its own."""
+    """A task that runs in a child process."""
     return [number * number, os.getpid()]

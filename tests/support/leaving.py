@@ -1,4 +1,4 @@
-"""A client that goes away as soon as it has asked."""
+"""A client that disconnects right after sending its request."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import struct
 
 
 def send_and_leave(port: int, path: str, body: bytes, *, reset: bool = False) -> None:
-    """Ask, and go away without the answer."""
+    """Send a request, and disconnect without reading the response."""
     with socket.create_connection(("127.0.0.1", port)) as connection:
         head = f"POST {path} HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\n"
         connection.sendall(f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body)

@@ -12,7 +12,7 @@ from timeball.cluster.raft.observer import Observer
 
 
 class Checker:
-    """Shared by all nodes of a cluster, over all their lives."""
+    """Shared by all nodes of a cluster, across restarts."""
 
     def __init__(self) -> None:
         self.entries: dict[int, tuple[int, bytes]] = {}
@@ -36,13 +36,13 @@ class Checker:
         return One()
 
     async def start(self, cluster: Cluster, name: str) -> None:
-        """Start a node under this checker's eyes."""
+        """Start a node that this checker observes."""
         await cluster.start(name, observers=[self.of(name)])
         for index, entry in cluster[name].machine.applied:
             assert self.entries[index][1] == entry
 
     def propose_at(self, member: Member, entry: bytes) -> None:
-        """Propose an entry, if the node takes it; it counts as acknowledged when it applies it."""
+        """Propose an entry if the node accepts it. It is acknowledged once the node applies it."""
         term = member.consensus.term
         try:
             index = member.consensus.append(entry)
@@ -51,7 +51,7 @@ class Checker:
         self.waiting[member.name, index, term] = entry
 
     def nothing_is_lost(self, cluster: Cluster) -> None:
-        """What was acknowledged is on every node, once."""
+        """Assert that every node has applied each acknowledged entry exactly once."""
         for member in cluster.members.values():
             assert member.consensus.halted is None, f"{member.name}: {member.consensus.halted}"
             applied = dict(member.machine.applied)

@@ -1,7 +1,7 @@
-"""Three nodes in one process, under virtual time, on a simulated network and disks.
+"""Three nodes in one process, in virtual time, with a simulated network and disks.
 
-Everything that production code would ask of the system is handed in: the loop's time only moves
-when nothing is left to do, messages go through one seeded wire, files know what is synced.
+All system dependencies are injected. The loop's time advances only when it is idle, messages travel
+over one seeded network, and files track which bytes are synced.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from timeball.cluster.raft.transport.messages import (
 
 
 class VirtualSelector(selectors.BaseSelector):
-    """Selects nothing, and lets the time pass that it was to wait."""
+    """Never blocks: it advances virtual time by the timeout instead."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -123,7 +123,7 @@ class ListMachine:
         self.calls: list[int] = []
         self.under_way: Any = None
         self.loads = self.let_go = 0
-        """Loads that began, and states that were let go of after one."""
+        """Number of loads started, and of states released after a load."""
 
     def apply(self, index: int, entry: bytes) -> Applied:
         self.calls.append(index)
@@ -177,7 +177,7 @@ def operations(entry: bytes) -> list[Any]:
 
 
 class _Data:
-    """The content of one file: as written, and as it would be after a loss of power."""
+    """The content of one file: as written, and as it would be after a power loss."""
 
     def __init__(self) -> None:
         self.written = bytearray()
@@ -188,10 +188,10 @@ SECTOR = 512
 
 
 def _survivor(data: _Data, rng: random.Random) -> bytes:
-    """What a loss of power leaves of a file: all that was synced, and of the rest any part.
+    """Return what survives a power loss: all synced data, and a random part of the rest.
 
-    Its size is the synced one or one on the way to the written one. What was written over is kept
-    or lost sector by sector, in any order; what was added is kept up to a point, or as zeros.
+    The size is between the synced and the written one. Overwritten sectors survive or not
+    independently. Appended data survives up to some point, or as zeros.
     """
     old, new = data.synced, bytes(data.written)
     size = rng.randint(min(len(old), len(new)), max(len(old), len(new)))
@@ -223,7 +223,7 @@ class SimFile:
         assert offset <= len(self._data.written), "a hole"
         room = self._disk.room(self._data, offset + len(data) - len(self._data.written))
         self._data.written[offset : offset + len(data)] = data
-        if room < 0:  # what found room is written: the start
+        if room < 0:  # the part that fits is written
             del self._data.written[room:]
             raise OSError(errno.ENOSPC, "No space left on device", str(self._path))
 
@@ -256,7 +256,7 @@ class SimLock:
 
 
 class SimWriter:
-    """Does its work at once; a `slow` one only when it is waited for."""
+    """Runs its work at once, or if `slow`, only when it is waited for."""
 
     def __init__(self) -> None:
         self.slow = False
@@ -293,7 +293,7 @@ class SimWriter:
 
 
 class SimDisk:
-    """One node's disk. `crash` keeps what was synced, and of the rest what chance leaves."""
+    """One node's disk. `crash` keeps synced data, and a random part of the rest."""
 
     def __init__(self) -> None:
         self.files: dict[Path, _Data] = {}
@@ -301,9 +301,9 @@ class SimDisk:
         self.locked = False
         self.syncs = 0
         self.fail: dict[str, OSError] = {}
-        """Actions that fail, such as "sync", or "sync journal-" on files of such names alone."""
+        """Actions that fail: "sync" for all files, or "sync journal-" for a name prefix."""
         self.capacity: int | None = None
-        """How many bytes all files together may have."""
+        """The total size limit of all files, in bytes."""
 
     def may_fail(self, action: str, path: Path) -> None:
         for key, error in self.fail.items():
@@ -316,7 +316,7 @@ class SimDisk:
         return sum(len(data.written) for data in self.files.values())
 
     def room(self, data: _Data, growth: int) -> int:
-        """What is left after a file has grown; negative when it does not find room."""
+        """Return the free bytes after a file has grown. Negative if it does not fit."""
         if self.capacity is None or growth <= 0:
             return 0
         return min(0, self.capacity - self.used - growth)
@@ -384,7 +384,7 @@ FRAME_BYTES = 20
 
 
 class Wire:
-    """The network of a cluster: latency, and on demand loss, repetition, reordering and cuts."""
+    """A cluster's network: latency, and optional loss, duplication, reordering and cuts."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, rng: random.Random) -> None:
         self._loop = loop
@@ -426,7 +426,7 @@ class Wire:
             self._deliver(endpoint, lambda: endpoint.receiver.on_disconnected(gone))
 
     def break_link(self, one: str, other: str) -> None:
-        """Both ends see their connection break, and a new one stand at once."""
+        """Break a connection. Both ends see the disconnect and an immediate reconnect."""
         a, b = self.endpoints[one], self.endpoints[other]
         a.receiver.on_disconnected(other)
         b.receiver.on_disconnected(one)
@@ -458,7 +458,7 @@ class Wire:
         return max(0.0, self._busy_until.get((source, target), 0.0) - self._loop.time())
 
     def _transmit(self, source: Endpoint, target: Endpoint, size: int) -> float:
-        """When the last byte has left. The target sees a long message arrive in parts."""
+        """Return when the last byte is sent. The target sees a long message arrive in parts."""
         now, rate = self._loop.time(), self.bytes_per_s.get(target.name)
         if rate is None:
             return now
@@ -529,7 +529,7 @@ class Recorder(Observer):
 
 
 class Member:
-    """One node, over all its lives; the disk stays."""
+    """One node and its disk, across restarts."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -550,7 +550,7 @@ class Member:
 
 
 class Cluster:
-    """Members that can be started, killed, cut off, paused and emptied."""
+    """Members that can be started, killed, partitioned, paused and wiped."""
 
     def __init__(self, names: str = "abc", seed: int = 1, **settings: Any) -> None:
         self.loop = asyncio.get_running_loop()
@@ -566,7 +566,7 @@ class Cluster:
         return ListMachine()
 
     def joined(self, member: Member) -> None:
-        """Called for a member that is put together and not yet started."""
+        """Hook for a member that is constructed but not yet started."""
 
     async def start(self, *names: str, observers: Iterable[Observer] = ()) -> Cluster:
         for name in names or self.members:
@@ -596,7 +596,7 @@ class Cluster:
         return self
 
     def kill(self, name: str, power_lost: bool = False) -> None:
-        """The process is gone in this very turn, without a word."""
+        """Kill the process immediately, without any shutdown."""
         member = self.members[name]
         member.up = False
         member.engine.halted = "killed"
@@ -614,7 +614,7 @@ class Cluster:
         self.members[name].consensus._ticker.cancel()
 
     def resume(self, name: str) -> None:
-        """The timer comes first, then what waited in the sockets: the worse order."""
+        """Resume a node in the worst order: timers first, then waiting messages."""
         waiting = self.wire.paused.pop(name)
         self.members[name].consensus._tick()
         for call in waiting:
@@ -645,7 +645,7 @@ class Cluster:
         return await self.wait(lambda: self.leader)
 
     async def propose(self, *entries: bytes) -> int:
-        """Append entries at the leader and wait until all that are up have applied them."""
+        """Append entries at the leader, and wait until all running nodes have applied them."""
         leader = await self.elected()
         index = 0
         for entry in entries:
@@ -654,7 +654,7 @@ class Cluster:
         return index
 
     async def snapshot(self, name: str) -> int:
-        """Have a node take a snapshot of all that it has applied; its position."""
+        """Snapshot all that a node has applied, and return the snapshot's position."""
         consensus = self.members[name].consensus
         await self.wait(lambda: not consensus.stats.snapshot_under_way)
         index = consensus.take_snapshot()
@@ -663,7 +663,7 @@ class Cluster:
         return index
 
     async def settled(self, index: int = 0) -> None:
-        """Wait until all that are up agree."""
+        """Wait until all running nodes agree."""
         up = [member for member in self.members.values() if member.up]
 
         def agreed() -> bool:
@@ -701,7 +701,7 @@ class Puppet:
             self.found()
 
     def found(self) -> None:
-        """The other members are blank too, and say that they see the same."""
+        """Bootstrap the cluster: the other members report the same blank disks."""
         founders = {**dict.fromkeys(self.peers, 7), "a": self.consensus.incarnation}
         for peer in self.peers:
             self.say(peer, Introduction(0, 7, "blank", founders))
@@ -724,7 +724,7 @@ class Puppet:
         self.node.endpoint.receiver.on_message(peer, message)
 
     def heard(self, kind: type[Any] | None = None, peer: str | None = None) -> list[Any]:
-        """What the node has said since it was last asked; its disk's number reads as 0."""
+        """Return the messages sent since the last call, with the disk id replaced by 0."""
         said = [(to, self._anonymous(message)) for _, to, message in self.cluster.wire.sent]
         self.cluster.wire.sent.clear()
         return [
@@ -740,7 +740,7 @@ class Puppet:
         return msgspec.structs.replace(message, incarnation=0)
 
     async def installed(self) -> None:
-        """Let what was received be installed, or refused."""
+        """Wait until a received snapshot is installed or rejected."""
         engine = self.node.engine
         for _ in range(10_000):
             if engine._follower._installation is None or engine.halted is not None:
@@ -749,12 +749,12 @@ class Puppet:
         raise AssertionError("the installation never ended")
 
     async def settle(self) -> None:
-        """Let the node's next turns pass, but no time."""
+        """Run the node's pending loop iterations without advancing time."""
         for _ in range(6):
             await asyncio.sleep(0)
 
     async def lead(self) -> int:
-        """Make the node leader of the next term, barrier not yet committed; the term."""
+        """Make the node leader of the next term, with an uncommitted barrier. Return the term."""
         await self.cluster.wait(lambda: self.heard(PreVoteRequest))
         term = self.consensus.term
         self.say("b", PreVoteReply(term, term, granted=True))
@@ -767,7 +767,7 @@ class Puppet:
         return self.consensus.term
 
     def follow(self, *entries: tuple[int, bytes], prev: tuple[int, int] = (0, 0), **more: Any):
-        """An append from `b`, in the term of its last entry unless told otherwise."""
+        """Send an append from `b`, by default in the term of its last entry."""
         term = more.pop("term", entries[-1][0] if entries else self.consensus.term)
         commit = more.pop("commit", 0)
         self.say("b", Append(term, *prev, commit, list(entries)))

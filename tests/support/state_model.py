@@ -1,4 +1,4 @@
-"""What the state should be: a dumb model of dicts, lists and the rules in plain words."""
+"""A naive reference model of the state machine, made of dicts and lists."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ RATES = [RateLimit(1, 1_000, 2), RateLimit(3, 700, 1), RateLimit(2, 5_000, 3)]
 
 
 def backoff_ms(policy, used):
-    """What the delay should be, without jitter, by the words of the protocol."""
+    """Return the expected retry delay without jitter, as the protocol defines it."""
     plain_ms = {
         "exponential": policy.initial_ms * 2 ** (used - 1),
         "linear": policy.initial_ms * used,
@@ -193,7 +193,7 @@ class ModelQueue:
 
 
 class Model:
-    """What the state should be."""
+    """The expected state."""
 
     def __init__(self):
         self.jobs = {}
@@ -348,7 +348,7 @@ class Model:
                 self.lapse(one)
 
     def ahead(self, one):
-        """Who goes before this one, where a job's occurrences go one at a time."""
+        """Return the occurrence that precedes this one, if the job runs one at a time."""
         if not one.job.recurring or one.job.timetable.overlap == "allow":
             return []
         others = sorted(one.job.live(), key=ModelExecution.place)
@@ -892,7 +892,7 @@ class Model:
                 self.drop(ended)
         while len(self.dead) > SETTINGS.keep_dead:
             self.drop(self.dead.pop(0))
-        # By classes of windows: a key that is over may lie behind one of its class that is not.
+        # Per class of window: an expired key may be queued behind a live one of its class.
         for number in {key[5] for key in self.keys}:
             for key in [key for key in self.keys if key[5] == number]:
                 if key[1] > self.now_ms:

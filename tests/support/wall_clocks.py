@@ -39,7 +39,7 @@ def offset_s(zone: str, at_s: int) -> int:
 
 @cache
 def changes(zone: str, first_year: int, last_year: int) -> list[int]:
-    """The instants at which a zone's offset changes, looked for day by day."""
+    """Return the times at which a zone's offset changes, searching day by day."""
     found = []
     at = int(datetime.datetime(first_year, 1, 1, tzinfo=datetime.UTC).timestamp())
     end = int(datetime.datetime(last_year + 1, 1, 1, tzinfo=datetime.UTC).timestamp())
@@ -61,14 +61,14 @@ def _change(zone: str, before: int, after: int) -> int:
 
 
 class Clocks:
-    """What the clocks of a zone show at every step from one instant to another."""
+    """A zone's wall time at every step of a time range."""
 
     def __init__(self, zone: str, first_s: int, last_s: int, step_s: int) -> None:
         self.instants = range(first_s, last_s, step_s)
         self.walls: list[Wall] = []
         self.shown_before: list[bool] = []
         self.skipped: list[list[Wall]] = []
-        """Which wall times the clocks leapt over just before, by a step each."""
+        """The wall times that the clocks skipped just before this step."""
         step = datetime.timedelta(seconds=step_s)
         last_shown: dict[Wall, int] = {}
         info = place(zone)
@@ -94,7 +94,7 @@ def clocks(zone: str, first_s: int, last_s: int, step_s: int) -> Clocks:
 
 
 class Fields:
-    """The text of an expression, read item by item."""
+    """A cron expression, parsed item by item."""
 
     def __init__(self, expression: str, unsaid_second: str = "0") -> None:
         fields = expression.lower().split()
@@ -172,7 +172,7 @@ def _weekday(name: str) -> int:
 
 
 def cron_fires(expression: str, shown: Clocks) -> set[int]:
-    """The instants (seconds) at which an expression fires while the clocks are looked at."""
+    """Return the times (epoch seconds) at which an expression fires within the range."""
     fields = Fields(expression)
     if not fields.fixed:
         return {
@@ -188,18 +188,18 @@ def cron_fires(expression: str, shown: Clocks) -> set[int]:
 
 
 def windowed(expression: str, shown: Clocks) -> set[int]:
-    """The instants that a window covers."""
+    """Return the times that a window covers."""
     fields = Fields(expression, unsaid_second="*")
     return {at for at, wall in zip(shown.instants, shown.walls, strict=True) if fields.show(wall)}
 
 
 def on_dates(days: set[datetime.date], shown: Clocks) -> set[int]:
-    """The instants on certain days of the calendar."""
+    """Return the times that fall on the given dates."""
     return {at for at, wall in zip(shown.instants, shown.walls, strict=True) if wall.date() in days}
 
 
 class Author:
-    """Writes expressions at random, of all that the language has."""
+    """Generates random cron expressions that use the whole syntax."""
 
     def __init__(self, chance: random.Random) -> None:
         self._chance = chance

@@ -1,4 +1,4 @@
-"""Who may lead: terms, votes, and the end of a leadership."""
+"""Mutants of terms, votes, and the end of a leadership."""
 
 from mutants.mutant import Mutant
 

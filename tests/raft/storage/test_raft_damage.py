@@ -59,7 +59,7 @@ all_damages = pytest.mark.parametrize(
 
 
 def rested(*snapshots_at: int) -> SimDisk:
-    """The disk of a node that had nothing to write for a while, or has stopped."""
+    """Return the disk of a node that has been idle or stopped, so its acked index is saved."""
     disk = SimDisk()
     storage, _ = filled(disk, *snapshots_at)
     storage.mark()
@@ -104,7 +104,7 @@ def test_corrupted_snapshot_without_a_fallback_fails_startup(damage):
 
 
 def test_node_with_a_wiped_data_directory_starts_as_a_blank_member():
-    """An emptied disk tells nothing, and must not vote as if it did."""
+    """A wiped disk has no history, and must not vote as if it had."""
     disk = rested(10)
     disk.wipe()
     storage, machine = opened(disk)
@@ -162,11 +162,11 @@ def test_real_disk_errors_include_the_file_name(tmp_path: Path, monkeypatch):
         RealDisk().sync_directory(tmp_path)
 
 
-# The mark: what was vouched for and is gone is missed.
+# The acked index: the loss of acknowledged entries is detected.
 
 
 def test_missing_last_segment_is_detected_after_writes_under_load():
-    """Nobody had a moment to make a mark: the segment itself made one when it began."""
+    """The node was never idle, but starting the segment saved the acked index."""
     disk = SimDisk()
     filled(disk)
     del disk.files[segments(disk)[-1]]
@@ -249,7 +249,7 @@ def test_crash_during_conflict_truncation_is_not_mistaken_for_corruption(first: 
         found = everything(storage, machine)
         assert found[:kept] == old[:kept]
         assert found == new if done else found in (old, new, new[:kept], new[: kept + 1])
-        # And what is vouched for after that is there after the next start.
+        # Entries acknowledged after that survive the next start.
         index = storage.log.last_index + 1
         storage.append(Entry(b"more", index, 2))
         storage.sync()
@@ -292,7 +292,7 @@ def test_snapshot_that_replaces_a_longer_log_lowers_the_acked_index():
     assert everything(storage, machine) == [b"%d" % n for n in range(1, 21)]
 
 
-# No room.
+# A full disk.
 
 
 def small_disk(last: int = 5) -> tuple[SimDisk, Storage]:
@@ -376,7 +376,7 @@ def test_vote_that_cannot_be_saved_on_a_full_disk_is_not_recorded():
 
 
 def test_new_segment_is_not_durable_until_the_metadata_records_it():
-    """The journal found room for the first batch of a segment, the metadata did not."""
+    """The first batch of a segment fit on the disk, but the metadata update did not."""
     disk, storage = small_disk()
     storage.append(Entry(b"x" * 400, 6, 1))
     storage.sync()
@@ -393,7 +393,7 @@ def test_new_segment_is_not_durable_until_the_metadata_records_it():
 
 
 class CopyOnWrite(SimDisk):
-    """A file system that needs room even to write over what is there."""
+    """A file system that needs free space even to overwrite data."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -431,7 +431,7 @@ def test_partially_written_record_is_overwritten_on_retry(monkeypatch):
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.ENOSPC])
 def test_batch_whose_sync_fails_is_never_retried(number: int):
-    """Also for lack of space: its zeros were durable, so this tells of a disk that lies."""
+    """Even on ENOSPC: the space was preallocated durably, so the disk is unreliable."""
     disk, storage = small_disk()
     storage.append(Entry(b"x", 6, 1))
     disk.fail["sync journal-"] = OSError(number, "failed")

@@ -68,7 +68,7 @@ async def test_sync_of_a_truncated_entry_does_not_acknowledge_its_replacement():
 async def test_nothing_is_acknowledged_until_the_writer_thread_finishes_its_sync(
     segment_bytes: int,
 ):
-    """A thread lets the loop in wherever it calls the disk."""
+    """The event loop may run at every disk call of the writer thread."""
     puppet = await Puppet.start(segment_bytes=segment_bytes, journal_step_bytes=64)
     puppet.follow((1, bytes(100)))
     await puppet.settle()

@@ -61,7 +61,7 @@ batches = st.lists(st.lists(data, min_size=1, max_size=4), min_size=1, max_size=
 def test_journal_returns_synced_entries_after_reopening(
     batches: list[list[bytes]], segment_bytes: int, seed: int
 ):
-    """After a loss of power at that, and though no start has made durable what it found."""
+    """Reopen the journal after a power loss, without a start that syncs it in between."""
     disk, entries = written(batches, segment_bytes)
     disk.crash(random.Random(seed))
     journal, read = opened(disk, segment_bytes)
@@ -92,8 +92,10 @@ def test_power_loss_drops_only_unsynced_entries(
 def test_entries_read_at_startup_survive_a_later_power_loss(
     batches: list[list[bytes]], seed: int, segment_bytes: int
 ):
-    """The process before may have died between writing and syncing: what its successor finds in
-    the kernel's cache it acknowledges and counts, so it has to be durable by then."""
+    """The previous process may have died between writing and syncing.
+
+    Its successor acknowledges what it finds in the page cache, so it must sync that first.
+    """
     disk, entries = written(batches, segment_bytes)
     journal, _ = opened(disk, segment_bytes)
     journal.append(Entry(b"written, not synced", len(entries) + 1, 99))
@@ -181,20 +183,22 @@ def test_corrupted_record_in_the_last_batch_is_truncated_and_appends_continue(
 @settings(max_examples=20)
 @given(batches=st.lists(st.lists(data, min_size=1, max_size=3), min_size=1, max_size=4))
 def test_truncated_journal_fails_startup_at_any_cut_position(batches: list[list[bytes]]):
-    """Also between two records, or two batches, where what is left looks whole."""
+    """Also between two records or batches, where the remainder looks complete."""
     _, entries = written(batches)
     for size in range(data_end(entries) + MARGIN):
         disk, _ = written(batches)
         del disk.files[DIR / segment_name(1)].written[size:]
         with pytest.raises(Corrupted, match="journal-"):
             read_again(disk, acked_index=len(entries))
-        if size >= len(encode_segment_header(1, 0)):  # the zeros tell, without any mark
+        if size >= len(
+            encode_segment_header(1, 0)
+        ):  # the missing zeros reveal it, even without an acked index
             with pytest.raises(Corrupted, match="was truncated"):
                 read_again(disk)
 
 
 def test_journal_truncated_inside_a_record_of_zeros_fails_startup():
-    """What is left ends in zeros, but they are not those behind the data."""
+    """The remainder ends in zeros, but they are data and not preallocated space."""
     for follower in ([], [[b"x"]]):
         batches = [[b"a"], [bytes(300)], *follower]
         _, entries = written(batches)
@@ -218,7 +222,7 @@ def test_journal_that_lost_only_preallocated_zeros_opens_normally():
 
 @pytest.mark.parametrize("acked_index", [0, 1, 2, 3])
 def test_journal_that_ends_before_the_acked_index_fails_startup(acked_index: int):
-    """Its last batch is zeroed, or flipped: only the mark tells that it had been vouched for."""
+    """The last batch is zeroed or corrupted. Only the acked index shows that it counted."""
     for spoil in (lambda raw, at: bytes(len(raw) - at), lambda raw, at: b"\xff" + raw[at + 1 :]):
         disk, entries = written([[b"x"], [b"y"], [b"z"]])
         raw = disk.files[DIR / segment_name(1)].written
@@ -245,7 +249,7 @@ def test_emptied_last_segment_that_held_acknowledged_entries_fails_startup():
 
 
 def test_journal_preallocates_space_before_it_is_needed():
-    """So the batches themselves never wait for them."""
+    """Batches therefore never wait for preallocation."""
     disk = SimDisk()
     journal = Journal(disk, DIR, 10**6, 4096)
     journal.open(MemoryLog())

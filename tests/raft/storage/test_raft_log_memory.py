@@ -27,7 +27,7 @@ from timeball.cluster.raft.transport.messages import Append, AppendReply
 
 NEVER = 10**6
 SMALL: dict[str, Any] = {"max_entry_bytes": 400, "log_memory_bytes": 1_000}
-"""Room for four entries or so."""
+"""Enough memory for about four entries."""
 
 
 def held(storage: Storage) -> list[Entry]:
@@ -36,7 +36,7 @@ def held(storage: Storage) -> list[Entry]:
 
 
 class AgainstTheFullLog(RuleBasedStateMachine):
-    """A storage beside a log that forgets nothing: `model` has every entry since its base."""
+    """Compares a storage with `model`, a log that keeps every entry since its base."""
 
     @initialize(segment_bytes=st.sampled_from([1, 300, 5_000]), trailing=st.sampled_from([1, 5]))
     def begin(self, segment_bytes: int, trailing: int) -> None:
@@ -180,7 +180,7 @@ def entry(index: int) -> Entry:
 
 
 def spoil(disk: SimDisk, index: int) -> Path:
-    """Flip a bit in the data of an entry of `filled` or of `lagging`; the file."""
+    """Flip a bit in the data of an entry of `filled` or `lagging`. Return the file."""
     marker = b"%100d" % index
     for path, data in disk.files.items():
         at = data.written.find(marker) if path.name.startswith("journal-") else -1
@@ -259,7 +259,7 @@ def test_corrupted_record_is_never_returned_as_an_entry():
 
 
 def test_valid_record_with_the_wrong_index_is_reported_as_corruption():
-    """A disk may give back what it wrote elsewhere: that is sound, but not what was asked for."""
+    """A disk may return data from another position. It is valid, but the wrong entry."""
     disk = SimDisk()
     storage = filled(disk, 50)
     ninth, tenth = (encode_record(entry(index), BATCH_START) for index in (9, 10))
@@ -322,7 +322,7 @@ def test_corrupted_segment_gets_no_more_entries_and_the_next_snapshot_removes_it
 
 
 async def lagging(count: int = 100, **settings: Any) -> tuple[Cluster, Member, Member]:
-    """A leader whose memory has let go of what the follower, which is down, lacks."""
+    """Return a leader that has evicted the entries that a stopped follower lacks."""
     cluster = await Cluster(snapshot_entries=NEVER, **(SMALL | settings)).start()
     await cluster.propose(b"all have this")
     leader, follower = await cluster.elected(), cluster.followers()[0]
@@ -431,7 +431,7 @@ async def test_corrupted_entry_is_not_sent_and_the_follower_gets_a_snapshot_inst
 
 @virtual
 async def test_corruption_behind_a_snapshot_triggers_a_new_one_that_deletes_the_segment():
-    """The snapshot can be sent as it is; but the node could not start again with the damage."""
+    """The snapshot can be sent, but the node could not restart with the corrupted segment."""
     cluster, leader, follower = await lagging(trailing_entries=1_000)
     await cluster.snapshot(leader.name)
     await cluster.propose(b"behind it")

@@ -25,7 +25,7 @@ ENTRIES = [b"%d" % n for n in range(1, 31)]
 
 
 def recover(disk: SimDisk) -> int:
-    """Found the cluster anew from the disk of `a`; its last index."""
+    """Force a new cluster from the disk of `a`, and return its last index."""
     disk.locked = False
     numbers = iter((100, 101, 102))
     return recover_from_survivor(
@@ -55,7 +55,7 @@ def test_power_loss_during_forced_recovery_leaves_no_partial_cluster():
     def check(disk: SimDisk, done: bool) -> None:
         changed = MetadataStore(disk, DIR).load(CLUSTER, "a").term == 2
         assert changed or not done
-        if not changed:  # once the others' folders are emptied, all of it can be repeated
+        if not changed:  # once the other directories are emptied, the recovery can be repeated
             for path in [path for path in disk.files if path.parent != DIR]:
                 disk.remove(path)
             assert recover(disk) == 30

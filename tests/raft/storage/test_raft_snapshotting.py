@@ -33,7 +33,7 @@ def under_way(member: Member) -> bool:
 
 
 async def begun(cluster: Cluster, member: Member) -> int:
-    """A snapshot of some chunks, of which some are written."""
+    """Start a snapshot, and return when some of its chunks are written."""
     index = member.consensus.take_snapshot()
     for _ in range(3):
         await asyncio.sleep(0)
@@ -218,7 +218,7 @@ def test_compacted_entries_are_freed_from_memory_in_small_steps(monkeypatch):
 
 @virtual
 async def test_leader_does_not_send_a_snapshot_older_than_the_start_of_its_log():
-    """Its head is damaged, so the one before is found; it would have to be followed by another."""
+    """The newest snapshot's header is corrupted, and the older one is too old to be useful."""
     cluster = await Cluster(snapshot_entries=NEVER, trailing_entries=1).start()
     leader = await cluster.elected()
     for _ in range(2):
@@ -420,13 +420,13 @@ async def test_halted_node_stops_writing_its_snapshot():
 
 
 class SlowMachine(ListMachine):
-    """Takes time to tell a chunk."""
+    """A state machine that takes time to produce each chunk."""
 
     def __init__(self, chunk_s: float) -> None:
         super().__init__()
         self.chunk_s = chunk_s
         self.told = [0]
-        """How many chunks, by turn of the others."""
+        """Chunks produced per loop iteration."""
 
     def dump(self) -> Generator[bytes, None, None]:
         loop: Any = asyncio.get_running_loop()
@@ -481,7 +481,7 @@ async def test_long_snapshot_under_load_causes_no_election_and_serves_a_lagging_
 
 
 def test_node_source_never_forks_a_process():
-    """So no child hangs on a lock, outlives its node, or needs the memory twice."""
+    """So no child process hangs on a lock, outlives its node, or doubles its memory."""
     folder = Path(__file__).resolve().parents[3] / "cluster"
     parts = [folder / part for part in ("raft", "state", "dispatch", "schedule", "http", "api")]
     names: set[str] = set()
@@ -499,7 +499,7 @@ def test_node_source_never_forks_a_process():
 
 @virtual
 async def test_snapshot_time_slice_stays_short_however_long_other_tasks_take():
-    """A millisecond, and the chunk that passes it."""
+    """A slice lasts a millisecond, plus the chunk that crosses that limit."""
     cluster = Cluster("a", snapshot_entries=NEVER)
     member = await filled(cluster, 1)
     member.engine.machine = machine = SlowMachine(0.0004)

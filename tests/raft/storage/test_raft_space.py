@@ -38,12 +38,12 @@ async def puppet_of(**more: Any) -> Puppet:
 
 
 def leave(member: Member, free: int) -> None:
-    """Let so much room be on a member's disk."""
+    """Set the free space on a member's disk."""
     member.disk.capacity = member.disk.used + free
 
 
 async def seen(cluster: Cluster) -> None:
-    """Let everybody look at its disk."""
+    """Wait until every node has checked its disk."""
     await asyncio.sleep(cluster.settings.disk_check_s + cluster.settings.heartbeat_s + 0.002)
 
 
@@ -71,7 +71,7 @@ def test_disk_stays_marked_full_until_a_write_succeeds():
 
 
 def answers(puppet):
-    """Term, acceptance and index of the answers that the node gave as a follower."""
+    """Return the term, success and index of each append reply that the node sent."""
     return [(reply.term, reply.accepted, reply.index) for reply in puppet.heard(AppendReply)]
 
 
@@ -104,7 +104,7 @@ async def test_leader_low_on_disk_rejects_writes():
     assert puppet.consensus.role == "leader"
     with pytest.raises(DiskFull):
         puppet.consensus.append(b"no")
-    # Nobody holds all that it holds: it can hand over to none, and gives up after a second.
+    # No follower is up to date, so it cannot transfer, and steps down after a second.
     for _ in range(60):
         for peer in "bc":
             puppet.say(peer, AppendReply(term, True, 0))
@@ -192,7 +192,7 @@ async def test_vote_that_cannot_be_saved_is_not_granted_and_the_node_does_not_ha
     assert not puppet.heard(VoteReply)
     assert puppet.consensus.term == 1, "a term that is not durable is not taken either"
     assert puppet.consensus.room == "full"
-    # The file system tells of much room all the time: only a write that finds some counts.
+    # The file system keeps reporting free space, but only a successful write counts.
     await asyncio.sleep(3)
     assert puppet.consensus.room == "full"
     puppet.node.disk.fail.clear()
@@ -210,7 +210,7 @@ async def test_batch_that_hits_a_full_disk_is_acknowledged_once_space_is_freed()
     puppet.follow((1, b"one"), commit=1)
     await puppet.settle()
     puppet.heard()
-    puppet.node.disk.capacity = puppet.node.disk.used  # and nobody has looked yet
+    puppet.node.disk.capacity = puppet.node.disk.used  # and no node has checked yet
     puppet.follow((1, b"x" * 5000), prev=(1, 1))
     await puppet.settle()
     assert not puppet.heard(AppendReply)
@@ -239,7 +239,7 @@ async def test_leader_with_a_full_disk_does_not_count_itself_toward_a_commit():
 
 @virtual
 async def test_leader_does_not_count_entries_of_a_segment_missing_from_its_metadata():
-    """The journal began a segment, and the metadata could not remember it: it may go unmissed."""
+    """A segment was started but the metadata update failed, so its loss would go unnoticed."""
     puppet = await puppet_of(segment_bytes=200, journal_step_bytes=200)
     term = await puppet.lead()
     first = puppet.consensus.append(b"x" * 400)
@@ -302,7 +302,7 @@ async def test_disks_that_fill_under_load_lose_nothing_acknowledged(seed: int):
                     number -= 1
             await asyncio.sleep(0.01)
             longest = max((m.machine.entries() for m in cluster.members.values()), key=len)
-            both = min(len(longest), len(applied))  # who was killed learns anew what is committed
+            both = min(len(longest), len(applied))  # a restarted node relearns the commit index
             assert longest[:both] == applied[:both]
             applied = max(longest, applied, key=len)
         if phase % 2:
@@ -459,7 +459,7 @@ async def test_snapshot_install_that_hits_a_full_disk_leaves_the_state_unchanged
     puppet = await puppet_of()
     entries = [(1, b"old %d" % n) for n in range(index + 5)]
     puppet.follow(*entries, commit=3)
-    await asyncio.sleep(2)  # it rests, and remembers how far its log goes
+    await asyncio.sleep(2)  # it is idle, and saves its acked index
     before = puppet.node.machine.entries()
     puppet.node.disk.fail["create metadata"] = OSError(errno.ENOSPC, "No space left on device")
     puppet.follow(term=2)
@@ -501,7 +501,7 @@ async def test_leader_that_cannot_read_its_snapshot_takes_a_new_one():
         assert not leader.recorder.halts
 
 
-# Marks.
+# The acked index.
 
 
 @virtual

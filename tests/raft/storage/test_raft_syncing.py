@@ -134,7 +134,7 @@ async def test_snapshot_is_never_ahead_of_the_durable_journal():
 async def test_no_snapshot_covers_entries_that_a_full_disk_kept_out_of_the_journal():
     leader = await Busy.start(sync_every_s=60.0, journal_step_bytes=65_536)
     index = await leader.write(bytes(70_000), held_by="bc")
-    leader.engine.machine.applied.clear()  # so that the snapshot itself finds room
+    leader.engine.machine.applied.clear()  # so that the snapshot itself fits
     disk = leader.puppet.node.disk
     disk.capacity = disk.used + 10_000
     leader.engine.snapshotter.ask()

@@ -49,7 +49,7 @@ class Administrator(Client):
     async def _send(
         self, method: str, path: str, kind: Any, body: Any = None, headers: Any = None
     ) -> Any:
-        """The response, after however many attempts; a refusal is a contradiction."""
+        """Retry until there is a response, and return it. A rejection is a contradiction."""
         await asyncio.sleep(self.rng.expovariate(1 / 0.4))
         doubts, request_id = self.doubts, ""
         while True:

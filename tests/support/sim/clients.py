@@ -1,8 +1,8 @@
-"""Clients and workers of the simulator: they speak the protocol, and record what they saw.
+"""Simulated clients and workers: they use the protocol, and record what they observe.
 
-Submitters create jobs of every kind, repeat what they heard no answer to under the same request id,
-and cancel and replay some. Workers claim, beat, complete, fail, release, fall silent and complete
-late, or go away in the middle. What they record is the history that the checkers of `bench` read.
+Submitters create jobs of every kind, retry unanswered requests with the same request id, and cancel
+and replay some jobs. Workers claim, send heartbeats, complete, fail, release, go silent and
+complete late, or disconnect. The checkers of `bench` read the recorded history.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ ADMINISTERED = "administered"
 SEPARATE = (ADMINISTERED, *STEP_QUEUES)
 """The queues whose jobs have checks of their own."""
 HURRY_MS = 30_000
-"""This long after the end, workers poll briefly: a lone one could wait at the empty queue."""
+"""From this long after the end, workers use short polls, so none waits at an empty queue."""
 _ASK_AGAIN = (429, 503, 507)
-"""Statuses that say: not now."""
+"""Statuses after which a request is retried."""
 
 
 class Environment(msgspec.Struct, eq=False):
@@ -50,26 +50,26 @@ class Environment(msgspec.Struct, eq=False):
     web: Web
     nodes: list[str]
     judge_us: Callable[[], int]
-    """The highest instant that the clock of any leader has shown; see `sim_checkers`."""
+    """The highest time that any leader's clock has shown; see `checks.run`."""
     true_ms: Callable[[], int]
     earliest_lead_ms: int
     """How far behind the true time the slowest clock of the run may be (0 or less)."""
     record: Callable[[AnyEvent], None]
     log: Callable[..., None]
     broken: Callable[[str], None]
-    """Is told of an answer that no node may give."""
+    """Called with a response that no node may give."""
     violated: Callable[[str], None]
     ends_ms: int
     """When submitters stop, and recurring jobs with them."""
     honest: bool = False
-    """Whether workers have ceased to do any mischief."""
+    """Whether workers have stopped misbehaving."""
     skewed: bool = False
     tasks: bool = False
     demands: Demands = msgspec.field(default_factory=Demands)
 
 
 class Client:
-    """Asks one node after the other until one answers."""
+    """Tries one node after another until one responds."""
 
     def __init__(self, around: Environment, name: str, rng: random.Random) -> None:
         self.around = around
@@ -77,7 +77,7 @@ class Client:
         self.rng = rng
         self.process = Process(around.loop, name)
         self.doubts = 0
-        """How many tries went without an answer to whether anything was done."""
+        """Number of attempts with an unknown outcome."""
         self._node = rng.choice(around.nodes)
         self._requests = 0
 
@@ -96,10 +96,10 @@ class Client:
         patience_s: float = 8.0,
         timeout_s: float = 1.5,
     ) -> Any:
-        """The decoded answer; a Problem that is final; or None when patience has run out.
+        """Return the decoded response, a final Problem, or None after the deadline.
 
-        `timeout_s` bounds each try. What may have been done is asked again: every request of
-        these clients names what makes that safe.
+        `timeout_s` limits each attempt. A request with an unknown outcome is retried, which is safe
+        because every request of these clients is idempotent.
         """
         around, loop = self.around, self.around.loop
         raw = b"" if body is None else _encode(body)
@@ -148,7 +148,7 @@ class Submitter(Client):
         self._keyed: list[messages.NewJob] = []
         self._demanding = draw_from(rng)
         self.ended = asyncio.Event()
-        """Whether it will ask for nothing any more."""
+        """Whether it has sent its last request."""
         self.process.start(self._submit())
 
     async def _submit(self) -> None:
@@ -300,14 +300,14 @@ class Submitter(Client):
 
 
 def _too_late(result: Any) -> bool:
-    """Whether a recurring job was over before the cluster came to see it."""
+    """Whether a recurring job had ended before the cluster received it."""
     problem = result.problem if isinstance(result, messages.JobCreated) else result
     errors = problem.errors if isinstance(problem, messages.Problem) else []
     return any(error.field.endswith("schedule.until") for error in errors)
 
 
 class Worker(Client):
-    """Claims and works, not always as it should."""
+    """Claims and runs jobs, and sometimes misbehaves."""
 
     def __init__(
         self,
@@ -331,7 +331,7 @@ class Worker(Client):
                 wait_ms = min(wait_ms, 1_500)
             offered = self._offering.choice(OFFERS)
             if around.honest:
-                offered = OFFERS[-1]  # all that any job requires: everything is to end
+                offered = OFFERS[-1]  # every tag that a job may require, so that all jobs finish
             claim = messages.Claim(
                 queue=rng.choice(self.queues),
                 worker=self.name,
@@ -397,7 +397,7 @@ class Worker(Client):
         chance = rng.random() if rng.random() < self._spite() else 1.0
         await asyncio.sleep(rng.choice([0.0, 0.002, 0.05, 0.2]))
         if chance < 0.15:
-            return  # nobody ever hears of it again
+            return  # abandons the execution
         if chance < 0.4:
             await asyncio.sleep(lease_s * rng.uniform(0.8, 3.0))  # a zombie
             await self._report("complete", delivery)

@@ -1,4 +1,4 @@
-"""The command of the simulator (`simulate.py`): runs seeds, replays one, shortens a failing one.
+"""The simulator's command line (`simulate.py`): runs seeds, replays one, or shrinks one.
 
 A failing seed is printed with how to replay it, and its trace and plan are written to files.
 """
@@ -24,7 +24,7 @@ PROGRESS_S = 5.0
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """The exit code: 1 when any seed broke something."""
+    """Return the exit code: 1 if any seed violated a rule."""
     asked = _parser().parse_args(arguments)
     if asked.plan is not None:
         chosen = [msgspec.json.decode(asked.plan.read_bytes(), type=Plan)]
@@ -68,7 +68,7 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def _run_all(chosen: list[Plan], asked: argparse.Namespace) -> list[Plan]:
-    """The plans that broke something."""
+    """Run the plans, and return those that violated a rule."""
     failed: list[Plan] = []
     began = time.monotonic()
     tell_at = began + PROGRESS_S
@@ -138,7 +138,7 @@ def _tell(outcome: Outcome, asked: argparse.Namespace) -> None:
 
 
 def _shorten(failed: Plan, asked: argparse.Namespace) -> None:
-    """Leave out faults while the run still breaks the same rule."""
+    """Remove faults as long as the run still violates the same rule."""
     rules = _rules(_one((failed, asked.unsafe)))
 
     def fails(faults: list[Fault]) -> bool:

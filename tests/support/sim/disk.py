@@ -1,7 +1,6 @@
-"""A node's disk in the simulator: syncs take time, space ends, bytes rot.
+"""A simulated disk with slow syncs, limited space and bit rot.
 
-What is written and what is synced is told apart by the disk of the consensus tests, which this one
-builds upon.
+It builds on the disk of the consensus tests, which tracks written and synced data separately.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ TYPICAL_SYNC_S = 0.0004
 
 
 class AgeingFile(SimFile):
-    """Knows where its last batch begins, and what would be undone by a death before now."""
+    """Tracks where its last batch begins, and what a crash during a sync would undo."""
 
     def write(self, offset: int, data: bytes) -> None:
         written, size = self._data.written, len(self._data.written)
@@ -28,7 +27,7 @@ class AgeingFile(SimFile):
             written[offset : offset + len(before)] = before
             del written[size:]
 
-        if data.strip(b"\0"):  # zeros keep a place for what is to come
+        if data.strip(b"\0"):  # zeros only preallocate space
             self._data.begins = min(offset, getattr(self._data, "begins", offset))
         try:
             super().write(offset, data)
@@ -55,7 +54,7 @@ class AgeingFile(SimFile):
 
 
 class LateWriter(SimWriter):
-    """Leaves the node to its other work for a while before it turns to the disk."""
+    """Starts its disk work after a delay, during which the node keeps running."""
 
     def __init__(self, loop: SimLoop, delay_s: Callable[[], float]) -> None:
         super().__init__()
@@ -69,10 +68,10 @@ class LateWriter(SimWriter):
 
 
 class FaultyDisk(SimDisk):
-    """One node's disk over all its lives.
+    """One node's disk, across restarts.
 
-    A sync ends when its time has passed. A process that dies meanwhile has written what it never
-    made durable, and has not done what it would have done next.
+    A sync takes time. If the process dies meanwhile, its data is written but not durable, and
+    whatever it did after the sync is undone.
     """
 
     def __init__(self, loop: SimLoop, rng: random.Random) -> None:
@@ -92,11 +91,11 @@ class FaultyDisk(SimDisk):
         return LateWriter(self._loop, lambda: self._rng.expovariate(1 / self.sync_s))
 
     def once_done(self, effect: Callable[[], None]) -> None:
-        """Have an effect when the sync that is under way ends."""
+        """Apply an effect when the sync in progress ends."""
         self._under_way.append((self._loop.time(), effect))
 
     def may_undo(self, undo: Callable[[], None]) -> None:
-        """What is done now comes after syncs of the same turn: it may turn out never to come."""
+        """Register an undo for an action that follows a sync in the same loop iteration."""
         now = self._loop.time()
         if now > self._loop.present:
             if self._later and self._later[-1][0] <= self._loop.present:
@@ -104,13 +103,13 @@ class FaultyDisk(SimDisk):
             self._later.append((now, undo))
 
     def _end_syncs(self) -> None:
-        """Let those take effect that have ended."""
+        """Apply the effects of the syncs that have ended."""
         now = self._loop.present
         while self._under_way and self._under_way[0][0] <= now:
             self._under_way.pop(0)[1]()
 
     def interrupt(self) -> None:
-        """The process has died: its syncs under way come to nothing."""
+        """Abort the syncs in progress, because the process has died."""
         self._end_syncs()
         self._under_way.clear()
         while self._later and self._later[-1][0] > self._loop.present:
@@ -160,12 +159,12 @@ class FaultyDisk(SimDisk):
         self.may_undo(undo)
 
     def wipe(self) -> None:
-        """Somebody empties it; no process uses it."""
+        """Erase the disk. No process may be using it."""
         self.interrupt()
         super().wipe()
 
     def fill(self) -> None:
-        """Hardly any space is left."""
+        """Leave almost no free space."""
         self.capacity = self.used + self._rng.choice([0, 0, 700, 9_000])
 
     def break_syncs(self) -> None:
@@ -176,9 +175,9 @@ class FaultyDisk(SimDisk):
         self.capacity = None
 
     def rot(self) -> str | None:
-        """Flip a bit of what is durable; the name of the file, None if there is none yet.
+        """Flip a bit of durable data. Return the file's name, or None if there is no file yet.
 
-        The last batch of a journal is spared: damage there cannot be told from a torn write.
+        The last batch of a journal is spared: corruption there looks like a torn write.
         """
         self._end_syncs()
         places = [

@@ -1,8 +1,8 @@
-"""What goes wrong in a run: a schedule made from the seed before the run begins.
+"""The fault plan of a run, generated from the seed before the run begins.
 
-A schedule is plain data. Each fault carries its own end, so any of them can be left out: that is
-how a failing run is shortened. Which kinds a run draws from, and how often, differs from seed to
-seed ("swarm testing"): a run of nothing but slow disks sees what a run of everything hides.
+A plan is plain data. Each fault includes its own repair, so any fault can be removed, which is how
+a failing run is shrunk. The kinds of fault and their frequencies differ from seed to seed ("swarm
+testing"): a run with only slow disks finds bugs that a run with everything hides.
 """
 
 from __future__ import annotations
@@ -14,24 +14,24 @@ import msgspec
 from msgspec.structs import replace
 
 LEADER = "leader"
-"""Stands for the node that leads when the fault comes."""
+"""Placeholder for the node that is leader when the fault starts."""
 
 NODE_FAULTS = {
-    "kill": 3,  # the process; its host lives on
-    "power": 3,  # the host, and what its disk had not synced
-    "terminate": 1,  # in good order
-    "stop": 2,  # SIGSTOP, and on again
+    "kill": 3,  # the process; its host keeps running
+    "power": 3,  # the host, with its unsynced data
+    "terminate": 1,  # graceful shutdown
+    "stop": 2,  # SIGSTOP, then SIGCONT
     "slow_disk": 2,
     "full_disk": 1,
     "failing_disk": 1,
     "clock": 2,  # the wall clock steps
     "isolate": 3,  # from all other nodes
-    "deafen": 2,  # hears nobody, is heard
+    "deafen": 2,  # can send, but not receive
     "snapshot": 1,
 }
 PAIR_FAULTS = {"cut": 2, "break": 1, "slow": 1, "flap": 1}
 WIDE_FAULTS = {
-    "blackout": 1,  # power goes everywhere
+    "blackout": 1,  # power loss on all hosts
     "kill_all": 1,
     "partition": 2,
     "lossy": 2,
@@ -41,7 +41,7 @@ WIDE_FAULTS = {
     "cut_client": 1,
 }
 VICTIM_FAULTS = {"rot": 2, "wipe": 1}
-"""Destroy what a node vouched for: they hit one node only, which a majority survives."""
+"""Faults that destroy acknowledged data. They hit only one node, so a majority survives."""
 
 MOST_SKEW_MS = 8_000
 """No clock is further from the true time, except during a `clock_jump`."""
@@ -56,16 +56,16 @@ BYTES_PER_S = (125_000_000, 1_250_000, 125_000)
 """The bandwidth of the links between nodes while they are not throttled."""
 
 TIMEKEEPERS = (0, 2, 4)
-"""How many recurring jobs are kept all through a run."""
+"""How many recurring jobs exist throughout a run."""
 
 SHORT_RETENTION_EVERY = 4
 
 QUIET_MS = 2_000
-"""Nothing goes wrong before."""
+"""No fault starts before this time."""
 
 
 class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One thing that goes wrong at an instant of the run, for a time."""
+    """One fault, with its start time and duration."""
 
     at_ms: int
     kind: str
@@ -76,7 +76,7 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """All that a run is made of, apart from the code: the seed gives it, a file may keep it."""
+    """All inputs of a run. It is generated from the seed, and can be saved to a file."""
 
     seed: int
     nodes: int

@@ -1,7 +1,7 @@
-"""HTTP in the simulator: the node's real connections, on streams of the simulated network.
+"""Simulated HTTP: the node's real connection code, on streams of the simulated network.
 
-Everything from the bytes on is production code: parsing, routing, handlers, forwarding, and what a
-connection does when its client has gone. A stream carries one request and its answer.
+Everything above the byte stream is production code: parsing, routing, handlers, forwarding, and the
+handling of client disconnects. A stream carries one request and its response.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ from timeball.cluster.http.server import HttpServer
 
 
 class Refused(Exception):
-    """Nobody listens there: nothing was asked."""
+    """The connection was refused, so the request was not sent."""
 
 
 class Lost(Exception):
-    """The connection broke, or nothing was heard in time: what was asked may have been done."""
+    """The connection broke or timed out, so the request's outcome is unknown."""
 
 
 class Answer(msgspec.Struct):
@@ -50,7 +50,7 @@ class Host(msgspec.Struct, eq=False):
 
 
 class Web:
-    """Who listens where."""
+    """The listening nodes, and the streams to them."""
 
     def __init__(self, network: Network) -> None:
         self.network = network
@@ -65,7 +65,7 @@ class Web:
         self.hosts[name] = Host(process, server, {})
 
     def die(self, name: str, *, vanished: bool = False) -> None:
-        """The node's process ends: its kernel resets what stood, unless it is gone too."""
+        """Reset the connections of a dead node, unless its host has vanished too."""
         host = self.hosts.pop(name, None)
         if host is not None and not vanished:
             for stream in list(host.streams.values()):
@@ -79,7 +79,7 @@ class Web:
     async def ask(
         self, place: str, process: Process, target: str, request: bytes, timeout_s: float
     ) -> Answer:
-        """Send a request from a place and wait for its answer; raises Refused or Lost."""
+        """Send a request and wait for its response. Raises Refused or Lost."""
         self._numbers += 1
         stream = Stream(self, self._numbers, place, process, target)
         asking = self._asking.setdefault(process, {})
@@ -145,7 +145,7 @@ class Stream:
             self._protocol.data_received(request)
 
     def close(self) -> None:
-        """The client is done with it, or has given up."""
+        """Close the client's end."""
         if self._client_open:
             self._client_open = False
             self._to_node(self._on_eof)
@@ -183,7 +183,7 @@ class Stream:
             self.answered.set_result(answer)
 
     def break_for_client(self, error: Exception | None = None) -> None:
-        """The client learns that the connection is no more."""
+        """Notify the client that the connection has broken."""
         network = self.web.network
         if network.passes(self.target, self._place):
             when = network.arrival(self.target, self._place)
@@ -202,7 +202,7 @@ class Stream:
         return self._protocol is None
 
     def shut(self, error: Exception | None) -> None:
-        """The node closes its end; its protocol is told in its next turn."""
+        """Close the node's end. Its protocol is notified in the next loop iteration."""
         if self._protocol is not None:
             self.break_for_client()
             self.web.loop.call_soon(self.lose, error)
@@ -268,7 +268,7 @@ def render_request(
 
 
 def parse_answer(raw: bytes) -> Answer | None:
-    """The answer, once it is whole."""
+    """Return the response once it is complete."""
     head, found, body = raw.partition(b"\r\n\r\n")
     if not found:
         return None
@@ -280,7 +280,7 @@ def parse_answer(raw: bytes) -> Answer | None:
 
 
 class Passing:
-    """How a node passes a request on, in place of `Forwarder._send`: over simulated streams."""
+    """Replaces `Forwarder._send`, to forward requests over simulated streams."""
 
     def __init__(self, web: Web, place: str, process: Process) -> None:
         self._web = web
@@ -297,7 +297,7 @@ class Passing:
         raw = render_request(request.method, target, request.body, headers)
         timeout_s = RESPONSE_TIMEOUT_S
         if not self._web.network.passes(self._place, node):
-            timeout_s = CONNECT_TIMEOUT_S  # the connection does not even come about
+            timeout_s = CONNECT_TIMEOUT_S  # the connection cannot be established
         try:
             answer = await self._web.ask(self._place, self._process, node, raw, timeout_s)
         except Refused as error:

@@ -1,4 +1,4 @@
-"""Makes the faults of a plan happen, and undoes them."""
+"""Injects the faults of a plan, and heals them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Undo = Callable[[], None]
 
 
 class Injector:
-    """One for a run. A fault that finds nothing to act upon does nothing."""
+    """Injects the faults of one run. A fault without a target does nothing."""
 
     def __init__(self, run: Simulation, rng: random.Random) -> None:
         self._run = run
@@ -31,7 +31,7 @@ class Injector:
             self._run.loop.call_at_for(None, fault.at_ms / 1000, self._begin, fault)
 
     def heal(self) -> None:
-        """Undo all that is still wrong, and let nothing else begin."""
+        """Heal all active faults, and start no more."""
         for undo in list(self._undo.values()):
             undo()
         self._undo.clear()
@@ -172,7 +172,7 @@ class Injector:
             self._run.network.break_link(place.name, fault.other)
 
     def _flap(self, fault: Fault, place: Place) -> Undo | None:
-        """The path comes and goes."""
+        """Cut and restore a link repeatedly."""
         if place.name == fault.other:
             return None
         run = self._run

@@ -1,8 +1,7 @@
-"""Imports the core from its sources, though it is compiled: what is patched has to be Python.
+"""Imports the core from its sources even if it is compiled, so that it can be patched.
 
-A compiled function calls those of other compiled modules directly, whatever their names stand for
-by then. So whoever takes out a rule in a running process installs this first, before anything of
-the product is imported.
+A compiled function calls other compiled functions directly, and ignores patched names. A process
+that patches a rule out must therefore install this before it imports any of the product.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ class SourceFinder(PathFinder):
 
 
 def install() -> None:
-    """From now on; AssertionError if it is too late."""
+    """Install the finder. Raises AssertionError if the core is already imported."""
     assert not any(name.startswith("timeball.cluster") for name in sys.modules), "too late"
     sys.meta_path.insert(0, SourceFinder)
 

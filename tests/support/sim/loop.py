@@ -1,12 +1,11 @@
-"""An event loop under simulated time, whose callbacks belong to processes that can die or stop.
+"""An event loop in simulated time, whose callbacks belong to processes that can die or stop.
 
-Time moves only when nothing is left to do at the present instant. Each callback belongs to the
-process that was running when it was scheduled, so killing a process drops everything it would ever
-have done, at whatever await it stood, and stopping one (SIGSTOP, a sync that takes long) holds all
-of it back. Production code sees nothing but an asyncio loop.
+Time advances only when nothing is ready to run. Each callback belongs to the process that scheduled
+it. Killing a process drops all its callbacks, wherever its tasks were waiting. Stopping one
+(SIGSTOP, or a slow sync) delays them. Production code sees an ordinary asyncio loop.
 
-Callbacks run in the order in which they were scheduled, timers in the order of their instants and
-then of their setting: nothing depends on hashes, addresses or the real clock.
+Callbacks run in the order in which they were scheduled, and timers by due time and then by
+creation. Nothing depends on hashes, addresses or the real clock.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from collections.abc import Callable, Coroutine, Iterable
 from typing import Any
 
 MAX_CALLBACKS_AN_INSTANT = 200_000
-"""A loop that does more without time passing spins."""
+"""More callbacks than this without time advancing count as a spinning loop."""
 
 
 class Spinning(Exception):
@@ -28,7 +27,7 @@ class Spinning(Exception):
 
 
 class Process:
-    """What lives and dies as one: a life of a node, a client."""
+    """A unit that lives and dies as one: a node until its next restart, or a client."""
 
     def __init__(self, loop: SimLoop, name: str) -> None:
         self.name = name
@@ -37,7 +36,7 @@ class Process:
         self._holds = 0
         self._held: deque[SimHandle] = deque()
         self._rest: list[SimHandle] = []
-        """What the callback that is stalled does later in its turn."""
+        """The remaining steps of the stalled callback."""
         self._grave: list[Any] = loop.grave
 
     @property
@@ -45,7 +44,7 @@ class Process:
         return self._holds > 0
 
     def kill(self) -> None:
-        """It does nothing any more. What it was doing is kept, so that no destructor acts."""
+        """Kill the process. Its objects are kept alive, so that no destructor runs."""
         self.alive = False
         self._grave += [*self._rest, *self._held]
         self._rest.clear()
@@ -60,13 +59,13 @@ class Process:
         self._holds += 1
 
     def resume(self) -> None:
-        """Undo one stop; what was held back runs in its order."""
+        """Undo one stop, and run the delayed callbacks in order."""
         self._holds -= 1
         if not self._holds and self.alive:
             self._loop.run_held(self._held)
 
     def end_turn(self) -> None:
-        """The time that a callback consumed has passed: what it did after that comes first."""
+        """End a stall. The remaining steps of the stalled callback run first."""
         self._held.extendleft(reversed(self._rest))
         self._rest.clear()
         self.resume()
@@ -81,13 +80,13 @@ class Process:
         return False
 
     def call_at(self, when: float, callback: Callable[..., object], *args: Any) -> SimHandle:
-        """Have something happen to this process, whoever causes it."""
+        """Schedule a callback for this process, whichever process is running."""
         return self._loop.call_at_for(self, when, callback, *args)
 
     def call_now(self, callback: Callable[..., object], *args: Any) -> None:
-        """Do what this process does at this very point, if it lives to reach it.
+        """Run a callback at the process's current simulated time, if it survives until then.
 
-        A callback that has consumed time reaches its later parts later.
+        If the running callback has consumed time, that is later than the loop's time.
         """
         now = self._loop.time()
         if now > self._loop.present:
@@ -104,7 +103,7 @@ class Process:
 
 
 class SimHandle:
-    """A call to come."""
+    """A scheduled callback."""
 
     __slots__ = ("args", "callback", "context", "dropped", "owner", "when_s")
 
@@ -143,7 +142,7 @@ def _begins_task(thing: object) -> bool:
 
 
 class SimLoop(asyncio.AbstractEventLoop):
-    """See the head of the module. `failures` holds what callbacks raised and nobody caught."""
+    """The simulated loop. `failures` collects the uncaught exceptions of callbacks."""
 
     def __init__(self) -> None:
         self.current: Process | None = None
@@ -156,7 +155,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         self._number = 0
         self._ending = False
         self.grave: list[Any] = []
-        """What dead processes would have done, and what they were."""
+        """Callbacks and objects of dead processes, kept so that no destructor runs."""
 
     # --- time ----------------------------------------------------------------------------------
 
@@ -165,11 +164,11 @@ class SimLoop(asyncio.AbstractEventLoop):
 
     @property
     def present(self) -> float:
-        """The time outside of the callback that runs, which may have taken some."""
+        """The loop's time, without the time that the running callback has consumed."""
         return self._now
 
     def consume(self, seconds: float) -> None:
-        """The running callback takes so long, and its process does nothing else meanwhile."""
+        """Let the running callback take time. Its process does nothing else meanwhile."""
         self._ahead += seconds
 
     # --- scheduling ----------------------------------------------------------------------------
@@ -201,9 +200,9 @@ class SimLoop(asyncio.AbstractEventLoop):
     # --- running -------------------------------------------------------------------------------
 
     def run(self, until: Callable[[], bool]) -> None:
-        """Run until the condition holds, which is looked at whenever time moves.
+        """Run until the condition holds. It is checked whenever time advances.
 
-        Raises Spinning, and RuntimeError when nothing will ever happen any more.
+        Raises Spinning, or RuntimeError if nothing is scheduled any more.
         """
         events._set_running_loop(self)
         try:
@@ -256,13 +255,13 @@ class SimLoop(asyncio.AbstractEventLoop):
             self._ready.append(heapq.heappop(timers)[2])
 
     def end(self) -> None:
-        """Cancel every task, dead or alive, so that no destructor has anything to say."""
+        """Cancel every task, dead or alive, so that no destructor logs a warning."""
         self._ending = True
         waiting = [*self._ready, *(timer for _, _, timer in self._timers), *self.grave]
         for coroutine in _not_begun(waiting):
             coroutine.close()
         self._timers.clear()
-        # A task that has not begun ends only if its first step is made.
+        # A task that has not started can be cancelled only by running its first step.
         steps = [h for h in [*self._ready, *self.grave] if _begins_task(h)]
         self._ready = deque(steps)
         events._set_running_loop(self)
@@ -279,7 +278,7 @@ class SimLoop(asyncio.AbstractEventLoop):
             events._set_running_loop(None)
 
     def report(self, task: asyncio.Task[Any]) -> None:
-        """A task has ended: how, if it should not have ended so."""
+        """Record the exception of a finished task as a failure."""
         if not task.cancelled() and (error := task.exception()) is not None:
             where = traceback.extract_tb(error.__traceback__)[-1]
             self._failed(

@@ -1,7 +1,7 @@
-"""Rules taken out of production for a run, as the table of mutants takes them out.
+"""Applies mutants from the mutant table to the running process.
 
-`tests/mutants` changes a copy of the source and runs tests on it. Here the function of a mutant
-gets the code of its changed text, in this process and for a time, wherever it was imported to.
+`tests/mutants` patches a copy of the source and runs tests on it. This module instead swaps the
+code object of the mutated function temporarily, which also affects modules that have imported it.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ BY_NAME: dict[str, Mutant] = {
 
 
 def without_rule(name: str) -> list[tuple[Any, str, Any]]:
-    """The patch that takes a rule out."""
+    """Return the patch that removes a rule."""
     mutant = BY_NAME[name]
     path, function = mutant.place.split("::")
     module = importlib.import_module(f"timeball.{path.removesuffix('.py').replace('/', '.')}")

@@ -1,16 +1,16 @@
-"""The network of the simulator: places, the conditions between them, and what travels there.
+"""The simulated network: places, the link conditions between them, and messages in flight.
 
-A *place* is a node or a client, by name; conditions are kept for each direction of each pair of
-places. Consensus messages and HTTP streams share them: a cut between two nodes stops what they
-replicate and what they forward alike.
+A *place* is a node or a client, by name. Conditions apply to one direction between two places.
+Consensus messages and HTTP streams share them, so a cut between two nodes stops both replication
+and forwarding.
 
-Consensus links behave like the TCP connections of production: a process that dies is noticed at
-once, a host or a path that vanishes after a timeout, and a new connection may stand while messages
-of the old one are still under way. Loss, repetition and reordering within a connection are added
-on demand, which is more than TCP does. Streams keep their order, and lose everything that is sent
-into a cut: whoever waits finds out by its own timeout.
+Consensus links behave like TCP connections. A dead process is noticed at once, and a vanished host
+or path after a timeout. A new connection may be established while messages of the old one are in
+flight. Loss, duplication and reordering within a connection are optional, and go beyond what TCP
+does. Streams keep their order and drop everything sent into a cut, so the sender finds out only by
+its own timeout.
 
-A link between nodes has a bandwidth: what is sent waits for all that was sent before it.
+A link between nodes has limited bandwidth: a message waits for all those sent before it.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from timeball.cluster.raft.transport.messages import Message
 
 DELAY_S = 0.0003
 VANISHED_AFTER_S = (1.0, 3.0)
-"""When a connection without life is given up: a node closes one after three silent seconds."""
+"""Time until a dead connection is noticed: a node closes one after three silent seconds."""
 REDIAL_S = (0.02, 0.4)
 FRAME_BYTES = 20
 PART_S = 0.05
@@ -39,7 +39,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class Conditions(msgspec.Struct):
-    """Of one direction between two places."""
+    """The conditions of one direction between two places."""
 
     cuts: int = 0
     delay_s: float = DELAY_S
@@ -49,9 +49,9 @@ class Conditions(msgspec.Struct):
     reordering: float = 0.0
     bytes_per_s: float = float("inf")
     busy_until: float = 0.0
-    """When all that was sent has left."""
+    """The time at which all queued data has been sent."""
     clear_at: float = 0.0
-    """The last arrival in order: nothing in order arrives before it."""
+    """The latest in-order arrival time. No later in-order message arrives before it."""
 
 
 def _fail(violation: str) -> None:
@@ -68,12 +68,12 @@ class Network:
         self._transfers = TransferChecker(violated)
         self.rng = rng
         self.checksum = 0
-        """Of all consensus messages with their instants: equal in equal runs."""
+        """A hash of all consensus messages and their times. Equal runs have equal hashes."""
         self.messages = 0
         self._conditions: dict[tuple[str, str], Conditions] = {}
         self._endpoints: dict[str, Endpoint] = {}
         self._epochs: dict[tuple[str, str], int] = {}
-        """Per pair of nodes: counts what happened to its connection; odd while it stands."""
+        """Per pair of nodes: counts connects and disconnects, so it is odd while connected."""
 
     def between(self, source: str, target: str) -> Conditions:
         link = source, target
@@ -83,7 +83,7 @@ class Network:
         return found
 
     def cut(self, source: str, target: str) -> Callable[[], None]:
-        """Let nothing through in this direction; call the answer to undo it. Cuts add up."""
+        """Block this direction, and return a function that unblocks it. Cuts nest."""
         conditions = self.between(source, target)
         conditions.cuts += 1
         self._doubt(source, target)
@@ -98,14 +98,14 @@ class Network:
         return not self.between(source, target).cuts
 
     def arrival(self, source: str, target: str, size: int = 0) -> float:
-        """When what leaves now arrives, in order; call it once for each thing that leaves."""
+        """Return the in-order arrival time of a message sent now. Call it once per message."""
         conditions = self.between(source, target)
         begins = max(self.loop.time(), conditions.busy_until)
         conditions.busy_until = begins + size / conditions.bytes_per_s
         when = conditions.busy_until + conditions.delay_s
         when += self.rng.random() * conditions.jitter_s
         if conditions.loss and self.rng.random() < conditions.loss:
-            when += 0.2  # a stream sends again
+            when += 0.2  # a stream retransmits
         conditions.clear_at = max(when, conditions.clear_at)
         return conditions.clear_at
 
@@ -118,7 +118,7 @@ class Network:
                 self._dial_soon(endpoint.name, other)
 
     def leave(self, endpoint: Endpoint, *, vanished: bool = False) -> None:
-        """Its process has ended; with its host, if it `vanished`, and then nobody is told."""
+        """Disconnect a dead node. If its host `vanished` too, its peers are not notified."""
         if self._endpoints.get(endpoint.name) is not endpoint:
             return
         del self._endpoints[endpoint.name]
@@ -130,7 +130,7 @@ class Network:
                 self._tell_later(name, endpoint.name, self.rng.uniform(low, high))
 
     def _tell_later(self, name: str, gone: str, delay_s: float) -> None:
-        """Have a node learn that a connection is gone, unless a new one stands by then."""
+        """Notify a node of a disconnect later, unless it has reconnected by then."""
         epoch = self._epochs[_pair(name, gone)]
         endpoint = self._endpoints[name]
 
@@ -145,7 +145,7 @@ class Network:
         endpoint.process.call_at(self.loop.time() + delay_s, still)
 
     def break_link(self, one: str, other: str) -> None:
-        """Both see their connection break; they dial again."""
+        """Break a connection. Both ends notice, and redial."""
         pair = _pair(one, other)
         if self._epochs.get(pair, 0) % 2:
             self._epochs[pair] += 1
@@ -155,7 +155,7 @@ class Network:
             self._dial_soon(one, other)
 
     def _doubt(self, one: str, other: str) -> None:
-        """A path between two nodes is cut: the connection goes when nobody hears of the other."""
+        """Start the timeout that closes a connection whose path is cut."""
         pair = _pair(one, other)
         epoch = self._epochs.get(pair, 0)
         if epoch % 2:
@@ -230,7 +230,7 @@ def _pair(one: str, other: str) -> tuple[str, str]:
 
 
 class Endpoint:
-    """The `Network` that one life of a node is handed."""
+    """The `Network` that is injected into one run of a node's process."""
 
     def __init__(self, network: Network, name: str, process: Process) -> None:
         self._network = network
@@ -239,7 +239,7 @@ class Endpoint:
         self.alive = False
         self.receiver: Any = None
         self.knows: dict[str, int] = {}
-        """The peers that it is connected to, as it sees it, and by which connection."""
+        """The peers that this node considers connected, each with its connection number."""
 
     async def start(self, receiver: Any) -> None:
         self.receiver = receiver
@@ -267,7 +267,7 @@ class Endpoint:
 
 
 def split(names: list[str], left: int) -> list[tuple[str, str]]:
-    """The pairs that a partition parts: the first `left` names from the rest."""
+    """Return the pairs that a partition separates: the first `left` names from the rest."""
     return [(a, b) for a in names[:left] for b in names[left:]]
 
 

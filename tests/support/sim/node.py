@@ -1,11 +1,11 @@
-"""A real node in the simulator: one place, one disk, one clock, and a life after the other.
+"""A real node in the simulator, with its own disk and clock, across restarts.
 
-Everything of `timeball.cluster.node.Node` runs but its sockets, the watch over the real event loop
-and the tuning of the garbage collector: the network, the disk, both clocks and chance are handed
-in, and HTTP comes over simulated streams.
+All of `timeball.cluster.node.Node` runs, except its sockets, the event loop monitor and the tuning
+of the garbage collector. The network, disk, clocks and randomness are injected, and HTTP uses
+simulated streams.
 
-A supervisor is part of the place: it starts a node anew that has stopped itself, and empties the
-disk of one that refuses to start because its files are damaged, as the manual says.
+A supervisor restarts a node that has halted. If a node refuses to start because its files are
+corrupted, the supervisor wipes its disk, as the runbook says.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def settings_for(names: list[str], short_retention: bool = False) -> Settings:
 
 
 class InOrder(dict):
-    """A set in the order of adding: a real one is walked in the order of addresses."""
+    """A set in insertion order. A real set iterates in an order that depends on addresses."""
 
     def add(self, item: Any) -> None:
         self.setdefault(item)
@@ -69,7 +69,7 @@ class SimNode(Node):
 
 
 class Place:
-    """Where one node lives, over all its lives."""
+    """The host of one node, across restarts."""
 
     def __init__(
         self,
@@ -89,7 +89,7 @@ class Place:
         self.process: Process
         self.node: SimNode | None = None
         self.up = False
-        """Whether a process lives here, however far it has come."""
+        """Whether a process is running here, even if it is still starting."""
         self.lives = 0
         self.skew_ms = 0
         """How far this place's wall clock is ahead of the true time."""
@@ -110,7 +110,7 @@ class Place:
         return EPOCH_MS + int(self._loop.time() * 1000) + self.skew_ms + self.jump_ms
 
     def start(self) -> None:
-        """Begin a life."""
+        """Start the node's process."""
         self.wanted = True
         if self.up:
             return
@@ -156,7 +156,7 @@ class Place:
         self._loop.call_at_for(None, self._loop.time(), self._end, process)
 
     def _end(self, process: Process) -> None:
-        """The process has ended by itself: the supervisor starts another."""
+        """Restart a process that has exited by itself."""
         if process is self.process and process.alive:
             self.kill()
             self.wanted = True
@@ -164,7 +164,7 @@ class Place:
             self._loop.call_at_for(None, again, self._start_again)
 
     def _end_damaged(self, process: Process) -> None:
-        """The operator empties the disk, and the supervisor starts another."""
+        """Wipe the disk of a node that found corruption, and restart it."""
         if process is self.process and process.alive:
             self._end(process)
             self.disk.wipe()
@@ -174,7 +174,7 @@ class Place:
             self.start()
 
     def kill(self, *, power: bool = False) -> None:
-        """Like SIGKILL; with `power`, the host is gone, and what was not synced with it."""
+        """Like SIGKILL. With `power`, the host dies too, and unsynced data is lost."""
         self.wanted = False
         if not self.up:
             return

@@ -1,4 +1,4 @@
-"""One simulated run, from a plan to a verdict: one plan gives one trace, byte for byte."""
+"""One simulated run, from a plan to its result. A plan always gives the same trace."""
 
 from __future__ import annotations
 
@@ -41,17 +41,17 @@ from timeball.cluster.raft.observer import Applied, Observer
 from timeball.cluster.state.schema import workflows as workflow_limits
 
 SETTLE_S = 90.0
-"""How long a cluster in which nothing goes wrong any more has to finish all that is due."""
+"""How long the cluster has to finish all due work after the last fault."""
 OPERATED_EVERY = 3
-"""In the runs of every so many seeds somebody pauses and bounds queues."""
+"""One seed in this many has a client that pauses and limits queues."""
 BORROWED_TIME_LAG_MS = 2_100
 """How far behind a node may be that takes its time from a peer: the longest round trip."""
 DIGEST_EVERY = 500
-"""Entries between two looks at the hash of each node's state."""
+"""Entries between two comparisons of the nodes' state hashes."""
 
 
 class Outcome(msgspec.Struct):
-    """What became of a run."""
+    """The result of a run."""
 
     plan: Plan
     violations: list[str]
@@ -63,7 +63,7 @@ class Outcome(msgspec.Struct):
     leaderships: int
     callbacks: int
     demands: int
-    """How often something was as a job asked for: who got it, and until when."""
+    """Number of checks of job requirements and expiry."""
     expired: int
     """Executions that were skipped because they expired."""
     limited: int
@@ -75,7 +75,7 @@ class Outcome(msgspec.Struct):
 
 
 class Simulation:
-    """All places, clients, faults and judges of one run."""
+    """All nodes, clients, faults and checkers of one run."""
 
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
@@ -87,7 +87,7 @@ class Simulation:
         self.events: list[AnyEvent] = []
         """What clients and workers recorded."""
         self.final: FinalState | None = None
-        """What the cluster answered in the end."""
+        """The cluster's final state."""
         self._ledger = Ledger()
         self._workflows = WorkflowJudge(self._ledger.violated)
         self._clock = JudgesClock()
@@ -120,12 +120,12 @@ class Simulation:
             Submitter | Timekeeper | Operator | Administrator | Composer | Scheduler
         ] = []
         self.limited = 0
-        """Leases that were judged by the limits of their queue."""
+        """Leases that were checked against the limits of their queue."""
         self._injector = Injector(self, self._chance())
         self._auditor: Client
 
     def _chance(self) -> random.Random:
-        """A source of chance of its own for each part, so that none disturbs another."""
+        """Return a separate random generator for each part, so that none affects another."""
         return random.Random(self._rng.random())
 
     def _make_places(self) -> dict[str, Place]:
@@ -242,7 +242,7 @@ class Simulation:
         )
 
     async def _audit(self) -> None:
-        """Heal when the time has come, let everything come to rest, and judge."""
+        """Run the faults, heal them, let the cluster settle, and check the result."""
         await asyncio.sleep(self.plan.length_ms / 1000)
         self.log("heal")
         self.healed = self._around.honest = True
@@ -267,7 +267,7 @@ class Simulation:
         self.done = True
 
     async def _all_ended(self) -> None:
-        """Wait until nobody asks for more; each of them has an end to its patience."""
+        """Wait until all clients have finished. Each has its own deadline."""
         for submitter in self._submitters:
             await submitter.ended.wait()
 
@@ -330,7 +330,7 @@ class Simulation:
         )
 
     async def _all(self, path: str, kind: Any) -> list[Any] | None:
-        """Every page, from one node."""
+        """Read every page of a list from one node."""
         found: list[Any] = []
         cursor = ""
         while True:
@@ -356,7 +356,7 @@ class Simulation:
         place.kill(power=power)
 
     def terminate(self, place: Place) -> None:
-        """SIGTERM: the node leaves in good order, and its process ends."""
+        """Like SIGTERM: the node shuts down gracefully."""
         process, node = place.process, place.joined
         if node is None:
             return
@@ -378,7 +378,7 @@ class Simulation:
             place.process.call_at(self.loop.time(), ask)
 
     def others_hold_everything(self, place: Place) -> bool:
-        """Whether every other node has a past: then one node may lose its disk."""
+        """Whether every other node has its data, so that one node may lose its disk."""
         return all(
             other.joined is not None and other.joined.group.consensus._engine.membership.votes
             for other in self.places.values()
@@ -434,7 +434,7 @@ class Simulation:
 
 
 class _Witness(Observer):
-    """Tells the judges what one life of a node does."""
+    """Reports what one node process does to the checkers."""
 
     def __init__(self, run: Simulation, place: Place) -> None:
         self._run = run
@@ -489,7 +489,7 @@ class _Witness(Observer):
             run._clock.begins(place.name, self._time_of(place.node))
 
     def _time_of(self, node: SimNode) -> Callable[[], int]:
-        """Reads a node's time in microseconds; the judge reads it before the node changes it."""
+        """Return a reader of a node's time in microseconds, for use before the node changes it."""
         run, monitor = self._run, node.group.consensus._engine.clocks
         if not self._follows_time:
             self._follows_time, follow = True, monitor._follow
@@ -504,7 +504,7 @@ class _Witness(Observer):
 
 @contextlib.contextmanager
 def quiet() -> Iterator[None]:
-    """Runs as they should be: no log on the terminal, no collector at moments of its own."""
+    """Disable logging and automatic garbage collection, which would disturb a run."""
     collecting = gc.isenabled()
     gc.disable()
     logging.disable(logging.CRITICAL)

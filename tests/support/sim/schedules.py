@@ -1,8 +1,7 @@
-"""Schedules that timekeepers ask for, and which nominal times they name, by arithmetic alone.
+"""Generates the timekeepers' schedules, and computes their nominal times arithmetically.
 
-Their cron expressions are of one kind, every n-th second with n a divisor of 60, and their
-exclusions are seconds of each minute. UTC has whole minutes since 1970, so nobody has to read a
-calendar to know what they name.
+Cron expressions fire every n-th second, where n divides 60, and exclusions are seconds of each
+minute. Epoch time has only whole minutes, so no calendar is needed.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ STEPS_S = (1, 2, 5)
 
 
 def new_schedule(rng: random.Random, now_ms: int) -> Timetable:
-    """Any schedule; what it names begins about now."""
+    """Return a random schedule that starts about now."""
     common = {
         "start": now_ms + 3_000 if rng.random() < 0.1 else None,
         "until": now_ms + rng.randint(10_000, 30_000) if rng.random() < 0.1 else None,

@@ -1,7 +1,6 @@
-"""Shortens a schedule of faults that breaks something (delta debugging, Zeller and Hildebrandt).
+"""Shrinks a failing fault plan by delta debugging (Zeller and Hildebrandt).
 
-The faults of a plan can be left out one by one, since each carries its own end. What is left when
-no single one can be left out any more is where to look.
+Each fault includes its own repair, so faults can be removed independently.
 """
 
 from __future__ import annotations
@@ -13,9 +12,9 @@ T = TypeVar("T")
 
 
 def shrink(items: Sequence[T], fails: Callable[[list[T]], bool], most_tries: int = 400) -> list[T]:
-    """A part of `items`, in their order, that still fails and of which no single one can go.
+    """Return a subsequence of `items` that still fails, and from which no item can be removed.
 
-    `fails` must hold for all of them. With `most_tries` runs spent, the best part so far.
+    `fails` must hold for the whole list. After `most_tries` runs, return the best result so far.
     """
     kept = list(items)
     pieces = 2

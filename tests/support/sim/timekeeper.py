@@ -1,8 +1,8 @@
-"""The simulator's timekeepers: each keeps one recurring job, and does to it all that one can.
+"""The simulator's timekeepers: clients that each exercise one recurring job.
 
-It puts the job by name, or creates it; pauses, resumes, triggers, backfills, updates and cancels
-it, and puts another under the same name. What it heard no answer to it asks again, under the same
-request id. No two requests have the same payload, so a delivery tells which definition it is of.
+A timekeeper puts or creates the job. It pauses, resumes, triggers, backfills, updates and cancels
+it, and puts another under the same name. It retries unanswered requests with the same request id.
+Every request has a distinct payload, so a delivery shows which definition it belongs to.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from timeball.bench.verify.run import instant_ms
 from timeball.client import messages
 
 LATE_MS = 2_000
-"""How late a timetable may be in a cluster that is well."""
+"""How late a timetable may be in a healthy cluster."""
 LOOKS_S = 6.0
-"""Between two looks at a timetable; what stands at one beat is late by then."""
+"""Time between two checks of a timetable. One that is stuck is late by then."""
 MOST_S = 45.0
 """How long timetables have to catch up after the faults."""
 WIDE_JITTER_MS = 30_000
@@ -29,12 +29,12 @@ WIDE_JITTER_MS = 30_000
 
 
 class Timekeeper(Client):
-    """Keeps one timetable after the other until the run's end."""
+    """Manages one timetable after another until the end of the run."""
 
     def __init__(self, around: Environment, name: str, rng: random.Random, place: int) -> None:
         super().__init__(around, name, rng)
         self.ended = asyncio.Event()
-        """Whether it will ask for nothing any more."""
+        """Whether it has sent its last request."""
         self._first_payload = place * 1_000_000
         self._numbers = 0
         self._lines = 0
@@ -44,7 +44,7 @@ class Timekeeper(Client):
         self.process.start(self._keep())
 
     def _begin_anew(self) -> None:
-        """What comes next is about another job."""
+        """Start over with another job."""
         self._lines += 1
         self._job_id = ""
         self._version = 0
@@ -80,7 +80,7 @@ class Timekeeper(Client):
         elif chance < 0.95 and self._style == "edited":
             await (self._make() if self._named and rng.random() < 0.4 else self._update())
 
-    # --- what it asks for --------------------------------------------------------------------
+    # --- requests ----------------------------------------------------------------------------
 
     async def _ask(
         self,
@@ -93,7 +93,7 @@ class Timekeeper(Client):
         headers: dict[str, str] | None = None,
         **facts: Any,
     ) -> Any:
-        """The answer to a request, both of which are recorded; None if there was none."""
+        """Send a request, and record it and its response. Return None if there was none."""
         around = self.around
         self._numbers += 1
         number = self._numbers
@@ -327,14 +327,14 @@ def _told(answer: Any) -> dict[str, Any]:
 
 
 class Closing:
-    """Looks at all timetables when the faults are over, has them explained, and ends them."""
+    """Checks, explains and cancels all timetables after the faults have ended."""
 
     def __init__(self, auditor: Client) -> None:
         self._auditor = auditor
         self._around = auditor.around
 
     async def close(self) -> list[str]:
-        """What is wrong with them. Raises nothing: a cluster that does not answer is stuck."""
+        """Return the violations. Never raises: an unresponsive cluster is reported as stuck."""
         around, loop = self._around, self._around.loop
         ends = loop.time() + MOST_S
         calm = 0
@@ -362,7 +362,7 @@ class Closing:
         return late
 
     async def _late(self) -> list[str]:
-        """Which timetables do not go on."""
+        """Find the timetables that are not advancing."""
         jobs = await self._jobs()
         if jobs is None:
             return ["stuck: the timetables are not listed"]
@@ -387,7 +387,7 @@ class Closing:
             path = f"/v1/jobs?queue={QUEUE}&limit=1000&consistency=strong{cursor}"
             page = await self._auditor.ask("GET", path, kind=messages.JobList)
             if isinstance(page, messages.Problem) and page.status == 404:
-                return []  # nobody has created any
+                return []  # none was created
             if not isinstance(page, messages.JobList):
                 return None
             found += page.jobs

@@ -1,8 +1,8 @@
-"""Faults that production has mended, put back for a run: the checkers have to see them.
+"""Known bugs that can be patched into a run, to show that the checkers detect them.
 
-Each is a patch of production code from outside; production knows nothing of it. The first ones are
-how pysyncobj behaves out of the box (F… are the ids of `tests/raft`), the others take away one rule
-each; those of timetables come from the table of the mutants.
+Each is an external patch of production code. The first ones restore the behaviour of unmodified
+pysyncobj (the ids are those of decision 0002). The others remove one rule each; those for
+timetables come from the mutant table.
 """
 
 from __future__ import annotations
@@ -52,12 +52,12 @@ def _acks_before_sync() -> list[Patch]:
 
 
 def _start_without_sync() -> list[Patch]:
-    """What a process left unsynced in the kernel's memory is vouched for by the next."""
+    """A restarted node acknowledges data that its predecessor left unsynced."""
     return [(Journal, "_sync_loaded", lambda _journal: None)]
 
 
 def _votes_not_durable() -> list[Patch]:
-    """F1: term and vote are known to memory alone."""
+    """F1: term and vote are kept only in memory."""
 
     def save_vote(self: storage.Storage, term: int, vote: str | None) -> None:
         self.metadata = replace(self.metadata, term=term, vote=vote)
@@ -79,7 +79,7 @@ def _terms_ignored_on_acks() -> list[Patch]:
 
 
 def _rewind_and_truncate() -> list[Patch]:
-    """F7: an ack moves `next` back, and a follower cuts whatever follows the entry before."""
+    """F7: an ack moves `next` back, and a follower truncates after the previous entry."""
     accepted = progress.FollowerProgress.accepted
 
     def rewinding(self: progress.FollowerProgress, index: int) -> bool:
@@ -102,12 +102,12 @@ def _rewind_and_truncate() -> list[Patch]:
 
 
 def _any_log_may_lead() -> list[Patch]:
-    """A vote is given without a look at the candidate's log (Raft, §5.4.1)."""
+    """A vote is granted without comparing the candidate's log (Raft, §5.4.1)."""
     return [(candidate, "log_is_current", lambda *_: True)]
 
 
 def _no_barrier() -> list[Patch]:
-    """Duties begin at the election, with earlier entries unapplied (O1)."""
+    """Leader work begins at the election, before earlier entries are applied (O1)."""
     begin = leader.Leadership.begin
 
     def begin_at_once(self: leader.Leadership) -> None:
@@ -121,7 +121,7 @@ def _no_barrier() -> list[Patch]:
 
 
 def _stale_tokens_count() -> list[Patch]:
-    """A completion counts whoever holds the execution by now."""
+    """A completion is accepted even if another worker holds the execution."""
     judge = leases._check_report
 
     def lenient(store: Any, execution: Any, token: int, reported: Any) -> ItemResult:
@@ -133,7 +133,7 @@ def _stale_tokens_count() -> list[Patch]:
 
 
 def _early_answers() -> list[Patch]:
-    """A claim that was leased ahead of time is answered at once."""
+    """A claim that was leased ahead gets its response before the due time."""
 
     def hand_over(self: ClaimMatcher, waiter: Any, held: list[Any]) -> None:
         self._respond(waiter, held)
@@ -142,7 +142,7 @@ def _early_answers() -> list[Patch]:
 
 
 def _leases_never_end() -> list[Patch]:
-    """No lease runs out: what a worker took with it is never delivered again."""
+    """Leases never expire, so the job of a dead worker is never redelivered."""
     return [(dispatch_leases.LeaseTracker, "advance", lambda *_: False)]
 
 
@@ -159,12 +159,12 @@ def _followers_differ() -> list[Patch]:
 
 
 def _none_waits() -> list[Patch]:
-    """Nothing holds an occurrence back for another one: neither the leader nor the state."""
+    """Neither the leader nor the state enforces the overlap rule."""
     return [(overlap.waits, "__code__", (lambda _execution: False).__code__)]
 
 
 def _limits_forgotten() -> list[Patch]:
-    """Neither the state nor the leader knows what the settings of a queue allow."""
+    """Neither the leader nor the state enforces queue limits."""
     return [
         (leases, "admit", lambda _store, _execution: True),
         (QueueLimiter, "room", lambda _gate, _now_ms: 1_000),
@@ -187,12 +187,12 @@ UNSAFE: dict[str, Callable[[], list[Patch]]] = {
     "limits-forgotten": _limits_forgotten,
     **{name: partial(without_rule, name) for name in BY_NAME},
 }
-"""By name, what each puts back."""
+"""The patches, by name."""
 
 
 @contextlib.contextmanager
 def unsafe(name: str | None) -> Iterator[None]:
-    """Put a fault back for the time of the block; None: nothing."""
+    """Patch a bug in for the duration of the block. None patches nothing."""
     assert name is None or is_interpreted(), "a compiled function can not be replaced"
     with contextlib.ExitStack() as stack:
         for target, attribute, replacement in UNSAFE[name]() if name is not None else ():

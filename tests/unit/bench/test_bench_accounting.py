@@ -57,7 +57,7 @@ class Delivery(msgspec.Struct):
 
 
 class Worker:
-    """A worker that takes and completes executions at the instants that a test says."""
+    """A worker that receives and completes executions at times chosen by the test."""
 
     def __init__(self, plan: Plan) -> None:
         self.plan = plan

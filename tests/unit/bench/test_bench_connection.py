@@ -21,7 +21,7 @@ from timeball.bench.load.generators.http_client import (
 from timeball.client.messages import ClusterView
 
 Respond = Callable[[bytes, bytes], list[bytes]]
-"""From the request line and body to the pieces of the answer; no pieces: hang up."""
+"""Maps a request line and body to the fragments of the response. No fragments: close."""
 
 
 def answer(status: int, body: bytes = b"") -> bytes:
@@ -49,7 +49,7 @@ def view(serving: bool) -> bytes:
 
 @asynccontextmanager
 async def node(respond: Respond) -> AsyncIterator[str]:
-    """A server that answers as told."""
+    """A server with scripted responses."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
@@ -76,7 +76,7 @@ async def node(respond: Respond) -> AsyncIterator[str]:
 
 
 async def posted(connection: Connection, body: bytes = b"") -> Answer:
-    """The answer to a claim; raises Lost."""
+    """Return the response to a claim. Raises Lost."""
     answered: asyncio.Future[Answer | None] = asyncio.get_running_loop().create_future()
     connection.post(b"/v1/claims", body, answered.set_result)
     found = await answered
@@ -86,7 +86,7 @@ async def posted(connection: Connection, body: bytes = b"") -> Answer:
 
 
 async def posted_by(line: LeaderConnection, body: bytes = b"") -> Answer:
-    """The answer to a create, from whichever node gives it."""
+    """Return the response to a create, from whichever node sends it."""
     answered: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
     line.post(b"/v1/jobs/batch", body, lambda *answer: answered.set_result(answer))
     return await answered

@@ -93,7 +93,7 @@ def test_histogram_counts_the_observations_above_a_bound() -> None:
 
 
 class Seen(msgspec.Struct):
-    """What the figures of nodes are made of."""
+    """The observations from which the node figures are computed."""
 
     leader: str | None
     metrics_before: dict[str, dict[str, float]]

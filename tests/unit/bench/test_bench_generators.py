@@ -36,7 +36,7 @@ decode = msgspec.msgpack.decode
 
 
 class FakeLine:
-    """A line whose requests wait for the test to answer them."""
+    """A connection whose requests wait for the test to respond."""
 
     repeats = 0
     internal_errors = 0
@@ -62,7 +62,7 @@ class FakeLine:
 
 
 class Later:
-    """Timers that ring when the test says."""
+    """Timers that the test fires."""
 
     def __init__(self) -> None:
         self.waiting: list[tuple[float, Callable[[], None]]] = []
@@ -120,7 +120,7 @@ def test_keyed_jobs_each_get_a_distinct_36_character_key() -> None:
 
 
 def created(statuses: list[str]) -> bytes:
-    """The minimal answer to jobs of which this became."""
+    """Return the minimal response for jobs with these outcomes."""
     results = [
         JobCreated(status, place=place)  # type: ignore[arg-type]
         for place, status in enumerate(statuses)
@@ -224,7 +224,7 @@ class Bench:
             self.worker.poll(line)
 
     def deliver(self, *executions: int) -> None:
-        """The first poller's claim is answered with these."""
+        """Respond to the first poller's claim with these deliveries."""
         deliveries = [
             Delivery(
                 execution_id=f"{100 + number}-{START_MS}",
@@ -275,7 +275,7 @@ def test_raw_worker_polls_on_every_connection_with_distinct_request_ids() -> Non
 async def test_load_generator_requests_create_no_reference_cycles() -> None:
     bench, line = Bench(reporters=1), FakeLine(lambda *_: (200, created([])))
     submitter = Submitter(make_plan(), 0, START_MS, [line], Later())
-    while gc.collect():  # what other tests have left may take more than one
+    while gc.collect():  # garbage from other tests may take several collections
         pass
     gc.disable()
     try:

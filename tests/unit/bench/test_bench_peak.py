@@ -10,7 +10,7 @@ from timeball.bench.load.peak import GROWTH, RESOLUTION, Search, find_peak, shor
 
 
 class Cluster:
-    """Holds every rate up to its own."""
+    """Sustains every rate up to its limit."""
 
     def __init__(self, capacity: float) -> None:
         self.capacity = capacity

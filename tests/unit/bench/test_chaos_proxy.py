@@ -14,7 +14,7 @@ from timeball.cluster.dev.local_cluster import free_ports
 
 
 class Echo:
-    """A target that sends back what it gets, and counts who has come."""
+    """An echo server that counts its connections."""
 
     def __init__(self) -> None:
         self.visitors = 0

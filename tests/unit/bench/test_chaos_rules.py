@@ -25,7 +25,7 @@ from timeball.bench.verify.run import Run
 from timeball.client.messages import ClusterView
 
 T0 = 1_764_480_000_000
-"""Epoch milliseconds; instants below count from it."""
+"""Epoch milliseconds. The times below are relative to it."""
 
 
 class Story:
@@ -131,9 +131,9 @@ def test_error_in_a_node_log_is_a_violation(story: Story) -> None:
     ("node", "index", "state"),
     [
         ("b", 30, "running"),  # different states at the same log index
-        ("a", 40, "scheduled"),  # over, and not over later
-        ("b", 31, None),  # known, and unknown later
-        ("b", 15, "succeeded"),  # over at an earlier index than it was open at
+        ("a", 40, "scheduled"),  # finished, and unfinished later
+        ("b", 31, None),  # found, and missing later
+        ("b", 15, "succeeded"),  # finished at a lower index than one at which it was unfinished
     ],
 )
 def test_contradictory_status_reads_are_a_violation(
@@ -152,7 +152,7 @@ def test_fault_gap_ends_at_the_first_delivery_that_came_due_after_the_fault(
     story: Story,
 ) -> None:
     story.delivered(999, due=990)
-    story.delivered(1_010, due=995)  # under way
+    story.delivered(1_010, due=995)  # in flight
     story.delivered(1_020, due=1_020)  # granted ahead of its time
     story.delivered(1_600, due=1_015)  # the backlog comes first
     story.delivered(1_601, due=1_400)
@@ -177,7 +177,7 @@ def test_fault_with_no_later_fire_has_a_silence_but_no_gap(story: Story) -> None
 
 
 def test_retried_create_is_dated_from_its_first_send() -> None:
-    """The first try, whose answer was lost, may have made it."""
+    """The first attempt, whose response was lost, may have created the job."""
     story = Story()
     for at in (100, 700):
         story.add(CreateSent, at, request_id="r")

@@ -47,7 +47,7 @@ def rfc(ms: int) -> str:
 
 
 class Story:
-    """Builds a run, one thing that happens after another; instants are given as epoch ms."""
+    """Builds a run event by event. Times are epoch milliseconds."""
 
     def __init__(self) -> None:
         self.events: list[AnyEvent] = []

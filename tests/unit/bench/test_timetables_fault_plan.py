@@ -78,7 +78,7 @@ def test_only_a_leader_pause_lasts_until_the_next_mark() -> None:
 
 @pytest.mark.parametrize("label", PERIODS_MS)
 def test_every_bench_timetable_fires_exactly_at_multiples_of_its_period(label: str) -> None:
-    """What the reference takes for granted, of every form and zone."""
+    """The reference assumes this for every form of schedule and every zone."""
     until_ms = T0 + 10 * MINUTE + 500
     seen = set()
     for asked in timetables(label, 3 * len(ZONES), until_ms):
@@ -102,14 +102,14 @@ def test_reference_times_exclude_the_creation_time_and_include_the_end() -> None
 
 
 class Cluster:
-    """Stands in for one of three nodes: notes what is done to it, comes round when let."""
+    """A fake cluster that records signals and rules, and recovers when the test allows."""
 
     names = ("a", "b", "c")
 
     def __init__(self) -> None:
         self.links = self
         self.asked = asyncio.Event()
-        """Somebody waits for it to come round."""
+        """Set once the nemesis waits for the recovery."""
         self.ready = asyncio.Event()
         self.ready.set()
 
@@ -129,7 +129,7 @@ class Cluster:
 
 
 class Leaders:
-    """Says who leads, after `first` has happened if it is asked again."""
+    """Reports the leader. Repeated queries wait for `first`."""
 
     def __init__(self, first: asyncio.Event | None = None) -> None:
         self._first = first
@@ -157,7 +157,7 @@ class Leaders:
 
 
 class Notes:
-    """A recorder whose clock stands."""
+    """A recorder with a frozen clock."""
 
     source = "client"
 
@@ -207,7 +207,7 @@ async def test_fault_is_skipped_while_the_cluster_has_not_recovered() -> None:
 
     def faults() -> Iterator[tuple[int, Fault]]:
         yield fault(1, "isolate_leader", 0.0)
-        yield fault(2, "freeze_leader", 0.0)  # who leads is told only when 1 is healed
+        yield fault(2, "freeze_leader", 0.0)  # the leader is reported only once fault 1 is healed
         cluster.ready.set()
 
     await nemesis(cluster, Leaders(cluster.asked), notes, told.append).inject_at(faults())

@@ -34,7 +34,7 @@ from timeball.client.messages import (
 )
 
 T0 = 1_764_480_000_000
-"""A full minute, epoch milliseconds; instants below count from it."""
+"""A full minute in epoch milliseconds. The times below are relative to it."""
 END = 65_500
 LABELS = {"1": "each-second", "2": "each-second", "3": "each-minute"}
 PERIOD = {"each-second": 1_000, "each-minute": 60_000}
@@ -45,7 +45,7 @@ def rfc(at: int) -> str:
 
 
 class Story:
-    """A run in which two timetables beat each second and one each minute; all is well."""
+    """A good run, in which two timetables fire each second and one each minute."""
 
     def __init__(self) -> None:
         self.events: list[AnyEvent] = []
@@ -165,12 +165,12 @@ class Story:
             self.events.append(answer)
 
     def forget(self, job: str, *instants: int) -> None:
-        """Nothing has ever been seen of these occurrences."""
+        """Remove every trace of these occurrences."""
         gone = {view.execution_id for at in instants for view in self.executions.pop((job, at))}
         self.events = [e for e in self.events if getattr(e, "execution_id", None) not in gone]
 
     def silent(self, after: int, until: int) -> None:
-        """Nobody fires anything in between; what a second names is folded into its last."""
+        """Simulate an outage: each timetable's missed seconds coalesce into the last."""
         for job in ("1", "2"):
             instants = range(after // 1000 * 1000 + 1_000, until, 1_000)
             self.forget(job, *instants)
@@ -221,7 +221,7 @@ TRIAL = TimetablesTrial(1, 60, {}, 15, 20)
 
 
 def broken(story: Story) -> set[str]:
-    """What breaks, but for the order of tokens, which the stories above do not keep."""
+    """Return the violated rules, except token order, which these histories do not keep."""
     findings = TRIAL.judge(story.run())
     return {rule for rule, finding in findings.items() if finding.violations} - {"tokens"}
 
@@ -315,7 +315,7 @@ class TestMissing:
         assert "its schedule has ended" in told(story, "accounted")
 
     def test_nominal_time_during_the_create_request_may_run_or_not(self, story: Story) -> None:
-        """The create came to the leader before the beat, or after it: both are right."""
+        """The create may reach the leader before or after the nominal time. Both are valid."""
         story.events = [
             msgspec.structs.replace(event, at_us=(T0 + 1_100) * 1000)
             if isinstance(event, JobAcknowledged) and event.job_id == "1"

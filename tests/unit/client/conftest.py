@@ -20,7 +20,7 @@ class VirtualSelector(selectors.DefaultSelector):
     """Waits for sockets in real time, for timers not at all: it moves its own clock instead."""
 
     LOOPBACK_S = 0.003
-    """Real time that bytes under way on loopback get before a timer may fire."""
+    """Real time allowed for bytes in flight on loopback before a timer may fire."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -67,11 +67,11 @@ class Answer(NamedTuple):
 
 
 Script = Callable[[Seen], Awaitable["Answer | None"]]
-"""What a peer does with a request; None: break the connection without an answer."""
+"""A scripted response. None closes the connection without one."""
 
 
 class Peer:
-    """One node of the protocol's transcripts: plays scripted answers, else the usual ones."""
+    """A fake node that sends scripted responses, or else default ones."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -91,7 +91,7 @@ class Peer:
         self.changed = asyncio.Event()
 
     def then(self, path: str, *answers: Answer | Script | None) -> None:
-        """Append answers for a path; each is used once."""
+        """Append responses for a path. Each is used once."""
         for answer in answers:
             self._scripted[path].append(answer if callable(answer) else _constant(answer))
 

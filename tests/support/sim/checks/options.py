@@ -1,8 +1,8 @@
-"""Jobs that expire or require something, and the judge of what became of them.
+"""Generates jobs with expiry or requirements, and checks their outcomes.
 
-The judge knows what submitters asked for and what workers offered, and holds that against what
-workers got and what the cluster says in the end of each attempt. Log-time decides about expiry, so
-the times of attempts are taken as the cluster tells them.
+The checker compares what submitters requested and workers offered with what workers received, and
+with the final view of each attempt. Expiry depends on log time, so it uses the attempt times that
+the cluster reports.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ from timeball.client import messages
 OFFERS = ((), ("gpu",), ("eu", "gpu"), ("eu", "gpu", "ssd"))
 TASKS = ("", "a", "a", "b")
 TASK_LISTS = ((), ("a",), ("b", "c"), ("a", "b"))
-"""What claims name. The last has every task."""
+"""The task lists that claims send. The last has every task."""
 
 
 def draw_from(rng: random.Random) -> random.Random:
-    """Chance of its own, made of another's: that one's draws stay what they were."""
+    """Derive a random generator from another, without changing that one's draws."""
     return random.Random(str(rng.getstate()[1][:8]))
 
 
 def with_options(job: messages.NewJob, rng: random.Random) -> messages.NewJob:
-    """The same job, or one that asks for more."""
+    """Return the job, sometimes with added options."""
     chance = rng.random()
     asked: dict[str, Any] = {}
     if chance < 0.2:
@@ -44,13 +44,13 @@ def with_options(job: messages.NewJob, rng: random.Random) -> messages.NewJob:
 
 
 class Demands:
-    """What was asked for, by job, and the judge of it."""
+    """Records the options of each job, and checks that they were honoured."""
 
     def __init__(self) -> None:
         self.examined = 0
         self.violations: list[str] = []
         self.skipped = 0
-        """Executions that expired, in the end."""
+        """Number of executions that expired."""
         self._jobs: dict[str, messages.NewJob] = {}
         self._handed: list[tuple[messages.Delivery, messages.Claim]] = []
 
@@ -58,11 +58,11 @@ class Demands:
         self._jobs.setdefault(job_id, job)
 
     def handed(self, delivery: messages.Delivery, claim: messages.Claim) -> None:
-        """A claim got an execution; its job may not be known yet."""
+        """Record a delivery. Its job may not be known yet."""
         self._handed.append((delivery, claim))
 
     def judge(self, final: FinalState) -> list[str]:
-        """All that is not as it was asked for."""
+        """Return every violation of a job's options."""
         for delivery, claim in self._handed:
             job, offered = self._jobs.get(delivery.job_id), claim.tags
             if job is not None and job.task:

@@ -1,6 +1,6 @@
-"""Somebody who changes the settings of queues, and the judge of what is leased under them.
+"""A client that changes queue settings, and a checker of the leases granted under them.
 
-The judge goes by the leases that the state of a node holds after each entry, not by its counts.
+The checker uses the leases in a node's state after each entry, not the node's counters.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ MEAN_PAUSE_S = 1.2
 
 
 class Operator(Client):
-    """Pauses queues and bounds them until the run's end, and then lets them go."""
+    """Pauses and limits queues until the end of the run, then lifts all limits."""
 
     def __init__(self, around: Environment, name: str, rng: random.Random) -> None:
         super().__init__(around, name, rng)
         self.ended = asyncio.Event()
-        """Whether nothing is held back any more."""
+        """Whether all limits have been lifted."""
         self.process.start(self._operate())
 
     async def _operate(self) -> None:
@@ -62,17 +62,19 @@ class Operator(Client):
 
 
 class LimitsJudge:
-    """What must hold of the leases of one node's state, after each entry that it applies."""
+    """Checks the leases in one node's state after each entry that it applies."""
 
     def __init__(self) -> None:
         self.examined = 0
         """Leases granted in queues with settings."""
         self._granted: defaultdict[str, list[int]] = defaultdict(list)
-        """Log-times of leases since the settings of a queue changed last."""
+        """Log times of the leases since each queue's settings last changed."""
 
     def complaints(self, state: StateMachine, index: int, applied: ApplyResult) -> Iterator[str]:
-        """What is not as it must be after the entry at `index`. A queue whose settings this very
-        entry changed is not judged: leases that are held go on."""
+        """Return the violations after the entry at `index`.
+
+        A queue whose settings this entry changed is skipped, because existing leases continue.
+        """
         for queue in applied.queues:
             self._granted.pop(queue, None)
         granted: defaultdict[str, list[Execution]] = defaultdict(list)

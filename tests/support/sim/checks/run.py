@@ -1,14 +1,14 @@
-"""What must hold of every simulated run, judged from outside.
+"""The invariants of every simulated run, checked from outside the cluster.
 
-Two kinds of evidence: what clients and workers recorded, judged by the checkers of `bench`, which
-know the protocol alone; and what each node applied and which terms it led, judged here. Nothing of
-this knows how the cluster works inside, so the cluster cannot make it agree with itself.
+There are two kinds of evidence. The checkers of `bench` examine what clients and workers recorded,
+and know only the protocol. This module examines what each node applied and which terms it led.
+Neither knows the cluster's internals, so a bug there cannot hide itself.
 
-Which clock judges. While a majority of the clocks is right, the true time does: one clock that is
-wrong by years must make nothing early and must not move log time. In runs where any number of
-clocks is off by seconds, the cluster cannot know the true time. There the judge's clock is the
-highest time that any leader has used so far, and log time must stay within those seconds. What a
-client asks for "after a delay" counts from its sending by the slowest clock of the run.
+While a majority of the clocks is right, the checkers use the true time: one clock that is wrong by
+years must make nothing early and must not move log time. In runs where any number of clocks is off
+by seconds, the cluster cannot know the true time. There the checkers use the highest time that any
+leader has used so far, and log time must stay within those seconds. A requested delay counts from
+the time of sending, on the slowest clock of the run.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from timeball.bench.verify.run import Run
 
 
 class Ledger:
-    """What the nodes did, over all their lives; `violations` grows as soon as it is seen."""
+    """Records what the nodes did, across restarts, and adds to `violations` at once."""
 
     def __init__(self) -> None:
         self.violations: list[str] = []
@@ -40,7 +40,7 @@ class Ledger:
         self.violations.append(what)
 
     def applied(self, node: str, life: int, index: int, term: int, entry: bytes) -> None:
-        """A node has applied an entry: the same as every other node at this index."""
+        """Check that an applied entry is the same as on every other node at this index."""
         self.applied_entries += 1
         found = (term, crc32(entry))
         known = self._entries.setdefault(index, found)
@@ -52,7 +52,7 @@ class Ledger:
         self._last[node, life] = index
 
     def installed(self, node: str, life: int, index: int) -> None:
-        """A node's state was replaced by a snapshot: it must not go back."""
+        """Check that an installed snapshot does not move a node backward."""
         last = self._last.get((node, life), 0)
         if index < last:
             self.violated(f"applied: {node} installed {index} after it applied {last}")
@@ -65,14 +65,14 @@ class Ledger:
             self.violated(f"leaders: both {other} and {node} lead term {term}")
 
     def digest(self, node: str, index: int, digest: str) -> None:
-        """A node's state at an index has this hash."""
+        """Check that all nodes have the same state hash at an index."""
         other, known = self._digests.setdefault(index, (node, digest))
         if known != digest:
             self.violated(f"digests: the states of {other} and {node} differ at {index}")
 
 
 class JudgesClock:
-    """The highest instant that any leader has used as its time, in microseconds."""
+    """The highest time that any leader has used, in microseconds."""
 
     def __init__(self) -> None:
         self._leaders: dict[str, Callable[[], int]] = {}
@@ -88,15 +88,15 @@ class JudgesClock:
         self._leaders.pop(node, None)
 
     def read_us(self) -> int:
-        """To be called before any clock is set, too."""
+        """Read the clock. Also call this before any clock is changed."""
         for clock_us in self._leaders.values():
             self._highest_us = max(self._highest_us, clock_us())
         return self._highest_us
 
 
 def judge(events: list[AnyEvent], final: FinalState) -> list[str]:
-    """What clients saw, against what the cluster says in the end."""
-    # Whose creations are judged as requests on timetables is no job that nobody asked for.
+    """Compare what clients observed with the cluster's final state."""
+    # The timetable checkers cover these jobs, so they do not count as unrequested.
     others = [job for job in final.jobs if job.queue != QUEUE]
     findings = check(Run(events, replace(final, jobs=others)))
     return [

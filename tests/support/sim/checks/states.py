@@ -1,4 +1,4 @@
-"""What must hold of timetables in the state of every node, after each entry that it applies."""
+"""Checks the timetables in every node's state after each entry that it applies."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ MAY_WAIT = {"skip": 0, "buffer_one": 1, "cancel_running": 1}
 
 
 def complaints(state: StateMachine, index: int, touched: list[Any]) -> Iterator[str]:
-    """What is not as it must be; `touched` are the records that the entry at `index` was about."""
+    """Return the violations. `touched` are the records changed by the entry at `index`."""
     yield from _leased_at_a_time(state, index, touched)
     for record in touched:
         if isinstance(record, Execution) and _made_in_a_pause(state, record):
@@ -30,9 +30,9 @@ def complaints(state: StateMachine, index: int, touched: list[Any]) -> Iterator[
 
 
 def _leased_at_a_time(state: StateMachine, index: int, touched: list[Any]) -> Iterator[str]:
-    """Jobs two of whose executions are leased, the second of them by this entry.
+    """Find jobs with two leased executions, the second of them leased by this entry.
 
-    A rule that is edited ends no lease, so it is not judged in the entry of an edit.
+    Editing an overlap rule ends no lease, so an entry with an edit is skipped.
     """
     held: dict[int, list[Execution]] = defaultdict(list)
     for execution in state.leased.values():
@@ -49,7 +49,7 @@ def _leased_at_a_time(state: StateMachine, index: int, touched: list[Any]) -> It
 
 
 def _made_in_a_pause(state: StateMachine, execution: Execution) -> bool:
-    """Whether a paused timetable holds an occurrence ahead that nobody else asked for."""
+    """Whether a paused timetable has a future occurrence that no trigger or backfill made."""
     recurrence = execution.job.recurrence
     return (
         recurrence is not None
@@ -63,10 +63,10 @@ def _made_in_a_pause(state: StateMachine, execution: Execution) -> bool:
 
 
 def _waiting(state: StateMachine, job: Job) -> list[int]:
-    """The nominal times that wait behind another one of their job, if they are too many.
+    """Return the nominal times that wait behind another of their job, if there are too many.
 
-    Not counted is what a backfill made, and what the timetable has not come to yet. Of a job whose
-    rule may have been another before, or that has a dead letter replayed, nothing can be said.
+    Backfilled runs and times that the timetable has not reached do not count. A job whose rule may
+    have changed, or that had a dead letter replayed, is not checked.
     """
     recurrence = job.recurrence
     if recurrence is None or job.version > 1 or recurrence.timetable.overlap not in MAY_WAIT:

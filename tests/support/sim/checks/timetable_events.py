@@ -1,4 +1,4 @@
-"""What is recorded of timetables, beside the history that the checkers of `bench` read."""
+"""Events recorded about timetables, in addition to the history that `bench` checks."""
 
 from __future__ import annotations
 
@@ -6,25 +6,25 @@ from timeball.bench.verify.history import Event
 from timeball.client.messages import JobExplained, Timetable
 
 QUEUE = "kept"
-"""The queue of all jobs that timekeepers keep, and of nothing else."""
+"""The queue that is reserved for the timekeepers' jobs."""
 
 
 class Asked(Event, frozen=True, kw_only=True, tag="timetable_asked"):
-    """A timekeeper is about to ask for something; at the earliest by the slowest clock."""
+    """A timekeeper is about to send a request. The time is that of the slowest clock."""
 
     number: int
-    """Counts what the source has asked for."""
+    """Sequence number of the source's requests."""
     action: str
     """put, create, update, pause, resume, trigger, backfill or cancel."""
     line: int
-    """Counts the timetables that the source has kept, one after the other."""
+    """Sequence number of the source's timetables."""
     judge_us: int
-    """The judge's clock at that moment."""
+    """The checkers' clock at that moment."""
     named: bool = False
     """Whether the timetable has a name, which is the source's."""
     job_id: str = ""
     payload: int | None = None
-    """Of all that is asked for in a run only this has it."""
+    """A payload that is unique to this request within the run."""
     schedule: Timetable | None = None
     if_version: int | None = None
     catch_up: bool = False
@@ -36,17 +36,17 @@ class Asked(Event, frozen=True, kw_only=True, tag="timetable_asked"):
 
 
 class Told(Event, frozen=True, kw_only=True, tag="timetable_told"):
-    """The answer to what a timekeeper asked for, by the judge's clock."""
+    """The response to a timekeeper's request, timed by the checkers' clock."""
 
     number: int
     status: str
-    """As the answer has it; of a problem its HTTP status."""
+    """The status in the response, or the HTTP status of a problem."""
     doubtful: bool
-    """Whether it is a refusal after a lost try. Some leave no receipt: that try may still count."""
+    """Whether it is a rejection after a lost attempt, which may still have been applied."""
     job_id: str = ""
     version: int = 0
     executions: tuple[str, ...] = ()
-    """Those that a trigger or a backfill made."""
+    """The executions that a trigger or a backfill created."""
 
 
 class Handed(Event, frozen=True, kw_only=True, tag="handed"):
@@ -60,7 +60,7 @@ class Handed(Event, frozen=True, kw_only=True, tag="handed"):
 
 
 class Explained(Event, frozen=True, kw_only=True, tag="explained"):
-    """What the cluster says of a timetable when all faults have been over for a while."""
+    """The cluster's explanation of a timetable, some time after the last fault."""
 
     answer: JobExplained
     payload: int

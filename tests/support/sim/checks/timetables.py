@@ -1,7 +1,7 @@
-"""What must hold of the timetables of a run, judged by what timekeepers and workers saw.
+"""Checks the timetables of a run against what timekeepers and workers observed.
 
-What should have happened is arithmetic (`sim_schedules`). A request whose answer was lost may have
-been done, or may be done later still: what depends on that is not judged.
+The expected times are computed arithmetically (`support.sim.schedules`). A request whose response
+was lost may have been applied, or may be applied later, so nothing that depends on it is checked.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from timeball.client.messages import ExecutionView, JobExplained, Timetable
 from timeball.cluster.state.schema.limits import MAX_LOOKAHEAD_MS
 
 AHEAD_MS = 25
-"""A grant may commit this long before the instant at which its attempt counts as claimed."""
+"""A lease may commit this long before the time at which its attempt counts as claimed."""
 LEDGER_LINES = 100
-"""How many lines a job keeps of times that hold no execution."""
+"""How many history lines a job keeps for times without an execution."""
 ADVANCES = ("put", "create", "update")
-"""What may change a definition."""
+"""The requests that may change a job's definition."""
 
 
 class Timetables:
@@ -45,7 +45,7 @@ class Timetables:
 
     @cached_property
     def uncertain(self) -> set[str]:
-        """Timekeepers some of whose changes may have been made, or be made later."""
+        """Timekeepers with a change whose outcome is unknown."""
         return {
             asked.source
             for asked in self.asked
@@ -54,8 +54,7 @@ class Timetables:
 
     @cached_property
     def unended(self) -> set[str]:
-        """Timekeepers one of whose cancels may not have been made: what they put next, as another
-        job of the name, may have changed the same one."""
+        """Timekeepers with a cancel whose outcome is unknown. Their next put may edit that job."""
         return {
             asked.source
             for asked in self.asked
@@ -63,7 +62,7 @@ class Timetables:
         }
 
     def schedules(self, explained: Explained) -> list[Timetable]:
-        """All that the job may ever have had."""
+        """Every schedule that the job may have had."""
         maker = self.maker(explained)
         if explained.answer.version == 1:
             assert maker.schedule is not None
@@ -82,7 +81,7 @@ class Timetables:
 
     @cached_property
     def executions(self) -> dict[str, list[ExecutionView]]:
-        """By job, what is kept of it in the end."""
+        """The retained executions at the end, by job."""
         return self.run.executions_by_job
 
     def of_origin(self, job_id: str, origin: str) -> list[ExecutionView]:
@@ -94,7 +93,7 @@ class Timetables:
         return any(one is not None and execution_id in one.executions for one in responses)
 
     def backfilled(self, job_id: str, nominal_ms: int) -> bool:
-        """Whether a backfill of this time was asked for."""
+        """Whether a backfill of this time was requested."""
         return any(
             asked.action == "backfill"
             and asked.job_id == job_id
@@ -108,13 +107,13 @@ def _is_doubtful(told: Told | None) -> bool:
 
 
 def judge_timetables(events: list[AnyEvent], final: FinalState, *, skewed: bool) -> list[str]:
-    """All that is wrong, each as `rule: subject: detail`."""
+    """Return all violations, each as `rule: subject: detail`."""
     seen = Timetables(events, final, skewed=skewed)
     return [f"{rule}: {told}" for rule, judge in RULES.items() for told in judge(seen)]
 
 
 def judge_named(seen: Timetables) -> Iterator[str]:
-    """What ran is a nominal time of the timetable, or somebody asked for it."""
+    """Every run is at a nominal time of the timetable, or was triggered or backfilled."""
     for job_id, explained in seen.explained.items():
         named: set[int] = set()
         views = seen.executions.get(job_id, [])
@@ -158,7 +157,7 @@ def judge_accounting(seen: Timetables) -> Iterator[str]:
 
 
 def _tally(seen: Timetables, explained: Explained, firsts: list[int]) -> Iterator[str]:
-    """The totals, against all times that the timetable names from its first on."""
+    """Compare the totals with all nominal times since the timetable's first."""
     answer = explained.answer
     job_id, timetable = answer.job_id, answer.timetable
     total = timetable.fired + timetable.coalesced + timetable.skipped + timetable.missed
@@ -170,7 +169,7 @@ def _tally(seen: Timetables, explained: Explained, firsts: list[int]) -> Iterato
         if asked.source == seen.maker(explained).source and asked.schedule in schedules
     )
     if len(schedules) > 1:
-        # Which of them named a time is not known, but none has its turn twice.
+        # It is unknown which definition named a time, but no time may count twice.
         named = {beat for one in schedules for beat in beats(one, asked_ms, planned_ms)}
         if total > len(named):
             yield f"{job_id}: counts {total} times, of {len(named)} up to {planned_ms}: {timetable}"
@@ -189,7 +188,7 @@ def _tally(seen: Timetables, explained: Explained, firsts: list[int]) -> Iterato
 
 
 def judge_max_runs(seen: Timetables) -> Iterator[str]:
-    """A timetable makes no more occurrences than it may."""
+    """A timetable creates no more than `max_runs` occurrences."""
     for job_id, explained in seen.explained.items():
         answer = explained.answer
         bounds = [schedule.max_runs for schedule in seen.schedules(explained)]
@@ -214,7 +213,11 @@ def _is_of(seen: Timetables, job_id: str, execution_id: str | None) -> bool:
 
 
 def judge_pauses(seen: Timetables) -> Iterator[str]:
-    """After an acknowledged pause nothing new is made, until a resume is sent."""
+    """After an acknowledged pause no occurrence is created until a resume is sent.
+
+    Leased executions continue, and a lease may be granted just before its due time. `checks.states`
+    verifies exactly that an occurrence without a lease is withdrawn at once.
+    """
     paused: dict[str, Told] = {}
     doubtful: set[str] = set()
     for event in seen.run.events:
@@ -249,7 +252,7 @@ def _in_force_us(pause: Told) -> int:
 
 
 def _ran_though_skipped(seen: Timetables, pause: Told, resume: Asked) -> Iterator[str]:
-    """A resume that skips lets nothing run of what fell into the pause."""
+    """After a resume that skips, no occurrence from the pause runs."""
     explained = seen.explained.get(resume.job_id)
     if explained is None:
         return
@@ -306,7 +309,7 @@ def _trigger_ran(seen: Timetables, first: Told, made: Iterable[str]) -> Iterator
 
 
 def judge_backfills(seen: Timetables) -> Iterator[str]:
-    """What a backfill said that it made is there."""
+    """Every execution that a backfill reported exists."""
     for asked in seen.asked:
         told = seen.answer(asked)
         if asked.action != "backfill" or told is None:
@@ -320,7 +323,7 @@ def judge_backfills(seen: Timetables) -> Iterator[str]:
 
 
 def judge_failures(seen: Timetables) -> Iterator[str]:
-    """A dead letter pauses the timetables that want it, and nothing else pauses any unasked."""
+    """A dead letter pauses the timetables configured for that, and no others pause unasked."""
     asked_of = {asked.job_id for asked in seen.asked if asked.action in ("pause", "resume")}
     for job_id, explained in seen.explained.items():
         answer = explained.answer
@@ -359,7 +362,7 @@ def judge_payloads(seen: Timetables) -> Iterator[str]:
 
 
 def _newest_before(seen: Timetables, job_id: str, instant_us: int) -> int:
-    """The payload of the latest change that was acknowledged before an instant."""
+    """The payload of the latest change that was acknowledged before a time."""
     newest = 0
     for asked in seen.asked:
         told = seen.answer(asked)
@@ -375,7 +378,7 @@ def _newest_before(seen: Timetables, job_id: str, instant_us: int) -> int:
 
 
 def judge_versions(seen: Timetables) -> Iterator[str]:
-    """Each change has a version of its own; one upon a version follows that one."""
+    """Each change has its own version. A conditional change follows the version it names."""
     latest: dict[str, int] = {}
     for asked in seen.asked:
         told = seen.answer(asked)
@@ -414,7 +417,7 @@ def judge_jitter(seen: Timetables) -> Iterator[str]:
 
 
 def judge_cancels(seen: Timetables) -> Iterator[str]:
-    """A job whose cancel was acknowledged is cancelled; in the end no timetable goes on."""
+    """A job whose cancel was acknowledged is cancelled. At the end no timetable is active."""
     for asked in seen.asked:
         told = seen.answer(asked)
         if asked.action == "cancel" and told is not None and told.status != "404":
@@ -439,4 +442,4 @@ RULES = {
     "jitter": judge_jitter,
     "cancel": judge_cancels,
 }
-"""Every rule by its name."""
+"""The checkers, by rule name."""

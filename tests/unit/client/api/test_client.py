@@ -163,7 +163,7 @@ def test_problems_become_exceptions_that_name_the_field(kit) -> None:
 
 
 def test_client_does_not_follow_redirects(kit) -> None:
-    """A node never redirects; following one could turn a POST into a GET (HTTP-09)."""
+    """A node never redirects, and following a redirect could turn a POST into a GET."""
 
     async def scenario() -> None:
         async with kit.peers(2) as [one, two], Client(one.url) as client:

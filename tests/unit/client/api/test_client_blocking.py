@@ -69,7 +69,7 @@ def test_sync_client_retries_a_lost_response_elsewhere_with_the_same_request_id(
 
 
 def test_sync_client_reuses_connections_but_not_one_that_the_node_closed(kit) -> None:
-    """Else a create would be told an unknown outcome because a node tidied up."""
+    """Otherwise a create would have an unknown outcome whenever a node closed an idle socket."""
     accepted = []
 
     def serve(listener: socket.socket) -> None:

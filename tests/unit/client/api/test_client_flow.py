@@ -37,7 +37,7 @@ def problem(code: str, status: int, retry_after: str = "", **fields: object) -> 
 
 
 class Drive:
-    """Plays answers to a flow in virtual time; keeps what it sent and paused."""
+    """Feeds responses to a flow in virtual time, and records its requests and pauses."""
 
     def __init__(self, call, *answers, timeout_ms=10_000, attempt_timeout_ms=5_000, rng=None):
         self.now_ms = 0
@@ -122,7 +122,7 @@ def test_transient_failure_is_retried(code, status) -> None:
 
 
 def test_possibly_applied_write_is_never_reported_as_not_applied() -> None:
-    """A reset, then only refusals: the first attempt may have been committed (IDEM-04)."""
+    """A reset, then only refused connections: the first attempt may have been committed."""
     with pytest.raises(errors.OutcomeUnknown):
         Drive(CREATE, BROKEN, REFUSED)
     with pytest.raises(errors.OutcomeUnknown):

@@ -16,7 +16,7 @@ BEAT, CLAIMS, COMPLETE = "/v1/executions/heartbeat", "/v1/claims", "/v1/executio
 
 
 def extending(kit, lease_ms):
-    """Heartbeats answered as by a cluster that grants such leases."""
+    """Respond to heartbeats as a cluster that grants leases of this length."""
 
     async def answer(seen):
         return kit.beats(seen, "extended", lease_ms=lease_ms)
@@ -64,7 +64,7 @@ def test_progress_is_sent_at_most_once_a_second_and_with_every_later_heartbeat(k
             peer.then(CLAIMS, kit.granted(kit.delivery(1, lease_ms=60_000)))
             peer.usual[BEAT] = extending(kit, 60_000)
             async with Worker(client, "default", handler, concurrency=1) as worker:
-                # Of a minute's lease the first heartbeat would come after twenty seconds.
+                # With a 60 s lease, the first regular heartbeat would come after 20 s.
                 await peer.until(lambda: len(peer.to(BEAT)) == 5)
                 assert told(peer)[0] == 0
                 assert told(peer)[1:4] == sorted(told(peer)[1:4])

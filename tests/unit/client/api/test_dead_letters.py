@@ -37,7 +37,7 @@ def call(*arguments, url, typed=None):
 
 
 def test_bulk_replay_ignores_dead_letters_created_after_it_started(kit) -> None:
-    """The newest of now is looked up first; what is dead later is out of every page."""
+    """The newest dead letter is looked up first, and every page excludes later ones."""
 
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url) as client:

@@ -298,7 +298,7 @@ def test_preview_reports_a_schedule_that_never_fires(kit) -> None:
     ],
 )
 def test_job_commands_accept_a_job_name(kit, words, fresh) -> None:
-    """What acts finds the job that has the name now, a read as fresh a one as it asks for."""
+    """A write looks up the job's current id. A read uses the requested consistency."""
     with kit.serving() as peer:
         peer.then("/v1/jobs/by-name/nightly", kit.Answer(200, JOB))
         call("job", *words.split(), "--name", "nightly", url=peer.url)

@@ -49,7 +49,7 @@ def context(payload=None, **fields) -> ExecutionContext:
 
 
 async def until(true: Callable[[], bool]) -> None:
-    """Wait for what other processes do: they tell nobody."""
+    """Poll until a condition that depends on other processes holds."""
     async with asyncio.timeout(20):
         while not true():  # noqa: ASYNC110
             await asyncio.sleep(0.005)
@@ -261,7 +261,7 @@ async def test_background_processes_are_killed_when_the_command_ends(tmp_path: P
 async def test_process_that_leaves_the_group_does_not_block_the_result(
     tmp_path: Path, monkeypatch
 ) -> None:
-    """It has the output in its hands, for ever; what was written before is the result."""
+    """That process keeps the output pipe open. The result is what was written before."""
     monkeypatch.setattr(process_group, "OUTPUT_DRAIN_S", 0.2)
     leaves = (
         "import os, time; os.setsid(); "

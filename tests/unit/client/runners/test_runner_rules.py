@@ -175,7 +175,7 @@ def test_runner_timeout_plus_grace_ends_before_the_job_timeout(
     assert own_ms is None or bound.run_ms <= own_ms
 
 
-# --- pace ------------------------------------------------------------------------------------
+# --- throttle --------------------------------------------------------------------------------
 
 
 def test_throttle_pauses_for_a_busy_server_and_halves_its_window() -> None:

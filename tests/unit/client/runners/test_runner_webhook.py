@@ -18,7 +18,7 @@ from timeball.client.runners.http_status import RequestFailed, RequestRefused, S
 from timeball.client.runners.webhook import RequestBroken, RequestTimedOut, check_headers
 
 LOOPBACK = Path(__file__).parents[3] / "support" / "loopback.pem"
-"""A certificate for 127.0.0.1 that nobody but itself vouches for, and its key: for tests alone."""
+"""A self-signed certificate for 127.0.0.1 and its key, for tests only."""
 
 
 def context(payload=None, **fields) -> ExecutionContext:

@@ -346,7 +346,7 @@ async def test_a_worker_stops_in_virtual_time(cluster, client) -> None:
     assert (released.state, released.attempts_used) == ("scheduled", 0)
 
 
-# --- what is left, and who says so -------------------------------------------------------------
+# --- unfinished work and other requests --------------------------------------------------------
 
 
 async def test_not_idle_error_lists_the_unfinished_executions(cluster, client) -> None:
@@ -422,7 +422,7 @@ async def test_two_runs_of_one_test_are_the_same_to_the_millisecond() -> None:
 
 
 async def test_event_stream_resumes_after_a_network_cut(cluster, client) -> None:
-    """What happens meanwhile is told afterwards, once."""
+    """Events during the cut are delivered afterwards, exactly once."""
     told: list[str] = []
 
     async def follow() -> None:

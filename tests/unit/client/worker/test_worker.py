@@ -221,7 +221,7 @@ def test_heartbeats_are_sent_in_one_batch_every_third_of_the_lease(kit) -> None:
 
 
 def test_lease_is_lost_at_its_local_deadline_without_any_network(kit) -> None:
-    """LEAS-11: nobody says so, the worker's own clock does."""
+    """The worker's own clock ends the lease, without any message from the cluster."""
 
     async def scenario() -> None:
         ends = asyncio.get_running_loop().create_future()
@@ -251,7 +251,7 @@ def test_lease_is_lost_at_its_local_deadline_without_any_network(kit) -> None:
 
 
 def test_the_lease_counts_from_the_moment_that_the_claim_was_sent(kit) -> None:
-    """A slow answer eats into the lease: what came after the deadline is confirmed first."""
+    """A slow response shortens the lease. A delivery past its deadline is confirmed first."""
 
     async def scenario() -> None:
         started = []
@@ -366,7 +366,7 @@ def test_heartbeats_continue_until_the_report_is_answered(kit) -> None:
 
 @pytest.mark.parametrize(("verdict", "status"), [("finished", 409), ("unknown", 404)])
 def test_report_for_an_already_finished_execution_is_not_a_failure(kit, verdict, status) -> None:
-    """LEAS-03: the first answer was lost, the repeat finds the execution ended, or trimmed."""
+    """The first response was lost, and the retry finds the execution finished or trimmed."""
 
     async def scenario() -> None:
         async def handler(context):
@@ -442,7 +442,7 @@ def test_reports_are_retried_through_an_outage_and_their_backlog_stops_claims(
 
 
 def test_stop_cancels_the_long_poll_and_releases_what_it_was_granted(kit) -> None:
-    """LEAS-05: the answer may be under way when the poll is cut."""
+    """The response may be in flight when the poll is cancelled."""
 
     async def scenario() -> None:
         started = []

@@ -23,7 +23,7 @@ TOLD = {
 
 
 def telling(kit, instruction):
-    """An empty answer to a claim that tells the worker something."""
+    """An empty claim response that carries an instruction."""
 
     async def play(seen):
         body = {"request_id": seen.body["request_id"], "executions": []}
@@ -100,7 +100,7 @@ def test_terminate_instruction_drains_the_worker_and_returns(kit, by) -> None:
                 client, "default", handler, concurrency=slots, prefetch=1, lease_ms=3_000
             )
             running = asyncio.create_task(worker.run(grace_ms=20_000))
-            if by == "heartbeat":  # and what waits for a slot is given back
+            if by == "heartbeat":  # and prefetched jobs are released
                 await peer.until(lambda: peer.to(RELEASE))
             else:
                 await peer.until(lambda: len(peer.to(BEAT)) == 2)

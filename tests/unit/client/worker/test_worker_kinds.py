@@ -27,7 +27,7 @@ RELEASE = "/v1/executions/release"
 
 
 async def work(kit, handler, *grants, then, stop_ms=5_000, **options):
-    """Run a worker on scripted claims until `then(peer, worker)` is over; give the peer."""
+    """Run a worker on scripted claims until `then(peer, worker)` returns. Return the peer."""
     options = {"lease_ms": 3_000, "wait_ms": 200, **options}
     async with kit.peers(1) as [peer], Client(peer.url) as client:
         peer.then(CLAIMS, *grants)
@@ -54,7 +54,7 @@ async def test_a_plain_function_runs_in_threads_of_a_bounded_pool(kit) -> None:
     together = threading.Barrier(3)
 
     def handler(context):
-        together.wait(10)  # three at a time, or nobody goes on
+        together.wait(10)  # the barrier opens only if three run at once
         return describe(context)
 
     grant = kit.granted(*[kit.delivery(n) for n in range(9)])
@@ -116,7 +116,7 @@ async def test_handler_that_kills_its_process_fails_and_the_worker_survives(kit,
 
 @pytest.mark.parametrize("run_in", ["thread", "process"])
 async def test_thread_and_process_handlers_are_notified_of_a_lost_lease(kit, run_in) -> None:
-    """Heartbeats have no answer; LeaseLost is raised at the local deadline all the same."""
+    """Heartbeats get no response, and LeaseLost is still raised at the local deadline."""
 
     async def silent(seen):
         await asyncio.sleep(30)

@@ -51,7 +51,7 @@ async def warm_up(cluster, client):
 
 
 async def kill(running):
-    """End a worker without a word to the cluster."""
+    """Kill a worker without notifying the cluster."""
     running.cancel()
     with suppress(asyncio.CancelledError):
         await running

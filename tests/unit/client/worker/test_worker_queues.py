@@ -146,7 +146,7 @@ def test_prefetched_job_that_is_lost_or_cancelled_never_runs(kit, verdict, given
 
 
 def test_leases_of_an_unanswered_claim_are_recovered_by_its_retry(kit) -> None:
-    """The node granted, but no answer came within the patience: one request id more."""
+    """The node granted leases, but its response timed out. The retry reuses the request id."""
 
     async def scenario() -> None:
         async def handler(context):
@@ -156,7 +156,7 @@ def test_leases_of_an_unanswered_claim_are_recovered_by_its_retry(kit) -> None:
 
             async def granted_but_not_answered(seen):
                 first = peer.to(CLAIMS)[0]
-                if seen.at < first.at + 1.99:  # the patience of the first
+                if seen.at < first.at + 1.99:  # the timeout of the first claim
                     await asyncio.sleep(3_600)
                 if seen.body["request_id"] == first.body["request_id"]:
                     return await kit.granted(kit.delivery(1, lease_ms=2_000))(seen)
@@ -224,7 +224,7 @@ def test_worker_enforces_the_attempt_timeout_locally(kit) -> None:
 
 @pytest.mark.parametrize("off_ms", [-3_600_000, 3_600_000])
 def test_worker_wall_clock_does_not_affect_its_leases(kit, off_ms) -> None:
-    """Deliveries tell a length, which is measured on the monotonic clock."""
+    """A delivery gives a duration, which the worker measures on the monotonic clock."""
 
     async def scenario() -> None:
         ended = []
@@ -270,7 +270,7 @@ def test_attempt_times_out_even_while_heartbeats_extend_its_lease(kit) -> None:
 
 
 def test_timeout_shorter_than_the_lease_counts_from_the_claim(kit) -> None:
-    """When the cluster began to count is not known here; not before the claim was sent."""
+    """The worker knows only that the cluster started counting after the claim was sent."""
 
     async def scenario() -> None:
         ended = []
@@ -299,7 +299,7 @@ def test_timeout_shorter_than_the_lease_counts_from_the_claim(kit) -> None:
 
 
 def test_heartbeat_corrects_a_short_timeout_that_was_counted_from_a_long_poll(kit) -> None:
-    """A long poll spends the attempt's time on this worker's clock; a heartbeat tells the truth."""
+    """A long poll uses up the timeout on the worker's clock, and a heartbeat corrects it."""
 
     async def scenario() -> None:
         async def late(seen):
@@ -322,7 +322,7 @@ def test_heartbeat_corrects_a_short_timeout_that_was_counted_from_a_long_poll(ki
 
 
 def test_heartbeat_that_races_the_completion_causes_no_failure(kit, caplog) -> None:
-    """The execution is finished by the report under way: no more beats, no failure."""
+    """The report in flight has finished the execution: no more heartbeats, and no failure."""
 
     async def scenario() -> None:
         async def handler(context):
